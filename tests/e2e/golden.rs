@@ -40,27 +40,29 @@ fn twenty_prompts_get_mlx_lms_tokens_in_a_full_batch() {
     }
 }
 
-/// `cargo xtask test models` brings it.
 #[test]
-fn a_real_gemma_gets_mlx_lms_tokens_too() {
-    let given = ["POMONA_TEST_GEMMA", "POMONA_TEST_ORACLE"].map(std::env::var_os);
-    let [Some(file), Some(oracle)] = given else {
-        println!("SKIPPED a real Gemma: run `cargo xtask test models`");
+fn real_models_of_other_families_get_mlx_lms_tokens_too() {
+    let given = ["POMONA_TEST_FAMILIES", "POMONA_TEST_ORACLE"].map(std::env::var_os);
+    let [Some(files), Some(oracle)] = given else {
+        println!("SKIPPED real models of other families: run `cargo xtask test models`");
         return;
     };
     let _lock = super::engine_lock();
-    let cluster = Cluster::start("mlx");
-    let (ok, _, errors) = cluster.pomona(&["model", "pull", "--name", "gemma", file.to_str().unwrap()]);
-    assert!(ok, "{errors}");
-    eventually("it is loaded", Duration::from_secs(60), || {
-        let status = cluster.json(&["status"]);
-        let mut loaded = status["loaded"].as_array().into_iter().flatten();
-        loaded.any(|name| name == "gemma")
-    });
-    let model = cluster.state.path().join("node/models/gemma");
-    let goldens = live(Path::new(&oracle), &model, 10);
-    let answers = ask_all(&cluster, "gemma", goldens.as_array().unwrap(), 256);
-    compare("mlx-lm, live, Gemma", &goldens, &answers, 256);
+    for file in std::env::split_paths(&files) {
+        let name = file.file_stem().unwrap().to_str().unwrap();
+        let cluster = Cluster::start("mlx");
+        let (ok, _, errors) = cluster.pomona(&["model", "pull", "--name", name, file.to_str().unwrap()]);
+        assert!(ok, "{errors}");
+        eventually("it is loaded", Duration::from_secs(120), || {
+            let status = cluster.json(&["status"]);
+            let mut loaded = status["loaded"].as_array().into_iter().flatten();
+            loaded.any(|loaded| loaded == name)
+        });
+        let model = cluster.state.path().join("node/models").join(name);
+        let goldens = live(Path::new(&oracle), &model, 10);
+        let answers = ask_all(&cluster, name, goldens.as_array().unwrap(), 256);
+        compare(&format!("mlx-lm, live, {name}"), &goldens, &answers, 256);
+    }
 }
 
 /// All prompts at once, every other one as batch: those run in slices, between which the

@@ -1,6 +1,7 @@
 //! `cargo xtask bench`: ratios against a named peer in one run. Raw samples are kept beside the
 //! table in `docs/benchmarks/`; the last line is one JSON object with every figure.
 
+mod families;
 mod gateway;
 mod gpu;
 mod idle;
@@ -24,6 +25,8 @@ use crate::{figures, mlx, up};
 pub(crate) enum Kind {
     /// Throughput and TTFT of the engine against mlx_lm.server on the same weights.
     Engine,
+    /// Throughput of tiny and real models of every family against mlx_lm.server, on the processor.
+    Families,
     /// Short requests beside long prompts, and how long these take, against mlx_lm.server on the same weights.
     Prompts,
     /// Cost of answers that follow a JSON schema, against plain ones.
@@ -61,7 +64,7 @@ pub(crate) fn bench(kind: Kind, rounds: usize) -> anyhow::Result<()> {
     }
     let programs = crate::target().join("release");
     match kind {
-        Kind::Engine | Kind::Prompts | Kind::Structured => {
+        Kind::Engine | Kind::Families | Kind::Prompts | Kind::Structured => {
             mlx::ensure()?;
             up::build()?;
         }
@@ -73,6 +76,10 @@ pub(crate) fn bench(kind: Kind, rounds: usize) -> anyhow::Result<()> {
         Kind::Engine => {
             let (figures, raw) = engine(&programs, rounds.max(1))?;
             ("engine", figures, raw)
+        }
+        Kind::Families => {
+            let (figures, raw) = families::families(&programs, rounds.max(1))?;
+            ("families", figures, raw)
         }
         Kind::Prompts => {
             let (figures, raw) = prompts::prompts(&programs)?;

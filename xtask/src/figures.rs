@@ -77,6 +77,7 @@ fn page() -> anyhow::Result<String> {
     );
     for name in [
         "engine",
+        "families",
         "prompts",
         "structured",
         "gpu",

@@ -24,7 +24,7 @@ pub(crate) enum Kind {
     Servers,
     /// Coding agents and SDKs.
     Clients,
-    /// A real Gemma against mlx-lm.
+    /// A real Gemma and a real Qwen against mlx-lm.
     Models,
 }
 
@@ -75,8 +75,8 @@ pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()
             "large; `cargo xtask test clients` runs them, their requests ran",
         );
         report.skip(
-            "a real Gemma",
-            "large; `cargo xtask test models` runs it, tiny models ran",
+            "real models of other families",
+            "large; `cargo xtask test models` runs them, tiny models ran",
         );
         report.skip(
             "servers of other programs, adopted, in front and behind",
@@ -119,19 +119,19 @@ fn others(report: &mut Report) -> anyhow::Result<()> {
     })
 }
 
-/// A real Gemma against mlx-lm, on the same weights.
+/// A real Gemma and a real Qwen against mlx-lm, on the same weights.
 fn models(report: &mut Report) -> anyhow::Result<()> {
     report.step("set-up", mlx::ensure)?;
     report.step("build", || build(CI))?;
-    let (gguf, gemma) = (model::gguf()?, model::gemma()?);
+    let (gguf, others) = (model::gguf()?, model::other_families()?);
     let oracle = python::oracle()?;
     report.step("tests", || {
         let mut command = cargo_test("e2e", CI);
         command
-            .args(["--", "a_real_gemma", "--nocapture"])
+            .args(["--", "real_models_of_other_families", "--nocapture"])
             .envs(real(&gguf, CI))
             .env("POMONA_TEST_ORACLE", &oracle)
-            .env("POMONA_TEST_GEMMA", &gemma);
+            .env("POMONA_TEST_FAMILIES", std::env::join_paths(&others)?);
         run("cargo test", &mut command)
     })
 }
