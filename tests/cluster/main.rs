@@ -10,6 +10,7 @@
     reason = "a test"
 )]
 
+mod crowd;
 mod entry;
 mod former;
 mod gates;
@@ -76,6 +77,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("slowed", slowed::run),
     ("unload", unload::run),
     ("offload", offload::run),
+    ("crowd", crowd::run),
     ("update", update::run),
 ];
 

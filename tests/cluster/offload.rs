@@ -21,8 +21,8 @@ const EVERY: Duration = Duration::from_millis(400);
 /// How long a person asks while nothing else runs, and before the laptop gets hot.
 const UNLOADED: Duration = Duration::from_secs(20);
 const LOADED: Duration = Duration::from_secs(12);
-/// Watts pass the limit after nine seconds and stay for a minute; what runs stands for as long before it is moved.
-const RELIEVED: Duration = Duration::from_secs(240);
+/// From the first reading over the budget until the last stream runs in the rack.
+const HANDOVER: Duration = Duration::from_secs(10);
 
 pub(crate) fn run(scale: Scale) -> Outcome {
     if scale == Scale::Short {
@@ -43,6 +43,7 @@ pub(crate) fn run(scale: Scale) -> Outcome {
     eventually("the rack is gone", SOON, || holders(&coordinator, MODEL) == 1);
 
     let done = AtomicBool::new(false);
+    let mut handover = Duration::ZERO;
     let (streams, (asked, samples)) = std::thread::scope(|scope| {
         let _stops = Stops(&done);
         let person = scope.spawn(|| ask_until(&laptop, 8, &done));
@@ -63,24 +64,26 @@ pub(crate) fn run(scale: Scale) -> Outcome {
                 is_at("laptop", "normal", SLOTS, rest)
             });
             power(70).expect("a script");
-            eventually("what waited has gone first", RELIEVED, || {
-                is_at("laptop", "move_queued", SLOTS, 0) && is_at("rack", "normal", rest, 0)
+            let hot = Instant::now();
+            eventually("the laptop has handed over", HANDOVER, || {
+                is_at("laptop", "move_running", 0, 0) && is_at("rack", "normal", STREAMS as u64, 0)
             });
-            eventually("the laptop has handed over", RELIEVED, || {
-                is_at("laptop", "move_running", 0, 0)
-            });
+            handover = hot.elapsed();
+            std::thread::sleep(LOADED);
             done.store(true, Ordering::Relaxed);
         });
         let asked = person.join().expect("a person");
         (streams, (asked, watcher.join().expect("a watcher")))
     });
-    figures(&undisturbed, &unloaded, &streams, &asked, &samples, &coordinator)
+    let mut figures = figures(&undisturbed, &unloaded, &streams, &asked, &samples, &coordinator);
+    figures["handover_s"] = handover.as_secs_f64().into();
+    Outcome::Figures(figures)
 }
 
 /// When a person asked, and how many seconds passed until the first content.
 pub(crate) type Asked = Vec<(Instant, f64)>;
 
-fn ask_for(laptop: &Machine, time: Duration) -> Asked {
+pub(crate) fn ask_for(laptop: &Machine, time: Duration) -> Asked {
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let person = scope.spawn(|| ask_until(laptop, 8, &done));
@@ -186,7 +189,7 @@ fn figures(
     asked: &Asked,
     samples: &[(Instant, String, u64)],
     coordinator: &Machine,
-) -> Outcome {
+) -> Value {
     let (mut lost, mut different) = (0, 0);
     for (i, (got, expected)) in streams.iter().zip(undisturbed).enumerate() {
         assert!(got.done && got.error.is_none(), "stream {i}: {:?}", got.error);
@@ -235,5 +238,5 @@ fn figures(
     // Ties: the rack prefills what the laptop had decoded.
     assert!(different <= 1, "{figures}");
     assert!(ratio <= 1.5, "{figures}");
-    Outcome::Figures(figures)
+    figures
 }
