@@ -13,7 +13,7 @@ use pomona_common::{
 use pomona_decide::{
     Affinity, Candidate, Command, Prefills, PrefixHashes, PrefixHit, ReportAge, plan, route,
 };
-use pomona_dispatch::{GrantedStream, Places, Waiting, hopeful, is_last_word};
+use pomona_dispatch::{GrantedStream, Targets, Waiting, fails_everywhere, soonest_retry};
 use pomona_raft::Replica;
 use tokio::sync::Semaphore;
 
@@ -23,19 +23,16 @@ use crate::inventory::{inventory, is_stale};
 use crate::sessions::Sessions;
 
 /// Time limit for a node's grant or refusal, which only the network delays.
-const GRANT: Duration = Duration::from_secs(5);
+const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Longest time that requests wait for nodes to connect. After a restart of the coordinator they dial within about a
 /// second.
-const EXPECT: Duration = Duration::from_secs(5);
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for a new plan: the leader plans every half second.
-const PLACED: Duration = Duration::from_secs(2);
+const PLAN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which the reasons of unplaced models are cached.
-const UNPLACED: Duration = Duration::from_millis(500);
-/// Interval at which nodes are looked for, and initial back-off.
-const LOOK: Duration = Duration::from_millis(50);
-/// Longest back-off.
-const LOOK_LAST: Duration = Duration::from_millis(800);
+const UNPLACED_TTL: Duration = Duration::from_millis(500);
+const REPLICA_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Sends requests to nodes; clones share the sessions.
 #[derive(Clone)]
@@ -43,7 +40,7 @@ pub(crate) struct Dispatcher {
     replica: Replica,
     sessions: Arc<Sessions>,
     unplaced: Arc<Mutex<Option<Unplaced>>>,
-    moves: Arc<Semaphore>,
+    migrations: Arc<Semaphore>,
     waiting: Arc<Waiting>,
     affinity: Arc<Mutex<Affinity>>,
     prefills: Arc<Mutex<Prefills>>,
@@ -62,7 +59,7 @@ impl Dispatcher {
             replica,
             sessions,
             unplaced: Arc::default(),
-            moves: pomona_dispatch::moves(),
+            migrations: pomona_dispatch::migration_permits(),
             waiting: Arc::default(),
             affinity: Arc::default(),
             prefills: Arc::default(),
@@ -88,32 +85,13 @@ impl Dispatcher {
         text: Result<&TextRequest, &'static str>,
     ) -> Result<GenerationStream, Failure> {
         let list = self.replica.known().fallback(generation.class).into_owned();
-        let machines = || self.generate(generation.clone());
         let clouds = text.map(|ask| || self.clouds.answer(&list, ask));
-        self.waiting
-            .hold_or_spill((generation.class, &list), machines, clouds)
-            .await
+        self.waiting.generate(self, &generation, &list, clouds).await
     }
 
     /// Starts an answer, which fails over to another replica when its node is lost.
     pub(crate) async fn generate(&self, generation: Generation) -> Result<GenerationStream, Failure> {
-        let (deadline, mut pause) = (Instant::now() + EXPECT, LOOK);
-        loop {
-            let outcome = pomona_dispatch::generate(self.clone(), generation.clone()).await;
-            let is_final = !matches!(outcome, Err(Failure::ModelNotLoaded { .. }));
-            // The asking node generates the answer meanwhile.
-            if is_final || generation.seek == Seek::Better || Instant::now() >= deadline {
-                return outcome;
-            }
-            // Reports lag behind: the model may just have been unloaded, or the node learns of its new target after
-            // this request.
-            self.expect_replica(&generation.model).await;
-            if self.planned(&generation).is_empty() {
-                return outcome;
-            }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LOOK_LAST);
-        }
+        pomona_dispatch::generate(self, &generation).await
     }
 
     /// Waits until a node is connected that is planned to have the model. Demand for an unplanned model is recorded,
@@ -123,14 +101,18 @@ impl Dispatcher {
             return;
         }
         let asked = self.demand(model).await;
-        let patience = if self.is_planned(model) { EXPECT } else { asked };
+        let timeout = if self.is_planned(model) {
+            REPLICA_TIMEOUT
+        } else {
+            asked
+        };
         let wait = async {
             while !self.is_expected(model) {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(REPLICA_POLL_INTERVAL).await;
             }
         };
         // The refusal that follows says what is missing.
-        let _ = tokio::time::timeout(patience, wait).await;
+        let _ = tokio::time::timeout(timeout, wait).await;
     }
 
     /// Whether a connected node is planned to have the model.
@@ -157,8 +139,8 @@ impl Dispatcher {
         }
         let asked_s = self.replica.known().placement.used_s(model);
         // If the demand was recorded earlier, no new plan is coming.
-        if now_s.saturating_sub(asked_s) <= PLACED.as_secs() {
-            PLACED
+        if now_s.saturating_sub(asked_s) <= PLAN_TIMEOUT.as_secs() {
+            PLAN_TIMEOUT
         } else {
             Duration::ZERO
         }
@@ -215,7 +197,7 @@ impl Dispatcher {
     fn unplaced(&self) -> Arc<BTreeMap<ModelName, String>> {
         let mut known = self.unplaced.lock().unwrap_or_else(PoisonError::into_inner);
         match &*known {
-            Some((at, unplaced)) if at.elapsed() < UNPLACED => unplaced.clone(),
+            Some((at, unplaced)) if at.elapsed() < UNPLACED_TTL => unplaced.clone(),
             _ => {
                 let state = self.replica.known();
                 let outcome = plan(&state, &inventory(&self.sessions), wall_s());
@@ -274,7 +256,6 @@ impl Dispatcher {
             .collect()
     }
 
-    /// Candidates for a request.
     async fn worth_asking(
         &self,
         generation: &Generation,
@@ -331,10 +312,10 @@ impl Dispatcher {
     }
 }
 
-impl Places for Dispatcher {
-    type Place = NodeId;
+impl Targets for Dispatcher {
+    type Target = NodeId;
 
-    async fn place(
+    async fn select(
         &self,
         generation: &Generation,
         avoid: &[NodeId],
@@ -361,29 +342,38 @@ impl Places for Dispatcher {
             tracing::debug!(node = %route.node, reason = route.reason, request = %generation.request, "routed");
             // Counted before the node is asked, so that simultaneous requests spread.
             let in_flight = InFlight::new(connected.clone());
-            match pomona_dispatch::ask_node(&connected.session, route.node, chosen.clone(), GRANT).await {
-                Ok(promise) => {
+            match pomona_dispatch::ask_node(&connected.session, route.node, chosen.clone(), GRANT_TIMEOUT)
+                .await
+            {
+                Ok(granted) => {
                     self.affinity().note(&hashes, route.node, self.began.elapsed());
                     // The maker is the node that was asked, whatever it reports.
-                    let promise = promise.made_by(route.node).holding(in_flight);
-                    return Ok((route.node, promise));
+                    let granted = granted.made_by(route.node).holding(in_flight);
+                    return Ok((route.node, granted));
                 }
                 Err(failure) => {
-                    if is_last_word(&failure) {
+                    if fails_everywhere(&failure) {
                         return Err(failure);
                     }
-                    refusal = Some(refusal.map_or(failure.clone(), |before| hopeful(before, failure)));
+                    refusal = Some(refusal.map_or(failure.clone(), |before| soonest_retry(before, failure)));
                 }
             }
         }
         Err(refusal.unwrap_or_else(|| self.not_loaded_for(generation)))
     }
 
+    async fn expects_model(&self, generation: &Generation) -> bool {
+        // Reports lag behind: the model may just have been unloaded, or the node learns of its new target after this
+        // request.
+        self.expect_replica(&generation.model).await;
+        !self.planned(generation).is_empty()
+    }
+
     fn tries_others(_node: NodeId) -> bool {
         false
     }
 
-    async fn leaving(&self, node: NodeId, from: Rung) {
+    async fn sheds(&self, node: NodeId, from: Rung) {
         let mut state = self.replica.state();
         // Fails only when this coordinator ends.
         let _ = state.wait_for(|state| state.relief(node).rung >= from).await;
@@ -393,7 +383,7 @@ impl Places for Dispatcher {
         self.prefills().note(generation, accounting, self.began.elapsed());
     }
 
-    fn moves(&self) -> &Semaphore {
-        &self.moves
+    fn migrations(&self) -> &Semaphore {
+        &self.migrations
     }
 }

@@ -11,7 +11,7 @@ use pomona_common::{
     Seek, Slo, SloSet, TextRequest,
 };
 use pomona_decide::{Ask, EntryPlace, Here, entry};
-use pomona_dispatch::{GrantedStream, Places, Waiting, hopeful, is_last_word};
+use pomona_dispatch::{GrantedStream, Targets, Waiting, fails_everywhere, soonest_retry};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
@@ -22,11 +22,11 @@ use crate::store::Store;
 use crate::supervisor::Supervisor;
 
 /// Timeout of a coordinator, which asks up to three nodes first. Lost connections are noticed sooner.
-const GRANT: Duration = Duration::from_secs(16);
+const GRANT_TIMEOUT: Duration = Duration::from_secs(16);
 
 /// Time that other nodes have to start a request that would be late here, before it starts here anyway. Its delay is
 /// longer.
-const SOONER: Duration = Duration::from_millis(300);
+const FASTER_NODE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// See the module's documentation. Clones share it.
 #[derive(Clone)]
@@ -37,7 +37,7 @@ pub(crate) struct Entry {
     instructions: watch::Receiver<Instructions>,
     coordinators: Coordinators,
     keys: Keys,
-    moves: Arc<Semaphore>,
+    migrations: Arc<Semaphore>,
     waiting: Arc<Waiting>,
 }
 
@@ -56,7 +56,7 @@ impl Entry {
             instructions,
             coordinators,
             keys,
-            moves: pomona_dispatch::moves(),
+            migrations: pomona_dispatch::migration_permits(),
             waiting: Arc::default(),
         }
     }
@@ -68,16 +68,13 @@ impl Entry {
         text: Result<&TextRequest, &'static str>,
     ) -> Result<GenerationStream, Failure> {
         let list = self.list(generation.class);
-        let machines = || pomona_dispatch::generate(self.clone(), generation.clone());
         let clouds = text.map(|ask| || self.spill(ask));
-        self.waiting
-            .hold_or_spill((generation.class, &list), machines, clouds)
-            .await
+        self.waiting.generate(self, &generation, &list, clouds).await
     }
 
     /// Spills a request to a cloud; the coordinators know which clouds are allowed.
     async fn spill(&self, ask: &TextRequest) -> Result<GenerationStream, Failure> {
-        let (mut said, mut full): (Option<String>, Option<Failure>) = (None, None);
+        let (mut reason, mut full): (Option<String>, Option<Failure>) = (None, None);
         for coordinator in self.coordinators.reachable() {
             let Some(session) = self.coordinators.session(coordinator.number) else {
                 continue;
@@ -92,16 +89,16 @@ impl Entry {
                 answered @ (Ok(_) | Err(Failure::NoCloud { .. })) => return answered,
                 // Each coordinator counts only its own requests: another one may have capacity.
                 Err(failure @ Failure::Overloaded { .. }) => {
-                    full = Some(full.map_or(failure.clone(), |before| hopeful(before, failure)));
+                    full = Some(full.map_or(failure.clone(), |before| soonest_retry(before, failure)));
                     continue;
                 }
                 Err(other) => other.to_string(),
             };
             // Other coordinators may be configured differently.
-            said.get_or_insert(why);
+            reason.get_or_insert(why);
         }
         Err(full.unwrap_or_else(|| Failure::NoCloud {
-            detail: said.unwrap_or_else(|| "no coordinator that knows of clouds is in reach".to_owned()),
+            detail: reason.unwrap_or_else(|| "no coordinator that knows of clouds is in reach".to_owned()),
             asked: false,
         }))
     }
@@ -260,10 +257,10 @@ impl Entry {
     }
 }
 
-impl Places for Entry {
-    type Place = EntryPlace;
+impl Targets for Entry {
+    type Target = EntryPlace;
 
-    async fn place(
+    async fn select(
         &self,
         generation: &Generation,
         avoid: &[EntryPlace],
@@ -295,17 +292,21 @@ impl Places for Entry {
                             seek,
                             ..generation.clone()
                         };
-                        let patience = if is_try { SOONER } else { GRANT };
-                        pomona_dispatch::ask(&session, self.id, generation, patience).await
+                        let timeout = if is_try {
+                            FASTER_NODE_TIMEOUT
+                        } else {
+                            GRANT_TIMEOUT
+                        };
+                        pomona_dispatch::ask(&session, self.id, generation, timeout).await
                     }
                     None => continue,
                 },
             };
             match asked {
                 // No node is better than this one, which generates it or will.
-                Ok(promise) if seek == Seek::Better && promise.node == self.id => refused.push(seek),
-                Ok(promise) => return Ok((place, promise)),
-                Err(failure) if is_last_word(&failure) => return Err(failure),
+                Ok(granted) if seek == Seek::Better && granted.node == self.id => refused.push(seek),
+                Ok(granted) => return Ok((place, granted)),
+                Err(failure) if fails_everywhere(&failure) => return Err(failure),
                 Err(_) if is_try => refused.push(seek),
                 // Another target's refusal says more than the loss of a coordinator.
                 Err(Failure::NodeLost) => {}
@@ -314,7 +315,7 @@ impl Places for Entry {
                     if (is_full || seek == Seek::Better) && place != EntryPlace::Here {
                         refused.push(seek);
                     }
-                    refusal = Some(refusal.map_or(failure.clone(), |before| hopeful(before, failure)));
+                    refusal = Some(refusal.map_or(failure.clone(), |before| soonest_retry(before, failure)));
                 }
             }
         }
@@ -325,7 +326,7 @@ impl Places for Entry {
         matches!(place, EntryPlace::Coordinator(_))
     }
 
-    async fn leaving(&self, place: EntryPlace, from: Rung) {
+    async fn sheds(&self, place: EntryPlace, from: Rung) {
         match place {
             EntryPlace::Here => {
                 let mut instructions = self.instructions.clone();
@@ -352,8 +353,8 @@ impl Places for Entry {
         self.supervisor.note_answer(generation, accounting);
     }
 
-    fn moves(&self) -> &Semaphore {
-        &self.moves
+    fn migrations(&self) -> &Semaphore {
+        &self.migrations
     }
 }
 

@@ -17,8 +17,14 @@ const SHA256: &str = "b179c9523d0e6a0f98a330c7562b682750a6f8c8c15e5bc70ea3737281
 const HUB_NAME: &str = "mlx-community/SmolLM2-135M-Instruct";
 /// Real models of other families for tests: the requirements file with their parts, and the SHA-256 of the whole.
 const OTHER_FAMILIES: [(&str, &str); 2] = [
-    ("gemma", "a5fd3b62230aa5ec60212297dc9d20eaa70578ac519e00d93a17e44c087a6818"),
-    ("qwen", "1d9614638d18024d0fbb36575a15f1302a3adf044df10345688ec4f6e1c4ff32"),
+    (
+        "gemma",
+        "a5fd3b62230aa5ec60212297dc9d20eaa70578ac519e00d93a17e44c087a6818",
+    ),
+    (
+        "qwen",
+        "1d9614638d18024d0fbb36575a15f1302a3adf044df10345688ec4f6e1c4ff32",
+    ),
 ];
 
 /// Puts the default model into the store below `state` unless it is there.
@@ -53,7 +59,10 @@ pub(crate) fn gguf() -> anyhow::Result<PathBuf> {
 
 /// The checked GGUF files of Gemma 3 270M and Qwen2.5-Coder 0.5B.
 pub(crate) fn other_families() -> anyhow::Result<Vec<PathBuf>> {
-    OTHER_FAMILIES.into_iter().map(|(name, sha256)| join_parts(name, sha256)).collect()
+    OTHER_FAMILIES
+        .into_iter()
+        .map(|(name, sha256)| join_parts(name, sha256))
+        .collect()
 }
 
 fn join_parts(name: &str, sha256: &str) -> anyhow::Result<PathBuf> {

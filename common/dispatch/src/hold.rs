@@ -1,26 +1,17 @@
 //! Holds requests that find no free slot, for as long as the list of their class says. The endpoint that the client
 //! called does so: it retries the whole list, and notices at once when the client leaves.
 
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use pomona_api::GenerationStream;
-use pomona_common::{Class, Failure, Fallback, limits};
-use tokio::sync::Semaphore;
+use pomona_common::{Class, Failure, Fallback, Generation, limits};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-use crate::carry::is_last_word;
-
-/// First wait between two tries.
-const FIRST: Duration = Duration::from_millis(100);
-
-/// Longest wait between two tries: each carries the whole prompt, and batch is not urgent.
-const fn longest_pause(class: Class) -> Duration {
-    match class {
-        Class::Interactive | Class::Background => Duration::from_secs(1),
-        Class::Batch => Duration::from_secs(5),
-    }
-}
+use crate::failover::start;
+use crate::retry::{Refused, fails_everywhere, max_backoff, retry};
+use crate::targets::Targets;
 
 /// Slots for requests held at one endpoint, by class: batch must not crowd out the rest.
 #[derive(Debug)]
@@ -34,96 +25,125 @@ impl Default for Waiting {
 
 impl Waiting {
     /// Asks machines, then the clouds of the list if no machine answers, and retries while they are at capacity.
-    /// `clouds` asks the clouds, or says why none may be asked. Once they were sent the request, they are not asked
-    /// again: each time may cost money.
+    /// `clouds` asks the clouds, or says why none may be asked.
     ///
     /// # Errors
-    /// The machines' refusal, as [`hold`](Self::hold), and why no cloud answers either.
-    pub async fn hold_or_spill<M, C>(
+    /// The machines' last refusal with a retry time, else their only one, and why no cloud answers either.
+    pub async fn generate<C>(
+        &self,
+        targets: &impl Targets,
+        generation: &Generation,
+        list: &Fallback,
+        clouds: Result<impl Fn() -> C, &'static str>,
+    ) -> Result<GenerationStream, Failure>
+    where
+        C: Future<Output = Result<GenerationStream, Failure>>,
+    {
+        let began = Instant::now();
+        let machines = || start(targets, generation, began);
+        self.hold_or_spill((generation.class, list), machines, clouds)
+            .await
+    }
+
+    async fn hold_or_spill<M, C>(
         &self,
         (class, list): (Class, &Fallback),
         machines: impl Fn() -> M,
         clouds: Result<impl Fn() -> C, &'static str>,
     ) -> Result<GenerationStream, Failure>
     where
-        M: Future<Output = Result<GenerationStream, Failure>>,
+        M: Future<Output = Result<GenerationStream, Refused>>,
         C: Future<Output = Result<GenerationStream, Failure>>,
     {
-        // Why the clouds that were asked do not answer.
-        let done: OnceLock<String> = OnceLock::new();
-        let ask = || async {
+        // Clouds that got the request are not asked again: each time may cost money.
+        let cloud_refusal: OnceLock<String> = OnceLock::new();
+        let attempt = || async {
             let failure = match machines().await {
-                Err(failure) if failure.may_spill() && list.clouds().next().is_some() => failure,
+                Err(Refused::Final(failure)) if failure.may_spill() && list.clouds().next().is_some() => {
+                    failure
+                }
                 answered => return answered,
             };
-            let why = match (&clouds, done.get()) {
+            let why = match (&clouds, cloud_refusal.get()) {
                 (Err(why), _) => (*why).to_owned(),
                 (Ok(_), Some(why)) => why.clone(),
                 (Ok(clouds), None) => match clouds().await {
                     Err(Failure::NoCloud { detail, asked }) => {
                         if asked {
-                            let _ = done.set(detail.clone());
+                            let _ = cloud_refusal.set(detail.clone());
                         }
                         detail
                     }
                     Err(Failure::Overloaded {
                         detail,
                         retry_after_s,
-                    }) => return Err(failure.and_full_clouds(&detail, retry_after_s)),
-                    answered => return answered,
+                    }) => {
+                        return Err(Refused::Final(failure.and_full_clouds(&detail, retry_after_s)));
+                    }
+                    answered => return answered.map_err(Refused::Final),
                 },
             };
-            Err(failure.and_no_cloud(&why))
+            Err(Refused::Final(failure.and_no_cloud(&why)))
         };
-        self.hold(class, list.hold(), ask).await
+        self.hold(class, list.hold(), attempt).await
     }
 
     /// Retries while all targets are at capacity, for at most `hold`.
-    ///
-    /// # Errors
-    /// The last refusal with a retry time, else the only one.
-    pub async fn hold<F>(
+    async fn hold<F>(
         &self,
         class: Class,
         hold: Duration,
-        ask: impl Fn() -> F,
+        attempt: impl Fn() -> F,
     ) -> Result<GenerationStream, Failure>
     where
-        F: Future<Output = Result<GenerationStream, Failure>>,
+        F: Future<Output = Result<GenerationStream, Refused>>,
     {
-        let ends = Instant::now() + hold;
-        let (mut permit, mut pause) = (None, FIRST);
-        let mut full: Option<Failure> = None;
-        loop {
-            let failure = match ask().await {
-                Ok(stream) => return Ok(stream),
-                Err(failure) if is_last_word(&failure) => return Err(failure),
-                Err(failure) => failure,
-            };
-            let told = match (failure, full.take()) {
-                (failure @ Failure::Overloaded { .. }, _) | (failure, None) => failure,
-                // Such as a coordinator that restarts: that passes as well.
-                (_, Some(full)) => full,
-            };
-            let left = ends.saturating_duration_since(Instant::now());
-            if !matches!(told, Failure::Overloaded { .. }) || left.is_zero() {
-                return Err(told);
-            }
-            if permit.is_none() {
-                let Ok(one) = self.0[class.index()].try_acquire() else {
-                    return Err(told);
-                };
-                permit = Some(one);
-            }
-            full = Some(told);
-            tokio::time::sleep(pause.min(left)).await;
-            pause = (pause * 2).min(longest_pause(class));
+        let held = Mutex::new(Held {
+            slots: &self.0[class.index()],
+            deadline: Instant::now() + hold,
+            permit: None,
+            overloaded: None,
+        });
+        let attempt = || async {
+            let outcome = attempt().await;
+            outcome.map_err(|refused| {
+                held.lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .on_refusal(refused)
+            })
+        };
+        retry(max_backoff(class), attempt).await
+    }
+}
+
+/// State of one request between its attempts.
+struct Held<'a> {
+    slots: &'a Semaphore,
+    deadline: Instant,
+    permit: Option<SemaphorePermit<'a>>,
+    /// The last refusal for lack of capacity.
+    overloaded: Option<Failure>,
+}
+
+impl Held<'_> {
+    fn on_refusal(&mut self, refused: Refused) -> Refused {
+        let overloaded = match (refused, &self.overloaded) {
+            (Refused::Final(failure @ Failure::Overloaded { .. }), _) => failure,
+            // Such as a coordinator that restarts: that passes as well.
+            (Refused::Final(failure), Some(earlier)) if !fails_everywhere(&failure) => earlier.clone(),
+            (refused, _) => return refused,
+        };
+        self.permit = self.permit.take().or_else(|| self.slots.try_acquire().ok());
+        if self.permit.is_none() {
+            return Refused::Final(overloaded);
         }
+        self.overloaded = Some(overloaded.clone());
+        Refused::until(overloaded, self.deadline)
     }
 }
 
 /// Returns the refusal with the sooner retry time; one without a time comes last.
-pub fn hopeful(before: Failure, now: Failure) -> Failure {
+pub fn soonest_retry(before: Failure, now: Failure) -> Failure {
     let wait = |failure: &Failure| match failure {
         Failure::Overloaded { retry_after_s, .. } => *retry_after_s,
         _ => u32::MAX,
@@ -152,7 +172,7 @@ mod tests {
             let began = Instant::now();
             let ask = || async {
                 asked.set(asked.get() + 1);
-                Err(full(7))
+                Err(Refused::Final(full(7)))
             };
             let outcome = waiting.hold(class, hold, ask).await;
             assert_eq!(outcome.err(), Some(full(7)));
@@ -163,7 +183,9 @@ mod tests {
         let began = Instant::now();
         for (hold, failure) in [(hold, Failure::NodeLost), (Duration::ZERO, full(1))] {
             let outcome = waiting
-                .hold(Class::Batch, hold, || async { Err(failure.clone()) })
+                .hold(Class::Batch, hold, || async {
+                    Err(Refused::Final(failure.clone()))
+                })
                 .await;
             assert_eq!(outcome.err(), Some(failure));
         }
@@ -172,11 +194,11 @@ mod tests {
         let asked = Cell::new(0);
         let ask = || async {
             asked.set(asked.get() + 1);
-            Err(if asked.get() == 1 {
+            Err(Refused::Final(if asked.get() == 1 {
                 full(7)
             } else {
                 Failure::NodeLost
-            })
+            }))
         };
         let outcome = waiting.hold(Class::Batch, hold, ask).await;
         assert_eq!((outcome.err(), began.elapsed()), (Some(full(7)), hold));
@@ -201,7 +223,7 @@ mod tests {
                 count.set(count.get() + 1);
                 Err(no_cloud(asked))
             };
-            let machines = || async { Err(full(7)) };
+            let machines = || async { Err(Refused::Final(full(7))) };
             let outcome = waiting
                 .hold_or_spill((Class::Batch, &list), machines, Ok(cloud))
                 .await;
@@ -241,7 +263,7 @@ mod tests {
             (full(30), 12),
             (full(7), 7),
         ] {
-            let machines = || async { Err(machines.clone()) };
+            let machines = || async { Err(Refused::Final(machines.clone())) };
             let outcome = waiting
                 .hold_or_spill((Class::Batch, &list), machines, Ok(cloud))
                 .await;
@@ -266,7 +288,9 @@ mod tests {
         assert!(all.is_ok());
         let (began, hold) = (Instant::now(), Duration::from_secs(3));
         for (class, held) in [(Class::Batch, Duration::ZERO), (Class::Interactive, hold)] {
-            let outcome = waiting.hold(class, hold, || async { Err(full(1)) }).await;
+            let outcome = waiting
+                .hold(class, hold, || async { Err(Refused::Final(full(1))) })
+                .await;
             assert!(outcome.is_err());
             assert_eq!(began.elapsed(), held, "{class}");
         }
@@ -274,12 +298,12 @@ mod tests {
 
     #[test]
     fn the_soonest_time_is_told() {
-        assert_eq!(hopeful(full(60), full(5)), full(5));
-        assert_eq!(hopeful(full(5), full(60)), full(5));
-        assert_eq!(hopeful(full(5), Failure::NodeLost), full(5));
-        assert_eq!(hopeful(Failure::NodeLost, full(5)), full(5));
+        assert_eq!(soonest_retry(full(60), full(5)), full(5));
+        assert_eq!(soonest_retry(full(5), full(60)), full(5));
+        assert_eq!(soonest_retry(full(5), Failure::NodeLost), full(5));
+        assert_eq!(soonest_retry(Failure::NodeLost, full(5)), full(5));
         assert_eq!(
-            hopeful(Failure::NodeLost, Failure::EngineLost),
+            soonest_retry(Failure::NodeLost, Failure::EngineLost),
             Failure::EngineLost
         );
     }

@@ -1,5 +1,5 @@
 //! Requests answers from peers, keeps them going when a peer is lost, and serves answers to peers. The shell around
-//! `pomona_decide`'s `Relay` that coordinators and nodes share; each decides the order of its targets ([`Places`]).
+//! `pomona_decide`'s `Relay` that coordinators and nodes share; each decides the order of its targets ([`Targets`]).
 //!
 //! `Relay` decides how an answer survives the loss of a target. It keeps what was emitted; another target continues
 //! at the next position, or the same one when it is back within twelve seconds. Repeated tokens are dropped, and a
@@ -12,14 +12,18 @@
 //! - Clouds and servers of other programs get text instead of token ids. No other target can continue their answers.
 #![forbid(unsafe_code)]
 
-mod carry;
+mod failover;
 mod granted_stream;
 mod hold;
+mod retry;
 mod serve;
 mod spill;
+mod targets;
 
-pub use carry::{Places, generate, is_last_word, moves};
+pub use failover::generate;
 pub use granted_stream::{GrantedStream, ask, ask_node, fetch_text};
-pub use hold::{Waiting, hopeful};
+pub use hold::{Waiting, soonest_retry};
+pub use retry::fails_everywhere;
 pub use serve::{send_last, serve};
 pub use spill::{SPILL, ask_cloud};
+pub use targets::{Targets, migration_permits};

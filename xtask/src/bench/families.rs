@@ -15,17 +15,36 @@ use crate::{model, python};
 
 /// Folders of `node/engine/tests/tiny`, one for each architecture.
 const TINY: [&str; 14] = [
-    "qwen2", "qwen3", "qwen3_moe", "qwen3_5", "qwen3_5_moe_q4", "qwen3_next_q4", "gemma3", "gemma4_q4", "gemma4_moe_q4",
-    "gpt_oss_mxfp4", "glm4_moe_q4", "minimax_q4", "ministral3_q4", "lfm2_q4",
+    "qwen2",
+    "qwen3",
+    "qwen3_moe",
+    "qwen3_5",
+    "qwen3_5_moe_q4",
+    "qwen3_next_q4",
+    "gemma3",
+    "gemma4_q4",
+    "gemma4_moe_q4",
+    "gpt_oss_mxfp4",
+    "glm4_moe_q4",
+    "minimax_q4",
+    "ministral3_q4",
+    "lfm2_q4",
 ];
 const STREAMS: [usize; 2] = [1, 8];
 
 pub(super) fn families(programs: &Path, rounds: usize) -> anyhow::Result<(Value, Value)> {
     let packages = python::oracle()?;
-    let tiny = TINY.map(|name| (format!("tiny {name}"), crate::root().join("node/engine/tests/tiny").join(name)));
+    let tiny = TINY.map(|name| {
+        (
+            format!("tiny {name}"),
+            crate::root().join("node/engine/tests/tiny").join(name),
+        )
+    });
     // Random weights would end answers at any time; token 0 is their end.
     let tiny = tiny.map(|model| (model, 256, json!({ "logit_bias": { "0": -100 } })));
-    let real = import_real(programs)?.into_iter().map(|model| (model, 32, json!({})));
+    let real = import_real(programs)?
+        .into_iter()
+        .map(|model| (model, 32, json!({})));
     let (mut figures, mut raw) = (json!({}), json!({}));
     for ((name, source), tokens, extra) in tiny.into_iter().chain(real) {
         let rivals = start(programs, &packages, &source)?;
@@ -34,10 +53,15 @@ pub(super) fn families(programs: &Path, rounds: usize) -> anyhow::Result<(Value,
             for _ in 0..rounds {
                 for (server, samples) in [(&rivals.ours, &mut ours), (&rivals.theirs, &mut theirs)] {
                     let measured = closed_loop_with(server, streams, streams, tokens, &extra);
-                    samples.push(measured.with_context(|| format!("{name} at {}", server.base))?.tok_s);
+                    samples.push(
+                        measured
+                            .with_context(|| format!("{name} at {}", server.base))?
+                            .tok_s,
+                    );
                 }
             }
-            figures[&name][format!("tok_s_{streams}: times as fast")] = json!(quantile(&ours, 0.5) / quantile(&theirs, 0.5));
+            figures[&name][format!("tok_s_{streams}: times as fast")] =
+                json!(quantile(&ours, 0.5) / quantile(&theirs, 0.5));
             raw[&name][format!("tok_s_{streams}")] = json!({ "pomona": ours, "mlx_lm": theirs });
         }
         println!("{name}: {}", figures[&name]);
@@ -51,7 +75,8 @@ fn import_real(programs: &Path) -> anyhow::Result<Vec<(String, PathBuf)>> {
     let import = |file: PathBuf| {
         let name = file.file_stem().unwrap_or_default().to_string_lossy();
         let mut pull = Command::new(programs.join("pomona"));
-        pull.env("POMONA_STATE", &state).args(["model", "pull", "--name", &name]);
+        pull.env("POMONA_STATE", &state)
+            .args(["model", "pull", "--name", &name]);
         run("model pull", pull.arg(&file))?;
         Ok((format!("real {name}"), state.join("node/models").join(&*name)))
     };
@@ -61,7 +86,10 @@ fn import_real(programs: &Path) -> anyhow::Result<Vec<(String, PathBuf)>> {
 fn start(programs: &Path, packages: &Path, source: &Path) -> anyhow::Result<Rivals> {
     let work = work_folder("families")?;
     let (servable, weights) = (work.join("servable"), work.join("f32"));
-    for (script, from, to) in [("servable.py", source, &servable), ("dequantize.py", &servable, &weights)] {
+    for (script, from, to) in [
+        ("servable.py", source, &servable),
+        ("dequantize.py", &servable, &weights),
+    ] {
         let path = crate::root().join("xtask/mlx").join(script);
         run(script, python::python(packages).arg(path).args([from, to]))?;
     }

@@ -1,0 +1,57 @@
+//! The interface between dispatch and the machines that an ingress can ask.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use pomona_common::{Accounting, Failure, Generation, Rung};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use crate::granted_stream::GrantedStream;
+
+/// Migrated prompts are prefilled again, and many at a time would slow other requests.
+const CONCURRENT_MIGRATIONS: usize = 4;
+
+pub trait Targets: Clone + Send + Sync + 'static {
+    type Target: Copy + Eq + Debug + Send + Sync;
+
+    /// Asks targets that `seek` allows until one grants the answer; those in `avoid` last.
+    fn select(
+        &self,
+        generation: &Generation,
+        avoid: &[Self::Target],
+    ) -> impl Future<Output = Result<(Self::Target, GrantedStream), Failure>> + Send;
+
+    /// Whether a model that no target has loaded is about to be.
+    fn expects_model(&self, _generation: &Generation) -> impl Future<Output = bool> + Send {
+        std::future::ready(false)
+    }
+
+    /// Whether a target tries others itself before it fails an answer.
+    fn tries_others(target: Self::Target) -> bool;
+
+    /// Waits until a target sheds batch work at this level or above. Cancel-safe.
+    fn sheds(&self, target: Self::Target, from: Rung) -> impl Future<Output = ()> + Send;
+
+    /// Waits until the first token of an interactive or background answer is late at its target, and would come sooner
+    /// at another one. Cancel-safe.
+    fn comes_late(
+        &self,
+        _target: Self::Target,
+        _generation: &Generation,
+        _asked: Instant,
+    ) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+
+    /// Notes an answer that finished, and that one machine generated from the first token on.
+    fn ended(&self, _generation: &Generation, _accounting: &Accounting) {}
+
+    /// The [`migration_permits`] of this process.
+    fn migrations(&self) -> &Semaphore;
+}
+
+/// Permits for batch answers that look for a better target at once.
+pub fn migration_permits() -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(CONCURRENT_MIGRATIONS))
+}
