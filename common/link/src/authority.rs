@@ -12,10 +12,10 @@ use rcgen::{
 use ring::hkdf::{HKDF_SHA256, Salt};
 use time::{Duration, OffsetDateTime};
 
-use crate::LinkError;
+use crate::error::{LinkError, certificate_error};
 use crate::files::{file_error, write_private};
 use crate::identity::{Identity, Role};
-use crate::join::Point;
+use crate::public_key::Point;
 use crate::session::Session;
 use crate::tls;
 use crate::token::sha256;
@@ -191,10 +191,6 @@ fn parameters(cluster: ClusterId) -> CertificateParams {
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params
-}
-
-pub(crate) fn certificate_error(error: rcgen::Error) -> LinkError {
-    LinkError::Certificate(error.to_string())
 }
 
 #[cfg(test)]

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use pomona_common::ClusterId;
 
-use crate::LinkError;
 use crate::authority::Authority;
+use crate::error::LinkError;
 use crate::files::{file_error, read_addresses, sync_folder, write_addresses, write_private};
 
 /// Credentials that a coordinator receives when it joins.

@@ -5,7 +5,7 @@ use pomona_common::TokenVerifier;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
 
-use crate::LinkError;
+use crate::error::LinkError;
 
 const LABEL: &[u8] = b"pomona authority key 1";
 

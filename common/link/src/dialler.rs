@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use crate::LinkError;
-use crate::endpoint::{Purpose, any_port_toward, client_socket, open};
+use crate::dial::{any_port_toward, client_socket, open};
+use crate::error::LinkError;
 use crate::identity::Identity;
+use crate::purpose::Purpose;
 use crate::session::Session;
 
 /// Failed dials in a row after which another port is used: a router may have lost its mapping of the present one. Open

@@ -3,110 +3,18 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
-use pomona_common::{NodeId, control, limits};
+use pomona_common::limits;
 use quinn::VarInt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::identity::{Identity, Role};
+use crate::dial::{client_socket, open};
+use crate::error::LinkError;
+use crate::identity::Identity;
 use crate::join::Joining;
+use crate::purpose::Purpose;
 use crate::renew::Renewing;
 use crate::session::Session;
-use crate::{LinkError, farewell, tls};
-
-/// What a connection is for: each kind has its own, so that bulk never shares a flow-control
-/// window with a token stream.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
-    /// Control messages and token streams of a node.
-    Control,
-    /// Raft between coordinators.
-    Raft,
-    /// A machine without certificate that holds a token.
-    Join,
-    /// A node with an expired certificate.
-    Renew,
-    /// Weights from one node to another.
-    Weights,
-    /// Weights that a node asks a coordinator for, because it reaches no node that has them.
-    Relay,
-    /// Weights that a node gives through a coordinator, which asks for them.
-    Give,
-}
-
-impl Purpose {
-    pub(crate) const ALL: [Purpose; 7] = [
-        Purpose::Control,
-        Purpose::Raft,
-        Purpose::Join,
-        Purpose::Renew,
-        Purpose::Weights,
-        Purpose::Relay,
-        Purpose::Give,
-    ];
-
-    /// Purposes that a server of this role accepts.
-    fn of_server(role: Role) -> &'static [Purpose] {
-        match role {
-            Role::Coordinator(_) => &[
-                Purpose::Control,
-                Purpose::Raft,
-                Purpose::Join,
-                Purpose::Renew,
-                Purpose::Relay,
-                Purpose::Give,
-            ],
-            Role::Node(_) => &[Purpose::Weights],
-        }
-    }
-
-    const fn name(self) -> &'static str {
-        match self {
-            Purpose::Control => "pomona-control",
-            Purpose::Raft => "pomona-raft",
-            Purpose::Join => "pomona-join",
-            Purpose::Renew => "pomona-renew",
-            Purpose::Weights => "pomona-weights",
-            Purpose::Relay => "pomona-relay",
-            Purpose::Give => "pomona-give",
-        }
-    }
-
-    /// Newest protocol version supported here; all earlier ones are supported as well.
-    const fn newest(self) -> u16 {
-        match self {
-            Purpose::Control => control::PROTOCOL,
-            // Raft's messages carry their own version; this one tells what a coordinator reads.
-            Purpose::Raft => pomona_wire::stored::VERSION as u16,
-            Purpose::Join | Purpose::Renew | Purpose::Weights | Purpose::Relay | Purpose::Give => 1,
-        }
-    }
-
-    /// The names of the protocol in the handshake (ALPN), the newest version first: both ends then
-    /// speak the newest that both know, and a cluster is updated one machine after the other.
-    pub(crate) fn protocols(self, newest: u16) -> Vec<Vec<u8>> {
-        let versions = (1..=self.newest().min(newest)).rev();
-        versions
-            .map(|version| format!("{}/{version}", self.name()).into_bytes())
-            .collect()
-    }
-
-    fn of_protocol(protocol: &[u8]) -> Option<(Self, u16)> {
-        let (name, version) = std::str::from_utf8(protocol).ok()?.split_once('/')?;
-        let purpose = Self::ALL.into_iter().find(|purpose| purpose.name() == name)?;
-        Some((purpose, version.parse().ok()?))
-    }
-
-    /// Whether clients of this role are allowed; members do not join.
-    fn admits(self, role: Role) -> bool {
-        matches!(
-            (self, role),
-            (
-                Purpose::Control | Purpose::Weights | Purpose::Relay | Purpose::Give,
-                Role::Node(_)
-            ) | (Purpose::Raft, Role::Coordinator(_))
-        )
-    }
-}
+use crate::{farewell, tls};
 
 pub struct Endpoint {
     inner: quinn::Endpoint,
@@ -233,71 +141,6 @@ impl Endpoint {
     }
 }
 
-/// A port that only dials.
-pub(crate) fn client_socket(address: SocketAddr) -> Result<quinn::Endpoint, LinkError> {
-    quinn::Endpoint::client(address).map_err(|source| LinkError::Bind { address, source })
-}
-
-/// Opens a session from a socket, speaking no newer version of a protocol than the one beside the identity.
-pub(crate) async fn open(
-    socket: &quinn::Endpoint,
-    (identity, newest): (&Identity, u16),
-    address: SocketAddr,
-    purpose: Purpose,
-) -> Result<Session, LinkError> {
-    let failed = |reason: String| LinkError::Connect { address, reason };
-    let config = tls::client_config(identity, purpose.protocols(newest))?;
-    let of_a_node = purpose == Purpose::Weights;
-    // Server names tell the kind of process, not which one.
-    let kind = if of_a_node {
-        Role::Node(NodeId::from_bits(0))
-    } else {
-        Role::Coordinator(0)
-    };
-    let name = kind.server_name(identity.cluster());
-    let connection = connect(socket, config, address, &name).await?;
-    let peer = tls::peer(&connection, identity.cluster())?;
-    let (_, version) = agreed(&connection).ok_or_else(|| failed("no protocol in common".into()))?;
-    if peer.role.node().is_some() == of_a_node {
-        Ok(Session::new(connection, peer, purpose, version))
-    } else {
-        Err(failed(format!("{} answered, which is the wrong kind", peer.role)))
-    }
-}
-
-/// What a connection is for, and the version of the protocol that both ends know.
-fn agreed(connection: &quinn::Connection) -> Option<(Purpose, u16)> {
-    Purpose::of_protocol(&tls::protocol(connection)?)
-}
-
-/// Dials, within the time that a handshake may take.
-pub(crate) async fn connect(
-    endpoint: &quinn::Endpoint,
-    config: quinn::ClientConfig,
-    address: SocketAddr,
-    server_name: &str,
-) -> Result<quinn::Connection, LinkError> {
-    let failed = |reason: String| LinkError::Connect { address, reason };
-    let connecting = endpoint
-        .connect_with(config, address, server_name)
-        .map_err(|error| match error {
-            quinn::ConnectError::EndpointStopping => LinkError::SocketLost,
-            error => failed(error.to_string()),
-        })?;
-    tokio::time::timeout(limits::QUIC_HANDSHAKE_TIMEOUT, connecting)
-        .await
-        .map_err(|_| failed("no answer".to_owned()))?
-        .map_err(|error| failed(error.to_string()))
-}
-
-/// Any free port on any interface, for an address of this family.
-pub fn any_port_toward(address: SocketAddr) -> SocketAddr {
-    match address {
-        SocketAddr::V4(_) => ([0, 0, 0, 0], 0).into(),
-        SocketAddr::V6(_) => ([0u16; 8], 0).into(),
-    }
-}
-
 pub enum Accepted {
     /// A member of the cluster, for a purpose that its role admits.
     Session(Session),
@@ -334,7 +177,7 @@ impl Incoming {
             farewell::close(connection, 1, b"identity");
             failed(why)
         };
-        let agreed = agreed(&connection);
+        let agreed = tls::negotiated(&connection);
         let purpose = agreed.map(|(purpose, _)| purpose);
         if let Some(Purpose::Join | Purpose::Renew) = purpose {
             // Members have no need to join, and a certificate would mean nothing here.

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use crate::LinkError;
+use crate::error::LinkError;
 
 /// Addresses from a file, one a line; none when there is no file.
 ///

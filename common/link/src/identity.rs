@@ -5,8 +5,7 @@ use std::fmt;
 use pomona_common::{ClusterId, KeyPrint, NodeId};
 use rcgen::{KeyPair, PublicKeyData};
 
-use crate::authority::certificate_error;
-use crate::{LinkError, tls};
+use crate::error::{LinkError, certificate_error};
 
 /// Role of a process in the cluster; its certificate names it, and both ends check it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -106,11 +105,6 @@ impl Identity {
             certificate_pem,
             ..self
         }
-    }
-
-    /// Whether its certificate is valid now: an expired one opens no session.
-    pub fn is_current(&self) -> bool {
-        tls::is_current(self)
     }
 }
 

@@ -16,14 +16,17 @@ use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
-use crate::authority::{Authority, certificate_error};
+use crate::authority::Authority;
 use crate::coordinator_credentials::CoordinatorCredentials;
-use crate::endpoint::Purpose;
+use crate::error::{LinkError, certificate_error};
 use crate::files::{file_error, write_private};
 use crate::membership::Membership;
-use crate::token::{JoinToken, sha256};
+use crate::public_key::key_print;
+pub use crate::public_key::print_of;
+use crate::purpose::Purpose;
+use crate::token::JoinToken;
 use crate::unauthenticated::{EXCHANGE, UnauthenticatedExchange, Visitor, exporter};
-use crate::{LinkError, custody, tls};
+use crate::{custody, tls};
 
 /// Exporter label: what binds a proof to one TLS session.
 const EXPORTER: &[u8] = b"EXPORTER-pomona-join-1";
@@ -277,30 +280,6 @@ impl ServerCertVerifier for PinnedAuthority {
             .signature_verification_algorithms
             .supported_schemes()
     }
-}
-
-/// The print of a certificate's key; `None` when it does not parse.
-pub(crate) fn key_print(certificate: &CertificateDer<'_>) -> Option<KeyPrint> {
-    let parsed = webpki::EndEntityCert::try_from(certificate).ok()?;
-    Some(KeyPrint(sha256(&parsed.subject_public_key_info())))
-}
-
-/// A public key as it comes in a [`JoinRequest`].
-pub(crate) struct Point<'a>(pub(crate) &'a [u8]);
-
-impl PublicKeyData for Point<'_> {
-    fn der_bytes(&self) -> &[u8] {
-        self.0
-    }
-
-    fn algorithm(&self) -> &'static rcgen::SignatureAlgorithm {
-        &rcgen::PKCS_ECDSA_P256_SHA256
-    }
-}
-
-/// The print of a key as it comes in a [`JoinRequest`].
-pub fn print_of(public_key: &[u8]) -> KeyPrint {
-    KeyPrint(sha256(&Point(public_key).subject_public_key_info()))
 }
 
 /// Checks that a token is for this cluster before anything is sent.

@@ -5,9 +5,12 @@ use std::sync::Arc;
 
 use pomona_common::{ClusterId, NodeId};
 
+use crate::authority::Authority;
+use crate::endpoint::{Accepted, Endpoint};
 use crate::identity::{Identity, Role};
 use crate::join::PinnedAuthority;
-use crate::{Accepted, Authority, Endpoint, Purpose, tls};
+use crate::purpose::Purpose;
+use crate::tls;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Client {

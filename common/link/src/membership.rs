@@ -4,7 +4,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use crate::LinkError;
+use crate::error::LinkError;
 use crate::files::{file_error, read_addresses, sync_folder, write_addresses, write_private};
 use crate::identity::{Identity, Role};
 use pomona_common::{ClusterId, NodeId};

@@ -7,9 +7,12 @@ use std::time::{Duration, Instant};
 use pomona_common::{ClusterId, NodeId};
 use tokio::net::UdpSocket;
 
+use crate::authority::Authority;
+use crate::endpoint::{Accepted, Endpoint};
+use crate::error::LinkError;
 use crate::identity::Role;
 use crate::matrix::loopback;
-use crate::{Accepted, Authority, Endpoint, LinkError, Purpose};
+use crate::purpose::Purpose;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Direction {

@@ -9,12 +9,12 @@ use pomona_common::{KeyPrint, NodeId};
 use rcgen::{KeyPair, PublicKeyData, SigningKey};
 use ring::signature;
 
-use crate::authority::certificate_error;
-use crate::endpoint::Purpose;
+use crate::error::{LinkError, certificate_error};
 use crate::identity::{Identity, Role};
-use crate::join::print_of;
+use crate::public_key::print_of;
+use crate::purpose::Purpose;
+use crate::tls;
 use crate::unauthenticated::{EXCHANGE, UnauthenticatedExchange, Visitor, exporter};
-use crate::{LinkError, tls};
 
 /// Exporter label: what binds a signature to one TLS session.
 const EXPORTER: &[u8] = b"EXPORTER-pomona-renew-1";

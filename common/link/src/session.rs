@@ -8,10 +8,11 @@ use pomona_wire::{Message, WireError};
 use quinn::VarInt;
 use tokio::task::JoinSet;
 
-use crate::endpoint::Purpose;
+use crate::error::LinkError;
+use crate::farewell;
 use crate::identity::Peer;
 use crate::pace::Pace;
-use crate::{LinkError, farewell};
+use crate::purpose::Purpose;
 
 /// Opening a stream waits at most this long for the peer to allow one more.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);

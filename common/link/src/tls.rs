@@ -17,10 +17,11 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
 use pomona_common::{ClusterId, KeyPrint, Line, limits};
 
-use crate::LinkError;
+use crate::error::LinkError;
 use crate::farewell::Windows;
 use crate::identity::{Identity, Peer, Role};
-use crate::join::key_print;
+use crate::public_key::key_print;
+use crate::purpose::Purpose;
 
 /// Half the lifetime of a node's certificate.
 const EXPIRY_STEP: Duration = Duration::from_secs(12 * 3600);
@@ -148,9 +149,11 @@ pub(crate) fn shows_current(connection: &quinn::Connection, authority_pem: &str)
     leaf.is_some_and(|leaf| is_good_at(leaf, authority_pem, WallClock::now()))
 }
 
-/// Whether a certificate has not run out.
-pub(crate) fn is_current(identity: &Identity) -> bool {
-    expired_peer(&identity.certificate_pem, identity, Duration::ZERO).is_ok()
+impl Identity {
+    /// Whether its certificate is valid now: an expired one opens no session.
+    pub fn is_current(&self) -> bool {
+        expired_peer(&self.certificate_pem, self, Duration::ZERO).is_ok()
+    }
 }
 
 /// For a machine without certificate: `verifier` checks the server's.
@@ -205,10 +208,10 @@ fn peer_chain(connection: &quinn::Connection) -> Option<Vec<CertificateDer<'stat
         .map(|chain| *chain)
 }
 
-/// The protocol that was agreed on.
-pub(crate) fn protocol(connection: &quinn::Connection) -> Option<Vec<u8>> {
+/// The purpose and protocol version that the handshake agreed on.
+pub(crate) fn negotiated(connection: &quinn::Connection) -> Option<(Purpose, u16)> {
     let data = connection.handshake_data()?.downcast::<HandshakeData>().ok()?;
-    data.protocol.clone()
+    Purpose::of_protocol(data.protocol.as_deref()?)
 }
 
 /// A connection's other end. Its certificate was verified by rustls; here its name is read and

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use pomona_common::{ClusterId, KeyPrint, TokenId, TokenVerifier};
 use ring::digest::{SHA256, digest};
 
-use crate::LinkError;
+use crate::error::LinkError;
 
 /// First characters of every token; the number is its version.
 const PREFIX: &str = "pomona-join-1-";

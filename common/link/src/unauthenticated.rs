@@ -6,10 +6,11 @@ use std::time::Duration;
 use pomona_common::{ClusterId, limits};
 use pomona_wire::Message;
 
-use crate::endpoint::{any_port_toward, client_socket, connect};
+use crate::dial::{any_port_toward, client_socket, connect};
+use crate::error::LinkError;
+use crate::farewell;
 use crate::identity::Role;
 use crate::session::{FrameReceiver, FrameSender, closed};
-use crate::{LinkError, farewell};
 
 /// The whole exchange takes at most this long.
 pub(crate) const EXCHANGE: Duration = Duration::from_secs(10);

@@ -1,0 +1,71 @@
+//! Opens outgoing connections and sessions.
+
+use std::net::SocketAddr;
+
+use pomona_common::{NodeId, limits};
+
+use crate::error::LinkError;
+use crate::identity::{Identity, Role};
+use crate::purpose::Purpose;
+use crate::session::Session;
+use crate::tls;
+
+/// A port that only dials.
+pub(crate) fn client_socket(address: SocketAddr) -> Result<quinn::Endpoint, LinkError> {
+    quinn::Endpoint::client(address).map_err(|source| LinkError::Bind { address, source })
+}
+
+/// Opens a session from a socket, speaking no newer version of a protocol than the one beside the identity.
+pub(crate) async fn open(
+    socket: &quinn::Endpoint,
+    (identity, newest): (&Identity, u16),
+    address: SocketAddr,
+    purpose: Purpose,
+) -> Result<Session, LinkError> {
+    let failed = |reason: String| LinkError::Connect { address, reason };
+    let config = tls::client_config(identity, purpose.protocols(newest))?;
+    let of_a_node = purpose == Purpose::Weights;
+    // Server names tell the kind of process, not which one.
+    let kind = if of_a_node {
+        Role::Node(NodeId::from_bits(0))
+    } else {
+        Role::Coordinator(0)
+    };
+    let name = kind.server_name(identity.cluster());
+    let connection = connect(socket, config, address, &name).await?;
+    let peer = tls::peer(&connection, identity.cluster())?;
+    let (_, version) = tls::negotiated(&connection).ok_or_else(|| failed("no protocol in common".into()))?;
+    if peer.role.node().is_some() == of_a_node {
+        Ok(Session::new(connection, peer, purpose, version))
+    } else {
+        Err(failed(format!("{} answered, which is the wrong kind", peer.role)))
+    }
+}
+
+/// Dials, within the time that a handshake may take.
+pub(crate) async fn connect(
+    endpoint: &quinn::Endpoint,
+    config: quinn::ClientConfig,
+    address: SocketAddr,
+    server_name: &str,
+) -> Result<quinn::Connection, LinkError> {
+    let failed = |reason: String| LinkError::Connect { address, reason };
+    let connecting = endpoint
+        .connect_with(config, address, server_name)
+        .map_err(|error| match error {
+            quinn::ConnectError::EndpointStopping => LinkError::SocketLost,
+            error => failed(error.to_string()),
+        })?;
+    tokio::time::timeout(limits::QUIC_HANDSHAKE_TIMEOUT, connecting)
+        .await
+        .map_err(|_| failed("no answer".to_owned()))?
+        .map_err(|error| failed(error.to_string()))
+}
+
+/// Any free port on any interface, for an address of this family.
+pub fn any_port_toward(address: SocketAddr) -> SocketAddr {
+    match address {
+        SocketAddr::V4(_) => ([0, 0, 0, 0], 0).into(),
+        SocketAddr::V6(_) => ([0u16; 8], 0).into(),
+    }
+}

@@ -1,0 +1,52 @@
+//! Errors of certificates, sessions and streams.
+
+use std::path::PathBuf;
+
+#[derive(Debug, thiserror::Error)]
+pub enum LinkError {
+    /// A key or certificate file cannot be used.
+    #[error("cannot use {path}")]
+    File {
+        path: PathBuf,
+        #[source]
+        source: std::io::Error,
+    },
+    /// A key or certificate is not what it should be.
+    #[error("certificate trouble: {0}")]
+    Certificate(String),
+    /// The port cannot be opened.
+    #[error("cannot open udp {address}")]
+    Bind {
+        address: std::net::SocketAddr,
+        #[source]
+        source: std::io::Error,
+    },
+    /// The socket is gone; another one has to be opened.
+    #[error("the udp socket is gone")]
+    SocketLost,
+    /// No session in time, or it was refused.
+    #[error("no session with {address}: {reason}")]
+    Connect {
+        address: std::net::SocketAddr,
+        reason: String,
+    },
+    /// The session has ended.
+    #[error("session ended: {0}")]
+    Closed(String),
+    /// The peer did not answer in time.
+    #[error("no answer within {0:?}")]
+    Deadline(std::time::Duration),
+    /// A join token cannot be used.
+    #[error("this token cannot be used: {0}")]
+    Token(String),
+    /// The coordinator refuses a join.
+    #[error("the coordinator refuses: {0}")]
+    Refused(String),
+    /// A frame cannot be read or written.
+    #[error("bad frame")]
+    Frame(#[from] pomona_wire::WireError),
+}
+
+pub(crate) fn certificate_error(error: rcgen::Error) -> LinkError {
+    LinkError::Certificate(error.to_string())
+}

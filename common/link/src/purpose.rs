@@ -1,0 +1,100 @@
+//! Kinds of connections, and their protocol names and versions in the handshake.
+
+use pomona_common::control;
+
+use crate::identity::Role;
+
+/// What a connection is for: each kind has its own, so that bulk never shares a flow-control
+/// window with a token stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// Control messages and token streams of a node.
+    Control,
+    /// Raft between coordinators.
+    Raft,
+    /// A machine without certificate that holds a token.
+    Join,
+    /// A node with an expired certificate.
+    Renew,
+    /// Weights from one node to another.
+    Weights,
+    /// Weights that a node asks a coordinator for, because it reaches no node that has them.
+    Relay,
+    /// Weights that a node gives through a coordinator, which asks for them.
+    Give,
+}
+
+impl Purpose {
+    pub(crate) const ALL: [Purpose; 7] = [
+        Purpose::Control,
+        Purpose::Raft,
+        Purpose::Join,
+        Purpose::Renew,
+        Purpose::Weights,
+        Purpose::Relay,
+        Purpose::Give,
+    ];
+
+    /// Purposes that a server of this role accepts.
+    pub(crate) fn of_server(role: Role) -> &'static [Purpose] {
+        match role {
+            Role::Coordinator(_) => &[
+                Purpose::Control,
+                Purpose::Raft,
+                Purpose::Join,
+                Purpose::Renew,
+                Purpose::Relay,
+                Purpose::Give,
+            ],
+            Role::Node(_) => &[Purpose::Weights],
+        }
+    }
+
+    const fn name(self) -> &'static str {
+        match self {
+            Purpose::Control => "pomona-control",
+            Purpose::Raft => "pomona-raft",
+            Purpose::Join => "pomona-join",
+            Purpose::Renew => "pomona-renew",
+            Purpose::Weights => "pomona-weights",
+            Purpose::Relay => "pomona-relay",
+            Purpose::Give => "pomona-give",
+        }
+    }
+
+    /// Newest protocol version supported here; all earlier ones are supported as well.
+    const fn newest(self) -> u16 {
+        match self {
+            Purpose::Control => control::PROTOCOL,
+            // Raft's messages carry their own version; this one tells what a coordinator reads.
+            Purpose::Raft => pomona_wire::stored::VERSION as u16,
+            Purpose::Join | Purpose::Renew | Purpose::Weights | Purpose::Relay | Purpose::Give => 1,
+        }
+    }
+
+    /// The names of the protocol in the handshake (ALPN), the newest version first: both ends then
+    /// speak the newest that both know, and a cluster is updated one machine after the other.
+    pub(crate) fn protocols(self, newest: u16) -> Vec<Vec<u8>> {
+        let versions = (1..=self.newest().min(newest)).rev();
+        versions
+            .map(|version| format!("{}/{version}", self.name()).into_bytes())
+            .collect()
+    }
+
+    pub(crate) fn of_protocol(protocol: &[u8]) -> Option<(Self, u16)> {
+        let (name, version) = std::str::from_utf8(protocol).ok()?.split_once('/')?;
+        let purpose = Self::ALL.into_iter().find(|purpose| purpose.name() == name)?;
+        Some((purpose, version.parse().ok()?))
+    }
+
+    /// Whether clients of this role are allowed; members do not join.
+    pub(crate) fn admits(self, role: Role) -> bool {
+        matches!(
+            (self, role),
+            (
+                Purpose::Control | Purpose::Weights | Purpose::Relay | Purpose::Give,
+                Role::Node(_)
+            ) | (Purpose::Raft, Role::Coordinator(_))
+        )
+    }
+}
