@@ -93,16 +93,6 @@ impl ClassReason {
             ClassReason::Endpoint => "endpoint",
         }
     }
-
-    /// Version of the [protocol](crate::control::PROTOCOL) that brought it.
-    pub const fn since(self) -> u16 {
-        match self {
-            ClassReason::Header | ClassReason::ServiceTier | ClassReason::Default | ClassReason::Canary => 1,
-            ClassReason::Priority | ClassReason::Client | ClassReason::Alias => 4,
-            ClassReason::Key => 5,
-            ClassReason::Endpoint => 13,
-        }
-    }
 }
 
 /// Parts of a request that may decide its class.

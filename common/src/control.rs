@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::alias::Aliases;
 use crate::catalogue::ModelRecord;
-use crate::class::Class;
 use crate::fallback::Fallbacks;
 use crate::generation::{Generation, Seek};
 use crate::id::{KeyId, ModelName, NodeId};
@@ -26,13 +25,12 @@ use crate::store_key::StoreKey;
 use crate::text_request::TextRequest;
 use crate::unit::Watts;
 
-/// Version of the protocol between nodes and coordinators. Version 2 added leases and sleep, 3 weights through a
-/// coordinator, free disk space and keys of stores, 4 relief, knobs and signs, 5 API keys and pools, 6 fallbacks, 7
-/// answers of clouds, 8 comfort, 9 service levels, speeds and the rung that unloads, 10 better targets for running
-/// batch answers, energy and configured knobs, 11 causes of engine kills, 12 better targets for other answers, 13
-/// endpoints for one class, 14 grammars, 15 aliases of models and admin commands on machines of nodes, 16
-/// log-probabilities of prompts. `since` gives the version of each message: older peers are not sent it.
+/// Version of the protocol between nodes and coordinators. Version 14 added grammars, 15 aliases of models and admin
+/// commands on machines of nodes, 16 log-probabilities of prompts. `since` gives the version of each message: older
+/// peers are not sent it.
 pub const PROTOCOL: u16 = 16;
+/// Protocol version of the first release. Older peers are refused.
+pub const OLDEST_PROTOCOL: u16 = 13;
 
 /// Sent by the node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -84,22 +82,6 @@ pub enum NodeMessage {
     Configured(Box<KnobSet>),
     /// System's reason for the latest engine kill, by the responsible model; sent before the [`Signs`] that count it.
     KillCauses(BTreeMap<ModelName, String>),
-}
-
-impl NodeMessage {
-    /// First protocol version that knows it.
-    pub fn since(&self) -> u16 {
-        match self {
-            NodeMessage::Woke { .. } | NodeMessage::Evicted => 2,
-            NodeMessage::Room { .. } => 3,
-            NodeMessage::Signs(_) => 4,
-            NodeMessage::Spent(_) => 5,
-            NodeMessage::Speeds(_) => 9,
-            NodeMessage::Configured(_) => 10,
-            NodeMessage::KillCauses(_) => 11,
-            _ => 1,
-        }
-    }
 }
 
 /// Sent by the coordinator.
@@ -196,36 +178,11 @@ pub enum CoordinatorMessage {
 }
 
 impl CoordinatorMessage {
-    /// Form that a peer of this protocol version knows.
-    #[must_use]
-    pub fn known_to(self, protocol: u16) -> Self {
+    /// First protocol version that knows it; `None` if all supported ones do.
+    pub fn since(&self) -> Option<u16> {
         match self {
-            CoordinatorMessage::Fallbacks(lists) => {
-                CoordinatorMessage::Fallbacks(Box::new(lists.known_to(protocol)))
-            }
-            CoordinatorMessage::Relief { applied, relief } => CoordinatorMessage::Relief {
-                applied,
-                relief: relief.known_to(protocol),
-            },
-            other => other,
-        }
-    }
-
-    /// First protocol version that knows it.
-    pub fn since(&self) -> u16 {
-        match self {
-            CoordinatorMessage::Lease { .. } | CoordinatorMessage::Evict => 2,
-            CoordinatorMessage::Through(_) | CoordinatorMessage::Give | CoordinatorMessage::StoreKey(_) => 3,
-            CoordinatorMessage::Relief { .. } | CoordinatorMessage::Knobs(_) => 4,
-            CoordinatorMessage::Keys { .. }
-            | CoordinatorMessage::Key { .. }
-            | CoordinatorMessage::Spent { .. } => 5,
-            CoordinatorMessage::Fallbacks(lists) if lists.name_clouds() => 7,
-            CoordinatorMessage::Fallbacks(_) => 6,
-            CoordinatorMessage::Comfort { .. } => 8,
-            CoordinatorMessage::Slos(_) => 9,
-            CoordinatorMessage::Aliases(_) => 15,
-            _ => 1,
+            CoordinatorMessage::Aliases(_) => Some(15),
+            _ => None,
         }
     }
 }
@@ -238,15 +195,14 @@ pub enum StreamRequest {
     Generate(Box<Generation>),
     /// Send what tokenising for this model needs: one [`TextBundle`] follows.
     FetchText(ModelName),
-    /// Answer a prompt on machines of these kinds; a peer of before version 5 is not asked.
+    /// Answer a prompt on machines of these kinds.
     GenerateIn(Box<Generation>, Pools),
     /// Have a prompt answered by a cloud, as the list of its class says.
     Spill(Box<TextRequest>),
     /// As `GenerateIn`, of a model that takes text.
     GenerateText(Box<Generation>, Pools, Box<TextRequest>),
     /// As `GenerateIn` or `GenerateText`, for an answer that the sender keeps generating meanwhile: see
-    /// [`Seek::Better`]. Peers before version 10 get batch as an ordinary request. Peers before version 12 get no other
-    /// class: they would use other people's laptops.
+    /// [`Seek::Better`].
     GenerateBetter(Box<Generation>, Pools, Option<Box<TextRequest>>),
     /// As `Generate`, with what travels beside the generation.
     GenerateWith(Box<Generation>, Vec<Beside>),
@@ -273,26 +229,14 @@ pub enum Beside {
     ScoresPrompt,
 }
 
-/// Version of the protocol that brought [`StreamRequest::GenerateBetter`].
-const BETTER: u16 = 10;
-/// First version that keeps other people's requests off personal machines.
-const SPARES_PEOPLE: u16 = 12;
 /// Version of the protocol that brought [`Beside`].
 const WITH: u16 = 14;
 /// Version of the protocol that brought [`Beside::ScoresPrompt`].
 const SCORES: u16 = 16;
 
-/// Whether a peer of this version restricts the answer to the targets of `seek`.
-pub fn knows(seek: Seek, class: Class, protocol: u16) -> bool {
-    seek == Seek::Any || class == Class::Batch || protocol >= SPARES_PEOPLE
-}
-
 impl StreamRequest {
     /// The request for a generation, with what travels beside it, to a peer that speaks this version.
-    pub fn generate(mut generation: Generation, protocol: u16) -> Self {
-        if protocol < BETTER && generation.class == Class::Batch {
-            generation.seek = Seek::Any;
-        }
+    pub fn generate(generation: Generation, protocol: u16) -> Self {
         let pools = generation.pools.clone();
         let text = generation.text.as_deref().cloned().map(Box::new);
         let body = text.as_ref().filter(|text| protocol >= WITH || text.needs_body);
@@ -379,11 +323,12 @@ impl StreamRequest {
     /// First protocol version that knows it.
     pub fn since(&self) -> u16 {
         match self {
-            StreamRequest::Generate(_) | StreamRequest::FetchText(_) => 1,
-            StreamRequest::GenerateIn(..) => 5,
-            StreamRequest::Spill(_) | StreamRequest::GenerateText(..) => 7,
-            StreamRequest::GenerateBetter(generation, ..) if generation.class == Class::Batch => BETTER,
-            StreamRequest::GenerateBetter(..) => SPARES_PEOPLE,
+            StreamRequest::Generate(_)
+            | StreamRequest::FetchText(_)
+            | StreamRequest::GenerateIn(..)
+            | StreamRequest::Spill(_)
+            | StreamRequest::GenerateText(..)
+            | StreamRequest::GenerateBetter(..) => OLDEST_PROTOCOL,
             StreamRequest::GenerateWith(_, beside) if beside.contains(&Beside::ScoresPrompt) => SCORES,
             StreamRequest::GenerateWith(..) | StreamRequest::SpillWith(..) => WITH,
             StreamRequest::Look(_) => 15,
@@ -412,6 +357,7 @@ pub struct TextBundle {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::class::Class;
 
     #[test]
     fn nothing_beside_a_generation_is_lost() -> Result<(), crate::id::IdError> {
@@ -433,31 +379,18 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_asked_to_spare_people_who_does_not_know_how() -> Result<(), crate::id::IdError> {
+    fn every_supported_peer_can_be_asked_for_a_better_target() -> Result<(), crate::id::IdError> {
         for class in Class::ALL {
-            for protocol in 1..=PROTOCOL {
+            for protocol in OLDEST_PROTOCOL..=PROTOCOL {
                 let better = Generation {
                     class,
                     seek: Seek::Better,
                     ..Generation::canary("m".parse()?)
                 };
                 let request = StreamRequest::generate(better, protocol);
-                let is_sent = request.since() <= protocol;
-                assert_eq!(
-                    is_sent,
-                    knows(Seek::Better, class, protocol),
-                    "{class} {protocol}"
-                );
-                assert_eq!(
-                    is_sent,
-                    class == Class::Batch || protocol >= 12,
-                    "{class} {protocol}"
-                );
-                // Batch is asked of older ones as it always was.
-                let is_better = matches!(request, StreamRequest::GenerateBetter(..));
-                assert_eq!(
-                    is_better,
-                    class != Class::Batch || protocol >= 10,
+                assert!(request.since() <= protocol, "{class} {protocol}");
+                assert!(
+                    matches!(request, StreamRequest::GenerateBetter(..)),
                     "{class} {protocol}"
                 );
             }

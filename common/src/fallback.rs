@@ -14,8 +14,6 @@ use crate::machine::MachineRole;
 
 /// Seconds that a `pause` without a time holds a request.
 const PAUSE_S: u32 = 10;
-/// Version of the protocol that brought clouds.
-const CLOUDS_SINCE: u16 = 7;
 /// Targets of one list, `pause` included.
 const MOST: usize = 8;
 
@@ -31,7 +29,7 @@ pub enum Target {
         /// At most [`limits::QUEUE`]'s wait.
         seconds: u32,
     },
-    /// A service outside the cluster, if it is approved. Peers of before protocol 7 know none.
+    /// A service outside the cluster, if it is approved.
     Cloud(CloudName),
 }
 
@@ -244,18 +242,6 @@ impl Fallbacks {
         } = list;
     }
 
-    /// Lists for a peer of this protocol version: without clouds where it does not know them.
-    #[must_use]
-    pub fn known_to(&self, protocol: u16) -> Self {
-        let mut known = self.clone();
-        if protocol < CLOUDS_SINCE {
-            for list in [&mut known.interactive, &mut known.background, &mut known.batch] {
-                list.0.retain(|target| !matches!(target, Target::Cloud(_)));
-            }
-        }
-        known
-    }
-
     /// Whether any list names a cloud.
     pub fn name_clouds(&self) -> bool {
         let names = |class| self.class(class).clouds().next().is_some();
@@ -327,14 +313,6 @@ mod tests {
             let problems = lists.problems();
             assert!(problems.len() == 1 && problems[0].contains(why), "{problems:?}");
         }
-        let mut lists = Fallbacks::default();
-        lists.set(Class::Batch, "rack, cloud:a, pause".parse()?);
-        assert!(lists.name_clouds() && lists.known_to(7) == lists);
-        let older = lists.known_to(6);
-        assert_eq!(
-            (older.batch.to_string().as_str(), older.name_clouds()),
-            ("rack, pause:10", false)
-        );
         let mut lists = Fallbacks::default();
         lists.set(Class::Batch, "local, rack".parse()?);
         assert_eq!(lists.problems(), Vec::<String>::new());

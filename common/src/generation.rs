@@ -37,7 +37,7 @@ pub struct Generation {
     /// Only prompts with the same salt share a KV prefix, so that timing reveals no other caller's prompts.
     pub cache_salt: u64,
     /// Kinds of machine that may answer. Sent beside the generation, see
-    /// [`StreamRequest::GenerateIn`](crate::control::StreamRequest::GenerateIn): unknown to older peers.
+    /// [`StreamRequest::GenerateIn`](crate::control::StreamRequest::GenerateIn).
     #[serde(skip)]
     pub pools: Pools,
     /// The request as text instead of token ids, for a model of another program's server. Sent beside the generation as
@@ -190,7 +190,7 @@ pub enum GenerationEvent {
     GrantedByCloud(CloudName),
     /// More of the answer, as text.
     Text(String),
-    /// Energy that the answer took. Sent before its end, to peers that know it.
+    /// Energy that the answer took. Sent before its end.
     Energy(Energy),
     /// More of the answer of a server that takes text.
     Part(TextPart),
@@ -232,13 +232,12 @@ impl GenerationEvent {
         }
     }
 
-    /// First protocol version that knows it, for events that are sent unasked.
-    pub fn since(&self) -> u16 {
+    /// First protocol version that knows it; `None` if all supported ones do.
+    pub fn since(&self) -> Option<u16> {
         match self {
-            GenerationEvent::Prompt(_) => 16,
-            GenerationEvent::Part(_) => 14,
-            GenerationEvent::Energy(_) => 10,
-            _ => 1,
+            GenerationEvent::Prompt(_) => Some(16),
+            GenerationEvent::Part(_) => Some(14),
+            _ => None,
         }
     }
 }

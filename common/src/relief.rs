@@ -7,9 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::class::Class;
 
-/// Version of the protocol that brought [`Rung::Unload`].
-const UNLOAD_SINCE: u16 = 9;
-
 /// Each level includes the lower ones, except the slot limit: paused sequences keep their slots, and their memory
 /// unless it is short.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -29,7 +26,7 @@ pub enum Rung {
     MoveQueued,
     /// Running work moves to other nodes, a few at once.
     MoveRunning,
-    /// Unloads models that no person uses there and other nodes have. Unknown to peers before protocol 9.
+    /// Unloads models that no person uses there and other nodes have.
     Unload,
 }
 
@@ -76,40 +73,4 @@ pub struct Relief {
     pub rung: Rung,
     /// Whether paused sequences free their KV cache, and are prefilled again when they resume.
     pub frees_memory: bool,
-}
-
-impl Relief {
-    /// Closest level that this protocol version knows: `Unload` asks nothing more of the node itself.
-    #[must_use]
-    pub fn known_to(self, protocol: u16) -> Self {
-        let highest = match protocol {
-            ..UNLOAD_SINCE => Rung::MoveRunning,
-            _ => Rung::Unload,
-        };
-        Self {
-            rung: self.rung.min(highest),
-            ..self
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn older_nodes_are_told_of_rungs_that_they_know() {
-        for rung in Rung::ALL {
-            let relief = Relief {
-                rung,
-                frees_memory: true,
-            };
-            assert_eq!(relief.known_to(9), relief);
-            let older = relief.known_to(8);
-            assert_eq!(
-                (older.rung, older.frees_memory),
-                (rung.min(Rung::MoveRunning), true)
-            );
-        }
-    }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use pomona_api::StopHandle;
 use pomona_common::control::{StreamRequest, TextBundle};
 use pomona_common::generation::GenerationEvent;
-use pomona_common::{ClassReason, Failure, Generation, ModelName, NodeId};
+use pomona_common::{Failure, Generation, ModelName, NodeId};
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
 use tokio::sync::mpsc;
 
@@ -118,13 +118,10 @@ pub async fn ask_node(
 async fn ask_with(
     session: &Session,
     node: NodeId,
-    mut generation: Generation,
+    generation: Generation,
     patience: Duration,
     silent: Failure,
 ) -> Result<GrantedStream, Failure> {
-    if generation.class_reason.since() > session.version() {
-        generation.class_reason = ClassReason::Default;
-    }
     let lost = |error: LinkError| {
         tracing::debug!(%error, "stream to peer failed");
         Failure::NodeLost

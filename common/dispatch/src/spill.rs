@@ -27,7 +27,7 @@ pub async fn ask_cloud(session: &Session, ask: &TextRequest) -> Result<Generatio
     let request = StreamRequest::spill(ask, session.version());
     if request.since() > session.version() {
         return Err(Failure::NoCloud {
-            detail: "the coordinator is older than clouds: update it".to_owned(),
+            detail: "the coordinator is too old for this request: update it".to_owned(),
             asked: false,
         });
     }

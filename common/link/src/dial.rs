@@ -8,7 +8,7 @@ use crate::error::LinkError;
 use crate::identity::{Identity, Role};
 use crate::purpose::Purpose;
 use crate::session::Session;
-use crate::tls;
+use crate::{farewell, tls};
 
 /// A port that only dials.
 pub(crate) fn client_socket(address: SocketAddr) -> Result<quinn::Endpoint, LinkError> {
@@ -35,6 +35,10 @@ pub(crate) async fn open(
     let connection = connect(socket, config, address, &name).await?;
     let peer = tls::peer(&connection, identity.cluster())?;
     let (_, version) = tls::negotiated(&connection).ok_or_else(|| failed("no protocol in common".into()))?;
+    if let Err(why) = purpose.check_version(version) {
+        farewell::close(&connection, 1, why.as_bytes());
+        return Err(failed(why));
+    }
     if peer.role.node().is_some() == of_a_node {
         Ok(Session::new(connection, peer, purpose, version))
     } else {

@@ -191,12 +191,16 @@ impl Incoming {
             Ok(peer) => peer,
             Err(error) => return Err(refused(&connection, error.to_string())),
         };
-        match agreed {
-            Some((purpose, version)) if purpose.admits(peer.role) => Ok(Accepted::Session(Session::new(
-                connection, peer, purpose, version,
-            ))),
-            _ => Err(refused(&connection, format!("{} may not do this", peer.role))),
+        let Some((purpose, version)) = agreed.filter(|(purpose, _)| purpose.admits(peer.role)) else {
+            return Err(refused(&connection, format!("{} may not do this", peer.role)));
+        };
+        if let Err(why) = purpose.check_version(version) {
+            farewell::close(&connection, 1, why.as_bytes());
+            return Err(failed(why));
         }
+        Ok(Accepted::Session(Session::new(
+            connection, peer, purpose, version,
+        )))
     }
 }
 

@@ -16,6 +16,7 @@
 //! both ends notice a line that is cut in one direction. QUIC's own limit is the longest one.
 //!
 //! **Versions.** Both ends speak the newest protocol that both know. A newer message is not sent to an older peer.
+//! Peers from before the first release are refused.
 #![forbid(unsafe_code)]
 
 mod authority;

@@ -134,3 +134,23 @@ async fn every_client_gets_what_it_may_and_nothing_else() -> Result<(), Box<dyn 
     assert_eq!(cells, 2 * CLIENTS.len() * Purpose::ALL.len());
     Ok(())
 }
+
+#[tokio::test]
+async fn a_client_from_before_the_first_release_learns_why_it_is_refused()
+-> Result<(), Box<dyn std::error::Error>> {
+    let folder = tempfile::tempdir()?;
+    let authority = Authority::open_or_create(folder.path(), ClusterId::from_bits(1))?;
+    let server = Endpoint::server(loopback(), authority.issue(Role::Coordinator(1))?)?;
+    let name = Role::Coordinator(1).server_name(authority.cluster());
+    let node = authority.issue(Role::Node(NodeId::from_bits(7)))?;
+    let config = tls::client_config(&node, Purpose::Control.protocols(12))?;
+    let socket = quinn::Endpoint::client(loopback())?;
+    let connecting = socket.connect_with(config, server.local_address()?, &name)?;
+    let incoming = server.accept().await.ok_or("the port is closed")?;
+    let refusal = incoming.finish().await.err().ok_or("the client got in")?;
+    let closed = connecting.await?.closed().await;
+    for reason in [refusal.to_string(), closed.to_string()] {
+        assert!(reason.contains("version 12 is too old"), "{reason}");
+    }
+    Ok(())
+}

@@ -62,7 +62,26 @@ impl Purpose {
         }
     }
 
-    /// Newest protocol version supported here; all earlier ones are supported as well.
+    /// Protocol version of the first release.
+    const fn oldest(self) -> u16 {
+        match self {
+            Purpose::Control => control::OLDEST_PROTOCOL,
+            Purpose::Raft => pomona_wire::stored::FIRST_RELEASED as u16,
+            Purpose::Join | Purpose::Renew | Purpose::Weights | Purpose::Relay | Purpose::Give => 1,
+        }
+    }
+
+    /// Refuses a version from before the first release, with a reason that both ends can show.
+    pub(crate) fn check_version(self, version: u16) -> Result<(), String> {
+        let (name, oldest) = (self.name(), self.oldest());
+        if version < oldest {
+            return Err(format!(
+                "{name} version {version} is too old ({oldest} is the oldest supported): update pomona on the older machine"
+            ));
+        }
+        Ok(())
+    }
+
     const fn newest(self) -> u16 {
         match self {
             Purpose::Control => control::PROTOCOL,
@@ -72,8 +91,8 @@ impl Purpose {
         }
     }
 
-    /// The names of the protocol in the handshake (ALPN), the newest version first: both ends then
-    /// speak the newest that both know, and a cluster is updated one machine after the other.
+    /// Protocol names for the handshake (ALPN), newest first, so that both ends agree on the newest that they share.
+    /// Unsupported versions are listed too: a failed handshake could not tell the peer why it is refused.
     pub(crate) fn protocols(self, newest: u16) -> Vec<Vec<u8>> {
         let versions = (1..=self.newest().min(newest)).rev();
         versions

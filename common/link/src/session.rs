@@ -179,7 +179,7 @@ impl FrameSender {
 
     /// Whether the peer's version has this message.
     pub fn knows<M: Message>(&self, message: &M) -> bool {
-        message.since() <= self.version
+        message.since().is_none_or(|since| since <= self.version)
     }
 
     /// Sends bytes that are framed already.

@@ -86,8 +86,8 @@ async fn ends_of_two_versions_speak_the_older_one() {
     let (_folder, authority) = authority(1);
     let role = Role::Node(NodeId::from_bits(7));
     for (newest_server, newest_client, both) in [
-        (1, u16::MAX, 1),
-        (u16::MAX, 1, 1),
+        (13, u16::MAX, 13),
+        (u16::MAX, 13, 13),
         (u16::MAX, u16::MAX, control::PROTOCOL),
     ] {
         let coordinator = authority.issue(Role::Coordinator(1)).unwrap();
@@ -102,7 +102,9 @@ async fn ends_of_two_versions_speak_the_older_one() {
             };
             let (mut send, mut receive) = session.accept().await.unwrap();
             let _: NodeMessage = receive.expect(Duration::from_secs(2)).await.unwrap();
-            send.send(&CoordinatorMessage::Evict).await.unwrap();
+            send.send(&CoordinatorMessage::Aliases(Box::default()))
+                .await
+                .unwrap();
             send.send(&CoordinatorMessage::Members(vec![])).await.unwrap();
             send.finish();
             session.ended().await;
@@ -121,7 +123,35 @@ async fn ends_of_two_versions_speak_the_older_one() {
         };
         let (server_speaks, (client_speaks, heard)) = tokio::join!(serve, ask);
         assert_eq!((server_speaks, client_speaks), (both, both));
-        assert_eq!(heard.contains(&CoordinatorMessage::Evict), both >= 2, "{heard:?}");
+        assert_eq!(
+            heard.contains(&CoordinatorMessage::Aliases(Box::default())),
+            both >= 15,
+            "{heard:?}"
+        );
         assert!(heard.contains(&CoordinatorMessage::Members(vec![])));
+    }
+}
+
+#[tokio::test]
+async fn a_server_from_before_the_first_release_is_refused() {
+    let (_folder, authority) = authority(1);
+    let node = Role::Node(NodeId::from_bits(7));
+    for (role, purpose, version) in [
+        (node, Purpose::Control, 12),
+        (Role::Coordinator(2), Purpose::Raft, 11),
+    ] {
+        let coordinator = authority.issue(Role::Coordinator(1)).unwrap();
+        let server = Endpoint::server(LOOPBACK.parse().unwrap(), coordinator).unwrap();
+        let server = server.speak_at_most(version).unwrap();
+        let client = Endpoint::client(LOOPBACK.parse().unwrap(), authority.issue(role).unwrap()).unwrap();
+        let address = server.local_address().unwrap();
+        let accepted = async { server.accept().await.unwrap().finish().await.is_ok() };
+        let (accepted, dialled) = tokio::join!(accepted, client.dial(address, purpose));
+        assert!(!accepted);
+        let reason = dialled.unwrap_err().to_string();
+        assert!(
+            reason.contains(&format!("version {version} is too old")),
+            "{reason}"
+        );
     }
 }

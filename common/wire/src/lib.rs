@@ -97,9 +97,9 @@ pub trait Message: Serialize + DeserializeOwned {
     /// Longest frame, header excluded from the count.
     const LIMIT: usize;
 
-    /// Version of the protocol, as agreed in the handshake, that brought this message.
-    fn since(&self) -> u16 {
-        1
+    /// Protocol version that a peer needs for this message; `None` if every peer may be sent it.
+    fn since(&self) -> Option<u16> {
+        None
     }
 
     /// Decodes the payload under this kind's limit.
@@ -117,7 +117,7 @@ macro_rules! message {
             const OLDEST: u8 = $oldest;
             const LIMIT: usize = $limit;
 
-            $(fn since(&self) -> u16 {
+            $(fn since(&self) -> Option<u16> {
                 $since(self)
             })?
 
@@ -135,8 +135,7 @@ macro_rules! message {
     };
 }
 
-// Version 1 of a report, which was never released, knew no conditions.
-message!(NodeMessage, kind 1, versions 2 to 2, limit limits::CONTROL_FRAME_BYTES, since NodeMessage::since);
+message!(NodeMessage, kind 1, versions 2 to 2, limit limits::CONTROL_FRAME_BYTES);
 message!(CoordinatorMessage, kind 2, versions 1 to 1, limit limits::CONTROL_FRAME_BYTES, since CoordinatorMessage::since);
 message!(StreamRequest, kind 3, versions 1 to 1, limit limits::STREAM_FRAME_BYTES);
 message!(GenerationEvent, kind 4, versions 1 to 1, limit limits::STREAM_FRAME_BYTES, since GenerationEvent::since);
