@@ -242,12 +242,6 @@ impl Fallbacks {
         } = list;
     }
 
-    /// Whether any list names a cloud.
-    pub fn name_clouds(&self) -> bool {
-        let names = |class| self.class(class).clouds().next().is_some();
-        Class::ALL.into_iter().any(names)
-    }
-
     /// Every contradiction, in the user's terms; empty when the lists are sound.
     pub fn problems(&self) -> Vec<String> {
         let of_class = |class| self.class(class).problems(class);

@@ -102,3 +102,30 @@ fn the_corpus_has_every_seed() {
         }
     }
 }
+
+/// `released-NN` is the state of `seed-NN` as the first release wrote it.
+#[test]
+fn states_of_the_first_release_are_read() {
+    let corpus = corpus("stored");
+    assert!(corpus.contains_key("released-00"));
+    for (name, bytes) in &corpus {
+        if let Some(number) = name.strip_prefix("released-") {
+            let state = pomona_raft::decode_state(bytes).unwrap();
+            let written = pomona_raft::encode_state(&state).unwrap();
+            assert_eq!(written, corpus[&format!("seed-{number}")], "{name}");
+        }
+    }
+}
+
+#[test]
+fn commands_of_the_first_release_are_read() {
+    let corpus = corpus("command");
+    let mut unread = corpus["released-00"].as_slice();
+    while let Some((length, rest)) = unread.split_first() {
+        let (bytes, rest) = rest.split_at(usize::from(*length));
+        let command: pomona_decide::Command = pomona_wire::stored::decode(bytes).unwrap();
+        assert_eq!(command.since(), pomona_wire::stored::FIRST_RELEASED);
+        assert_eq!(pomona_wire::stored::encode(&command).unwrap()[1..], bytes[1..]);
+        unread = rest;
+    }
+}

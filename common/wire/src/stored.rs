@@ -8,13 +8,12 @@ use serde::de::DeserializeOwned;
 
 use crate::WireError;
 
-/// Newest version of stored values. Version 4 added placement to the state, version 5 leases, version 6 nodes that are
-/// doubted, version 7 the offload ladder and knobs, version 8 API keys, version 9 the audit log, version 10 fallbacks,
-/// version 11 clouds, version 12 service levels and the rung that unloads, version 13 aliases of models, version 14
-/// changes of a machine's kind; all added commands. Versions 1 and 2 were never released: their state had no tokens,
-/// and no coordinators.
+/// Newest version of stored values. Version 13 added aliases of models, 14 changes of a machine's kind.
 pub const VERSION: u8 = 14;
-/// Oldest version that can still be read.
+/// Version of the first release. Every coordinator reads it, and nothing older is written.
+pub const FIRST_RELEASED: u8 = 12;
+/// Oldest version that is read. The first release (0.1.0) tags each value with the lowest version that its content
+/// needs, and omits the fields of later ones. Its files and Raft messages therefore have tags and layouts from 3 up.
 const OLDEST: u8 = 3;
 
 /// Fields that versions added at the end of a value: their bytes when empty, the oldest first.
@@ -25,7 +24,7 @@ pub type Added<'a> = &'a [(u8, &'a [u8])];
 /// # Errors
 /// The value cannot be encoded.
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, WireError> {
-    encode_since(value, OLDEST)
+    encode_since(value, FIRST_RELEASED)
 }
 
 /// Encodes a value that a program of version `since` reads, and older ones do not.
@@ -33,7 +32,7 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, WireError> {
 /// # Errors
 /// The value cannot be encoded.
 pub fn encode_since<T: Serialize>(value: &T, since: u8) -> Result<Vec<u8>, WireError> {
-    let mut bytes = vec![since.max(OLDEST)];
+    let mut bytes = vec![since.max(FIRST_RELEASED)];
     bincode::serde::encode_into_std_write(value, &mut bytes, bincode::config::standard())
         .map_err(WireError::Encode)?;
     Ok(bytes)
@@ -44,6 +43,7 @@ pub fn encode_since<T: Serialize>(value: &T, since: u8) -> Result<Vec<u8>, WireE
 /// # Errors
 /// The value cannot be encoded.
 pub fn encode_grown<T: Serialize>(value: &T, added: Added<'_>, since: u8) -> Result<Vec<u8>, WireError> {
+    let since = since.max(FIRST_RELEASED);
     let whole = encode_since(value, VERSION)?;
     let mut bytes = whole.as_slice();
     for (_, empty) in added.iter().rev().filter(|(by, _)| *by > since) {
@@ -54,7 +54,7 @@ pub fn encode_grown<T: Serialize>(value: &T, added: Added<'_>, since: u8) -> Res
         }
     }
     let mut bytes = bytes.to_vec();
-    bytes[0] = since.max(OLDEST);
+    bytes[0] = since;
     Ok(bytes)
 }
 

@@ -15,12 +15,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::{EmptyNode, SnapshotMeta, Vote};
-use pomona_common::{ClusterId, NodeId};
-use pomona_decide::{Command, MemberChange, Reply};
+use pomona_common::{Aliases, ClusterId, NodeId};
+use pomona_decide::{Command, Made, MemberChange, Reply};
 use pomona_raft::{CallError, Replica, ReplicaConfig, RpcKind, Transport};
 
 /// Version of the older program.
-const OLDER: u16 = 5;
+const OLDER: u16 = 12;
 
 /// Carries calls between replicas in this process, and checks that an older one receives nothing newer.
 #[derive(Clone, Default)]
@@ -126,9 +126,16 @@ async fn an_older_coordinator_is_sent_nothing_that_it_cannot_read() {
         .expect("it catches up")
         .unwrap();
 
-    let doubt = Command::DoubtNode(node);
+    let set_aliases = Command::SetAliases(Made {
+        set: Aliases {
+            version: 1,
+            ..Aliases::default()
+        },
+        by: "admin".into(),
+        at_s: 1,
+    });
     for replica in [&newer, &older] {
-        let refused = replica.write(doubt.clone()).await.unwrap();
+        let refused = replica.write(set_aliases.clone()).await.unwrap();
         assert!(
             matches!(&refused, Reply::Refused(why) if why.contains("coordinator 2")),
             "{refused:?}"
@@ -145,8 +152,8 @@ async fn an_older_coordinator_is_sent_nothing_that_it_cannot_read() {
 
     wire.version
         .store(pomona_wire::stored::VERSION.into(), Ordering::Relaxed);
-    assert_eq!(older.write(doubt).await.unwrap(), Reply::Done);
-    assert!(older.state().borrow().late.contains(&node));
+    assert_eq!(older.write(set_aliases).await.unwrap(), Reply::Done);
+    assert!(older.state().borrow().aliases.current().is_some());
     for replica in [newer, older] {
         replica.stop().await;
     }
