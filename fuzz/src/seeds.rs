@@ -1,4 +1,4 @@
-//! Inputs that say something, from which the corpus was begun. `POMONA_WRITE_CORPUS=1 cargo test -p
+//! Meaningful inputs that seed the corpus. `POMONA_WRITE_CORPUS=1 cargo test -p
 //! pomona-fuzz` writes those that are missing.
 
 mod frames;
@@ -89,9 +89,23 @@ fn model() -> ModelRecord {
     }
 }
 
+/// Commands in the order in which the corpus applies them.
 fn commands() -> Vec<Command> {
-    let (node, token, now_s) = (NodeId::from_bits(7), TokenId::from_bits(4), 100);
-    let name = model().name;
+    let (node, now_s) = (NodeId::from_bits(7), 100);
+    [
+        joining_commands(node, now_s),
+        placement_commands(node, now_s),
+        setting_commands(node),
+        operating_commands(node, now_s),
+        key_commands(now_s),
+        cloud_commands(now_s),
+        access_commands(node, now_s),
+    ]
+    .concat()
+}
+
+fn joining_commands(node: NodeId, now_s: u64) -> Vec<Command> {
+    let token = TokenId::from_bits(4);
     vec![
         Command::Found(ClusterId::from_bits(1)),
         Command::OpenToken {
@@ -114,6 +128,12 @@ fn commands() -> Vec<Command> {
             approved: true,
             now_s,
         },
+    ]
+}
+
+fn placement_commands(node: NodeId, now_s: u64) -> Vec<Command> {
+    let name = model().name;
+    vec![
         Command::AddModel(model()),
         Command::SetPolicy {
             model: name.clone(),
@@ -153,6 +173,11 @@ fn commands() -> Vec<Command> {
             seen: Rung::MoveRunning,
             relieved: Relieved::default(),
         },
+    ]
+}
+
+fn setting_commands(node: NodeId) -> Vec<Command> {
+    vec![
         Command::SetComfort {
             node,
             comfort: Comfort::Watts(30),
@@ -177,6 +202,11 @@ fn commands() -> Vec<Command> {
             by: "anna".into(),
             at_s: 9,
         }),
+    ]
+}
+
+fn operating_commands(node: NodeId, now_s: u64) -> Vec<Command> {
+    vec![
         Command::CountKills {
             node,
             instance: 1,
@@ -210,6 +240,11 @@ fn commands() -> Vec<Command> {
             seen: None,
             now_s,
         },
+    ]
+}
+
+fn key_commands(now_s: u64) -> Vec<Command> {
+    vec![
         Command::MakeKey {
             id: KeyId::from_bits(3),
             record: Box::new(key()),
@@ -228,6 +263,11 @@ fn commands() -> Vec<Command> {
             charges: vec![(EntryId::Coordinator(1), batch())],
             now_s,
         },
+    ]
+}
+
+fn cloud_commands(now_s: u64) -> Vec<Command> {
+    vec![
         Command::SetBudget {
             key: KeyId::from_bits(3),
             monthly: Some(Money(5_000_000)),
@@ -255,6 +295,11 @@ fn commands() -> Vec<Command> {
             model: model().name,
             private: true,
         },
+    ]
+}
+
+fn access_commands(node: NodeId, now_s: u64) -> Vec<Command> {
+    vec![
         Command::RevokeKey(KeyId::from_bits(8)),
         Command::Audited(Box::new(Audited {
             deed: AuditRecord::default(),
@@ -396,7 +441,7 @@ fn lengthed(command: &Command) -> Vec<u8> {
     [&[bytes.len() as u8], bytes.as_slice()].concat()
 }
 
-/// A state on its way, after every command.
+/// The empty state, and the state after each command.
 fn states() -> Vec<Vec<u8>> {
     let mut state = ClusterState::default();
     let mut states = vec![pomona_raft::encode_state(&state).expect("a state")];

@@ -18,20 +18,20 @@ use pomona_common::{
 use super::{batch, cloud, framed, key, knob_set, model, signs, text_ask};
 use crate::targets::TOKENIZER;
 
+/// The corpus numbers the frames in this order, so new ones go last.
 pub(super) fn all() -> Vec<Vec<u8>> {
-    let generation = Box::new(Generation::canary(model().name));
-    let scoring = Generation {
-        scores_prompt: true,
-        ..(*generation).clone()
-    };
-    let scores = Chunk {
-        position: 1,
-        tokens: vec![5],
-        logprobs: vec![TokenLogprob {
-            logprob: -0.5,
-            top: vec![(5, -0.5)],
-        }],
-    };
+    [
+        node_messages(),
+        coordinator_messages(),
+        key_messages(),
+        generation_messages(),
+        membership_and_weights_messages(),
+        messages_since_first_release(),
+    ]
+    .concat()
+}
+
+fn node_messages() -> Vec<Vec<u8>> {
     let report = NodeReport {
         engine: Some(EngineReport {
             classes: [(Class::Batch, Default::default())].into(),
@@ -39,11 +39,6 @@ pub(super) fn all() -> Vec<Vec<u8>> {
         }),
         ..NodeReport::default()
     };
-    let target = NodeTarget {
-        generation: 3,
-        models: [(model().name, "stored here and fits".to_owned())].into(),
-    };
-    let node = NodeId::from_bits(7);
     vec![
         framed(0, &NodeMessage::Report(Box::new(report))),
         framed(
@@ -68,6 +63,15 @@ pub(super) fn all() -> Vec<Vec<u8>> {
                 steps_percent: Some(60),
             }),
         ),
+    ]
+}
+
+fn coordinator_messages() -> Vec<Vec<u8>> {
+    let target = NodeTarget {
+        generation: 3,
+        models: [(model().name, "stored here and fits".to_owned())].into(),
+    };
+    vec![
         framed(1, &CoordinatorMessage::Target(target)),
         framed(
             1,
@@ -99,6 +103,11 @@ pub(super) fn all() -> Vec<Vec<u8>> {
                 watts: Some(Watts(35.0)),
             },
         ),
+    ]
+}
+
+fn key_messages() -> Vec<Vec<u8>> {
+    vec![
         framed(
             1,
             &CoordinatorMessage::Keys {
@@ -124,6 +133,12 @@ pub(super) fn all() -> Vec<Vec<u8>> {
             },
         ),
         framed(0, &NodeMessage::Spent(batch())),
+    ]
+}
+
+fn generation_messages() -> Vec<Vec<u8>> {
+    let generation = Box::new(Generation::canary(model().name));
+    vec![
         framed(2, &StreamRequest::Generate(generation.clone())),
         framed(
             2,
@@ -157,6 +172,12 @@ pub(super) fn all() -> Vec<Vec<u8>> {
             },
         ),
         framed(6, &EngineEvent::Progress(1)),
+    ]
+}
+
+fn membership_and_weights_messages() -> Vec<Vec<u8>> {
+    let node = NodeId::from_bits(7);
+    vec![
         framed(7, &join_request()),
         framed(8, &JoinAnswer::Refused("no".into())),
         framed(9, &WeightsRequest::Manifest(model().name)),
@@ -170,6 +191,23 @@ pub(super) fn all() -> Vec<Vec<u8>> {
             },
         ),
         framed(12, &RenewAnswer::Refused(format!("no node {node}"))),
+    ]
+}
+
+fn messages_since_first_release() -> Vec<Vec<u8>> {
+    let scoring = Generation {
+        scores_prompt: true,
+        ..Generation::canary(model().name)
+    };
+    let scores = Chunk {
+        position: 1,
+        tokens: vec![5],
+        logprobs: vec![TokenLogprob {
+            logprob: -0.5,
+            top: vec![(5, -0.5)],
+        }],
+    };
+    vec![
         framed(1, &CoordinatorMessage::Aliases(Box::default())),
         framed(2, &StreamRequest::Look("/admin/status".into())),
         framed(2, &StreamRequest::generate(scoring.clone(), PROTOCOL)),
