@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::ModelName;
 use crate::limits;
 
-/// SHA-256 in hex.
+/// Length of a SHA-256 digest in hex.
 const DIGEST_CHARS: usize = 64;
 
 /// SHA-256 digests, in hex, of what gives token ids their meaning and an answer its content.
@@ -13,7 +13,7 @@ const DIGEST_CHARS: usize = 64;
 pub struct ModelDigests {
     /// Of all weight files and `config.json`.
     pub weights: String,
-    /// Of `tokenizer.json`.
+    /// Digest of the file `tokenizer.json`.
     pub tokenizer: String,
     /// Of the chat template.
     pub template: String,
@@ -67,6 +67,6 @@ pub struct ModelRecord {
     pub kv_bytes_per_token: u64,
     /// Longest prompt and answer together, in tokens.
     pub context: u32,
-    /// Seconds since 1970.
+    /// Time in seconds since 1970.
     pub created_s: u64,
 }

@@ -20,7 +20,7 @@ impl Class {
     /// All classes, the most urgent first.
     pub const ALL: [Class; 3] = [Class::Interactive, Class::Background, Class::Batch];
 
-    /// Position in [`Class::ALL`].
+    /// Returns its position in [`Class::ALL`].
     pub const fn index(self) -> usize {
         self as usize
     }
@@ -58,15 +58,15 @@ pub struct UnknownClass(String);
 /// Why a request has its class; the text of `x-pomona-class-reason`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ClassReason {
-    /// The header `x-pomona-class`.
+    /// Set by the header `x-pomona-class`.
     Header,
-    /// The body's `service_tier`.
+    /// Set by the body's `service_tier`.
     ServiceTier,
-    /// Nothing said otherwise.
+    /// The request gave no hint.
     Default,
     /// The node itself asks whether its engine still makes tokens.
     Canary,
-    /// The header `x-smg-priority`.
+    /// Set by the header `x-smg-priority`.
     Priority,
     /// The client program is known.
     Client,
@@ -100,17 +100,17 @@ impl ClassReason {
 pub struct Hints<'a> {
     /// Class of the API key.
     pub key: Option<Class>,
-    /// The header `x-pomona-class`.
+    /// Value of the header `x-pomona-class`.
     pub class: Option<&'a str>,
     /// The header `x-smg-priority`, as the gateway SMG names priorities.
     pub priority: Option<&'a str>,
-    /// The body's `service_tier`.
+    /// Value of the body's `service_tier`.
     pub service_tier: Option<&'a str>,
     /// The class that the endpoint is for, as `/batch/v1`.
     pub endpoint: Option<Class>,
     /// The header `x-app`; Claude Code marks what it does in the background.
     pub app: Option<&'a str>,
-    /// The header `user-agent`.
+    /// Value of the header `user-agent`.
     pub user_agent: Option<&'a str>,
     /// The class at the end of the model's name, see [`split_alias`].
     pub alias: Option<Class>,

@@ -31,7 +31,6 @@ pub struct Rail {
     pub power: Watts,
 }
 
-/// Power source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Supply {
     Mains,

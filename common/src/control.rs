@@ -45,7 +45,7 @@ pub enum NodeMessage {
         /// Models in its store.
         models: Vec<ModelRecord>,
     },
-    /// The store changed.
+    /// Sent whenever the store changes.
     Store {
         models: Vec<ModelRecord>,
     },
@@ -62,7 +62,6 @@ pub enum NodeMessage {
     },
     /// First report of a session that follows a sleep of the machine.
     Woke {
-        /// Milliseconds.
         slept_ms: u64,
     },
     /// The node has destroyed what it held, as [`CoordinatorMessage::Evict`] asked.
@@ -87,15 +86,15 @@ pub enum NodeMessage {
 /// Sent by the coordinator.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum CoordinatorMessage {
-    /// Answer to [`NodeMessage::Hello`].
+    /// Sent in reply to [`NodeMessage::Hello`].
     Welcome {
         /// Version of the program.
         version: String,
     },
     Target(NodeTarget),
-    /// Answer to [`NodeMessage::Renew`].
+    /// Sent in reply to [`NodeMessage::Renew`].
     Renewed {
-        /// The certificate, PEM.
+        /// The new certificate as PEM.
         certificate: String,
     },
     /// All coordinators and their addresses, after the welcome and every change.
@@ -148,14 +147,14 @@ pub enum CoordinatorMessage {
     },
     /// A key that the node lacks or has an old version of.
     Key {
-        /// As above.
+        /// Raft log index that the sender has applied: the highest one wins.
         applied: u64,
         id: KeyId,
         record: Box<KeyRecord>,
     },
     /// Changed usage of API keys.
     Spent {
-        /// As above.
+        /// Raft log index that the sender has applied: the highest one wins.
         applied: u64,
         /// By account, the latest minutes and the day.
         spent: Vec<(Account, Windows)>,
@@ -215,17 +214,17 @@ pub enum StreamRequest {
 /// Something that travels beside a generation: peers that do not know it are not asked.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Beside {
-    /// See [`Generation::pools`].
+    /// Carries the field [`Generation::pools`].
     Pools(Pools),
-    /// See [`Generation::text`].
+    /// Carries the field [`Generation::text`].
     Text(Box<TextRequest>),
     /// The sender generates it meanwhile, see [`Seek::Better`].
     Better,
-    /// See [`Generation::grammar`].
+    /// Carries the field [`Generation::grammar`].
     Grammar(String),
     /// See [`TextRequest::body`], and whether it [is needed](TextRequest::needs_body); it follows the `Text`.
     Body(String, bool),
-    /// See [`Generation::scores_prompt`].
+    /// Carries the field [`Generation::scores_prompt`].
     ScoresPrompt,
 }
 

@@ -33,9 +33,7 @@ pub enum EngineCommand {
     Cancel {
         sequence: u64,
     },
-    /// Replace the knobs.
     Knobs(EngineKnobs),
-    /// Send a report.
     Report,
     /// As `Start`, of a model that takes text.
     StartText {
@@ -54,7 +52,7 @@ pub enum EngineCommand {
         /// Names the sequence from here on.
         sequence: u64,
         generation: Box<Generation>,
-        /// See [`Generation::grammar`].
+        /// Carries the field [`Generation::grammar`].
         grammar: String,
     },
     /// As `Start`, of a generation that [scores its prompt](Generation::scores_prompt).
@@ -114,7 +112,7 @@ pub enum EngineEvent {
         model: ModelName,
         /// Bytes read so far.
         done: u64,
-        /// Bytes in all.
+        /// Total size in bytes.
         total: u64,
     },
     /// A model answers from now on.
@@ -129,7 +127,7 @@ pub enum EngineEvent {
     Unloaded(ModelName),
     /// News of a sequence.
     Sequence { sequence: u64, event: GenerationEvent },
-    /// Answer to [`EngineCommand::Report`].
+    /// Sent in reply to [`EngineCommand::Report`].
     Report(Box<EngineReport>),
     /// Sent before every report: pieces of work (slices of steps, parts of loads) done since the start. An engine that
     /// has work and does not advance is stuck.

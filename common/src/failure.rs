@@ -32,7 +32,6 @@ pub enum Failure {
     Overloaded {
         /// Which bound was hit.
         detail: String,
-        /// Seconds.
         retry_after_s: u32,
     },
     /// The request can never fit this node's KV budget.
@@ -42,7 +41,7 @@ pub enum Failure {
     TooLarge {
         /// Bytes it would take.
         needed: u64,
-        /// Bytes there are.
+        /// Size of the budget in bytes.
         budget: u64,
     },
     /// The engine died under the request.

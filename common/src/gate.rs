@@ -21,7 +21,6 @@ pub enum Gate {
 }
 
 impl Gate {
-    /// All of them.
     pub const ALL: [Gate; 5] = [
         Gate::Swap,
         Gate::Tail,
@@ -51,7 +50,6 @@ impl fmt::Display for Gate {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {
-    /// Not at all.
     #[default]
     Clear,
     /// Its remedy is in force.

@@ -17,7 +17,6 @@ use crate::text_request::{TextPart, TextRequest};
 /// gives the same answer, and a stream can be continued elsewhere.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Generation {
-    /// The client's request.
     pub request: RequestId,
     /// Index among the `n` answers to the prompt.
     pub choice: u32,
@@ -58,7 +57,7 @@ pub struct Generation {
 /// Acceptable targets for an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Seek {
-    /// Any that accepts.
+    /// Any target that accepts the request.
     #[default]
     Any,
     /// One that starts at once and is not shedding, draining or excluded; for non-batch work not a personal machine
@@ -135,7 +134,7 @@ pub struct Accounting {
     pub prompt_tokens: u32,
     /// Of those, found in a shared prefix instead of computed.
     pub cached_tokens: u32,
-    /// Answer tokens.
+    /// Sent in reply tokens.
     pub completion_tokens: u32,
     /// Version of the knobs that served it.
     pub knob_version: u64,
@@ -174,7 +173,7 @@ impl Maker {
 /// `Finished` or `Failed`. `Failed` may come first: a refusal.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum GenerationEvent {
-    /// A slot is promised.
+    /// A slot is reserved.
     Granted,
     /// More of the answer.
     Chunk(Chunk),
@@ -184,7 +183,7 @@ pub enum GenerationEvent {
     },
     /// The end, without the rest of the answer.
     Failed(Failure),
-    /// A slot is promised by this node; the sender forwards its answer.
+    /// A slot is reserved by this node; the sender forwards its answer.
     GrantedBy(NodeId),
     /// This cloud has begun to answer; the sender forwards it. Sent only when a cloud was asked for.
     GrantedByCloud(CloudName),

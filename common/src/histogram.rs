@@ -36,7 +36,6 @@ impl Histogram {
         Self::new(1.0, 11)
     }
 
-    /// Adds one value.
     pub fn record(&mut self, value: f64) {
         let last = self.counts.len() - 1;
         let mut bound = self.first;
@@ -58,7 +57,6 @@ impl Histogram {
             && self.counts.iter().all(|count| *count <= COUNT_MAX)
     }
 
-    /// Number of values.
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }

@@ -35,7 +35,6 @@ macro_rules! id128 {
                 Self(bits)
             }
 
-            /// The 128 bits.
             pub const fn bits(self) -> u128 {
                 self.0
             }

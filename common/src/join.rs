@@ -78,7 +78,6 @@ pub struct JoinRequest {
     pub signature: Vec<u8>,
 }
 
-/// Sent back.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinAnswer {
     Admitted {

@@ -23,19 +23,19 @@ impl fmt::Debug for KeyHash {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRecord {
-    /// Unique name.
+    /// Unique among the keys of the cluster.
     pub name: String,
     /// When it was made, in seconds since 1970.
     pub made_s: u64,
     pub secret: KeyHash,
     /// Hash of the secret before the last rotation, and when that one expires, in seconds since 1970.
     pub before: Option<(KeyHash, u64)>,
-    /// Seconds since 1970.
+    /// Time in seconds since 1970.
     pub expires_s: Option<u64>,
     pub terms: KeyTerms,
 }
 
-/// Scope and limits.
+/// Scope and limits of an API key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct KeyTerms {

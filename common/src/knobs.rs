@@ -92,7 +92,7 @@ impl ClassKnobs {
 pub struct KnobSet {
     /// Counts the sets of a cluster, from 1.
     pub version: u64,
-    /// See [`EngineKnobs::slice_ms`].
+    /// The value for [`EngineKnobs::slice_ms`].
     pub slice_ms: u32,
     pub interactive: ClassKnobs,
     pub background: ClassKnobs,

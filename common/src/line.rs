@@ -13,7 +13,7 @@ const WAN_ROUND_TRIP: Duration = Duration::from_millis(20);
 pub enum Line {
     #[default]
     Lan,
-    /// Anything longer.
+    /// Any line with a longer round trip.
     Wan,
 }
 

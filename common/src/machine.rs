@@ -19,7 +19,6 @@ pub enum MachineRole {
 }
 
 impl MachineRole {
-    /// All of them.
     pub const ALL: [MachineRole; 3] = [MachineRole::Laptop, MachineRole::Rack, MachineRole::Rented];
 }
 

@@ -11,9 +11,9 @@ use crate::unit::{Bytes, Percent, Reading, Watts};
 const POWER: f32 = 1_500.0;
 /// Highest plausible memory, swap or footprint: 16 TiB.
 const MEMORY: u64 = 16 << 40;
-/// Highest plausible counter.
+/// Highest plausible value of a counter.
 const COUNTER: u64 = 1 << 53;
-/// Highest plausible count.
+/// Highest plausible number of sequences.
 const SEQUENCES: u32 = 1 << 20;
 /// Longest text of a report, in characters.
 const TEXT: usize = 256;

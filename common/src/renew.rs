@@ -14,11 +14,10 @@ pub struct RenewRequest {
     pub signature: Vec<u8>,
 }
 
-/// Sent back.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RenewAnswer {
     Renewed {
-        /// Its certificate, PEM.
+        /// The new certificate as PEM.
         certificate: String,
     },
     /// It does not, for a reason that people can act on.

@@ -49,17 +49,13 @@ pub struct MachineReport {
     pub power: Reading<Watts>,
     /// Source of `power` (`rapl`, `macmon`, `scripted`); empty when unavailable.
     pub power_source: String,
-    /// Swap in use.
     pub swap_used: Reading<Bytes>,
-    /// Physical memory.
     pub memory_total: Reading<Bytes>,
     /// Physical memory that can be had without swapping.
     pub memory_available: Reading<Bytes>,
-    /// Memory pressure.
     pub pressure: Reading<Percent>,
-    /// Thermal state.
     pub thermal: Reading<Thermal>,
-    /// The agent itself.
+    /// The node's own process.
     pub agent: ProcessReport,
     pub engine: ProcessReport,
     /// Chip or processor name.
@@ -72,7 +68,6 @@ pub struct MachineReport {
 /// Memory of one process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct ProcessReport {
-    /// Resident set size.
     pub rss: Reading<Bytes>,
     /// `phys_footprint` of macOS: what jetsam counts, Metal memory included.
     pub footprint: Reading<Bytes>,
@@ -81,9 +76,9 @@ pub struct ProcessReport {
 /// Thermal state as macOS names it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Thermal {
-    /// No throttling.
+    /// The chip is not throttled.
     Nominal,
-    /// Slightly elevated.
+    /// The temperature is slightly elevated.
     Fair,
     /// High; the system throttles.
     Serious,
@@ -127,13 +122,11 @@ pub struct EngineBuild {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct EngineReport {
     pub build: EngineBuild,
-    /// Knobs in force.
     pub knobs: EngineKnobs,
     pub models: BTreeMap<ModelName, LoadedModel>,
     pub classes: BTreeMap<Class, ClassReport>,
     /// Bytes of KV cache in slabs.
     pub kv_used: u64,
-    /// Steps done.
     pub steps: u64,
     /// Milliseconds of a step.
     pub step_ms: Option<Histogram>,
@@ -150,11 +143,11 @@ impl EngineReport {
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct LoadedModel {
-    /// Sequences running.
+    /// Number of running sequences.
     pub running: u32,
-    /// Sequences waiting.
+    /// Number of waiting sequences.
     pub waiting: u32,
-    /// Tokens emitted.
+    /// Number of tokens emitted.
     pub tokens: u64,
     /// Bytes of weights as loaded.
     pub weight_bytes: u64,
@@ -169,11 +162,11 @@ pub struct ClassReport {
     pub running: u32,
     /// Of those, paused in favour of a more urgent class.
     pub paused: u32,
-    /// Sequences finished.
+    /// Number of finished sequences.
     pub finished: u64,
-    /// Sequences cancelled.
+    /// Number of cancelled sequences.
     pub cancelled: u64,
-    /// Tokens emitted.
+    /// Number of tokens emitted.
     pub tokens: u64,
     /// Batches: groups admitted together.
     pub batches: u64,

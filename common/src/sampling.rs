@@ -8,7 +8,7 @@ use crate::limits;
 /// extras (`top_k`, `min_p`, `repetition_penalty`).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Sampling {
-    /// 0 is greedy.
+    /// A temperature of 0 decodes greedily.
     pub temperature: f32,
     /// Nucleus: the smallest set of tokens with at least this mass.
     pub top_p: f32,
@@ -60,7 +60,6 @@ pub struct SamplingError {
 }
 
 impl Sampling {
-    /// Greedy decoding.
     pub fn greedy() -> Self {
         Self {
             temperature: 0.0,

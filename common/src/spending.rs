@@ -54,12 +54,11 @@ pub struct Account {
     pub model: Option<ModelName>,
 }
 
-/// Endpoint for requests.
+/// Identifies the HTTP endpoint that a client called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum EntryId {
     /// The endpoint of the coordinator with this number.
     Coordinator(u64),
-    /// A node's own.
     Node(NodeId),
 }
 
@@ -74,7 +73,7 @@ pub struct Batch {
     pub instance: u64,
     /// Counts up from 1 in a process.
     pub number: u64,
-    /// At most [`BATCH_ENTRIES`](crate::limits::BATCH_ENTRIES).
+    /// Has at most [`BATCH_ENTRIES`](crate::limits::BATCH_ENTRIES) items.
     pub spent: Vec<Spent>,
 }
 

@@ -14,14 +14,13 @@ use crate::sampling::Sampling;
 pub enum TextPrompt {
     /// Role and text of each message.
     Chat(Vec<(String, String)>),
-    /// Text to continue.
+    /// Plain text for the model to continue.
     Text(String),
 }
 
 /// One answer to a prompt, with what a client asked for as far as servers of the OpenAI API agree on it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TextRequest {
-    /// The client's request.
     pub request: RequestId,
     /// Index among the `n` answers to the prompt.
     pub choice: u32,
@@ -41,13 +40,9 @@ pub struct TextRequest {
     pub max_tokens: u32,
     /// Texts that end the answer.
     pub stops: Vec<String>,
-    /// As in [`Sampling`].
     pub temperature: f32,
-    /// As in [`Sampling`].
     pub top_p: f32,
-    /// As in [`Sampling`].
     pub presence_penalty: f32,
-    /// As in [`Sampling`].
     pub frequency_penalty: f32,
     /// Where the client named one.
     pub seed: Option<u64>,

@@ -53,7 +53,6 @@ unit!(
 );
 
 impl Bytes {
-    /// This many mebibytes.
     pub const fn mib(n: u64) -> Self {
         Self(n * 1024 * 1024)
     }

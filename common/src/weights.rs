@@ -30,7 +30,7 @@ pub enum WeightsRequest {
 /// catalogue's digests before use.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// Sorted by name.
+    /// The files, sorted by name.
     pub files: Vec<ManifestFile>,
 }
 

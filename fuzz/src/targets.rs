@@ -190,7 +190,6 @@ pub(crate) fn safetensors_header(data: &[u8]) {
     });
 }
 
-/// A GGUF file.
 pub(crate) fn gguf(data: &[u8]) {
     in_file(data, |path| {
         if let Ok(file) = pomona_store::gguf::Gguf::open(path) {
@@ -200,7 +199,6 @@ pub(crate) fn gguf(data: &[u8]) {
     });
 }
 
-/// The configuration file.
 pub(crate) fn configuration(data: &[u8]) {
     let environment = BTreeMap::<String, String>::new();
     let text = String::from_utf8_lossy(data);

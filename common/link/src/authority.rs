@@ -26,7 +26,7 @@ const AUTHORITY_DAYS: i64 = 3650;
 const LEAF: Duration = Duration::hours(24);
 /// The same as a `std` duration. Without a majority that renews it, a node is out after this time.
 pub const CERTIFICATE_LIFE: std::time::Duration = std::time::Duration::from_secs(24 * 3600);
-/// What store keys are derived under.
+/// HKDF salt of store keys.
 const STORE_LABEL: &[u8] = b"pomona store key 1";
 /// Clocks of two machines may differ by this much.
 const SKEW: Duration = Duration::minutes(5);

@@ -9,7 +9,6 @@ use crate::error::LinkError;
 
 const LABEL: &[u8] = b"pomona authority key 1";
 
-/// Seals the key.
 pub(crate) fn seal(
     key_pem: &str,
     verifier: TokenVerifier,
@@ -22,7 +21,6 @@ pub(crate) fn seal(
     Ok(bytes)
 }
 
-/// Opens it again.
 pub(crate) fn open(
     mut sealed: Vec<u8>,
     verifier: TokenVerifier,

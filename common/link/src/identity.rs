@@ -81,7 +81,6 @@ impl Identity {
         self.cluster
     }
 
-    /// What it may do.
     pub fn role(&self) -> Role {
         self.role
     }
@@ -117,7 +116,6 @@ impl fmt::Debug for Identity {
 /// The other end of a session, by its verified certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Peer {
-    /// What it may do.
     pub role: Role,
     pub key: KeyPrint,
 }

@@ -4,13 +4,12 @@ use pomona_common::control;
 
 use crate::identity::Role;
 
-/// What a connection is for: each kind has its own, so that bulk never shares a flow-control
+/// Kind of a connection. Each has its own, so that bulk data never shares a flow-control
 /// window with a token stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     /// Control messages and token streams of a node.
     Control,
-    /// Raft between coordinators.
     Raft,
     /// A machine without certificate that holds a token.
     Join,

@@ -77,7 +77,7 @@ impl Session {
         self.connection.remote_address()
     }
 
-    /// Round trip, smoothed.
+    /// Returns the smoothed round-trip time.
     pub fn round_trip(&self) -> Duration {
         self.connection.rtt()
     }
@@ -135,7 +135,6 @@ impl Session {
         self.connection.close_reason().is_none()
     }
 
-    /// Ends the session.
     pub fn close(&self, reason: &str) {
         farewell::close(&self.connection, 0, reason.as_bytes());
     }

@@ -42,7 +42,7 @@ impl JoinToken {
         })
     }
 
-    /// Its public name.
+    /// Identifies the token without revealing its secret.
     pub fn id(&self) -> TokenId {
         self.id
     }

@@ -45,14 +45,13 @@ impl UnauthenticatedExchange {
         receive.expect(EXCHANGE).await
     }
 
-    /// Closes the connection.
     pub(crate) async fn end(self) {
         farewell::close(&self.connection, 0, b"done");
         self.endpoint.wait_idle().await;
     }
 }
 
-/// The coordinator's end.
+/// The coordinator's end of the exchange.
 pub(crate) struct Visitor {
     connection: quinn::Connection,
 }
@@ -92,7 +91,7 @@ impl Visitor {
     }
 }
 
-/// What binds a proof to one TLS session.
+/// Exports the keying material that binds a proof to one TLS session.
 pub(crate) fn exporter(connection: &quinn::Connection, label: &[u8]) -> Result<[u8; 32], LinkError> {
     let mut secret = [0; 32];
     connection

@@ -30,11 +30,7 @@ pub const HEADER_BYTES: usize = 6;
 pub enum WireError {
     /// Longer than this kind may be.
     #[error("frame of {len} bytes exceeds the limit of {limit}")]
-    TooLong {
-        /// Its length.
-        len: usize,
-        limit: usize,
-    },
+    TooLong { len: usize, limit: usize },
     /// Shorter than its header, or cut off.
     #[error("frame is truncated")]
     Truncated,
@@ -43,7 +39,6 @@ pub enum WireError {
     Kind {
         /// Kind in the frame.
         got: u8,
-        /// Kind expected.
         want: u8,
     },
     /// Made by a newer program.

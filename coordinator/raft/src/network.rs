@@ -24,9 +24,8 @@ const TRY_AGAIN: std::time::Duration = std::time::Duration::from_millis(100);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RpcKind {
-    /// AppendEntries, heartbeats included.
+    /// Raft's AppendEntries, which also carries heartbeats.
     Append,
-    /// RequestVote.
     Vote,
     /// One chunk of a snapshot.
     Snapshot,
@@ -70,7 +69,7 @@ pub trait Transport: Clone + Send + Sync + 'static {
 
 type Answer = Pin<Box<dyn Future<Output = Result<Vec<u8>, CallError>> + Send>>;
 
-/// A type-erased [`Transport`].
+/// A [`Transport`] with its type erased.
 #[derive(Clone)]
 pub(crate) struct Caller(Arc<dyn Calls>);
 

@@ -67,7 +67,7 @@ pub enum RaftError {
     /// This coordinator does not lead, and only the leader can do this.
     #[error("coordinator {0:?} leads, ask it")]
     NotLeader(Option<u64>),
-    /// Nothing was done.
+    /// The command was not written.
     #[error(
         "no majority of the coordinators is in reach, nothing was changed; see `pomona coordinator list`"
     )]
@@ -101,7 +101,6 @@ pub struct Replica {
     state: watch::Sender<Arc<ClusterState>>,
     pub(crate) log: LogStore,
     machine: Arc<Database>,
-    /// See [`Replica::forgets`].
     pub(crate) forgets: watch::Sender<bool>,
 }
 

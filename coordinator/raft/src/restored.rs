@@ -51,7 +51,7 @@ impl Home {
 struct Standing {
     last: Option<LogId<u64>>,
     voters: BTreeSet<u64>,
-    /// Voters included.
+    /// Both voters and learners.
     members: BTreeSet<u64>,
 }
 
@@ -204,12 +204,10 @@ impl Replica {
         })
     }
 
-    /// Answers [`RpcKind::Standing`].
     pub(crate) fn serve_standing(&self) -> io::Result<Vec<u8>> {
         encode(&self.standing()?)
     }
 
-    /// Answers [`RpcKind::Share`].
     pub(crate) async fn serve_share(&self) -> io::Result<Vec<u8>> {
         let failed = |error: &dyn std::fmt::Display| io::Error::other(error.to_string());
         self.snapshot(SNAPSHOT).await.map_err(|error| failed(&error))?;
