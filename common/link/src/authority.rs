@@ -23,13 +23,13 @@ use crate::token::sha256;
 /// Validity of the authority itself: it is replaced by rotation, not by running out.
 const AUTHORITY_DAYS: i64 = 3650;
 /// Validity of a leaf. Short, so that revocation is needed rarely.
-const LEAF: Duration = Duration::hours(24);
+const LEAF_VALIDITY: Duration = Duration::hours(24);
 /// The same as a `std` duration. Without a majority that renews it, a node is out after this time.
 pub const CERTIFICATE_LIFE: std::time::Duration = std::time::Duration::from_secs(24 * 3600);
 /// HKDF salt of store keys.
 const STORE_LABEL: &[u8] = b"pomona store key 1";
 /// Clocks of two machines may differ by this much.
-const SKEW: Duration = Duration::minutes(5);
+const CLOCK_SKEW: Duration = Duration::minutes(5);
 
 /// Issues the certificates of one cluster.
 pub struct Authority {
@@ -67,7 +67,7 @@ impl Authority {
         let key = KeyPair::generate().map_err(certificate_error)?;
         let mut params = parameters(new_cluster);
         let now = OffsetDateTime::from(pomona_clocks::wall());
-        params.not_before = now - SKEW;
+        params.not_before = now - CLOCK_SKEW;
         params.not_after = now + Duration::days(AUTHORITY_DAYS);
         let certificate = params.self_signed(&key).map_err(certificate_error)?;
         Self::keep(folder, new_cluster, &certificate.pem(), &key.serialize_pem())
@@ -142,7 +142,7 @@ impl Authority {
 
     /// Whether the peer's certificate is still valid: sessions outlive theirs unless this is checked.
     pub fn vouches_for(&self, session: &Session) -> bool {
-        tls::shows_current(session.connection(), &self.certificate_pem)
+        tls::peer_is_current(session.connection(), &self.certificate_pem)
     }
 
     /// A certificate, PEM, for a node's public key: a point of P-256 with a verified owner.
@@ -159,8 +159,8 @@ impl Authority {
         name.push(DnType::CommonName, role.to_string());
         params.distinguished_name = name;
         let now = OffsetDateTime::from(pomona_clocks::wall());
-        params.not_before = now - SKEW;
-        params.not_after = now + LEAF;
+        params.not_before = now - CLOCK_SKEW;
+        params.not_after = now + LEAF_VALIDITY;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![

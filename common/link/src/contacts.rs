@@ -10,22 +10,22 @@ use std::time::Duration;
 use pomona_common::limits;
 
 /// First wait after a failure; doubled with each more.
-const AGAIN_FIRST: Duration = Duration::from_millis(100);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 /// Longest wait for an address that the configuration or the cluster names: a coordinator that
 /// was restarted is reached soon, and there are five at most.
-const AGAIN_KNOWN: Duration = Duration::from_secs(1);
+const MAX_BACKOFF_KNOWN: Duration = Duration::from_secs(1);
 /// The same for one that answers and then refuses.
-const AGAIN_REFUSED: Duration = Duration::from_secs(3);
+const MAX_BACKOFF_REFUSED: Duration = Duration::from_secs(3);
 /// An address that answers twice within this time fails after the handshake, and is retried as if it had not answered.
-const FLAPPING: Duration = Duration::from_secs(10);
+const FLAPPING_WINDOW: Duration = Duration::from_secs(10);
 /// Longest wait for a hint.
-const AGAIN_HINT: Duration = Duration::from_secs(60);
+const MAX_BACKOFF_HINT: Duration = Duration::from_secs(60);
 /// Shortest time between two dials of hints, so that forged ones on the LAN cannot make this process flood other hosts.
-const HINT_PACE: Duration = Duration::from_millis(200);
+const HINT_DIAL_INTERVAL: Duration = Duration::from_millis(200);
 /// Head start of an address that is known to be faster: longer than a handshake over a slow line.
 const HEAD_START: Duration = Duration::from_millis(1500);
 /// A hint that failed this often is forgotten; the next announcement brings it back.
-const HINT_FAILURES: u32 = 4;
+const MAX_HINT_FAILURES: u32 = 4;
 
 /// Source of an address, the most trusted last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -114,7 +114,7 @@ impl Contacts {
     /// The next address to dial, if one is due; it counts as being dialled until
     /// [`Contacts::dialled`].
     pub fn next_dial(&mut self, now: Duration) -> Option<SocketAddr> {
-        let may_hint = self.hint_dialled.is_none_or(|at| now >= at + HINT_PACE);
+        let may_hint = self.hint_dialled.is_none_or(|at| now >= at + HINT_DIAL_INTERVAL);
         let (address, contact) = self
             .contacts
             .iter_mut()
@@ -137,22 +137,22 @@ impl Contacts {
         contact.dialling = false;
         if let Some(peer) = answered {
             contact.peer = Some(peer);
-            let flaps = contact.answered.is_some_and(|at| now < at + FLAPPING);
+            let flaps = contact.answered.is_some_and(|at| now < at + FLAPPING_WINDOW);
             contact.answered = Some(now);
             if !flaps {
                 contact.failures = 0;
-                contact.next = now + AGAIN_FIRST;
+                contact.next = now + INITIAL_BACKOFF;
                 return true;
             }
         }
         contact.failures += 1;
         let longest = match contact.source {
-            Source::Hint => AGAIN_HINT,
-            Source::Cluster | Source::Configured if answered.is_some() => AGAIN_REFUSED,
-            Source::Cluster | Source::Configured => AGAIN_KNOWN,
+            Source::Hint => MAX_BACKOFF_HINT,
+            Source::Cluster | Source::Configured if answered.is_some() => MAX_BACKOFF_REFUSED,
+            Source::Cluster | Source::Configured => MAX_BACKOFF_KNOWN,
         };
-        contact.next = now + (AGAIN_FIRST * 2u32.pow(contact.failures.min(12))).min(longest);
-        if contact.source == Source::Hint && contact.failures >= HINT_FAILURES {
+        contact.next = now + (INITIAL_BACKOFF * 2u32.pow(contact.failures.min(12))).min(longest);
+        if contact.source == Source::Hint && contact.failures >= MAX_HINT_FAILURES {
             self.contacts.remove(&address);
         }
         true
@@ -208,7 +208,7 @@ impl Contacts {
             .values()
             .filter(|contact| !contact.dialling && !is_live(&self.live, contact));
         let due = |contact: &Contact| match (contact.source, self.hint_dialled) {
-            (Source::Hint, Some(at)) => contact.next.max(at + HINT_PACE),
+            (Source::Hint, Some(at)) => contact.next.max(at + HINT_DIAL_INTERVAL),
             _ => contact.next,
         };
         waiting.map(due).min()

@@ -13,7 +13,7 @@ use crate::session::Session;
 
 /// Failed dials in a row after which another port is used: a router may have lost its mapping of the present one. Open
 /// sessions keep theirs.
-const FAILED: u32 = 16;
+const MAX_FAILED_DIALS: u32 = 16;
 
 #[derive(Debug, Default)]
 pub struct Dialler {
@@ -43,7 +43,7 @@ impl Dialler {
                 let socket = self.socket(address)?;
                 return open(&socket, (identity, u16::MAX), address, purpose).await;
             }
-            Err(_) if self.failed.fetch_add(1, Ordering::Relaxed) >= FAILED => {
+            Err(_) if self.failed.fetch_add(1, Ordering::Relaxed) >= MAX_FAILED_DIALS => {
                 self.failed.store(0, Ordering::Relaxed);
                 self.forget(address);
             }
@@ -55,18 +55,18 @@ impl Dialler {
 
     fn forget(&self, address: SocketAddr) {
         *self
-            .of_kind(address)
+            .socket_of_family(address)
             .lock()
             .unwrap_or_else(PoisonError::into_inner) = None;
     }
 
-    fn of_kind(&self, address: SocketAddr) -> &Mutex<Option<quinn::Endpoint>> {
+    fn socket_of_family(&self, address: SocketAddr) -> &Mutex<Option<quinn::Endpoint>> {
         if address.is_ipv4() { &self.v4 } else { &self.v6 }
     }
 
     fn socket(&self, address: SocketAddr) -> Result<quinn::Endpoint, LinkError> {
         let mut socket = self
-            .of_kind(address)
+            .socket_of_family(address)
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         if let Some(socket) = &*socket {

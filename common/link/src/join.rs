@@ -25,11 +25,11 @@ use crate::public_key::key_print;
 pub use crate::public_key::print_of;
 use crate::purpose::Purpose;
 use crate::token::JoinToken;
-use crate::unauthenticated::{EXCHANGE, UnauthenticatedExchange, Visitor, exporter};
+use crate::unauthenticated::{EXCHANGE_TIMEOUT, IncomingExchange, UnauthenticatedExchange, exporter};
 use crate::{custody, tls};
 
 /// Exporter label: what binds a proof to one TLS session.
-const EXPORTER: &[u8] = b"EXPORTER-pomona-join-1";
+const EXPORTER_LABEL: &[u8] = b"EXPORTER-pomona-join-1";
 
 /// A machine that is about to join. Id, key and name stay the same over all attempts, so that it is recognised when an
 /// answer was lost.
@@ -85,21 +85,21 @@ pub async fn join(
         Arc::new(PinnedAuthority(token.authority())),
         Purpose::Join.protocols(u16::MAX),
     )?;
-    let visit = UnauthenticatedExchange::dial(address, config, token.cluster()).await?;
-    let joined = tokio::time::timeout(EXCHANGE, exchange(&visit, address, token, applicant))
+    let outgoing = UnauthenticatedExchange::dial(address, config, token.cluster()).await?;
+    let joined = tokio::time::timeout(EXCHANGE_TIMEOUT, exchange(&outgoing, address, token, applicant))
         .await
-        .map_err(|_| LinkError::Deadline(EXCHANGE))?;
-    visit.end().await;
+        .map_err(|_| LinkError::Deadline(EXCHANGE_TIMEOUT))?;
+    outgoing.end().await;
     joined
 }
 
 async fn exchange(
-    visit: &UnauthenticatedExchange,
+    outgoing: &UnauthenticatedExchange,
     address: SocketAddr,
     token: &JoinToken,
     applicant: &Applicant,
 ) -> Result<Joined, LinkError> {
-    let (key, connection) = (&applicant.key, &visit.connection);
+    let (key, connection) = (&applicant.key, &outgoing.connection);
     let mut request = JoinRequest {
         token: token.id(),
         node: applicant.node,
@@ -108,12 +108,12 @@ async fn exchange(
         proof: [0; 32],
         signature: Vec::new(),
     };
-    let exporter = exporter(connection, EXPORTER)?;
+    let exporter = exporter(connection, EXPORTER_LABEL)?;
     let transcript = transcript(&request, &exporter);
     let proof = hmac::sign(&proof_key(token.verifier()), &transcript);
     request.proof = proof.as_ref().try_into().unwrap_or_default();
     request.signature = key.sign(&transcript).map_err(certificate_error)?;
-    match visit.ask::<_, JoinAnswer>(&request).await? {
+    match outgoing.send_request::<_, JoinAnswer>(&request).await? {
         JoinAnswer::Refused(why) => Err(LinkError::Refused(why)),
         JoinAnswer::Admitted {
             certificate,
@@ -158,11 +158,11 @@ async fn exchange(
 }
 
 /// A machine that wants to join, and has proved nothing yet.
-pub struct Joining(Visitor);
+pub struct Joining(IncomingExchange);
 
 impl Joining {
     pub(crate) fn new(connection: quinn::Connection) -> Self {
-        Self(Visitor::new(connection))
+        Self(IncomingExchange::new(connection))
     }
 
     /// Reads the request, lets `decide` answer it, sends the answer. `decide` gets the request
@@ -178,7 +178,7 @@ impl Joining {
             let transcript = transcript(&request, &exporter);
             decide(request, Proofs { transcript, exporter })
         };
-        self.0.serve((EXPORTER, b"join ended"), prove).await
+        self.0.serve((EXPORTER_LABEL, b"join ended"), prove).await
     }
 }
 

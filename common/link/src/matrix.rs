@@ -15,7 +15,7 @@ use crate::tls;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Client {
     /// A machine without certificate.
-    Nobody,
+    Anonymous,
     Node,
     Coordinator,
     /// With the right names, but from another authority.
@@ -24,7 +24,7 @@ enum Client {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Gets {
+enum Outcome {
     Session,
     Joining,
     Renewing,
@@ -32,7 +32,7 @@ enum Gets {
 }
 
 const CLIENTS: [Client; 5] = [
-    Client::Nobody,
+    Client::Anonymous,
     Client::Node,
     Client::Coordinator,
     Client::NodeOfOthers,
@@ -40,14 +40,14 @@ const CLIENTS: [Client; 5] = [
 ];
 
 /// What design and `security.md` allow; the rest is refused.
-fn allowed(client: Client, purpose: Purpose, at_a_node: bool) -> Gets {
+fn allowed(client: Client, purpose: Purpose, at_a_node: bool) -> Outcome {
     match (client, purpose, at_a_node) {
-        (Client::Nobody, Purpose::Join, false) => Gets::Joining,
-        (Client::Nobody, Purpose::Renew, false) => Gets::Renewing,
+        (Client::Anonymous, Purpose::Join, false) => Outcome::Joining,
+        (Client::Anonymous, Purpose::Renew, false) => Outcome::Renewing,
         (Client::Node, Purpose::Control | Purpose::Relay | Purpose::Give, false)
         | (Client::Coordinator, Purpose::Raft, false)
-        | (Client::Node, Purpose::Weights, true) => Gets::Session,
-        _ => Gets::Nothing,
+        | (Client::Node, Purpose::Weights, true) => Outcome::Session,
+        _ => Outcome::Nothing,
     }
 }
 
@@ -75,34 +75,34 @@ async fn dial(identity: Option<&Identity>, own: &Authority, at: SocketAddr, purp
     }
 }
 
-async fn meets(
+async fn handshake(
     server: Identity,
     client: Option<&Identity>,
     own: &Authority,
     purpose: Purpose,
-) -> Result<Gets, Box<dyn std::error::Error>> {
+) -> Result<Outcome, Box<dyn std::error::Error>> {
     let name = server.role().server_name(own.cluster());
     let server = Endpoint::server(loopback(), server)?;
     let at = server.local_address()?;
     let accept = async {
         let incoming = server.accept().await?;
         Some(match incoming.finish().await {
-            Ok(Accepted::Session(_)) => Gets::Session,
-            Ok(Accepted::Joining(_)) => Gets::Joining,
-            Ok(Accepted::Renewing(_)) => Gets::Renewing,
-            Err(_) => Gets::Nothing,
+            Ok(Accepted::Session(_)) => Outcome::Session,
+            Ok(Accepted::Joining(_)) => Outcome::Joining,
+            Ok(Accepted::Renewing(_)) => Outcome::Renewing,
+            Err(_) => Outcome::Nothing,
         })
     };
     let dialling = dial(client, own, at, purpose, &name);
-    let gets = tokio::select! {
-        gets = accept => gets,
+    let outcome = tokio::select! {
+        outcome = accept => outcome,
         () = async {
             dialling.await;
             // The server has the last word.
             std::future::pending::<()>().await;
         } => None,
     };
-    Ok(gets.unwrap_or(Gets::Nothing))
+    Ok(outcome.unwrap_or(Outcome::Nothing))
 }
 
 #[tokio::test]
@@ -116,7 +116,7 @@ async fn every_client_gets_what_it_may_and_nothing_else() -> Result<(), Box<dyn 
     for at_a_node in [false, true] {
         for client in CLIENTS {
             let identity = match client {
-                Client::Nobody => None,
+                Client::Anonymous => None,
                 Client::Node => Some(own.issue(node)?),
                 Client::Coordinator => Some(own.issue(Role::Coordinator(2))?),
                 Client::NodeOfOthers => Some(others.issue(node)?),
@@ -124,9 +124,9 @@ async fn every_client_gets_what_it_may_and_nothing_else() -> Result<(), Box<dyn 
             };
             for purpose in Purpose::ALL {
                 let server = if at_a_node { node } else { Role::Coordinator(1) };
-                let gets = meets(own.issue(server)?, identity.as_ref(), &own, purpose).await?;
+                let outcome = handshake(own.issue(server)?, identity.as_ref(), &own, purpose).await?;
                 let wanted = allowed(client, purpose, at_a_node);
-                assert_eq!(gets, wanted, "{client:?} for {purpose:?} at {server}");
+                assert_eq!(outcome, wanted, "{client:?} for {purpose:?} at {server}");
                 cells += 1;
             }
         }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 const BUSY_BYTES_S: f64 = 40.0 * 1024.0 * 1024.0;
 
 /// Shorter waits are added up.
-const SHORTEST: Duration = Duration::from_millis(5);
+const MIN_SLEEP: Duration = Duration::from_millis(5);
 
 /// See the module's documentation. Clones share the rate.
 #[derive(Clone)]
@@ -41,7 +41,7 @@ impl Pace {
             begin - now
         };
         // Timers are no finer: many small pieces would each wait for one.
-        if wait >= SHORTEST {
+        if wait >= MIN_SLEEP {
             tokio::time::sleep(wait).await;
         }
     }

@@ -8,18 +8,18 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 /// First measurement after a session began, and the longest time between two; doubled in between.
-const FIRST: Duration = Duration::from_secs(2);
-const LONGEST: Duration = Duration::from_secs(60);
+const INITIAL_PROBE_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// Wait after a change that was put off.
-const SOON: Duration = Duration::from_secs(10);
-/// Changes within [`SETTLED`] of each other, after which an unstable line is measured less often.
-const CHANGES: u32 = 3;
-const SETTLED: Duration = Duration::from_secs(600);
+const DEFERRED_SWITCH_DELAY: Duration = Duration::from_secs(10);
+/// Changes within [`STABILITY_WINDOW`] of each other, after which an unstable line is measured less often.
+const UNSTABLE_SWITCHES: u32 = 3;
+const STABILITY_WINDOW: Duration = Duration::from_secs(600);
 /// A line must be this much faster, and take less than half the time, to replace the one in use: a change of sessions
 /// has its cost.
-const GAIN: Duration = Duration::from_micros(500);
+const MIN_RTT_IMPROVEMENT: Duration = Duration::from_micros(500);
 /// Measurements in a row that must show it: Wi-Fi is slow at times.
-const ROUNDS: u32 = 2;
+const CONFIRMING_PROBES: u32 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Faster {
@@ -60,7 +60,7 @@ impl Paths {
         let peer = self.peers.entry(peer).or_insert_with(|| Peer {
             in_use: None,
             round_trips: BTreeMap::new(),
-            wait: FIRST,
+            wait: INITIAL_PROBE_INTERVAL,
             next: now,
             better: 0,
             changed: None,
@@ -69,8 +69,8 @@ impl Paths {
         peer.in_use = Some(address);
         peer.round_trips.insert(address, round_trip);
         // A line that passes handshakes and breaks under traffic is tried ever more rarely.
-        if peer.changes < CHANGES || peer.changed.is_none_or(|at| now > at + SETTLED) {
-            peer.wait = FIRST;
+        if peer.changes < UNSTABLE_SWITCHES || peer.changed.is_none_or(|at| now > at + STABILITY_WINDOW) {
+            peer.wait = INITIAL_PROBE_INTERVAL;
         }
         (peer.next, peer.better) = (now + peer.wait, 0);
         peer.faster()
@@ -87,7 +87,7 @@ impl Paths {
     pub fn due(&mut self, now: Duration) -> Option<u64> {
         let is_due = |peer: &Peer| peer.in_use.is_some() && peer.next <= now;
         let (number, peer) = self.peers.iter_mut().find(|(_, peer)| is_due(peer))?;
-        peer.wait = (peer.wait * 2).min(LONGEST);
+        peer.wait = (peer.wait * 2).min(MAX_PROBE_INTERVAL);
         peer.next = now + peer.wait;
         Some(*number)
     }
@@ -95,14 +95,14 @@ impl Paths {
     /// Puts a change of lines off for a while, because answers are under way over the one in use.
     pub fn again(&mut self, peer: u64, now: Duration) {
         if let Some(peer) = self.peers.get_mut(&peer) {
-            peer.next = now + SOON;
+            peer.next = now + DEFERRED_SWITCH_DELAY;
         }
     }
 
     /// Notes that a session ends in favour of a faster line.
     pub fn changes(&mut self, peer: u64, now: Duration) {
         if let Some(peer) = self.peers.get_mut(&peer) {
-            let is_soon = peer.changed.is_some_and(|at| now <= at + SETTLED);
+            let is_soon = peer.changed.is_some_and(|at| now <= at + STABILITY_WINDOW);
             peer.changes = if is_soon { peer.changes + 1 } else { 1 };
             peer.changed = Some(now);
         }
@@ -115,7 +115,7 @@ impl Paths {
         peer.round_trips = round_trips;
         let faster = peer.faster();
         peer.better = if faster.is_some() { peer.better + 1 } else { 0 };
-        faster.filter(|_| peer.better >= ROUNDS)
+        faster.filter(|_| peer.better >= CONFIRMING_PROBES)
     }
 }
 
@@ -126,7 +126,7 @@ impl Peer {
             .round_trips
             .iter()
             .min_by_key(|(_, round_trip)| **round_trip)?;
-        let is_faster = *round_trip < in_use / 2 && *round_trip + GAIN < in_use;
+        let is_faster = *round_trip < in_use / 2 && *round_trip + MIN_RTT_IMPROVEMENT < in_use;
         is_faster.then_some(Faster {
             address: *address,
             round_trip: *round_trip,

@@ -14,12 +14,12 @@ use crate::identity::{Identity, Role};
 use crate::public_key::print_of;
 use crate::purpose::Purpose;
 use crate::tls;
-use crate::unauthenticated::{EXCHANGE, UnauthenticatedExchange, Visitor, exporter};
+use crate::unauthenticated::{EXCHANGE_TIMEOUT, IncomingExchange, UnauthenticatedExchange, exporter};
 
 /// Exporter label: what binds a signature to one TLS session.
-const EXPORTER: &[u8] = b"EXPORTER-pomona-renew-1";
+const EXPORTER_LABEL: &[u8] = b"EXPORTER-pomona-renew-1";
 /// Time after its expiry in which a certificate may be renewed: a holiday.
-const GRACE: Duration = Duration::from_secs(14 * 24 * 3600);
+const RENEWAL_GRACE: Duration = Duration::from_secs(14 * 24 * 3600);
 
 /// Requests a new certificate, PEM, for an expired one from the coordinator at `address`.
 ///
@@ -27,24 +27,24 @@ const GRACE: Duration = Duration::from_secs(14 * 24 * 3600);
 /// No answer, not a coordinator of the node's cluster, or it refuses.
 pub async fn renew(address: SocketAddr, identity: &Identity) -> Result<String, LinkError> {
     let config = tls::renewal_config(identity, Purpose::Renew.protocols(u16::MAX))?;
-    let visit = UnauthenticatedExchange::dial(address, config, identity.cluster()).await?;
-    let renewed = tokio::time::timeout(EXCHANGE, ask(&visit, identity))
+    let outgoing = UnauthenticatedExchange::dial(address, config, identity.cluster()).await?;
+    let renewed = tokio::time::timeout(EXCHANGE_TIMEOUT, send_request(&outgoing, identity))
         .await
-        .map_err(|_| LinkError::Deadline(EXCHANGE))?;
-    visit.end().await;
+        .map_err(|_| LinkError::Deadline(EXCHANGE_TIMEOUT))?;
+    outgoing.end().await;
     renewed
 }
 
-async fn ask(visit: &UnauthenticatedExchange, identity: &Identity) -> Result<String, LinkError> {
+async fn send_request(outgoing: &UnauthenticatedExchange, identity: &Identity) -> Result<String, LinkError> {
     let key = KeyPair::from_pem(&identity.key_pem).map_err(certificate_error)?;
     let request = RenewRequest {
         certificate: identity.certificate_pem.clone(),
         public_key: key.der_bytes().to_vec(),
         signature: key
-            .sign(&exporter(&visit.connection, EXPORTER)?)
+            .sign(&exporter(&outgoing.connection, EXPORTER_LABEL)?)
             .map_err(certificate_error)?,
     };
-    match visit.ask(&request).await? {
+    match outgoing.send_request(&request).await? {
         RenewAnswer::Renewed { certificate } => Ok(certificate),
         RenewAnswer::Refused(why) => Err(LinkError::Refused(why)),
     }
@@ -61,14 +61,14 @@ pub struct Renewal {
 
 /// A node that wants a certificate, and has shown nothing yet.
 pub struct Renewing {
-    visitor: Visitor,
+    incoming: IncomingExchange,
     own: Identity,
 }
 
 impl Renewing {
     pub(crate) fn new(connection: quinn::Connection, own: Identity) -> Self {
         Self {
-            visitor: Visitor::new(connection),
+            incoming: IncomingExchange::new(connection),
             own,
         }
     }
@@ -88,12 +88,14 @@ impl Renewing {
                 Err(error) => RenewAnswer::Refused(error.to_string()),
             }
         };
-        self.visitor.serve((EXPORTER, b"renewal ended"), checked).await
+        self.incoming
+            .serve((EXPORTER_LABEL, b"renewal ended"), checked)
+            .await
     }
 }
 
 fn check(request: RenewRequest, own: &Identity, exporter: &[u8; 32]) -> Result<Renewal, LinkError> {
-    let peer = tls::expired_peer(&request.certificate, own, GRACE)?;
+    let peer = tls::expired_peer(&request.certificate, own, RENEWAL_GRACE)?;
     let wrong = |what: &str| LinkError::Certificate(what.to_owned());
     let Role::Node(node) = peer.role else {
         return Err(wrong("only nodes renew"));

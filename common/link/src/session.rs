@@ -19,9 +19,9 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// A peer that takes no bytes for this long is stuck.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of checks within the time that a peer may be silent.
-const LOOKS: u32 = 10;
+const SILENCE_CHECKS: u32 = 10;
 /// Bytes of a stream that are passed on at once.
-const PASSED_AT_ONCE: usize = 256 * 1024;
+const FORWARD_BUFFER_BYTES: usize = 256 * 1024;
 /// The code of a stream that was given up.
 const CANCELLED: VarInt = VarInt::from_u32(1);
 
@@ -32,17 +32,17 @@ pub struct Session {
     peer: Peer,
     purpose: Purpose,
     version: u16,
-    _watch: Arc<Watch>,
+    _watch: Arc<SilenceWatchdog>,
 }
 
 /// Ends a session when its peer is silent for longer than the line allows; the transport's own limit is that of the
 /// longest line. Stops with the last handle.
 #[derive(Debug)]
-struct Watch {
+struct SilenceWatchdog {
     _task: JoinSet<()>,
 }
 
-impl Watch {
+impl SilenceWatchdog {
     fn start(connection: quinn::Connection) -> Self {
         let mut task = JoinSet::new();
         task.spawn(async move {
@@ -58,7 +58,7 @@ impl Watch {
 
 impl Session {
     pub(crate) fn new(connection: quinn::Connection, peer: Peer, purpose: Purpose, version: u16) -> Self {
-        let watch = Arc::new(Watch::start(connection.clone()));
+        let watch = Arc::new(SilenceWatchdog::start(connection.clone()));
         Self {
             connection,
             peer,
@@ -222,11 +222,11 @@ impl FrameSender {
 /// Waits until no datagram has come for as long as the line allows. Counts checks, not seconds: a process that was
 /// suspended has missed nothing.
 async fn silence(connection: &quinn::Connection) {
-    let heard = || connection.stats().udp_rx.datagrams;
-    let (mut last, mut silent) = (heard(), 0);
-    while silent < LOOKS {
-        tokio::time::sleep(Line::of(connection.rtt()).silence() / LOOKS).await;
-        let now = heard();
+    let received = || connection.stats().udp_rx.datagrams;
+    let (mut last, mut silent) = (received(), 0);
+    while silent < SILENCE_CHECKS {
+        tokio::time::sleep(Line::of(connection.rtt()).silence() / SILENCE_CHECKS).await;
+        let now = received();
         silent = if now == last { silent + 1 } else { 0 };
         last = now;
     }
@@ -314,7 +314,7 @@ impl FrameReceiver {
     ) -> Result<(), (usize, LinkError)> {
         let mut passed = 0;
         // What has arrived is taken together: a datagram brings little more than a kilobyte.
-        let mut buffer = vec![0; PASSED_AT_ONCE];
+        let mut buffer = vec![0; FORWARD_BUFFER_BYTES];
         loop {
             let read = tokio::time::timeout(patience, self.inner.read(&mut buffer)).await;
             let read = read.map_err(|_| (passed, LinkError::Deadline(patience)))?;

@@ -37,18 +37,18 @@ pub(crate) fn server_config(
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
         .allow_unauthenticated()
         .build()
-        .map_err(trouble)?;
+        .map_err(tls_error)?;
     let mut tls = ServerConfig::builder_with_details(provider(), Arc::new(WallClock))
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(trouble)?
+        .map_err(tls_error)?
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, key)
-        .map_err(trouble)?;
+        .map_err(tls_error)?;
     tls.alpn_protocols = protocols;
     tls.max_early_data_size = 0;
     tls.send_tls13_tickets = 0;
     tls.session_storage = Arc::new(NoServerSessionStorage {});
-    let crypto = QuicServerConfig::try_from(tls).map_err(trouble)?;
+    let crypto = QuicServerConfig::try_from(tls).map_err(tls_error)?;
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
     config
         .transport_config(transport()?)
@@ -66,10 +66,10 @@ pub(crate) fn client_config(
     let (roots, chain, key) = material(identity)?;
     let tls = ClientConfig::builder_with_details(provider(), Arc::new(WallClock))
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(trouble)?
+        .map_err(tls_error)?
         .with_root_certificates(roots)
         .with_client_auth_cert(chain, key)
-        .map_err(trouble)?;
+        .map_err(tls_error)?;
     dialling(tls, protocols)
 }
 
@@ -83,11 +83,11 @@ pub(crate) fn client_config_trusting(
     let (_, chain, key) = material(identity)?;
     let tls = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(trouble)?
+        .map_err(tls_error)?
         .dangerous()
         .with_custom_certificate_verifier(verifier)
         .with_client_auth_cert(chain, key)
-        .map_err(trouble)?;
+        .map_err(tls_error)?;
     dialling(tls, protocols)
 }
 
@@ -99,7 +99,7 @@ pub(crate) fn renewal_config(
     let (roots, ..) = material(identity)?;
     let tls = ClientConfig::builder_with_details(provider(), Arc::new(WallClock))
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(trouble)?
+        .map_err(tls_error)?
         .with_root_certificates(roots)
         .with_no_client_auth();
     dialling(tls, protocols)
@@ -115,11 +115,11 @@ pub(crate) fn expired_peer(
     // webpki tells only whether a certificate is valid at a given time. Steps of half a lifetime miss none.
     let now = WallClock::now();
     let steps = grace.as_secs() / EXPIRY_STEP.as_secs();
-    let is_good = |step: u64| {
+    let is_valid = |step: u64| {
         let at = now.saturating_sub(EXPIRY_STEP * step as u32);
-        is_good_at(&der, &identity.authority_pem, at)
+        is_valid_at(&der, &identity.authority_pem, at)
     };
-    if !(0..=steps).any(is_good) {
+    if !(0..=steps).any(is_valid) {
         return Err(LinkError::Certificate(
             "it ran out too long ago, or is of another cluster: join anew; or the clocks differ: look at them".into(),
         ));
@@ -128,7 +128,7 @@ pub(crate) fn expired_peer(
 }
 
 /// Whether a client's certificate comes from this authority and is good at a time since 1970.
-fn is_good_at(der: &CertificateDer<'_>, authority_pem: &str, at: Duration) -> bool {
+fn is_valid_at(der: &CertificateDer<'_>, authority_pem: &str, at: Duration) -> bool {
     let verify = || -> Option<()> {
         let authority = parse(authority_pem).ok()?;
         let anchors = [webpki::anchor_from_trusted_cert(&authority).ok()?];
@@ -143,10 +143,10 @@ fn is_good_at(der: &CertificateDer<'_>, authority_pem: &str, at: Duration) -> bo
 }
 
 /// Whether the peer's certificate is still valid.
-pub(crate) fn shows_current(connection: &quinn::Connection, authority_pem: &str) -> bool {
+pub(crate) fn peer_is_current(connection: &quinn::Connection, authority_pem: &str) -> bool {
     let chain = peer_chain(connection).unwrap_or_default();
     let leaf = chain.first();
-    leaf.is_some_and(|leaf| is_good_at(leaf, authority_pem, WallClock::now()))
+    leaf.is_some_and(|leaf| is_valid_at(leaf, authority_pem, WallClock::now()))
 }
 
 impl Identity {
@@ -163,7 +163,7 @@ pub(crate) fn join_config(
 ) -> Result<quinn::ClientConfig, LinkError> {
     let tls = ClientConfig::builder_with_details(provider(), Arc::new(WallClock))
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(trouble)?
+        .map_err(tls_error)?
         .dangerous()
         .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
@@ -175,7 +175,7 @@ fn dialling(mut tls: ClientConfig, protocols: Vec<Vec<u8>>) -> Result<quinn::Cli
     tls.alpn_protocols = protocols;
     tls.resumption = Resumption::disabled();
     tls.enable_early_data = false;
-    let crypto = QuicClientConfig::try_from(tls).map_err(trouble)?;
+    let crypto = QuicClientConfig::try_from(tls).map_err(tls_error)?;
     let mut config = quinn::ClientConfig::new(Arc::new(crypto));
     config.transport_config(transport()?);
     Ok(config)
@@ -263,14 +263,14 @@ type Material = (
 
 fn material(identity: &Identity) -> Result<Material, LinkError> {
     let mut roots = RootCertStore::empty();
-    roots.add(parse(&identity.authority_pem)?).map_err(trouble)?;
+    roots.add(parse(&identity.authority_pem)?).map_err(tls_error)?;
     let chain = vec![parse(&identity.certificate_pem)?];
-    let key = PrivateKeyDer::from_pem_slice(identity.key_pem.as_bytes()).map_err(trouble)?;
+    let key = PrivateKeyDer::from_pem_slice(identity.key_pem.as_bytes()).map_err(tls_error)?;
     Ok((Arc::new(roots), chain, key))
 }
 
 fn parse(pem: &str) -> Result<CertificateDer<'static>, LinkError> {
-    CertificateDer::from_pem_slice(pem.as_bytes()).map_err(trouble)
+    CertificateDer::from_pem_slice(pem.as_bytes()).map_err(tls_error)
 }
 
 pub(crate) fn provider() -> Arc<CryptoProvider> {
@@ -278,13 +278,13 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 }
 
 /// Extra time after which QUIC ends a session that has not ended itself.
-const SILENT_END: Duration = Duration::from_secs(3);
+const IDLE_TIMEOUT_MARGIN: Duration = Duration::from_secs(3);
 
 /// Every limit of quinn, set: its defaults are made for the open internet. Sessions
 /// end themselves sooner, and tell the peer, which QUIC does not.
 fn transport() -> Result<Arc<TransportConfig>, LinkError> {
     let mut config = TransportConfig::default();
-    let idle = IdleTimeout::try_from(Line::Wan.silence() + SILENT_END).map_err(trouble)?;
+    let idle = IdleTimeout::try_from(Line::Wan.silence() + IDLE_TIMEOUT_MARGIN).map_err(tls_error)?;
     config
         .max_concurrent_bidi_streams(VarInt::from_u32(limits::QUIC_BIDI_STREAMS))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
@@ -300,6 +300,6 @@ fn transport() -> Result<Arc<TransportConfig>, LinkError> {
     Ok(Arc::new(config))
 }
 
-fn trouble(error: impl std::fmt::Display) -> LinkError {
+fn tls_error(error: impl std::fmt::Display) -> LinkError {
     LinkError::Certificate(error.to_string())
 }

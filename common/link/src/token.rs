@@ -13,7 +13,7 @@ use crate::error::LinkError;
 /// First characters of every token; the number is its version.
 const PREFIX: &str = "pomona-join-1-";
 /// Cluster, id, secret, pin, checksum.
-const BYTES: usize = 16 + 16 + 16 + 32 + 4;
+const TOKEN_BYTES: usize = 16 + 16 + 16 + 32 + 4;
 
 /// Good for one join of one machine. Its text is a secret until then; `Debug` hides it.
 #[derive(Clone, PartialEq, Eq)]
@@ -76,7 +76,7 @@ pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
 
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut bytes = Vec::with_capacity(BYTES);
+        let mut bytes = Vec::with_capacity(TOKEN_BYTES);
         bytes.extend(self.cluster.bits().to_be_bytes());
         bytes.extend(self.id.bits().to_be_bytes());
         bytes.extend(self.secret);
@@ -104,9 +104,9 @@ impl FromStr for JoinToken {
         let bytes = URL_SAFE_NO_PAD
             .decode(encoded)
             .ok()
-            .filter(|bytes| bytes.len() == BYTES)
+            .filter(|bytes| bytes.len() == TOKEN_BYTES)
             .ok_or_else(|| bad("it is cut off or has foreign characters; copy all of it"))?;
-        let (body, checksum) = bytes.split_at(BYTES - 4);
+        let (body, checksum) = bytes.split_at(TOKEN_BYTES - 4);
         if sha256(body)[..4] != *checksum {
             return Err(bad("a character of it is wrong; copy it again"));
         }

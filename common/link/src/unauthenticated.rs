@@ -13,9 +13,9 @@ use crate::identity::Role;
 use crate::session::{FrameReceiver, FrameSender, closed};
 
 /// The whole exchange takes at most this long.
-pub(crate) const EXCHANGE: Duration = Duration::from_secs(10);
+pub(crate) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The request has to arrive within this time.
-const REQUEST: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The machine's end of the exchange.
 pub(crate) struct UnauthenticatedExchange {
@@ -37,12 +37,12 @@ impl UnauthenticatedExchange {
     }
 
     /// Sends the request and gives the answer.
-    pub(crate) async fn ask<Q: Message, A: Message>(&self, request: &Q) -> Result<A, LinkError> {
+    pub(crate) async fn send_request<Q: Message, A: Message>(&self, request: &Q) -> Result<A, LinkError> {
         let (send, receive) = self.connection.open_bi().await.map_err(closed)?;
         let (mut send, mut receive) = (FrameSender::new(send, 1), FrameReceiver::new(receive));
         send.send(request).await?;
         send.finish();
-        receive.expect(EXCHANGE).await
+        receive.expect(EXCHANGE_TIMEOUT).await
     }
 
     pub(crate) async fn end(self) {
@@ -52,11 +52,11 @@ impl UnauthenticatedExchange {
 }
 
 /// The coordinator's end of the exchange.
-pub(crate) struct Visitor {
+pub(crate) struct IncomingExchange {
     connection: quinn::Connection,
 }
 
-impl Visitor {
+impl IncomingExchange {
     pub(crate) fn new(connection: quinn::Connection) -> Self {
         // One small request is all that it may send.
         connection.set_max_concurrent_bi_streams(1u32.into());
@@ -72,12 +72,12 @@ impl Visitor {
         decide: impl FnOnce(Q, [u8; 32]) -> F,
     ) -> Result<(), LinkError> {
         let exchange = async {
-            let (send, receive) = tokio::time::timeout(REQUEST, self.connection.accept_bi())
+            let (send, receive) = tokio::time::timeout(REQUEST_TIMEOUT, self.connection.accept_bi())
                 .await
-                .map_err(|_| LinkError::Deadline(REQUEST))?
+                .map_err(|_| LinkError::Deadline(REQUEST_TIMEOUT))?
                 .map_err(closed)?;
             let (mut send, mut receive) = (FrameSender::new(send, 1), FrameReceiver::new(receive));
-            let request: Q = receive.expect(REQUEST).await?;
+            let request: Q = receive.expect(REQUEST_TIMEOUT).await?;
             let answer = decide(request, exporter(&self.connection, label)?).await;
             send.send(&answer).await?;
             send.finish();
@@ -85,9 +85,9 @@ impl Visitor {
             self.connection.closed().await;
             Ok(())
         };
-        let served = tokio::time::timeout(EXCHANGE, exchange).await;
+        let served = tokio::time::timeout(EXCHANGE_TIMEOUT, exchange).await;
         farewell::close(&self.connection, 1, ended);
-        served.map_err(|_| LinkError::Deadline(EXCHANGE))?
+        served.map_err(|_| LinkError::Deadline(EXCHANGE_TIMEOUT))?
     }
 }
 

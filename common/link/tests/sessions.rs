@@ -114,21 +114,21 @@ async fn ends_of_two_versions_speak_the_older_one() {
             let session = client.dial(address, Purpose::Control).await.unwrap();
             let (mut send, mut receive) = session.open().await.unwrap();
             send.send(&NodeMessage::Store { models: vec![] }).await.unwrap();
-            let mut heard = Vec::new();
+            let mut received = Vec::new();
             while let Some(message) = receive.next::<CoordinatorMessage>().await.unwrap() {
-                heard.push(message);
+                received.push(message);
             }
             session.close("done");
-            (session.version(), heard)
+            (session.version(), received)
         };
-        let (server_speaks, (client_speaks, heard)) = tokio::join!(serve, ask);
+        let (server_speaks, (client_speaks, received)) = tokio::join!(serve, ask);
         assert_eq!((server_speaks, client_speaks), (both, both));
         assert_eq!(
-            heard.contains(&CoordinatorMessage::Aliases(Box::default())),
+            received.contains(&CoordinatorMessage::Aliases(Box::default())),
             both >= 15,
-            "{heard:?}"
+            "{received:?}"
         );
-        assert!(heard.contains(&CoordinatorMessage::Members(vec![])));
+        assert!(received.contains(&CoordinatorMessage::Members(vec![])));
     }
 }
 
