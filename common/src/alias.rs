@@ -10,7 +10,7 @@ use crate::id::ModelName;
 use crate::limits;
 
 /// Aliases of a cluster.
-const MOST: usize = 64;
+const MAX_ALIASES: usize = 64;
 
 /// A name, or many: `*` stands for any text.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ impl AliasPattern {
     }
 
     /// Sort key: the more specific pattern wins.
-    fn told(&self) -> (bool, usize) {
+    fn specificity(&self) -> (bool, usize) {
         (
             self.is_name(),
             self.0.bytes().filter(|byte| *byte != b'*').count(),
@@ -106,7 +106,7 @@ impl Aliases {
     pub fn find(&self, name: &str) -> Option<&ModelName> {
         let matching = self.models.iter().filter(|(pattern, _)| pattern.matches(name));
         matching
-            .max_by_key(|(pattern, _)| pattern.told())
+            .max_by_key(|(pattern, _)| pattern.specificity())
             .map(|(_, model)| model)
     }
 
@@ -118,8 +118,8 @@ impl Aliases {
     /// Every contradiction, in the user's terms.
     pub fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
-        if self.models.len() > MOST {
-            problems.push(format!("a cluster has at most {MOST} aliases"));
+        if self.models.len() > MAX_ALIASES {
+            problems.push(format!("a cluster has at most {MAX_ALIASES} aliases"));
         }
         problems
     }

@@ -20,22 +20,22 @@ pub struct ModelDigests {
 }
 
 /// Prefix of the digests of models on other programs' servers.
-const ADOPTED: &str = "adopted:";
+const ADOPTED_PREFIX: &str = "adopted:";
 
 impl ModelDigests {
     /// Digests of a model on another program's server. Its files are out of reach, so only its name identifies it:
     /// `digest` is the name's SHA-256 in hex.
     pub fn adopted(digest: &str) -> Self {
-        let room = DIGEST_CHARS - ADOPTED.len();
+        let room = DIGEST_CHARS - ADOPTED_PREFIX.len();
         Self {
-            weights: format!("{ADOPTED}{}", digest.get(..room).unwrap_or(digest)),
+            weights: format!("{ADOPTED_PREFIX}{}", digest.get(..room).unwrap_or(digest)),
             ..Self::default()
         }
     }
 
     /// Whether another program's server has it, which takes and returns text.
     pub fn is_adopted(&self) -> bool {
-        self.weights.starts_with(ADOPTED)
+        self.weights.starts_with(ADOPTED_PREFIX)
     }
 }
 

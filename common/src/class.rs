@@ -117,7 +117,7 @@ pub struct Hints<'a> {
 }
 
 /// Parts of the user agents of editors: a person waits.
-const EDITORS: [&str; 8] = [
+const EDITOR_USER_AGENTS: [&str; 8] = [
     "Zed/",
     "Xcode/",
     "vscode",
@@ -151,20 +151,20 @@ pub fn classify(hints: Hints<'_>) -> Result<(Class, ClassReason), UnknownClass> 
         "priority" => Some(Class::Interactive),
         _ => None,
     });
-    let is_editor = |agent: &str| EDITORS.iter().any(|editor| agent.contains(editor));
+    let is_editor = |agent: &str| EDITOR_USER_AGENTS.iter().any(|editor| agent.contains(editor));
     let client = match (hints.app, hints.user_agent) {
         (Some("cli-bg"), _) => Some(Class::Background),
         (_, Some(agent)) if is_editor(agent) => Some(Class::Interactive),
         _ => None,
     };
-    let said = [
+    let candidates = [
         (priority, ClassReason::Priority),
         (tier, ClassReason::ServiceTier),
         (hints.endpoint, ClassReason::Endpoint),
         (client, ClassReason::Client),
         (hints.alias, ClassReason::Alias),
     ];
-    let first = said
+    let first = candidates
         .into_iter()
         .find_map(|(class, reason)| Some((class?, reason)));
     Ok(first.unwrap_or((Class::Interactive, ClassReason::Default)))

@@ -203,17 +203,17 @@ pub enum StreamRequest {
     /// As `GenerateIn` or `GenerateText`, for an answer that the sender keeps generating meanwhile: see
     /// [`Seek::Better`].
     GenerateBetter(Box<Generation>, Pools, Option<Box<TextRequest>>),
-    /// As `Generate`, with what travels beside the generation.
-    GenerateWith(Box<Generation>, Vec<Beside>),
+    /// As `Generate`, with optional parts.
+    GenerateWith(Box<Generation>, Vec<Extension>),
     /// As `Spill`, with [`TextRequest::body`].
     SpillWith(Box<TextRequest>, String),
     /// Show what is at this path of the admin API: a status of two bytes and the body follow.
     Look(String),
 }
 
-/// Something that travels beside a generation: peers that do not know it are not asked.
+/// An optional part of a generation request. Peers that do not know it are not sent the request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Beside {
+pub enum Extension {
     /// Carries the field [`Generation::pools`].
     Pools(Pools),
     /// Carries the field [`Generation::text`].
@@ -228,29 +228,31 @@ pub enum Beside {
     ScoresPrompt,
 }
 
-/// Version of the protocol that brought [`Beside`].
-const WITH: u16 = 14;
-/// Version of the protocol that brought [`Beside::ScoresPrompt`].
-const SCORES: u16 = 16;
+/// Version of the protocol that brought [`Extension`].
+const EXTENSIONS_SINCE: u16 = 14;
+/// Version of the protocol that brought [`Extension::ScoresPrompt`].
+const PROMPT_SCORES_SINCE: u16 = 16;
 
 impl StreamRequest {
-    /// The request for a generation, with what travels beside it, to a peer that speaks this version.
+    /// The request for a generation, with its optional parts, to a peer that speaks this version.
     pub fn generate(generation: Generation, protocol: u16) -> Self {
         let pools = generation.pools.clone();
         let text = generation.text.as_deref().cloned().map(Box::new);
-        let body = text.as_ref().filter(|text| protocol >= WITH || text.needs_body);
+        let body = text
+            .as_ref()
+            .filter(|text| protocol >= EXTENSIONS_SINCE || text.needs_body);
         let body =
-            body.and_then(|text| Some(Beside::Body(text.body.as_deref()?.to_owned(), text.needs_body)));
+            body.and_then(|text| Some(Extension::Body(text.body.as_deref()?.to_owned(), text.needs_body)));
         if generation.grammar.is_some() || generation.scores_prompt || body.is_some() {
-            let mut beside = Vec::new();
+            let mut extensions = Vec::new();
             let grammar = generation.grammar.as_deref().map(str::to_owned);
-            beside.extend(grammar.map(Beside::Grammar));
-            beside.extend((!pools.is_any()).then_some(Beside::Pools(pools)));
-            beside.extend(text.map(Beside::Text));
-            beside.extend(body);
-            beside.extend((generation.seek == Seek::Better).then_some(Beside::Better));
-            beside.extend(generation.scores_prompt.then_some(Beside::ScoresPrompt));
-            return StreamRequest::GenerateWith(Box::new(generation), beside);
+            extensions.extend(grammar.map(Extension::Grammar));
+            extensions.extend((!pools.is_any()).then_some(Extension::Pools(pools)));
+            extensions.extend(text.map(Extension::Text));
+            extensions.extend(body);
+            extensions.extend((generation.seek == Seek::Better).then_some(Extension::Better));
+            extensions.extend(generation.scores_prompt.then_some(Extension::ScoresPrompt));
+            return StreamRequest::GenerateWith(Box::new(generation), extensions);
         }
         if generation.seek == Seek::Better {
             StreamRequest::GenerateBetter(Box::new(generation), pools, text)
@@ -282,15 +284,15 @@ impl StreamRequest {
                 generation.seek = Seek::Better;
                 StreamRequest::Generate(generation)
             }
-            StreamRequest::GenerateWith(mut generation, beside) => {
-                for one in beside {
-                    match one {
-                        Beside::Pools(pools) => generation.pools = pools,
-                        Beside::Text(text) => generation.text = Some(Arc::new(*text)),
-                        Beside::Better => generation.seek = Seek::Better,
-                        Beside::Grammar(grammar) => generation.grammar = Some(grammar.into()),
-                        Beside::ScoresPrompt => generation.scores_prompt = true,
-                        Beside::Body(body, is_needed) => {
+            StreamRequest::GenerateWith(mut generation, extensions) => {
+                for extension in extensions {
+                    match extension {
+                        Extension::Pools(pools) => generation.pools = pools,
+                        Extension::Text(text) => generation.text = Some(Arc::new(*text)),
+                        Extension::Better => generation.seek = Seek::Better,
+                        Extension::Grammar(grammar) => generation.grammar = Some(grammar.into()),
+                        Extension::ScoresPrompt => generation.scores_prompt = true,
+                        Extension::Body(body, is_needed) => {
                             if let Some(text) = generation.text.as_mut().and_then(Arc::get_mut) {
                                 text.body = Some(body.into());
                                 text.needs_body = is_needed;
@@ -310,12 +312,12 @@ impl StreamRequest {
 
     /// The request for an answer of a cloud, to a peer that speaks this version.
     pub fn spill(text: &TextRequest, protocol: u16) -> Self {
-        let ask = Box::new(text.clone());
+        let request = Box::new(text.clone());
         match &text.body {
-            Some(body) if protocol >= WITH || text.needs_body => {
-                StreamRequest::SpillWith(ask, body.to_string())
+            Some(body) if protocol >= EXTENSIONS_SINCE || text.needs_body => {
+                StreamRequest::SpillWith(request, body.to_string())
             }
-            _ => StreamRequest::Spill(ask),
+            _ => StreamRequest::Spill(request),
         }
     }
 
@@ -328,8 +330,10 @@ impl StreamRequest {
             | StreamRequest::Spill(_)
             | StreamRequest::GenerateText(..)
             | StreamRequest::GenerateBetter(..) => OLDEST_PROTOCOL,
-            StreamRequest::GenerateWith(_, beside) if beside.contains(&Beside::ScoresPrompt) => SCORES,
-            StreamRequest::GenerateWith(..) | StreamRequest::SpillWith(..) => WITH,
+            StreamRequest::GenerateWith(_, extensions) if extensions.contains(&Extension::ScoresPrompt) => {
+                PROMPT_SCORES_SINCE
+            }
+            StreamRequest::GenerateWith(..) | StreamRequest::SpillWith(..) => EXTENSIONS_SINCE,
             StreamRequest::Look(_) => 15,
         }
     }

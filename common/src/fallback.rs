@@ -13,9 +13,9 @@ use crate::limits;
 use crate::machine::MachineRole;
 
 /// Seconds that a `pause` without a time holds a request.
-const PAUSE_S: u32 = 10;
+const DEFAULT_PAUSE_S: u32 = 10;
 /// Targets of one list, `pause` included.
-const MOST: usize = 8;
+const MAX_TARGETS: usize = 8;
 
 /// One entry of a list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +54,7 @@ impl FromStr for Target {
         }
         let seconds = match text.split_once(':') {
             Some(("pause", seconds)) => seconds.parse().ok(),
-            _ if text == "pause" => Some(PAUSE_S),
+            _ if text == "pause" => Some(DEFAULT_PAUSE_S),
             _ => None,
         };
         match (text, seconds) {
@@ -95,7 +95,9 @@ impl Fallback {
                 Pool(Rented),
                 Pool(Laptop),
                 Local,
-                Pause { seconds: PAUSE_S },
+                Pause {
+                    seconds: DEFAULT_PAUSE_S,
+                },
             ],
         })
     }
@@ -145,7 +147,7 @@ impl Fallback {
             }
         };
         let targets = &self.0;
-        check(targets.len() <= MOST, "a list has at most 8 entries");
+        check(targets.len() <= MAX_TARGETS, "a list has at most 8 entries");
         let is_pause = |target: &&Target| matches!(target, Target::Pause { .. });
         let is_machine = |target: &Target| matches!(target, Target::Local | Target::Pool(_));
         check(

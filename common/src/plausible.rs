@@ -8,15 +8,15 @@ use crate::report::{ClassReport, EngineReport, MachineReport, NodeReport};
 use crate::unit::{Bytes, Percent, Reading, Watts};
 
 /// Highest plausible power in watts: a Mac Pro may draw 1,280 W continuously, from a 1.4 kW supply.
-const POWER: f32 = 1_500.0;
+const MAX_WATTS: f32 = 1_500.0;
 /// Highest plausible memory, swap or footprint: 16 TiB.
-const MEMORY: u64 = 16 << 40;
+const MAX_MEMORY_BYTES: u64 = 16 << 40;
 /// Highest plausible value of a counter.
-const COUNTER: u64 = 1 << 53;
+const MAX_COUNTER: u64 = 1 << 53;
 /// Highest plausible number of sequences.
-const SEQUENCES: u32 = 1 << 20;
+const MAX_SEQUENCES: u32 = 1 << 20;
 /// Longest text of a report, in characters.
-const TEXT: usize = 256;
+const MAX_TEXT_CHARS: usize = 256;
 
 /// Drops impossible values of a report and truncates long texts; returns the number of changes.
 pub fn keep_plausible(report: &mut NodeReport) -> usize {
@@ -27,7 +27,7 @@ pub fn keep_plausible(report: &mut NodeReport) -> usize {
     let before = report.first_byte_ms.len();
     report.first_byte_ms.retain(|_, waits| waits.is_sound());
     dropped += before - report.first_byte_ms.len();
-    report.kv_budget_bytes = report.kv_budget_bytes.min(MEMORY);
+    report.kv_budget_bytes = report.kv_budget_bytes.min(MAX_MEMORY_BYTES);
     report.failed.truncate(limits::MODELS);
     if let Some(engine) = &mut report.engine {
         counters(engine, &mut dropped);
@@ -64,7 +64,7 @@ pub fn keep_plausible_readings(machine: &mut MachineReport) -> usize {
         &mut machine.engine.footprint,
         &mut machine.conditions.compressed,
     ] {
-        bytes(reading, MEMORY, &mut dropped);
+        bytes(reading, MAX_MEMORY_BYTES, &mut dropped);
     }
     drop_unless(&mut machine.memory_total, |total| total.get() > 0, &mut dropped);
     if let Some(total) = machine.memory_total.value() {
@@ -93,7 +93,7 @@ pub fn keep_plausible_readings(machine: &mut MachineReport) -> usize {
 
 /// Empties invalid histograms, and caps counters so that sums do not overflow.
 fn counters(engine: &mut EngineReport, dropped: &mut usize) {
-    engine.kv_used = engine.kv_used.min(MEMORY);
+    engine.kv_used = engine.kv_used.min(MAX_MEMORY_BYTES);
     if engine.step_ms.as_ref().is_some_and(|steps| !steps.is_sound()) {
         engine.step_ms = None;
         *dropped += 1;
@@ -112,19 +112,19 @@ fn counters(engine: &mut EngineReport, dropped: &mut usize) {
                 *dropped += 1;
             }
         }
-        class.tokens = class.tokens.min(COUNTER);
-        class.running = class.running.min(SEQUENCES);
-        class.waiting = class.waiting.min(SEQUENCES);
+        class.tokens = class.tokens.min(MAX_COUNTER);
+        class.running = class.running.min(MAX_SEQUENCES);
+        class.waiting = class.waiting.min(MAX_SEQUENCES);
     }
     for loaded in engine.models.values_mut() {
-        loaded.running = loaded.running.min(SEQUENCES);
-        loaded.waiting = loaded.waiting.min(SEQUENCES);
-        loaded.tokens = loaded.tokens.min(COUNTER);
+        loaded.running = loaded.running.min(MAX_SEQUENCES);
+        loaded.waiting = loaded.waiting.min(MAX_SEQUENCES);
+        loaded.tokens = loaded.tokens.min(MAX_COUNTER);
     }
 }
 
 fn is_power(watts: Watts) -> bool {
-    (0.0..=POWER).contains(&watts.get())
+    (0.0..=MAX_WATTS).contains(&watts.get())
 }
 
 fn watts(reading: &mut Reading<Watts>, dropped: &mut usize) {
@@ -157,7 +157,7 @@ pub fn keep_short(causes: &mut BTreeMap<ModelName, String>) {
 }
 
 fn text(text: &mut String, dropped: &mut usize) {
-    if let Some((at, _)) = text.char_indices().nth(TEXT) {
+    if let Some((at, _)) = text.char_indices().nth(MAX_TEXT_CHARS) {
         text.truncate(at);
         *dropped += 1;
     }

@@ -236,14 +236,17 @@ mod tests {
         };
         for theirs_s in [now_s - DAY_S, now_s - 3_600, now_s + DAY_S] {
             // Ten minutes before the node said so.
-            let told = batch(theirs_s - 600).dated(theirs_s * 1000, Duration::ZERO, now_s);
-            assert_eq!(told, batch(now_s - 600));
-            let told = batch(theirs_s - 600).dated(theirs_s * 1000, Duration::from_secs(5), now_s);
-            assert_eq!(told, batch(now_s - 605));
+            let reported = batch(theirs_s - 600).dated(theirs_s * 1000, Duration::ZERO, now_s);
+            assert_eq!(reported, batch(now_s - 600));
+            let reported = batch(theirs_s - 600).dated(theirs_s * 1000, Duration::from_secs(5), now_s);
+            assert_eq!(reported, batch(now_s - 605));
         }
         for theirs_s in [now_s - 600, now_s, now_s + 5] {
-            let told = batch(theirs_s - 90);
-            assert_eq!(told.clone().dated(theirs_s * 1000, Duration::ZERO, now_s), told);
+            let reported = batch(theirs_s - 90);
+            assert_eq!(
+                reported.clone().dated(theirs_s * 1000, Duration::ZERO, now_s),
+                reported
+            );
         }
         assert_eq!(batch(0).dated(now_s * 1000, Duration::ZERO, 0), batch(0));
     }

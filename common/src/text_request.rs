@@ -98,23 +98,24 @@ impl TextRequest {
     /// Most tokens that the prompt has in any tokenizer: one for each byte, and those that a template adds to each
     /// message.
     pub fn most_prompt_tokens(&self) -> u64 {
-        const AROUND: usize = 16;
+        const TEMPLATE_OVERHEAD_TOKENS: usize = 16;
         let bytes = match &self.prompt {
             TextPrompt::Chat(messages) => {
-                let of_message = |(role, text): &(String, String)| role.len() + text.len() + AROUND;
+                let of_message =
+                    |(role, text): &(String, String)| role.len() + text.len() + TEMPLATE_OVERHEAD_TOKENS;
                 messages.iter().map(of_message).sum::<usize>()
             }
             TextPrompt::Text(text) => text.len(),
         };
         let bytes = bytes.max(self.body.as_ref().map_or(0, |body| body.len()));
-        let most = (bytes + AROUND) as u64;
+        let most = (bytes + TEMPLATE_OVERHEAD_TOKENS) as u64;
         most.max(self.prompt_tokens.into())
     }
 
     /// Usage that a server reports, unless it is impossible; `texts` counts the texts of the answer.
     pub fn plausible(&self, usage: Usage, texts: u64) -> Option<Usage> {
         /// Tolerance for servers that count what they add.
-        const TIMES_MOST: u64 = 2;
+        const USAGE_TOLERANCE_FACTOR: u64 = 2;
         let Usage {
             prompt,
             answer,
@@ -122,7 +123,8 @@ impl TextRequest {
         } = usage;
         let most = self.most_prompt_tokens().saturating_add(self.max_tokens.into());
         let sum = usage.sum();
-        let is_plausible = prompt > 0 && (answer > 0 || texts == 0) && sum <= most.saturating_mul(TIMES_MOST);
+        let is_plausible =
+            prompt > 0 && (answer > 0 || texts == 0) && sum <= most.saturating_mul(USAGE_TOLERANCE_FACTOR);
         is_plausible.then_some(Usage {
             cached: cached.min(prompt),
             ..usage

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 /// Weight of the latest interval in the moving average, as a divisor.
-const LAST_COUNTS: u32 = 8;
+const EWMA_DIVISOR: u32 = 8;
 /// Estimate before any interval is known.
-const UNKNOWN: Duration = Duration::from_secs(5);
+const DEFAULT_ESTIMATE: Duration = Duration::from_secs(5);
 /// Longest estimate: a queue stalled for an hour may resume at once.
-const MOST: Duration = Duration::from_secs(300);
+const MAX_ESTIMATE: Duration = Duration::from_secs(300);
 
 /// Throughput of one queue. Times count from an origin of the caller's choice.
 #[derive(Debug, Clone, Default)]
@@ -22,8 +22,8 @@ impl Turnover {
     /// Records that a request got a slot.
     pub fn left(&mut self, now: Duration) {
         if let Some(last) = self.last.replace(now) {
-            let took = now.saturating_sub(last).min(MOST);
-            let mean = |mean: Duration| (mean * (LAST_COUNTS - 1) + took) / LAST_COUNTS;
+            let took = now.saturating_sub(last).min(MAX_ESTIMATE);
+            let mean = |mean: Duration| (mean * (EWMA_DIVISOR - 1) + took) / EWMA_DIVISOR;
             self.mean = Some(self.mean.map_or(took, mean));
         }
     }
@@ -37,9 +37,11 @@ impl Turnover {
     pub fn seconds_for(&self, places: usize, now: Duration) -> u32 {
         let still = self.last.map_or(Duration::ZERO, |last| now.saturating_sub(last));
         // A queue that has stalled longer than usual may well stay stalled.
-        let one = self.mean.map_or(UNKNOWN.max(still), |mean| mean.max(still));
+        let one = self
+            .mean
+            .map_or(DEFAULT_ESTIMATE.max(still), |mean| mean.max(still));
         let places = u32::try_from(places.max(1)).unwrap_or(u32::MAX);
-        let all = one.saturating_mul(places).min(MOST);
+        let all = one.saturating_mul(places).min(MAX_ESTIMATE);
         all.as_millis().div_ceil(1000).max(1) as u32
     }
 }

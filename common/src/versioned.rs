@@ -16,13 +16,13 @@ pub trait Versioned: Clone + PartialEq {
     /// Replaces the known value if this one is newer, or differs under the same version, since an older program keeps
     /// only the parts that it knows. Returns whether it did.
     fn replace_in(&self, known: &mut Option<Self>) -> bool {
-        let is_news = known.as_ref().is_none_or(|known| {
+        let is_update = known.as_ref().is_none_or(|known| {
             known.version() < self.version() || known.version() == self.version() && known != self
         });
-        if is_news {
+        if is_update {
             *known = Some(self.clone());
         }
-        is_news
+        is_update
     }
 }
 
