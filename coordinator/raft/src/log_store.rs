@@ -10,13 +10,13 @@ use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 
 use crate::TypeConfig;
 use crate::network::since;
-use crate::restored::Home;
+use crate::restored::FileIdentity;
 use crate::tables::{DbResult, Values, copy, decode, encode_since, get, put, write};
 
 const LOG: TableDefinition<'static, u64, &'static [u8]> = TableDefinition::new("raft_log");
 const META: Values = TableDefinition::new("raft_meta");
 /// Key for the identity of the file that the log was written to.
-const HOME: &str = "home";
+const FILE_IDENTITY_KEY: &str = "home";
 
 type IoError = StorageIOError<u64>;
 type Fault = StorageError<u64>;
@@ -25,18 +25,18 @@ type Fault = StorageError<u64>;
 pub(crate) struct LogStore {
     db: Arc<Database>,
     /// Identity of the database's file, if it has one.
-    home: Option<Home>,
+    home: Option<FileIdentity>,
 }
 
 impl LogStore {
-    pub(crate) fn new(db: Arc<Database>, home: Option<Home>) -> DbResult<Self> {
+    pub(crate) fn new(db: Arc<Database>, home: Option<FileIdentity>) -> DbResult<Self> {
         write(&db, |transaction| {
             transaction.open_table(LOG)?;
             transaction.open_table(META)?;
             Ok(())
         })?;
         let log = Self { db, home };
-        if get::<Home>(&log.db, META, HOME)?.is_none() {
+        if get::<FileIdentity>(&log.db, META, FILE_IDENTITY_KEY)?.is_none() {
             log.settle()?;
         }
         Ok(log)
@@ -44,7 +44,7 @@ impl LogStore {
 
     /// Whether the log was restored from a copy: its file is not the one that it was written to.
     pub(crate) fn is_copy(&self) -> DbResult<bool> {
-        let written: Option<Home> = get(&self.db, META, HOME)?;
+        let written: Option<FileIdentity> = get(&self.db, META, FILE_IDENTITY_KEY)?;
         Ok(self.home.is_some() && written != self.home)
     }
 
@@ -53,7 +53,9 @@ impl LogStore {
         let Some(home) = &self.home else {
             return Ok(());
         };
-        write(&self.db, |transaction| put(transaction, META, HOME, home))
+        write(&self.db, |transaction| {
+            put(transaction, META, FILE_IDENTITY_KEY, home)
+        })
     }
 
     /// Marks the vote as not committed: a restored leader would otherwise go on leading, and write conflicting entries.

@@ -20,7 +20,7 @@ use crate::tables::{decode, encode_since};
 
 /// Back-off before an unreachable coordinator is called again. It dials by itself when it is back, and an attempt
 /// without a session costs nothing.
-const TRY_AGAIN: std::time::Duration = std::time::Duration::from_millis(100);
+const RPC_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RpcKind {
@@ -188,6 +188,6 @@ impl RaftNetwork<TypeConfig> for Peer {
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(TRY_AGAIN))
+        Backoff::new(std::iter::repeat(RPC_RETRY_DELAY))
     }
 }

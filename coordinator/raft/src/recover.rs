@@ -10,7 +10,7 @@ use redb::Database;
 
 use crate::log_store::LogStore;
 use crate::replica::{LOG_FILE, RaftError, STATE_FILE};
-use crate::restored::Home;
+use crate::restored::FileIdentity;
 use crate::state_machine;
 
 /// Makes the stopped coordinator with its databases in `folder` the only one, and applies `commands` along with that.
@@ -24,7 +24,7 @@ pub fn recover(
 ) -> Result<(), RaftError> {
     let recovered = || -> Result<(), redb::Error> {
         let path = folder.join(LOG_FILE);
-        let log = LogStore::new(Database::create(&path)?.into(), Some(Home::of(&path)?))?;
+        let log = LogStore::new(Database::create(&path)?.into(), Some(FileIdentity::of(&path)?))?;
         let machine = Database::create(folder.join(STATE_FILE))?;
         let mut applied = state_machine::read(&machine)?;
         let mut last = applied.log_id;

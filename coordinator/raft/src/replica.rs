@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use crate::TypeConfig;
 use crate::log_store::LogStore;
 use crate::network::{Caller, Network, RpcKind, Transport};
-use crate::restored::Home;
+use crate::restored::FileIdentity;
 use crate::state_machine::{self, StateMachine};
 use crate::tables::{decode, encode};
 
@@ -121,7 +121,7 @@ impl Replica {
         };
         let log = open(LOG_FILE).map_err(failed)?;
         let machine = open(STATE_FILE).map_err(failed)?;
-        let home = Home::of(&config.folder.join(LOG_FILE)).map_err(|error| failed(error.into()))?;
+        let home = FileIdentity::of(&config.folder.join(LOG_FILE)).map_err(|error| failed(error.into()))?;
         let log = LogStore::new(log, Some(home)).map_err(failed)?;
         Self::start_with(config.clone(), log, machine, transport).await
     }
@@ -305,8 +305,8 @@ impl Replica {
             ),
             RpcKind::Write => self.serve_write(body).await,
             RpcKind::ReadIndex => self.serve_read_index().await,
-            RpcKind::Standing => self.serve_standing(),
-            RpcKind::Share => self.serve_share().await,
+            RpcKind::Standing => self.serve_log_status(),
+            RpcKind::Share => self.serve_full_state().await,
         };
         answer.map_err(RaftError::Message)
     }

@@ -20,21 +20,21 @@ use crate::tables::{decode, encode};
 use crate::writing::LeaderReply;
 
 /// Time that a coordinator without known peers waits for coordinators that know it. They dial within seconds.
-const ALONE: Duration = Duration::from_secs(5);
+const PEER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the others are queried.
-const LOOK: Duration = Duration::from_millis(200);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time limit for a snapshot, which takes milliseconds.
-const SNAPSHOT: Duration = Duration::from_secs(2);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Identity of the file that a log was written to. A copy of the file has another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Home {
+pub(crate) struct FileIdentity {
     inode: u64,
     /// Creation time in nanoseconds since 1970; 0 where the file system does not record it.
     made_ns: u64,
 }
 
-impl Home {
+impl FileIdentity {
     pub(crate) fn of(path: &Path) -> io::Result<Self> {
         let metadata = std::fs::metadata(path)?;
         let made = metadata.created().ok();
@@ -48,7 +48,7 @@ impl Home {
 
 /// End of a coordinator's log, and the members by that log.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Standing {
+struct LogStatus {
     last: Option<LogId<u64>>,
     voters: BTreeSet<u64>,
     /// Both voters and learners.
@@ -57,7 +57,7 @@ struct Standing {
 
 /// Whole state of a coordinator.
 #[derive(Debug, Serialize, Deserialize)]
-struct Share {
+struct FullState {
     term: u64,
     meta: SnapshotMeta<u64, EmptyNode>,
     state: Vec<u8>,
@@ -78,7 +78,7 @@ impl Replica {
     pub async fn recall(&self) -> Result<(), RaftError> {
         let began = Instant::now();
         while self.forgets() {
-            if self.knows_enough(began.elapsed()).await {
+            if self.has_caught_up(began.elapsed()).await {
                 self.log.settle().map_err(|source| RaftError::Open {
                     folder: self.config.folder.clone(),
                     source: Box::new(source),
@@ -87,23 +87,23 @@ impl Replica {
                 self.raft.runtime_config().elect(true);
                 return Ok(());
             }
-            sleep(LOOK).await;
+            sleep(CATCH_UP_POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    async fn knows_enough(&self, waited: Duration) -> bool {
+    async fn has_caught_up(&self, waited: Duration) -> bool {
         let id = self.config.id;
         // The leader's state includes everything that was ever acknowledged.
-        let told = match self.leader().filter(|leader| *leader != id) {
-            Some(leader) => self.ask(leader, RpcKind::ReadIndex, &[]).await,
-            None => self.ask_around(RpcKind::ReadIndex, &[]).await,
+        let reply = match self.leader().filter(|leader| *leader != id) {
+            Some(leader) => self.call_leader(leader, RpcKind::ReadIndex, &[]).await,
+            None => self.call_any_peer(RpcKind::ReadIndex, &[]).await,
         };
-        if let LeaderReply::Done(index) = told {
+        if let LeaderReply::Done(index) = reply {
             return self.wait_applied(index).await.is_ok();
         }
-        let others = self.standings().await;
-        let Ok(own) = self.standing() else {
+        let others = self.log_statuses().await;
+        let Ok(own) = self.log_status() else {
             return false;
         };
         let best = others.iter().max_by_key(|(_, other)| other.last);
@@ -113,11 +113,11 @@ impl Replica {
         if !newest.members.iter().all(is_there) {
             return false;
         }
-        let Some((best, standing)) = best else {
-            return waited >= ALONE;
+        let Some((best, log_status)) = best else {
+            return waited >= PEER_DISCOVERY_TIMEOUT;
         };
         // If others vote, they elect a leader, which is queried above.
-        let waits_for_this = standing.voters.len() == 1 && standing.voters.contains(&id);
+        let waits_for_this = log_status.voters.len() == 1 && log_status.voters.contains(&id);
         waits_for_this && self.take_over(*best).await.is_ok()
     }
 
@@ -125,23 +125,23 @@ impl Replica {
     async fn take_over(&self, follower: u64) -> Result<(), RaftError> {
         let answer = self.caller.call(follower, RpcKind::Share, Vec::new()).await;
         let answer = answer.map_err(|error| RaftError::Stopped(error.to_string()))?;
-        let share: Share = decode(&answer).map_err(RaftError::Message)?;
+        let full_state: FullState = decode(&answer).map_err(RaftError::Message)?;
         let stopped = |error: &dyn std::fmt::Display| RaftError::Stopped(error.to_string());
-        let term = share.term.max(self.summary().term) + 1;
+        let term = full_state.term.max(self.summary().term) + 1;
         // As if that follower led, in a term that no other coordinator sees and in which nothing is written.
         let vote = Vote::new_committed(term, follower);
-        let before = share.meta.last_log_id;
+        let before = full_state.meta.last_log_id;
         let snapshot = Snapshot {
-            meta: share.meta,
-            snapshot: Box::new(Cursor::new(share.state)),
+            meta: full_state.meta,
+            snapshot: Box::new(Cursor::new(full_state.state)),
         };
         let installed = self.raft.install_full_snapshot(vote, snapshot).await;
         installed.map_err(|error| stopped(&error))?;
-        let last = share.entries.last().map(|entry| entry.log_id).or(before);
+        let last = full_state.entries.last().map(|entry| entry.log_id).or(before);
         let rest = AppendEntriesRequest {
             vote,
             prev_log_id: before,
-            entries: share.entries,
+            entries: full_state.entries,
             leader_commit: last,
         };
         self.raft
@@ -151,16 +151,16 @@ impl Replica {
         self.wait_applied(last.map_or(0, |id| id.index)).await
     }
 
-    /// Standings of all reachable coordinators.
-    async fn standings(&self) -> BTreeMap<u64, Standing> {
-        let mut standings = BTreeMap::new();
+    /// Log status of all reachable coordinators.
+    async fn log_statuses(&self) -> BTreeMap<u64, LogStatus> {
+        let mut log_statuses = BTreeMap::new();
         for peer in self.caller.peers() {
             let answer = self.caller.call(peer, RpcKind::Standing, Vec::new()).await;
-            if let Some(standing) = answer.ok().and_then(|answer| decode(&answer).ok()) {
-                standings.insert(peer, standing);
+            if let Some(log_status) = answer.ok().and_then(|answer| decode(&answer).ok()) {
+                log_statuses.insert(peer, log_status);
             }
         }
-        standings
+        log_statuses
     }
 
     /// Answers a vote request. Until it has caught up, a restored coordinator votes only if it reaches all other voters
@@ -178,7 +178,7 @@ impl Replica {
     }
 
     async fn is_ahead_of_all(&self, request: &VoteRequest<u64>) -> bool {
-        let others = self.standings().await;
+        let others = self.log_statuses().await;
         let mut voters = self.members().voters;
         voters.extend(others.values().flat_map(|other| other.voters.iter().copied()));
         voters.remove(&self.config.id);
@@ -189,10 +189,10 @@ impl Replica {
         voters.iter().all(is_behind)
     }
 
-    fn standing(&self) -> io::Result<Standing> {
+    fn log_status(&self) -> io::Result<LogStatus> {
         let last = self.log.last().map_err(io::Error::other)?;
         let members = self.members();
-        Ok(Standing {
+        Ok(LogStatus {
             last,
             members: members
                 .voters
@@ -204,18 +204,20 @@ impl Replica {
         })
     }
 
-    pub(crate) fn serve_standing(&self) -> io::Result<Vec<u8>> {
-        encode(&self.standing()?)
+    pub(crate) fn serve_log_status(&self) -> io::Result<Vec<u8>> {
+        encode(&self.log_status()?)
     }
 
-    pub(crate) async fn serve_share(&self) -> io::Result<Vec<u8>> {
+    pub(crate) async fn serve_full_state(&self) -> io::Result<Vec<u8>> {
         let failed = |error: &dyn std::fmt::Display| io::Error::other(error.to_string());
-        self.snapshot(SNAPSHOT).await.map_err(|error| failed(&error))?;
+        self.snapshot(SNAPSHOT_TIMEOUT)
+            .await
+            .map_err(|error| failed(&error))?;
         let snapshot = self.raft.get_snapshot().await.map_err(|error| failed(&error))?;
         let snapshot = snapshot.ok_or_else(|| failed(&"nothing is known here"))?;
         let after = snapshot.meta.last_log_id.map_or(0, |id| id.index + 1);
         let entries = self.log.entries_from(after).map_err(|error| failed(&error))?;
-        encode(&Share {
+        encode(&FullState {
             term: self.summary().term,
             meta: snapshot.meta,
             state: snapshot.snapshot.into_inner(),

@@ -15,11 +15,11 @@ use crate::replica::{RaftError, Replica};
 use crate::tables::{decode, encode, encode_since};
 
 /// Time limit for committing a command: longer than an election takes.
-const PATIENCE: Duration = Duration::from_secs(5);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for one attempt at one leader. An election reveals a dead leader sooner.
-const ATTEMPT: Duration = Duration::from_millis(1000);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Pause between attempts, when there is no leader or the new one does not know yet that it was elected.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Leader's reply to a call.
 #[derive(Debug, Serialize, Deserialize)]
@@ -52,7 +52,7 @@ impl Replica {
         // was replaced.
         let seen = self.read_index().await?;
         let proposal = Proposal {
-            id: draw()?,
+            id: random_id()?,
             seen,
             command,
         };
@@ -89,12 +89,12 @@ impl Replica {
     /// Answers another coordinator's [`RpcKind::Write`].
     pub(crate) async fn serve_write(&self, body: &[u8]) -> io::Result<Vec<u8>> {
         let proposal = decode(body)?;
-        encode(&in_time(self.write_here(proposal)).await)
+        encode(&with_attempt_timeout(self.write_here(proposal)).await)
     }
 
     /// Answers another coordinator's [`RpcKind::ReadIndex`].
     pub(crate) async fn serve_read_index(&self) -> io::Result<Vec<u8>> {
-        encode(&in_time(self.read_index_here()).await)
+        encode(&with_attempt_timeout(self.read_index_here()).await)
     }
 
     /// Reason why some coordinator cannot read a command, which is not written then.
@@ -139,7 +139,7 @@ impl Replica {
         }
     }
 
-    /// Calls the leader, local or remote, until it answers or `PATIENCE` has passed. The call must be safe to repeat.
+    /// Calls the leader, local or remote, until it answers or `COMMIT_TIMEOUT` has passed. The call must be safe to repeat.
     async fn through_leader<T, F>(
         &self,
         kind: RpcKind,
@@ -150,23 +150,23 @@ impl Replica {
         T: for<'a> Deserialize<'a>,
         F: Future<Output = LeaderReply<T>>,
     {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + COMMIT_TIMEOUT;
         // Whether the command may be in a log somewhere.
         let mut sent = false;
         loop {
-            let told = match self.leader() {
-                None => self.ask_around(kind, body).await,
-                Some(own) if own == self.config.id => in_time(here()).await,
+            let reply = match self.leader() {
+                None => self.call_any_peer(kind, body).await,
+                Some(own) if own == self.config.id => with_attempt_timeout(here()).await,
                 Some(other) => {
-                    let asked = in_time(self.ask(other, kind, body));
+                    let asked = with_attempt_timeout(self.call_leader(other, kind, body));
                     tokio::select! {
-                        told = asked => told,
+                        reply = asked => reply,
                         // A dead leader does not answer: retry as soon as another one is known.
                         () = self.leader_other_than(other) => LeaderReply::Failed("it leads no more".into()),
                     }
                 }
             };
-            match told {
+            match reply {
                 LeaderReply::Done(value) => return Ok(value),
                 LeaderReply::NotLeader => {}
                 LeaderReply::Failed(_) => sent = true,
@@ -174,18 +174,18 @@ impl Replica {
             if let Some(why) = self.stopped() {
                 return Err(RaftError::Stopped(why));
             }
-            if Instant::now() + PAUSE >= deadline {
+            if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(if sent && kind == RpcKind::Write {
                     RaftError::Unknown
                 } else {
                     RaftError::NoLeader
                 });
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    pub(crate) async fn ask<T: for<'a> Deserialize<'a>>(
+    pub(crate) async fn call_leader<T: for<'a> Deserialize<'a>>(
         &self,
         leader: u64,
         kind: RpcKind,
@@ -199,14 +199,14 @@ impl Replica {
     }
 
     /// Calls all peers in turn: a new member knows no leader until the leader contacts it.
-    pub(crate) async fn ask_around<T: for<'a> Deserialize<'a>>(
+    pub(crate) async fn call_any_peer<T: for<'a> Deserialize<'a>>(
         &self,
         kind: RpcKind,
         body: &[u8],
     ) -> LeaderReply<T> {
         let mut answer = LeaderReply::NotLeader;
         for peer in self.caller.peers() {
-            match in_time(self.ask(peer, kind, body)).await {
+            match with_attempt_timeout(self.call_leader(peer, kind, body)).await {
                 LeaderReply::NotLeader => {}
                 LeaderReply::Done(value) => return LeaderReply::Done(value),
                 // Its disk may be full; another peer may still answer.
@@ -226,7 +226,7 @@ impl Replica {
 
     pub(crate) async fn wait_applied(&self, index: u64) -> Result<(), RaftError> {
         self.raft
-            .wait(Some(PATIENCE))
+            .wait(Some(COMMIT_TIMEOUT))
             .applied_index_at_least(Some(index), "what the leader has said")
             .await
             .map(|_| ())
@@ -234,14 +234,14 @@ impl Replica {
     }
 }
 
-fn draw() -> Result<u128, RaftError> {
+fn random_id() -> Result<u128, RaftError> {
     let mut bits = [0; 16];
     getrandom::fill(&mut bits).map_err(|error| RaftError::Message(io::Error::other(error.to_string())))?;
     Ok(u128::from_le_bytes(bits))
 }
 
-/// Limits an attempt to `ATTEMPT`.
-async fn in_time<T>(attempt: impl Future<Output = LeaderReply<T>>) -> LeaderReply<T> {
-    let told = timeout(ATTEMPT, attempt).await;
-    told.unwrap_or_else(|_| LeaderReply::Failed("no quorum in time".into()))
+/// Limits an attempt to `ATTEMPT_TIMEOUT`.
+async fn with_attempt_timeout<T>(attempt: impl Future<Output = LeaderReply<T>>) -> LeaderReply<T> {
+    let reply = timeout(ATTEMPT_TIMEOUT, attempt).await;
+    reply.unwrap_or_else(|_| LeaderReply::Failed("no quorum in time".into()))
 }
