@@ -18,11 +18,11 @@ pub struct GrantedStream {
 }
 
 enum Events {
-    Here {
+    Local {
         events: mpsc::Receiver<GenerationEvent>,
         stop_handle: StopHandle,
     },
-    There {
+    Remote {
         send: Option<FrameSender>,
         receive: FrameReceiver,
     },
@@ -33,7 +33,7 @@ impl GrantedStream {
     pub fn here(node: NodeId, events: mpsc::Receiver<GenerationEvent>, stop_handle: StopHandle) -> Self {
         Self {
             node,
-            events: Events::Here { events, stop_handle },
+            events: Events::Local { events, stop_handle },
             _held: None,
         }
     }
@@ -55,16 +55,16 @@ impl GrantedStream {
     /// The next event; `None` when the target is gone. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<GenerationEvent> {
         match &mut self.events {
-            Events::Here { events, .. } => events.recv().await,
-            Events::There { receive, .. } => receive.next().await.ok().flatten(),
+            Events::Local { events, .. } => events.recv().await,
+            Events::Remote { receive, .. } => receive.next().await.ok().flatten(),
         }
     }
 
     /// Stops the generation; the last event still comes. Older peers go on until the stream is dropped.
     pub(crate) fn stop(&mut self) {
         match &mut self.events {
-            Events::Here { stop_handle, .. } => stop_handle.stop(),
-            Events::There { send, .. } => {
+            Events::Local { stop_handle, .. } => stop_handle.stop(),
+            Events::Remote { send, .. } => {
                 if let Some(send) = send.take() {
                     send.finish();
                 }
@@ -74,16 +74,16 @@ impl GrantedStream {
 
     /// Ends the stream after the last event.
     pub(crate) fn finish(self) {
-        if let Events::There { send: Some(send), .. } = self.events {
+        if let Events::Remote { send: Some(send), .. } = self.events {
             send.finish();
         }
     }
 }
 
 /// When to ask a busy machine again, in seconds.
-const BUSY_S: u32 = 2;
+const BUSY_RETRY_AFTER_S: u32 = 2;
 
-/// Asks a peer for an answer, which it has to grant or refuse within `patience`. `node` is the generating node unless
+/// Asks a peer for an answer, which it has to grant or refuse within `timeout`. `node` is the generating node unless
 /// the peer names another.
 ///
 /// # Errors
@@ -92,9 +92,9 @@ pub async fn ask(
     session: &Session,
     node: NodeId,
     generation: Generation,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<GrantedStream, Failure> {
-    let asked = ask_with(session, node, generation, patience, Failure::NodeLost);
+    let asked = request_grant(session, node, generation, timeout, Failure::NodeLost);
     asked.await
 }
 
@@ -106,20 +106,20 @@ pub async fn ask_node(
     session: &Session,
     node: NodeId,
     generation: Generation,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<GrantedStream, Failure> {
     let busy = Failure::Overloaded {
         detail: "the machine is busy and did not answer in time".to_owned(),
-        retry_after_s: BUSY_S,
+        retry_after_s: BUSY_RETRY_AFTER_S,
     };
-    ask_with(session, node, generation, patience, busy).await
+    request_grant(session, node, generation, timeout, busy).await
 }
 
-async fn ask_with(
+async fn request_grant(
     session: &Session,
     node: NodeId,
     generation: Generation,
-    patience: Duration,
+    timeout: Duration,
     silent: Failure,
 ) -> Result<GrantedStream, Failure> {
     let lost = |error: LinkError| {
@@ -133,7 +133,7 @@ async fn ask_with(
     }
     let (mut send, mut receive) = session.open().await.map_err(lost)?;
     send.send(&request).await.map_err(lost)?;
-    let answer = receive.expect::<GenerationEvent>(patience).await;
+    let answer = receive.expect::<GenerationEvent>(timeout).await;
     let node = match answer.map_err(|error| match error {
         LinkError::Deadline(_) => silent,
         error => lost(error),
@@ -152,7 +152,7 @@ async fn ask_with(
     };
     Ok(GrantedStream {
         node,
-        events: Events::There {
+        events: Events::Remote {
             send: Some(send),
             receive,
         },
@@ -161,7 +161,7 @@ async fn ask_with(
 }
 
 /// Tokenizers are megabytes, and a coordinator fetches them from a node.
-const FETCH: Duration = Duration::from_secs(30);
+const FETCH_TEXT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Fetches what tokenising for a model needs from a peer.
 ///
@@ -170,7 +170,7 @@ const FETCH: Duration = Duration::from_secs(30);
 pub async fn fetch_text(session: &Session, model: &ModelName) -> Result<TextBundle, LinkError> {
     let (mut send, mut receive) = session.open().await?;
     send.send(&StreamRequest::FetchText(model.clone())).await?;
-    let bundle = receive.expect(FETCH).await?;
+    let bundle = receive.expect(FETCH_TEXT_TIMEOUT).await?;
     send.finish();
     Ok(bundle)
 }

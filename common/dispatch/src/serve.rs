@@ -7,7 +7,7 @@ use pomona_link::{FrameReceiver, FrameSender, LinkError};
 use pomona_wire::Message;
 
 /// Events that wait are sent together, up to about this many bytes.
-const FRAMES_BYTES: usize = 16 * 1024;
+const COALESCE_BYTES: usize = 16 * 1024;
 
 /// Sends an answer's events to a peer; the first one names the node or cloud that generates it. A peer that gives up
 /// the stream cancels the answer. One that only ends its own direction stops generation, and still gets the last event.
@@ -41,7 +41,7 @@ pub async fn serve(
             if send.knows(&event) {
                 frames.extend(pomona_wire::encode(&event)?);
             }
-            if last || frames.len() >= FRAMES_BYTES {
+            if last || frames.len() >= COALESCE_BYTES {
                 break;
             }
             next = stream.events.try_recv().ok();

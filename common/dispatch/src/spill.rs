@@ -12,19 +12,19 @@ use tokio::sync::mpsc;
 /// Longest time for which a coordinator asks clouds in turn: slightly more than one may take to begin.
 pub const SPILL: Duration = Duration::from_secs(330);
 /// Allowance for the way to the coordinator.
-const WAY: Duration = Duration::from_secs(5);
+const NETWORK_ALLOWANCE: Duration = Duration::from_secs(5);
 
 /// Requests an answer from a cloud, and returns once it has begun. It cannot fail over: other servers have other
 /// tokens.
 ///
 /// # Errors
 /// [`Failure::NoCloud`], what is wrong with the request, or [`Failure::NodeLost`] when the coordinator is gone.
-pub async fn ask_cloud(session: &Session, ask: &TextRequest) -> Result<GenerationStream, Failure> {
+pub async fn ask_cloud(session: &Session, text: &TextRequest) -> Result<GenerationStream, Failure> {
     let lost = |error: LinkError| {
         tracing::debug!(%error, "stream to coordinator failed");
         Failure::NodeLost
     };
-    let request = StreamRequest::spill(ask, session.version());
+    let request = StreamRequest::spill(text, session.version());
     if request.since() > session.version() {
         return Err(Failure::NoCloud {
             detail: "the coordinator is too old for this request: update it".to_owned(),
@@ -36,7 +36,7 @@ pub async fn ask_cloud(session: &Session, ask: &TextRequest) -> Result<Generatio
         asked: false,
     })?;
     send.send(&request).await.map_err(lost)?;
-    let first = receive.expect::<GenerationEvent>(SPILL + WAY).await;
+    let first = receive.expect::<GenerationEvent>(SPILL + NETWORK_ALLOWANCE).await;
     let cloud = match first.map_err(lost)? {
         GenerationEvent::GrantedByCloud(cloud) => cloud,
         GenerationEvent::Failed(failure) => return Err(failure),
