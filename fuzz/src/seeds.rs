@@ -33,7 +33,7 @@ pub fn of(target: &str) -> Vec<(String, Vec<u8>)> {
     match target {
         "frame" => named(frames::all()),
         "stored" => named(states()),
-        "command" => named(vec![commands().iter().flat_map(lengthed).collect()]),
+        "command" => named(vec![commands().iter().flat_map(length_prefixed).collect()]),
         "cloud_events" => texts(&[
             "\u{5}: hello\n\ndata: {\"choices\":[{\"delta\":{\"content\":\"a\"}}]}\n\ndata: {\"choices\":[{\"delta\":{},\"finish_reason\":\"stop\"}],\"usage\":{\"prompt_tokens\":1,\"completion_tokens\":1}}\n\ndata: [DONE]\n\n",
             "\u{1}event: x\r\ndata: {\"choices\":[{\"text\":\"b\",\"finish_reason\":\"length\"}]}\r\n\r\n",
@@ -320,7 +320,7 @@ fn cloud() -> CloudName {
     "openai".parse().expect("a name")
 }
 
-fn text_ask() -> TextRequest {
+fn text_request() -> TextRequest {
     TextRequest {
         request: RequestId::from_bits(5),
         choice: 0,
@@ -436,7 +436,7 @@ fn transition(node: NodeId, at_s: u64) -> Transition {
     }
 }
 
-fn lengthed(command: &Command) -> Vec<u8> {
+fn length_prefixed(command: &Command) -> Vec<u8> {
     let bytes = stored::encode_since(command, command.since()).expect("a command");
     [&[bytes.len() as u8], bytes.as_slice()].concat()
 }

@@ -11,7 +11,7 @@ use pomona_tests::Random;
 /// Variations of each input, unless a number is given.
 const VARIATIONS: u64 = 150;
 /// No input takes longer: templates have fuel, sizes have limits.
-const SLOW: Duration = Duration::from_secs(5);
+const INPUT_TIME_LIMIT: Duration = Duration::from_secs(5);
 
 fn folder(target: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target)
@@ -30,7 +30,7 @@ fn corpus(target: &str) -> BTreeMap<String, Vec<u8>> {
 
 /// Damages an input: bits, bytes that mean something, cuts, repeats, pieces of another one.
 fn vary(input: &[u8], other: &[u8], random: &mut Random) -> Vec<u8> {
-    const TELLING: [u8; 8] = [0, 1, 0x7f, 0x80, 0xfb, 0xfc, 0xfd, 0xff];
+    const BOUNDARY_BYTES: [u8; 8] = [0, 1, 0x7f, 0x80, 0xfb, 0xfc, 0xfd, 0xff];
     let mut bytes = input.to_vec();
     for _ in 0..1 + random.draw() % 4 {
         let at = if bytes.is_empty() {
@@ -40,7 +40,9 @@ fn vary(input: &[u8], other: &[u8], random: &mut Random) -> Vec<u8> {
         };
         match random.draw() % 6 {
             0 if !bytes.is_empty() => bytes[at] ^= 1 << (random.draw() % 8),
-            1 if !bytes.is_empty() => bytes[at] = TELLING[random.draw() as usize % TELLING.len()],
+            1 if !bytes.is_empty() => {
+                bytes[at] = BOUNDARY_BYTES[random.draw() as usize % BOUNDARY_BYTES.len()]
+            }
             2 => bytes.truncate(at),
             3 => bytes.insert(at, random.draw() as u8),
             4 if !other.is_empty() => {
@@ -62,7 +64,10 @@ fn timed(target: &str, name: &str, bytes: &[u8]) {
     let began = Instant::now();
     run(target, bytes);
     let took = began.elapsed();
-    assert!(took < SLOW, "{target}/{name} took {took:?}: {bytes:02x?}");
+    assert!(
+        took < INPUT_TIME_LIMIT,
+        "{target}/{name} took {took:?}: {bytes:02x?}"
+    );
 }
 
 #[test]

@@ -15,7 +15,7 @@ use pomona_common::{
     Watts,
 };
 
-use super::{batch, cloud, framed, key, knob_set, model, signs, text_ask};
+use super::{batch, cloud, framed, key, knob_set, model, signs, text_request};
 use crate::targets::TOKENIZER;
 
 /// The corpus numbers the frames in this order, so new ones go last.
@@ -144,14 +144,18 @@ fn generation_messages() -> Vec<Vec<u8>> {
             2,
             &StreamRequest::GenerateIn(generation.clone(), Pools::only([MachineRole::Rack])),
         ),
-        framed(2, &StreamRequest::Spill(Box::new(text_ask()))),
+        framed(2, &StreamRequest::Spill(Box::new(text_request()))),
         framed(
             2,
-            &StreamRequest::GenerateText(generation.clone(), Pools::default(), Box::new(text_ask())),
+            &StreamRequest::GenerateText(generation.clone(), Pools::default(), Box::new(text_request())),
         ),
         framed(
             2,
-            &StreamRequest::GenerateBetter(generation.clone(), Pools::default(), Some(Box::new(text_ask()))),
+            &StreamRequest::GenerateBetter(
+                generation.clone(),
+                Pools::default(),
+                Some(Box::new(text_request())),
+            ),
         ),
         framed(3, &GenerationEvent::Text("apples".into())),
         framed(
