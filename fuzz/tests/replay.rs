@@ -108,16 +108,18 @@ fn the_corpus_has_every_seed() {
     }
 }
 
-/// `released-NN` is the state of `seed-NN` as the first release wrote it.
+/// The files `released-NN` are the seeds of the first release, byte for byte.
 #[test]
 fn states_of_the_first_release_are_read() {
     let corpus = corpus("stored");
     assert!(corpus.contains_key("released-00"));
     for (name, bytes) in &corpus {
-        if let Some(number) = name.strip_prefix("released-") {
+        if name.starts_with("released-") {
             let state = pomona_raft::decode_state(bytes).unwrap();
             let written = pomona_raft::encode_state(&state).unwrap();
-            assert_eq!(written, corpus[&format!("seed-{number}")], "{name}");
+            assert_eq!(written[0], pomona_wire::stored::FIRST_RELEASED, "{name}");
+            let added = written[1..].strip_prefix(&bytes[1..]).unwrap();
+            assert!(added.iter().all(|byte| *byte == 0), "{name}");
         }
     }
 }
