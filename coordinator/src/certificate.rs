@@ -12,7 +12,7 @@ use pomona_raft::Replica;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::Reception;
+use crate::admission::Admission;
 
 /// Certificates are replaced at half of their 24 hours.
 const RENEW_AFTER: Duration = Duration::from_secs(12 * 3600);
@@ -62,13 +62,13 @@ pub(crate) fn issue(
 }
 
 /// Serves a node with an expired certificate.
-pub(crate) async fn renew(renewing: Renewing, reception: &Reception, joins: &Semaphore) {
+pub(crate) async fn renew(renewing: Renewing, admission: &Admission, joins: &Semaphore) {
     // Limits the work for peers that are not authenticated yet. The node dials again.
     let Ok(_permit) = joins.try_acquire() else {
         return;
     };
     let decide = |renewal: Renewal| async move {
-        let answer = answer(&renewal, reception).await;
+        let answer = answer(&renewal, admission).await;
         match &answer {
             RenewAnswer::Renewed { .. } => tracing::info!(node = %renewal.node, "certificate renewed late"),
             RenewAnswer::Refused(why) => tracing::warn!(node = %renewal.node, why, "renewal refused"),
@@ -80,9 +80,9 @@ pub(crate) async fn renew(renewing: Renewing, reception: &Reception, joins: &Sem
     }
 }
 
-async fn answer(renewal: &Renewal, reception: &Reception) -> RenewAnswer {
+async fn answer(renewal: &Renewal, admission: &Admission) -> RenewAnswer {
     // Another coordinator may have revoked the node a moment ago.
-    let state = match reception.replica.read().await {
+    let state = match admission.replica.read().await {
         Ok(state) => state,
         Err(error) => return RenewAnswer::Refused(error.to_string()),
     };
@@ -92,12 +92,12 @@ async fn answer(renewal: &Renewal, reception: &Reception) -> RenewAnswer {
     if let Some(why) = state.refuses(renewal.node, renewal.key) {
         return RenewAnswer::Refused(why.into());
     }
-    if reception.approve_manually
-        && let Err(why) = approved_again(&state, renewal.node, &reception.replica).await
+    if admission.approve_manually
+        && let Err(why) = approved_again(&state, renewal.node, &admission.replica).await
     {
         return RenewAnswer::Refused(why);
     }
-    match reception
+    match admission
         .authority
         .certify_node(renewal.node, &renewal.public_key)
     {

@@ -23,7 +23,7 @@ use pomona_upstream::{Answer, Client, Piece, Rate, Settings, Turn, UpstreamError
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::random;
+use crate::random::random;
 
 /// Attempts to record the cost of an answer. After that, the whole reservation counts as spent.
 const SETTLEMENTS: u32 = 4;

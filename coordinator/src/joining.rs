@@ -8,13 +8,13 @@ use pomona_decide::{Admits, Command, Reply};
 use pomona_link::{Joining, Proofs, join};
 use tokio::sync::Semaphore;
 
-use crate::Reception;
+use crate::admission::Admission;
 
 /// Serves one machine that wants to join.
-pub(crate) async fn serve(joining: Joining, reception: &Reception, joins: &Semaphore) {
+pub(crate) async fn serve(joining: Joining, admission: &Admission, joins: &Semaphore) {
     let decide = |request: JoinRequest, proofs: Proofs| async move {
         let answer = match joins.try_acquire() {
-            Ok(_permit) => answer(&request, &proofs, reception).await,
+            Ok(_permit) => answer(&request, &proofs, admission).await,
             Err(_) => JoinAnswer::Refused("too many machines join at once, try again in a moment".into()),
         };
         match &answer {
@@ -35,10 +35,10 @@ pub(crate) async fn serve(joining: Joining, reception: &Reception, joins: &Semap
     }
 }
 
-async fn answer(request: &JoinRequest, proofs: &Proofs, reception: &Reception) -> JoinAnswer {
-    let Reception {
+async fn answer(request: &JoinRequest, proofs: &Proofs, admission: &Admission) -> JoinAnswer {
+    let Admission {
         replica, authority, ..
-    } = reception;
+    } = admission;
     let refused = |why: &str| JoinAnswer::Refused(why.to_owned());
     if request.name.len() > 4 * limits::NODE_NAME_CHARS {
         return refused("the name is too long");
@@ -59,7 +59,7 @@ async fn answer(request: &JoinRequest, proofs: &Proofs, reception: &Reception) -
         node: request.node,
         name: request.name.clone(),
         key,
-        approved: !reception.approve_manually,
+        approved: !admission.approve_manually,
         now_s: wall_s(),
     };
     match replica.write(command).await {

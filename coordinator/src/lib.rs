@@ -4,12 +4,16 @@
 
 mod address;
 mod admin;
+mod admission;
 mod audit;
+mod authority;
 mod backend;
 mod certificate;
 mod clouds;
 mod connected;
+mod control;
 mod dispatch;
+mod error;
 mod inventory;
 mod joining;
 mod keys;
@@ -18,6 +22,8 @@ mod look;
 mod members;
 mod peers;
 mod raft_link;
+mod random;
+mod reception;
 mod recover;
 mod requests;
 mod sent_state;
@@ -27,78 +33,46 @@ mod wake;
 mod weights;
 
 use std::fs;
-use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_api::{Access, HttpServer, UsageLog};
 use pomona_cluster_config::Config;
+use pomona_common::ClusterId;
 use pomona_common::spending::EntryId;
-use pomona_common::{ClusterId, limits};
 use pomona_decide::Command;
 use pomona_decide::gates::Choices;
 use pomona_discovery::{Discovery, Sighting, Who};
-use pomona_link::{
-    Accepted, Authority, Endpoint, LinkError, Purpose, Role, Session, coordinator_credentials,
-};
+use pomona_link::{Authority, Endpoint, Role, coordinator_credentials};
 use pomona_raft::{RaftError, Replica, ReplicaConfig};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use admission::Admission;
 use audit::Chain;
+use authority::FOUNDER;
 use backend::CoordinatorBackend;
 use clouds::Clouds;
+use error::state_error;
 use members::Announcement;
 use peers::Peers;
+use random::random;
+use reception::Reception;
 use sessions::Sessions;
 use weights::WeightsRelay;
 
-/// The number of the coordinator that founds a cluster.
-const FOUNDER: u64 = 1;
 /// Time limit for the election in a cluster of one, which takes one election timeout.
 const ELECTION: Duration = Duration::from_secs(10);
 /// Interval between warnings that a restored coordinator still waits for the others.
 const WAITS: Duration = Duration::from_secs(60);
 
+pub use authority::{authority_folder, open_authority};
+pub use error::CoordinatorError;
 pub use pomona_raft::STORED;
 pub use recover::recover;
-
-/// Why a coordinator does not start.
-#[derive(Debug, thiserror::Error)]
-pub enum CoordinatorError {
-    /// The state folder cannot be used.
-    #[error("cannot use {path}")]
-    State {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
-    /// The HTTP port is taken.
-    #[error("cannot listen on http {address}; is another coordinator running?")]
-    Listen {
-        address: SocketAddr,
-        #[source]
-        source: io::Error,
-    },
-    /// Other machines would reach an endpoint without any API key.
-    #[error(
-        "http.coordinator is {address}, which other machines reach, and there is no API key: start it on loopback first, and make a key with `pomona key create NAME`"
-    )]
-    NoKeys { address: SocketAddr },
-    /// Keys or sockets of the cluster.
-    #[error("cluster link")]
-    Link(#[from] LinkError),
-    /// The replicated state.
-    #[error("replicated state")]
-    Raft(#[from] RaftError),
-    /// The system gives no randomness.
-    #[error("the system gives no randomness: {0}")]
-    Random(String),
-}
 
 /// A running coordinator.
 pub struct Coordinator {
@@ -109,37 +83,6 @@ pub struct Coordinator {
     tasks: JoinSet<()>,
     stop: CancellationToken,
     socket: PathBuf,
-}
-
-/// Opens the cluster's certificate authority below the state folder, or makes one.
-///
-/// # Errors
-/// The files cannot be read or written.
-pub fn open_authority(config: &Config, new_cluster: ClusterId) -> Result<Arc<Authority>, LinkError> {
-    let folder = authority_folder(config);
-    if coordinator_credentials::read_number(&folder)?.is_some() && !folder.join("ca.key").exists() {
-        let why = "this machine has not finished joining: repeat `pomona join`";
-        return Err(LinkError::Certificate(why.into()));
-    }
-    let authority = Authority::open_or_create(&folder, new_cluster)?;
-    Ok(Arc::new(authority))
-}
-
-/// Folder with a coordinator's certificate authority and number.
-pub fn authority_folder(config: &Config) -> PathBuf {
-    config.state.join("cluster")
-}
-
-fn state_error(path: &Path) -> impl FnOnce(io::Error) -> CoordinatorError + use<> {
-    let path = path.to_owned();
-    move |source| CoordinatorError::State { path, source }
-}
-
-/// 128 random bits.
-fn random() -> Result<u128, CoordinatorError> {
-    let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).map_err(|error| CoordinatorError::Random(error.to_string()))?;
-    Ok(u128::from_le_bytes(bytes))
 }
 
 /// Starts discovery, unless it is off or the coordinator listens on loopback, which the LAN cannot reach.
@@ -266,6 +209,27 @@ impl Coordinator {
         Ok(this)
     }
 
+    /// Builds the backend of `/v1`, and starts the tasks that keep its API keys and their usage in sync.
+    fn start_backend(&mut self, config: &Config) -> Result<Arc<CoordinatorBackend>, CoordinatorError> {
+        let (replica, stop) = (&self.replica, &self.stop);
+        let tasks = &mut self.tasks;
+        let access = Access::new(config.needs_keys(config.coordinator_http), random()? as u64);
+        let access = access.with_origins(&config.origins);
+        keys::learn(&access, &replica.known(), EntryId::Coordinator(replica.number()));
+        tasks.spawn(keys::follow(replica.clone(), access.clone(), stop.clone()));
+        tasks.spawn(keys::tell(replica.clone(), access.clone(), stop.clone()));
+        let usage = config.state.join("coordinator/usage");
+        let usage = UsageLog::start(&usage).map_err(state_error(&usage))?;
+        let clouds = Arc::new(Clouds::open(&config.clouds, replica.clone()));
+        Ok(Arc::new(CoordinatorBackend::new(
+            replica.clone(),
+            Arc::new(Sessions::default()),
+            (access, usage),
+            clouds,
+            self.socket.clone(),
+        )))
+    }
+
     fn spawn_tasks(
         &mut self,
         config: &Config,
@@ -274,39 +238,26 @@ impl Coordinator {
         announcement: Announcement,
         listener: TcpListener,
     ) -> Result<(), CoordinatorError> {
+        let backend = self.start_backend(config)?;
+        let sessions = backend.sessions.clone();
         let (replica, stop) = (&self.replica, &self.stop);
         let tasks = &mut self.tasks;
-        let sessions = Arc::new(Sessions::default());
-        let access = Access::new(config.needs_keys(config.coordinator_http), random()? as u64);
-        let access = access.with_origins(&config.origins);
         let audit = Chain::changes(&config.state, authority.cluster());
         let spills = Chain::spills(&config.state, authority.cluster());
         for chain in [&audit, &spills] {
             tasks.spawn(chain.clone().keep(replica.clone(), stop.clone()));
         }
-        keys::learn(&access, &replica.known(), EntryId::Coordinator(replica.number()));
-        tasks.spawn(keys::follow(replica.clone(), access.clone(), stop.clone()));
-        tasks.spawn(keys::tell(replica.clone(), access.clone(), stop.clone()));
-        let usage = config.state.join("coordinator/usage");
-        let usage = UsageLog::start(&usage).map_err(state_error(&usage))?;
-        let clouds = Arc::new(Clouds::open(&config.clouds, replica.clone()));
-        let backend = CoordinatorBackend::new(
-            replica.clone(),
-            sessions.clone(),
-            (access, usage),
-            clouds,
-            self.socket.clone(),
-        );
-        let backend = Arc::new(backend);
         let weights = Arc::new(WeightsRelay::new(sessions.clone(), replica.clone()));
         let reception = Reception {
             backend: backend.clone(),
             endpoint: self.endpoint.clone(),
             peers: peers.clone(),
-            replica: replica.clone(),
-            authority: authority.clone(),
             weights,
-            approve_manually: config.approve_manually,
+            admission: Admission {
+                replica: replica.clone(),
+                authority: authority.clone(),
+                approve_manually: config.approve_manually,
+            },
         };
         tasks.spawn(reception.run(stop.clone()));
         tasks.spawn(peers.clone().run(replica.clone(), stop.clone()));
@@ -375,61 +326,5 @@ impl Coordinator {
         self.replica.stop().await;
         self.endpoint.close().await;
         let _ = fs::remove_file(&self.socket);
-    }
-}
-
-/// Accepts connections over QUIC.
-struct Reception {
-    endpoint: Arc<Endpoint>,
-    backend: Arc<CoordinatorBackend>,
-    peers: Peers,
-    replica: Replica,
-    authority: Arc<Authority>,
-    weights: Arc<WeightsRelay>,
-    approve_manually: bool,
-}
-
-impl Reception {
-    async fn run(self, stop: CancellationToken) {
-        let this = Arc::new(self);
-        let joins = Arc::new(Semaphore::new(limits::JOINS));
-        let mut peers = JoinSet::new();
-        loop {
-            let incoming = tokio::select! {
-                incoming = this.endpoint.accept() => incoming,
-                _ = peers.join_next(), if !peers.is_empty() => continue,
-                () = stop.cancelled() => return,
-            };
-            let Some(incoming) = incoming else {
-                return;
-            };
-            let (this, joins) = (this.clone(), joins.clone());
-            peers.spawn(async move {
-                match incoming.finish().await {
-                    Ok(Accepted::Session(session)) => this.serve(session).await,
-                    Ok(Accepted::Joining(joining)) => {
-                        joining::serve(joining, &this, &joins).await;
-                    }
-                    Ok(Accepted::Renewing(renewing)) => {
-                        certificate::renew(renewing, &this, &joins).await;
-                    }
-                    Err(error) => tracing::info!(%error, "session refused"),
-                }
-            });
-        }
-    }
-
-    async fn serve(&self, session: Session) {
-        match session.purpose() {
-            Purpose::Control => {
-                let sessions = &self.backend.sessions;
-                sessions.serve(session, &self.backend, &self.authority).await;
-            }
-            Purpose::Raft => self.peers.serve(session, &self.replica).await,
-            Purpose::Relay => self.weights.serve(session).await,
-            Purpose::Give => self.weights.take(session).await,
-            // Weights go between nodes; joining and renewing have no session.
-            Purpose::Join | Purpose::Renew | Purpose::Weights => {}
-        }
     }
 }

@@ -5,7 +5,8 @@ use pomona_decide::{Audited, Command};
 use pomona_link::coordinator_credentials;
 
 use crate::admin::audit::deed;
-use crate::{CoordinatorError, FOUNDER, authority_folder};
+use crate::authority::{FOUNDER, authority_folder};
+use crate::error::CoordinatorError;
 
 /// Makes this machine's stopped coordinator the only one. Removes the others, and returns their numbers.
 ///

@@ -3,30 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
 
-use pomona_common::control::{CoordinatorMessage, NodeMessage};
-use pomona_common::{KeyPrint, MachineRole, NodeId, limits};
-use pomona_decide::Command;
-use pomona_link::{Authority, CERTIFICATE_LIFE, FrameReceiver, FrameSender, LinkError, Role, Session, join};
+use pomona_common::{KeyPrint, NodeId, limits};
+use pomona_link::LinkError;
 use pomona_raft::Replica;
-use tokio::task::JoinSet;
 
-use crate::backend::CoordinatorBackend;
-use crate::certificate::trust_again;
-use crate::connected::{Connected, Hello};
-use crate::requests::Requests;
-use crate::sent_state::SentState;
+use crate::connected::Connected;
 use crate::telemetry::Collector;
-
-/// Time limit for a node's hello.
-const HELLO: Duration = Duration::from_secs(5);
-
-/// Longest time for which a renewal may delay a node's other messages. The node asks again.
-const RENEWAL: Duration = Duration::from_millis(500);
-
-/// Interval at which nodes' certificates are checked.
-const LOOK: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
@@ -65,157 +48,13 @@ impl Sessions {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Serves a node until its session ends.
-    pub(crate) async fn serve(
-        &self,
-        session: Session,
-        backend: &Arc<CoordinatorBackend>,
-        authority: &Authority,
-    ) {
-        let Role::Node(id) = session.peer().role else {
-            return;
-        };
-        // A node that only measures the line sends no hello.
-        let hello = match tokio::time::timeout(HELLO, greeted(&session)).await {
-            Ok(Ok(hello)) => hello,
-            Ok(Err(error)) => return tracing::debug!(node = %id, %error, "no hello"),
-            Err(_) => return session.close("no hello"),
-        };
-        let outcome = tokio::select! {
-            // Runs beside the conversation, so that a revoked node cannot stay by reading nothing.
-            biased;
-            why = refusal(&backend.replica, id, session.peer().key) => Err(LinkError::Refused(why.to_owned())),
-            outcome = self.converse(id, session.clone(), hello, backend, authority) => outcome,
-        };
-        // Running answers still hold handles of the session, so it has to be closed.
-        match &outcome {
-            Err(LinkError::Refused(why)) => session.close(why),
-            _ => session.close("session ended"),
-        }
-        match outcome {
-            Ok(()) => tracing::info!(node = %id, "node left"),
-            Err(error) => tracing::info!(node = %id, %error, "node lost"),
-        }
-    }
-
-    async fn converse(
-        &self,
-        id: NodeId,
-        session: Session,
-        (hello, mut send, mut receive): (Hello, FrameSender, FrameReceiver),
-        backend: &Arc<CoordinatorBackend>,
-        authority: &Authority,
-    ) -> Result<(), LinkError> {
-        let replica = &backend.replica;
-        let key = session.peer().key;
-        let mut state = replica.state();
-        let connected = Arc::new(Connected::new(session.clone(), hello));
-        let _guard = self.register(id, connected.clone())?;
-        let welcome = CoordinatorMessage::Welcome {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-        };
-        send.send(&welcome).await?;
-        let role = replica.known().nodes.get(&id).map(|record| record.role);
-        if role == Some(MachineRole::Rented) {
-            let key = authority.store_key(id, key)?;
-            send.send(&CoordinatorMessage::StoreKey(key)).await?;
-        }
-        tracing::info!(node = %id, name = connected.name, "node connected");
-        let mut sent = SentState::default();
-        let asked = Arc::new(Requests::new(id, backend.clone()));
-        let mut requests = JoinSet::new();
-        if replica.known().late.contains(&id) {
-            requests.spawn(trust_again(replica.clone(), id));
-        }
-        let mut renewed: Option<Instant> = None;
-        let mut looks = tokio::time::interval(LOOK);
-        loop {
-            let seen = state.borrow_and_update().clone();
-            let mut news = sent.news(&seen, id, replica.number());
-            let report = connected
-                .report()
-                .filter(|_| !seen.has_removed_coordinator(replica.number()));
-            news.extend(report.and_then(|(_, report)| sent.comfort(&seen, id, &report.machine.chip)));
-            let wishes = sent.wishes(&seen, id, &connected, self);
-            for message in news.into_iter().chain(wishes) {
-                send.send(&message.known_to(session.version())).await?;
-            }
-            tokio::select! {
-                // In a loop of its own: streams change nothing that the node has to be sent.
-                ended = serve_streams(&session, &asked, &mut requests) => return Err(ended),
-                message = receive.next::<NodeMessage>() => match message? {
-                    Some(NodeMessage::Renew { public_key }) => {
-                        if join::print_of(&public_key) != key {
-                            return Err(LinkError::Refused("a certificate is renewed for the same key".into()));
-                        }
-                        // Without a majority it is unknown whether the node was revoked.
-                        let current = tokio::time::timeout(RENEWAL, replica.read()).await;
-                        match current {
-                            Ok(Ok(state)) if state.refuses(id, key).is_none() => {
-                                let certificate = authority.certify_node(id, &public_key)?;
-                                renewed = Some(Instant::now());
-                                send.send(&CoordinatorMessage::Renewed { certificate }).await?;
-                            }
-                            _ => tracing::warn!(node = %id, "certificate not renewed: no majority, or shut out"),
-                        }
-                    }
-                    Some(NodeMessage::Evicted) => shut_out_evicted(replica, id).await,
-                    Some(message) => self.on_message(id, &connected, message),
-                    None => return Ok(()),
-                },
-                // Without a majority, a node is served for no longer than its certificate is valid.
-                _ = looks.tick() => {
-                    sent.repeat_relief();
-                    let is_fresh = renewed.is_some_and(|at| at.elapsed() < CERTIFICATE_LIFE);
-                    if !is_fresh && !authority.vouches_for(&session) {
-                        return Err(LinkError::Refused("its certificate has run out".into()));
-                    }
-                }
-                () = connected.give.notified() => send.send(&CoordinatorMessage::Give).await?,
-                changed = state.changed() => if changed.is_err() {
-                    return Ok(());
-                },
-            }
-        }
-    }
-
-    fn on_message(&self, id: NodeId, connected: &Connected, message: NodeMessage) {
-        match message {
-            NodeMessage::Hello { models, .. } | NodeMessage::Store { models } => {
-                connected.set_stored(models);
-                self.changed.notify_one();
-            }
-            // Handled in `converse`.
-            NodeMessage::Renew { .. } | NodeMessage::Evicted => {}
-            NodeMessage::Woke { slept_ms } => {
-                tracing::info!(node = %id, name = connected.name, seconds = slept_ms / 1000, "node woke");
-                connected.set_slept(slept_ms);
-            }
-            NodeMessage::Serves { port } => {
-                connected.set_serves(port);
-                self.changed.notify_one();
-            }
-            NodeMessage::Room { free_bytes } => {
-                connected.set_disk_free(free_bytes);
-                self.changed.notify_one();
-            }
-            NodeMessage::Signs(signs) => connected.set_signs(*signs),
-            NodeMessage::Speeds(speeds) => connected.set_speeds(speeds),
-            NodeMessage::KillCauses(causes) => connected.set_kill_causes(causes),
-            NodeMessage::Configured(knobs) => connected.set_configured(*knobs),
-            NodeMessage::Spent(batch) => connected.set_spent(batch),
-            NodeMessage::Report(mut report) => {
-                self.collector.ingest(id, &mut report);
-                if connected.set_report(*report) {
-                    self.changed.notify_one();
-                }
-            }
-        }
-    }
-
     /// Registers a node's session. The newest one replaces an older one of the same process, or one that is silent. A
     /// second process with a live node's identity runs on a copy of its disk, and is refused.
-    fn register(&self, id: NodeId, connected: Arc<Connected>) -> Result<Registered<'_>, LinkError> {
+    pub(crate) fn register(
+        &self,
+        id: NodeId,
+        connected: Arc<Connected>,
+    ) -> Result<Registered<'_>, LinkError> {
         let mut nodes = self.lock();
         if nodes.len() >= limits::NODES && !nodes.contains_key(&id) {
             return Err(LinkError::Closed(format!(
@@ -244,28 +83,6 @@ impl Sessions {
     }
 }
 
-/// Accepts a node's control stream and its hello.
-async fn greeted(session: &Session) -> Result<(Hello, FrameSender, FrameReceiver), LinkError> {
-    let (send, mut receive) = session.accept().await?;
-    match receive.expect(HELLO).await? {
-        NodeMessage::Hello {
-            name,
-            version,
-            instance,
-            models,
-        } => {
-            let hello = Hello {
-                name,
-                version,
-                instance,
-                models,
-            };
-            Ok((hello, send, receive))
-        }
-        _ => Err(LinkError::Closed("no hello".into())),
-    }
-}
-
 /// Waits until the cluster refuses this node, and returns the reason.
 pub(crate) async fn refusal(replica: &Replica, id: NodeId, key: KeyPrint) -> &'static str {
     let mut state = replica.state();
@@ -274,38 +91,8 @@ pub(crate) async fn refusal(replica: &Replica, id: NodeId, key: KeyPrint) -> &'s
     why.unwrap_or("the coordinator stops")
 }
 
-/// Revokes a node that reports that it has destroyed its data, if it was told to do so.
-async fn shut_out_evicted(replica: &Replica, node: NodeId) {
-    let lease = replica.known().leases.of_nodes.get(&node).copied();
-    if !lease.is_some_and(|lease| lease.evicting) {
-        return;
-    }
-    let now_s = pomona_clocks::wall_s();
-    let revoked = replica.write(Command::RevokeNode { node, now_s }).await;
-    match revoked {
-        Ok(_) => tracing::info!(%node, "the rented node has left"),
-        // The node is revoked when its lease ends.
-        Err(error) => tracing::warn!(%node, %error, "a node that has left is not shut out yet"),
-    }
-}
-
-/// Serves the streams that a node opens until its session ends. Cancel-safe.
-async fn serve_streams(session: &Session, asked: &Arc<Requests>, requests: &mut JoinSet<()>) -> LinkError {
-    loop {
-        tokio::select! {
-            stream = session.accept() => match stream {
-                Ok((send, receive)) => {
-                    requests.spawn(asked.clone().serve(send, receive));
-                }
-                Err(error) => return error,
-            },
-            _ = requests.join_next(), if !requests.is_empty() => {}
-        }
-    }
-}
-
 /// Unregisters a node when its session ends.
-struct Registered<'a> {
+pub(crate) struct Registered<'a> {
     sessions: &'a Sessions,
     id: NodeId,
     connected: Arc<Connected>,

@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Admin, Answer, Asked, bad, current, parsed, reply, unavailable, write};
-use crate::random;
+use crate::random::random;
 
 pub(super) fn routes() -> Router<Admin> {
     Router::new()

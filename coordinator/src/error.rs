@@ -1,0 +1,46 @@
+//! Errors of starting and recovering a coordinator.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use pomona_link::LinkError;
+use pomona_raft::RaftError;
+
+/// Why a coordinator does not start.
+#[derive(Debug, thiserror::Error)]
+pub enum CoordinatorError {
+    /// The state folder cannot be used.
+    #[error("cannot use {path}")]
+    State {
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    /// The HTTP port is taken.
+    #[error("cannot listen on http {address}; is another coordinator running?")]
+    Listen {
+        address: SocketAddr,
+        #[source]
+        source: io::Error,
+    },
+    /// Other machines would reach an endpoint without any API key.
+    #[error(
+        "http.coordinator is {address}, which other machines reach, and there is no API key: start it on loopback first, and make a key with `pomona key create NAME`"
+    )]
+    NoKeys { address: SocketAddr },
+    /// Keys or sockets of the cluster.
+    #[error("cluster link")]
+    Link(#[from] LinkError),
+    /// The replicated state.
+    #[error("replicated state")]
+    Raft(#[from] RaftError),
+    /// The system gives no randomness.
+    #[error("the system gives no randomness: {0}")]
+    Random(String),
+}
+
+pub(crate) fn state_error(path: &Path) -> impl FnOnce(io::Error) -> CoordinatorError + use<> {
+    let path = path.to_owned();
+    move |source| CoordinatorError::State { path, source }
+}
