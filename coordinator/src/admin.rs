@@ -2,6 +2,7 @@
 
 mod agreed;
 mod aliases;
+mod answer;
 mod asked;
 pub(crate) mod audit;
 mod backup;
@@ -26,7 +27,6 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Path as UrlPath};
-use axum::http::{StatusCode, header};
 use axum::routing::{delete, get};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -46,6 +46,7 @@ use crate::audit::Chain;
 use crate::backend::CoordinatorBackend;
 use crate::inventory::signals;
 use crate::peers::Peers;
+use answer::{AdminError, Answer, Json, bad, conflict, not_found, unavailable};
 use asked::Asked;
 
 /// Admin connections at once: a few terminals and a dashboard.
@@ -131,35 +132,12 @@ pub(crate) fn serve(
     Ok(())
 }
 
-type Answer = (StatusCode, [(header::HeaderName, &'static str); 1], String);
-
-fn reply(status: StatusCode, body: &Value) -> Answer {
-    (
-        status,
-        [(header::CONTENT_TYPE, "application/json")],
-        body.to_string(),
-    )
-}
-
-/// Answer to an invalid request.
-fn bad(why: impl Into<String>) -> Answer {
-    reply(StatusCode::BAD_REQUEST, &json!({ "error": why.into() }))
-}
-
-/// Answer to a valid request that cannot be served now.
-fn unavailable(why: &dyn std::fmt::Display) -> Answer {
-    reply(
-        StatusCode::SERVICE_UNAVAILABLE,
-        &json!({ "error": why.to_string() }),
-    )
-}
-
 /// Parses a JSON body.
-fn parsed<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, Answer> {
-    serde_json::from_slice(body).map_err(|error| bad(error.to_string()))
+fn parsed<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, AdminError> {
+    serde_json::from_slice(body).map_err(bad)
 }
 
-async fn status(admin: Asked) -> Answer {
+async fn status(admin: Asked) -> Json {
     let backend = &admin.backend;
     let raft = backend.replica.summary();
     let member = backend.replica.belongs().await;
@@ -224,27 +202,19 @@ async fn status(admin: Asked) -> Answer {
         "loaded": backend.loaded(),
         "not_ready": backend.not_ready(),
     });
-    reply(StatusCode::OK, &body)
+    Json(body)
 }
 
 /// Removes a model from the catalogue. The leader adds it again if a connected node still stores it, so the store has
 /// to be cleared first.
 async fn remove_model(admin: Asked, UrlPath(name): UrlPath<String>) -> Answer {
-    let name: ModelName = match name.parse() {
-        Ok(name) => name,
-        Err(error) => return bad(error.to_string()),
-    };
+    let name: ModelName = name.parse().map_err(bad)?;
     write(&admin, Command::RemoveModel(name)).await
 }
 
 /// State that includes everything acknowledged anywhere, for answers that decide something.
-async fn current(admin: &Admin) -> Result<Arc<ClusterState>, Answer> {
-    admin
-        .backend
-        .replica
-        .read()
-        .await
-        .map_err(|error| unavailable(&error))
+async fn current(admin: &Admin) -> Result<Arc<ClusterState>, AdminError> {
+    admin.backend.replica.read().await.map_err(unavailable)
 }
 
 /// Commits a command with its audit record, and returns the outcome.
@@ -259,9 +229,9 @@ async fn write(asked: &Asked, command: Command) -> Answer {
         audited = inner.command;
     }
     match replica.write(audited).await {
-        Ok(Reply::Done) => reply(StatusCode::OK, &json!({ "changed": true })),
-        Ok(Reply::Unchanged) => reply(StatusCode::OK, &json!({ "changed": false })),
-        Ok(Reply::Refused(why)) => reply(StatusCode::CONFLICT, &json!({ "error": why })),
-        Err(error) => unavailable(&error),
+        Ok(Reply::Done) => Ok(Json(json!({ "changed": true }))),
+        Ok(Reply::Unchanged) => Ok(Json(json!({ "changed": false }))),
+        Ok(Reply::Refused(why)) => Err(conflict(why)),
+        Err(error) => Err(unavailable(error)),
     }
 }

@@ -7,7 +7,7 @@ use pomona_decide::Sets;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Answer, bad};
+use super::{AdminError, bad};
 
 /// A change: values by name, on top of the current version or of an earlier one.
 #[derive(Debug, Deserialize)]
@@ -39,7 +39,7 @@ pub(super) fn history<T: Versioned>(sets: &Sets<T>) -> Vec<Value> {
 pub(super) fn begun_with<T: Versioned + Default>(
     sets: &Sets<T>,
     to_version: Option<u64>,
-) -> Result<T, Answer> {
+) -> Result<T, AdminError> {
     match to_version {
         None => Ok(sets.in_force()),
         Some(0) => Ok(T::default()),
@@ -53,7 +53,7 @@ pub(super) fn begun_with<T: Versioned + Default>(
 }
 
 /// Refuses a set that contradicts itself.
-pub(super) fn sound(problems: &[String]) -> Result<(), Answer> {
+pub(super) fn sound(problems: &[String]) -> Result<(), AdminError> {
     if problems.is_empty() {
         return Ok(());
     }

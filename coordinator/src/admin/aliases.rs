@@ -2,7 +2,6 @@
 
 use axum::Router;
 use axum::body::Bytes;
-use axum::http::StatusCode;
 use axum::routing::get;
 use pomona_clocks::wall_s;
 use pomona_common::{AliasPattern, ModelName};
@@ -10,51 +9,42 @@ use pomona_decide::{Command, Made};
 use serde_json::json;
 
 use super::agreed::{Change, begun_with, history, sound};
-use super::{Admin, Answer, Asked, bad, current, parsed, reply, write};
+use super::{Admin, Answer, Asked, Json, bad, current, parsed, write};
 
 pub(super) fn routes() -> Router<Admin> {
     Router::new().route("/admin/v1/aliases", get(show).patch(change))
 }
 
 async fn show(admin: Asked) -> Answer {
-    let state = match current(&admin).await {
-        Ok(state) => state,
-        Err(answer) => return answer,
-    };
+    let state = current(&admin).await?;
     let now = state.aliases.in_force();
     let body = json!({ "version": now.version, "aliases": now.models, "history": history(&state.aliases) });
-    reply(StatusCode::OK, &body)
+    Ok(Json(body))
 }
 
 /// Sets models by alias, such as `"claude-*": "my-model"`, or removes aliases with null; or restores an earlier
 /// version.
 async fn change(admin: Asked, body: Bytes) -> Answer {
-    let state = current(&admin).await;
-    let made = state.and_then(|state| {
-        let change: Change<Option<ModelName>> = parsed(&body)?;
-        let mut set = begun_with(&state.aliases, change.to_version)?;
-        for (pattern, model) in change.set {
-            let pattern: AliasPattern = pattern.parse().map_err(bad)?;
-            let Some(model) = model else {
-                if set.models.remove(&pattern).is_none() {
-                    return Err(bad(format!(
-                        "there is no alias `{pattern}`: see `pomona model alias`"
-                    )));
-                }
-                continue;
-            };
-            if !state.catalogue.contains_key(&model) {
-                return Err(bad(format!("no machine has `{model}`: see `pomona models`")));
+    let state = current(&admin).await?;
+    let change: Change<Option<ModelName>> = parsed(&body)?;
+    let mut set = begun_with(&state.aliases, change.to_version)?;
+    for (pattern, model) in change.set {
+        let pattern: AliasPattern = pattern.parse().map_err(bad)?;
+        let Some(model) = model else {
+            if set.models.remove(&pattern).is_none() {
+                return Err(bad(format!(
+                    "there is no alias `{pattern}`: see `pomona model alias`"
+                )));
             }
-            set.models.insert(pattern, model);
+            continue;
+        };
+        if !state.catalogue.contains_key(&model) {
+            return Err(bad(format!("no machine has `{model}`: see `pomona models`")));
         }
-        sound(&set.problems())?;
-        set.version = state.aliases.next();
-        let (by, at_s) = (change.by, wall_s());
-        Ok(Made { set, by, at_s })
-    });
-    match made {
-        Ok(made) => write(&admin, Command::SetAliases(made)).await,
-        Err(answer) => answer,
+        set.models.insert(pattern, model);
     }
+    sound(&set.problems())?;
+    set.version = state.aliases.next();
+    let (by, at_s) = (change.by, wall_s());
+    write(&admin, Command::SetAliases(Made { set, by, at_s })).await
 }

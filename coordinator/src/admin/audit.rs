@@ -1,7 +1,6 @@
 //! The audit log of operators' changes, and the names of their actions.
 
 use axum::Router;
-use axum::http::StatusCode;
 use axum::routing::get;
 use pomona_clocks::wall_s;
 use pomona_common::{KeyId, NodeId};
@@ -9,7 +8,7 @@ use pomona_decide::{AuditRecord, ClusterState, Command};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{Admin, Answer, Asked, current, reply, unavailable};
+use super::{Admin, Answer, Asked, Json, current, unavailable};
 use crate::audit::Chain;
 
 pub(super) fn routes() -> Router<Admin> {
@@ -22,16 +21,11 @@ async fn show(asked: Asked) -> Answer {
 
 /// Returns all entries of a log.
 pub(super) async fn entries(asked: &Asked, chain: Chain) -> Answer {
-    match current(asked).await {
-        Ok(_) => {
-            let replica = asked.backend.replica.clone();
-            match tokio::task::spawn_blocking(move || chain.entries(&replica)).await {
-                Ok(entries) => reply(StatusCode::OK, &json!(entries)),
-                Err(error) => unavailable(&error),
-            }
-        }
-        Err(answer) => answer,
-    }
+    current(asked).await?;
+    let replica = asked.backend.replica.clone();
+    let read = tokio::task::spawn_blocking(move || chain.entries(&replica));
+    let entries = read.await.map_err(unavailable)?;
+    Ok(Json(json!(entries)))
 }
 
 /// Audit record of a command, with the names that nodes and keys had before it.

@@ -3,11 +3,10 @@
 use std::fs;
 
 use axum::Router;
-use axum::http::StatusCode;
 use axum::routing::post;
 use serde_json::json;
 
-use super::{Admin, Answer, Asked, bad, reply};
+use super::{Admin, Answer, Asked, Json, bad};
 
 pub(super) fn routes() -> Router<Admin> {
     Router::new().route("/admin/v1/backup", post(copy))
@@ -22,9 +21,6 @@ async fn copy(admin: Asked) -> Answer {
         fs::create_dir(&folder).map_err(|error| error.to_string())?;
         replica.copy_to(&folder).map_err(|error| format!("{error:#}"))
     });
-    match copied.await {
-        Ok(Ok(())) => reply(StatusCode::OK, &json!({})),
-        Ok(Err(why)) => bad(why),
-        Err(error) => bad(error.to_string()),
-    }
+    copied.await.map_err(bad)?.map_err(bad)?;
+    Ok(Json(json!({})))
 }

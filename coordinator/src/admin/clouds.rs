@@ -3,7 +3,6 @@
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::Path as UrlPath;
-use axum::http::StatusCode;
 use axum::routing::{get, put};
 use pomona_clocks::wall_s;
 use pomona_common::{CloudName, ModelName, Money};
@@ -12,7 +11,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::placement::keeps_private;
-use super::{Admin, Answer, Asked, audit, bad, current, keys, parsed, reply, write};
+use super::{Admin, Answer, Asked, Json, audit, bad, current, keys, parsed, write};
 
 /// Longest life of an approval, so that it is reviewed once a year.
 const LONGEST_S: u64 = 366 * 86_400;
@@ -27,10 +26,7 @@ pub(super) fn routes() -> Router<Admin> {
 }
 
 async fn show(admin: Asked) -> Answer {
-    let state = match current(&admin).await {
-        Ok(state) => state,
-        Err(answer) => return answer,
-    };
+    let state = current(&admin).await?;
     let known = admin.backend.clouds.known();
     let mut names: Vec<&CloudName> = known.keys().chain(state.clouds.approvals.keys()).collect();
     names.sort();
@@ -50,7 +46,7 @@ async fn show(admin: Asked) -> Answer {
         "budgets": budgets.collect::<Vec<_>>(),
         "private_models": state.clouds.private,
     });
-    reply(StatusCode::OK, &body)
+    Ok(Json(body))
 }
 
 fn shown(admin: &Admin, state: &ClusterState, name: &CloudName, now_s: u64) -> Value {
@@ -106,25 +102,16 @@ struct Wanted {
 }
 
 async fn approve(admin: Asked, UrlPath(name): UrlPath<String>, body: Bytes) -> Answer {
-    let wanted: Wanted = match parsed(&body) {
-        Ok(wanted) => wanted,
-        Err(answer) => return answer,
-    };
-    let cloud: CloudName = match name.parse() {
-        Ok(cloud) => cloud,
-        Err(error) => return bad(error.to_string()),
-    };
-    let monthly_money: Money = match wanted.money.parse() {
-        Ok(money) => money,
-        Err(error) => return bad(error.to_string()),
-    };
+    let wanted: Wanted = parsed(&body)?;
+    let cloud: CloudName = name.parse().map_err(bad)?;
+    let monthly_money: Money = wanted.money.parse().map_err(bad)?;
     if !(1..=LONGEST_S).contains(&wanted.lasts_s) {
-        return bad("an approval lasts for a year at most");
+        return Err(bad("an approval lasts for a year at most"));
     }
     let Some(here) = admin.backend.clouds.known().get(&cloud) else {
-        return bad(format!(
+        return Err(bad(format!(
             "`{cloud}` is not configured on this coordinator: write [cloud.{cloud}] into its configuration first"
-        ));
+        )));
     };
     let now_s = wall_s();
     let approval = Approval {
@@ -139,13 +126,8 @@ async fn approve(admin: Asked, UrlPath(name): UrlPath<String>, body: Bytes) -> A
 }
 
 async fn revoke(admin: Asked, UrlPath(name): UrlPath<String>) -> Answer {
-    match name.parse() {
-        Ok(cloud) => write(&admin, Command::RevokeCloud(cloud)).await,
-        Err(error) => {
-            let error: pomona_common::cloud::NotACloud = error;
-            bad(error.to_string())
-        }
-    }
+    let cloud: CloudName = name.parse().map_err(bad)?;
+    write(&admin, Command::RevokeCloud(cloud)).await
 }
 
 #[derive(Debug, Deserialize)]
@@ -155,22 +137,11 @@ struct Private {
 }
 
 async fn set_private(admin: Asked, UrlPath(model): UrlPath<String>, body: Bytes) -> Answer {
-    let Private { private } = match parsed(&body) {
-        Ok(wanted) => wanted,
-        Err(answer) => return answer,
-    };
-    let model: ModelName = match model.parse() {
-        Ok(model) => model,
-        Err(error) => return bad(error.to_string()),
-    };
-    let state = match current(&admin).await {
-        Ok(state) => state,
-        Err(answer) => return answer,
-    };
-    match keeps_private(&state, (&model, private), &state.placement.policy(&model)) {
-        Ok(()) => write(&admin, Command::SetPrivate { model, private }).await,
-        Err(why) => bad(&why),
-    }
+    let Private { private } = parsed(&body)?;
+    let model: ModelName = model.parse().map_err(bad)?;
+    let state = current(&admin).await?;
+    keeps_private(&state, (&model, private), &state.placement.policy(&model)).map_err(bad)?;
+    write(&admin, Command::SetPrivate { model, private }).await
 }
 
 #[derive(Debug, Deserialize)]
@@ -181,16 +152,13 @@ struct Budget {
 }
 
 async fn set_budget(admin: Asked, UrlPath(key): UrlPath<String>, body: Bytes) -> Answer {
-    let budget: Budget = match parsed(&body) {
-        Ok(budget) => budget,
-        Err(answer) => return answer,
-    };
-    let monthly = match budget.monthly.as_deref().map(str::parse::<Money>).transpose() {
-        Ok(monthly) => monthly,
-        Err(error) => return bad(error.to_string()),
-    };
-    match keys::find(&admin, &key).await {
-        Ok((_, key)) => write(&admin, Command::SetBudget { key, monthly }).await,
-        Err(answer) => answer,
-    }
+    let budget: Budget = parsed(&body)?;
+    let monthly = budget
+        .monthly
+        .as_deref()
+        .map(str::parse::<Money>)
+        .transpose()
+        .map_err(bad)?;
+    let (_, key) = keys::find(&admin, &key).await?;
+    write(&admin, Command::SetBudget { key, monthly }).await
 }

@@ -2,13 +2,12 @@
 
 use axum::Router;
 use axum::extract::Path as UrlPath;
-use axum::http::StatusCode;
 use axum::routing::{delete, get};
 use pomona_decide::Command;
 use pomona_raft::{Replica, STORED, Transport};
 use serde_json::{Value, json};
 
-use super::{Admin, Answer, Asked, reply, write};
+use super::{Admin, Answer, Asked, Json, bad, write};
 use crate::peers::Peers;
 
 pub(super) fn routes() -> Router<Admin> {
@@ -17,9 +16,9 @@ pub(super) fn routes() -> Router<Admin> {
         .route("/admin/v1/coordinators/{number}", delete(remove))
 }
 
-async fn list(admin: Asked) -> Answer {
+async fn list(admin: Asked) -> Json {
     let listed = listed(&admin.backend.replica, &admin.peers);
-    reply(StatusCode::OK, &listed.into())
+    Json(listed.into())
 }
 
 async fn remove(admin: Asked, UrlPath(number): UrlPath<String>) -> Answer {
@@ -27,7 +26,7 @@ async fn remove(admin: Asked, UrlPath(number): UrlPath<String>) -> Answer {
         Ok(number) => write(&admin, Command::RemoveCoordinator(number)).await,
         Err(_) => {
             let why = format!("`{number}` is not a coordinator's number; see `pomona coordinator list`");
-            reply(StatusCode::BAD_REQUEST, &json!({ "error": why }))
+            Err(bad(why))
         }
     }
 }

@@ -2,7 +2,6 @@
 
 use axum::Router;
 use axum::body::Bytes;
-use axum::http::StatusCode;
 use axum::routing::get;
 use pomona_clocks::wall_s;
 use pomona_common::{Class, Fallbacks};
@@ -10,7 +9,7 @@ use pomona_decide::{Command, Made};
 use serde_json::{Value, json};
 
 use super::agreed::{Change, begun_with, sound};
-use super::{Admin, Answer, Asked, bad, current, parsed, reply, write};
+use super::{Admin, Answer, Asked, Json, bad, current, parsed, write};
 
 pub(super) fn routes() -> Router<Admin> {
     Router::new().route("/admin/v1/fallback", get(show).patch(change))
@@ -26,10 +25,7 @@ fn lists(set: &Fallbacks) -> Value {
 }
 
 async fn show(admin: Asked) -> Answer {
-    let state = match current(&admin).await {
-        Ok(state) => state,
-        Err(answer) => return answer,
-    };
+    let state = current(&admin).await?;
     let made = state.fallbacks.0.iter();
     let history: Vec<Value> = made
         .map(|made| {
@@ -40,36 +36,22 @@ async fn show(admin: Asked) -> Answer {
         .collect();
     let now = state.fallbacks.in_force();
     let body = json!({ "version": now.version, "lists": lists(&now), "history": history });
-    reply(StatusCode::OK, &body)
+    Ok(Json(body))
 }
 
 /// Sets lists by class, such as `"batch": "rack, rented, pause:20"`, or restores an earlier version.
 async fn change(admin: Asked, body: Bytes) -> Answer {
-    let change: Change<String> = match parsed(&body) {
-        Ok(change) => change,
-        Err(answer) => return answer,
-    };
-    let state = match current(&admin).await {
-        Ok(state) => state,
-        Err(answer) => return answer,
-    };
-    let mut set = match begun_with(&state.fallbacks, change.to_version) {
-        Ok(set) => set,
-        Err(answer) => return answer,
-    };
+    let change: Change<String> = parsed(&body)?;
+    let state = current(&admin).await?;
+    let mut set = begun_with(&state.fallbacks, change.to_version)?;
     for (class, list) in &change.set {
-        let class: Class = match class.parse() {
-            Ok(class) => class,
-            Err(unknown) => return bad(unknown.to_string()),
-        };
+        let class: Class = class.parse().map_err(bad)?;
         match list.parse() {
             Ok(list) => set.set(class, list),
-            Err(why) => return bad(format!("{class}: {why}")),
+            Err(why) => return Err(bad(format!("{class}: {why}"))),
         }
     }
-    if let Err(answer) = sound(&set.problems()) {
-        return answer;
-    }
+    sound(&set.problems())?;
     set.version = state.fallbacks.next();
     let (by, at_s) = (change.by, wall_s());
     write(&admin, Command::SetFallbacks(Made { set, by, at_s })).await

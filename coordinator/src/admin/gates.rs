@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::Path as UrlPath;
-use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Response, header};
 use axum::routing::{delete, get};
 use futures_util::stream;
 use pomona_clocks::wall_s;
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::membership::find;
-use super::{Admin, Answer, Asked, current, reply, write};
+use super::{Admin, Answer, Asked, Json, bad, current, write};
 
 pub(super) fn routes() -> Router<Admin> {
     Router::new()
@@ -61,10 +61,7 @@ fn rule(rule: &Rule, choices: Choices) -> Value {
 }
 
 async fn show(admin: Asked) -> Answer {
-    let state = match current(&admin).await {
-        Ok(state) => state,
-        Err(answer) => return answer,
-    };
+    let state = current(&admin).await?;
     let name = |node| state.nodes.get(node).map(|record| &record.name);
     let open = state.gates.open.iter();
     let open: Vec<Value> = open
@@ -103,7 +100,7 @@ async fn show(admin: Asked) -> Answer {
     let body = json!({
         "rules": rules, "open": open, "kills": kills, "tickets": tickets, "transitions": transitions,
     });
-    reply(StatusCode::OK, &body)
+    Ok(Json(body))
 }
 
 /// Streams transitions as server-sent events: new ones, and those after `Last-Event-ID` that are still remembered.
@@ -144,12 +141,7 @@ async fn close(admin: Asked, UrlPath(number): UrlPath<u64>) -> Answer {
 }
 
 async fn forgive(admin: Asked, UrlPath((node, model)): UrlPath<(String, String)>) -> Answer {
-    let model: ModelName = match model.parse() {
-        Ok(model) => model,
-        Err(error) => return reply(StatusCode::BAD_REQUEST, &json!({ "error": format!("{error}") })),
-    };
-    match find(&admin, &node).await {
-        Ok(node) => write(&admin, Command::ForgiveKills { node, model }).await,
-        Err(answer) => answer,
-    }
+    let model: ModelName = model.parse().map_err(bad)?;
+    let node = find(&admin, &node).await?;
+    write(&admin, Command::ForgiveKills { node, model }).await
 }

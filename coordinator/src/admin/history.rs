@@ -2,22 +2,18 @@
 
 use axum::Router;
 use axum::extract::Path;
-use axum::http::StatusCode;
 use axum::routing::get;
 use pomona_decide::Series;
 use serde_json::{Map, Value, json};
 
-use super::{Admin, Answer, Asked, reply};
+use super::{Admin, Answer, Asked, Json, bad};
 
 pub(super) fn routes() -> Router<Admin> {
     Router::new().route("/admin/v1/history/{series}/{span_s}", get(history))
 }
 
 async fn history(admin: Asked, Path((series, span_s)): Path<(String, u64)>) -> Answer {
-    let series: Series = match series.parse() {
-        Ok(series) => series,
-        Err(why) => return reply(StatusCode::BAD_REQUEST, &json!({ "error": why })),
-    };
+    let series: Series = series.parse().map_err(bad)?;
     let collector = &admin.backend.sessions.collector;
     let nodes: Map<String, Value> = collector
         .points(series, span_s)
@@ -36,5 +32,5 @@ async fn history(admin: Asked, Path((series, span_s)): Path<(String, u64)>) -> A
         "nodes": nodes,
         "bytes": collector.bytes(),
     });
-    reply(StatusCode::OK, &body)
+    Ok(Json(body))
 }

@@ -16,7 +16,9 @@ use pomona_keys::KeySecret;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Admin, Answer, Asked, bad, current, parsed, reply, unavailable, write};
+use super::{
+    Admin, AdminError, Answer, Asked, Json, bad, conflict, current, not_found, parsed, unavailable, write,
+};
 use crate::random::random;
 
 pub(super) fn routes() -> Router<Admin> {
@@ -79,19 +81,11 @@ struct Wanted {
 }
 
 async fn create(admin: Asked, body: Bytes) -> Answer {
-    let wanted: Wanted = match parsed(&body) {
-        Ok(wanted) => wanted,
-        Err(answer) => return answer,
-    };
+    let wanted: Wanted = parsed(&body)?;
     let mut terms = KeyTerms::default();
-    if let Err(why) = wanted.terms.apply(&mut terms) {
-        return bad(why);
-    }
-    let (id, secret) = match (random(), random()) {
-        (Ok(id), Ok(secret)) => (KeyId::from_bits(id), secret),
-        (Err(error), _) | (_, Err(error)) => return unavailable(&error),
-    };
-    let secret = KeySecret::new(id, secret);
+    wanted.terms.apply(&mut terms).map_err(bad)?;
+    let id = KeyId::from_bits(random().map_err(unavailable)?);
+    let secret = KeySecret::new(id, random().map_err(unavailable)?);
     let now_s = wall_s();
     let record = KeyRecord {
         expires_s: wanted.ends_in_s.map(|life_s| now_s.saturating_add(life_s)),
@@ -115,18 +109,9 @@ struct Rotation {
 }
 
 async fn rotate(admin: Asked, UrlPath(key): UrlPath<String>, body: Bytes) -> Answer {
-    let rotation: Rotation = match parsed(&body) {
-        Ok(rotation) => rotation,
-        Err(answer) => return answer,
-    };
-    let (state, id) = match find(&admin, &key).await {
-        Ok(found) => found,
-        Err(answer) => return answer,
-    };
-    let secret = match random() {
-        Ok(secret) => KeySecret::new(id, secret),
-        Err(error) => return unavailable(&error),
-    };
+    let rotation: Rotation = parsed(&body)?;
+    let (state, id) = find(&admin, &key).await?;
+    let secret = KeySecret::new(id, random().map_err(unavailable)?);
     let now_s = wall_s();
     let command = Command::RotateKey {
         id,
@@ -136,10 +121,9 @@ async fn rotate(admin: Asked, UrlPath(key): UrlPath<String>, body: Bytes) -> Ans
     };
     let record = &state.keys.keys[&id];
     if record.expires_s.is_some_and(|end_s| end_s <= now_s) {
-        return reply(
-            StatusCode::CONFLICT,
-            &json!({ "error": "this key has ended: make another one with `pomona key create`" }),
-        );
+        return Err(conflict(
+            "this key has ended: make another one with `pomona key create`",
+        ));
     }
     show_once(
         write(&admin, command).await,
@@ -149,43 +133,28 @@ async fn rotate(admin: Asked, UrlPath(key): UrlPath<String>, body: Bytes) -> Ans
 }
 
 async fn change(admin: Asked, UrlPath(key): UrlPath<String>, body: Bytes) -> Answer {
-    let change: Change = match parsed(&body) {
-        Ok(change) => change,
-        Err(answer) => return answer,
-    };
-    let (state, id) = match find(&admin, &key).await {
-        Ok(found) => found,
-        Err(answer) => return answer,
-    };
+    let change: Change = parsed(&body)?;
+    let (state, id) = find(&admin, &key).await?;
     let mut terms = state.keys.keys[&id].terms.clone();
-    match change.apply(&mut terms) {
-        Ok(()) => {
-            let terms = Box::new(terms);
-            write(&admin, Command::ChangeKey { id, terms }).await
-        }
-        Err(why) => bad(why),
-    }
+    change.apply(&mut terms).map_err(bad)?;
+    let terms = Box::new(terms);
+    write(&admin, Command::ChangeKey { id, terms }).await
 }
 
 async fn revoke(admin: Asked, UrlPath(key): UrlPath<String>) -> Answer {
-    match find(&admin, &key).await {
-        Ok((_, id)) => write(&admin, Command::RevokeKey(id)).await,
-        Err(answer) => answer,
-    }
+    let (_, id) = find(&admin, &key).await?;
+    write(&admin, Command::RevokeKey(id)).await
 }
 
 async fn list(admin: Asked) -> Answer {
-    let state = match current(&admin).await {
-        Ok(state) => state,
-        Err(answer) => return answer,
-    };
+    let state = current(&admin).await?;
     let book = &state.keys;
     let now_s = wall_s();
     let keys = book.keys.iter();
     let keys: Vec<Value> = keys
         .map(|(id, record)| shown(*id, record, &book.spent, now_s))
         .collect();
-    reply(StatusCode::OK, &keys.into())
+    Ok(Json(keys.into()))
 }
 
 /// A key as shown to users, without secret and hash.
@@ -206,25 +175,29 @@ fn shown(id: KeyId, record: &KeyRecord, spent: &BTreeMap<Account, Windows>, now_
 
 /// The only answer with the key itself: the cluster keeps a hash.
 fn show_once(written: Answer, secret: &KeySecret, rest: impl FnOnce() -> Value) -> Answer {
-    if written.0 == StatusCode::SERVICE_UNAVAILABLE {
+    if let Err(error) = &written
+        && error.status == StatusCode::SERVICE_UNAVAILABLE
+    {
         // The write may have succeeded after all: without this, the new secret would be lost.
-        let why = serde_json::from_str::<Value>(&written.2).unwrap_or_default();
-        let why = why["error"].as_str().unwrap_or_default();
-        return unavailable(&format!("{why}. If it was done, this is the key: {secret}"));
+        let why = &error.message;
+        return Err(unavailable(format!(
+            "{why}. If it was done, this is the key: {secret}"
+        )));
     }
-    if written.0 != StatusCode::OK {
-        return written;
-    }
+    written?;
     let mut body = rest();
     body["key"] = secret.to_string().into();
-    reply(StatusCode::OK, &body)
+    Ok(Json(body))
 }
 
-pub(super) async fn find(admin: &Admin, text: &str) -> Result<(std::sync::Arc<ClusterState>, KeyId), Answer> {
+pub(super) async fn find(
+    admin: &Admin,
+    text: &str,
+) -> Result<(std::sync::Arc<ClusterState>, KeyId), AdminError> {
     let state = current(admin).await?;
     let found = state.keys.find(text);
     let why = || format!("no key `{text}`; see `pomona key list`");
-    let id = found.ok_or_else(|| reply(StatusCode::NOT_FOUND, &json!({ "error": why() })))?;
+    let id = found.ok_or_else(|| not_found(why()))?;
     Ok((state, id))
 }
 

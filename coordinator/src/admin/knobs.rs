@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use axum::Router;
 use axum::body::Bytes;
-use axum::http::StatusCode;
 use axum::routing::get;
 use pomona_clocks::wall_s;
 use pomona_common::KnobSet;
@@ -14,21 +13,18 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::agreed::{begun_with, history, sound};
-use super::{Admin, Answer, Asked, bad, current, parsed, reply, write};
+use super::{Admin, Answer, Asked, Json, bad, conflict, current, parsed, write};
 
 pub(super) fn routes() -> Router<Admin> {
     Router::new().route("/admin/v1/knobs", get(show).patch(change))
 }
 
 async fn show(admin: Asked) -> Answer {
-    let state = match current(&admin).await {
-        Ok(state) => state,
-        Err(answer) => return answer,
-    };
+    let state = current(&admin).await?;
     let body = json!({
         "agreed": state.knobs.current().is_some(), "knobs": state.knobs.in_force(), "history": history(&state.knobs),
     });
-    reply(StatusCode::OK, &body)
+    Ok(Json(body))
 }
 
 /// Knobs to set by name, such as `batch.window_ms`, or an earlier version to restore.
@@ -43,36 +39,23 @@ struct Change {
 }
 
 async fn change(admin: Asked, body: Bytes) -> Answer {
-    let change: Change = match parsed(&body) {
-        Ok(change) => change,
-        Err(answer) => return answer,
-    };
-    let state = match current(&admin).await {
-        Ok(state) => state,
-        Err(answer) => return answer,
-    };
+    let change: Change = parsed(&body)?;
+    let state = current(&admin).await?;
     let before = before(&admin, &state);
     // The first set replaces the nodes' configured knobs, so it starts from these.
-    let begun = match (state.knobs.current(), change.to_version, before.as_slice()) {
-        (None, None, [one]) => Ok(one.clone()),
-        (None, None, _) => Err(reply(
-            StatusCode::CONFLICT,
-            &json!({ "error": "nodes were configured with different knobs, which this would replace: begin with those that programs come with, `pomona knobs rollback 0`" }),
-        )),
-        _ => begun_with(&state.knobs, change.to_version),
-    };
-    let mut set = match begun {
-        Ok(set) => set,
-        Err(answer) => return answer,
+    let mut set = match (state.knobs.current(), change.to_version, before.as_slice()) {
+        (None, None, [one]) => one.clone(),
+        (None, None, _) => {
+            return Err(conflict(
+                "nodes were configured with different knobs, which this would replace: begin with those that programs come with, `pomona knobs rollback 0`",
+            ));
+        }
+        _ => begun_with(&state.knobs, change.to_version)?,
     };
     for (name, value) in &change.set {
-        if let Err(why) = set.set(name, *value) {
-            return bad(why);
-        }
+        set.set(name, *value).map_err(bad)?;
     }
-    if let Err(answer) = sound(&set.problems()) {
-        return answer;
-    }
+    sound(&set.problems())?;
     let mut by = if change.by.is_empty() {
         admin.by.clone()
     } else {
@@ -80,7 +63,7 @@ async fn change(admin: Asked, body: Bytes) -> Answer {
     };
     if let Some(why) = before.iter().find_map(|before| forbidden(&state, before, &set)) {
         if !change.force {
-            return reply(StatusCode::CONFLICT, &json!({ "error": why }));
+            return Err(conflict(why));
         }
         // At the beginning, because long names are truncated.
         by = format!("forced while a gate had tripped: {by}");

@@ -3,7 +3,6 @@
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::Path as UrlPath;
-use axum::http::StatusCode;
 use axum::routing::{post, put};
 use pomona_clocks::wall_s;
 use pomona_decide::{Command, Lease, lease};
@@ -40,10 +39,7 @@ impl Wanted {
 }
 
 async fn set(admin: Asked, UrlPath(node): UrlPath<String>, body: Bytes) -> Answer {
-    let wanted: Wanted = match parsed(&body) {
-        Ok(wanted) => wanted,
-        Err(answer) => return answer,
-    };
+    let wanted: Wanted = parsed(&body)?;
     let now_s = wall_s();
     change(&admin, &node, Some(wanted.from(now_s)), now_s).await
 }
@@ -53,28 +49,17 @@ async fn remove(admin: Asked, UrlPath(node): UrlPath<String>) -> Answer {
 }
 
 async fn change(admin: &Asked, node: &str, lease: Option<Lease>, now_s: u64) -> Answer {
-    match find(admin, node).await {
-        Ok(node) => write(admin, Command::SetLease { node, lease, now_s }).await,
-        Err(answer) => answer,
-    }
+    let node = find(admin, node).await?;
+    write(admin, Command::SetLease { node, lease, now_s }).await
 }
 
 async fn evict(admin: Asked, UrlPath(node): UrlPath<String>) -> Answer {
-    let node = match find(&admin, &node).await {
-        Ok(node) => node,
-        Err(answer) => return answer,
-    };
-    let state = match current(&admin).await {
-        Ok(state) => state,
-        Err(answer) => return answer,
-    };
+    let node = find(&admin, &node).await?;
+    let state = current(&admin).await?;
     if !state.leases.of_nodes.contains_key(&node) {
         let now_s = wall_s();
         let lease = Some(Lease::until(now_s + lease::DRAIN_S, lease::DRAIN_S));
-        let (status, head, body) = write(&admin, Command::SetLease { node, lease, now_s }).await;
-        if status != StatusCode::OK {
-            return (status, head, body);
-        }
+        write(&admin, Command::SetLease { node, lease, now_s }).await?;
     }
     let (seen, now_s) = (None, wall_s());
     write(&admin, Command::Evict { node, seen, now_s }).await

@@ -5,7 +5,6 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::Path as UrlPath;
-use axum::http::StatusCode;
 use axum::routing::{delete, get, post};
 use pomona_clocks::wall_s;
 use pomona_common::{MachineRole, NodeId, TokenId, limits};
@@ -14,7 +13,9 @@ use pomona_link::JoinToken;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Admin, Answer, Asked, bad, current, leases, parsed, reply, unavailable, write};
+use super::{
+    Admin, AdminError, Answer, Asked, Json, bad, current, leases, not_found, parsed, unavailable, write,
+};
 use crate::address::reachable;
 
 pub(super) fn routes() -> Router<Admin> {
@@ -38,28 +39,17 @@ struct Wanted {
 }
 
 async fn make_token(admin: Asked, body: Bytes) -> Answer {
-    let wanted: Wanted = match parsed(&body) {
-        Ok(wanted) => wanted,
-        Err(answer) => return answer,
-    };
+    let wanted: Wanted = parsed(&body)?;
     let admits = match wanted.role.as_deref() {
         None => Admits::Node(MachineRole::default()),
         Some("coordinator") => Admits::Coordinator,
-        Some(role) => match role.parse() {
-            Ok(role) => Admits::Node(role),
-            Err(error) => return bad(error.to_string()),
-        },
+        Some(role) => Admits::Node(role.parse::<MachineRole>().map_err(bad)?),
     };
     let life = wanted.ttl_s.map_or(limits::TOKEN_LIFE, Duration::from_secs);
     if life.is_zero() || life > limits::TOKEN_LIFE_MAX {
-        return bad("a token lives for 1 second to 24 hours");
+        return Err(bad("a token lives for 1 second to 24 hours"));
     }
-    let token = match JoinToken::draw(admin.authority.cluster(), admin.authority.print()) {
-        Ok(token) => token,
-        Err(error) => {
-            return unavailable(&error);
-        }
-    };
+    let token = JoinToken::draw(admin.authority.cluster(), admin.authority.print()).map_err(unavailable)?;
     let now_s = wall_s();
     let record = TokenRecord {
         verifier: token.verifier(),
@@ -74,15 +64,12 @@ async fn make_token(admin: Asked, body: Bytes) -> Answer {
         lease: wanted.lease.map(|lease| lease.from(now_s)),
         now_s,
     };
-    let (status, head, body) = write(&admin, command).await;
-    if status != StatusCode::OK {
-        return (status, head, body);
-    }
+    write(&admin, command).await?;
     let mut shown = token_json(token.id(), &record);
     // The only time that it is shown: the cluster keeps a hash.
     shown["token"] = token.to_string().into();
     shown["coordinator"] = reachable(admin.quic, admin.peers.some_peer()).to_string().into();
-    reply(StatusCode::OK, &shown)
+    Ok(Json(shown))
 }
 
 fn token_json(id: TokenId, token: &TokenRecord) -> Value {
@@ -90,10 +77,7 @@ fn token_json(id: TokenId, token: &TokenRecord) -> Value {
 }
 
 async fn tokens(admin: Asked) -> Answer {
-    let state = match current(&admin).await {
-        Ok(state) => state,
-        Err(answer) => return answer,
-    };
+    let state = current(&admin).await?;
     let now_s = wall_s();
     let open: Vec<Value> = state
         .tokens
@@ -101,54 +85,34 @@ async fn tokens(admin: Asked) -> Answer {
         .filter(|(_, token)| token.expires_s > now_s && token.used_by.is_none())
         .map(|(id, token)| token_json(*id, token))
         .collect();
-    reply(StatusCode::OK, &open.into())
+    Ok(Json(open.into()))
 }
 
 async fn revoke_token(admin: Asked, UrlPath(id): UrlPath<String>) -> Answer {
-    match id.parse::<TokenId>() {
-        Ok(id) => write(&admin, Command::RevokeToken(id)).await,
-        Err(error) => bad(error.to_string()),
-    }
+    let id = id.parse::<TokenId>().map_err(bad)?;
+    write(&admin, Command::RevokeToken(id)).await
 }
 
 async fn revoke_node(admin: Asked, UrlPath(node): UrlPath<String>) -> Answer {
-    match find(&admin, &node).await {
-        Ok(node) => {
-            write(
-                &admin,
-                Command::RevokeNode {
-                    node,
-                    now_s: wall_s(),
-                },
-            )
-            .await
-        }
-        Err(answer) => answer,
-    }
+    let node = find(&admin, &node).await?;
+    let now_s = wall_s();
+    write(&admin, Command::RevokeNode { node, now_s }).await
 }
 
 async fn show_node(admin: Asked, UrlPath(node): UrlPath<String>) -> Answer {
-    let state = match current(&admin).await {
-        Ok(state) => state,
-        Err(answer) => return answer,
-    };
-    let id = match named(&state, &node) {
-        Ok(id) => id,
-        Err(why) => return reply(StatusCode::NOT_FOUND, &json!({ "error": why })),
-    };
+    let state = current(&admin).await?;
+    let id = named(&state, &node).map_err(not_found)?;
     let record = state.nodes.get(&id).cloned().unwrap_or_default();
     let words = record.key.map(|key| key.words());
     let shown = json!({
         "id": id, "name": record.name, "role": record.role, "approved": record.approved, "words": words,
     });
-    reply(StatusCode::OK, &shown)
+    Ok(Json(shown))
 }
 
 async fn approve_node(admin: Asked, UrlPath(node): UrlPath<String>) -> Answer {
-    match find(&admin, &node).await {
-        Ok(node) => write(&admin, Command::ApproveNode(node)).await,
-        Err(answer) => answer,
-    }
+    let node = find(&admin, &node).await?;
+    write(&admin, Command::ApproveNode(node)).await
 }
 
 #[derive(Debug, Deserialize)]
@@ -159,14 +123,8 @@ struct Change {
 }
 
 async fn change_node(admin: Asked, UrlPath(node): UrlPath<String>, body: Bytes) -> Answer {
-    let change: Change = match parsed(&body) {
-        Ok(change) => change,
-        Err(answer) => return answer,
-    };
-    let node = match find(&admin, &node).await {
-        Ok(node) => node,
-        Err(answer) => return answer,
-    };
+    let change: Change = parsed(&body)?;
+    let node = find(&admin, &node).await?;
     let command = match change {
         Change {
             name: Some(name),
@@ -176,14 +134,14 @@ async fn change_node(admin: Asked, UrlPath(node): UrlPath<String>, body: Bytes) 
             name: None,
             role: Some(role),
         } => Command::SetRole { node, role },
-        _ => return bad("give either a `name` or a `role`".to_owned()),
+        _ => return Err(bad("give either a `name` or a `role`")),
     };
     write(&admin, command).await
 }
 
-pub(super) async fn find(admin: &Admin, text: &str) -> Result<NodeId, Answer> {
+pub(super) async fn find(admin: &Admin, text: &str) -> Result<NodeId, AdminError> {
     let state = current(admin).await?;
-    named(&state, text).map_err(|why| reply(StatusCode::NOT_FOUND, &json!({ "error": why })))
+    named(&state, text).map_err(not_found)
 }
 
 /// Finds a node by its id, its name, or the beginning of its id as shown in tables. Nodes choose their names, so an

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::Path as UrlPath;
-use axum::http::StatusCode;
 use axum::routing::{get, put};
 use pomona_clocks::wall_s;
 use pomona_common::{MachineRole, ModelName, NodeId};
@@ -16,7 +15,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::membership::{find, named};
-use super::{Admin, Answer, Asked, bad, current, parsed, reply, write};
+use super::{Admin, Answer, Asked, Json, bad, current, not_found, parsed, write};
 use crate::inventory::inventory;
 
 /// Longest time for a drain: a day.
@@ -38,7 +37,7 @@ fn name_of(state: &ClusterState, node: NodeId) -> String {
 }
 
 /// Planned nodes by model, and why a model has none. Any coordinator answers, from what it sees.
-async fn show(admin: Asked) -> Answer {
+async fn show(admin: Asked) -> Json {
     let state = admin.backend.replica.known();
     let inventory = inventory(&admin.backend.sessions);
     let outcome = plan(&state, &inventory, wall_s());
@@ -67,11 +66,11 @@ async fn show(admin: Asked) -> Answer {
         .collect();
     let made = state.placement.history.back().map(|last| last.at_s);
     let body = json!({ "plan": state.plan.id, "made_s": made, "models": models });
-    reply(StatusCode::OK, &body)
+    Json(body)
 }
 
 /// Changes that the latest plans made, and those that the next one would make.
-async fn moves(admin: Asked) -> Answer {
+async fn moves(admin: Asked) -> Json {
     let state = admin.backend.replica.known();
     let outcome = plan(&state, &inventory(&admin.backend.sessions), wall_s());
     let listed = |moves: &[Move]| -> Vec<Value> {
@@ -90,17 +89,17 @@ async fn moves(admin: Asked) -> Answer {
         .map(|plan| json!({ "plan": plan.plan, "at_s": plan.at_s, "moves": listed(&plan.moves) }))
         .collect();
     let next = outcome.step.map_or_else(Vec::new, |step| listed(&step.moves));
-    reply(StatusCode::OK, &json!({ "history": history, "next": next }))
+    Json(json!({ "history": history, "next": next }))
 }
 
 async fn explained(admin: Asked, UrlPath(name): UrlPath<String>) -> Answer {
     let Ok(model) = name.parse::<ModelName>() else {
-        return bad("this is no name of a model");
+        return Err(bad("this is no name of a model"));
     };
     let state = admin.backend.replica.known();
     let Some(explanation) = explain(&state, &inventory(&admin.backend.sessions), &model, wall_s()) else {
         let why = format!("`{model}` is not in the catalogue: `pomona models` lists what is");
-        return reply(StatusCode::NOT_FOUND, &json!({ "error": why }));
+        return Err(not_found(why));
     };
     let nodes: Vec<Value> = explanation
         .nodes
@@ -123,7 +122,7 @@ async fn explained(admin: Asked, UrlPath(name): UrlPath<String>) -> Answer {
         "used_s": explanation.used_s,
         "nodes": nodes,
     });
-    reply(StatusCode::OK, &body)
+    Ok(Json(body))
 }
 
 fn policy_json(state: &ClusterState, policy: &ModelPolicy) -> Value {
@@ -156,20 +155,12 @@ struct Change {
 
 pub(super) async fn change_policy(admin: Asked, UrlPath(name): UrlPath<String>, body: Bytes) -> Answer {
     let Ok(model) = name.parse::<ModelName>() else {
-        return bad("this is no name of a model");
+        return Err(bad("this is no name of a model"));
     };
-    let change: Change = match parsed(&body) {
-        Ok(change) => change,
-        Err(answer) => return answer,
-    };
-    let state = match current(&admin).await {
-        Ok(state) => state,
-        Err(answer) => return answer,
-    };
-    match changed(&state, &model, change) {
-        Ok(policy) => write(&admin, Command::SetPolicy { model, policy }).await,
-        Err(why) => bad(&why),
-    }
+    let change: Change = parsed(&body)?;
+    let state = current(&admin).await?;
+    let policy = changed(&state, &model, change).map_err(bad)?;
+    write(&admin, Command::SetPolicy { model, policy }).await
 }
 
 fn changed(state: &ClusterState, model: &ModelName, change: Change) -> Result<ModelPolicy, String> {
@@ -237,17 +228,14 @@ enum Wanted {
 }
 
 async fn set_availability(admin: Asked, UrlPath(node): UrlPath<String>, body: Bytes) -> Answer {
-    let availability = match serde_json::from_slice::<Wanted>(&body) {
-        Ok(Wanted::Open) => Availability::Open,
-        Ok(Wanted::Cordoned) => Availability::Cordoned,
-        Ok(Wanted::Draining { within_s }) if within_s <= DRAIN_MAX_S => Availability::Draining {
+    let availability = match parsed::<Wanted>(&body)? {
+        Wanted::Open => Availability::Open,
+        Wanted::Cordoned => Availability::Cordoned,
+        Wanted::Draining { within_s } if within_s <= DRAIN_MAX_S => Availability::Draining {
             until_s: wall_s() + within_s,
         },
-        Ok(Wanted::Draining { .. }) => return bad("a drain takes a day at most"),
-        Err(error) => return bad(error.to_string()),
+        Wanted::Draining { .. } => return Err(bad("a drain takes a day at most")),
     };
-    match find(&admin, &node).await {
-        Ok(node) => write(&admin, Command::SetAvailability { node, availability }).await,
-        Err(answer) => answer,
-    }
+    let node = find(&admin, &node).await?;
+    write(&admin, Command::SetAvailability { node, availability }).await
 }
