@@ -1,54 +1,41 @@
 //! What a command does. Total and deterministic: the same log gives the same state everywhere.
 
-use pomona_common::plan::Plan;
-use pomona_common::{NodeId, limits};
+mod clouds;
+mod coordinators;
+mod gates;
+mod keys;
+mod lease;
+mod membership;
+mod offload;
+mod placement;
 
-use crate::audit;
-use crate::clouds;
-use crate::command::{Command, Reply};
-use crate::coordinators;
-use crate::gates;
-use crate::keys;
-use crate::lease;
-use crate::membership;
-use crate::offload;
-use crate::placement;
+use pomona_common::plan::Plan;
+use pomona_common::{ClusterId, ModelName, ModelRecord, NodeId, limits};
+
+use crate::command::{Audited, Command};
+use crate::records::reply::Reply;
 use crate::state::ClusterState;
 
 /// Kills that are remembered per node: more than any gate looks back for.
 const KILLS: usize = 32;
 
+#[rustfmt::skip] // A dispatch table: rustfmt would give each field of a pattern its own line.
 pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
     match command {
-        Command::Found(id) => match state.cluster {
-            None => {
-                state.cluster = Some(*id);
-                coordinators::found(state);
-                Reply::Done
-            }
-            Some(own) if own == *id => Reply::Unchanged,
-            Some(own) => Reply::Refused(format!("this is cluster {own}")),
-        },
+        Command::Found(id) => found(state, *id),
         Command::AdmitNode { id, name, now_s } => membership::admit_node(state, *id, name, *now_s),
         Command::MakeToken { id, token, now_s } => membership::make_token(state, *id, token, *now_s),
-        Command::OpenToken {
-            id,
-            token,
-            lease,
-            now_s,
-        } => membership::open_token(state, *id, token, *lease, *now_s),
+        Command::OpenToken { id, token, lease, now_s } => {
+            membership::open_token(state, *id, token, *lease, *now_s)
+        }
         Command::RevokeToken(id) => membership::revoke_token(state, *id),
         Command::SetLease { node, lease, now_s } => lease::set(state, *node, *lease, *now_s),
         Command::DoubtNode(id) => membership::doubt_node(state, *id),
         Command::TrustNode(id) => membership::trust_node(state, *id),
         Command::Relieve { node, seen, relieved } => offload::relieve(state, *node, *seen, relieved),
-        Command::Unload {
-            node,
-            model,
-            until_s,
-            seen,
-            relieved,
-        } => offload::unload(state, (*node, model), *until_s, *seen, relieved),
+        Command::Unload { node, model, until_s, seen, relieved } => {
+            offload::unload(state, (*node, model), *until_s, *seen, relieved)
+        }
         Command::SetKnobs(made) => state.knobs.add(made),
         Command::SetFallbacks(made) => state.fallbacks.add(made),
         Command::SetSlos(made) => state.slos.add(made),
@@ -60,83 +47,39 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
         Command::ReserveSpill(spill) => clouds::reserve(state, spill),
         Command::SettleSpill { id, took } => clouds::settle(state, *id, took),
         Command::PassGate(transition) => gates::pass(state, transition),
-        Command::CountKills {
-            node,
-            instance,
-            totals,
-            now_s,
-        } => gates::count_kills(state, *node, *instance, totals, *now_s),
+        Command::CountKills { node, instance, totals, now_s } => {
+            gates::count_kills(state, *node, *instance, totals, *now_s)
+        }
         Command::CloseTicket(number) => gates::close_ticket(state, *number),
         Command::ForgiveKills { node, model } => gates::forgive_kills(state, *node, model),
         Command::MakeKey { id, record } => keys::make(state, *id, record),
-        Command::RotateKey {
-            id,
-            secret,
-            grace_until_s,
-            now_s,
-        } => keys::rotate(state, *id, *secret, *grace_until_s, *now_s),
+        Command::RotateKey { id, secret, grace_until_s, now_s } => {
+            keys::rotate(state, *id, *secret, *grace_until_s, *now_s)
+        }
         Command::ChangeKey { id, terms } => keys::change(state, *id, terms),
         Command::RevokeKey(id) => keys::revoke(state, *id),
-        Command::Audited(audited) => audit::apply_audited(state, audited),
+        Command::Audited(audited) => apply_audited(state, audited),
         Command::ChargeKeys { charges, now_s } => keys::charge(state, charges, *now_s),
         Command::SetComfort { node, comfort } => offload::set_comfort(state, *node, *comfort),
         Command::Evict { node, seen, now_s } => lease::evict(state, *node, *seen, *now_s),
         Command::EndLease { node, seen, now_s } => lease::end(state, *node, *seen, *now_s),
-        Command::ConsumeToken {
-            token,
-            node,
-            name,
-            key,
-            approved,
-            now_s,
-        } => {
-            let applicant = membership::Applicant {
-                node: *node,
-                name,
-                key: *key,
-                approved: *approved,
-            };
+        Command::ConsumeToken { token, node, name, key, approved, now_s } => {
+            let applicant = membership::Applicant { node: *node, name, key: *key, approved: *approved };
             membership::consume_token(state, *token, &applicant, *now_s)
         }
         Command::ApproveNode(node) => membership::approve_node(state, *node),
         Command::RevokeNode { node, now_s } => membership::revoke_node(state, *node, *now_s),
         Command::RenameNode { node, name } => membership::rename_node(state, *node, name),
         Command::SetRole { node, role } => membership::set_role(state, *node, *role),
-        Command::AddModel(record) => match state.catalogue.get(&record.name) {
-            Some(own) if own.digests == record.digests => Reply::Unchanged,
-            Some(_) => Reply::Refused(format!(
-                "`{}` is in the catalogue with other contents",
-                record.name
-            )),
-            None if !record.is_plausible() => Reply::Refused(format!("`{}` cannot be a model", record.name)),
-            None if state.catalogue.len() >= limits::MODELS => {
-                Reply::Refused(format!("the catalogue has {} models, the limit", limits::MODELS))
-            }
-            None => {
-                state.catalogue.insert(record.name.clone(), record.clone());
-                Reply::Done
-            }
-        },
-        Command::RemoveModel(name) => match state.catalogue.remove(name) {
-            Some(_) => {
-                placement::forget_model(state, name);
-                Reply::Done
-            }
-            None => Reply::Unchanged,
-        },
+        Command::AddModel(record) => add_model(state, record),
+        Command::RemoveModel(name) => remove_model(state, name),
         Command::SetPlan(plan) => set_plan(state, plan),
-        Command::RecordKills {
-            node,
-            instance,
-            total,
-            now_s,
-        } => record_kills(state, *node, (*instance, *total), *now_s),
-        Command::AnnounceCoordinator {
-            number,
-            name,
-            laptop,
-            address,
-        } => coordinators::announce(state, *number, name, *laptop, *address),
+        Command::RecordKills { node, instance, total, now_s } => {
+            record_kills(state, *node, (*instance, *total), *now_s)
+        }
+        Command::AnnounceCoordinator { number, name, laptop, address } => {
+            coordinators::announce(state, *number, name, *laptop, *address)
+        }
         Command::RemoveCoordinator(number) => coordinators::remove(state, *number),
         Command::Replan { step, now_s } => placement::advance(state, step, *now_s),
         Command::SetPolicy { model, policy } => placement::set_policy(state, model, policy),
@@ -144,6 +87,58 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
             placement::set_availability(state, *node, *availability)
         }
         Command::UseModels { models, now_s } => placement::use_models(state, models, *now_s),
+    }
+}
+
+/// Carries a command out, and writes it down when it changed something.
+fn apply_audited(state: &mut ClusterState, audited: &Audited) -> Reply {
+    if matches!(audited.command, Command::Audited(_)) {
+        return Reply::Refused("a command is written down once".into());
+    }
+    let reply = apply(state, &audited.command);
+    if reply == Reply::Done {
+        state.audit.write(&audited.deed);
+    }
+    reply
+}
+
+fn found(state: &mut ClusterState, id: ClusterId) -> Reply {
+    match state.cluster {
+        None => {
+            state.cluster = Some(id);
+            coordinators::found(state);
+            Reply::Done
+        }
+        Some(own) if own == id => Reply::Unchanged,
+        Some(own) => Reply::Refused(format!("this is cluster {own}")),
+    }
+}
+
+fn add_model(state: &mut ClusterState, record: &ModelRecord) -> Reply {
+    match state.catalogue.get(&record.name) {
+        Some(own) if own.digests == record.digests => Reply::Unchanged,
+        Some(_) => Reply::Refused(format!(
+            "`{}` is in the catalogue with other contents",
+            record.name
+        )),
+        None if !record.is_plausible() => Reply::Refused(format!("`{}` cannot be a model", record.name)),
+        None if state.catalogue.len() >= limits::MODELS => {
+            Reply::Refused(format!("the catalogue has {} models, the limit", limits::MODELS))
+        }
+        None => {
+            state.catalogue.insert(record.name.clone(), record.clone());
+            Reply::Done
+        }
+    }
+}
+
+fn remove_model(state: &mut ClusterState, name: &ModelName) -> Reply {
+    match state.catalogue.remove(name) {
+        Some(_) => {
+            placement::forget_model(state, name);
+            Reply::Done
+        }
+        None => Reply::Unchanged,
     }
 }
 
@@ -189,8 +184,6 @@ fn record_kills(state: &mut ClusterState, node: NodeId, counted: (u64, u64), now
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::ClusterId;
-
     use super::*;
 
     #[test]

@@ -12,13 +12,13 @@ use pomona_common::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::audit::Audited;
-use crate::clouds::{Approval, CloudUsage, Spill, SpillId};
-use crate::gates::Transition;
-use crate::lease::Lease;
-use crate::offload::{Comfort, Relieved};
-use crate::placement::{Availability, ModelPolicy, PlanStep};
-use crate::sets::Made;
+use crate::records::audit::AuditRecord;
+use crate::records::clouds::{Approval, CloudUsage, Spill, SpillId};
+use crate::records::gates::Transition;
+use crate::records::lease::Lease;
+use crate::records::offload::{Comfort, Relieved};
+use crate::records::placement::{Availability, ModelPolicy, PlanStep};
+use crate::records::sets::Made;
 use crate::state::TokenRecord;
 
 /// A change of the replicated state. Times come with the command: `apply` has no clock.
@@ -273,14 +273,9 @@ pub enum Command {
     },
 }
 
-/// What a command did.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reply {
-    /// It changed the state.
-    Done,
-    /// The state was already so.
-    #[default]
-    Unchanged,
-    /// It was refused.
-    Refused(String),
+/// A command and what it is called in the log.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Audited {
+    pub deed: AuditRecord,
+    pub command: Command,
 }

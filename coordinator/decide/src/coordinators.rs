@@ -2,30 +2,10 @@
 //! a time.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 
-use pomona_common::spending::EntryId;
-use pomona_common::{KeyPrint, NodeId, limits};
-use serde::{Deserialize, Serialize};
+use pomona_common::limits;
 
-use crate::command::Reply;
-use crate::keys;
-use crate::membership::printable;
-use crate::state::ClusterState;
-
-/// A coordinator as the cluster knows it.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct CoordinatorRecord {
-    /// Name of its machine.
-    pub name: String,
-    /// Address for the others; `None` until it has announced one.
-    pub address: Option<SocketAddr>,
-    /// Whether the machine is a laptop.
-    pub laptop: bool,
-    /// Id and key that its machine joined with, so that it can ask again if the reply was lost; `None` for the one that
-    /// founded the cluster.
-    pub joined_as: Option<(NodeId, KeyPrint)>,
-}
+use crate::records::coordinators::CoordinatorRecord;
 
 /// What Raft's members are.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -131,106 +111,6 @@ pub fn next_member_change(
 fn odd_addition(voters: usize, ready: usize) -> Option<usize> {
     let fits = |more: &usize| (voters + more) % 2 == 1 && voters + more <= limits::COORDINATORS;
     (1..=ready).rev().find(fits)
-}
-
-/// The one that founds the cluster needs no token.
-pub(crate) fn found(state: &mut ClusterState) {
-    state.last_coordinator = 1;
-    state.coordinators.insert(1, CoordinatorRecord::default());
-}
-
-pub(crate) fn announce(
-    state: &mut ClusterState,
-    number: u64,
-    name: &str,
-    laptop: bool,
-    address: SocketAddr,
-) -> Reply {
-    if address.port() == 0 || address.ip().is_unspecified() || address.ip().is_multicast() {
-        return Reply::Refused(format!("{address} is no address that others can dial"));
-    }
-    let Some(record) = state.coordinators.get_mut(&number) else {
-        return Reply::Refused(format!("coordinator {number} does not belong to this cluster"));
-    };
-    // The token's name, or the first one that the machine had, stays.
-    let name = match record.name.as_str() {
-        "" => printable(name),
-        known => known.to_owned(),
-    };
-    let named = CoordinatorRecord {
-        name,
-        address: Some(address),
-        laptop,
-        joined_as: record.joined_as,
-    };
-    if *record == named {
-        return Reply::Unchanged;
-    }
-    *record = named;
-    Reply::Done
-}
-
-/// Gives the machine that shows a coordinator's token a number.
-pub(crate) fn admit(state: &mut ClusterState, name: &str, joined_as: (NodeId, KeyPrint)) -> Reply {
-    if state.coordinators.len() >= limits::COORDINATORS {
-        return Reply::Refused(format!(
-            "the cluster has {} coordinators, the limit; remove one with `pomona coordinator remove`",
-            limits::COORDINATORS
-        ));
-    }
-    state.last_coordinator += 1;
-    let record = CoordinatorRecord {
-        name: printable(name),
-        joined_as: Some(joined_as),
-        ..CoordinatorRecord::default()
-    };
-    state.coordinators.insert(state.last_coordinator, record);
-    Reply::Done
-}
-
-pub(crate) fn remove(state: &mut ClusterState, number: u64) -> Reply {
-    if !state.coordinators.contains_key(&number) {
-        let was = (1..=state.last_coordinator).contains(&number);
-        return if was {
-            Reply::Unchanged
-        } else {
-            Reply::Refused(format!(
-                "there is no coordinator {number}; see `pomona coordinator list`"
-            ))
-        };
-    }
-    if state.coordinators.len() == 1 {
-        return Reply::Refused(
-            "it is the only coordinator; add another first, with `pomona coordinator add`".into(),
-        );
-    }
-    state.coordinators.remove(&number);
-    keys::forget_entry(state, EntryId::Coordinator(number));
-    Reply::Done
-}
-
-impl ClusterState {
-    /// Whether this coordinator was removed. One with a number that is not known here yet may
-    /// have been admitted a moment ago: only the authority's own key makes its certificate.
-    pub fn has_removed_coordinator(&self, number: u64) -> bool {
-        number <= self.last_coordinator && !self.coordinators.contains_key(&number)
-    }
-
-    /// The number that a machine got when it joined as a coordinator.
-    pub fn coordinator_joined_as(&self, joined_as: (NodeId, KeyPrint)) -> Option<u64> {
-        let mut records = self.coordinators.iter();
-        records
-            .find(|(_, record)| record.joined_as == Some(joined_as))
-            .map(|(number, _)| *number)
-    }
-
-    /// Where the coordinators are, as far as they have said.
-    pub fn coordinator_addresses(&self) -> Vec<(u64, SocketAddr)> {
-        let records = self.coordinators.iter();
-        records
-            .filter_map(|(number, record)| Some((*number, record.address?)))
-            .collect()
-    }
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ mod tests {
     use pomona_common::Fallbacks;
 
     use super::*;
-    use crate::sets::Made;
+    use crate::records::sets::Made;
     use crate::state::NodeRecord;
 
     #[test]

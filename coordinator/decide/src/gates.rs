@@ -10,8 +10,6 @@
 //! **Kills** are exits of the engine by a signal that memory explains. The node writes down what runs, so that its
 //! next start finds a kill that ended the node as well. System reports may come ten minutes late.
 
-mod book;
-pub mod rules;
 mod speed;
 mod swap;
 mod tail;
@@ -24,13 +22,13 @@ use std::time::Duration;
 use pomona_common::gate::{Gate, Stage};
 use pomona_common::{ModelName, NodeId};
 
-pub use book::{GateBook, NodeKills, Open, Sample, Subject, Ticket, Transition, are_counted};
-pub(crate) use book::{close_ticket, count_kills, forget_node, forgive_kills, pass};
 use rules::rule;
 use watched::{Look, UNHEARD, Watched};
 
 use crate::command::Command;
 use crate::ladder::NodeSignals;
+pub use crate::records::gate_rules as rules;
+pub use crate::records::gates::{GateBook, NodeKills, Open, Sample, Subject, Ticket, Transition};
 use crate::state::ClusterState;
 
 /// A node that was away for so long has no load that its gates could be about.
@@ -216,6 +214,20 @@ fn kills(
             ticket: too_many.then_some(text),
         });
     }
+}
+
+/// Whether these kills, as a node's process counts them, are known already.
+pub fn are_counted(
+    state: &ClusterState,
+    node: NodeId,
+    instance: u64,
+    totals: &BTreeMap<ModelName, u64>,
+) -> bool {
+    let kills = state.gates.kills.get(&node);
+    totals
+        .iter()
+        .filter(|(model, _)| state.catalogue.contains_key(*model))
+        .all(|(model, total)| kills.map_or(0, |kills| kills.counted(instance, model)) >= *total)
 }
 
 #[cfg(test)]

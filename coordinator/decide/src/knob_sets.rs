@@ -2,7 +2,7 @@
 
 use pomona_common::KnobSet;
 
-use crate::gates::rules::Remedy;
+use crate::records::gate_rules::Remedy;
 use crate::state::ClusterState;
 
 /// Why a set must not follow the one before now, if so: a gate forbids it. Forcing it is recorded.

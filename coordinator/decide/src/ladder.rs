@@ -2,7 +2,7 @@
 //! reason, and comes back down once the node has been calm for long enough. Interactive work is not affected.
 //!
 //! The leader keeps in a [`Ladder`] since when nodes are stressed or calm. Their rungs are replicated
-//! ([`Offload`](crate::offload::Offload)), so the next leader continues from there and restarts the timers.
+//! ([`Offload`](crate::Offload)), so the next leader continues from there and restarts the timers.
 //!
 //! - Every half second the leader gives each node at most one step, with its reason.
 //! - Batch that gets no time for three seconds moves at once, where others have room for all of it.
@@ -26,7 +26,7 @@ pub use standing::{Standing, standing};
 
 use crate::command::Command;
 use crate::ewma::Ewma;
-use crate::offload::Relieved;
+use crate::records::offload::Relieved;
 use crate::state::ClusterState;
 use crate::sustained::Sustained;
 use stress::{Before, LITTLE_COMFORT, Limits, Stress, stress};

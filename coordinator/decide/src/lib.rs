@@ -2,38 +2,35 @@
 //! model belongs on which node, which coordinators vote, where a request goes, and how its answer
 //! survives a lost node. No clock, no network, no Raft: time and observations are parameters, and
 //! every decision returns its reason.
+//!
+//! Each layer imports only from those before it: the stored `records`, the `state` made of them, `command`, `apply`,
+//! and the deciders that propose commands (`planner`, `ladder`, `gates`, `lease`).
 #![forbid(unsafe_code)]
 
 pub mod affinity;
 pub mod apply;
-pub mod audit;
-pub mod clouds;
 pub mod command;
 pub mod coordinators;
 pub mod entry;
 mod ewma;
 mod fallback;
 pub mod gates;
-pub mod keys;
 pub mod knob_sets;
 pub mod ladder;
 pub mod lease;
-mod membership;
-pub mod offload;
 pub mod pace;
 pub mod patience;
-pub mod placement;
 pub mod planner;
 pub mod prefills;
 pub mod presence;
 pub mod promptness;
 pub mod proposal;
 mod recent_samples;
+mod records;
 pub mod relay;
 mod report_age;
 pub mod router;
 pub mod scarcity;
-pub mod sets;
 pub mod state;
 mod sustained;
 pub mod telemetry;
@@ -42,19 +39,14 @@ pub mod watchdog;
 
 pub use affinity::{Affinity, PrefixHashes, PrefixHit};
 pub use apply::apply;
-pub use audit::{AuditBook, AuditEntry, AuditHash, AuditRecord, Audited};
-pub use clouds::{Approval, CloudBook, CloudUsage, Month, Reserved, Spill, SpillId};
-pub use command::{Command, Reply};
-pub use coordinators::{CoordinatorRecord, MemberChange, Members, next_member_change};
+pub use command::{Audited, Command};
+pub use coordinators::{MemberChange, Members, next_member_change};
 pub use entry::{Ask, EntryPlace, Here, Reachable, entry};
 pub use gates::{GateBook, GateWatch, Transition};
-pub use keys::{Counted, KeyBook};
 pub use ladder::{Ladder, NO_TIME, NodeSignals, Standing, standing};
 pub use lease::{Lease, Leases, Phase};
-pub use offload::{Comfort, Offload, Relieved};
 pub use pace::{Pacer, Warmth};
 pub use patience::Patience;
-pub use placement::{Availability, Keep, ModelPolicy, Move, Placement, PlanMoves, PlanStep, Replicas};
 pub use planner::{
     Explanation, Inventory, NodeInventory, PlanOutcome, StoreInventory, Verdict, explain, plan,
 };
@@ -62,11 +54,22 @@ pub use prefills::Prefills;
 pub use presence::{Presence, presence};
 pub use promptness::{Promptness, Strain};
 pub use proposal::{Proposal, TOO_LATE, apply_proposal};
+pub use records::audit::{AuditBook, AuditEntry, AuditHash, AuditRecord};
+pub use records::clouds::{Approval, CloudBook, CloudUsage, Month, Reserved, Spill, SpillId};
+pub use records::coordinators::CoordinatorRecord;
+pub use records::keys::{Counted, KeyBook};
+pub use records::offload::{Comfort, Offload, Relieved};
+pub use records::placement::{
+    Availability, Keep, ModelPolicy, Move, Placement, PlanMoves, PlanStep, Replicas,
+};
+pub use records::recent::Recent;
+pub use records::reply::Reply;
+pub use records::sets::{Made, Sets};
+pub use records::{audit, clouds, keys, offload, placement, sets};
 pub use relay::{Next, Relay};
 pub use report_age::ReportAge;
 pub use router::{Candidate, Route, route};
 pub use scarcity::Scarcity;
-pub use sets::{Made, Sets};
 pub use state::{Admits, ClusterState, NodeRecord, RevokedNode, TokenRecord};
 pub use telemetry::{Point, Series, Telemetry};
 pub use upgrade::too_new;

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
-use crate::placement::{Availability, Keep, ModelPolicy, Move, PlanStep, Replicas};
+use crate::records::placement::{Availability, Keep, ModelPolicy, Move, PlanStep, Replicas};
 use crate::state::ClusterState;
 pub use explain::{Explanation, Verdict, explain};
 pub use fit::{PRESSURE_MAX, RESERVE_BYTES, RESERVE_NOW_BYTES, Rejected};

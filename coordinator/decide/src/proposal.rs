@@ -1,13 +1,12 @@
 //! Applies each command once, however often it is sent: a leader may die after it committed a command and before it
 //! replied, and the sender asks the next one (Ongaro, Raft, §6.3).
 
-use std::collections::VecDeque;
-
 use pomona_common::limits;
 use serde::{Deserialize, Serialize};
 
-use crate::apply;
-use crate::command::{Command, Reply};
+use crate::apply::apply;
+use crate::command::Command;
+use crate::records::reply::Reply;
 use crate::state::ClusterState;
 
 /// Refusal of a proposal that is too late to tell whether it was applied before.
@@ -24,49 +23,17 @@ pub struct Proposal {
     pub command: Command,
 }
 
-/// The latest proposals, by which one that comes again is known.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Recent(VecDeque<Done>);
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-struct Done {
-    index: u64,
-    id: u128,
-    reply: Reply,
-}
-
-impl Recent {
-    /// Index of the log up to which a state is, as far as commands go: of two states the one with the higher
-    /// index is the newer one, and with the same they are the same.
-    pub fn index(&self) -> u64 {
-        self.0.back().map_or(0, |last| last.index)
-    }
-}
-
 /// Applies a proposal at this index of the log. If it was applied before, its reply is given again; if it is too late
 /// to tell, it is refused as [`TOO_LATE`].
 pub fn apply_proposal(state: &mut ClusterState, index: u64, proposal: &Proposal) -> Reply {
-    if let Some(done) = state.recent.0.iter().find(|done| done.id == proposal.id) {
-        return done.reply.clone();
+    if let Some(reply) = state.recent.reply_to(proposal.id) {
+        return reply.clone();
     }
     if index.saturating_sub(proposal.seen) > limits::RAFT_RECENT {
         return Reply::Refused(TOO_LATE.into());
     }
     let reply = apply(state, &proposal.command);
-    state.recent.0.push_back(Done {
-        index,
-        id: proposal.id,
-        reply: reply.clone(),
-    });
-    // By index, not by number: what is forgotten is what would be refused.
-    while state
-        .recent
-        .0
-        .front()
-        .is_some_and(|done| index - done.index > limits::RAFT_RECENT)
-    {
-        state.recent.0.pop_front();
-    }
+    state.recent.record(index, proposal.id, reply.clone());
     reply
 }
 
@@ -124,7 +91,7 @@ mod tests {
                     prop_assert_eq!(reply, Reply::Done);
                 }
                 prop_assert!(there <= 1);
-                prop_assert!(state.recent.0.len() as u64 <= limits::RAFT_RECENT + 1);
+                prop_assert!(state.recent.count() as u64 <= limits::RAFT_RECENT + 1);
             }
             prop_assert!(changes.values().all(|acted| *acted == 1), "{:?}", changes);
         }

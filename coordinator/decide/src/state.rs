@@ -1,25 +1,28 @@
 //! What all coordinators agree on.
 
+mod spills;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::SocketAddr;
 
 use pomona_common::plan::Plan;
 use pomona_common::{
     Aliases, Class, ClusterId, Fallbacks, KeyPrint, KnobSet, MachineRole, ModelName, ModelRecord, NodeId,
-    REVOKED, Slo, SloSet, TokenId, TokenVerifier,
+    REVOKED, Relief, Rung, Slo, SloSet, TokenId, TokenVerifier, Watts,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::audit::AuditBook;
-use crate::clouds::CloudBook;
-use crate::coordinators::CoordinatorRecord;
-use crate::gates::GateBook;
-use crate::keys::KeyBook;
-use crate::lease::Leases;
-use crate::offload::Offload;
-use crate::placement::Placement;
-use crate::proposal::Recent;
-use crate::sets::Sets;
+use crate::records::audit::AuditBook;
+use crate::records::clouds::CloudBook;
+use crate::records::coordinators::CoordinatorRecord;
+use crate::records::gates::GateBook;
+use crate::records::keys::KeyBook;
+use crate::records::lease::{Leases, Phase};
+use crate::records::offload::{Comfort, Offload, usual_comfort};
+use crate::records::placement::{Availability, Placement};
+use crate::records::recent::Recent;
+use crate::records::sets::Sets;
 
 /// The replicated state. Changed by [`crate::apply()`] alone.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -158,5 +161,75 @@ impl ClusterState {
             return Some("this node joined with another key");
         }
         (!record.approved).then_some("this node awaits approval by an operator: `pomona node approve`")
+    }
+
+    /// The keys that a node may know: rented machines get not even their hashes.
+    pub fn keys_for(&self, node: NodeId) -> Option<&KeyBook> {
+        let record = self.nodes.get(&node)?;
+        (record.role != MachineRole::Rented).then_some(&self.keys)
+    }
+
+    /// Where the lease of a node stands, if it has one.
+    pub fn lease_phase(&self, node: NodeId, now_s: u64) -> Option<Phase> {
+        self.leases.of_nodes.get(&node).map(|lease| lease.phase(now_s))
+    }
+
+    /// Whether a node takes replicas: by what an operator said and by its lease, the stricter.
+    pub fn availability(&self, node: NodeId, now_s: u64) -> Availability {
+        let said = self.placement.availability(node);
+        let leaves_s = match self.lease_phase(node, now_s) {
+            None | Some(Phase::Running) => return said,
+            Some(Phase::Draining { until_s }) => until_s,
+            Some(Phase::Evicting | Phase::Over) => now_s,
+        };
+        match said {
+            Availability::Draining { until_s } => Availability::Draining {
+                until_s: until_s.min(leaves_s),
+            },
+            _ => Availability::Draining { until_s: leaves_s },
+        }
+    }
+
+    /// Whether this coordinator was removed. One with a number that is not known here yet may
+    /// have been admitted a moment ago: only the authority's own key makes its certificate.
+    pub fn has_removed_coordinator(&self, number: u64) -> bool {
+        number <= self.last_coordinator && !self.coordinators.contains_key(&number)
+    }
+
+    /// The number that a machine got when it joined as a coordinator.
+    pub fn coordinator_joined_as(&self, joined_as: (NodeId, KeyPrint)) -> Option<u64> {
+        let mut records = self.coordinators.iter();
+        records
+            .find(|(_, record)| record.joined_as == Some(joined_as))
+            .map(|(number, _)| *number)
+    }
+
+    /// Where the coordinators are, as far as they have said.
+    pub fn coordinator_addresses(&self) -> Vec<(u64, SocketAddr)> {
+        let records = self.coordinators.iter();
+        records
+            .filter_map(|(number, record)| Some((*number, record.address?)))
+            .collect()
+    }
+
+    /// How much batch work a node sheds.
+    pub fn relief(&self, node: NodeId) -> Relief {
+        let relieved = self.offload.relieved.get(&node);
+        relieved.map_or_else(Relief::default, |relieved| relieved.relief)
+    }
+
+    /// Whether a node takes no new batch work.
+    pub fn spares(&self, node: NodeId) -> bool {
+        self.relief(node).rung > Rung::Normal
+    }
+
+    /// The power budget of a node, if it has one.
+    pub fn comfort(&self, node: NodeId, chip: &str) -> Option<Watts> {
+        let record = self.nodes.get(&node)?;
+        match self.offload.comfort.get(&node).copied().unwrap_or_default() {
+            Comfort::Usual => usual_comfort(record.role, chip),
+            Comfort::Watts(watts) => Some(Watts(f32::from(watts))),
+            Comfort::Off => None,
+        }
     }
 }

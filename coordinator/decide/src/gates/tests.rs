@@ -5,12 +5,12 @@ use pomona_common::unit::Reading;
 use pomona_common::{MachineRole, ModelDigests, ModelRecord, Rung, Watts};
 use proptest::prelude::*;
 
-use super::book::SAMPLES;
 use super::rules::Remedy;
 use super::*;
 use crate::apply::apply;
-use crate::command::Reply;
 use crate::ladder::Ladder;
+use crate::records::gates::SAMPLES;
+use crate::records::reply::Reply;
 use crate::report_age::ReportAge;
 use crate::state::NodeRecord;
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use pomona_common::gate::Stage;
 
-use super::book::{SAMPLES, Sample};
 use super::rules::{Remedy, Rule};
 use super::watched::UNHEARD;
+use crate::records::gates::{SAMPLES, Sample};
 use crate::sustained::Sustained;
 
 #[derive(Debug, Clone, Default)]

@@ -7,7 +7,6 @@ use pomona_common::gate::{Gate, Stage};
 use pomona_common::{Class, ModelName, NodeId, Rung, Slo};
 
 use super::Choices;
-use super::book::Transition;
 use super::rules::{self, RULES, Remedy, Rule, rule};
 use super::speed::Speed;
 use super::swap::Swap;
@@ -15,6 +14,7 @@ use super::tail::Tail;
 use super::times::Times;
 use crate::ewma::Ewma;
 use crate::ladder::NodeSignals;
+use crate::records::gates::Transition;
 use crate::state::ClusterState;
 
 /// After a longer gap between two looks, a node counts as not watched meanwhile.

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::apply::apply;
-use crate::command::Reply;
+use crate::records::reply::Reply;
 use crate::report_age::ReportAge;
 use crate::state::NodeRecord;
 

@@ -2,9 +2,9 @@
 
 use pomona_common::{ModelName, ModelRecord};
 
-use crate::placement::{Keep, ModelPolicy, Replicas, USE_STEP_S};
 use crate::planner::fit::Site;
 use crate::planner::{MOVES, Planning};
+use crate::records::placement::{Keep, ModelPolicy, Replicas, USE_STEP_S};
 
 /// A model that was asked for so lately, in seconds, may push out others.
 const DEMAND_S: u64 = 120;

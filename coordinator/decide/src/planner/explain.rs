@@ -4,11 +4,11 @@ use std::fmt;
 
 use pomona_common::{ModelName, NodeId};
 
-use crate::placement::ModelPolicy;
 use crate::planner::fit::{Rejected, Site, sites};
 use crate::planner::inventory::Inventory;
 use crate::planner::pools_of;
 use crate::planner::score::{Score, score};
+use crate::records::placement::ModelPolicy;
 use crate::state::ClusterState;
 
 /// Everything that speaks for and against the places of one model.

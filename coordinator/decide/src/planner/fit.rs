@@ -7,11 +7,11 @@ use std::rc::Rc;
 use pomona_common::gate::{Gate, Stage};
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
-use crate::clouds::CloudBook;
-use crate::gates::GateBook;
-use crate::lease::Phase;
-use crate::placement::{Availability, ModelPolicy, Replicas};
 use crate::planner::inventory::NodeInventory;
+use crate::records::clouds::CloudBook;
+use crate::records::gates::GateBook;
+use crate::records::lease::Phase;
+use crate::records::placement::{Availability, ModelPolicy, Replicas};
 use crate::state::{ClusterState, NodeRecord};
 
 /// Memory that is never planned for: the system, the agent, and the person's own programs.

@@ -4,7 +4,7 @@ use pomona_common::Fallbacks;
 
 use super::*;
 use crate::planner::PRESSURE_MAX;
-use crate::sets::Made;
+use crate::records::sets::Made;
 
 /// Batch goes where the list of its class has it, and stands still rather than anywhere else.
 #[test]

@@ -3,14 +3,13 @@
 use pomona_common::spending::EntryId;
 use pomona_common::{KeyPrint, MachineRole, NodeId, REVOKED, TokenId, limits};
 
-use crate::command::Reply;
-use crate::coordinators;
-use crate::lease::{self, Lease};
-use crate::placement;
+use super::{coordinators, gates, keys, lease, offload, placement};
+use crate::records::lease::Lease;
+use crate::records::names::{bad_name, printable};
+use crate::records::reply::Reply;
 use crate::state::{Admits, ClusterState, NodeRecord, RevokedNode, TokenRecord};
-use crate::{gates, keys, offload};
 
-pub(crate) fn admit_node(state: &mut ClusterState, id: NodeId, name: &str, now_s: u64) -> Reply {
+pub(super) fn admit_node(state: &mut ClusterState, id: NodeId, name: &str, now_s: u64) -> Reply {
     if state.nodes.contains_key(&id) {
         return Reply::Unchanged;
     }
@@ -26,7 +25,7 @@ pub(crate) fn admit_node(state: &mut ClusterState, id: NodeId, name: &str, now_s
     )
 }
 
-pub(crate) fn make_token(state: &mut ClusterState, id: TokenId, token: &TokenRecord, now_s: u64) -> Reply {
+pub(super) fn make_token(state: &mut ClusterState, id: TokenId, token: &TokenRecord, now_s: u64) -> Reply {
     if state.cluster.is_none() {
         return Reply::Refused("the cluster is not founded yet, try again in a moment".into());
     }
@@ -50,7 +49,7 @@ pub(crate) fn make_token(state: &mut ClusterState, id: TokenId, token: &TokenRec
 }
 
 /// Opens a token with the lease of the machine that joins with it: both or neither.
-pub(crate) fn open_token(
+pub(super) fn open_token(
     state: &mut ClusterState,
     id: TokenId,
     token: &TokenRecord,
@@ -68,7 +67,7 @@ pub(crate) fn open_token(
     leased
 }
 
-pub(crate) fn revoke_token(state: &mut ClusterState, id: TokenId) -> Reply {
+pub(super) fn revoke_token(state: &mut ClusterState, id: TokenId) -> Reply {
     match state.tokens.get(&id) {
         Some(token) if token.used_by.is_none() => {
             state.tokens.remove(&id);
@@ -80,14 +79,14 @@ pub(crate) fn revoke_token(state: &mut ClusterState, id: TokenId) -> Reply {
 }
 
 /// The machine that shows a token.
-pub(crate) struct Applicant<'a> {
-    pub(crate) node: NodeId,
-    pub(crate) name: &'a str,
-    pub(crate) key: KeyPrint,
-    pub(crate) approved: bool,
+pub(super) struct Applicant<'a> {
+    pub(super) node: NodeId,
+    pub(super) name: &'a str,
+    pub(super) key: KeyPrint,
+    pub(super) approved: bool,
 }
 
-pub(crate) fn consume_token(
+pub(super) fn consume_token(
     state: &mut ClusterState,
     token: TokenId,
     applicant: &Applicant<'_>,
@@ -155,7 +154,7 @@ fn admit_member(state: &mut ClusterState, node: NodeId, name: &str, new: NodeRec
     }
 }
 
-pub(crate) fn approve_node(state: &mut ClusterState, id: NodeId) -> Reply {
+pub(super) fn approve_node(state: &mut ClusterState, id: NodeId) -> Reply {
     match state.nodes.get_mut(&id) {
         None => Reply::Refused(format!("no node {id}")),
         Some(record) if record.approved => Reply::Unchanged,
@@ -166,7 +165,7 @@ pub(crate) fn approve_node(state: &mut ClusterState, id: NodeId) -> Reply {
     }
 }
 
-pub(crate) fn doubt_node(state: &mut ClusterState, id: NodeId) -> Reply {
+pub(super) fn doubt_node(state: &mut ClusterState, id: NodeId) -> Reply {
     let Some(record) = state.nodes.get_mut(&id) else {
         return Reply::Refused(format!("no node {id}"));
     };
@@ -177,7 +176,7 @@ pub(crate) fn doubt_node(state: &mut ClusterState, id: NodeId) -> Reply {
     Reply::Done
 }
 
-pub(crate) fn trust_node(state: &mut ClusterState, id: NodeId) -> Reply {
+pub(super) fn trust_node(state: &mut ClusterState, id: NodeId) -> Reply {
     if !state.nodes.get(&id).is_some_and(|record| record.approved) {
         return Reply::Refused("this node awaits approval".into());
     }
@@ -188,7 +187,7 @@ pub(crate) fn trust_node(state: &mut ClusterState, id: NodeId) -> Reply {
     }
 }
 
-pub(crate) fn revoke_node(state: &mut ClusterState, id: NodeId, now_s: u64) -> Reply {
+pub(super) fn revoke_node(state: &mut ClusterState, id: NodeId, now_s: u64) -> Reply {
     if state.revoked.contains_key(&id) {
         return Reply::Unchanged;
     }
@@ -215,7 +214,7 @@ pub(crate) fn revoke_node(state: &mut ClusterState, id: NodeId, now_s: u64) -> R
     Reply::Done
 }
 
-pub(crate) fn rename_node(state: &mut ClusterState, id: NodeId, name: &str) -> Reply {
+pub(super) fn rename_node(state: &mut ClusterState, id: NodeId, name: &str) -> Reply {
     if let Some(why) = bad_name(name) {
         return Reply::Refused(why);
     }
@@ -235,7 +234,7 @@ pub(crate) fn rename_node(state: &mut ClusterState, id: NodeId, name: &str) -> R
 }
 
 /// A rented machine has a lease, and its models lie where they can be taken away: it joins as one, and leaves as one.
-pub(crate) fn set_role(state: &mut ClusterState, id: NodeId, role: MachineRole) -> Reply {
+pub(super) fn set_role(state: &mut ClusterState, id: NodeId, role: MachineRole) -> Reply {
     match state.nodes.get_mut(&id) {
         None => Reply::Refused(format!("no node {id}")),
         Some(record) if record.role == role => Reply::Unchanged,
@@ -263,20 +262,6 @@ fn admit(state: &mut ClusterState, id: NodeId, name: &str, record: NodeRecord) -
     let name = free_name(state, name);
     state.nodes.insert(id, NodeRecord { name, ..record });
     Reply::Done
-}
-
-/// Why a text is not the name of a node or a key, if it is not.
-pub(crate) fn bad_name(name: &str) -> Option<String> {
-    let characters = name.chars().count();
-    let sound = (1..=limits::NODE_NAME_CHARS).contains(&characters) && !name.chars().any(char::is_control);
-    let limit = limits::NODE_NAME_CHARS;
-    (!sound).then(|| format!("a name has 1 to {limit} characters, none of them a control character"))
-}
-
-/// What a terminal may show of a name, shortened to the limit.
-pub(crate) fn printable(name: &str) -> String {
-    let shown = name.chars().filter(|c| !c.is_control());
-    shown.take(limits::NODE_NAME_CHARS).collect()
 }
 
 /// The name, shortened to the limit, with a number when another node has it.

@@ -9,10 +9,7 @@ use pomona_common::limits;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest, Sha256};
 
-use crate::apply;
-use crate::command::{Command, Reply};
-use crate::membership::printable;
-use crate::state::ClusterState;
+use crate::records::names::printable;
 
 /// A link of the chain: SHA-256 over the one before and the entry. Zeros come before the first.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -92,13 +89,6 @@ pub struct AuditRecord {
     pub detail: String,
     /// When, in seconds since 1970, by the clock of the coordinator that was asked.
     pub at_s: u64,
-}
-
-/// A command and what it is called in the log.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Audited {
-    pub deed: AuditRecord,
-    pub command: Command,
 }
 
 /// A change that was made.
@@ -182,23 +172,15 @@ pub fn verify<'a>(
     Ok(())
 }
 
-/// Carries a command out, and writes it down when it changed something.
-pub(crate) fn apply_audited(state: &mut ClusterState, audited: &Audited) -> Reply {
-    if matches!(audited.command, Command::Audited(_)) {
-        return Reply::Refused("a command is written down once".into());
-    }
-    let reply = apply(state, &audited.command);
-    if reply == Reply::Done {
-        state.audit.write(&audited.deed);
-    }
-    reply
-}
-
 #[cfg(test)]
 mod tests {
     use pomona_common::{ClusterId, TokenId};
 
     use super::*;
+    use crate::apply::apply;
+    use crate::command::{Audited, Command};
+    use crate::records::reply::Reply;
+    use crate::state::ClusterState;
 
     fn audited(command: Command, at_s: u64) -> Command {
         let deed = AuditRecord {

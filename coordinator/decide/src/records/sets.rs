@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use pomona_common::Versioned;
 use serde::{Deserialize, Serialize};
 
-use crate::command::Reply;
+use crate::records::reply::Reply;
 
 /// Versions that are kept.
 const REMEMBERED: usize = 16;

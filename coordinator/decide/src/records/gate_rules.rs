@@ -137,7 +137,7 @@ pub fn rule(gate: Gate) -> &'static Rule {
 }
 
 /// Power as the comfort gate measures it.
-pub(super) fn of_comfort(watts: f32, comfort: Watts) -> f32 {
+pub(crate) fn of_comfort(watts: f32, comfort: Watts) -> f32 {
     100.0 * watts / comfort.get().max(1.0)
 }
 

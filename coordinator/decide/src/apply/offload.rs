@@ -1,89 +1,13 @@
-//! How much batch work nodes shed, and the power budgets that operators set. Replicated: every coordinator routes by
-//! it, and the next leader continues from there.
+//! Commands on the shedding of batch work and on power budgets.
 
-use std::collections::BTreeMap;
+use pomona_common::{ModelName, NodeId, Rung};
 
-use pomona_common::{MachineRole, ModelName, NodeId, Relief, Rung, Watts};
-use serde::{Deserialize, Serialize};
-
-use crate::command::Reply;
+use crate::records::offload::{Comfort, Relieved};
+use crate::records::reply::Reply;
 use crate::state::ClusterState;
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Offload {
-    /// Nodes that shed batch work, and those that did.
-    pub relieved: BTreeMap<NodeId, Relieved>,
-    /// Set for single nodes; [`Comfort::Usual`] for the others.
-    pub comfort: BTreeMap<NodeId, Comfort>,
-}
-
-/// How much batch work one node sheds.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Relieved {
-    pub relief: Relief,
-    /// Since when, in seconds since 1970.
-    pub since_s: u64,
-    pub reason: String,
-    /// Whether it came here from a higher rung.
-    pub fell: bool,
-    /// Number of times in a row that stress came back soon after a step down; it delays the next one.
-    pub relapses: u8,
-}
-
-/// Power budget of a machine, above which it disturbs the person at it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Comfort {
-    /// By role and chip, see [`usual_comfort`].
-    #[default]
-    Usual,
-    Watts(u16),
-    /// No limit.
-    Off,
-}
-
-/// Watts of the whole machine below which the fans of a laptop stay quiet. None for machines in a rack.
-/// Estimates of ours, not measured: chassis with a Max or Ultra chip have the largest coolers; base chips
-/// come without a fan as well, and what heat is left in its shell slows the chip down for its person at their next
-/// build (`tests/sim/macs.toml`; half of the sustained power that is estimated there). `pomona node comfort` says
-/// otherwise.
-pub fn usual_comfort(role: MachineRole, chip: &str) -> Option<Watts> {
-    if role != MachineRole::Laptop {
-        return None;
-    }
-    let has = |part: &str| chip.contains(part);
-    Some(Watts(match () {
-        () if !has("Apple") || has("Max") || has("Ultra") => 45.0,
-        () if has("Pro") => 35.0,
-        () => 8.0,
-    }))
-}
-
-impl ClusterState {
-    /// How much batch work a node sheds.
-    pub fn relief(&self, node: NodeId) -> Relief {
-        let relieved = self.offload.relieved.get(&node);
-        relieved.map_or_else(Relief::default, |relieved| relieved.relief)
-    }
-
-    /// Whether a node takes no new batch work.
-    pub fn spares(&self, node: NodeId) -> bool {
-        self.relief(node).rung > Rung::Normal
-    }
-
-    /// The power budget of a node, if it has one.
-    pub fn comfort(&self, node: NodeId, chip: &str) -> Option<Watts> {
-        let record = self.nodes.get(&node)?;
-        match self.offload.comfort.get(&node).copied().unwrap_or_default() {
-            Comfort::Usual => usual_comfort(record.role, chip),
-            Comfort::Watts(watts) => Some(Watts(f32::from(watts))),
-            Comfort::Off => None,
-        }
-    }
-}
-
 /// A step from one rung to another; `seen` is where the node was when that was decided.
-pub(crate) fn relieve(state: &mut ClusterState, node: NodeId, seen: Rung, relieved: &Relieved) -> Reply {
+pub(super) fn relieve(state: &mut ClusterState, node: NodeId, seen: Rung, relieved: &Relieved) -> Reply {
     if !state.nodes.contains_key(&node) {
         return Reply::Refused(format!("no node {node}"));
     }
@@ -99,7 +23,7 @@ pub(crate) fn relieve(state: &mut ClusterState, node: NodeId, seen: Rung, reliev
 }
 
 /// The same to the highest rung, which unloads a model.
-pub(crate) fn unload(
+pub(super) fn unload(
     state: &mut ClusterState,
     (node, model): (NodeId, &ModelName),
     until_s: u64,
@@ -113,7 +37,7 @@ pub(crate) fn unload(
     reply
 }
 
-pub(crate) fn set_comfort(state: &mut ClusterState, node: NodeId, comfort: Comfort) -> Reply {
+pub(super) fn set_comfort(state: &mut ClusterState, node: NodeId, comfort: Comfort) -> Reply {
     if !state.nodes.contains_key(&node) {
         return Reply::Refused(format!("no node {node}"));
     }
@@ -130,14 +54,17 @@ pub(crate) fn set_comfort(state: &mut ClusterState, node: NodeId, comfort: Comfo
 }
 
 /// Forgets what concerns a node that is gone.
-pub(crate) fn forget_node(state: &mut ClusterState, node: NodeId) {
+pub(super) fn forget_node(state: &mut ClusterState, node: NodeId) {
     state.offload.relieved.remove(&node);
     state.offload.comfort.remove(&node);
 }
 
 #[cfg(test)]
 mod tests {
+    use pomona_common::{MachineRole, Relief, Watts};
+
     use super::*;
+    use crate::records::offload::{Offload, usual_comfort};
     use crate::state::NodeRecord;
 
     fn cluster() -> (ClusterState, NodeId) {

@@ -7,20 +7,10 @@ use pomona_common::gate::{Gate, Stage};
 use pomona_common::{ModelName, NodeId, Rung};
 use serde::{Deserialize, Serialize};
 
-use super::rules::{Remedy, WEEK_S, rule};
-use crate::command::Reply;
-use crate::state::ClusterState;
+use crate::records::gate_rules::{Remedy, WEEK_S, rule};
 
-/// Transitions that are remembered.
-const REMEMBERED: usize = 128;
-/// Tickets that are remembered.
-const TICKETS: usize = 64;
 /// Samples of one transition.
-pub(super) const SAMPLES: usize = 16;
-/// A model that was moved away does not come back for so long, in seconds: it would fill the memory again.
-const RELOCATED_S: u64 = 24 * 3600;
-/// Kills of one model on one node that are remembered.
-const KILLS: usize = 8;
+pub(crate) const SAMPLES: usize = 16;
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct GateBook {
@@ -86,7 +76,7 @@ pub struct Sample {
 }
 
 impl Sample {
-    pub(super) fn ago(seconds: u64, value: f32) -> Self {
+    pub(crate) fn ago(seconds: u64, value: f32) -> Self {
         let ago_s = u32::try_from(seconds).unwrap_or(u32::MAX);
         Self { ago_s, value }
     }
@@ -117,14 +107,14 @@ pub struct Ticket {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeKills {
     /// The node's process that counted last, and how many of each model.
-    counted: (u64, BTreeMap<ModelName, u64>),
+    pub(crate) counted: (u64, BTreeMap<ModelName, u64>),
     /// When, in seconds since 1970, the latest last.
-    at_s: BTreeMap<ModelName, Vec<u64>>,
+    pub(crate) at_s: BTreeMap<ModelName, Vec<u64>>,
 }
 
 impl NodeKills {
     /// How many a process of the node has counted; one that was not known before counts from zero.
-    fn counted(&self, instance: u64, model: &ModelName) -> u64 {
+    pub(crate) fn counted(&self, instance: u64, model: &ModelName) -> u64 {
         let counted = self.counted.1.get(model).filter(|_| self.counted.0 == instance);
         counted.copied().unwrap_or_default()
     }
@@ -160,7 +150,7 @@ impl GateBook {
     }
 
     /// How far a gate has acted, and since when, in seconds since 1970; 0 for one that is clear.
-    pub(super) fn stage_since(&self, node: NodeId, subject: &Subject) -> (Stage, u64) {
+    pub(crate) fn stage_since(&self, node: NodeId, subject: &Subject) -> (Stage, u64) {
         let open = self.open.get(&node).and_then(|open| open.get(subject));
         open.map_or((Stage::Clear, 0), |open| (open.stage, open.since_s))
     }
@@ -208,7 +198,7 @@ impl GateBook {
     }
 
     /// Whether an operator is asked for something already.
-    pub(super) fn has_ticket(&self, node: NodeId, subject: &Subject) -> bool {
+    pub(crate) fn has_ticket(&self, node: NodeId, subject: &Subject) -> bool {
         let mut open = self.tickets.iter().filter(|ticket| !ticket.closed);
         open.any(|ticket| ticket.node == node && ticket.subject == *subject)
     }
@@ -219,156 +209,4 @@ impl GateBook {
         let mut open = open.flat_map(|(node, gates)| gates.keys().map(|(gate, _)| (*node, *gate)));
         open.find(|(_, gate)| rule(*gate).forbidden.contains(&remedy))
     }
-}
-
-pub(crate) fn pass(state: &mut ClusterState, transition: &Transition) -> Reply {
-    let Transition { node, subject, .. } = transition;
-    if !state.nodes.contains_key(node) {
-        return Reply::Refused(format!("no node {node}"));
-    }
-    let book = &mut state.gates;
-    let now = book.stage(*node, subject);
-    // One more model is moved away, or there is none.
-    let moves_on = transition.relocates.is_some() || transition.ticket.is_some();
-    if now != transition.from || (transition.from == transition.to && !moves_on) {
-        return Reply::Refused(format!("the {} gate of node {node} is {now} already", subject.0));
-    }
-    let number = book.last_number() + 1;
-    let open = book.open.entry(*node).or_default();
-    if transition.to == Stage::Clear {
-        open.remove(subject);
-        let closed = book.tickets.iter_mut();
-        closed
-            .filter(|ticket| ticket.node == *node && ticket.subject == *subject)
-            .for_each(|ticket| ticket.closed = true);
-    } else {
-        let now = Open {
-            stage: transition.to,
-            since_s: transition.at_s,
-            reason: transition.reason.clone(),
-            relocates: transition.relocates.clone(),
-        };
-        open.insert(subject.clone(), now);
-    }
-    if open.is_empty() {
-        book.open.remove(node);
-    }
-    if let Some(model) = &transition.relocates {
-        book.relocate(*node, model, transition.at_s + RELOCATED_S, transition.at_s);
-    }
-    if let Some(text) = &transition.ticket {
-        book.tickets.push_back(Ticket {
-            number,
-            node: *node,
-            subject: subject.clone(),
-            opened_s: transition.at_s,
-            closed: false,
-            text: text.clone(),
-            reason: transition.reason.clone(),
-            samples: transition.samples.iter().copied().take(SAMPLES).collect(),
-        });
-        if book.tickets.len() > TICKETS {
-            // One that is closed, while there is one.
-            let at = book.tickets.iter().position(|ticket| ticket.closed);
-            book.tickets.remove(at.unwrap_or_default());
-        }
-    }
-    let mut passed = transition.clone();
-    passed.number = number;
-    passed.samples.truncate(SAMPLES);
-    book.transitions.push_back(passed);
-    let surplus = book.transitions.len().saturating_sub(REMEMBERED);
-    book.transitions.drain(..surplus);
-    Reply::Done
-}
-
-/// Whether these kills, as a node's process counts them, are known already.
-pub fn are_counted(
-    state: &ClusterState,
-    node: NodeId,
-    instance: u64,
-    totals: &BTreeMap<ModelName, u64>,
-) -> bool {
-    let kills = state.gates.kills.get(&node);
-    totals
-        .iter()
-        .filter(|(model, _)| state.catalogue.contains_key(*model))
-        .all(|(model, total)| kills.map_or(0, |kills| kills.counted(instance, model)) >= *total)
-}
-
-/// Counted by what the node's process reports in all, so that no kill is forgotten or counted twice when the
-/// leader changes.
-pub(crate) fn count_kills(
-    state: &mut ClusterState,
-    node: NodeId,
-    instance: u64,
-    totals: &BTreeMap<ModelName, u64>,
-    now_s: u64,
-) -> Reply {
-    if !state.nodes.contains_key(&node) {
-        return Reply::Refused(format!("no node {node}"));
-    }
-    let catalogue = &state.catalogue;
-    let kills = state.gates.kills.entry(node).or_default();
-    // A node cannot fill the state with names.
-    let known = totals.iter().filter(|(model, _)| catalogue.contains_key(*model));
-    let mut grew = false;
-    for (model, total) in known.clone() {
-        let new = total.saturating_sub(kills.counted(instance, model));
-        if new > 0 {
-            grew = true;
-            let at_s = kills.at_s.entry(model.clone()).or_default();
-            at_s.extend(std::iter::repeat_n(now_s, new.min(KILLS as u64) as usize));
-            let surplus = at_s.len().saturating_sub(KILLS);
-            at_s.drain(..surplus);
-        }
-    }
-    if !grew {
-        return Reply::Unchanged;
-    }
-    if kills.counted.0 != instance {
-        kills.counted = (instance, BTreeMap::new());
-    }
-    // What leaves the catalogue for a while is not counted again when it is back.
-    kills
-        .counted
-        .1
-        .extend(known.map(|(model, total)| (model.clone(), *total)));
-    // What is over is forgotten, so that the models that remain are few.
-    kills
-        .at_s
-        .retain(|_, at_s| at_s.iter().any(|at_s| now_s.saturating_sub(*at_s) < WEEK_S));
-    Reply::Done
-}
-
-/// An operator has seen to it.
-pub(crate) fn close_ticket(state: &mut ClusterState, number: u64) -> Reply {
-    let mut tickets = state.gates.tickets.iter_mut();
-    match tickets.find(|ticket| ticket.number == number && !ticket.closed) {
-        Some(ticket) => {
-            ticket.closed = true;
-            Reply::Done
-        }
-        None => Reply::Unchanged,
-    }
-}
-
-/// An operator has seen to it: the kills count no more.
-pub(crate) fn forgive_kills(state: &mut ClusterState, node: NodeId, model: &ModelName) -> Reply {
-    let kills = state.gates.kills.get_mut(&node);
-    match kills.and_then(|kills| kills.at_s.remove(model)) {
-        Some(_) => Reply::Done,
-        None => Reply::Unchanged,
-    }
-}
-
-/// Forgets what concerns a node that is gone; its transitions stay on record.
-pub(crate) fn forget_node(state: &mut ClusterState, node: NodeId) {
-    state.gates.open.remove(&node);
-    state.gates.kills.remove(&node);
-    state.gates.relocated.remove(&node);
-    let tickets = state.gates.tickets.iter_mut();
-    tickets
-        .filter(|ticket| ticket.node == node)
-        .for_each(|ticket| ticket.closed = true);
 }

@@ -1,9 +1,10 @@
 use pomona_common::key::{KeyHash, KeyRecord, KeyTerms};
-use pomona_common::{ClusterId, MachineRole};
+use pomona_common::{Class, ClusterId, MachineRole, Pools, RequestId};
 use proptest::prelude::*;
 
 use super::*;
-use crate::audit::verify;
+use crate::records::audit::{AuditRecord, verify};
+use crate::records::clouds::{LONGEST_S, Month, OPEN, Reserved};
 
 const KEY: KeyId = KeyId::from_bits(1);
 /// The middle of June 2026.

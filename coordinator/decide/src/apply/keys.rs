@@ -1,67 +1,22 @@
-//! API keys, and their usage at all endpoints together.
+//! Commands on API keys and their usage.
 
 use std::collections::BTreeMap;
 
 use pomona_common::key::{KeyHash, KeyRecord, KeyTerms};
-use pomona_common::spending::{Account, Batch, Charged, EntryId, Windows};
-use pomona_common::{KeyId, MachineRole, NodeId, limits};
-use serde::{Deserialize, Serialize};
+use pomona_common::spending::{Account, Batch, EntryId};
+use pomona_common::{KeyId, limits};
 
-use crate::clouds;
-use crate::command::Reply;
-use crate::membership::bad_name;
+use super::clouds;
+use crate::records::keys::Counted;
+use crate::records::names::bad_name;
+use crate::records::reply::Reply;
 use crate::state::ClusterState;
-
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeyBook {
-    pub keys: BTreeMap<KeyId, KeyRecord>,
-    /// What was spent lately.
-    pub spent: BTreeMap<Account, Windows>,
-    /// Batches of each endpoint that are in `spent`.
-    pub charged: BTreeMap<EntryId, Counted>,
-}
-
-/// Batches of an endpoint that were counted: they may come again, from the same leader or the next.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Counted {
-    pub latest: Charged,
-    /// The process before that one: nothing more of it counts.
-    pub before: Option<u64>,
-}
-
-impl Counted {
-    fn has(&self, batch: &Batch) -> bool {
-        batch.is_in(self.latest) || self.before == Some(batch.instance)
-    }
-}
-
-impl KeyBook {
-    /// Whether a batch of an entry was counted.
-    pub fn has_counted(&self, entry: EntryId, batch: &Batch) -> bool {
-        self.charged.get(&entry).is_some_and(|counted| counted.has(batch))
-    }
-
-    /// A key by its name or id.
-    pub fn find(&self, text: &str) -> Option<KeyId> {
-        let by_name = self.keys.iter().find(|(_, record)| record.name == text);
-        let by_id = || self.keys.keys().find(|id| id.to_string() == text).copied();
-        by_name.map(|(id, _)| *id).or_else(by_id)
-    }
-}
-
-impl ClusterState {
-    /// The keys that a node may know: rented machines get not even their hashes.
-    pub fn keys_for(&self, node: NodeId) -> Option<&KeyBook> {
-        let record = self.nodes.get(&node)?;
-        (record.role != MachineRole::Rented).then_some(&self.keys)
-    }
-}
 
 fn unknown(id: KeyId) -> Reply {
     Reply::Refused(format!("no key {id}; see `pomona key list`"))
 }
 
-pub(crate) fn make(state: &mut ClusterState, id: KeyId, record: &KeyRecord) -> Reply {
+pub(super) fn make(state: &mut ClusterState, id: KeyId, record: &KeyRecord) -> Reply {
     if state.cluster.is_none() {
         return Reply::Refused("the cluster is not founded yet, try again in a moment".into());
     }
@@ -87,7 +42,7 @@ pub(crate) fn make(state: &mut ClusterState, id: KeyId, record: &KeyRecord) -> R
     Reply::Done
 }
 
-pub(crate) fn rotate(
+pub(super) fn rotate(
     state: &mut ClusterState,
     id: KeyId,
     secret: KeyHash,
@@ -107,7 +62,7 @@ pub(crate) fn rotate(
     Reply::Done
 }
 
-pub(crate) fn change(state: &mut ClusterState, id: KeyId, terms: &KeyTerms) -> Reply {
+pub(super) fn change(state: &mut ClusterState, id: KeyId, terms: &KeyTerms) -> Reply {
     if let Some(why) = terms.problem() {
         return Reply::Refused(why);
     }
@@ -121,7 +76,7 @@ pub(crate) fn change(state: &mut ClusterState, id: KeyId, terms: &KeyTerms) -> R
     }
 }
 
-pub(crate) fn revoke(state: &mut ClusterState, id: KeyId) -> Reply {
+pub(super) fn revoke(state: &mut ClusterState, id: KeyId) -> Reply {
     if state.keys.keys.remove(&id).is_none() {
         return unknown(id);
     }
@@ -131,7 +86,7 @@ pub(crate) fn revoke(state: &mut ClusterState, id: KeyId) -> Reply {
 }
 
 /// Counts the usage that endpoints report, each batch once. Ignores revoked keys, and endpoints that know no keys.
-pub(crate) fn charge(state: &mut ClusterState, charges: &[(EntryId, Batch)], now_s: u64) -> Reply {
+pub(super) fn charge(state: &mut ClusterState, charges: &[(EntryId, Batch)], now_s: u64) -> Reply {
     let mut reply = Reply::Unchanged;
     for (entry, batch) in charges {
         let has_keys = match entry {
@@ -171,14 +126,14 @@ fn is_account(keys: &BTreeMap<KeyId, KeyRecord>, account: &Account) -> bool {
     })
 }
 
-pub(crate) fn forget_entry(state: &mut ClusterState, entry: EntryId) {
+pub(super) fn forget_entry(state: &mut ClusterState, entry: EntryId) {
     state.keys.charged.remove(&entry);
 }
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::ClusterId;
     use pomona_common::spending::{Amount, Spent};
+    use pomona_common::{ClusterId, MachineRole, NodeId};
 
     use super::*;
     use crate::state::NodeRecord;

@@ -1,0 +1,88 @@
+//! Commands that add, update and remove coordinators.
+
+use std::net::SocketAddr;
+
+use pomona_common::spending::EntryId;
+use pomona_common::{KeyPrint, NodeId, limits};
+
+use super::keys;
+use crate::records::coordinators::CoordinatorRecord;
+use crate::records::names::printable;
+use crate::records::reply::Reply;
+use crate::state::ClusterState;
+
+/// The one that founds the cluster needs no token.
+pub(super) fn found(state: &mut ClusterState) {
+    state.last_coordinator = 1;
+    state.coordinators.insert(1, CoordinatorRecord::default());
+}
+
+pub(super) fn announce(
+    state: &mut ClusterState,
+    number: u64,
+    name: &str,
+    laptop: bool,
+    address: SocketAddr,
+) -> Reply {
+    if address.port() == 0 || address.ip().is_unspecified() || address.ip().is_multicast() {
+        return Reply::Refused(format!("{address} is no address that others can dial"));
+    }
+    let Some(record) = state.coordinators.get_mut(&number) else {
+        return Reply::Refused(format!("coordinator {number} does not belong to this cluster"));
+    };
+    // The token's name, or the first one that the machine had, stays.
+    let name = match record.name.as_str() {
+        "" => printable(name),
+        known => known.to_owned(),
+    };
+    let named = CoordinatorRecord {
+        name,
+        address: Some(address),
+        laptop,
+        joined_as: record.joined_as,
+    };
+    if *record == named {
+        return Reply::Unchanged;
+    }
+    *record = named;
+    Reply::Done
+}
+
+/// Gives the machine that shows a coordinator's token a number.
+pub(super) fn admit(state: &mut ClusterState, name: &str, joined_as: (NodeId, KeyPrint)) -> Reply {
+    if state.coordinators.len() >= limits::COORDINATORS {
+        return Reply::Refused(format!(
+            "the cluster has {} coordinators, the limit; remove one with `pomona coordinator remove`",
+            limits::COORDINATORS
+        ));
+    }
+    state.last_coordinator += 1;
+    let record = CoordinatorRecord {
+        name: printable(name),
+        joined_as: Some(joined_as),
+        ..CoordinatorRecord::default()
+    };
+    state.coordinators.insert(state.last_coordinator, record);
+    Reply::Done
+}
+
+pub(super) fn remove(state: &mut ClusterState, number: u64) -> Reply {
+    if !state.coordinators.contains_key(&number) {
+        let was = (1..=state.last_coordinator).contains(&number);
+        return if was {
+            Reply::Unchanged
+        } else {
+            Reply::Refused(format!(
+                "there is no coordinator {number}; see `pomona coordinator list`"
+            ))
+        };
+    }
+    if state.coordinators.len() == 1 {
+        return Reply::Refused(
+            "it is the only coordinator; add another first, with `pomona coordinator add`".into(),
+        );
+    }
+    state.coordinators.remove(&number);
+    keys::forget_entry(state, EntryId::Coordinator(number));
+    Reply::Done
+}

@@ -1,0 +1,15 @@
+//! The parts of the replicated state, as they are stored. They know neither the whole state nor commands.
+
+pub mod audit;
+pub mod clouds;
+pub(crate) mod coordinators;
+pub mod gate_rules;
+pub(crate) mod gates;
+pub mod keys;
+pub(crate) mod lease;
+pub(crate) mod names;
+pub mod offload;
+pub mod placement;
+pub(crate) mod recent;
+pub(crate) mod reply;
+pub mod sets;

@@ -1,0 +1,57 @@
+//! How much batch work nodes shed, and the power budgets that operators set. Replicated: every coordinator routes by
+//! it, and the next leader continues from there.
+
+use std::collections::BTreeMap;
+
+use pomona_common::{MachineRole, NodeId, Relief, Watts};
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offload {
+    /// Nodes that shed batch work, and those that did.
+    pub relieved: BTreeMap<NodeId, Relieved>,
+    /// Set for single nodes; [`Comfort::Usual`] for the others.
+    pub comfort: BTreeMap<NodeId, Comfort>,
+}
+
+/// How much batch work one node sheds.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Relieved {
+    pub relief: Relief,
+    /// Since when, in seconds since 1970.
+    pub since_s: u64,
+    pub reason: String,
+    /// Whether it came here from a higher rung.
+    pub fell: bool,
+    /// Number of times in a row that stress came back soon after a step down; it delays the next one.
+    pub relapses: u8,
+}
+
+/// Power budget of a machine, above which it disturbs the person at it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Comfort {
+    /// By role and chip, see [`usual_comfort`].
+    #[default]
+    Usual,
+    Watts(u16),
+    /// No limit.
+    Off,
+}
+
+/// Watts of the whole machine below which the fans of a laptop stay quiet. None for machines in a rack.
+/// Estimates of ours, not measured: chassis with a Max or Ultra chip have the largest coolers; base chips
+/// come without a fan as well, and what heat is left in its shell slows the chip down for its person at their next
+/// build (`tests/sim/macs.toml`; half of the sustained power that is estimated there). `pomona node comfort` says
+/// otherwise.
+pub fn usual_comfort(role: MachineRole, chip: &str) -> Option<Watts> {
+    if role != MachineRole::Laptop {
+        return None;
+    }
+    let has = |part: &str| chip.contains(part);
+    Some(Watts(match () {
+        () if !has("Apple") || has("Max") || has("Ultra") => 45.0,
+        () if has("Pro") => 35.0,
+        () => 8.0,
+    }))
+}
