@@ -56,35 +56,12 @@ struct Model {
 impl Model {
     /// The command of an event, and whether it should change anything.
     fn step(&mut self, event: &Event) -> Option<(Command, bool)> {
-        let node_id = |node: u8| NodeId::from_bits(node.into());
-        let token_id = |token: u8| TokenId::from_bits(token.into());
         Some(match *event {
             Event::Wait(seconds) => {
                 self.now += u64::from(seconds);
                 return None;
             }
-            Event::Make { token, life } => {
-                let expires_s = self.now + u64::from(life);
-                self.tokens.retain(|_, (expires, _)| *expires > self.now);
-                let fresh = !self.tokens.contains_key(&token);
-                self.tokens.entry(token).or_insert((expires_s, None));
-                let record = TokenRecord {
-                    verifier: TokenVerifier([token; 32]),
-                    admits: Admits::Node(MachineRole::Rack),
-                    name: String::new(),
-                    expires_s,
-                    used_by: None,
-                };
-                let id = token_id(token);
-                (
-                    Command::MakeToken {
-                        id,
-                        token: record,
-                        now_s: self.now,
-                    },
-                    fresh,
-                )
-            }
+            Event::Make { token, life } => self.make_token(token, life),
             Event::RevokeToken(token) => {
                 let open = self.tokens.get(&token).is_some_and(|(_, used)| used.is_none());
                 if open {
@@ -101,48 +78,8 @@ impl Model {
                 node,
                 key,
                 approved,
-            } => {
-                let found = self.tokens.get(&token).copied();
-                let open = found.is_some_and(|(expires, used)| expires > self.now && used.is_none());
-                let shut_out = self.gone_nodes.contains(&node) || self.gone_keys.contains(&key);
-                let same_or_new = self.members.get(&node).is_none_or(|own| *own == key);
-                let admitted = open && !shut_out && same_or_new;
-                if admitted {
-                    // Who comes back keeps what it had.
-                    if approved && !self.members.contains_key(&node) {
-                        self.approved.insert(node);
-                    }
-                    self.tokens
-                        .entry(token)
-                        .and_modify(|entry| entry.1 = Some((node, key)));
-                    self.members.insert(node, key);
-                }
-                let command = Command::ConsumeToken {
-                    token: token_id(token),
-                    node: node_id(node),
-                    name: "studio".into(),
-                    key: KeyPrint([key; 32]),
-                    approved,
-                    now_s: self.now,
-                };
-                (command, admitted)
-            }
-            Event::RevokeNode(node) => {
-                let key = self.members.remove(&node);
-                if let Some(key) = key {
-                    self.gone_nodes.insert(node);
-                    self.gone_keys.insert(key);
-                    self.tokens
-                        .retain(|_, (_, used)| used.is_none_or(|(by, _)| by != node));
-                }
-                (
-                    Command::RevokeNode {
-                        node: node_id(node),
-                        now_s: self.now,
-                    },
-                    key.is_some(),
-                )
-            }
+            } => self.join(token, node, key, approved),
+            Event::RevokeNode(node) => self.revoke_node(node),
             // Names are checked below, not here: whether it changes anything depends on them.
             Event::Rename { node, name } => {
                 let command = Command::RenameNode {
@@ -153,6 +90,81 @@ impl Model {
             }
         })
     }
+
+    fn make_token(&mut self, token: u8, life: u8) -> (Command, bool) {
+        let expires_s = self.now + u64::from(life);
+        self.tokens.retain(|_, (expires, _)| *expires > self.now);
+        let fresh = !self.tokens.contains_key(&token);
+        self.tokens.entry(token).or_insert((expires_s, None));
+        let record = TokenRecord {
+            verifier: TokenVerifier([token; 32]),
+            admits: Admits::Node(MachineRole::Rack),
+            name: String::new(),
+            expires_s,
+            used_by: None,
+        };
+        let id = token_id(token);
+        (
+            Command::MakeToken {
+                id,
+                token: record,
+                now_s: self.now,
+            },
+            fresh,
+        )
+    }
+
+    fn join(&mut self, token: u8, node: u8, key: u8, approved: bool) -> (Command, bool) {
+        let found = self.tokens.get(&token).copied();
+        let open = found.is_some_and(|(expires, used)| expires > self.now && used.is_none());
+        let shut_out = self.gone_nodes.contains(&node) || self.gone_keys.contains(&key);
+        let same_or_new = self.members.get(&node).is_none_or(|own| *own == key);
+        let admitted = open && !shut_out && same_or_new;
+        if admitted {
+            // A returning node keeps its state of approval.
+            if approved && !self.members.contains_key(&node) {
+                self.approved.insert(node);
+            }
+            self.tokens
+                .entry(token)
+                .and_modify(|entry| entry.1 = Some((node, key)));
+            self.members.insert(node, key);
+        }
+        let command = Command::ConsumeToken {
+            token: token_id(token),
+            node: node_id(node),
+            name: "studio".into(),
+            key: KeyPrint([key; 32]),
+            approved,
+            now_s: self.now,
+        };
+        (command, admitted)
+    }
+
+    fn revoke_node(&mut self, node: u8) -> (Command, bool) {
+        let key = self.members.remove(&node);
+        if let Some(key) = key {
+            self.gone_nodes.insert(node);
+            self.gone_keys.insert(key);
+            self.tokens
+                .retain(|_, (_, used)| used.is_none_or(|(by, _)| by != node));
+        }
+        (
+            Command::RevokeNode {
+                node: node_id(node),
+                now_s: self.now,
+            },
+            key.is_some(),
+        )
+    }
+}
+
+fn node_id(node: u8) -> NodeId {
+    NodeId::from_bits(node.into())
+}
+
+fn token_id(token: u8) -> TokenId {
+    TokenId::from_bits(token.into())
 }
 
 proptest! {

@@ -214,6 +214,54 @@ fn policies() -> impl Strategy<Value = ModelPolicy> {
         })
 }
 
+fn check_targets_fit(world: &World) -> Result<(), TestCaseError> {
+    for (id, inventory) in &world.inventory {
+        let placed: u64 = world.state.plan.nodes[id]
+            .models
+            .keys()
+            .map(|name| world.state.catalogue[name].weight_bytes)
+            .sum();
+        let room = inventory
+            .memory_total
+            .unwrap()
+            .saturating_sub(RESERVE_BYTES + inventory.kv_budget);
+        prop_assert!(placed <= room);
+        for name in world.state.plan.nodes[id].models.keys() {
+            prop_assert!(inventory.stored.iter().any(|stored| stored.name == *name));
+            let policy = world.state.placement.policy(name);
+            let role = world.state.nodes[id].role;
+            prop_assert!(policy.pools.is_empty() || policy.pools.contains(&role) || policy.pins.contains(id));
+            prop_assert!(
+                world.state.placement.availability(*id) == Availability::Open,
+                "nothing new"
+            );
+        }
+    }
+    Ok(())
+}
+
+fn check_replica_counts(world: &World, models: usize) -> Result<(), TestCaseError> {
+    for i in 0..models {
+        let policy = world.state.placement.policy(&name(i));
+        let idle = matches!(policy.keep, Keep::Ttl(ttl_s) if NOW_S - world.state.placement.used_s(&name(i)) > ttl_s + world.state.placement.use_step_s(&name(i)));
+        let holders = world.holders(i).len();
+        let explained = explain(&world.state, &world.inventory, &name(i), NOW_S).unwrap();
+        let could = explained
+            .nodes
+            .iter()
+            .any(|(_, verdict)| matches!(verdict, Verdict::Could(_)));
+        match policy.replicas {
+            _ if idle => prop_assert_eq!(holders, 0),
+            Replicas::Everywhere => prop_assert!(!could, "{:?}", explained),
+            Replicas::Count(count) => {
+                prop_assert!(holders <= (count as usize).max(policy.pins.len()));
+                prop_assert!(holders >= count as usize || !could, "{:?}", explained);
+            }
+        }
+    }
+    Ok(())
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
@@ -246,33 +294,8 @@ proptest! {
             }
         }
         world.settle();
-        for (id, inventory) in &world.inventory {
-            let placed: u64 = world.state.plan.nodes[id].models.keys().map(|name| world.state.catalogue[name].weight_bytes).sum();
-            let room = inventory.memory_total.unwrap().saturating_sub(RESERVE_BYTES + inventory.kv_budget);
-            prop_assert!(placed <= room);
-            for name in world.state.plan.nodes[id].models.keys() {
-                prop_assert!(inventory.stored.iter().any(|stored| stored.name == *name));
-                let policy = world.state.placement.policy(name);
-                let role = world.state.nodes[id].role;
-                prop_assert!(policy.pools.is_empty() || policy.pools.contains(&role) || policy.pins.contains(id));
-                prop_assert!(world.state.placement.availability(*id) == Availability::Open, "nothing new");
-            }
-        }
-        for i in 0..sizes.len() {
-            let policy = world.state.placement.policy(&name(i));
-            let idle = matches!(policy.keep, Keep::Ttl(ttl_s) if NOW_S - world.state.placement.used_s(&name(i)) > ttl_s + world.state.placement.use_step_s(&name(i)));
-            let holders = world.holders(i).len();
-            let explained = explain(&world.state, &world.inventory, &name(i), NOW_S).unwrap();
-            let could = explained.nodes.iter().any(|(_, verdict)| matches!(verdict, Verdict::Could(_)));
-            match policy.replicas {
-                _ if idle => prop_assert_eq!(holders, 0),
-                Replicas::Everywhere => prop_assert!(!could, "{:?}", explained),
-                Replicas::Count(count) => {
-                    prop_assert!(holders <= (count as usize).max(policy.pins.len()));
-                    prop_assert!(holders >= count as usize || !could, "{:?}", explained);
-                }
-            }
-        }
+        check_targets_fit(&world)?;
+        check_replica_counts(&world, sizes.len())?;
         // A node more.
         let before = world.state.plan.clone();
         world.add(90, MachineRole::Rack, 512, 0..10);
@@ -282,7 +305,7 @@ proptest! {
         for (id, target) in &before.nodes {
             prop_assert!(target.models.keys().all(|name| world.state.plan.nodes[id].models.contains_key(name)));
         }
-        // A node less: nobody else loses anything at once.
+        // A node less: no other node loses anything at once.
         world.inventory.remove(&node(lost));
         world.settle();
         for i in 0..sizes.len() {
@@ -294,7 +317,7 @@ proptest! {
                 prop_assert!(here >= count as usize || !could, "{} of {count}: {:?}", here, explained);
             }
         }
-        // Who was revoked has no target, though it may still be connected for a moment.
+        // A revoked node has no target, though it may still be connected for a moment.
         for id in world.inventory.keys().copied().collect::<Vec<_>>() {
             apply(&mut world.state, &Command::RevokeNode { node: id, now_s: 1 });
             prop_assert!(!world.state.plan.nodes.contains_key(&id));

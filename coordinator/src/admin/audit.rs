@@ -1,9 +1,11 @@
 //! The audit log of operators' changes, and the names of their actions.
 
+use std::fmt::Display;
+
 use axum::Router;
 use axum::routing::get;
 use pomona_clocks::wall_s;
-use pomona_common::{KeyId, NodeId};
+use pomona_common::{KeyId, NodeId, Versioned};
 use pomona_decide::{AuditRecord, ClusterState, Command};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -40,16 +42,11 @@ pub(crate) fn deed(state: &ClusterState, command: &Command, by: &str) -> AuditRe
     }
 }
 
+/// Returns the action, subject and detail of a command's audit record.
 fn said(state: &ClusterState, command: &Command) -> (&'static str, String, String) {
     let none = String::new;
-    let node = |id: &NodeId| {
-        let name = state.nodes.get(id).map(|record| record.name.as_str());
-        format!("{} {id}", name.unwrap_or("?"))
-    };
-    let key = |id: &KeyId| {
-        let name = state.keys.keys.get(id).map(|record| record.name.as_str());
-        format!("{} {id}", name.unwrap_or("?"))
-    };
+    let node = |id: &NodeId| labelled(state.nodes.get(id).map(|record| record.name.as_str()), id);
+    let key = |id: &KeyId| labelled(state.keys.keys.get(id).map(|record| record.name.as_str()), id);
     match command {
         Command::OpenToken { id, token, lease, .. } => {
             let detail = json!({
@@ -72,14 +69,10 @@ fn said(state: &ClusterState, command: &Command) -> (&'static str, String, Strin
         Command::RemoveCoordinator(number) => ("coordinator.remove", number.to_string(), none()),
         Command::RemoveModel(name) => ("model.remove", name.to_string(), none()),
         Command::SetPolicy { model, policy } => ("model.place", model.to_string(), text(policy)),
-        Command::SetKnobs(made) => ("knobs.set", format!("version {}", made.set.version), text(made)),
-        Command::SetFallbacks(made) => (
-            "fallback.set",
-            format!("version {}", made.set.version),
-            text(made),
-        ),
-        Command::SetSlos(made) => ("slo.set", format!("version {}", made.set.version), text(made)),
-        Command::SetAliases(made) => ("model.alias", format!("version {}", made.set.version), text(made)),
+        Command::SetKnobs(made) => ("knobs.set", version(&made.set), text(made)),
+        Command::SetFallbacks(made) => ("fallback.set", version(&made.set), text(made)),
+        Command::SetSlos(made) => ("slo.set", version(&made.set), text(made)),
+        Command::SetAliases(made) => ("model.alias", version(&made.set), text(made)),
         Command::CloseTicket(number) => ("ticket.close", number.to_string(), none()),
         Command::ForgiveKills { node: id, model } => ("kills.forgive", node(id), model.to_string()),
         Command::MakeKey { id, record } => {
@@ -121,6 +114,14 @@ fn said(state: &ClusterState, command: &Command) -> (&'static str, String, Strin
         | Command::SettleSpill { .. }
         | Command::Audited(_) => ("other", none(), none()),
     }
+}
+
+fn labelled(name: Option<&str>, id: &impl Display) -> String {
+    format!("{} {id}", name.unwrap_or("?"))
+}
+
+fn version(set: &impl Versioned) -> String {
+    format!("version {}", set.version())
 }
 
 /// A value as JSON, without its empty fields.
