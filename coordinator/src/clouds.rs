@@ -29,7 +29,6 @@ use crate::random::random;
 const SETTLEMENTS: u32 = 4;
 /// Time for all attempts.
 const SETTLES: Duration = Duration::from_secs(60);
-/// Pause between attempts.
 const PAUSE: Duration = Duration::from_secs(3);
 
 /// The clouds that this coordinator is configured for.

@@ -32,7 +32,6 @@ pub enum CoordinatorError {
     /// Keys or sockets of the cluster.
     #[error("cluster link")]
     Link(#[from] LinkError),
-    /// The replicated state.
     #[error("replicated state")]
     Raft(#[from] RaftError),
     /// The system gives no randomness.

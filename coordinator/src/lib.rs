@@ -74,7 +74,6 @@ pub use error::CoordinatorError;
 pub use pomona_raft::STORED;
 pub use recover::recover;
 
-/// A running coordinator.
 pub struct Coordinator {
     replica: Replica,
     http: Option<HttpServer>,

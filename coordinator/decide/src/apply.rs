@@ -90,7 +90,7 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
     }
 }
 
-/// Carries a command out, and writes it down when it changed something.
+/// Applies a command, and adds it to the audit log if it changed the state.
 fn apply_audited(state: &mut ClusterState, audited: &Audited) -> Reply {
     if matches!(audited.command, Command::Audited(_)) {
         return Reply::Refused("a command is written down once".into());

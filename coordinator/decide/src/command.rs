@@ -29,16 +29,13 @@ pub enum Command {
     /// Admits a node that needs no token: it holds the cluster's authority itself.
     AdmitNode {
         id: NodeId,
-        /// What people call it.
         name: String,
         /// Now, in seconds since 1970.
         now_s: u64,
     },
     /// Opens a join token. Not written any more, see `OpenToken`; logs have it.
     MakeToken {
-        /// Its public name.
         id: TokenId,
-        /// What it is good for.
         token: TokenRecord,
         /// Now, in seconds since 1970.
         now_s: u64,
@@ -67,11 +64,7 @@ pub enum Command {
         now_s: u64,
     },
     /// Gives a node another name.
-    RenameNode {
-        node: NodeId,
-        /// What people will call it.
-        name: String,
-    },
+    RenameNode { node: NodeId, name: String },
     /// Puts a model into the catalogue.
     AddModel(ModelRecord),
     /// Takes a model out of it.
@@ -83,7 +76,7 @@ pub enum Command {
     /// is forgotten or counted twice when the leader changes.
     RecordKills {
         node: NodeId,
-        /// The node's process.
+        /// Identifies one run of the node's process.
         instance: u64,
         /// Kills that it has seen since it started.
         total: u64,
@@ -113,7 +106,6 @@ pub enum Command {
     /// Says whether a node takes replicas.
     SetAvailability {
         node: NodeId,
-        /// Whether it does.
         availability: Availability,
     },
     /// These models were asked for.
@@ -124,9 +116,7 @@ pub enum Command {
     },
     /// Opens a join token, with the lease of the machine that joins with it.
     OpenToken {
-        /// Its public name.
         id: TokenId,
-        /// What it is good for.
         token: TokenRecord,
         /// Until when the machine stays; only a rented one leaves by itself.
         lease: Option<Lease>,
@@ -173,29 +163,24 @@ pub enum Command {
     SetComfort { node: NodeId, comfort: Comfort },
     /// Makes a set of knobs.
     SetKnobs(Made<KnobSet>),
-    /// A gate of a node acts, or has done so.
+    /// Changes the stage of a node's gate.
     PassGate(Box<Transition>),
     /// Engines were killed on a node, by model; counted as in `RecordKills`.
     CountKills {
         node: NodeId,
-        /// The node's process.
+        /// Identifies one run of the node's process.
         instance: u64,
         /// Kills that it has seen since it started.
         totals: BTreeMap<ModelName, u64>,
         /// Now, in seconds since 1970.
         now_s: u64,
     },
-    /// An operator has seen to a ticket, by its number.
+    /// Closes a ticket by its number.
     CloseTicket(u64),
-    /// An operator has seen to what killed engines on a node with a model.
+    /// Forgets the engine kills of a model on a node.
     ForgiveKills { node: NodeId, model: ModelName },
     /// Makes an API key.
-    MakeKey {
-        /// Its public name.
-        id: KeyId,
-        /// What it is good for.
-        record: Box<KeyRecord>,
-    },
+    MakeKey { id: KeyId, record: Box<KeyRecord> },
     /// Gives a key another secret.
     RotateKey {
         id: KeyId,
@@ -226,14 +211,10 @@ pub enum Command {
         /// Until when, and for how much.
         approval: Approval,
     },
-    /// Revokes it.
+    /// Withdraws the approval of a cloud.
     RevokeCloud(CloudName),
     /// Says whether a model's prompts stay on the team's own machines.
-    SetPrivate {
-        model: ModelName,
-        /// Whether they do.
-        private: bool,
-    },
+    SetPrivate { model: ModelName, private: bool },
     /// Sets the monthly cloud budget of a key.
     SetBudget {
         key: KeyId,
@@ -243,12 +224,7 @@ pub enum Command {
     /// Reserves what a request may use, before it goes to a cloud.
     ReserveSpill(Box<Spill>),
     /// Settles what it used in the end.
-    SettleSpill {
-        /// The request.
-        id: SpillId,
-        /// Tokens, and money.
-        took: CloudUsage,
-    },
+    SettleSpill { id: SpillId, took: CloudUsage },
     /// Makes a set of service levels.
     SetSlos(Made<SloSet>),
     /// As `Relieve`, to the highest rung, or one more model on it: where memory is short, unloads one that no person
@@ -268,7 +244,7 @@ pub enum Command {
     /// Corrects the kind of machine of a node.
     SetRole {
         node: NodeId,
-        /// `Laptop` or `Rack`.
+        /// Either `Laptop` or `Rack`.
         role: MachineRole,
     },
 }

@@ -10,7 +10,6 @@ use crate::records::coordinators::CoordinatorRecord;
 /// What Raft's members are.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Members {
-    /// Those that vote.
     pub voters: BTreeSet<u64>,
     /// Members without a vote, and by how many entries each is behind; `None` when the leader has not heard of it.
     pub learners: BTreeMap<u64, Option<u64>>,

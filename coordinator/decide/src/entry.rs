@@ -108,7 +108,7 @@ pub fn entry(
     order
 }
 
-/// The module's table.
+/// Implements the table in the module's documentation.
 fn turn(class: Class, (here, rung): (Here, Rung), local: Option<bool>) -> Turn {
     let is_spared = rung.spares(class);
     match (here, local) {

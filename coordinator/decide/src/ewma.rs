@@ -5,7 +5,6 @@ use std::time::Duration;
 /// Time constant. Bursts of a few seconds are no load.
 const WATTS: Duration = Duration::from_secs(5);
 
-/// The average.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Ewma {
     /// The last average with its time.

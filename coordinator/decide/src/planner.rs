@@ -367,7 +367,7 @@ impl<'a> Planning<'a> {
         done
     }
 
-    /// As [`Planning::load`].
+    /// The counterpart of [`Planning::load`], with the same result.
     fn unload(&mut self, node: NodeId, model: &ModelName, reason: String) -> bool {
         let done = self.change(node, model, false, reason);
         let record = self.state.catalogue.get(model);

@@ -10,7 +10,7 @@ use crate::report_age::ReportAge;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Presence {
-    /// It reports.
+    /// Its reports arrive on time.
     Here,
     /// It is connected, and its report is late: it gets no new work.
     Suspected,

@@ -19,7 +19,6 @@ pub struct Proposal {
     pub id: u128,
     /// Index that was committed before the first attempt: the leader's read index.
     pub seen: u64,
-    /// What to do.
     pub command: Command,
 }
 

@@ -5,7 +5,6 @@ use pomona_common::Line;
 /// Age of a node's last report.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReportAge {
-    /// In milliseconds.
     pub age_ms: u64,
     /// The kind of connection, which decides what is late.
     pub line: Line,

@@ -37,13 +37,13 @@ pub struct ClusterState {
     pub revoked: BTreeMap<NodeId, RevokedNode>,
     /// Models that may be asked for.
     pub catalogue: BTreeMap<ModelName, ModelRecord>,
-    /// The target.
+    /// The models that each node should hold.
     pub plan: Plan,
     /// The coordinators, by number.
     pub coordinators: BTreeMap<u64, CoordinatorRecord>,
     /// The highest number that a coordinator ever had: numbers are not given twice.
     pub last_coordinator: u64,
-    /// The latest commands.
+    /// The latest proposals, for deduplication.
     pub recent: Recent,
     /// What is wanted of placement, and what is remembered for it.
     pub placement: Placement,
@@ -59,7 +59,6 @@ pub struct ClusterState {
     pub gates: GateBook,
     /// API keys, and their usage.
     pub keys: KeyBook,
-    /// The audit log.
     pub audit: AuditBook,
     /// Fallback lists of the classes.
     pub fallbacks: Sets<Fallbacks>,

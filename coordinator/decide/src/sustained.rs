@@ -9,7 +9,6 @@ pub(crate) struct Sustained {
 }
 
 impl Sustained {
-    /// Adds an observation.
     pub(crate) fn note(&mut self, is_so: bool, now: Duration) {
         if is_so {
             self.since.get_or_insert(now);

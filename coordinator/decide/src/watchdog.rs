@@ -45,7 +45,6 @@ pub struct Seen {
 /// What is to be done.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// Nothing.
     Fine,
     /// Send a canary, and say so with [`Watchdog::sent`].
     SendCanary,
@@ -88,7 +87,7 @@ impl Watchdog {
         self.canary.is_some_and(|(canary, _)| canary == sequence)
     }
 
-    /// The canary answered.
+    /// Records that the canary request was answered.
     pub fn answered(&mut self) {
         self.canary = None;
         self.idle = 0;

@@ -24,17 +24,31 @@ const BEGIN_S: u64 = 6 * 86_400;
 #[derive(Debug, Clone)]
 enum Event {
     /// A request of so many tokens comes to an entry, and ends at once.
-    Ask { entry: usize, tokens: u64 },
+    Ask {
+        entry: usize,
+        tokens: u64,
+    },
     /// An entry's batch reaches some leader, so often.
-    Tell { entry: usize, times: usize },
+    Tell {
+        entry: usize,
+        times: usize,
+    },
     /// A batch that was on its way for long arrives: one of this process, or of the one before.
-    Late { entry: usize, ago: usize },
-    /// Time passes.
-    Wait { seconds: u64 },
+    Late {
+        entry: usize,
+        ago: usize,
+    },
+    Wait {
+        seconds: u64,
+    },
     /// An entry hears of what is counted.
-    Hear { entry: usize },
+    Hear {
+        entry: usize,
+    },
     /// An entry's process ends and starts anew.
-    Restart { entry: usize },
+    Restart {
+        entry: usize,
+    },
 }
 
 fn event() -> impl Strategy<Value = Event> {

@@ -97,7 +97,7 @@ struct Wanted {
     lasts_s: u64,
     /// Monthly ceiling, such as "20.00".
     money: String,
-    /// Monthly ceiling.
+    /// Monthly ceiling on tokens.
     tokens: u64,
 }
 

@@ -147,7 +147,7 @@ fn policy_json(state: &ClusterState, policy: &ModelPolicy) -> Value {
 struct Change {
     replicas: Option<Value>,
     pools: Option<BTreeSet<MachineRole>>,
-    /// Names or ids.
+    /// Nodes by name or id.
     pins: Option<Vec<String>>,
     spread: Option<bool>,
     keep: Option<Value>,

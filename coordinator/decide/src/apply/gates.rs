@@ -125,7 +125,6 @@ pub(super) fn count_kills(
     Reply::Done
 }
 
-/// An operator has seen to it.
 pub(super) fn close_ticket(state: &mut ClusterState, number: u64) -> Reply {
     let mut tickets = state.gates.tickets.iter_mut();
     match tickets.find(|ticket| ticket.number == number && !ticket.closed) {
@@ -137,7 +136,7 @@ pub(super) fn close_ticket(state: &mut ClusterState, number: u64) -> Reply {
     }
 }
 
-/// An operator has seen to it: the kills count no more.
+/// Forgets the kills of a model whose cause an operator has fixed.
 pub(super) fn forgive_kills(state: &mut ClusterState, node: NodeId, model: &ModelName) -> Reply {
     let kills = state.gates.kills.get_mut(&node);
     match kills.and_then(|kills| kills.at_s.remove(model)) {

@@ -112,7 +112,7 @@ pub(super) fn charge(state: &mut ClusterState, charges: &[(EntryId, Batch)], now
         }
         reply = Reply::Done;
     }
-    // Not at once: one coordinator's clock may be wrong, and the others' counts are not its to end.
+    // Windows expire late, so that one coordinator's wrong clock cannot erase current usage.
     state.keys.spent.retain(|_, windows| !windows.is_long_over(now_s));
     reply
 }

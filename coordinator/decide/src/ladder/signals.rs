@@ -30,7 +30,7 @@ pub struct NodeSignals {
     pub supply: Option<Supply>,
     pub low_power: Option<bool>,
     pub thermal: Option<Thermal>,
-    /// Memory pressure, percent.
+    /// Memory pressure in percent.
     pub pressure: Option<f32>,
     /// Whether the own work of a person at it, such as a build, keeps it busy. A call only lowers the power target,
     /// which the node does by itself ([`Warmth`](crate::Warmth)).
@@ -125,7 +125,7 @@ impl NodeSignals {
         signals
     }
 
-    /// Batch sequences.
+    /// Number of batch sequences on the node.
     pub fn batch(&self) -> u32 {
         self.running + self.waiting
     }

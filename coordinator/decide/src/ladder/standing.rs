@@ -12,11 +12,11 @@ use crate::state::ClusterState;
 /// Stalled batch work of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Standing {
-    /// Batch requests.
+    /// Number of batch requests.
     pub requests: u32,
     /// Why they get no time.
     pub reason: String,
-    /// What happens next.
+    /// Describes the next step to the user.
     pub next: &'static str,
 }
 

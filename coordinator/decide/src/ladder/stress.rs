@@ -41,7 +41,7 @@ pub(super) struct Stress {
 pub(super) struct Limits {
     pub(super) role: MachineRole,
     pub(super) comfort: Option<Watts>,
-    /// Power, smoothed.
+    /// Moving average of the power draw.
     pub(super) watts: Option<f32>,
     /// Whether its power budget is small, and batch can do without it.
     pub(super) is_needless: bool,

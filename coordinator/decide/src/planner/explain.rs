@@ -14,7 +14,6 @@ use crate::state::ClusterState;
 /// Everything that speaks for and against the places of one model.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Explanation {
-    /// What is wanted.
     pub policy: ModelPolicy,
     /// When it was asked for last, in seconds since 1970; 0 when never.
     pub used_s: u64,

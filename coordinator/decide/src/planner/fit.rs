@@ -123,7 +123,7 @@ impl fmt::Display for Rejected {
     }
 }
 
-/// Bytes for people.
+/// A number of bytes, displayed in GiB.
 pub(crate) struct Gib(pub(crate) u64);
 
 impl fmt::Display for Gib {

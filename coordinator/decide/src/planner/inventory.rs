@@ -14,11 +14,11 @@ pub type Inventory = BTreeMap<NodeId, NodeInventory>;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeInventory {
     pub stored: Vec<ModelRecord>,
-    /// Physical memory, bytes.
+    /// Physical memory in bytes.
     pub memory_total: Option<u64>,
     /// Memory to be had without swapping, bytes.
     pub memory_available: Option<u64>,
-    /// Memory pressure, percent.
+    /// Memory pressure in percent.
     pub pressure: Option<f32>,
     /// KV budget of its engine, bytes.
     pub kv_budget: u64,
@@ -38,26 +38,21 @@ pub struct NodeInventory {
     pub failed: BTreeSet<ModelName>,
     /// Joules that a token took there lately.
     pub joules_per_token: Option<f32>,
-    /// Thermal state.
     pub thermal: Option<Thermal>,
-    /// What feeds it.
+    /// The machine's power source.
     pub supply: Option<Supply>,
     /// Whether it saves power.
     pub low_power: Option<bool>,
     /// Whether a person's own work keeps it busy: a build, video, a call.
     pub occupied: bool,
-    /// Its last report.
     pub heard: ReportAge,
 }
 
 /// What a connected node says about its store.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct StoreInventory {
-    /// See [`NodeInventory::stored`].
     pub stored: Vec<ModelRecord>,
-    /// See [`NodeInventory::serves`].
     pub serves: bool,
-    /// See [`NodeInventory::disk_free`].
     pub disk_free: Option<u64>,
 }
 

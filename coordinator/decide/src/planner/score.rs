@@ -20,7 +20,6 @@ const RENT_IS_PAID: i64 = 150;
 const HEADROOM: i64 = 300;
 /// A joule a token; at most four times that.
 const JOULE: i64 = -50;
-/// By thermal state.
 const WARM: [(Thermal, i64); 3] = [
     (Thermal::Fair, -100),
     (Thermal::Serious, -300),
@@ -28,7 +27,7 @@ const WARM: [(Thermal, i64); 3] = [
 ];
 /// The battery feeds it.
 const ON_BATTERY: i64 = -300;
-/// It saves power.
+/// The machine is in low power mode.
 const LOW_POWER: i64 = -150;
 /// A person's own work keeps it busy.
 const OCCUPIED: i64 = -150;
@@ -40,7 +39,6 @@ const SAME_POOL: i64 = -400;
 /// Points with what they are for, the terms that are zero left out.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Score {
-    /// The sum.
     pub points: i64,
     pub parts: Vec<(&'static str, i64)>,
 }

@@ -96,7 +96,6 @@ pub struct AuditRecord {
 pub struct AuditEntry {
     /// Counts up from 1.
     pub number: u64,
-    /// The change.
     pub deed: AuditRecord,
     /// The hash up to and with this entry.
     pub hash: AuditHash,
@@ -107,7 +106,7 @@ pub struct AuditEntry {
 pub struct AuditBook {
     /// The hash before the oldest that is kept.
     pub before: AuditHash,
-    /// The latest [`AUDIT_KEPT`](limits::AUDIT_KEPT).
+    /// At most [`AUDIT_KEPT`](limits::AUDIT_KEPT) entries, the newest last.
     pub latest: VecDeque<AuditEntry>,
 }
 

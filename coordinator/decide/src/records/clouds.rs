@@ -25,7 +25,7 @@ pub struct CloudBook {
     pub of_keys: BTreeMap<KeyId, Month>,
     /// Monthly cloud budgets of API keys. Keys without one have no limit of their own.
     pub budgets: BTreeMap<KeyId, Money>,
-    /// Requests in flight.
+    /// Requests that are reserved and not yet settled.
     pub open: BTreeMap<SpillId, Open>,
     /// Models whose prompts go to no cloud and no rented machine.
     pub private: BTreeSet<ModelName>,
@@ -55,9 +55,9 @@ pub struct Approval {
 pub struct Month {
     /// Months since the year 0, UTC.
     pub month: u32,
-    /// Cost, including reservations.
+    /// Cost so far, including open reservations.
     pub money: Money,
-    /// Likewise.
+    /// Tokens so far, including open reservations.
     pub tokens: u64,
     pub requests: u64,
 }
@@ -65,7 +65,6 @@ pub struct Month {
 /// One attempt at a cloud: asking a second cloud for the same answer is another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SpillId {
-    /// The client's request.
     pub request: RequestId,
     /// Index of the answer.
     pub choice: u32,

@@ -15,11 +15,10 @@ pub struct Rule {
     pub limit: f32,
     /// Time above the limit after which it trips.
     pub trips_after: Duration,
-    /// It clears when the measure was at or below this...
+    /// Threshold at or below which it begins to clear.
     pub clears_at: f32,
-    /// ...for so long.
+    /// Time at or below `clears_at` after which it clears.
     pub clears_after: Duration,
-    /// What it does.
     pub remedy: Remedy,
     /// What it does as well if it is still passed after this time.
     pub secondary: Option<(Duration, Remedy)>,

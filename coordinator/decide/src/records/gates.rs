@@ -36,19 +36,18 @@ pub struct Open {
     pub stage: Stage,
     /// Since when, in seconds since 1970.
     pub since_s: u64,
-    /// What was measured.
+    /// The measurement, as text for operators.
     pub reason: String,
     /// The model that it moved away last, if it did.
     pub relocates: Option<ModelName>,
 }
 
-/// A gate acts, or has done so.
+/// A change of a gate's stage, with its evidence.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Transition {
     /// Counts all transitions of the cluster; what is written with the command does not matter.
     pub number: u64,
     pub node: NodeId,
-    /// Which gate.
     pub subject: Subject,
     /// How far it had acted.
     pub from: Stage,
@@ -56,7 +55,7 @@ pub struct Transition {
     pub to: Stage,
     /// When, in seconds since 1970.
     pub at_s: u64,
-    /// What was measured.
+    /// The measurement, as text for operators.
     pub reason: String,
     /// What was measured before, or while the remedy was in force; the oldest first.
     pub samples: Vec<Sample>,
@@ -71,7 +70,6 @@ pub struct Transition {
 pub struct Sample {
     /// Seconds before the transition.
     pub ago_s: u32,
-    /// What was measured.
     pub value: f32,
 }
 
@@ -82,14 +80,12 @@ impl Sample {
     }
 }
 
-/// Something that takes a person.
+/// A request for an operator to act.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Ticket {
     /// Number of the transition that opened it, where its evidence is.
     pub number: u64,
-    /// About this node.
     pub node: NodeId,
-    /// About this gate.
     pub subject: Subject,
     /// When it was opened, in seconds since 1970.
     pub opened_s: u64,
@@ -97,9 +93,9 @@ pub struct Ticket {
     pub closed: bool,
     /// What is asked for.
     pub text: String,
-    /// What was measured.
+    /// The measurement, as text for operators.
     pub reason: String,
-    /// The evidence.
+    /// Measurements that led to the ticket.
     pub samples: Vec<Sample>,
 }
 

@@ -24,11 +24,9 @@ pub struct Lease {
 /// Where a lease stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
-    /// It serves.
     Running,
     /// It gives up what it has, until this time in seconds since 1970.
     Draining {
-        /// The time.
         until_s: u64,
     },
     /// It is to destroy what it holds.

@@ -35,7 +35,6 @@ pub enum Comfort {
     #[default]
     Usual,
     Watts(u16),
-    /// No limit.
     Off,
 }
 

@@ -72,17 +72,13 @@ pub enum Keep {
 /// Whether a node takes replicas.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Availability {
-    /// Yes.
     #[default]
     Open,
     /// Keeps what it has, takes nothing new.
     Cordoned,
     /// Gives up what it has: as soon as others hold it, at the latest at this time in seconds since
     /// 1970.
-    Draining {
-        /// The time.
-        until_s: u64,
-    },
+    Draining { until_s: u64 },
 }
 
 impl Availability {
@@ -99,7 +95,6 @@ pub struct Move {
     pub node: NodeId,
     /// Whether the node is to load it, else to unload it.
     pub load: bool,
-    /// Why.
     pub reason: String,
 }
 

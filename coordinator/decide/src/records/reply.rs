@@ -10,6 +10,5 @@ pub enum Reply {
     /// The state was already so.
     #[default]
     Unchanged,
-    /// It was refused.
     Refused(String),
 }

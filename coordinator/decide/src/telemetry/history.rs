@@ -12,7 +12,6 @@ pub struct Point {
     pub age_s: u64,
     /// Seconds that are summed up.
     pub step_s: u64,
-    /// Mean over them.
     pub mean: f32,
     /// Highest value in them.
     pub max: f32,

@@ -28,13 +28,13 @@ macro_rules! series {
 }
 
 series! {
-    /// Watts.
+    /// Power draw in watts.
     Power = "power",
     /// Swap in use, mebibytes.
     Swap = "swap",
     /// Memory to be had without swapping, mebibytes.
     MemoryAvailable = "memory_available",
-    /// Memory pressure, percent.
+    /// Memory pressure in percent.
     Pressure = "pressure",
     /// Memory that holds compressed pages, mebibytes.
     Compressed = "compressed",
@@ -54,7 +54,7 @@ series! {
     Waiting = "waiting",
     /// Tokens per second since the report before.
     TokenRate = "token_rate",
-    /// GPU use, percent.
+    /// GPU utilisation in percent.
     Gpu = "gpu",
     /// Charge of the battery, percent.
     Battery = "battery",
