@@ -1,11 +1,10 @@
 //! The admin API, on a Unix socket that admits only the same user.
 
-mod agreed;
 mod aliases;
 mod answer;
-mod asked;
 pub(crate) mod audit;
 mod backup;
+mod caller;
 mod clouds;
 mod coordinators;
 mod fallback;
@@ -18,6 +17,7 @@ mod membership;
 mod offload;
 mod placement;
 mod slo;
+mod versioned;
 
 use std::fs;
 use std::io;
@@ -46,11 +46,11 @@ use crate::audit::Chain;
 use crate::backend::CoordinatorBackend;
 use crate::inventory::signals;
 use crate::peers::Peers;
-use answer::{AdminError, Answer, Json, bad, conflict, not_found, unavailable};
-use asked::Asked;
+use answer::{AdminError, Answer, Json, bad_request, conflict, not_found, unavailable};
+use caller::AdminCaller;
 
 /// Admin connections at once: a few terminals and a dashboard.
-const CONNECTIONS: usize = 32;
+const MAX_CONNECTIONS: usize = 32;
 
 /// Shared state of the admin API.
 #[derive(Clone)]
@@ -115,7 +115,7 @@ pub(crate) fn serve(
                 () = stop.cancelled() => return,
             };
             let same_user = socket.peer_cred().is_ok_and(|peer| peer.uid() == owner);
-            if !same_user || connections.len() >= CONNECTIONS {
+            if !same_user || connections.len() >= MAX_CONNECTIONS {
                 continue;
             }
             let service = TowerToHyperService::new(router.clone());
@@ -134,10 +134,10 @@ pub(crate) fn serve(
 
 /// Parses a JSON body.
 fn parsed<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, AdminError> {
-    serde_json::from_slice(body).map_err(bad)
+    serde_json::from_slice(body).map_err(bad_request)
 }
 
-async fn status(admin: Asked) -> Json {
+async fn status(admin: AdminCaller) -> Json {
     let backend = &admin.backend;
     let raft = backend.replica.summary();
     let member = backend.replica.belongs().await;
@@ -207,8 +207,8 @@ async fn status(admin: Asked) -> Json {
 
 /// Removes a model from the catalogue. The leader adds it again if a connected node still stores it, so the store has
 /// to be cleared first.
-async fn remove_model(admin: Asked, UrlPath(name): UrlPath<String>) -> Answer {
-    let name: ModelName = name.parse().map_err(bad)?;
+async fn remove_model(admin: AdminCaller, UrlPath(name): UrlPath<String>) -> Answer {
+    let name: ModelName = name.parse().map_err(bad_request)?;
     write(&admin, Command::RemoveModel(name)).await
 }
 
@@ -218,9 +218,9 @@ async fn current(admin: &Admin) -> Result<Arc<ClusterState>, AdminError> {
 }
 
 /// Commits a command with its audit record, and returns the outcome.
-async fn write(asked: &Asked, command: Command) -> Answer {
-    let replica = &asked.backend.replica;
-    let deed = audit::deed(&replica.known(), &command, &asked.by);
+async fn write(caller: &AdminCaller, command: Command) -> Answer {
+    let replica = &caller.backend.replica;
+    let deed = audit::record_of(&replica.known(), &command, &caller.by);
     let mut audited = Command::Audited(Box::new(Audited { deed, command }));
     // Without an audit record while some coordinator is too old to read one.
     if replica.too_new(&audited).is_some()

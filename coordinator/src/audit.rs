@@ -9,12 +9,12 @@ use pomona_raft::Replica;
 use tokio_util::sync::CancellationToken;
 
 /// Room for some ten thousand changes.
-const CHANGES: Bounds = Bounds {
+const CHANGE_LOG_SIZE: Bounds = Bounds {
     file_bytes: 1 << 20,
     files: 8,
 };
 /// Room for some twenty thousand requests to clouds. Checking the log reads all of it.
-const SPILLS: Bounds = Bounds {
+const SPILL_LOG_SIZE: Bounds = Bounds {
     file_bytes: 1 << 20,
     files: 16,
 };
@@ -32,7 +32,7 @@ impl Chain {
     pub(crate) fn changes(state: &Path, cluster: ClusterId) -> Self {
         Self {
             folder: state.join("coordinator/audit").join(cluster.to_string()),
-            bounds: CHANGES,
+            bounds: CHANGE_LOG_SIZE,
             book: |state| &state.audit,
         }
     }
@@ -41,7 +41,7 @@ impl Chain {
     pub(crate) fn spills(state: &Path, cluster: ClusterId) -> Self {
         Self {
             folder: state.join("coordinator/spills").join(cluster.to_string()),
-            bounds: SPILLS,
+            bounds: SPILL_LOG_SIZE,
             book: |state| &state.clouds.spills,
         }
     }
@@ -162,8 +162,8 @@ mod tests {
     fn what_was_altered_on_disk_breaks_the_chain() -> std::io::Result<()> {
         let folder = tempfile::tempdir()?;
         let book = changed(9, |version| version);
-        write(folder.path(), CHANGES, &book, None)?;
-        write(folder.path(), CHANGES, &book, None)?;
+        write(folder.path(), CHANGE_LOG_SIZE, &book, None)?;
+        write(folder.path(), CHANGE_LOG_SIZE, &book, None)?;
         let whole = read(folder.path())?;
         assert_eq!(whole.len(), 9);
         let start = Some(pomona_decide::AuditHash::default());
@@ -177,11 +177,11 @@ mod tests {
         // An entry far beyond the end is not shown, and later ones are still written.
         let mut far = book.latest.back().cloned().ok_or(std::io::ErrorKind::NotFound)?;
         far.number = 1_000_000;
-        Journal::open(folder.path(), CHANGES)?.add(&serde_json::to_string(&far)?, true)?;
+        Journal::open(folder.path(), CHANGE_LOG_SIZE)?.add(&serde_json::to_string(&far)?, true)?;
         let shown = with_state(read(folder.path())?, &book);
         assert_eq!(shown.last().map(|last| last.number), Some(9));
         let longer = changed(12, |version| version);
-        write(folder.path(), CHANGES, &longer, None)?;
+        write(folder.path(), CHANGE_LOG_SIZE, &longer, None)?;
         assert_eq!(read(folder.path())?.len(), 9 + 1 + 3);
         assert_eq!(verify(start, &with_state(read(folder.path())?, &longer)), Ok(()));
         Ok(())

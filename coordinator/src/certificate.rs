@@ -17,7 +17,7 @@ use crate::admission::Admission;
 /// Certificates are replaced at half of their 24 hours.
 const RENEW_AFTER: Duration = Duration::from_secs(12 * 3600);
 /// Interval at which their age is checked.
-const RENEW_LOOK: Duration = Duration::from_secs(60);
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Renews this coordinator's certificate by the wall clock: a timer would not count the time that the machine slept.
 pub(crate) async fn keep_current(
@@ -29,7 +29,7 @@ pub(crate) async fn keep_current(
     let mut renewed = pomona_clocks::wall();
     loop {
         tokio::select! {
-            () = tokio::time::sleep(RENEW_LOOK) => {}
+            () = tokio::time::sleep(RENEWAL_CHECK_INTERVAL) => {}
             () = stop.cancelled() => return,
         }
         if !is_due(renewed) {

@@ -26,10 +26,10 @@ use tokio::sync::{mpsc, oneshot};
 use crate::random::random;
 
 /// Attempts to record the cost of an answer. After that, the whole reservation counts as spent.
-const SETTLEMENTS: u32 = 4;
+const SETTLE_ATTEMPTS: u32 = 4;
 /// Time for all attempts.
-const SETTLES: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_secs(3);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+const SETTLE_BACKOFF: Duration = Duration::from_secs(3);
 
 /// The clouds that this coordinator is configured for.
 pub(crate) struct Clouds {
@@ -80,7 +80,7 @@ impl Clouds {
         list: &Fallback,
         ask: &TextRequest,
     ) -> Result<GenerationStream, Failure> {
-        let (deadline, mut said, mut asked) = (Instant::now() + SPILL, Vec::new(), false);
+        let (deadline, mut reasons, mut asked) = (Instant::now() + SPILL, Vec::new(), false);
         let mut soonest: Option<Duration> = None;
         for name in list.clouds() {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -97,10 +97,10 @@ impl Clouds {
             } = not_asked;
             soonest = soonest.into_iter().chain(retry_after).min();
             tracing::info!(cloud = %name, request = %ask.request, why, was_asked, "no answer of a cloud");
-            said.push(format!("cloud:{name}: {why}"));
+            reasons.push(format!("cloud:{name}: {why}"));
             asked |= was_asked;
         }
-        let detail = said.join("; ");
+        let detail = reasons.join("; ");
         Err(match soonest.filter(|_| !asked) {
             // Temporary: the request is held, like one that finds no free machine.
             Some(soonest) => Failure::Overloaded {
@@ -127,9 +127,9 @@ impl Clouds {
             return Err(not(&why));
         }
         let turn = client.turn(spill.reserved.tokens);
-        let turn = turn.map_err(|error| NotAnswered::said(&error))?;
+        let turn = turn.map_err(|error| NotAnswered::from_upstream(&error))?;
         let (sender, events) = mpsc::channel(limits::STREAM_EVENTS);
-        let errand = Errand {
+        let errand = CloudRequest {
             replica: self.replica.clone(),
             prices: model.prices,
             cloud: name.clone(),
@@ -200,7 +200,7 @@ struct NotAnswered {
 }
 
 impl NotAnswered {
-    fn said(error: &UpstreamError) -> Self {
+    fn from_upstream(error: &UpstreamError) -> Self {
         Self {
             why: error.to_string(),
             was_asked: !error.made_nothing(),
@@ -252,7 +252,7 @@ fn client(config: &CloudConfig) -> Result<Client, String> {
 
 /// One request to a cloud: reserved, sent, relayed and settled. A client that leaves ends the answer, but its cost
 /// still counts.
-struct Errand {
+struct CloudRequest {
     replica: Replica,
     prices: Prices,
     cloud: CloudName,
@@ -261,7 +261,7 @@ struct Errand {
     ask: TextRequest,
 }
 
-impl Errand {
+impl CloudRequest {
     /// Starts the request; returns when the answer begins.
     async fn begin(
         self,
@@ -269,7 +269,7 @@ impl Errand {
         turn: Turn,
         sender: mpsc::Sender<GenerationEvent>,
     ) -> Result<(), NotAnswered> {
-        let (tell, told) = oneshot::channel();
+        let (started_tx, started_rx) = oneshot::channel();
         #[expect(
             clippy::disallowed_methods,
             reason = "ends with either end of the answer, whose times are bounded, and a bounded number of settlements"
@@ -277,14 +277,14 @@ impl Errand {
         tokio::spawn(async move {
             let id = spill.id;
             let took = match self.reserve(spill).await {
-                Ok(()) => self.run(turn, tell, sender).await,
+                Ok(()) => self.run(turn, started_tx, sender).await,
                 Err(reserved) => {
-                    let _ = tell.send(Err(NotAnswered::not_asked(&reserved.why)));
-                    if !reserved.perhaps {
+                    let _ = started_tx.send(Err(NotAnswered::not_asked(&reserved.why)));
+                    if !reserved.may_be_committed {
                         return;
                     }
                     // Nothing was sent.
-                    Some(NOTHING)
+                    Some(NO_USAGE)
                 }
             };
             match took {
@@ -295,19 +295,23 @@ impl Errand {
                 ),
             }
         });
-        told.await
+        started_rx
+            .await
             .unwrap_or_else(|_| Err(NotAnswered::asked("it broke off")))
     }
 
     async fn reserve(&self, spill: Spill) -> Result<(), NotReserved> {
         match self.replica.write(Command::ReserveSpill(Box::new(spill))).await {
             Ok(Reply::Done | Reply::Unchanged) => Ok(()),
-            Ok(Reply::Refused(why)) => Err(NotReserved { why, perhaps: false }),
+            Ok(Reply::Refused(why)) => Err(NotReserved {
+                why,
+                may_be_committed: false,
+            }),
             Err(error) => Err(NotReserved {
                 why: format!(
                     "without a majority of the coordinators nothing goes out, and they have not agreed: {error}"
                 ),
-                perhaps: true,
+                may_be_committed: true,
             }),
         }
     }
@@ -316,12 +320,12 @@ impl Errand {
     async fn run(
         &self,
         turn: Turn,
-        tell: oneshot::Sender<Result<(), NotAnswered>>,
+        started_tx: oneshot::Sender<Result<(), NotAnswered>>,
         sender: mpsc::Sender<GenerationEvent>,
     ) -> Option<CloudUsage> {
         if sender.is_closed() {
             // The client left while the reservation was committed: nothing was sent.
-            return Some(NOTHING);
+            return Some(NO_USAGE);
         }
         let began = Instant::now();
         let first = async {
@@ -335,12 +339,12 @@ impl Errand {
         };
         match first {
             Ok((answer, piece)) => {
-                let _ = tell.send(Ok(()));
+                let _ = started_tx.send(Ok(()));
                 self.pass_on(answer, piece, &sender, began).await
             }
             Err(error) => {
-                let took = error.made_nothing().then_some(NOTHING);
-                let _ = tell.send(Err(NotAnswered::said(&error)));
+                let took = error.made_nothing().then_some(NO_USAGE);
+                let _ = started_tx.send(Err(NotAnswered::from_upstream(&error)));
                 took
             }
         }
@@ -355,7 +359,7 @@ impl Errand {
     ) -> Option<CloudUsage> {
         let first = began.elapsed();
         // The reservation ends after `LONGEST_S`, whatever the class allows.
-        let limit = limits::wall_clock(self.ask.class).min(Duration::from_secs(LONGEST_S) - SETTLES);
+        let limit = limits::wall_clock(self.ask.class).min(Duration::from_secs(LONGEST_S) - SETTLE_TIMEOUT);
         let mut tokens = 0u64;
         loop {
             let (event, took) = match piece {
@@ -436,12 +440,12 @@ impl Errand {
     }
 
     async fn settle(&self, id: SpillId, took: CloudUsage) {
-        for _ in 0..SETTLEMENTS {
+        for _ in 0..SETTLE_ATTEMPTS {
             match self.replica.write(Command::SettleSpill { id, took }).await {
                 Ok(_) => return,
                 Err(error) => tracing::debug!(%error, "not settled yet"),
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(SETTLE_BACKOFF).await;
         }
         tracing::warn!(request = %id.request, "an answer of a cloud counts as all that was reserved for it");
     }
@@ -451,10 +455,10 @@ impl Errand {
 struct NotReserved {
     why: String,
     /// Whether it may have been made all the same.
-    perhaps: bool,
+    may_be_committed: bool,
 }
 
-const NOTHING: CloudUsage = CloudUsage {
+const NO_USAGE: CloudUsage = CloudUsage {
     money: Money(0),
     tokens: 0,
 };

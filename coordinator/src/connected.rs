@@ -16,7 +16,7 @@ use pomona_decide::{Presence, ReportAge, presence};
 use pomona_link::Session;
 
 /// Longest silence of a live node: two reports, and some slack.
-const ALIVE: Duration = Duration::from_millis(2500);
+const LIVENESS_TIMEOUT: Duration = Duration::from_millis(2500);
 
 pub(crate) struct Hello {
     pub(crate) name: String,
@@ -37,11 +37,11 @@ pub(crate) struct Connected {
     pub(crate) in_flight: AtomicU32,
     /// Notified when another node needs its weights through this coordinator.
     pub(crate) give: tokio::sync::Notify,
-    soft: Mutex<Soft>,
+    soft: Mutex<SoftState>,
 }
 
 #[derive(Debug, Clone, Default)]
-struct Soft {
+struct SoftState {
     stored: Vec<ModelRecord>,
     report: Option<(Instant, Arc<NodeReport>)>,
     /// Start of the present pause of its batch work.
@@ -73,9 +73,9 @@ impl Connected {
             since: Instant::now(),
             in_flight: AtomicU32::new(0),
             give: tokio::sync::Notify::new(),
-            soft: Mutex::new(Soft {
+            soft: Mutex::new(SoftState {
                 stored: bounded(hello.models),
-                ..Soft::default()
+                ..SoftState::default()
             }),
         }
     }
@@ -221,7 +221,7 @@ impl Connected {
 
     /// Whether its last report is so recent that it is certainly connected.
     pub(crate) fn is_alive(&self) -> bool {
-        self.session.is_open() && self.heard_ago() < ALIVE
+        self.session.is_open() && self.heard_ago() < LIVENESS_TIMEOUT
     }
 
     /// Age of its last report, or of the session while there is none.
@@ -229,7 +229,7 @@ impl Connected {
         self.report().map_or(self.since.elapsed(), |(age, _)| age)
     }
 
-    fn soft(&self) -> MutexGuard<'_, Soft> {
+    fn soft(&self) -> MutexGuard<'_, SoftState> {
         self.soft.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -18,11 +18,11 @@ use crate::sent_state::SentState;
 use crate::sessions::{Sessions, refusal};
 
 /// Time limit for a node's hello.
-const HELLO: Duration = Duration::from_secs(5);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest time for which a renewal may delay a node's other messages. The node asks again.
-const RENEWAL: Duration = Duration::from_millis(500);
+const RENEWAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval at which nodes' certificates are checked.
-const LOOK: Duration = Duration::from_secs(60);
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Serves a node until its session ends.
 pub(crate) async fn serve(session: Session, backend: &Arc<CoordinatorBackend>, authority: &Authority) {
@@ -30,7 +30,7 @@ pub(crate) async fn serve(session: Session, backend: &Arc<CoordinatorBackend>, a
         return;
     };
     // A node that only measures the line sends no hello.
-    let hello = match tokio::time::timeout(HELLO, greeted(&session)).await {
+    let hello = match tokio::time::timeout(HELLO_TIMEOUT, accept_hello(&session)).await {
         Ok(Ok(hello)) => hello,
         Ok(Err(error)) => return tracing::debug!(node = %id, %error, "no hello"),
         Err(_) => return session.close("no hello"),
@@ -39,7 +39,7 @@ pub(crate) async fn serve(session: Session, backend: &Arc<CoordinatorBackend>, a
         // Runs beside the conversation, so that a revoked node cannot stay by reading nothing.
         biased;
         why = refusal(&backend.replica, id, session.peer().key) => Err(LinkError::Refused(why.to_owned())),
-        outcome = converse(id, session.clone(), hello, backend, authority) => outcome,
+        outcome = exchange_messages(id, session.clone(), hello, backend, authority) => outcome,
     };
     // Running answers still hold handles of the session, so it has to be closed.
     match &outcome {
@@ -52,7 +52,7 @@ pub(crate) async fn serve(session: Session, backend: &Arc<CoordinatorBackend>, a
     }
 }
 
-async fn converse(
+async fn exchange_messages(
     id: NodeId,
     session: Session,
     (hello, mut send, mut receive): (Hello, FrameSender, FrameReceiver),
@@ -75,34 +75,34 @@ async fn converse(
     }
     tracing::info!(node = %id, name = connected.name, "node connected");
     let mut sent = SentState::default();
-    let asked = Arc::new(Requests::new(id, backend.clone()));
+    let handler = Arc::new(Requests::new(id, backend.clone()));
     let mut requests = JoinSet::new();
     if replica.known().late.contains(&id) {
         requests.spawn(trust_again(replica.clone(), id));
     }
     let mut renewed: Option<Instant> = None;
-    let mut looks = tokio::time::interval(LOOK);
+    let mut checks = tokio::time::interval(CERTIFICATE_CHECK_INTERVAL);
     loop {
         let seen = state.borrow_and_update().clone();
-        let mut news = sent.news(&seen, id, replica.number());
+        let mut updates = sent.updates(&seen, id, replica.number());
         let report = connected
             .report()
             .filter(|_| !seen.has_removed_coordinator(replica.number()));
-        news.extend(report.and_then(|(_, report)| sent.comfort(&seen, id, &report.machine.chip)));
-        let wishes = sent.wishes(&seen, id, &connected, &backend.sessions);
-        for message in news.into_iter().chain(wishes) {
+        updates.extend(report.and_then(|(_, report)| sent.comfort(&seen, id, &report.machine.chip)));
+        let fetch_orders = sent.fetch_orders(&seen, id, &connected, &backend.sessions);
+        for message in updates.into_iter().chain(fetch_orders) {
             send.send(&message.known_to(session.version())).await?;
         }
         tokio::select! {
             // In a loop of its own: streams change nothing that the node has to be sent.
-            ended = serve_streams(&session, &asked, &mut requests) => return Err(ended),
+            ended = serve_streams(&session, &handler, &mut requests) => return Err(ended),
             message = receive.next::<NodeMessage>() => match message? {
                 Some(NodeMessage::Renew { public_key }) => {
                     if join::print_of(&public_key) != key {
                         return Err(LinkError::Refused("a certificate is renewed for the same key".into()));
                     }
                     // Without a majority it is unknown whether the node was revoked.
-                    let current = tokio::time::timeout(RENEWAL, replica.read()).await;
+                    let current = tokio::time::timeout(RENEWAL_TIMEOUT, replica.read()).await;
                     match current {
                         Ok(Ok(state)) if state.refuses(id, key).is_none() => {
                             let certificate = authority.certify_node(id, &public_key)?;
@@ -112,12 +112,12 @@ async fn converse(
                         _ => tracing::warn!(node = %id, "certificate not renewed: no majority, or shut out"),
                     }
                 }
-                Some(NodeMessage::Evicted) => shut_out_evicted(replica, id).await,
+                Some(NodeMessage::Evicted) => revoke_evicted(replica, id).await,
                 Some(message) => on_message(&backend.sessions, id, &connected, message),
                 None => return Ok(()),
             },
             // Without a majority, a node is served for no longer than its certificate is valid.
-            _ = looks.tick() => {
+            _ = checks.tick() => {
                 sent.repeat_relief();
                 let is_fresh = renewed.is_some_and(|at| at.elapsed() < CERTIFICATE_LIFE);
                 if !is_fresh && !authority.vouches_for(&session) {
@@ -138,7 +138,7 @@ fn on_message(sessions: &Sessions, id: NodeId, connected: &Connected, message: N
             connected.set_stored(models);
             sessions.changed.notify_one();
         }
-        // Handled in `converse`.
+        // Handled in `exchange_messages`.
         NodeMessage::Renew { .. } | NodeMessage::Evicted => {}
         NodeMessage::Woke { slept_ms } => {
             tracing::info!(node = %id, name = connected.name, seconds = slept_ms / 1000, "node woke");
@@ -167,9 +167,9 @@ fn on_message(sessions: &Sessions, id: NodeId, connected: &Connected, message: N
 }
 
 /// Accepts a node's control stream and its hello.
-async fn greeted(session: &Session) -> Result<(Hello, FrameSender, FrameReceiver), LinkError> {
+async fn accept_hello(session: &Session) -> Result<(Hello, FrameSender, FrameReceiver), LinkError> {
     let (send, mut receive) = session.accept().await?;
-    match receive.expect(HELLO).await? {
+    match receive.expect(HELLO_TIMEOUT).await? {
         NodeMessage::Hello {
             name,
             version,
@@ -189,7 +189,7 @@ async fn greeted(session: &Session) -> Result<(Hello, FrameSender, FrameReceiver
 }
 
 /// Revokes a node that reports that it has destroyed its data, if it was told to do so.
-async fn shut_out_evicted(replica: &Replica, node: NodeId) {
+async fn revoke_evicted(replica: &Replica, node: NodeId) {
     let lease = replica.known().leases.of_nodes.get(&node).copied();
     if !lease.is_some_and(|lease| lease.evicting) {
         return;
@@ -204,12 +204,12 @@ async fn shut_out_evicted(replica: &Replica, node: NodeId) {
 }
 
 /// Serves the streams that a node opens until its session ends. Cancel-safe.
-async fn serve_streams(session: &Session, asked: &Arc<Requests>, requests: &mut JoinSet<()>) -> LinkError {
+async fn serve_streams(session: &Session, handler: &Arc<Requests>, requests: &mut JoinSet<()>) -> LinkError {
     loop {
         tokio::select! {
             stream = session.accept() => match stream {
                 Ok((send, receive)) => {
-                    requests.spawn(asked.clone().serve(send, receive));
+                    requests.spawn(handler.clone().serve(send, receive));
                 }
                 Err(error) => return error,
             },

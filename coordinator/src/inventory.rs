@@ -55,7 +55,7 @@ impl Usage {
         state: &ClusterState,
         now_s: u64,
     ) -> Option<(Vec<ModelName>, u64)> {
-        self.look(sessions, now_s);
+        self.observe(sessions, now_s);
         self.used_s
             .retain(|name, used_s| state.placement.used_s(name) < *used_s);
         let due = |(name, _): &(&ModelName, &u64)| is_stale(state, name, now_s);
@@ -65,7 +65,7 @@ impl Usage {
         Some((due.into_iter().map(|(name, _)| name.clone()).collect(), at_s))
     }
 
-    fn look(&mut self, sessions: &Sessions, now_s: u64) {
+    fn observe(&mut self, sessions: &Sessions, now_s: u64) {
         let mut tokens = BTreeMap::new();
         for (id, connected) in sessions.all() {
             let Some((_, report)) = connected.report() else {

@@ -10,12 +10,12 @@ use pomona_raft::Replica;
 use tokio_util::sync::CancellationToken;
 
 /// Interval at which usage is reported. Limits can be exceeded by what other endpoints admit meanwhile.
-const TELLS: Duration = Duration::from_secs(1);
+const USAGE_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time limit for a report: a write takes as long as an election at most.
-const TELLS_WITHIN: Duration = Duration::from_secs(10);
+const USAGE_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for the last report of a coordinator that stops.
-const LAST_WORD: Duration = Duration::from_secs(1);
+const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Updates the endpoint's keys from the replicated state until `stop` is cancelled.
 pub(crate) async fn follow(replica: Replica, access: Access, stop: CancellationToken) {
@@ -47,9 +47,9 @@ pub(crate) fn learn(access: &Access, state: &ClusterState, entry: EntryId) {
 }
 
 /// Reports the keys' usage here to the cluster until `stop` is cancelled. Failed reports are repeated.
-pub(crate) async fn tell(replica: Replica, access: Access, stop: CancellationToken) {
+pub(crate) async fn report_usage(replica: Replica, access: Access, stop: CancellationToken) {
     let entry = EntryId::Coordinator(replica.number());
-    let mut ticks = tokio::time::interval(TELLS);
+    let mut ticks = tokio::time::interval(USAGE_REPORT_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         let is_last = tokio::select! {
@@ -60,7 +60,16 @@ pub(crate) async fn tell(replica: Replica, access: Access, stop: CancellationTok
             let charges = vec![(entry, batch)];
             let now_s = wall_s();
             let written = replica.write(Command::ChargeKeys { charges, now_s });
-            match tokio::time::timeout(if is_last { LAST_WORD } else { TELLS_WITHIN }, written).await {
+            match tokio::time::timeout(
+                if is_last {
+                    FINAL_REPORT_TIMEOUT
+                } else {
+                    USAGE_REPORT_TIMEOUT
+                },
+                written,
+            )
+            .await
+            {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => tracing::debug!(%error, "what keys took here is not counted yet"),
                 Err(_) => tracing::debug!("what keys took here is not counted in time"),

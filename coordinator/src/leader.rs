@@ -16,9 +16,9 @@ use crate::inventory::{Usage, inventory, signals};
 use crate::sessions::Sessions;
 
 /// Interval between rounds. A change starts one at once.
-const PERIOD: Duration = Duration::from_millis(500);
+const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between warnings that a coordinator cannot read commands of gates or ladder.
-const WARNS: Duration = Duration::from_secs(30);
+const VERSION_WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs until `stop` is cancelled. On a follower it only waits.
 pub(crate) async fn run(
@@ -27,11 +27,11 @@ pub(crate) async fn run(
     choices: Choices,
     stop: CancellationToken,
 ) {
-    let mut leading = Leading::new(choices);
-    let mut said = false;
+    let mut leading = LeaderState::new(choices);
+    let mut has_logged_stop = false;
     loop {
         if let Some(why) = replica.stopped() {
-            if !std::mem::replace(&mut said, true) {
+            if !std::mem::replace(&mut has_logged_stop, true) {
                 tracing::error!(
                     why,
                     "this coordinator has stopped writing: look at its disk, and start it again"
@@ -42,11 +42,11 @@ pub(crate) async fn run(
                 tracing::warn!(%error, "leader's round failed");
             }
         } else {
-            leading = Leading::new(choices);
+            leading = LeaderState::new(choices);
         }
         tokio::select! {
             () = sessions.changed.notified() => {}
-            () = tokio::time::sleep(PERIOD) => {}
+            () = tokio::time::sleep(ROUND_INTERVAL) => {}
             () = stop.cancelled() => return,
         }
     }
@@ -54,7 +54,7 @@ pub(crate) async fn run(
 
 /// State that lasts while this coordinator leads.
 #[derive(Default)]
-struct Leading {
+struct LeaderState {
     usage: Usage,
     patience: Patience,
     gates: GateWatch,
@@ -63,7 +63,7 @@ struct Leading {
     warned_at: Option<Duration>,
 }
 
-impl Leading {
+impl LeaderState {
     fn new(choices: Choices) -> Self {
         Self {
             gates: GateWatch::new(choices),
@@ -75,13 +75,16 @@ impl Leading {
     async fn take(&mut self, replica: &Replica, steps: Vec<Command>, now: Duration) -> Result<(), RaftError> {
         for step in steps {
             if let Some(why) = replica.too_new(&step) {
-                if self.warned_at.is_none_or(|at| now.saturating_sub(at) >= WARNS) {
+                if self
+                    .warned_at
+                    .is_none_or(|at| now.saturating_sub(at) >= VERSION_WARNING_INTERVAL)
+                {
                     tracing::warn!(why, "a step of gates or the offload ladder waits");
                     self.warned_at = Some(now);
                 }
                 continue;
             }
-            say(&step);
+            log_step(&step);
             // The next round handles a refusal, such as for a node that is gone.
             commit(replica, step).await?;
         }
@@ -89,7 +92,7 @@ impl Leading {
     }
 }
 
-async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut Leading) -> Result<(), RaftError> {
+async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState) -> Result<(), RaftError> {
     let now_s = wall_s();
     let nodes = sessions.all();
     for (id, connected) in &nodes {
@@ -188,7 +191,7 @@ async fn charge(replica: &Replica, sessions: &Sessions, now_s: u64) -> Result<()
 async fn relieve(
     replica: &Replica,
     sessions: &Sessions,
-    leading: &mut Leading,
+    leading: &mut LeaderState,
     now_s: u64,
 ) -> Result<(), RaftError> {
     let now = pomona_clocks::read().awake;
@@ -206,8 +209,9 @@ async fn relieve(
 /// Engine kills by model, of nodes that report more than are counted.
 fn new_kills(state: &ClusterState, sessions: &Sessions, now_s: u64) -> Vec<Command> {
     let nodes = sessions.all().into_iter();
-    let told = nodes.filter_map(|(node, connected)| Some((node, connected.instance, connected.signs()?)));
-    told.filter(|(node, instance, signs)| !are_counted(state, *node, *instance, &signs.kills))
+    let reported = nodes.filter_map(|(node, connected)| Some((node, connected.instance, connected.signs()?)));
+    reported
+        .filter(|(node, instance, signs)| !are_counted(state, *node, *instance, &signs.kills))
         .map(|(node, instance, signs)| Command::CountKills {
             node,
             instance,
@@ -217,7 +221,7 @@ fn new_kills(state: &ClusterState, sessions: &Sessions, now_s: u64) -> Vec<Comma
         .collect()
 }
 
-fn say(step: &Command) {
+fn log_step(step: &Command) {
     match step {
         Command::Relieve { node, seen, relieved } => {
             let to = relieved.relief.rung;

@@ -4,6 +4,7 @@
 
 mod address;
 mod admin;
+mod admin_proxy;
 mod admission;
 mod audit;
 mod authority;
@@ -18,7 +19,6 @@ mod inventory;
 mod joining;
 mod keys;
 mod leader;
-mod look;
 mod members;
 mod peers;
 mod raft_link;
@@ -65,9 +65,9 @@ use sessions::Sessions;
 use weights::WeightsRelay;
 
 /// Time limit for the election in a cluster of one, which takes one election timeout.
-const ELECTION: Duration = Duration::from_secs(10);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between warnings that a restored coordinator still waits for the others.
-const WAITS: Duration = Duration::from_secs(60);
+const RESTORE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 pub use authority::{authority_folder, open_authority};
 pub use error::CoordinatorError;
@@ -119,7 +119,7 @@ async fn recall(replica: Replica, stop: CancellationToken) {
     );
     let waits = async {
         loop {
-            tokio::time::sleep(WAITS).await;
+            tokio::time::sleep(RESTORE_WARNING_INTERVAL).await;
             tracing::warn!(
                 "still waiting for the other coordinators; when they are lost for good, `pomona coordinator recover` goes on without them"
             );
@@ -137,7 +137,7 @@ async fn recall(replica: Replica, stop: CancellationToken) {
 
 /// Waits until a single coordinator leads, and founds its cluster.
 async fn lead_alone(replica: &Replica, authority: &Authority) -> Result<(), CoordinatorError> {
-    if !replica.wait_for_leader(ELECTION).await {
+    if !replica.wait_for_leader(ELECTION_TIMEOUT).await {
         return Err(RaftError::Stopped("no leader was elected".into()).into());
     }
     replica.write(Command::Found(authority.cluster())).await?;
@@ -216,7 +216,7 @@ impl Coordinator {
         let access = access.with_origins(&config.origins);
         keys::learn(&access, &replica.known(), EntryId::Coordinator(replica.number()));
         tasks.spawn(keys::follow(replica.clone(), access.clone(), stop.clone()));
-        tasks.spawn(keys::tell(replica.clone(), access.clone(), stop.clone()));
+        tasks.spawn(keys::report_usage(replica.clone(), access.clone(), stop.clone()));
         let usage = config.state.join("coordinator/usage");
         let usage = UsageLog::start(&usage).map_err(state_error(&usage))?;
         let clouds = Arc::new(Clouds::open(&config.clouds, replica.clone()));

@@ -12,11 +12,11 @@ use crate::address::reachable;
 use crate::peers::Peers;
 
 /// Interval between checks without a change of state: learners catch up, addresses change.
-const PERIOD: Duration = Duration::from_millis(500);
+const MEMBER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Back-off after the cluster has refused this coordinator.
-const REFUSED: Duration = Duration::from_secs(10);
+const REFUSAL_BACKOFF: Duration = Duration::from_secs(10);
 /// Time limit for committing a change of members, before it is retried.
-const CHANGE: Duration = Duration::from_secs(5);
+const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a coordinator says of itself.
 #[derive(Debug, Clone)]
@@ -35,7 +35,7 @@ pub(crate) async fn follow_records(replica: Replica, stop: CancellationToken) {
             let records = state.borrow_and_update().coordinators.clone();
             if let Some((change, why)) = next_member_change(&records, &replica.members()) {
                 tracing::info!(?change, why, "coordinators change");
-                match tokio::time::timeout(CHANGE, replica.change_members(change)).await {
+                match tokio::time::timeout(MEMBER_CHANGE_TIMEOUT, replica.change_members(change)).await {
                     Ok(Ok(())) => continue,
                     Ok(Err(error)) => tracing::info!(%error, "change of coordinators waits"),
                     Err(_) => tracing::warn!("change of coordinators is not committed yet"),
@@ -43,7 +43,7 @@ pub(crate) async fn follow_records(replica: Replica, stop: CancellationToken) {
             }
         }
         tokio::select! {
-            () = tokio::time::sleep(PERIOD) => {}
+            () = tokio::time::sleep(MEMBER_CHECK_INTERVAL) => {}
             changed = state.changed() => if changed.is_err() { return },
             () = stop.cancelled() => return,
         }
@@ -56,9 +56,9 @@ pub(crate) async fn announce(replica: Replica, own: Announcement, peers: Peers, 
         let wait = match announce_once(&replica, &own, &peers).await {
             Some(why) => {
                 tracing::warn!(why, "this coordinator is not welcome");
-                REFUSED
+                REFUSAL_BACKOFF
             }
-            None => PERIOD,
+            None => MEMBER_CHECK_INTERVAL,
         };
         tokio::select! {
             () = tokio::time::sleep(wait) => {}

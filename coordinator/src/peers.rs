@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::raft_link;
 
 /// Interval at which sessions are checked for removed coordinators: a removal takes two commits.
-const LOOK: Duration = Duration::from_millis(500);
+const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// See the module's documentation. Clones share the sessions.
 #[derive(Clone)]
@@ -25,12 +25,12 @@ struct Inner {
     number: u64,
     endpoint: Arc<Endpoint>,
     began: Instant,
-    book: Mutex<Book>,
-    news: Notify,
+    table: Mutex<PeerTable>,
+    wake_dialer: Notify,
 }
 
 #[derive(Default)]
-struct Book {
+struct PeerTable {
     contacts: Contacts,
     sessions: BTreeMap<u64, Vec<Session>>,
     /// Last known version of each coordinator, kept while it is disconnected.
@@ -40,19 +40,19 @@ struct Book {
 impl Peers {
     /// `known` are addresses at which other coordinators may be.
     pub(crate) fn new(number: u64, endpoint: Arc<Endpoint>, known: &[SocketAddr]) -> Self {
-        let mut book = Book::default();
+        let mut table = PeerTable::default();
         // Prevents a session with itself.
-        book.contacts.began(number);
+        table.contacts.began(number);
         for address in known {
             let source = Source::Configured;
-            book.contacts.learn(*address, source, None, Duration::ZERO);
+            table.contacts.learn(*address, source, None, Duration::ZERO);
         }
         Self(Arc::new(Inner {
             number,
             endpoint,
             began: Instant::now(),
-            book: Mutex::new(book),
-            news: Notify::new(),
+            table: Mutex::new(table),
+            wake_dialer: Notify::new(),
         }))
     }
 
@@ -62,8 +62,9 @@ impl Peers {
 
     /// Ends all sessions; they are dialled anew.
     pub(crate) fn close_all(&self, why: &str) {
-        let book = self.book();
-        book.sessions
+        let table = self.table();
+        table
+            .sessions
             .values()
             .flatten()
             .for_each(|session| session.close(why));
@@ -73,14 +74,14 @@ impl Peers {
     pub(crate) fn hint(&self, number: u64, address: SocketAddr) {
         let now = self.now();
         let hint = Source::Hint;
-        self.book().contacts.learn(address, hint, Some(number), now);
-        self.0.news.notify_one();
+        self.table().contacts.learn(address, hint, Some(number), now);
+        self.0.wake_dialer.notify_one();
     }
 
     /// Address of the connected coordinator with the lowest number, as reached from here.
     pub(crate) fn some_peer(&self) -> Option<IpAddr> {
-        let book = self.book();
-        let session = book.sessions.values().flatten().next()?;
+        let table = self.table();
+        let session = table.sessions.values().flatten().next()?;
         Some(session.remote_address().ip())
     }
 
@@ -92,19 +93,19 @@ impl Peers {
             let addresses = state.borrow_and_update().coordinator_addresses();
             let now = self.now();
             let due: Vec<SocketAddr> = {
-                let mut book = self.book();
-                book.contacts.learn_cluster(&addresses, now);
-                std::iter::from_fn(|| book.contacts.next_dial(now)).collect()
+                let mut table = self.table();
+                table.contacts.learn_cluster(&addresses, now);
+                std::iter::from_fn(|| table.contacts.next_dial(now)).collect()
             };
             for address in due {
                 let (this, replica) = (self.clone(), replica.clone());
                 dials.spawn(async move { this.dial(address, &replica).await });
             }
-            let next = self.book().contacts.poll_timeout();
+            let next = self.table().contacts.poll_timeout();
             let wait = next.map_or(Duration::from_secs(3600), |at| at.saturating_sub(self.now()));
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
-                () = self.0.news.notified() => {}
+                () = self.0.wake_dialer.notified() => {}
                 changed = state.changed() => if changed.is_err() { return },
                 _ = dials.join_next(), if !dials.is_empty() => {}
                 () = stop.cancelled() => return,
@@ -122,8 +123,8 @@ impl Peers {
             }
         };
         let now = self.now();
-        self.book().contacts.dialled(address, answered, now);
-        self.0.news.notify_one();
+        self.table().contacts.dialled(address, answered, now);
+        self.0.wake_dialer.notify_one();
         if let Ok(session) = dialled {
             self.serve(session, replica).await;
         }
@@ -145,10 +146,10 @@ impl Peers {
             return;
         }
         let first = {
-            let mut book = self.book();
-            book.sessions.entry(peer).or_default().push(session.clone());
-            book.versions.insert(peer, session.version());
-            book.contacts.began(peer)
+            let mut table = self.table();
+            table.sessions.entry(peer).or_default().push(session.clone());
+            table.versions.insert(peer, session.version());
+            table.contacts.began(peer)
         };
         if first {
             tracing::info!(peer, address = %session.remote_address(), "coordinator connected");
@@ -160,26 +161,26 @@ impl Peers {
             }
         }
         let last = {
-            let mut book = self.book();
-            book.contacts.ended(peer);
-            let sessions = book.sessions.entry(peer).or_default();
+            let mut table = self.table();
+            table.contacts.ended(peer);
+            let sessions = table.sessions.entry(peer).or_default();
             sessions.retain(|other| other.stable_id() != session.stable_id());
             let last = sessions.is_empty();
             if last {
-                book.sessions.remove(&peer);
+                table.sessions.remove(&peer);
             }
             last
         };
         if last {
             tracing::info!(peer, "coordinator lost");
         }
-        self.0.news.notify_one();
+        self.0.wake_dialer.notify_one();
     }
 
     /// The newest session with a coordinator.
     fn session(&self, peer: u64) -> Option<Session> {
-        let book = self.book();
-        let mut sessions = book.sessions.get(&peer).into_iter().flatten().rev();
+        let table = self.table();
+        let mut sessions = table.sessions.get(&peer).into_iter().flatten().rev();
         sessions.find(|session| session.is_open()).cloned()
     }
 
@@ -187,18 +188,18 @@ impl Peers {
         self.0.began.elapsed()
     }
 
-    fn book(&self) -> MutexGuard<'_, Book> {
-        self.0.book.lock().unwrap_or_else(PoisonError::into_inner)
+    fn table(&self) -> MutexGuard<'_, PeerTable> {
+        self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Transport for Peers {
     fn peers(&self) -> Vec<u64> {
-        self.book().sessions.keys().copied().collect()
+        self.table().sessions.keys().copied().collect()
     }
 
     fn version(&self, peer: u64) -> Option<u16> {
-        self.book().versions.get(&peer).copied()
+        self.table().versions.get(&peer).copied()
     }
 
     async fn call(&self, peer: u64, kind: RpcKind, body: Vec<u8>) -> Result<Vec<u8>, CallError> {
@@ -217,6 +218,6 @@ fn is_removed(replica: &Replica, peer: u64) -> bool {
 
 async fn removed(replica: &Replica, peer: u64) {
     while !is_removed(replica, peer) {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;
     }
 }

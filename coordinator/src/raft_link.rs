@@ -10,9 +10,9 @@ use pomona_raft::{Replica, RpcKind};
 use tokio::task::JoinSet;
 
 /// Time limit for a call, snapshots included.
-const CALL: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest message: a chunk of a snapshot, or a batch of log entries.
-const MESSAGE: usize = limits::RAFT_SNAPSHOT_BYTES;
+const MAX_MESSAGE_BYTES: usize = limits::RAFT_SNAPSHOT_BYTES;
 
 /// Calls the coordinator at the other end.
 pub(crate) async fn call(session: &Session, kind: RpcKind, body: &[u8]) -> Result<Vec<u8>, LinkError> {
@@ -21,11 +21,11 @@ pub(crate) async fn call(session: &Session, kind: RpcKind, body: &[u8]) -> Resul
         send.send_bytes(&[code(kind)]).await?;
         send.send_bytes(body).await?;
         send.finish();
-        receive.rest(MESSAGE).await
+        receive.rest(MAX_MESSAGE_BYTES).await
     };
-    tokio::time::timeout(CALL, exchange)
+    tokio::time::timeout(CALL_TIMEOUT, exchange)
         .await
-        .map_err(|_| LinkError::Deadline(CALL))?
+        .map_err(|_| LinkError::Deadline(CALL_TIMEOUT))?
 }
 
 /// Answers the calls of another coordinator until its session ends.
@@ -54,9 +54,9 @@ async fn answer(
     mut receive: FrameReceiver,
     replica: Replica,
 ) -> Result<(), LinkError> {
-    let message = tokio::time::timeout(CALL, receive.rest(MESSAGE))
+    let message = tokio::time::timeout(CALL_TIMEOUT, receive.rest(MAX_MESSAGE_BYTES))
         .await
-        .map_err(|_| LinkError::Deadline(CALL))??;
+        .map_err(|_| LinkError::Deadline(CALL_TIMEOUT))??;
     let bad = || LinkError::Closed("not a raft message".into());
     let (first, body) = message.split_first().ok_or_else(bad)?;
     let kind = [

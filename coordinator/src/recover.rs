@@ -4,7 +4,7 @@ use pomona_cluster_config::Config;
 use pomona_decide::{Audited, Command};
 use pomona_link::coordinator_credentials;
 
-use crate::admin::audit::deed;
+use crate::admin::audit::record_of;
 use crate::authority::{FOUNDER, authority_folder};
 use crate::error::CoordinatorError;
 
@@ -20,7 +20,7 @@ pub fn recover(config: &Config, by: &str) -> Result<Vec<u64>, CoordinatorError> 
         lost.extend(others.copied());
         let remove = |other: &u64| {
             let command = Command::RemoveCoordinator(*other);
-            let deed = deed(state, &command, by);
+            let deed = record_of(state, &command, by);
             Command::Audited(Box::new(Audited { deed, command }))
         };
         lost.iter().map(remove).collect()

@@ -11,15 +11,15 @@ use pomona_common::{Class, Failure, Generation, NodeId, Sampling, TextPrompt, Te
 use pomona_link::{FrameReceiver, FrameSender, LinkError};
 use tokio::sync::Semaphore;
 
+use crate::admin_proxy::forward;
 use crate::backend::CoordinatorBackend;
-use crate::look::look;
 
 /// Time limit for the request after a node has opened a stream.
-const REQUEST: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Concurrent answers per node and class: as many as the node's own queue would take.
-const ANSWERS: usize = limits::QUEUE.capacity;
+const MAX_ANSWERS: usize = limits::QUEUE.capacity;
 /// Tokenizers that one node fetches at once: they are megabytes, and the node keeps them.
-const TEXTS: usize = 2;
+const MAX_TOKENIZER_FETCHES: usize = 2;
 
 /// Class with the limits that apply to a node's request.
 fn class_of(request: &StreamRequest) -> Class {
@@ -48,14 +48,14 @@ impl Requests {
         Self {
             node,
             backend,
-            answers: Class::ALL.map(|_| Semaphore::new(ANSWERS)),
-            texts: Semaphore::new(TEXTS),
+            answers: Class::ALL.map(|_| Semaphore::new(MAX_ANSWERS)),
+            texts: Semaphore::new(MAX_TOKENIZER_FETCHES),
         }
     }
 
     /// Serves one stream that the node opened, for no longer than a request of its class may take.
     pub(crate) async fn serve(self: Arc<Self>, send: FrameSender, mut receive: FrameReceiver) {
-        let request = match receive.expect::<StreamRequest>(REQUEST).await {
+        let request = match receive.expect::<StreamRequest>(REQUEST_TIMEOUT).await {
             Ok(request) => request.whole(),
             Err(error) => return tracing::debug!(%error, "a node opened a stream and asked for nothing"),
         };
@@ -83,7 +83,7 @@ impl Requests {
                 let answer = match self.check(&generation) {
                     Err(failure) => Err(failure),
                     Ok(()) if permit.is_err() => Err(Failure::Overloaded {
-                        detail: format!("this node's endpoint has {ANSWERS} requests elsewhere"),
+                        detail: format!("this node's endpoint has {MAX_ANSWERS} requests elsewhere"),
                         retry_after_s: 5,
                     }),
                     Ok(()) => tokio::select! {
@@ -99,7 +99,7 @@ impl Requests {
                 let answer = match self.check_text(&ask) {
                     Err(failure) => Err(failure),
                     Ok(()) if permit.is_err() => Err(Failure::NoCloud {
-                        detail: format!("this node's endpoint has {ANSWERS} requests elsewhere"),
+                        detail: format!("this node's endpoint has {MAX_ANSWERS} requests elsewhere"),
                         asked: false,
                     }),
                     Ok(()) => tokio::select! {
@@ -113,7 +113,7 @@ impl Requests {
             StreamRequest::Look(path) => {
                 let _permit = self.texts.acquire().await;
                 let state = self.backend.replica.known();
-                let (status, body) = look(&self.backend.admin, &state, self.node, &path).await;
+                let (status, body) = forward(&self.backend.admin, &state, self.node, &path).await;
                 let mut send = send;
                 send.send_bytes(&status.to_be_bytes()).await?;
                 send.send_bytes(&body).await?;

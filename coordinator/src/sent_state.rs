@@ -33,72 +33,73 @@ pub(crate) struct SentState {
     /// Sent in every session, like the lease.
     relief: Option<Relief>,
     comfort: Option<Option<Watts>>,
-    keys: keys::KeysTold,
+    keys: keys::SentKeys,
     /// Sources sent for each model, and whether it is relayed through here.
     sources: BTreeMap<ModelName, (Vec<SocketAddr>, bool)>,
 }
 
-/// Returns the current set, unless it is the version `told` that the node has.
-fn agreed<T: Versioned>(sets: &Sets<T>, told: &mut Option<u64>) -> Option<Box<T>> {
-    let set = sets.current().filter(|set| *told != Some(set.version()))?;
-    *told = Some(set.version());
+/// Returns the current set, unless it is the version `sent` that the node has.
+fn unsent_set<T: Versioned>(sets: &Sets<T>, sent: &mut Option<u64>) -> Option<Box<T>> {
+    let set = sets.current().filter(|set| *sent != Some(set.version()))?;
+    *sent = Some(set.version());
     Some(Box::new(set.clone()))
 }
 
 impl SentState {
     /// Messages with what has changed since the last call.
-    pub(crate) fn news(
+    pub(crate) fn updates(
         &mut self,
         state: &Arc<ClusterState>,
         node: NodeId,
         own_number: u64,
     ) -> Vec<CoordinatorMessage> {
         let applied = state.recent.index();
-        let mut news = Vec::new();
+        let mut updates = Vec::new();
         // A removed coordinator gets no updates: others know better.
         if !state.has_removed_coordinator(own_number) {
             let coordinators = state.coordinator_addresses();
             if coordinators != self.coordinators {
                 self.coordinators.clone_from(&coordinators);
-                news.push(CoordinatorMessage::Coordinators(coordinators));
+                updates.push(CoordinatorMessage::Coordinators(coordinators));
             }
             let known = self.catalogue.as_ref();
             if known.is_none_or(|known| !known.iter().eq(state.catalogue.values())) {
                 let models: Vec<ModelRecord> = state.catalogue.values().cloned().collect();
                 self.catalogue = Some(models.clone());
-                news.push(CoordinatorMessage::Catalogue { applied, models });
+                updates.push(CoordinatorMessage::Catalogue { applied, models });
             }
             let lease = state.leases.of_nodes.get(&node).copied();
             if self.lease != Some(lease) {
                 self.lease = Some(lease);
                 let ends_s = lease.map(|lease| lease.ends_s);
-                news.push(CoordinatorMessage::Lease { applied, ends_s });
+                updates.push(CoordinatorMessage::Lease { applied, ends_s });
                 if lease.is_some_and(|lease| lease.evicting) {
-                    news.push(CoordinatorMessage::Evict);
+                    updates.push(CoordinatorMessage::Evict);
                 }
             }
-            news.extend(agreed(&state.knobs, &mut self.knobs).map(CoordinatorMessage::Knobs));
-            news.extend(agreed(&state.fallbacks, &mut self.fallbacks).map(CoordinatorMessage::Fallbacks));
-            news.extend(agreed(&state.slos, &mut self.slos).map(CoordinatorMessage::Slos));
-            news.extend(agreed(&state.aliases, &mut self.aliases).map(CoordinatorMessage::Aliases));
+            updates.extend(unsent_set(&state.knobs, &mut self.knobs).map(CoordinatorMessage::Knobs));
+            updates
+                .extend(unsent_set(&state.fallbacks, &mut self.fallbacks).map(CoordinatorMessage::Fallbacks));
+            updates.extend(unsent_set(&state.slos, &mut self.slos).map(CoordinatorMessage::Slos));
+            updates.extend(unsent_set(&state.aliases, &mut self.aliases).map(CoordinatorMessage::Aliases));
             let relief = state.relief(node);
             if self.relief != Some(relief) {
                 self.relief = Some(relief);
-                news.push(CoordinatorMessage::Relief { applied, relief });
+                updates.push(CoordinatorMessage::Relief { applied, relief });
             }
-            news.extend(self.keys.news(state, node, applied));
+            updates.extend(self.keys.updates(state, node, applied));
         }
         if !self.members.iter().eq(state.nodes.keys()) {
             self.members = state.nodes.keys().copied().collect();
-            news.push(CoordinatorMessage::Members(self.members.clone()));
+            updates.push(CoordinatorMessage::Members(self.members.clone()));
         }
         if let Some(target) = state.plan.nodes.get(&node)
             && self.generation != Some(target.generation)
         {
             self.generation = Some(target.generation);
-            news.push(CoordinatorMessage::Target(target.clone()));
+            updates.push(CoordinatorMessage::Target(target.clone()));
         }
-        news
+        updates
     }
 
     /// Watts limit of a machine with this chip, if it has changed since the last call.
@@ -109,10 +110,10 @@ impl SentState {
         chip: &str,
     ) -> Option<CoordinatorMessage> {
         let watts = state.comfort(node, chip);
-        let is_news = self.comfort != Some(watts);
+        let has_changed = self.comfort != Some(watts);
         self.comfort = Some(watts);
         let applied = state.recent.index();
-        is_news.then_some(CoordinatorMessage::Comfort { applied, watts })
+        has_changed.then_some(CoordinatorMessage::Comfort { applied, watts })
     }
 
     /// Has relief and comfort sent again: another coordinator may have sent other values meanwhile, and be gone.
@@ -122,7 +123,7 @@ impl SentState {
     }
 
     /// Orders to fetch planned models that the node does not store, if their sources have changed.
-    pub(crate) fn wishes(
+    pub(crate) fn fetch_orders(
         &mut self,
         state: &ClusterState,
         node: NodeId,
@@ -136,24 +137,24 @@ impl SentState {
             .filter(|name| stored.iter().all(|own| own.name != **name))
             .filter_map(|name| state.catalogue.get(name))
             .collect();
-        let mut wishes = Vec::new();
+        let mut fetch_orders = Vec::new();
         self.sources.retain(|name, _| {
             let is_missing = missing.iter().any(|record| record.name == *name);
             let record = state.catalogue.get(name).filter(|_| !is_missing);
             // It is stored by now, or no longer planned.
-            wishes.extend(record.map(|record| CoordinatorMessage::Fetch {
+            fetch_orders.extend(record.map(|record| CoordinatorMessage::Fetch {
                 record: record.clone(),
                 sources: Vec::new(),
             }));
             is_missing
         });
-        let asker = connected.session.remote_address();
+        let requester = connected.session.remote_address();
         for record in missing {
             let mut holders = sessions.all();
             holders.retain(|id, other| *id != node && other.stores(record));
             let sources: Vec<SocketAddr> = holders
                 .values()
-                .filter_map(|other| other.gives_at(asker))
+                .filter_map(|other| other.gives_at(requester))
                 .collect();
             let through = connected.relays() && holders.values().any(|other| other.gives_through());
             let has = (sources, through);
@@ -163,13 +164,13 @@ impl SentState {
             }
             if !has.0.is_empty() {
                 let (record, sources) = (record.clone(), has.0.clone());
-                wishes.push(CoordinatorMessage::Fetch { record, sources });
+                fetch_orders.push(CoordinatorMessage::Fetch { record, sources });
             }
             if through {
-                wishes.push(CoordinatorMessage::Through(record.clone()));
+                fetch_orders.push(CoordinatorMessage::Through(record.clone()));
             }
             self.sources.insert(record.name.clone(), has);
         }
-        wishes
+        fetch_orders
     }
 }

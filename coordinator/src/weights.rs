@@ -18,20 +18,20 @@ use crate::connected::Connected;
 use crate::sessions::{Sessions, refusal};
 
 /// Chunks relayed at once for all nodes: at most 64 MiB in flight.
-const STREAMS: usize = 16;
+const MAX_RELAYED_CHUNKS: usize = 16;
 /// Open streams of one node, queued ones included.
-const WAITING: usize = 64;
+const MAX_STREAMS_PER_NODE: usize = 64;
 /// Time limit for a node's request.
-const REQUEST: Duration = Duration::from_secs(5);
-/// Time that a source has to dial before it is asked again, `ASKED` times in all.
-const COMING: Duration = Duration::from_secs(1);
-const ASKED: usize = 8;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that a source has to dial before it is asked again, `SOURCE_DIAL_ATTEMPTS` times in all.
+const SOURCE_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
+const SOURCE_DIAL_ATTEMPTS: usize = 8;
 /// Longest time without progress. A first manifest takes as long as reading the model.
-const PATIENCE: Duration = Duration::from_secs(300);
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time without requests after which a session is closed.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest life of a session. A node that still needs one dials again, with a current certificate.
-const LONGEST: Duration = Duration::from_secs(3600);
+const MAX_SESSION_AGE: Duration = Duration::from_secs(3600);
 
 pub(crate) struct WeightsRelay {
     sessions: Arc<Sessions>,
@@ -53,7 +53,7 @@ struct Open {
 
 impl Open {
     fn is_idle(&self) -> bool {
-        Arc::strong_count(&self.in_use) == 1 && self.used.elapsed() >= IDLE
+        Arc::strong_count(&self.in_use) == 1 && self.used.elapsed() >= IDLE_TIMEOUT
     }
 }
 
@@ -67,7 +67,7 @@ impl WeightsRelay {
             replica,
             open: Mutex::default(),
             came: Notify::new(),
-            slots: Semaphore::new(STREAMS),
+            slots: Semaphore::new(MAX_RELAYED_CHUNKS),
             pace,
             turn: AtomicUsize::new(0),
         }
@@ -111,14 +111,14 @@ impl WeightsRelay {
         }
     }
 
-    /// Runs `work` until it returns a reason, the cluster refuses the node, or `LONGEST` has passed. Then closes the
-    /// session.
+    /// Runs `work` until it returns a reason, the cluster refuses the node, or `MAX_SESSION_AGE` has passed. Then
+    /// closes the session.
     async fn guard(&self, node: NodeId, session: &Session, work: impl Future<Output = &'static str>) {
         let why = tokio::select! {
             // Runs beside `work`, so that a revoked node cannot stay by reading nothing.
             biased;
             why = refusal(&self.replica, node, session.peer().key) => why,
-            () = tokio::time::sleep(LONGEST) => "dial anew",
+            () = tokio::time::sleep(MAX_SESSION_AGE) => "dial anew",
             why = work => why,
         };
         session.close(why);
@@ -126,9 +126,9 @@ impl WeightsRelay {
 
     /// Waits until a node has had no requests for a while.
     async fn idle(&self, node: NodeId) {
-        let mut looks = tokio::time::interval(IDLE);
+        let mut checks = tokio::time::interval(IDLE_TIMEOUT);
         loop {
-            looks.tick().await;
+            checks.tick().await;
             if self.open().get(&node).is_none_or(Open::is_idle) {
                 return;
             }
@@ -141,7 +141,7 @@ impl WeightsRelay {
 
     async fn answer(self: &Arc<Self>, node: NodeId, session: &Session) -> &'static str {
         let mut streams = JoinSet::new();
-        let mut looks = tokio::time::interval(IDLE);
+        let mut checks = tokio::time::interval(IDLE_TIMEOUT);
         let mut asked = Instant::now();
         loop {
             tokio::select! {
@@ -150,7 +150,7 @@ impl WeightsRelay {
                         return "the node has left";
                     };
                     asked = Instant::now();
-                    if streams.len() >= WAITING {
+                    if streams.len() >= MAX_STREAMS_PER_NODE {
                         continue;
                     }
                     let this = self.clone();
@@ -161,7 +161,7 @@ impl WeightsRelay {
                     });
                 }
                 _ = streams.join_next(), if !streams.is_empty() => {}
-                _ = looks.tick() => if streams.is_empty() && asked.elapsed() >= IDLE {
+                _ = checks.tick() => if streams.is_empty() && asked.elapsed() >= IDLE_TIMEOUT {
                     return "nothing was asked";
                 }
             }
@@ -175,7 +175,7 @@ impl WeightsRelay {
         mut send: FrameSender,
         mut receive: FrameReceiver,
     ) -> Result<(), LinkError> {
-        let request = receive.expect::<WeightsRequest>(REQUEST).await?;
+        let request = receive.expect::<WeightsRequest>(REQUEST_TIMEOUT).await?;
         let model = match &request {
             WeightsRequest::Manifest(model) | WeightsRequest::Chunk { model, .. } => model.clone(),
         };
@@ -187,7 +187,10 @@ impl WeightsRelay {
             ask.send(&request).await?;
             ask.finish();
             let limit = limits::MANIFEST_FRAME_BYTES.max(CHUNK_BYTES as usize);
-            match answer.pass_on(&mut send, &self.pace, (limit, PATIENCE)).await {
+            match answer
+                .pass_on(&mut send, &self.pace, (limit, STALL_TIMEOUT))
+                .await
+            {
                 Ok(()) => {
                     send.finish();
                     return Ok(());
@@ -209,7 +212,7 @@ impl WeightsRelay {
         model: &ModelName,
         failed: &BTreeSet<NodeId>,
     ) -> Result<(Session, NodeId, Arc<()>), LinkError> {
-        for _ in 0..ASKED {
+        for _ in 0..SOURCE_DIAL_ATTEMPTS {
             let came = self.came.notified();
             let mut holders = self.holders(asker, model);
             holders.retain(|id, _| !failed.contains(id));
@@ -222,7 +225,7 @@ impl WeightsRelay {
             for holder in holders.values() {
                 holder.give.notify_one();
             }
-            let _ = tokio::time::timeout(COMING, came).await;
+            let _ = tokio::time::timeout(SOURCE_DIAL_TIMEOUT, came).await;
         }
         Err(LinkError::Closed(format!("no node gives `{model}` through here")))
     }

@@ -37,7 +37,7 @@ impl IntoResponse for AdminError {
 }
 
 /// The request is invalid.
-pub(super) fn bad(why: impl Display) -> AdminError {
+pub(super) fn bad_request(why: impl Display) -> AdminError {
     AdminError::new(StatusCode::BAD_REQUEST, why)
 }
 

@@ -10,29 +10,29 @@ use pomona_decide::{AuditRecord, ClusterState, Command};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{Admin, Answer, Asked, Json, current, unavailable};
+use super::{Admin, AdminCaller, Answer, Json, current, unavailable};
 use crate::audit::Chain;
 
 pub(super) fn routes() -> Router<Admin> {
     Router::new().route("/admin/v1/audit", get(show))
 }
 
-async fn show(asked: Asked) -> Answer {
-    entries(&asked, asked.audit.clone()).await
+async fn show(caller: AdminCaller) -> Answer {
+    entries(&caller, caller.audit.clone()).await
 }
 
 /// Returns all entries of a log.
-pub(super) async fn entries(asked: &Asked, chain: Chain) -> Answer {
-    current(asked).await?;
-    let replica = asked.backend.replica.clone();
+pub(super) async fn entries(caller: &AdminCaller, chain: Chain) -> Answer {
+    current(caller).await?;
+    let replica = caller.backend.replica.clone();
     let read = tokio::task::spawn_blocking(move || chain.entries(&replica));
     let entries = read.await.map_err(unavailable)?;
     Ok(Json(json!(entries)))
 }
 
 /// Audit record of a command, with the names that nodes and keys had before it.
-pub(crate) fn deed(state: &ClusterState, command: &Command, by: &str) -> AuditRecord {
-    let (action, subject, detail) = said(state, command);
+pub(crate) fn record_of(state: &ClusterState, command: &Command, by: &str) -> AuditRecord {
+    let (action, subject, detail) = describe(state, command);
     AuditRecord {
         by: by.to_owned(),
         action: action.to_owned(),
@@ -43,7 +43,7 @@ pub(crate) fn deed(state: &ClusterState, command: &Command, by: &str) -> AuditRe
 }
 
 /// Returns the action, subject and detail of a command's audit record.
-fn said(state: &ClusterState, command: &Command) -> (&'static str, String, String) {
+fn describe(state: &ClusterState, command: &Command) -> (&'static str, String, String) {
     let none = String::new;
     let node = |id: &NodeId| labelled(state.nodes.get(id).map(|record| record.name.as_str()), id);
     let key = |id: &KeyId| labelled(state.keys.keys.get(id).map(|record| record.name.as_str()), id);
@@ -127,25 +127,25 @@ fn version(set: &impl Versioned) -> String {
 /// A value as JSON, without its empty fields.
 fn text(value: &impl Serialize) -> String {
     let value = serde_json::to_value(value).unwrap_or_default();
-    said_only(value).map_or_else(String::new, |value| value.to_string())
+    without_empty_fields(value).map_or_else(String::new, |value| value.to_string())
 }
 
-fn said_only(value: Value) -> Option<Value> {
+fn without_empty_fields(value: Value) -> Option<Value> {
     let kept = match value {
         Value::Object(fields) => {
             let fields = fields.into_iter();
-            let said = fields.filter_map(|(name, value)| Some((name, said_only(value)?)));
-            Value::Object(said.collect())
+            let filled = fields.filter_map(|(name, value)| Some((name, without_empty_fields(value)?)));
+            Value::Object(filled.collect())
         }
         other => other,
     };
-    let is_open = match &kept {
+    let is_blank = match &kept {
         Value::Null => true,
         Value::Object(fields) => fields.is_empty(),
         Value::Array(items) => items.is_empty(),
         Value::Bool(_) | Value::Number(_) | Value::String(_) => false,
     };
-    (!is_open).then_some(kept)
+    (!is_blank).then_some(kept)
 }
 
 #[cfg(test)]
@@ -163,7 +163,7 @@ mod tests {
             record: Box::new(record.clone()),
         };
         let mut state = ClusterState::default();
-        let made = deed(&state, &make, "ann");
+        let made = record_of(&state, &make, "ann");
         assert_eq!((made.by.as_str(), made.action.as_str()), ("ann", "key.create"));
         assert!(
             made.subject.starts_with("ci ") && !made.detail.contains("171"),
@@ -177,7 +177,7 @@ mod tests {
             now_s: 5,
         };
         for command in [rotate, Command::RevokeKey(id)] {
-            let deed = deed(&state, &command, "ann");
+            let deed = record_of(&state, &command, "ann");
             assert!(
                 deed.subject.starts_with("ci ") && !deed.detail.contains("171"),
                 "{deed:?}"

@@ -6,14 +6,14 @@ use axum::Router;
 use axum::routing::post;
 use serde_json::json;
 
-use super::{Admin, Answer, Asked, Json, bad};
+use super::{Admin, AdminCaller, Answer, Json, bad_request};
 
 pub(super) fn routes() -> Router<Admin> {
     Router::new().route("/admin/v1/backup", post(copy))
 }
 
 /// The caller deletes the copies.
-async fn copy(admin: Asked) -> Answer {
+async fn copy(admin: AdminCaller) -> Answer {
     let replica = admin.backend.replica.clone();
     let copied = tokio::task::spawn_blocking(move || {
         let folder = replica.folder().join("copy");
@@ -21,6 +21,6 @@ async fn copy(admin: Asked) -> Answer {
         fs::create_dir(&folder).map_err(|error| error.to_string())?;
         replica.copy_to(&folder).map_err(|error| format!("{error:#}"))
     });
-    copied.await.map_err(bad)?.map_err(bad)?;
+    copied.await.map_err(bad_request)?.map_err(bad_request)?;
     Ok(Json(json!({})))
 }

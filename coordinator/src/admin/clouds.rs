@@ -11,10 +11,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::placement::keeps_private;
-use super::{Admin, Answer, Asked, Json, audit, bad, current, keys, parsed, write};
+use super::{Admin, AdminCaller, Answer, Json, audit, bad_request, current, keys, parsed, write};
 
 /// Longest life of an approval, so that it is reviewed once a year.
-const LONGEST_S: u64 = 366 * 86_400;
+const MAX_APPROVAL_S: u64 = 366 * 86_400;
 
 pub(super) fn routes() -> Router<Admin> {
     Router::new()
@@ -25,7 +25,7 @@ pub(super) fn routes() -> Router<Admin> {
         .route("/admin/v1/keys/{key}/budget", put(set_budget))
 }
 
-async fn show(admin: Asked) -> Answer {
+async fn show(admin: AdminCaller) -> Answer {
     let state = current(&admin).await?;
     let known = admin.backend.clouds.known();
     let mut names: Vec<&CloudName> = known.keys().chain(state.clouds.approvals.keys()).collect();
@@ -86,8 +86,8 @@ fn shown(admin: &Admin, state: &ClusterState, name: &CloudName, now_s: u64) -> V
     })
 }
 
-async fn spills(asked: Asked) -> Answer {
-    audit::entries(&asked, asked.spills.clone()).await
+async fn spills(caller: AdminCaller) -> Answer {
+    audit::entries(&caller, caller.spills.clone()).await
 }
 
 #[derive(Debug, Deserialize)]
@@ -101,15 +101,15 @@ struct Wanted {
     tokens: u64,
 }
 
-async fn approve(admin: Asked, UrlPath(name): UrlPath<String>, body: Bytes) -> Answer {
+async fn approve(admin: AdminCaller, UrlPath(name): UrlPath<String>, body: Bytes) -> Answer {
     let wanted: Wanted = parsed(&body)?;
-    let cloud: CloudName = name.parse().map_err(bad)?;
-    let monthly_money: Money = wanted.money.parse().map_err(bad)?;
-    if !(1..=LONGEST_S).contains(&wanted.lasts_s) {
-        return Err(bad("an approval lasts for a year at most"));
+    let cloud: CloudName = name.parse().map_err(bad_request)?;
+    let monthly_money: Money = wanted.money.parse().map_err(bad_request)?;
+    if !(1..=MAX_APPROVAL_S).contains(&wanted.lasts_s) {
+        return Err(bad_request("an approval lasts for a year at most"));
     }
     let Some(here) = admin.backend.clouds.known().get(&cloud) else {
-        return Err(bad(format!(
+        return Err(bad_request(format!(
             "`{cloud}` is not configured on this coordinator: write [cloud.{cloud}] into its configuration first"
         )));
     };
@@ -125,8 +125,8 @@ async fn approve(admin: Asked, UrlPath(name): UrlPath<String>, body: Bytes) -> A
     write(&admin, Command::ApproveCloud { cloud, approval }).await
 }
 
-async fn revoke(admin: Asked, UrlPath(name): UrlPath<String>) -> Answer {
-    let cloud: CloudName = name.parse().map_err(bad)?;
+async fn revoke(admin: AdminCaller, UrlPath(name): UrlPath<String>) -> Answer {
+    let cloud: CloudName = name.parse().map_err(bad_request)?;
     write(&admin, Command::RevokeCloud(cloud)).await
 }
 
@@ -136,11 +136,11 @@ struct Private {
     private: bool,
 }
 
-async fn set_private(admin: Asked, UrlPath(model): UrlPath<String>, body: Bytes) -> Answer {
+async fn set_private(admin: AdminCaller, UrlPath(model): UrlPath<String>, body: Bytes) -> Answer {
     let Private { private } = parsed(&body)?;
-    let model: ModelName = model.parse().map_err(bad)?;
+    let model: ModelName = model.parse().map_err(bad_request)?;
     let state = current(&admin).await?;
-    keeps_private(&state, (&model, private), &state.placement.policy(&model)).map_err(bad)?;
+    keeps_private(&state, (&model, private), &state.placement.policy(&model)).map_err(bad_request)?;
     write(&admin, Command::SetPrivate { model, private }).await
 }
 
@@ -151,14 +151,14 @@ struct Budget {
     monthly: Option<String>,
 }
 
-async fn set_budget(admin: Asked, UrlPath(key): UrlPath<String>, body: Bytes) -> Answer {
+async fn set_budget(admin: AdminCaller, UrlPath(key): UrlPath<String>, body: Bytes) -> Answer {
     let budget: Budget = parsed(&body)?;
     let monthly = budget
         .monthly
         .as_deref()
         .map(str::parse::<Money>)
         .transpose()
-        .map_err(bad)?;
+        .map_err(bad_request)?;
     let (_, key) = keys::find(&admin, &key).await?;
     write(&admin, Command::SetBudget { key, monthly }).await
 }

@@ -7,7 +7,7 @@ use pomona_decide::Command;
 use pomona_raft::{Replica, STORED, Transport};
 use serde_json::{Value, json};
 
-use super::{Admin, Answer, Asked, Json, bad, write};
+use super::{Admin, AdminCaller, Answer, Json, bad_request, write};
 use crate::peers::Peers;
 
 pub(super) fn routes() -> Router<Admin> {
@@ -16,17 +16,17 @@ pub(super) fn routes() -> Router<Admin> {
         .route("/admin/v1/coordinators/{number}", delete(remove))
 }
 
-async fn list(admin: Asked) -> Json {
+async fn list(admin: AdminCaller) -> Json {
     let listed = listed(&admin.backend.replica, &admin.peers);
     Json(listed.into())
 }
 
-async fn remove(admin: Asked, UrlPath(number): UrlPath<String>) -> Answer {
+async fn remove(admin: AdminCaller, UrlPath(number): UrlPath<String>) -> Answer {
     match number.parse() {
         Ok(number) => write(&admin, Command::RemoveCoordinator(number)).await,
         Err(_) => {
             let why = format!("`{number}` is not a coordinator's number; see `pomona coordinator list`");
-            Err(bad(why))
+            Err(bad_request(why))
         }
     }
 }

@@ -8,8 +8,8 @@ use pomona_common::{Class, Fallbacks};
 use pomona_decide::{Command, Made};
 use serde_json::{Value, json};
 
-use super::agreed::{Change, begun_with, sound};
-use super::{Admin, Answer, Asked, Json, bad, current, parsed, write};
+use super::versioned::{Change, base_set, reject_problems};
+use super::{Admin, AdminCaller, Answer, Json, bad_request, current, parsed, write};
 
 pub(super) fn routes() -> Router<Admin> {
     Router::new().route("/admin/v1/fallback", get(show).patch(change))
@@ -24,7 +24,7 @@ fn lists(set: &Fallbacks) -> Value {
     Value::Object(Class::ALL.into_iter().map(list).collect())
 }
 
-async fn show(admin: Asked) -> Answer {
+async fn show(admin: AdminCaller) -> Answer {
     let state = current(&admin).await?;
     let made = state.fallbacks.0.iter();
     let history: Vec<Value> = made
@@ -40,18 +40,18 @@ async fn show(admin: Asked) -> Answer {
 }
 
 /// Sets lists by class, such as `"batch": "rack, rented, pause:20"`, or restores an earlier version.
-async fn change(admin: Asked, body: Bytes) -> Answer {
+async fn change(admin: AdminCaller, body: Bytes) -> Answer {
     let change: Change<String> = parsed(&body)?;
     let state = current(&admin).await?;
-    let mut set = begun_with(&state.fallbacks, change.to_version)?;
+    let mut set = base_set(&state.fallbacks, change.to_version)?;
     for (class, list) in &change.set {
-        let class: Class = class.parse().map_err(bad)?;
+        let class: Class = class.parse().map_err(bad_request)?;
         match list.parse() {
             Ok(list) => set.set(class, list),
-            Err(why) => return Err(bad(format!("{class}: {why}"))),
+            Err(why) => return Err(bad_request(format!("{class}: {why}"))),
         }
     }
-    sound(&set.problems())?;
+    reject_problems(&set.problems())?;
     set.version = state.fallbacks.next();
     let (by, at_s) = (change.by, wall_s());
     write(&admin, Command::SetFallbacks(Made { set, by, at_s })).await

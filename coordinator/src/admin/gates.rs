@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::membership::find;
-use super::{Admin, Answer, Asked, Json, bad, current, write};
+use super::{Admin, AdminCaller, Answer, Json, bad_request, current, write};
 
 pub(super) fn routes() -> Router<Admin> {
     Router::new()
@@ -60,7 +60,7 @@ fn rule(rule: &Rule, choices: Choices) -> Value {
     })
 }
 
-async fn show(admin: Asked) -> Answer {
+async fn show(admin: AdminCaller) -> Answer {
     let state = current(&admin).await?;
     let name = |node| state.nodes.get(node).map(|record| &record.name);
     let open = state.gates.open.iter();
@@ -104,12 +104,12 @@ async fn show(admin: Asked) -> Answer {
 }
 
 /// Streams transitions as server-sent events: new ones, and those after `Last-Event-ID` that are still remembered.
-async fn events(admin: Asked, headers: HeaderMap) -> Response<Body> {
+async fn events(admin: AdminCaller, headers: HeaderMap) -> Response<Body> {
     let state = admin.backend.replica.state();
-    let asked = headers
+    let last_event_id = headers
         .get("last-event-id")
         .and_then(|id| id.to_str().ok()?.parse().ok());
-    let seen: u64 = asked.unwrap_or_else(|| admin.backend.replica.known().gates.last_number());
+    let seen: u64 = last_event_id.unwrap_or_else(|| admin.backend.replica.known().gates.last_number());
     let frames = stream::unfold((state, seen), |(mut state, seen)| async move {
         let (frame, seen) = next_events(&mut state, seen).await?;
         Some((Ok::<_, Infallible>(frame), (state, seen)))
@@ -136,12 +136,12 @@ async fn next_events(state: &mut watch::Receiver<Arc<ClusterState>>, seen: u64) 
     Some((frames.collect::<String>().into(), known.gates.last_number()))
 }
 
-async fn close(admin: Asked, UrlPath(number): UrlPath<u64>) -> Answer {
+async fn close(admin: AdminCaller, UrlPath(number): UrlPath<u64>) -> Answer {
     write(&admin, Command::CloseTicket(number)).await
 }
 
-async fn forgive(admin: Asked, UrlPath((node, model)): UrlPath<(String, String)>) -> Answer {
-    let model: ModelName = model.parse().map_err(bad)?;
+async fn forgive(admin: AdminCaller, UrlPath((node, model)): UrlPath<(String, String)>) -> Answer {
+    let model: ModelName = model.parse().map_err(bad_request)?;
     let node = find(&admin, &node).await?;
     write(&admin, Command::ForgiveKills { node, model }).await
 }

@@ -6,14 +6,14 @@ use axum::routing::get;
 use pomona_decide::Series;
 use serde_json::{Map, Value, json};
 
-use super::{Admin, Answer, Asked, Json, bad};
+use super::{Admin, AdminCaller, Answer, Json, bad_request};
 
 pub(super) fn routes() -> Router<Admin> {
     Router::new().route("/admin/v1/history/{series}/{span_s}", get(history))
 }
 
-async fn history(admin: Asked, Path((series, span_s)): Path<(String, u64)>) -> Answer {
-    let series: Series = series.parse().map_err(bad)?;
+async fn history(admin: AdminCaller, Path((series, span_s)): Path<(String, u64)>) -> Answer {
+    let series: Series = series.parse().map_err(bad_request)?;
     let collector = &admin.backend.sessions.collector;
     let nodes: Map<String, Value> = collector
         .points(series, span_s)

@@ -17,7 +17,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    Admin, AdminError, Answer, Asked, Json, bad, conflict, current, not_found, parsed, unavailable, write,
+    Admin, AdminCaller, AdminError, Answer, Json, bad_request, conflict, current, not_found, parsed,
+    unavailable, write,
 };
 use crate::random::random;
 
@@ -80,10 +81,10 @@ struct Wanted {
     terms: Change,
 }
 
-async fn create(admin: Asked, body: Bytes) -> Answer {
+async fn create(admin: AdminCaller, body: Bytes) -> Answer {
     let wanted: Wanted = parsed(&body)?;
     let mut terms = KeyTerms::default();
-    wanted.terms.apply(&mut terms).map_err(bad)?;
+    wanted.terms.apply(&mut terms).map_err(bad_request)?;
     let id = KeyId::from_bits(random().map_err(unavailable)?);
     let secret = KeySecret::new(id, random().map_err(unavailable)?);
     let now_s = wall_s();
@@ -108,7 +109,7 @@ struct Rotation {
     grace_s: u64,
 }
 
-async fn rotate(admin: Asked, UrlPath(key): UrlPath<String>, body: Bytes) -> Answer {
+async fn rotate(admin: AdminCaller, UrlPath(key): UrlPath<String>, body: Bytes) -> Answer {
     let rotation: Rotation = parsed(&body)?;
     let (state, id) = find(&admin, &key).await?;
     let secret = KeySecret::new(id, random().map_err(unavailable)?);
@@ -132,21 +133,21 @@ async fn rotate(admin: Asked, UrlPath(key): UrlPath<String>, body: Bytes) -> Ans
     )
 }
 
-async fn change(admin: Asked, UrlPath(key): UrlPath<String>, body: Bytes) -> Answer {
+async fn change(admin: AdminCaller, UrlPath(key): UrlPath<String>, body: Bytes) -> Answer {
     let change: Change = parsed(&body)?;
     let (state, id) = find(&admin, &key).await?;
     let mut terms = state.keys.keys[&id].terms.clone();
-    change.apply(&mut terms).map_err(bad)?;
+    change.apply(&mut terms).map_err(bad_request)?;
     let terms = Box::new(terms);
     write(&admin, Command::ChangeKey { id, terms }).await
 }
 
-async fn revoke(admin: Asked, UrlPath(key): UrlPath<String>) -> Answer {
+async fn revoke(admin: AdminCaller, UrlPath(key): UrlPath<String>) -> Answer {
     let (_, id) = find(&admin, &key).await?;
     write(&admin, Command::RevokeKey(id)).await
 }
 
-async fn list(admin: Asked) -> Answer {
+async fn list(admin: AdminCaller) -> Answer {
     let state = current(&admin).await?;
     let book = &state.keys;
     let now_s = wall_s();

@@ -12,14 +12,14 @@ use pomona_decide::{ClusterState, Command, Made};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::agreed::{begun_with, history, sound};
-use super::{Admin, Answer, Asked, Json, bad, conflict, current, parsed, write};
+use super::versioned::{base_set, history, reject_problems};
+use super::{Admin, AdminCaller, Answer, Json, bad_request, conflict, current, parsed, write};
 
 pub(super) fn routes() -> Router<Admin> {
     Router::new().route("/admin/v1/knobs", get(show).patch(change))
 }
 
-async fn show(admin: Asked) -> Answer {
+async fn show(admin: AdminCaller) -> Answer {
     let state = current(&admin).await?;
     let body = json!({
         "agreed": state.knobs.current().is_some(), "knobs": state.knobs.in_force(), "history": history(&state.knobs),
@@ -38,7 +38,7 @@ struct Change {
     force: bool,
 }
 
-async fn change(admin: Asked, body: Bytes) -> Answer {
+async fn change(admin: AdminCaller, body: Bytes) -> Answer {
     let change: Change = parsed(&body)?;
     let state = current(&admin).await?;
     let before = before(&admin, &state);
@@ -50,12 +50,12 @@ async fn change(admin: Asked, body: Bytes) -> Answer {
                 "nodes were configured with different knobs, which this would replace: begin with those that programs come with, `pomona knobs rollback 0`",
             ));
         }
-        _ => begun_with(&state.knobs, change.to_version)?,
+        _ => base_set(&state.knobs, change.to_version)?,
     };
     for (name, value) in &change.set {
-        set.set(name, *value).map_err(bad)?;
+        set.set(name, *value).map_err(bad_request)?;
     }
-    sound(&set.problems())?;
+    reject_problems(&set.problems())?;
     let mut by = if change.by.is_empty() {
         admin.by.clone()
     } else {

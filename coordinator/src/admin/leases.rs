@@ -9,7 +9,7 @@ use pomona_decide::{Command, Lease, lease};
 use serde::Deserialize;
 
 use super::membership::find;
-use super::{Admin, Answer, Asked, current, parsed, write};
+use super::{Admin, AdminCaller, Answer, current, parsed, write};
 
 pub(super) fn routes() -> Router<Admin> {
     Router::new()
@@ -38,22 +38,22 @@ impl Wanted {
     }
 }
 
-async fn set(admin: Asked, UrlPath(node): UrlPath<String>, body: Bytes) -> Answer {
+async fn set(admin: AdminCaller, UrlPath(node): UrlPath<String>, body: Bytes) -> Answer {
     let wanted: Wanted = parsed(&body)?;
     let now_s = wall_s();
     change(&admin, &node, Some(wanted.from(now_s)), now_s).await
 }
 
-async fn remove(admin: Asked, UrlPath(node): UrlPath<String>) -> Answer {
+async fn remove(admin: AdminCaller, UrlPath(node): UrlPath<String>) -> Answer {
     change(&admin, &node, None, wall_s()).await
 }
 
-async fn change(admin: &Asked, node: &str, lease: Option<Lease>, now_s: u64) -> Answer {
+async fn change(admin: &AdminCaller, node: &str, lease: Option<Lease>, now_s: u64) -> Answer {
     let node = find(admin, node).await?;
     write(admin, Command::SetLease { node, lease, now_s }).await
 }
 
-async fn evict(admin: Asked, UrlPath(node): UrlPath<String>) -> Answer {
+async fn evict(admin: AdminCaller, UrlPath(node): UrlPath<String>) -> Answer {
     let node = find(&admin, &node).await?;
     let state = current(&admin).await?;
     if !state.leases.of_nodes.contains_key(&node) {

@@ -14,7 +14,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    Admin, AdminError, Answer, Asked, Json, bad, current, leases, not_found, parsed, unavailable, write,
+    Admin, AdminCaller, AdminError, Answer, Json, bad_request, current, leases, not_found, parsed,
+    unavailable, write,
 };
 use crate::address::reachable;
 
@@ -38,16 +39,16 @@ struct Wanted {
     lease: Option<leases::Wanted>,
 }
 
-async fn make_token(admin: Asked, body: Bytes) -> Answer {
+async fn make_token(admin: AdminCaller, body: Bytes) -> Answer {
     let wanted: Wanted = parsed(&body)?;
     let admits = match wanted.role.as_deref() {
         None => Admits::Node(MachineRole::default()),
         Some("coordinator") => Admits::Coordinator,
-        Some(role) => Admits::Node(role.parse::<MachineRole>().map_err(bad)?),
+        Some(role) => Admits::Node(role.parse::<MachineRole>().map_err(bad_request)?),
     };
     let life = wanted.ttl_s.map_or(limits::TOKEN_LIFE, Duration::from_secs);
     if life.is_zero() || life > limits::TOKEN_LIFE_MAX {
-        return Err(bad("a token lives for 1 second to 24 hours"));
+        return Err(bad_request("a token lives for 1 second to 24 hours"));
     }
     let token = JoinToken::draw(admin.authority.cluster(), admin.authority.print()).map_err(unavailable)?;
     let now_s = wall_s();
@@ -76,7 +77,7 @@ fn token_json(id: TokenId, token: &TokenRecord) -> Value {
     json!({ "id": id, "role": token.admits.to_string(), "name": token.name, "expires_s": token.expires_s })
 }
 
-async fn tokens(admin: Asked) -> Answer {
+async fn tokens(admin: AdminCaller) -> Answer {
     let state = current(&admin).await?;
     let now_s = wall_s();
     let open: Vec<Value> = state
@@ -88,18 +89,18 @@ async fn tokens(admin: Asked) -> Answer {
     Ok(Json(open.into()))
 }
 
-async fn revoke_token(admin: Asked, UrlPath(id): UrlPath<String>) -> Answer {
-    let id = id.parse::<TokenId>().map_err(bad)?;
+async fn revoke_token(admin: AdminCaller, UrlPath(id): UrlPath<String>) -> Answer {
+    let id = id.parse::<TokenId>().map_err(bad_request)?;
     write(&admin, Command::RevokeToken(id)).await
 }
 
-async fn revoke_node(admin: Asked, UrlPath(node): UrlPath<String>) -> Answer {
+async fn revoke_node(admin: AdminCaller, UrlPath(node): UrlPath<String>) -> Answer {
     let node = find(&admin, &node).await?;
     let now_s = wall_s();
     write(&admin, Command::RevokeNode { node, now_s }).await
 }
 
-async fn show_node(admin: Asked, UrlPath(node): UrlPath<String>) -> Answer {
+async fn show_node(admin: AdminCaller, UrlPath(node): UrlPath<String>) -> Answer {
     let state = current(&admin).await?;
     let id = named(&state, &node).map_err(not_found)?;
     let record = state.nodes.get(&id).cloned().unwrap_or_default();
@@ -110,7 +111,7 @@ async fn show_node(admin: Asked, UrlPath(node): UrlPath<String>) -> Answer {
     Ok(Json(shown))
 }
 
-async fn approve_node(admin: Asked, UrlPath(node): UrlPath<String>) -> Answer {
+async fn approve_node(admin: AdminCaller, UrlPath(node): UrlPath<String>) -> Answer {
     let node = find(&admin, &node).await?;
     write(&admin, Command::ApproveNode(node)).await
 }
@@ -122,7 +123,7 @@ struct Change {
     role: Option<MachineRole>,
 }
 
-async fn change_node(admin: Asked, UrlPath(node): UrlPath<String>, body: Bytes) -> Answer {
+async fn change_node(admin: AdminCaller, UrlPath(node): UrlPath<String>, body: Bytes) -> Answer {
     let change: Change = parsed(&body)?;
     let node = find(&admin, &node).await?;
     let command = match change {
@@ -134,7 +135,7 @@ async fn change_node(admin: Asked, UrlPath(node): UrlPath<String>, body: Bytes) 
             name: None,
             role: Some(role),
         } => Command::SetRole { node, role },
-        _ => return Err(bad("give either a `name` or a `role`")),
+        _ => return Err(bad_request("give either a `name` or a `role`")),
     };
     write(&admin, command).await
 }

@@ -15,7 +15,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::membership::{find, named};
-use super::{Admin, Answer, Asked, Json, bad, current, not_found, parsed, write};
+use super::{Admin, AdminCaller, Answer, Json, bad_request, current, not_found, parsed, write};
 use crate::inventory::inventory;
 
 /// Longest time for a drain: a day.
@@ -37,7 +37,7 @@ fn name_of(state: &ClusterState, node: NodeId) -> String {
 }
 
 /// Planned nodes by model, and why a model has none. Any coordinator answers, from what it sees.
-async fn show(admin: Asked) -> Json {
+async fn show(admin: AdminCaller) -> Json {
     let state = admin.backend.replica.known();
     let inventory = inventory(&admin.backend.sessions);
     let outcome = plan(&state, &inventory, wall_s());
@@ -70,7 +70,7 @@ async fn show(admin: Asked) -> Json {
 }
 
 /// Changes that the latest plans made, and those that the next one would make.
-async fn moves(admin: Asked) -> Json {
+async fn moves(admin: AdminCaller) -> Json {
     let state = admin.backend.replica.known();
     let outcome = plan(&state, &inventory(&admin.backend.sessions), wall_s());
     let listed = |moves: &[Move]| -> Vec<Value> {
@@ -92,9 +92,9 @@ async fn moves(admin: Asked) -> Json {
     Json(json!({ "history": history, "next": next }))
 }
 
-async fn explained(admin: Asked, UrlPath(name): UrlPath<String>) -> Answer {
+async fn explained(admin: AdminCaller, UrlPath(name): UrlPath<String>) -> Answer {
     let Ok(model) = name.parse::<ModelName>() else {
-        return Err(bad("this is no name of a model"));
+        return Err(bad_request("this is no name of a model"));
     };
     let state = admin.backend.replica.known();
     let Some(explanation) = explain(&state, &inventory(&admin.backend.sessions), &model, wall_s()) else {
@@ -153,13 +153,13 @@ struct Change {
     keep: Option<Value>,
 }
 
-pub(super) async fn change_policy(admin: Asked, UrlPath(name): UrlPath<String>, body: Bytes) -> Answer {
+pub(super) async fn change_policy(admin: AdminCaller, UrlPath(name): UrlPath<String>, body: Bytes) -> Answer {
     let Ok(model) = name.parse::<ModelName>() else {
-        return Err(bad("this is no name of a model"));
+        return Err(bad_request("this is no name of a model"));
     };
     let change: Change = parsed(&body)?;
     let state = current(&admin).await?;
-    let policy = changed(&state, &model, change).map_err(bad)?;
+    let policy = changed(&state, &model, change).map_err(bad_request)?;
     write(&admin, Command::SetPolicy { model, policy }).await
 }
 
@@ -227,14 +227,14 @@ enum Wanted {
     },
 }
 
-async fn set_availability(admin: Asked, UrlPath(node): UrlPath<String>, body: Bytes) -> Answer {
+async fn set_availability(admin: AdminCaller, UrlPath(node): UrlPath<String>, body: Bytes) -> Answer {
     let availability = match parsed::<Wanted>(&body)? {
         Wanted::Open => Availability::Open,
         Wanted::Cordoned => Availability::Cordoned,
         Wanted::Draining { within_s } if within_s <= DRAIN_MAX_S => Availability::Draining {
             until_s: wall_s() + within_s,
         },
-        Wanted::Draining { .. } => return Err(bad("a drain takes a day at most")),
+        Wanted::Draining { .. } => return Err(bad_request("a drain takes a day at most")),
     };
     let node = find(&admin, &node).await?;
     write(&admin, Command::SetAvailability { node, availability }).await

@@ -9,11 +9,11 @@ use pomona_common::{KeyId, MachineRole, NodeId, limits};
 use pomona_decide::{ClusterState, KeyBook};
 
 #[derive(Default)]
-pub(super) struct KeysTold(Option<Arc<ClusterState>>);
+pub(super) struct SentKeys(Option<Arc<ClusterState>>);
 
-impl KeysTold {
+impl SentKeys {
     /// Messages with what has changed since the last call.
-    pub(super) fn news(
+    pub(super) fn updates(
         &mut self,
         state: &Arc<ClusterState>,
         node: NodeId,
@@ -28,24 +28,24 @@ impl KeysTold {
         if before.is_some_and(|before| std::ptr::eq(before, &**state)) {
             return Vec::new();
         }
-        let mut news = Vec::new();
+        let mut updates = Vec::new();
         let had = before.map(|before| keys_and_role(before, node));
         let has = keys_and_role(state, node);
         if had.as_ref() != Some(&has) {
             let ids = has.0;
-            news.push(CoordinatorMessage::Keys { applied, ids, role });
+            updates.push(CoordinatorMessage::Keys { applied, ids, role });
         }
         if let Some(book) = state.keys_for(node) {
             let known = before.and_then(|before| before.keys_for(node));
             for (id, record) in &book.keys {
                 if known.and_then(|known| known.keys.get(id)) != Some(record) {
                     let (id, record) = (*id, Box::new(record.clone()));
-                    news.push(CoordinatorMessage::Key { applied, id, record });
+                    updates.push(CoordinatorMessage::Key { applied, id, record });
                 }
             }
-            news.extend(spent(known, book, node, applied));
+            updates.extend(spent(known, book, node, applied));
         }
-        news
+        updates
     }
 }
 
@@ -75,13 +75,13 @@ fn spent(known: Option<&KeyBook>, book: &KeyBook, node: NodeId, applied: u64) ->
     }
     let mut parts: Vec<Vec<_>> = new.chunks(limits::BATCH_ENTRIES).map(<[_]>::to_vec).collect();
     let last = parts.pop().unwrap_or_default();
-    let told = |(spent, charged)| CoordinatorMessage::Spent {
+    let sent = |(spent, charged)| CoordinatorMessage::Spent {
         applied,
         spent,
         charged,
     };
     let parts = parts.into_iter().map(|part| (part, had));
-    parts.chain([(last, has)]).map(told).collect()
+    parts.chain([(last, has)]).map(sent).collect()
 }
 
 #[cfg(test)]
@@ -194,15 +194,15 @@ mod tests {
             }
             let last = states.len() - 1;
             let mut learned = Learned::default();
-            let mut tellers = [(0, KeysTold::default()), (0, KeysTold::default())];
+            let mut senders = [(0, SentKeys::default()), (0, SentKeys::default())];
             let ends = [(0, last, false), (1, last, false)];
-            for (who, steps, is_new) in looks.into_iter().chain(ends) {
-                let (at, told) = &mut tellers[who];
+            for (sender, steps, is_new) in looks.into_iter().chain(ends) {
+                let (at, sent) = &mut senders[sender];
                 *at = (*at + steps).min(last);
                 if is_new {
-                    *told = KeysTold::default();
+                    *sent = SentKeys::default();
                 }
-                for message in told.news(&states[*at], NODE, *at as u64) {
+                for message in sent.updates(&states[*at], NODE, *at as u64) {
                     hear(&mut learned, message);
                 }
             }

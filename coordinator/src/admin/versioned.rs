@@ -7,7 +7,7 @@ use pomona_decide::Sets;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{AdminError, bad};
+use super::{AdminError, bad_request};
 
 /// A change: values by name, on top of the current version or of an earlier one.
 #[derive(Debug, Deserialize)]
@@ -36,7 +36,7 @@ pub(super) fn history<T: Versioned>(sets: &Sets<T>) -> Vec<Value> {
 }
 
 /// Set that a change starts from: the current one, or `to_version`, where 0 stands for the built-in defaults.
-pub(super) fn begun_with<T: Versioned + Default>(
+pub(super) fn base_set<T: Versioned + Default>(
     sets: &Sets<T>,
     to_version: Option<u64>,
 ) -> Result<T, AdminError> {
@@ -44,7 +44,7 @@ pub(super) fn begun_with<T: Versioned + Default>(
         None => Ok(sets.in_force()),
         Some(0) => Ok(T::default()),
         Some(version) => sets.get(version).cloned().ok_or_else(|| {
-            bad(format!(
+            bad_request(format!(
                 "version {version} is not remembered: see `pomona {}`",
                 T::SHOWN_BY
             ))
@@ -53,9 +53,9 @@ pub(super) fn begun_with<T: Versioned + Default>(
 }
 
 /// Refuses a set that contradicts itself.
-pub(super) fn sound(problems: &[String]) -> Result<(), AdminError> {
+pub(super) fn reject_problems(problems: &[String]) -> Result<(), AdminError> {
     if problems.is_empty() {
         return Ok(());
     }
-    Err(bad(problems.join("; ")))
+    Err(bad_request(problems.join("; ")))
 }

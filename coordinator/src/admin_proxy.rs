@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 /// Paths of the admin API that nodes may read.
-const SHOWN: [&str; 9] = [
+const READABLE_PATHS: [&str; 9] = [
     "aliases",
     "coordinators",
     "fallback",
@@ -22,10 +22,10 @@ const SHOWN: [&str; 9] = [
     "status",
 ];
 /// Time limit for the admin API, which answers within milliseconds.
-const ANSWER: Duration = Duration::from_secs(5);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns status and body of an admin path for a node.
-pub(crate) async fn look(socket: &Path, state: &ClusterState, node: NodeId, path: &str) -> (u16, Vec<u8>) {
+pub(crate) async fn forward(socket: &Path, state: &ClusterState, node: NodeId, path: &str) -> (u16, Vec<u8>) {
     let refused = |status, why: &str| (status, json!({ "error": why }).to_string().into_bytes());
     if state
         .nodes
@@ -37,17 +37,17 @@ pub(crate) async fn look(socket: &Path, state: &ClusterState, node: NodeId, path
     let rest = path.strip_prefix("/admin/v1/");
     let first = rest.and_then(|rest| rest.split(['/', '?']).next());
     let is_plain = path.bytes().all(|byte| byte.is_ascii_graphic());
-    if !is_plain || !first.is_some_and(|first| SHOWN.contains(&first)) {
+    if !is_plain || !first.is_some_and(|first| READABLE_PATHS.contains(&first)) {
         return refused(403, "this is shown on a machine with a coordinator");
     }
-    let asked = tokio::time::timeout(ANSWER, ask(socket, path)).await;
-    match asked {
+    let response = tokio::time::timeout(ADMIN_TIMEOUT, http_get(socket, path)).await;
+    match response {
         Ok(Ok(answer)) => answer,
         Ok(Err(_)) | Err(_) => refused(503, "the coordinator does not answer"),
     }
 }
 
-async fn ask(socket: &Path, path: &str) -> std::io::Result<(u16, Vec<u8>)> {
+async fn http_get(socket: &Path, path: &str) -> std::io::Result<(u16, Vec<u8>)> {
     let mut stream = UnixStream::connect(socket).await?;
     let request = format!("GET {path} HTTP/1.0\r\nhost: localhost\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
