@@ -10,25 +10,25 @@ use pomona_common::{Generation, NodeId};
 
 /// Tokens per prefix hash. Longer than the system prompt that a chat template puts before everything, which all
 /// conversations share.
-const BLOCK: usize = 64;
+const BLOCK_TOKENS: usize = 64;
 /// Hashes of one prompt; later tokens are ignored.
-const MARKS: usize = 128;
+const MAX_PROMPT_HASHES: usize = 128;
 /// Time for which a prefix is taken to stay cached: enough for a person's next question. Later, engines will have used
 /// the room for others.
-const KEPT: Duration = Duration::from_secs(15 * 60);
+const PREFIX_TTL: Duration = Duration::from_secs(15 * 60);
 /// Hashes in all, some megabytes. Beyond it the older half is forgotten.
-const MOST: usize = 32_768;
+const MAX_HASHES: usize = 32_768;
 /// Nodes per hash, the latest ones: a shared system prompt is soon everywhere.
-const NODES: usize = 4;
+const MAX_NODES_PER_HASH: usize = 4;
 /// Number of different continuations from which a prefix counts as shared by many conversations. A single one has
 /// fewer: one turn ends there, the next one goes on, and one may be asked again in other words.
-const WAYS: usize = 4;
+const SHARED_PREFIX_BRANCHES: usize = 4;
 
-/// One hash for every [`BLOCK`] tokens of a prompt, over all tokens so far. Prompts with a common hash begin alike, for
-/// the same model, contents and salt.
+/// One hash for every [`BLOCK_TOKENS`] tokens of a prompt, over all tokens so far. Prompts with a common hash begin
+/// alike, for the same model, contents and salt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PrefixHashes {
-    marks: Vec<u64>,
+    hashes: Vec<u64>,
     /// Hash of what follows the last full block, at most one block.
     end: u64,
 }
@@ -43,11 +43,14 @@ impl PrefixHashes {
             block.hash(&mut hasher);
             hasher.finish()
         };
-        let blocks = generation.prompt.chunks_exact(BLOCK).take(MARKS);
-        let marks: Vec<u64> = blocks.map(&mut mark).collect();
-        let rest = &generation.prompt[marks.len() * BLOCK..];
-        let end = mark(&rest[..rest.len().min(BLOCK)]);
-        Self { marks, end }
+        let blocks = generation
+            .prompt
+            .chunks_exact(BLOCK_TOKENS)
+            .take(MAX_PROMPT_HASHES);
+        let hashes: Vec<u64> = blocks.map(&mut mark).collect();
+        let rest = &generation.prompt[hashes.len() * BLOCK_TOKENS..];
+        let end = mark(&rest[..rest.len().min(BLOCK_TOKENS)]);
+        Self { hashes, end }
     }
 }
 
@@ -62,13 +65,13 @@ pub struct PrefixHit {
 
 /// Nodes that had prompts with a hash.
 #[derive(Debug, Default)]
-struct Seen {
+struct PrefixRecord {
     nodes: Vec<(NodeId, Duration)>,
-    /// Hashes that followed, at most [`WAYS`].
+    /// Hashes that followed, at most [`SHARED_PREFIX_BRANCHES`].
     next: Vec<u64>,
 }
 
-impl Seen {
+impl PrefixRecord {
     fn last(&self) -> Duration {
         self.nodes.last().map_or(Duration::ZERO, |(_, at)| *at)
     }
@@ -77,22 +80,22 @@ impl Seen {
 /// See the module's documentation. Times are of one clock.
 #[derive(Debug, Default)]
 pub struct Affinity {
-    seen: HashMap<u64, Seen>,
+    seen: HashMap<u64, PrefixRecord>,
 }
 
 impl Affinity {
     /// The prefix of a prompt that each node has prefilled lately. Missing nodes have none.
-    pub fn warm(&self, marks: &PrefixHashes, now: Duration) -> BTreeMap<NodeId, PrefixHit> {
+    pub fn warm(&self, hashes: &PrefixHashes, now: Duration) -> BTreeMap<NodeId, PrefixHit> {
         let (mut warm, mut shared) = (BTreeMap::new(), 0);
-        for (tokens, mark) in (BLOCK as u32..).step_by(BLOCK).zip(&marks.marks) {
+        for (tokens, mark) in (BLOCK_TOKENS as u32..).step_by(BLOCK_TOKENS).zip(&hashes.hashes) {
             let Some(seen) = self.seen.get(mark) else {
                 break;
             };
-            if seen.next.len() >= WAYS {
+            if seen.next.len() >= SHARED_PREFIX_BRANCHES {
                 shared = tokens;
             }
             let own = tokens - shared;
-            let is_fresh = |(_, at): &&(NodeId, Duration)| now.saturating_sub(*at) < KEPT;
+            let is_fresh = |(_, at): &&(NodeId, Duration)| now.saturating_sub(*at) < PREFIX_TTL;
             let fresh = seen.nodes.iter().filter(is_fresh);
             warm.extend(fresh.map(|(node, _)| (*node, PrefixHit { tokens, own })));
         }
@@ -100,31 +103,31 @@ impl Affinity {
     }
 
     /// A node has taken a prompt.
-    pub fn note(&mut self, marks: &PrefixHashes, node: NodeId, now: Duration) {
-        let nexts = marks.marks.iter().skip(1).chain([&marks.end]);
-        for (mark, next) in marks.marks.iter().zip(nexts) {
+    pub fn note(&mut self, hashes: &PrefixHashes, node: NodeId, now: Duration) {
+        let nexts = hashes.hashes.iter().skip(1).chain([&hashes.end]);
+        for (mark, next) in hashes.hashes.iter().zip(nexts) {
             let seen = self.seen.entry(*mark).or_default();
-            if now.saturating_sub(seen.last()) >= KEPT {
-                *seen = Seen::default();
+            if now.saturating_sub(seen.last()) >= PREFIX_TTL {
+                *seen = PrefixRecord::default();
             }
-            if seen.next.len() < WAYS && !seen.next.contains(next) {
+            if seen.next.len() < SHARED_PREFIX_BRANCHES && !seen.next.contains(next) {
                 seen.next.push(*next);
             }
             let nodes = &mut seen.nodes;
             nodes.retain(|(other, _)| *other != node);
-            if nodes.len() == NODES {
+            if nodes.len() == MAX_NODES_PER_HASH {
                 nodes.remove(0);
             }
             nodes.push((node, now));
         }
-        if self.seen.len() > MOST {
+        if self.seen.len() > MAX_HASHES {
             self.forget();
         }
     }
 
     fn forget(&mut self) {
-        let mut times: Vec<Duration> = self.seen.values().map(Seen::last).collect();
-        let (_, middle, _) = times.select_nth_unstable(MOST / 2);
+        let mut times: Vec<Duration> = self.seen.values().map(PrefixRecord::last).collect();
+        let (_, middle, _) = times.select_nth_unstable(MAX_HASHES / 2);
         let middle = *middle;
         self.seen.retain(|_, seen| seen.last() > middle);
     }
@@ -170,7 +173,10 @@ mod tests {
         let warm = affinity.warm(&next, 2 * SECOND);
         let all_own = |tokens| PrefixHit { tokens, own: tokens };
         assert_eq!(warm, BTreeMap::from([(one, all_own(256)), (other, all_own(64))]));
-        assert!(affinity.warm(&next, SECOND + KEPT).is_empty(), "after a while");
+        assert!(
+            affinity.warm(&next, SECOND + PREFIX_TTL).is_empty(),
+            "after a while"
+        );
         for foreign in [
             Generation {
                 cache_salt: 1,
@@ -215,8 +221,12 @@ mod tests {
         assert_eq!(of_both[&node(1)], PrefixHit { own: 5760, ..whole });
         // Once expired, the prefix no longer counts as shared.
         let document = template.chain(900_000..900_900);
-        affinity.note(&PrefixHashes::of(&ask(document)), node(3), 9 * SECOND + KEPT);
-        let later = affinity.warm(&next, 9 * SECOND + KEPT);
+        affinity.note(
+            &PrefixHashes::of(&ask(document)),
+            node(3),
+            9 * SECOND + PREFIX_TTL,
+        );
+        let later = affinity.warm(&next, 9 * SECOND + PREFIX_TTL);
         assert_eq!(
             later[&node(3)],
             PrefixHit {
@@ -243,24 +253,24 @@ mod tests {
     #[test]
     fn what_is_kept_is_bounded_and_the_newest() {
         let mut affinity = Affinity::default();
-        let prompts = 2 * MOST as u32 / MARKS as u32;
+        let prompts = 2 * MAX_HASHES as u32 / MAX_PROMPT_HASHES as u32;
         let prompt = |i: u32| {
             PrefixHashes::of(&ask(
-                (0..(2 * MARKS * BLOCK) as u32).map(|token| token ^ (i << 16))
+                (0..(2 * MAX_PROMPT_HASHES * BLOCK_TOKENS) as u32).map(|token| token ^ (i << 16))
             ))
         };
         for i in 0..prompts {
             affinity.note(&prompt(i), node(u128::from(i % 7)), SECOND * i);
-            assert!(affinity.seen.len() <= MOST + MARKS);
+            assert!(affinity.seen.len() <= MAX_HASHES + MAX_PROMPT_HASHES);
         }
         let newest = affinity.warm(&prompt(prompts - 1), SECOND * prompts);
         let most = newest.values().map(|warm| warm.tokens).max();
-        assert_eq!(most, Some((MARKS * BLOCK) as u32));
+        assert_eq!(most, Some((MAX_PROMPT_HASHES * BLOCK_TOKENS) as u32));
         // A hash that all nodes have names only a few.
         let shared = PrefixHashes::of(&ask(0..64));
         for bits in 0..100 {
             affinity.note(&shared, node(bits), SECOND * prompts);
         }
-        assert_eq!(affinity.warm(&shared, SECOND * prompts).len(), NODES);
+        assert_eq!(affinity.warm(&shared, SECOND * prompts).len(), MAX_NODES_PER_HASH);
     }
 }

@@ -17,7 +17,7 @@ use crate::records::reply::Reply;
 use crate::state::ClusterState;
 
 /// Kills that are remembered per node: more than any gate looks back for.
-const KILLS: usize = 32;
+const MAX_KILLS_PER_NODE: usize = 32;
 
 #[rustfmt::skip] // A dispatch table: rustfmt would give each field of a pattern its own line.
 pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
@@ -175,9 +175,11 @@ fn record_kills(state: &mut ClusterState, node: NodeId, counted: (u64, u64), now
         return Reply::Unchanged;
     }
     record.kills_counted = counted;
-    let new = usize::try_from(total - before).unwrap_or(KILLS).min(KILLS);
+    let new = usize::try_from(total - before)
+        .unwrap_or(MAX_KILLS_PER_NODE)
+        .min(MAX_KILLS_PER_NODE);
     record.kills_s.extend(std::iter::repeat_n(now_s, new));
-    let surplus = record.kills_s.len().saturating_sub(KILLS);
+    let surplus = record.kills_s.len().saturating_sub(MAX_KILLS_PER_NODE);
     record.kills_s.drain(..surplus);
     Reply::Done
 }

@@ -36,7 +36,7 @@ pub enum MemberChange {
 }
 
 /// A learner that is behind by no more than this may vote: it catches up within a heartbeat.
-const CAUGHT_UP: u64 = 16;
+const MAX_PROMOTION_LAG: u64 = 16;
 
 /// The next step, and why; `None` when there is nothing to do. Removed coordinators lose their vote first, so that a
 /// lost machine endangers the quorum no longer than necessary. The last voter goes once a learner that has caught up
@@ -54,7 +54,9 @@ pub fn next_member_change(
     let ready: Vec<u64> = members
         .learners
         .iter()
-        .filter(|(n, behind)| records.contains_key(n) && behind.is_some_and(|behind| behind <= CAUGHT_UP))
+        .filter(|(n, behind)| {
+            records.contains_key(n) && behind.is_some_and(|behind| behind <= MAX_PROMOTION_LAG)
+        })
         .map(|(n, _)| *n)
         .collect();
     if let Some(goal) = &members.changing_to {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Time constant. Bursts of a few seconds are no load.
-const WATTS: Duration = Duration::from_secs(5);
+const POWER_TIME_CONSTANT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Ewma {
@@ -15,7 +15,7 @@ impl Ewma {
     pub(crate) fn add(&mut self, read: f32, now: Duration) -> f32 {
         let smooth = match self.last {
             Some((before, at)) => {
-                let passed = now.saturating_sub(at).as_secs_f32() / WATTS.as_secs_f32();
+                let passed = now.saturating_sub(at).as_secs_f32() / POWER_TIME_CONSTANT.as_secs_f32();
                 before + (read - before) * (1.0 - (-passed).exp())
             }
             None => read,

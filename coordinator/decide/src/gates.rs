@@ -23,7 +23,7 @@ use pomona_common::gate::{Gate, Stage};
 use pomona_common::{ModelName, NodeId};
 
 use rules::rule;
-use watched::{Look, UNHEARD, Watched};
+use watched::{Observation, SILENCE_TIMEOUT, Watched};
 
 use crate::command::Command;
 use crate::ladder::NodeSignals;
@@ -32,7 +32,7 @@ pub use crate::records::gates::{GateBook, NodeKills, Open, Sample, Subject, Tick
 use crate::state::ClusterState;
 
 /// A node that was away for so long has no load that its gates could be about.
-const AWAY: Duration = Duration::from_secs(600);
+const ABSENCE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// What an operator chooses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -69,15 +69,16 @@ impl GateWatch {
         now_s: u64,
     ) -> Vec<Command> {
         // A session that is dialled anew is there again by then.
-        self.nodes
-            .retain(|id, watched| signals.contains_key(id) || now.saturating_sub(watched.looked) <= UNHEARD);
+        self.nodes.retain(|id, watched| {
+            signals.contains_key(id) || now.saturating_sub(watched.looked) <= SILENCE_TIMEOUT
+        });
         let mut due = Vec::new();
         for (id, node) in signals {
             let Some(record) = state.nodes.get(id) else {
                 continue;
             };
-            let look = self.look(state, *id, &record.name, node, signals, (now, now_s));
-            self.nodes.entry(*id).or_default().look(look, &mut due);
+            let observation = self.observation(state, *id, &record.name, node, signals, (now, now_s));
+            self.nodes.entry(*id).or_default().observe(observation, &mut due);
         }
         self.clear_away(state, signals, now, now_s, &mut due);
         // Of nodes that are not there as well.
@@ -100,8 +101,8 @@ impl GateWatch {
     ) {
         let advice = signals.iter().filter_map(|(id, node)| {
             let (watched, record) = (self.nodes.get(id)?, state.nodes.get(id)?);
-            let look = self.look(state, *id, &record.name, node, signals, (now, now_s));
-            Some((*id, (watched.late(), watched.spare(look))))
+            let observation = self.observation(state, *id, &record.name, node, signals, (now, now_s));
+            Some((*id, (watched.late(), watched.spare(observation))))
         });
         let advice: BTreeMap<NodeId, _> = advice.collect();
         for (id, (late, spare)) in advice {
@@ -111,7 +112,7 @@ impl GateWatch {
         }
     }
 
-    fn look<'a>(
+    fn observation<'a>(
         &self,
         state: &'a ClusterState,
         id: NodeId,
@@ -119,8 +120,8 @@ impl GateWatch {
         node: &'a NodeSignals,
         signals: &'a BTreeMap<NodeId, NodeSignals>,
         (now, now_s): (Duration, u64),
-    ) -> Look<'a> {
-        Look {
+    ) -> Observation<'a> {
+        Observation {
             state,
             id,
             name,
@@ -146,7 +147,7 @@ impl GateWatch {
             .retain(|id, _| open.contains_key(id) && !signals.contains_key(id));
         for id in open.keys().filter(|id| !signals.contains_key(id)) {
             let since = *self.away.entry(*id).or_insert(now);
-            if now.saturating_sub(since) < AWAY {
+            if now.saturating_sub(since) < ABSENCE_TIMEOUT {
                 continue;
             }
             let measured = state.gates.of(*id).filter(|((gate, _), _)| *gate != Gate::Kills);

@@ -29,49 +29,49 @@ use crate::ewma::Ewma;
 use crate::records::offload::Relieved;
 use crate::state::ClusterState;
 use crate::sustained::Sustained;
-use stress::{Before, LITTLE_COMFORT, Limits, Stress, stress};
+use stress::{LITTLE_COMFORT, Limits, PreviousVerdict, Stress, stress};
 
 /// Time for which a node is stressed before the ladder acts. It pauses batch by itself within seconds
 /// ([`Pacer`](crate::Pacer)), and most builds are over before then.
-const SUSTAINED: Duration = Duration::from_secs(60);
+const STRESS_DELAY: Duration = Duration::from_secs(60);
 /// The same for stress that hardly ends sooner, such as running on battery.
-const LASTING: Duration = Duration::from_secs(20);
+const LASTING_STRESS_DELAY: Duration = Duration::from_secs(20);
 /// The same where waiting does harm: memory is short, or the chip throttles.
-const SUDDEN: Duration = Duration::from_secs(3);
+const URGENT_STRESS_DELAY: Duration = Duration::from_secs(3);
 /// Time between two steps up: long enough for the smoothed watts to show seven eighths of the last step's effect.
-const STEP_UP: Duration = Duration::from_secs(10);
+const STEP_UP_INTERVAL: Duration = Duration::from_secs(10);
 /// The same where waiting does harm.
-const STEP_UP_SUDDEN: Duration = Duration::from_secs(3);
+const URGENT_STEP_UP_INTERVAL: Duration = Duration::from_secs(3);
 /// Time after which stalled batch work moves, if other nodes have room for all of it. Where little is free, prefilling
 /// it again costs others more (5 % of the simulated day's tokens).
-const STILL: Duration = Duration::from_secs(3);
+const STALLED_MOVE_DELAY: Duration = Duration::from_secs(3);
 /// Time of calm after which such a node takes batch again: most builds are over within a minute.
-const AT_EASE: Duration = Duration::from_secs(5);
+const QUICK_RECOVERY_DELAY: Duration = Duration::from_secs(5);
 /// Beginning of the reason for such a move.
 pub const NO_TIME: &str = "batch gets no time";
 /// Time for which paused work stays when the stress may soon be over, as with a build. Its new node has to prefill it
 /// again, which costs more than a minute's pause. Outside the engine it is unknown whether a request without a token is
 /// still queued or mostly prefilled: moving these at once lost 1 % of all prefilling in the simulated day (`sim day`,
 /// 70 %).
-const STANDS: Duration = Duration::from_secs(90);
+const PAUSED_MOVE_DELAY: Duration = Duration::from_secs(90);
 /// Time for which a node is calm before it steps down; doubled each time that it stepped down too early.
-const CALM: Duration = Duration::from_secs(20);
+const RECOVERY_DELAY: Duration = Duration::from_secs(20);
 /// Time between two steps down.
-const STEP_DOWN: Duration = Duration::from_secs(10);
+const STEP_DOWN_INTERVAL: Duration = Duration::from_secs(10);
 /// Seconds after a step down within which new stress means that it came too early.
 const RELAPSE_S: u64 = 1800;
-/// Number of times that [`CALM`] is doubled at most: up to 80 s, during which clients wait for paused work.
-const RELAPSES: u8 = 2;
+/// Number of times that [`RECOVERY_DELAY`] is doubled at most: up to 80 s, during which clients wait for paused work.
+const MAX_RELAPSES: u8 = 2;
 /// Age above which a node's last report says neither stressed nor calm. Until then, a late report stops the timers.
-const UNHEARD: Duration = Duration::from_secs(10);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between unloading two models: another node may have to load the first one before it goes.
-const UNLOADS: Duration = Duration::from_secs(300);
+const UNLOAD_INTERVAL: Duration = Duration::from_secs(300);
 /// Seconds for which an unloaded model stays away: a program that needs the memory is usually open for long.
 const UNLOADED_S: u64 = 3600;
 /// One in this many nodes moves batch work at a time, so that its effect on the receiving nodes shows first.
 const MOVING_SHARE: usize = 4;
 /// Time after which a node no longer counts towards that limit.
-const MOVING: Duration = Duration::from_secs(60);
+const MOVE_WINDOW: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Default)]
 pub struct Ladder {
@@ -113,7 +113,7 @@ impl Ladder {
             let moves = rung >= Rung::MoveQueued && node.batch() > 0;
             // Work that no node has taken by then does not block other moves.
             let watched = self.nodes.get(id);
-            let is_young = watched.is_none_or(|watched| watched.at_rung_for(rung, now) < MOVING);
+            let is_young = watched.is_none_or(|watched| watched.at_rung_for(rung, now) < MOVE_WINDOW);
             moves && is_young && room(**id, node, state, signals, now_s) > 0
         };
         let mut moving = signals.iter().filter(is_moving).count();
@@ -138,7 +138,7 @@ impl Ladder {
                 can_go,
                 gates: state.gates.rungs(*id).collect(),
             };
-            let stress = watched.look(node, limits, before.relief.rung, now);
+            let stress = watched.observe(node, limits, before.relief.rung, now);
             let may_move = before.relief.rung >= Rung::MoveQueued || moving < at_once;
             let has_room = can_go && may_move;
             let has_room_for_all = may_move && room >= node.batch();
@@ -173,14 +173,14 @@ impl Watched {
     }
 
     /// Updates the timers for stress and calm. A node without recent reports is neither.
-    fn look(&mut self, node: &NodeSignals, limits: Limits, rung: Rung, now: Duration) -> Option<Stress> {
+    fn observe(&mut self, node: &NodeSignals, limits: Limits, rung: Rung, now: Duration) -> Option<Stress> {
         if self.rung_since.is_none_or(|(known, _)| known != rung) {
             self.rung_since = Some((rung, now));
         }
         self.stands.note(rung >= Rung::Pause, now);
         let passed = now.saturating_sub(std::mem::replace(&mut self.looked, now));
         if node.heard.is_late() {
-            let is_gone = Duration::from_millis(node.heard.age_ms) > UNHEARD;
+            let is_gone = Duration::from_millis(node.heard.age_ms) > SILENCE_TIMEOUT;
             self.stressed.pause(passed, is_gone);
             self.calm.pause(passed, is_gone);
             self.sustained.pause(passed, is_gone);
@@ -188,7 +188,7 @@ impl Watched {
             self.still.pause(passed, is_gone);
             return None;
         }
-        let before = Before {
+        let before = PreviousVerdict {
             stressed: self.stressed.is_so() || rung > Rung::Normal,
             short: self.short.is_so(),
         };
@@ -233,28 +233,34 @@ impl Watched {
             return Some(rung);
         }
         let has_lasted = |since: &Sustained, wanted| since.lasted(now).is_some_and(|lasted| lasted >= wanted);
-        let has_settled = self.at_rung_for(rung, now) >= STILL;
-        let gets_none = node.stands && has_lasted(&self.still, STILL) && has_settled;
+        let has_settled = self.at_rung_for(rung, now) >= STALLED_MOVE_DELAY;
+        let gets_none = node.stands && has_lasted(&self.still, STALLED_MOVE_DELAY) && has_settled;
         if gets_none && has_room_for_all && rung < Rung::MoveRunning {
             return Some(Rung::MoveRunning);
         }
-        let unloads = unloads(node) && has_lasted(&self.short, SUSTAINED);
+        let unloads = unloads(node) && has_lasted(&self.short, STRESS_DELAY);
         let since_last = Duration::from_secs(now_s.saturating_sub(before.since_s));
-        if rung == Rung::Unload && unloads && since_last >= UNLOADS {
+        if rung == Rung::Unload && unloads && since_last >= UNLOAD_INTERVAL {
             return Some(rung);
         }
         // Paused work moves where it can, whether or not the pause has helped.
         let is_stranded = rung >= Rung::Pause && node.batch() > 0 && !node.heard.is_late();
-        let sustained = if lasts { LASTING } else { SUSTAINED };
+        let sustained = if lasts { LASTING_STRESS_DELAY } else { STRESS_DELAY };
         let begins = rung == Rung::Normal || before.fell;
         let up_to = match stress {
             Some(stress) if stress.up_to > rung && has_lasted(&self.sustained, sustained) => stress.up_to,
             // Harmful stress acts early, but only up to its own rung.
-            Some(stress) if is_sudden && (!begins || has_lasted(&self.stressed, SUDDEN)) => stress.sudden_to,
+            Some(stress) if is_sudden && (!begins || has_lasted(&self.stressed, URGENT_STRESS_DELAY)) => {
+                stress.sudden_to
+            }
             _ if is_stranded => Rung::MoveRunning,
             _ => return None,
         };
-        let step = if is_sudden { STEP_UP_SUDDEN } else { STEP_UP };
+        let step = if is_sudden {
+            URGENT_STEP_UP_INTERVAL
+        } else {
+            STEP_UP_INTERVAL
+        };
         if rung > Rung::Normal && self.at_rung_for(rung, now) < step {
             return None;
         }
@@ -262,7 +268,7 @@ impl Watched {
         // work is the cause, or once the stress is over: such pauses are short.
         let relapses = before.relapses > 0 && stress.is_some() && !node.occupied;
         let stood_for = self.stands.lasted(now).unwrap_or_default();
-        let stood = is_sudden || lasts || relapses || stood_for >= STANDS;
+        let stood = is_sudden || lasts || relapses || stood_for >= PAUSED_MOVE_DELAY;
         let mut above = Rung::ALL
             .into_iter()
             .filter(|next| *next > rung && *next <= up_to);
@@ -289,11 +295,13 @@ impl Watched {
         let rung = before.relief.rung;
         let calm_for = self.calm.lasted(now)?;
         if rung > Rung::Normal && before.reason.starts_with(NO_TIME) {
-            let is_over = !node.stands && calm_for >= AT_EASE && self.at_rung_for(rung, now) >= AT_EASE;
+            let is_over = !node.stands
+                && calm_for >= QUICK_RECOVERY_DELAY
+                && self.at_rung_for(rung, now) >= QUICK_RECOVERY_DELAY;
             return is_over.then_some(Rung::Normal);
         }
-        let asked = CALM * (1 << before.relapses.min(RELAPSES));
-        if rung == Rung::Normal || calm_for < asked || self.at_rung_for(rung, now) < STEP_DOWN {
+        let asked = RECOVERY_DELAY * (1 << before.relapses.min(MAX_RELAPSES));
+        if rung == Rung::Normal || calm_for < asked || self.at_rung_for(rung, now) < STEP_DOWN_INTERVAL {
             return None;
         }
         Some(match rung {
@@ -313,7 +321,7 @@ fn climbed(before: &Relieved, rung: Rung, stress: Option<&Stress>, occupied: boo
     let relapses = match before.relief.rung {
         // Stress from a person's own work is no relapse.
         _ if relapsed && occupied => before.relapses,
-        _ if relapsed => before.relapses.saturating_add(1).min(RELAPSES),
+        _ if relapsed => before.relapses.saturating_add(1).min(MAX_RELAPSES),
         Rung::Normal => 0,
         _ => before.relapses,
     };

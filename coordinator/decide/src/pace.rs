@@ -11,24 +11,24 @@ use crate::ladder::is_alone;
 
 /// Target share of the power budget. It is below what the ladder calls calm (`COMFORT_LEFT`), so that a node can step
 /// down while it works on batch, and leaves room for its person's own requests.
-const AIM: f32 = 0.82;
+const POWER_SETPOINT: f32 = 0.82;
 /// The same during a call, when fans are heard first, or with a warm chip, which slows down its person's work as well.
-const AIM_DELICATE: f32 = 0.7;
+const QUIET_POWER_SETPOINT: f32 = 0.7;
 /// Percentage points per second by which the pace changes when power is off by the whole budget. Sensors lag by some
 /// seconds, and full pace draws two or three times the budget: with twice the gain it would oscillate.
-const GAIN: f32 = 5.0;
+const CONTROLLER_GAIN: f32 = 5.0;
 /// Initial pace of batch work, percent, while its power draw is unknown.
-const BEGIN: f32 = 20.0;
+const INITIAL_PACE: f32 = 20.0;
 /// Lowest pace within the budget, percent, so that batch work does not stall there.
-const SLOWEST: f32 = 5.0;
+const MIN_PACE: f32 = 5.0;
 /// After power exceeded the budget, batch rests until power is down to this share of it, or has stayed within the
-/// budget for [`COOLS`]. Otherwise batch would start and stop every second near the limit.
-const COOL_AGAIN: f32 = 0.95;
-const COOLS: Duration = Duration::from_secs(10);
+/// budget for [`RESUME_DELAY`]. Otherwise batch would start and stop every second near the limit.
+const RESUME_POWER_SHARE: f32 = 0.95;
+const RESUME_DELAY: Duration = Duration::from_secs(10);
 /// Longest time that one reading stands for.
-const GAP: Duration = Duration::from_secs(5);
+const MAX_READING_GAP: Duration = Duration::from_secs(5);
 /// Time after which failing readings are given up, and with them the power budget.
-const HOLD: Duration = Duration::from_secs(10);
+const READING_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Warmth {
@@ -65,7 +65,7 @@ pub struct Pacer {
 impl Default for Pacer {
     fn default() -> Self {
         Self {
-            percent: BEGIN,
+            percent: INITIAL_PACE,
             above: None,
             looked: None,
         }
@@ -82,7 +82,7 @@ impl Pacer {
             return 100;
         };
         let Some(watts) = warmth.watts else {
-            let is_fresh = |looked: Duration| at.saturating_sub(looked) < HOLD;
+            let is_fresh = |looked: Duration| at.saturating_sub(looked) < READING_TIMEOUT;
             if self.looked.is_some_and(is_fresh) {
                 return self.pace();
             }
@@ -91,22 +91,28 @@ impl Pacer {
         };
         let before = self.looked.replace(at);
         let passed = before.map_or(Duration::ZERO, |before| at.saturating_sub(before));
-        let aim = if warmth.is_delicate { AIM_DELICATE } else { AIM };
+        let aim = if warmth.is_delicate {
+            QUIET_POWER_SETPOINT
+        } else {
+            POWER_SETPOINT
+        };
         let off = (aim * comfort.get() - watts.get()) / comfort.get().max(1.0);
-        let seconds = passed.min(GAP).as_secs_f32();
+        let seconds = passed.min(MAX_READING_GAP).as_secs_f32();
         // An impossible reading must not stop batch for good.
         let off = if off.is_finite() {
             off.clamp(-3.0, 1.0)
         } else {
             0.0
         };
-        let most = if works { 100.0 } else { BEGIN };
-        self.percent = (self.percent + GAIN * seconds * off).clamp(SLOWEST, most);
+        let most = if works { 100.0 } else { INITIAL_PACE };
+        self.percent = (self.percent + CONTROLLER_GAIN * seconds * off).clamp(MIN_PACE, most);
         // Above the budget batch rests at once, whatever draws the power.
         let draws = |share: f32| watts.get() > share * comfort.get();
         self.above = match self.above {
             _ if draws(1.0) => Some(at),
-            above => above.filter(|above| draws(COOL_AGAIN) && at.saturating_sub(*above) < COOLS),
+            above => {
+                above.filter(|above| draws(RESUME_POWER_SHARE) && at.saturating_sub(*above) < RESUME_DELAY)
+            }
         };
         self.pace()
     }
@@ -160,7 +166,7 @@ mod tests {
     fn machines_settle_at_what_is_comfortable() {
         // Watts when idle, at full pace, comfortable: a MacBook Pro, one with a Max, an Air.
         for (idle, full, comfort) in [(5.0, 65.0, 35.0), (7.5, 120.0, 45.0), (3.5, 24.0, 8.0)] {
-            for (is_delicate, aim) in [(false, AIM), (true, AIM_DELICATE)] {
+            for (is_delicate, aim) in [(false, POWER_SETPOINT), (true, QUIET_POWER_SETPOINT)] {
                 let seen = settled(idle, full, comfort, is_delicate);
                 assert!(seen.iter().all(|watts| *watts <= comfort), "{seen:?}");
                 let last = &seen[100..];

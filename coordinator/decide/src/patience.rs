@@ -11,11 +11,11 @@ use crate::state::ClusterState;
 
 /// A node that is gone: its session ended after 2.5 s of silence (ten on a long line), and a loss is answered by a new
 /// plan within two seconds more.
-const GONE: Duration = Duration::from_millis(1000);
+const RECONNECT_GRACE: Duration = Duration::from_millis(1000);
 /// A coordinator that has just begun to lead waits until nodes have dialled it and reported.
-const BEGIN: Duration = Duration::from_secs(3);
+const NEW_LEADER_GRACE: Duration = Duration::from_secs(3);
 /// All waiting together, between two plans: nodes that come and go must not stop planning.
-const AT_MOST: Duration = Duration::from_secs(3);
+const MAX_PLANNING_DELAY: Duration = Duration::from_secs(3);
 
 /// Of one time of leading.
 #[derive(Debug, Default)]
@@ -43,13 +43,16 @@ impl Patience {
             since.insert(id, self.missing.get(&id).copied().unwrap_or(now));
         }
         self.missing = since;
-        let young = now < began + BEGIN;
-        let may_return = self.missing.values().any(|since| young || now < *since + GONE);
+        let young = now < began + NEW_LEADER_GRACE;
+        let may_return = self
+            .missing
+            .values()
+            .any(|since| young || now < *since + RECONNECT_GRACE);
         if !may_return {
             self.waits_since = None;
             return false;
         }
-        now < *self.waits_since.get_or_insert(now) + AT_MOST
+        now < *self.waits_since.get_or_insert(now) + MAX_PLANNING_DELAY
     }
 }
 

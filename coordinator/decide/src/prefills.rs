@@ -9,11 +9,11 @@ use pomona_common::{Accounting, Class, Generation, ModelName, NodeId};
 use crate::recent_samples::RecentSamples;
 
 /// Shorter prompts mostly show fixed costs and the wait for a running step, not the time per token.
-const LONG: u32 = 512;
+const LONG_PROMPT_TOKENS: u32 = 512;
 /// Time for which samples count; then a machine is tried again.
-pub(crate) const LASTS: Duration = Duration::from_secs(4 * 3600);
+pub(crate) const PREFILL_SAMPLE_TTL: Duration = Duration::from_secs(4 * 3600);
 /// Pairs of models and machines that are remembered, more than a cluster has.
-const MOST: usize = 4096;
+const MAX_TRACKED_PAIRS: usize = 4096;
 
 /// Milliseconds of prefill per computed prompt token, from the interactive answers that this process has seen. Other
 /// classes wait for these, and for each other.
@@ -32,7 +32,7 @@ impl Prefills {
             return;
         }
         let pair = (generation.model.clone(), node);
-        if self.known.len() >= MOST && !self.known.contains_key(&pair) {
+        if self.known.len() >= MAX_TRACKED_PAIRS && !self.known.contains_key(&pair) {
             self.known.pop_first();
         }
         let latest = self.known.entry(pair).or_default();
@@ -41,14 +41,16 @@ impl Prefills {
 
     /// The fastest recent sample of a node, if any: others shared the engine.
     pub fn ms_per_token(&self, model: &ModelName, node: NodeId, now: Duration) -> Option<f64> {
-        self.known.get(&(model.clone(), node))?.least(LASTS, now)
+        self.known
+            .get(&(model.clone(), node))?
+            .least(PREFILL_SAMPLE_TTL, now)
     }
 }
 
 /// Computed prompt tokens of an interactive request, if there are enough for a sample.
 pub(crate) fn long_prompt(generation: &Generation, accounting: &Accounting) -> Option<u32> {
     let uncached = accounting.prompt_tokens.saturating_sub(accounting.cached_tokens);
-    (generation.class == Class::Interactive && uncached >= LONG).then_some(uncached)
+    (generation.class == Class::Interactive && uncached >= LONG_PROMPT_TOKENS).then_some(uncached)
 }
 
 #[cfg(test)]
@@ -79,7 +81,10 @@ mod tests {
         assert_eq!(note(Class::Interactive, 227, 1000.0, 0), None);
         assert_eq!(note(Class::Interactive, 1100, f64::NAN, 0), None);
         assert_eq!(note(Class::Interactive, 1100, 1000.0, 0), Some(1.0));
-        assert_eq!(note(Class::Batch, 1100, 9000.0, LASTS.as_secs()), None);
+        assert_eq!(
+            note(Class::Batch, 1100, 9000.0, PREFILL_SAMPLE_TTL.as_secs()),
+            None
+        );
         Ok(())
     }
 }

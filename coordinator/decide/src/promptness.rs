@@ -11,28 +11,28 @@ use pomona_common::{Accounting, Generation, ModelName, NodeId, Slo, limits};
 
 use crate::affinity::{Affinity, PrefixHashes};
 use crate::prefills::{self, long_prompt};
-use crate::recent_samples::{LATEST, RecentSamples};
+use crate::recent_samples::{MAX_RECENT_SAMPLES, RecentSamples};
 
 /// Steps of a kind that are remembered, and how many of them are needed to tell the usual time.
-const KEPT: usize = 32;
-const ENOUGH: usize = 4;
+const MAX_STEP_SAMPLES: usize = 32;
+const MIN_STEP_SAMPLES: usize = 4;
 /// Time for which a measured slowdown counts; then the machine is tried again.
-const UNKNOWN_LASTS: Duration = Duration::from_secs(300);
+const SLOWDOWN_TTL: Duration = Duration::from_secs(300);
 /// The same for builds: the next one costs about as much, but one in the afternoon may be another one.
-const KNOWN_LASTS: Duration = Duration::from_secs(3600);
+const BUILD_SLOWDOWN_TTL: Duration = Duration::from_secs(3600);
 /// Slowdowns below this factor are within the usual spread.
-const NOISE: f64 = 1.15;
+const MIN_SLOWDOWN: f64 = 1.15;
 /// Longest delay of what a machine reports of itself: it looks for builds every ten seconds.
-const LAG: Duration = Duration::from_secs(12);
+const MAX_PROBE_LAG: Duration = Duration::from_secs(12);
 /// Time without a reading after which a probe is taken to hang.
-const STALE: Duration = Duration::from_secs(30);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Share of the promised time to first token that a slowdown may add: the rest is for queueing and for the first token
 /// itself.
-const SHARE: f64 = 0.9;
+const TTFT_SLOWDOWN_SHARE: f64 = 0.9;
 /// Shorter steps mostly show the fixed cost of a step, not the time per token.
 const LONG_STEP: u32 = 128;
 /// Answers of other nodes that are needed to tell their speed: a single one may have waited.
-const ANSWERS: usize = 2;
+const MIN_REMOTE_ANSWERS: usize = 2;
 
 /// Known causes that slow an engine down, from the machine's report.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,15 +71,19 @@ impl Strain {
     /// Number of steps needed for a verdict: one may have shared the engine, and without a known cause a few prove
     /// nothing.
     fn least(self) -> usize {
-        if self == Self::default() { LATEST } else { 2 }
+        if self == Self::default() {
+            MAX_RECENT_SAMPLES
+        } else {
+            2
+        }
     }
 
     /// How long a slowdown counts: the next build costs the same, but a warm chip may not throttle yet, or no more.
     fn lasts(self) -> Duration {
         if self.builds && !self.is_warm {
-            KNOWN_LASTS
+            BUILD_SLOWDOWN_TTL
         } else {
-            UNKNOWN_LASTS
+            SLOWDOWN_TTL
         }
     }
 }
@@ -90,19 +94,19 @@ type Kind = (u32, u32);
 
 /// How a model's prompts are computed here.
 #[derive(Debug, Clone, Default)]
-struct Here {
+struct LocalTimings {
     /// Milliseconds for each token of the latest steps of each kind, while nothing was known to slow them.
     calm: BTreeMap<Kind, VecDeque<(Duration, f64)>>,
     /// Slowdown factors of the latest steps, under each strain.
     slower: BTreeMap<Strain, RecentSamples>,
 }
 
-impl Here {
+impl LocalTimings {
     /// The lower quartile: slower steps were slowed down by something.
     fn usual_of(&self, kind: Kind) -> Option<f64> {
         let mut all: Vec<f64> = self.calm.get(&kind)?.iter().map(|(_, took)| *took).collect();
         let quarter = all.len() / 4;
-        (all.len() >= ENOUGH).then(|| *all.select_nth_unstable_by(quarter, f64::total_cmp).1)
+        (all.len() >= MIN_STEP_SAMPLES).then(|| *all.select_nth_unstable_by(quarter, f64::total_cmp).1)
     }
 
     /// The median over all kinds.
@@ -140,7 +144,7 @@ impl Here {
         let took = step.took_us as f64 / 1e3 / f64::from(step.tokens);
         if strain == Strain::default() {
             let calm = self.calm.entry(kind).or_default();
-            if calm.len() == KEPT {
+            if calm.len() == MAX_STEP_SAMPLES {
                 calm.pop_front();
             }
             calm.push_back((now, took));
@@ -158,7 +162,7 @@ pub struct Promptness {
     /// What the machine reported last, and when.
     strain: Strain,
     read: Option<Duration>,
-    here: BTreeMap<ModelName, Here>,
+    here: BTreeMap<ModelName, LocalTimings>,
     /// Milliseconds to the first token per computed prompt token.
     elsewhere: BTreeMap<ModelName, RecentSamples>,
     /// Which nodes have prefixes of prompts cached.
@@ -181,7 +185,7 @@ impl Promptness {
     pub fn note_strain(&mut self, strain: Strain, now: Duration) {
         let before = std::mem::replace(&mut self.strain, strain);
         if before != strain && self.read.is_some() {
-            let since = now.saturating_sub(LAG);
+            let since = now.saturating_sub(MAX_PROBE_LAG);
             self.here
                 .values_mut()
                 .for_each(|here| here.forget_since(before, since));
@@ -217,21 +221,22 @@ impl Promptness {
     pub fn is_late(&self, (generation, waited): (&Generation, Duration), slo: &Slo, now: Duration) -> bool {
         let here = self.here.get(&generation.model).filter(|_| self.is_read(now));
         let slower = here.and_then(|here| here.slower(self.strain, now));
-        let Some(slower) = slower.filter(|slower| *slower >= NOISE) else {
+        let Some(slower) = slower.filter(|slower| *slower >= MIN_SLOWDOWN) else {
             return false;
         };
-        let Some(usual) = here.and_then(Here::usual) else {
+        let Some(usual) = here.and_then(LocalTimings::usual) else {
             return false;
         };
         let uncached = self.uncached(generation, now);
         let usual_ms = usual * f64::from(uncached.here);
         let takes_ms = usual_ms * slower;
         let elsewhere = self.elsewhere.get(&generation.model);
-        let there = elsewhere.and_then(|latest| latest.middle(ANSWERS, prefills::LASTS, now));
+        let there =
+            elsewhere.and_then(|latest| latest.middle(MIN_REMOTE_ANSWERS, prefills::PREFILL_SAMPLE_TTL, now));
         let there_ms = there.unwrap_or(usual) * f64::from(uncached.elsewhere);
         let is_sooner = there_ms < takes_ms - waited.as_secs_f64() * 1e3;
-        let promised = f64::from(slo.ttft_ms);
-        promised > 0.0 && takes_ms - usual_ms > SHARE * promised && is_sooner
+        let target_ms = f64::from(slo.ttft_ms);
+        target_ms > 0.0 && takes_ms - usual_ms > TTFT_SLOWDOWN_SHARE * target_ms && is_sooner
     }
 
     /// Forgets how fast a model is here: its contents may be others now.
@@ -241,7 +246,8 @@ impl Promptness {
 
     /// Whether it is known what slows the machine down now.
     fn is_read(&self, now: Duration) -> bool {
-        self.read.is_some_and(|read| now.saturating_sub(read) < STALE)
+        self.read
+            .is_some_and(|read| now.saturating_sub(read) < PROBE_TIMEOUT)
     }
 
     fn uncached(&self, generation: &Generation, now: Duration) -> Uncached {

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 /// Number of samples that are kept.
-pub(crate) const LATEST: usize = 4;
+pub(crate) const MAX_RECENT_SAMPLES: usize = 4;
 
 /// Samples with their times, the newest last.
 #[derive(Debug, Clone, Default)]
@@ -12,7 +12,7 @@ pub(crate) struct RecentSamples(VecDeque<(Duration, f64)>);
 
 impl RecentSamples {
     pub(crate) fn note(&mut self, value: f64, now: Duration) {
-        if self.0.len() == LATEST {
+        if self.0.len() == MAX_RECENT_SAMPLES {
             self.0.pop_front();
         }
         self.0.push_back((now, value));

@@ -36,7 +36,7 @@ pub struct Candidate {
 
 /// Interactive and background requests avoid nodes whose prefill takes this many times as long as on the fastest free
 /// node of the same kind. One chip tier apart is about a factor of two.
-const MUCH_SLOWER: f64 = 1.4;
+const SLOW_PREFILL_FACTOR: f64 = 1.4;
 
 /// Number of requests by which a node with a cached prefix may exceed the least loaded node of its kind. They slow a
 /// request less than a new prefill would; with more, one node would serve all requests with a common system prompt. For
@@ -143,7 +143,7 @@ pub fn route(candidates: &[Candidate], class: Class) -> Vec<Route> {
             .prefill_ms
             .zip(fastest(c.rank))
             .map(|(takes, least)| takes / least);
-        class != Class::Batch && times.is_some_and(|times| times >= MUCH_SLOWER)
+        class != Class::Batch && times.is_some_and(|times| times >= SLOW_PREFILL_FACTOR)
     };
     let mut order: Vec<&Candidate> = candidates.iter().collect();
     let key = |c: &Candidate| {

@@ -6,9 +6,9 @@ use std::time::Duration;
 use crate::planner::PRESSURE_MAX;
 
 /// Percentage points below the limit that end a shortage: work that starts then takes memory.
-pub(crate) const PRESSURE_LEFT: f32 = 10.0;
+pub(crate) const PRESSURE_HYSTERESIS: f32 = 10.0;
 /// Time after which failing readings hold back no more work.
-const HOLD: Duration = Duration::from_secs(10);
+const READING_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Scarcity {
@@ -22,13 +22,13 @@ impl Scarcity {
     pub fn look(&mut self, pressure: Option<f32>, now: Duration) -> bool {
         match pressure.filter(|percent| (0.0..=100.0).contains(percent)) {
             Some(percent) => {
-                let left = if self.is_short { PRESSURE_LEFT } else { 0.0 };
+                let left = if self.is_short { PRESSURE_HYSTERESIS } else { 0.0 };
                 *self = Self {
                     is_short: percent > PRESSURE_MAX - left,
                     read: now,
                 };
             }
-            None => self.is_short &= now.saturating_sub(self.read) < HOLD,
+            None => self.is_short &= now.saturating_sub(self.read) < READING_TIMEOUT,
         }
         self.is_short
     }

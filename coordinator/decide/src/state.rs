@@ -175,13 +175,13 @@ impl ClusterState {
 
     /// Whether a node takes replicas: by what an operator said and by its lease, the stricter.
     pub fn availability(&self, node: NodeId, now_s: u64) -> Availability {
-        let said = self.placement.availability(node);
+        let configured = self.placement.availability(node);
         let leaves_s = match self.lease_phase(node, now_s) {
-            None | Some(Phase::Running) => return said,
+            None | Some(Phase::Running) => return configured,
             Some(Phase::Draining { until_s }) => until_s,
             Some(Phase::Evicting | Phase::Over) => now_s,
         };
-        match said {
+        match configured {
             Availability::Draining { until_s } => Availability::Draining {
                 until_s: until_s.min(leaves_s),
             },

@@ -18,11 +18,11 @@ pub use sample::{Sample, Series};
 pub struct Telemetry {
     /// How many nodes are followed at most.
     limit: usize,
-    nodes: BTreeMap<NodeId, Followed>,
+    nodes: BTreeMap<NodeId, NodeHistory>,
 }
 
 #[derive(Debug, Default)]
-struct Followed {
+struct NodeHistory {
     history: History,
     /// Last report: when, and its tokens, for the rate.
     last: Option<(u64, u64)>,

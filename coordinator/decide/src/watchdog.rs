@@ -11,11 +11,11 @@ use pomona_common::{Class, Rung};
 /// Ticks without a message. Commands are taken between two steps or slices of one. A slice takes some ten milliseconds;
 /// an interactive step is not sliced, and takes seconds for a long prompt and a large model on a CPU, or on a machine
 /// that swaps.
-const SILENT: u32 = 45;
+const MAX_SILENT_TICKS: u32 = 45;
 /// The same while a model is being loaded: a part of it is read from disk in one go.
-const SILENT_WHILE_LOADING: u32 = 120;
+const MAX_SILENT_TICKS_LOADING: u32 = 120;
 /// Ticks with work and without progress.
-const STUCK: u32 = 60;
+const MAX_STALLED_TICKS: u32 = 60;
 /// Ticks without work before a canary is sent, and between two.
 const CANARY_EVERY: u32 = 60;
 /// Ticks within which a canary makes its token.
@@ -106,7 +106,11 @@ impl Watchdog {
         if let Some((_, age)) = &mut self.canary {
             *age += 1;
         }
-        let patience = if seen.loads { SILENT_WHILE_LOADING } else { SILENT };
+        let patience = if seen.loads {
+            MAX_SILENT_TICKS_LOADING
+        } else {
+            MAX_SILENT_TICKS
+        };
         if self.silent > patience {
             return Verdict::Wedged(format!("it said nothing for {patience} s"));
         }
@@ -114,8 +118,8 @@ impl Watchdog {
             // Parts of a load and steps take turns.
             return Verdict::Fine;
         }
-        if self.stuck > STUCK {
-            return Verdict::Wedged(format!("its work made no progress for {STUCK} s"));
+        if self.stuck > MAX_STALLED_TICKS {
+            return Verdict::Wedged(format!("its work made no progress for {MAX_STALLED_TICKS} s"));
         }
         match self.canary {
             // Work that came after it is looked at above.
@@ -164,13 +168,16 @@ mod tests {
     #[test]
     fn an_engine_that_says_nothing_is_wedged() {
         let (tick, verdict) = ticks(&mut Watchdog::default(), WORKING, |_, _| {});
-        assert_eq!((tick, matches!(verdict, Verdict::Wedged(_))), (SILENT + 1, true));
+        assert_eq!(
+            (tick, matches!(verdict, Verdict::Wedged(_))),
+            (MAX_SILENT_TICKS + 1, true)
+        );
         let loading = Seen {
             loads: true,
             ..WORKING
         };
         let (tick, _) = ticks(&mut Watchdog::default(), loading, |_, _| {});
-        assert_eq!(tick, SILENT_WHILE_LOADING + 1, "a load may take longer");
+        assert_eq!(tick, MAX_SILENT_TICKS_LOADING + 1, "a load may take longer");
     }
 
     #[test]
@@ -181,7 +188,7 @@ mod tests {
         });
         // The first tick saw the counter move.
         assert!(
-            matches!(verdict, Verdict::Wedged(_)) && tick <= STUCK + 2,
+            matches!(verdict, Verdict::Wedged(_)) && tick <= MAX_STALLED_TICKS + 2,
             "{tick} {verdict:?}"
         );
     }
@@ -209,7 +216,7 @@ mod tests {
         #[test]
         fn one_that_goes_on_is_never_called_wedged(
             works in proptest::collection::vec(any::<bool>(), 1..400),
-            pause in 1..SILENT,
+            pause in 1..MAX_SILENT_TICKS,
         ) {
             let mut watchdog = Watchdog::default();
             for (tick, works) in (1u32..).zip(works) {

@@ -7,7 +7,7 @@ use crate::records::reply::Reply;
 use crate::state::ClusterState;
 
 /// Limit on approved clouds.
-const APPROVALS: usize = 32;
+const MAX_APPROVALS: usize = 32;
 const ADDRESS_CHARS: usize = 512;
 
 pub(super) fn approve(state: &mut ClusterState, cloud: &CloudName, approval: &Approval) -> Reply {
@@ -24,8 +24,8 @@ pub(super) fn approve(state: &mut ClusterState, cloud: &CloudName, approval: &Ap
     if approvals.get(cloud) == Some(approval) {
         return Reply::Unchanged;
     }
-    if approvals.len() >= APPROVALS && !approvals.contains_key(cloud) {
-        return Reply::Refused(format!("{APPROVALS} clouds are approved, the limit"));
+    if approvals.len() >= MAX_APPROVALS && !approvals.contains_key(cloud) {
+        return Reply::Refused(format!("{MAX_APPROVALS} clouds are approved, the limit"));
     }
     approvals.insert(cloud.clone(), approval.clone());
     Reply::Done
@@ -43,12 +43,12 @@ pub(super) fn set_private(state: &mut ClusterState, model: &ModelName, private: 
         return Reply::Refused(format!("no model `{model}`; see `pomona models`"));
     }
     let marks = &mut state.clouds.private;
-    let is_news = if private {
+    let changed = if private {
         marks.insert(model.clone())
     } else {
         marks.remove(model)
     };
-    if is_news { Reply::Done } else { Reply::Unchanged }
+    if changed { Reply::Done } else { Reply::Unchanged }
 }
 
 pub(super) fn set_budget(state: &mut ClusterState, key: KeyId, monthly: Option<Money>) -> Reply {

@@ -6,18 +6,18 @@ use pomona_common::gate::Stage;
 use pomona_common::{ModelName, NodeId};
 
 use crate::records::gate_rules::WEEK_S;
-use crate::records::gates::{Open, SAMPLES, Ticket, Transition};
+use crate::records::gates::{MAX_SAMPLES, Open, Ticket, Transition};
 use crate::records::reply::Reply;
 use crate::state::ClusterState;
 
 /// Transitions that are remembered.
-const REMEMBERED: usize = 128;
+const MAX_TRANSITIONS: usize = 128;
 /// Tickets that are remembered.
-const TICKETS: usize = 64;
+const MAX_TICKETS: usize = 64;
 /// A model that was moved away does not come back for so long, in seconds: it would fill the memory again.
 const RELOCATED_S: u64 = 24 * 3600;
 /// Kills of one model on one node that are remembered.
-const KILLS: usize = 8;
+const MAX_KILLS_PER_MODEL: usize = 8;
 
 pub(super) fn pass(state: &mut ClusterState, transition: &Transition) -> Reply {
     let Transition { node, subject, .. } = transition;
@@ -63,9 +63,9 @@ pub(super) fn pass(state: &mut ClusterState, transition: &Transition) -> Reply {
             closed: false,
             text: text.clone(),
             reason: transition.reason.clone(),
-            samples: transition.samples.iter().copied().take(SAMPLES).collect(),
+            samples: transition.samples.iter().copied().take(MAX_SAMPLES).collect(),
         });
-        if book.tickets.len() > TICKETS {
+        if book.tickets.len() > MAX_TICKETS {
             // One that is closed, while there is one.
             let at = book.tickets.iter().position(|ticket| ticket.closed);
             book.tickets.remove(at.unwrap_or_default());
@@ -73,9 +73,9 @@ pub(super) fn pass(state: &mut ClusterState, transition: &Transition) -> Reply {
     }
     let mut passed = transition.clone();
     passed.number = number;
-    passed.samples.truncate(SAMPLES);
+    passed.samples.truncate(MAX_SAMPLES);
     book.transitions.push_back(passed);
-    let surplus = book.transitions.len().saturating_sub(REMEMBERED);
+    let surplus = book.transitions.len().saturating_sub(MAX_TRANSITIONS);
     book.transitions.drain(..surplus);
     Reply::Done
 }
@@ -102,8 +102,11 @@ pub(super) fn count_kills(
         if new > 0 {
             grew = true;
             let at_s = kills.at_s.entry(model.clone()).or_default();
-            at_s.extend(std::iter::repeat_n(now_s, new.min(KILLS as u64) as usize));
-            let surplus = at_s.len().saturating_sub(KILLS);
+            at_s.extend(std::iter::repeat_n(
+                now_s,
+                new.min(MAX_KILLS_PER_MODEL as u64) as usize,
+            ));
+            let surplus = at_s.len().saturating_sub(MAX_KILLS_PER_MODEL);
             at_s.drain(..surplus);
         }
     }

@@ -8,7 +8,7 @@ use crate::records::reply::Reply;
 use crate::state::{Admits, ClusterState, NodeRecord};
 
 /// Longest lease, in seconds: ten years.
-const LONGEST_S: u64 = 10 * 365 * 24 * 3600;
+const MAX_LEASE_S: u64 = 10 * 365 * 24 * 3600;
 
 pub(super) fn of_token(
     state: &mut ClusterState,
@@ -23,7 +23,7 @@ pub(super) fn of_token(
     if admits != Admits::Node(MachineRole::Rented) {
         return Reply::Refused("only a rented machine has a lease".into());
     }
-    if let Some(why) = bad(lease, now_s) {
+    if let Some(why) = why_invalid(lease, now_s) {
         return Reply::Refused(why);
     }
     let Leases { of_tokens, .. } = &mut state.leases;
@@ -69,7 +69,7 @@ pub(super) fn set(state: &mut ClusterState, node: NodeId, lease: Option<Lease>, 
             record.name
         ));
     }
-    if let Some(why) = bad(lease, now_s) {
+    if let Some(why) = why_invalid(lease, now_s) {
         return Reply::Refused(why);
     }
     if own == Some(&lease) {
@@ -105,11 +105,11 @@ pub(super) fn end(state: &mut ClusterState, node: NodeId, seen: Lease, now_s: u6
 }
 
 /// Why a lease is refused, if it is.
-fn bad(lease: Lease, now_s: u64) -> Option<String> {
+fn why_invalid(lease: Lease, now_s: u64) -> Option<String> {
     if lease.evicting || lease.ends_s <= now_s {
         return Some("a lease ends in the future".into());
     }
-    (lease.ends_s - now_s > LONGEST_S || lease.drain_s > LONGEST_S)
+    (lease.ends_s - now_s > MAX_LEASE_S || lease.drain_s > MAX_LEASE_S)
         .then(|| "a lease ends within ten years".into())
 }
 

@@ -8,11 +8,11 @@ use pomona_common::gate::Stage;
 use crate::ladder::NodeSignals;
 
 /// Time after a write for which swap counts as growing.
-const WRITING: Duration = Duration::from_secs(30);
+const SWAP_GROWTH_WINDOW: Duration = Duration::from_secs(30);
 const MB: f32 = 1e6;
 
 /// Time without batch work after which its pages in swap are cold.
-const COLD: Duration = Duration::from_secs(600);
+const SWAP_COLD_AFTER: Duration = Duration::from_secs(600);
 
 /// The swap of one node.
 #[derive(Debug, Clone, Default)]
@@ -37,7 +37,7 @@ impl Swap {
         now: Duration,
     ) {
         self.used = node.swap_used;
-        let lasts = batch_at.is_some_and(|at| now.saturating_sub(at) < COLD);
+        let lasts = batch_at.is_some_and(|at| now.saturating_sub(at) < SWAP_COLD_AFTER);
         // A leader elected since the gate tripped did not see the batch work begin.
         let is_unseen = !self.known && stage > Stage::Clear;
         self.level = match (self.level, self.used) {
@@ -64,7 +64,9 @@ impl Swap {
     /// In MB; `None` while it is unknown from where to count.
     pub(super) fn measure(&self, now: Duration) -> Option<f32> {
         let used = self.used?;
-        let grows = self.grew.is_some_and(|at| now.saturating_sub(at) < WRITING);
+        let grows = self
+            .grew
+            .is_some_and(|at| now.saturating_sub(at) < SWAP_GROWTH_WINDOW);
         let counted = match self.level {
             _ if grows => used,
             Some(level) => used.saturating_sub(level),

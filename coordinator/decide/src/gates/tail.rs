@@ -7,14 +7,14 @@ use pomona_common::signs::FirstToken;
 use pomona_common::{ModelName, Slo};
 
 /// Time for which answers count.
-pub(super) const WINDOW: Duration = Duration::from_secs(300);
+pub(super) const ANSWER_WINDOW: Duration = Duration::from_secs(300);
 /// Answers of similar length that are needed to tell their tail.
-pub(super) const ENOUGH: usize = 20;
+pub(super) const MIN_ANSWERS: usize = 20;
 /// Limit on answers that are kept per node.
-const REMEMBERED: usize = 1024;
+const MAX_ANSWERS: usize = 1024;
 /// Uncached prompt tokens up to which prefill takes next to no time. Above, answers are of similar length when these
 /// are within a factor of two.
-const SHORT: u32 = 64;
+const SHORT_PROMPT_TOKENS: u32 = 64;
 /// The answers of one node.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Tail {
@@ -53,9 +53,9 @@ impl Tail {
                 self.answers.push_back((one.clone(), began));
             }
         }
-        let is_old = |began: Duration| now.saturating_sub(began) > WINDOW;
+        let is_old = |began: Duration| now.saturating_sub(began) > ANSWER_WINDOW;
         self.answers.retain(|(_, began)| !is_old(*began));
-        while self.answers.len() > REMEMBERED {
+        while self.answers.len() > MAX_ANSWERS {
             self.answers.pop_front();
         }
         new
@@ -72,12 +72,14 @@ impl Tail {
     pub(super) fn measure(&self, slo: &Slo, now: Duration) -> Option<f32> {
         let mut alike: BTreeMap<(&ModelName, u32), Vec<(f32, f32)>> = BTreeMap::new();
         for (one, _) in &self.answers {
-            let length = (one.uncached / SHORT).checked_ilog2().map_or(0, |log| log + 1);
+            let length = (one.uncached / SHORT_PROMPT_TOKENS)
+                .checked_ilog2()
+                .map_or(0, |log| log + 1);
             let bucket = alike.entry((&one.model, length)).or_default();
             bucket.push((one.ttft_ms, of_budget(one, slo)));
         }
-        let told = alike.values().filter(|bucket| bucket.len() >= ENOUGH);
-        let mut tails = told
+        let sampled = alike.values().filter(|bucket| bucket.len() >= MIN_ANSWERS);
+        let mut tails = sampled
             .map(|bucket| {
                 let ttft_ms = bucket.iter().map(|(ttft_ms, _)| *ttft_ms);
                 let of_budget = bucket.iter().map(|(_, of_budget)| *of_budget);
@@ -86,7 +88,7 @@ impl Tail {
                 if is_late { p95 / p50.max(1.0) } else { 0.0 }
             })
             .peekable();
-        let is_young = now.saturating_sub(self.anew_since) < WINDOW;
+        let is_young = now.saturating_sub(self.anew_since) < ANSWER_WINDOW;
         if tails.peek().is_none() && is_young {
             return None;
         }
@@ -118,7 +120,7 @@ mod tests {
 
     const SLO: Slo = Slo::of(Class::Interactive);
 
-    fn told(tail: &mut Tail, answers: &[(u32, f32)], counted: &mut u64, now: Duration) {
+    fn report_answers(tail: &mut Tail, answers: &[(u32, f32)], counted: &mut u64, now: Duration) {
         for (uncached, ttft_ms) in answers {
             *counted += 1;
             let one = FirstToken {
@@ -151,7 +153,7 @@ mod tests {
                 _ => (5000, 15_000.0),
             })
             .collect();
-        told(&mut tail, &mixed, &mut counted, start);
+        report_answers(&mut tail, &mixed, &mut counted, start);
         assert_eq!(
             tail.measure(&SLO, start),
             Some(1.0),
@@ -162,13 +164,13 @@ mod tests {
         let quick: Vec<(u32, f32)> = (0..100)
             .map(|i| (30, if i % 10 == 0 { 700.0 } else { 50.0 }))
             .collect();
-        told(&mut tail, &quick, &mut counted, start);
+        report_answers(&mut tail, &quick, &mut counted, start);
         assert_eq!(tail.measure(&SLO, start), Some(0.0));
         let (mut tail, mut counted) = new();
         let slow: Vec<(u32, f32)> = (0..100)
             .map(|i| (30, if i % 10 == 0 { 3000.0 } else { 300.0 }))
             .collect();
-        told(&mut tail, &slow, &mut counted, start);
+        report_answers(&mut tail, &slow, &mut counted, start);
         assert_eq!(tail.measure(&SLO, start), Some(10.0));
         // What is late is what was promised sooner.
         let patient = Slo {
@@ -187,9 +189,9 @@ mod tests {
         // What was before something was done does not count, and few answers say nothing at first.
         tail.begin_anew(start);
         assert_eq!(tail.measure(&SLO, start), None);
-        told(&mut tail, &slow[..19], &mut counted, start + s(1));
+        report_answers(&mut tail, &slow[..19], &mut counted, start + s(1));
         assert_eq!(tail.measure(&SLO, start + s(1)), None);
-        told(&mut tail, &slow[..1], &mut counted, start + s(2));
+        report_answers(&mut tail, &slow[..1], &mut counted, start + s(2));
         assert_eq!(tail.measure(&SLO, start + s(2)), Some(10.0));
         tail.take(counted, &[], &SLO, start + s(400));
         assert_eq!(tail.measure(&SLO, start + s(400)), Some(0.0));

@@ -9,7 +9,7 @@ use super::rules::Remedy;
 use super::*;
 use crate::apply::apply;
 use crate::ladder::Ladder;
-use crate::records::gates::SAMPLES;
+use crate::records::gates::MAX_SAMPLES;
 use crate::records::reply::Reply;
 use crate::report_age::ReportAge;
 use crate::state::NodeRecord;
@@ -86,7 +86,7 @@ impl World {
             for step in self.watch.steps(&self.state, &signals, now, self.now_s) {
                 assert_eq!(apply(&mut self.state, &step), Reply::Done, "{step:?}");
                 if let Command::PassGate(transition) = step {
-                    assert!(transition.samples.len() <= SAMPLES);
+                    assert!(transition.samples.len() <= MAX_SAMPLES);
                     self.passed
                         .push((self.now_s - 1_000_000, transition.subject.0, transition.to));
                 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use pomona_common::gate::Stage;
 
 use super::rules::{Remedy, Rule};
-use super::watched::UNHEARD;
-use crate::records::gates::{SAMPLES, Sample};
+use super::watched::SILENCE_TIMEOUT;
+use crate::records::gates::{MAX_SAMPLES, Sample};
 use crate::sustained::Sustained;
 
 #[derive(Debug, Clone, Default)]
@@ -39,7 +39,7 @@ impl Times {
         self.over.note(value > rule.limit && counts, now);
         self.under.note(value <= rule.clears_at, now);
         // Half of them are from before it was passed.
-        let apart = rule.trips_after.max(rule.clears_after) / (SAMPLES as u32 / 2);
+        let apart = rule.trips_after.max(rule.clears_after) / (MAX_SAMPLES as u32 / 2);
         let before = self.samples.iter().rev().nth(1);
         let is_close = before.is_some_and(|(at, _)| now.saturating_sub(*at) < apart);
         if is_close {
@@ -47,7 +47,7 @@ impl Times {
             self.samples.pop_back();
         }
         self.samples.push_back((now, value));
-        if self.samples.len() > SAMPLES {
+        if self.samples.len() > MAX_SAMPLES {
             self.samples.pop_front();
         }
     }
@@ -55,7 +55,7 @@ impl Times {
     /// Nothing is measured: it is neither above nor below, and after a while what was is over.
     pub(super) fn pause(&mut self, passed: Duration, now: Duration) {
         let measured = self.samples.back().map(|(at, _)| now.saturating_sub(*at));
-        let is_gone = measured.is_none_or(|ago| ago > UNHEARD);
+        let is_gone = measured.is_none_or(|ago| ago > SILENCE_TIMEOUT);
         self.over.pause(passed, is_gone);
         self.under.pause(passed, is_gone);
     }

@@ -18,21 +18,21 @@ use crate::records::gates::Transition;
 use crate::state::ClusterState;
 
 /// After a longer gap between two looks, a node counts as not watched meanwhile.
-const LOOKS: Duration = Duration::from_secs(2);
+const MAX_OBSERVATION_GAP: Duration = Duration::from_secs(2);
 /// Time without reports or measurements after which timers start again; shorter gaps only stop them.
-pub(super) const UNHEARD: Duration = Duration::from_secs(10);
+pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after an interactive answer for which its model counts as used by a person.
-const PERSONAL: Duration = Duration::from_secs(3600);
+const PERSONAL_USE_WINDOW: Duration = Duration::from_secs(3600);
 /// Time for which a leader watches a node before it tells which models no person uses there.
-const LEARNS: Duration = Duration::from_secs(300);
+const MIN_OBSERVATION_TIME: Duration = Duration::from_secs(300);
 /// Time without batch work after which late answers have another cause.
-const BATCH_GONE: Duration = Duration::from_secs(300);
+const BATCH_BLAME_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time for which they are then no reason to hold it.
-const EXCUSED: Duration = Duration::from_secs(3600);
+const BATCH_EXEMPTION_TIME: Duration = Duration::from_secs(3600);
 /// Time after which answers that stay slow although batch is small have another cause: twice their window.
-const NO_HELP: Duration = Duration::from_secs(600);
+const THROTTLE_TRIAL_TIME: Duration = Duration::from_secs(600);
 /// Time after the last batch work for which late answers are a reason to hold it.
-const BATCH_LATELY: Duration = Duration::from_secs(60);
+const RECENT_BATCH_WINDOW: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Watched {
@@ -61,7 +61,7 @@ pub(super) struct Watched {
 
 /// One look at a node.
 #[derive(Clone, Copy)]
-pub(super) struct Look<'a> {
+pub(super) struct Observation<'a> {
     pub(super) state: &'a ClusterState,
     pub(super) id: NodeId,
     pub(super) name: &'a str,
@@ -73,7 +73,7 @@ pub(super) struct Look<'a> {
     pub(super) now_s: u64,
 }
 
-impl Look<'_> {
+impl Observation<'_> {
     fn slo(&self) -> Slo {
         self.state.slo(Class::Interactive)
     }
@@ -98,36 +98,36 @@ impl Look<'_> {
 
 impl Watched {
     /// The transitions that are due.
-    pub(super) fn look(&mut self, look: Look<'_>, due: &mut Vec<Transition>) {
-        let passed = look
+    pub(super) fn observe(&mut self, observation: Observation<'_>, due: &mut Vec<Transition>) {
+        let passed = observation
             .now
-            .saturating_sub(std::mem::replace(&mut self.looked, look.now));
+            .saturating_sub(std::mem::replace(&mut self.looked, observation.now));
         // A node that reconnected was not watched meanwhile.
-        if look.node.heard.is_late() || passed > LOOKS {
+        if observation.node.heard.is_late() || passed > MAX_OBSERVATION_GAP {
             self.times
                 .values_mut()
-                .for_each(|times| times.pause(passed, look.now));
+                .for_each(|times| times.pause(passed, observation.now));
         }
-        if look.node.heard.is_late() {
+        if observation.node.heard.is_late() {
             return;
         }
-        self.take(look);
+        self.take(observation);
         let rules = RULES.iter().filter(|rule| rule.gate != Gate::Kills);
-        due.extend(rules.filter_map(|rule| self.transition(rule, look, passed)));
+        due.extend(rules.filter_map(|rule| self.transition(rule, observation, passed)));
     }
 
-    fn take(&mut self, look: Look<'_>) {
-        let Look { node, now, .. } = look;
+    fn take(&mut self, observation: Observation<'_>) {
+        let Observation { node, now, .. } = observation;
         self.began.get_or_insert(now);
         if node.batch() > 0 {
             self.batch_at = Some(now);
         }
-        let stage = look.state.gates.stage(look.id, &(Gate::Swap, None));
+        let stage = observation.state.gates.stage(observation.id, &(Gate::Swap, None));
         self.swap.take(node, stage, self.batch_at, now);
         if let Some(signs) = &node.signs {
-            let slo = look.slo();
+            let slo = observation.slo();
             for one in self.tail.take(signs.answers, &signs.first_tokens, &slo, now) {
-                if look.state.catalogue.contains_key(&one.model) {
+                if observation.state.catalogue.contains_key(&one.model) {
                     self.personal.insert(one.model.clone(), now);
                 }
             }
@@ -135,8 +135,9 @@ impl Watched {
         if let Some(speeds) = node.speeds {
             self.speed.take(speeds, now);
         }
-        self.personal.retain(|_, at| now.saturating_sub(*at) < PERSONAL);
-        let rung = look.state.relief(look.id).rung;
+        self.personal
+            .retain(|_, at| now.saturating_sub(*at) < PERSONAL_USE_WINDOW);
+        let rung = observation.state.relief(observation.id).rung;
         if self.rung < Rung::Tighten && rung >= Rung::Tighten {
             self.tail.begin_anew(now);
         }
@@ -151,17 +152,22 @@ impl Watched {
             return;
         }
         let since = *self.slow_since.get_or_insert(now);
-        if now.saturating_sub(since) >= NO_HELP {
-            self.slow_excused_until = now + EXCUSED;
+        if now.saturating_sub(since) >= THROTTLE_TRIAL_TIME {
+            self.slow_excused_until = now + BATCH_EXEMPTION_TIME;
             self.slow_since = None;
         }
     }
 
-    fn transition(&mut self, rule: &Rule, look: Look<'_>, passed: Duration) -> Option<Transition> {
-        let now = look.now;
-        let value = self.measure(rule.gate, look);
+    fn transition(
+        &mut self,
+        rule: &Rule,
+        observation: Observation<'_>,
+        passed: Duration,
+    ) -> Option<Transition> {
+        let now = observation.now;
+        let value = self.measure(rule.gate, observation);
         let subject = (rule.gate, None);
-        let stage = look.state.gates.stage_since(look.id, &subject);
+        let stage = observation.state.gates.stage_since(observation.id, &subject);
         // A tail counts only if batch may be the cause and is throttled already.
         let counts = rule.gate != Gate::Tail || (self.rung >= Rung::Tighten && self.may_blame_batch());
         let times = self.times.entry(rule.gate).or_default();
@@ -175,29 +181,32 @@ impl Watched {
         let next = times.next(rule, now);
         let (to, reason, ticket) = match next {
             None if rule.gate == Gate::Tail && self.is_late_by_itself(stage.0, latest, now) => {
-                self.excused_until = now + EXCUSED;
+                self.excused_until = now + BATCH_EXEMPTION_TIME;
                 let reason = format!("{latest:.1} x, with no batch work to blame");
-                (Stage::Clear, reason, Some(late_ticket(look.name)))
+                (Stage::Clear, reason, Some(late_ticket(observation.name)))
             }
             None => return None,
             Some((to, reason)) => (to, reason, None),
         };
-        let relocates = self.relocated(rule, to, look);
-        if to == stage.0 && relocates.is_none() && look.state.gates.has_ticket(look.id, &subject) {
+        let relocates = self.relocated(rule, to, observation);
+        if to == stage.0
+            && relocates.is_none()
+            && observation.state.gates.has_ticket(observation.id, &subject)
+        {
             // No remedy is left, and a ticket says so.
             return None;
         }
         if rule.gate == Gate::Tail {
             self.tail.begin_anew(now);
         }
-        let ticket = ticket.or_else(|| memory_ticket(rule, to, look.name, relocates.as_ref()));
+        let ticket = ticket.or_else(|| memory_ticket(rule, to, observation.name, relocates.as_ref()));
         Some(Transition {
             number: 0,
-            node: look.id,
+            node: observation.id,
             subject,
             from: stage.0,
             to,
-            at_s: look.now_s,
+            at_s: observation.now_s,
             reason,
             samples,
             relocates,
@@ -206,17 +215,17 @@ impl Watched {
     }
 
     /// The gate's measure, if it can be told.
-    fn measure(&mut self, gate: Gate, look: Look<'_>) -> Option<f32> {
+    fn measure(&mut self, gate: Gate, observation: Observation<'_>) -> Option<f32> {
         match gate {
-            Gate::Swap if look.choices.literal_swap => self.swap.literal(),
-            Gate::Swap => self.swap.measure(look.now),
-            Gate::Tail => self.tail.measure(&look.slo(), look.now),
-            Gate::Residency => look.node.resident,
+            Gate::Swap if observation.choices.literal_swap => self.swap.literal(),
+            Gate::Swap => self.swap.measure(observation.now),
+            Gate::Tail => self.tail.measure(&observation.slo(), observation.now),
+            Gate::Residency => observation.node.resident,
             Gate::Kills => None,
             Gate::Comfort => {
-                let watts = look.node.power.value();
-                let smooth = watts.map(|watts| self.watts.add(watts.get(), look.now));
-                match look.state.comfort(look.id, &look.node.chip) {
+                let watts = observation.node.power.value();
+                let smooth = watts.map(|watts| self.watts.add(watts.get(), observation.now));
+                match observation.state.comfort(observation.id, &observation.node.chip) {
                     Some(comfort) => Some(rules::of_comfort(smooth?, comfort)),
                     // Without a power budget the gate is clear.
                     None => Some(0.0),
@@ -247,7 +256,7 @@ impl Watched {
 
     /// Whether batch work may be why answers are late.
     fn may_blame_batch(&self) -> bool {
-        let is_lately = |at| self.looked.saturating_sub(at) < BATCH_LATELY;
+        let is_lately = |at| self.looked.saturating_sub(at) < RECENT_BATCH_WINDOW;
         self.batch_at.is_some_and(is_lately) && self.looked >= self.excused_until
     }
 
@@ -255,43 +264,62 @@ impl Watched {
     fn is_late_by_itself(&self, stage: Stage, latest: f32, now: Duration) -> bool {
         // A new leader does not know since when there was none.
         let since = self.batch_at.or(self.began);
-        let is_gone = since.is_some_and(|at| now.saturating_sub(at) >= BATCH_GONE);
+        let is_gone = since.is_some_and(|at| now.saturating_sub(at) >= BATCH_BLAME_TIMEOUT);
         stage != Stage::Clear && is_gone && latest > rule(Gate::Tail).clears_at
     }
 
     /// The model that a second remedy moves away: the heaviest that no person uses there; of equals, one that is loaded
     /// elsewhere.
-    fn relocated(&self, rule: &Rule, to: Stage, look: Look<'_>) -> Option<ModelName> {
+    fn relocated(&self, rule: &Rule, to: Stage, observation: Observation<'_>) -> Option<ModelName> {
         if !moves_models(rule) || to != Stage::Escalated {
             return None;
         }
-        self.heaviest(look, |_| true)
+        self.heaviest(observation, |_| true)
     }
 
     /// The model to unload when memory is short: the heaviest that no person uses there, and that stays at another
     /// node. A new leader does not know at first what people use.
-    pub(super) fn spare(&self, look: Look<'_>) -> Option<ModelName> {
+    pub(super) fn spare(&self, observation: Observation<'_>) -> Option<ModelName> {
         let watched_for = self
             .began
-            .map_or(Duration::ZERO, |began| look.now.saturating_sub(began));
+            .map_or(Duration::ZERO, |began| observation.now.saturating_sub(began));
         let is_free = |model: &ModelName| {
-            let is_pinned = look.state.placement.policy(model).pins.contains(&look.id);
-            look.stays_elsewhere(model) && !is_pinned && !look.node.busy.contains(model)
+            let is_pinned = observation
+                .state
+                .placement
+                .policy(model)
+                .pins
+                .contains(&observation.id);
+            observation.stays_elsewhere(model) && !is_pinned && !observation.node.busy.contains(model)
         };
-        self.heaviest(look, is_free).filter(|_| watched_for >= LEARNS)
+        self.heaviest(observation, is_free)
+            .filter(|_| watched_for >= MIN_OBSERVATION_TIME)
     }
 
-    fn heaviest(&self, look: Look<'_>, is_free: impl Fn(&ModelName) -> bool) -> Option<ModelName> {
-        let weights = look.node.weights.iter();
+    fn heaviest(
+        &self,
+        observation: Observation<'_>,
+        is_free: impl Fn(&ModelName) -> bool,
+    ) -> Option<ModelName> {
+        let weights = observation.node.weights.iter();
         let others = weights.filter(|(model, _)| {
-            let relocates = look.state.gates.relocates(look.id, model, look.now_s);
+            let relocates = observation
+                .state
+                .gates
+                .relocates(observation.id, model, observation.now_s);
             // A server of another program keeps its models.
-            let record = look.state.catalogue.get(*model);
+            let record = observation.state.catalogue.get(*model);
             let is_ours = record.is_none_or(|record| !record.digests.is_adopted());
             !self.personal.contains_key(*model) && !relocates && is_ours && is_free(model)
         });
         others
-            .max_by_key(|(model, bytes)| (**bytes, look.is_elsewhere(model), std::cmp::Reverse(*model)))
+            .max_by_key(|(model, bytes)| {
+                (
+                    **bytes,
+                    observation.is_elsewhere(model),
+                    std::cmp::Reverse(*model),
+                )
+            })
             .map(|(model, _)| model.clone())
     }
 }

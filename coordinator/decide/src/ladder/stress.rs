@@ -7,16 +7,16 @@ use pomona_common::{MachineRole, Rung, Watts};
 
 use super::NodeSignals;
 use crate::planner::PRESSURE_MAX;
-use crate::scarcity::PRESSURE_LEFT;
+use crate::scarcity::PRESSURE_HYSTERESIS;
 
 /// A stressed node stays so until its power is below this share of its budget (hysteresis).
-const COMFORT_LEFT: f32 = 0.95;
+const COMFORT_CLEAR_SHARE: f32 = 0.95;
 
 /// Steps below this percentage of their usual speed mean that the chip throttles: a Mac without a fan comes down to 75
 /// % in stress tests (`tests/sim/macs.toml` has the source).
-const SLOWED: u32 = 80;
+const THROTTLED_PERCENT: u32 = 80;
 /// Percentage above which it no longer does.
-const SLOWED_LEFT: u32 = 88;
+const THROTTLED_CLEAR_PERCENT: u32 = 88;
 
 /// Below this power budget, a screen and the person's own requests leave batch next to nothing: a sixth of the time on
 /// a MacBook Air, which has no fan. The heat that batch adds slows down the person's requests for minutes: in the
@@ -53,18 +53,18 @@ pub(super) struct Limits {
 
 /// The previous verdict, for hysteresis.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Before {
+pub(super) struct PreviousVerdict {
     pub(super) stressed: bool,
     /// Whether memory was short.
     pub(super) short: bool,
 }
 
-pub(super) fn stress(signals: &NodeSignals, limits: Limits, before: Before) -> Option<Stress> {
+pub(super) fn stress(signals: &NodeSignals, limits: Limits, before: PreviousVerdict) -> Option<Stress> {
     let mut reasons: Vec<(Rung, String)> = Vec::new();
     let (mut frees_memory, mut sudden_to, mut lasts) = (false, Rung::Normal, false);
     if let (Some(watts), Some(comfort)) = (limits.watts, limits.comfort.map(Watts::get)) {
         let limit = if before.stressed {
-            comfort * COMFORT_LEFT
+            comfort * COMFORT_CLEAR_SHARE
         } else {
             comfort
         };
@@ -95,7 +95,7 @@ pub(super) fn stress(signals: &NodeSignals, limits: Limits, before: Before) -> O
         sudden_to = Rung::MoveRunning;
         reasons.push((Rung::MoveRunning, format!("its thermal state is {thermal}")));
     }
-    let limit = PRESSURE_MAX - if before.short { PRESSURE_LEFT } else { 0.0 };
+    let limit = PRESSURE_MAX - if before.short { PRESSURE_HYSTERESIS } else { 0.0 };
     if let Some(pressure) = signals.pressure.filter(|pressure| *pressure > limit) {
         (frees_memory, sudden_to) = (true, Rung::MoveRunning);
         reasons.push((Rung::Unload, format!("memory pressure is {pressure:.0} %")));
@@ -136,8 +136,12 @@ pub(super) fn stress(signals: &NodeSignals, limits: Limits, before: Before) -> O
 
 /// Percentage of their usual speed to which steps have slowed down, on a machine with a power budget. A chip throttles
 /// long before macOS says more than *fair*; a build slows steps down as well, and is reported as such.
-fn slowed(signals: &NodeSignals, limits: &Limits, before: Before) -> Option<u32> {
-    let limit = if before.stressed { SLOWED_LEFT } else { SLOWED };
+fn slowed(signals: &NodeSignals, limits: &Limits, before: PreviousVerdict) -> Option<u32> {
+    let limit = if before.stressed {
+        THROTTLED_CLEAR_PERCENT
+    } else {
+        THROTTLED_PERCENT
+    };
     let percent = signals.speeds?.steps_percent.filter(|percent| *percent < limit);
     percent.filter(|_| limits.comfort.is_some() && !signals.occupied && signals.batch() > 0)
 }

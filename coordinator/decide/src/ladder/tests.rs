@@ -414,11 +414,11 @@ proptest! {
                 }
                 let rises = *rung > before;
                 let passed = at - before_at;
-                prop_assert!(passed >= STEP_UP_SUDDEN.as_millis() as u64, "{:?}", world.steps);
+                prop_assert!(passed >= URGENT_STEP_UP_INTERVAL.as_millis() as u64, "{:?}", world.steps);
                 if rose && !rises {
-                    let calm = CALM.as_millis() as u64;
+                    let calm = RECOVERY_DELAY.as_millis() as u64;
                     // What justifies less than where it is counts as calm, and may have begun before.
-                    prop_assert!(passed >= STEP_DOWN.as_millis() as u64, "{:?}", world.steps);
+                    prop_assert!(passed >= STEP_DOWN_INTERVAL.as_millis() as u64, "{:?}", world.steps);
                     prop_assert!(at - 1_000_000 >= calm, "{:?}", world.steps);
                 }
                 prop_assert_eq!(rises || why.contains("calm"), true);

@@ -20,7 +20,7 @@ const RENT_IS_PAID: i64 = 150;
 const HEADROOM: i64 = 300;
 /// A joule a token; at most four times that.
 const JOULE: i64 = -50;
-const WARM: [(Thermal, i64); 3] = [
+const THERMAL_POINTS: [(Thermal, i64); 3] = [
     (Thermal::Fair, -100),
     (Thermal::Serious, -300),
     (Thermal::Critical, -600),
@@ -89,7 +89,9 @@ pub(crate) fn score(site: &Site<'_>, model: &ModelRecord, pools: Option<&[Machin
     if let Some(joules) = node.joules_per_token {
         score.add("energy", (joules.clamp(0.0, 4.0) * JOULE as f32) as i64);
     }
-    let warm = WARM.iter().find(|(state, _)| node.thermal == Some(*state));
+    let warm = THERMAL_POINTS
+        .iter()
+        .find(|(state, _)| node.thermal == Some(*state));
     score.add("heat", warm.map_or(0, |(_, points)| *points));
     score.add(
         "battery",

@@ -47,7 +47,7 @@ fn steps(promptness: &mut Promptness, count: usize, ms: f64, strain: Strain, now
 /// A machine that usually takes a millisecond for a token.
 fn usual() -> Promptness {
     let mut promptness = Promptness::new(ME);
-    steps(&mut promptness, ENOUGH, 1.0, CALM, at(0));
+    steps(&mut promptness, MIN_STEP_SAMPLES, 1.0, CALM, at(0));
     promptness
 }
 
@@ -80,7 +80,7 @@ fn who_is_not_known_to_be_slow_keeps_every_prompt() {
         assert!(!is_late(&mut promptness, 100_000, strain, at(1)), "{strain:?}");
     }
     let mut unknown = Promptness::new(ME);
-    steps(&mut unknown, ENOUGH - 1, 1.0, CALM, at(0));
+    steps(&mut unknown, MIN_STEP_SAMPLES - 1, 1.0, CALM, at(0));
     steps(&mut unknown, 10, 2.0, WARM, at(1));
     assert!(
         !is_late(&mut unknown, 100_000, WARM, at(1)),
@@ -141,7 +141,7 @@ fn what_a_machine_does_not_know_of_is_tried_again_soon() {
     assert!(is_late(&mut promptness, 10_000, CALM, at(12 + 299)));
     assert!(!is_late(&mut promptness, 10_000, CALM, at(12 + 300)));
     // Nor does it become what is usual.
-    steps(&mut promptness, 3 * KEPT / 4 - 5, 1.5, CALM, at(13));
+    steps(&mut promptness, 3 * MAX_STEP_SAMPLES / 4 - 5, 1.5, CALM, at(13));
     assert!(is_late(&mut promptness, 10_000, CALM, at(14)));
 }
 
@@ -303,9 +303,9 @@ proptest! {
             promptness.note_strain(Strain { is_warm, builds }, now);
             promptness.note_step(&step, now);
         }
-        steps(&mut promptness, KEPT, 0.001, CALM, now);
+        steps(&mut promptness, MAX_STEP_SAMPLES, 0.001, CALM, now);
         prop_assert!(!is_late(&mut promptness, tokens, CALM, now));
         let here = promptness.here.values();
-        prop_assert!(here.flat_map(|here| here.calm.values()).all(|calm| calm.len() <= KEPT));
+        prop_assert!(here.flat_map(|here| here.calm.values()).all(|calm| calm.len() <= MAX_STEP_SAMPLES));
     }
 }

@@ -10,7 +10,7 @@ use time::OffsetDateTime;
 use crate::records::audit::{AuditBook, AuditRecord};
 
 /// Limit on cloud requests in flight.
-pub(crate) const OPEN: usize = 512;
+pub(crate) const MAX_OPEN_SPILLS: usize = 512;
 /// Seconds after which a request is over. Unless settled, it counts with all that was reserved. Coordinators of all
 /// versions apply this value, so it does not change with other limits.
 pub const LONGEST_S: u64 = 1200;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::records::gate_rules::{Remedy, WEEK_S, rule};
 
 /// Samples of one transition.
-pub(crate) const SAMPLES: usize = 16;
+pub(crate) const MAX_SAMPLES: usize = 16;
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct GateBook {

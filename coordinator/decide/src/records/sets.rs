@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use crate::records::reply::Reply;
 
 /// Versions that are kept.
-const REMEMBERED: usize = 16;
+const MAX_VERSIONS: usize = 16;
 /// Longest name of an author, in characters.
-const BY_CHARS: usize = 64;
+const MAX_AUTHOR_CHARS: usize = 64;
 
 /// See the module's documentation; the newest last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,11 +75,11 @@ impl<T: Versioned> Sets<T> {
                 .by
                 .chars()
                 .filter(|c| !c.is_control())
-                .take(BY_CHARS)
+                .take(MAX_AUTHOR_CHARS)
                 .collect(),
             ..made.clone()
         });
-        let surplus = self.0.len().saturating_sub(REMEMBERED);
+        let surplus = self.0.len().saturating_sub(MAX_VERSIONS);
         self.0.drain(..surplus);
         Reply::Done
     }
@@ -114,7 +114,7 @@ mod tests {
         for version in 2..40 {
             assert_eq!(sets.add(&made(version)), Reply::Done);
         }
-        assert_eq!(sets.0.len(), REMEMBERED);
+        assert_eq!(sets.0.len(), MAX_VERSIONS);
         assert!(sets.get(39).is_some() && sets.get(1).is_none());
     }
 }

@@ -1,6 +1,6 @@
 //! The checks that a request passes before it goes to a cloud.
 
-use crate::records::clouds::{Approval, Month, OPEN, Reserved, Spill};
+use crate::records::clouds::{Approval, MAX_OPEN_SPILLS, Month, Reserved, Spill};
 use crate::state::ClusterState;
 
 impl ClusterState {
@@ -38,8 +38,10 @@ impl ClusterState {
             Some(Some(_)) | None => {}
         }
         let open = book.open.values().filter(|open| !open.is_over(*at_s));
-        if open.count() >= OPEN {
-            return Some(format!("{OPEN} answers of clouds are under way, the limit"));
+        if open.count() >= MAX_OPEN_SPILLS {
+            return Some(format!(
+                "{MAX_OPEN_SPILLS} answers of clouds are under way, the limit"
+            ));
         }
         self.over_budget(approval, spill)
     }

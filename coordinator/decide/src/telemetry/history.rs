@@ -201,7 +201,8 @@ impl<T: Copy> Ring<T> {
         }
         // Doubling would take twice the memory for nothing.
         if self.values.len() == self.values.capacity() {
-            self.values.reserve_exact((keep - self.values.len()).min(GROW));
+            self.values
+                .reserve_exact((keep - self.values.len()).min(RING_GROWTH));
         }
         self.values.push_back((at_s, value));
     }
@@ -235,7 +236,7 @@ fn is_within(at_s: u64, now_s: u64, span_s: u64) -> bool {
 }
 
 /// A ring grows by this many values at a time.
-const GROW: usize = 256;
+const RING_GROWTH: usize = 256;
 
 #[cfg(test)]
 mod tests {

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::records::audit::{AuditRecord, verify};
-use crate::records::clouds::{LONGEST_S, Month, OPEN, Reserved};
+use crate::records::clouds::{LONGEST_S, MAX_OPEN_SPILLS, Month, Reserved};
 
 const KEY: KeyId = KeyId::from_bits(1);
 /// The middle of June 2026.
@@ -168,7 +168,7 @@ fn what_nobody_settles_keeps_nobody_out_for_good() -> Result<(), String> {
     let mut state = approved()?;
     let long = approval(NOW_S, NOW_S + 86_400, u64::MAX, u64::MAX);
     assert_eq!(approve(&mut state, &cloud("a")?, &long), Reply::Done);
-    for number in 0..OPEN as u64 {
+    for number in 0..MAX_OPEN_SPILLS as u64 {
         assert_eq!(reserve(&mut state, &spill(number, NOW_S, 1, 1)?), Reply::Done);
     }
     refused(&mut state, &spill(9999, NOW_S, 1, 1)?, "are under way");
@@ -178,7 +178,10 @@ fn what_nobody_settles_keeps_nobody_out_for_good() -> Result<(), String> {
     );
     assert_eq!(state.clouds.open.len(), 1);
     // It counts as what was reserved.
-    assert_eq!(state.clouds.spent[&cloud("a")?].money, Money(OPEN as u64 + 1));
+    assert_eq!(
+        state.clouds.spent[&cloud("a")?].money,
+        Money(MAX_OPEN_SPILLS as u64 + 1)
+    );
     Ok(())
 }
 
