@@ -26,9 +26,7 @@ pub(crate) struct Instructions {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Agreed {
-    /// How engines work.
     pub(crate) knobs: Option<KnobSet>,
-    /// Where requests go.
     pub(crate) fallbacks: Option<Fallbacks>,
     /// Queue bounds and service levels.
     pub(crate) slos: Option<SloSet>,

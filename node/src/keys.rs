@@ -26,7 +26,6 @@ pub(crate) struct Keys {
     learned: Arc<Mutex<Kept>>,
 }
 
-/// The file.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct OnDisk {
     cluster: Option<ClusterId>,

@@ -73,7 +73,6 @@ pub enum NodeError {
     #[error("cannot use {path}")]
     State {
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
@@ -81,7 +80,6 @@ pub enum NodeError {
     #[error("cannot listen on http {address}; is another node running?")]
     Listen {
         address: SocketAddr,
-        /// Why.
         #[source]
         source: io::Error,
     },

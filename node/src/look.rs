@@ -20,7 +20,7 @@ use crate::coordinators::Coordinators;
 const ANSWER_BYTES: usize = 16 * 1024 * 1024;
 /// One question and its answer.
 const ANSWER: Duration = Duration::from_secs(10);
-/// Commands at once.
+/// Maximum number of commands that are served concurrently.
 const AT_ONCE: usize = 8;
 
 /// Serves the socket of a coordinator, which this machine lacks, until the stop.

@@ -27,27 +27,16 @@ use crate::store::{partial_folder, unpack_folder, write_record};
 pub enum PullError {
     /// A server cannot be reached or answers nonsense.
     #[error("{url}: {problem}")]
-    Server {
-        /// What was asked.
-        url: String,
-        /// What went wrong.
-        problem: String,
-    },
+    Server { url: String, problem: String },
     /// The hub has no such model, or it needs a token.
     #[error("the hub does not give `{0}`: check the name, or set HF_TOKEN if it is gated")]
     NoSuchModel(ModelName),
     /// Contents differ from what was promised, or are no model.
     #[error("{file}: {problem}")]
-    Damaged {
-        file: String,
-        /// How it differs.
-        problem: String,
-    },
-    /// A local file.
+    Damaged { file: String, problem: String },
     #[error("cannot use {path}")]
     Io {
         path: PathBuf,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
@@ -63,7 +52,7 @@ pub enum PullError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Progress {
     pub file: String,
-    /// Bytes done.
+    /// Bytes processed so far.
     pub done: u64,
     /// Bytes in all; 0 when not known.
     pub total: u64,
@@ -80,7 +69,7 @@ impl PullError {
 
 /// A place to put models.
 pub struct Puller {
-    /// The store's folder.
+    /// Folder of the model store.
     pub models: PathBuf,
     /// The engine's program, which is asked whether it could load a model before that is stored.
     pub engine: Option<PathBuf>,

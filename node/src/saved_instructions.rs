@@ -15,12 +15,11 @@ use crate::instructions::{Agreed, Instructed, Instructions};
 use crate::store::Store;
 use crate::supervisor::Supervisor;
 
-/// The file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct OnDisk {
     cluster: Option<ClusterId>,
-    /// What to hold.
+    /// The models that this node should hold.
     target: Option<NodeTarget>,
     /// What the cluster agrees on.
     #[serde(flatten)]

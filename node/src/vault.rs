@@ -41,7 +41,7 @@ pub(crate) enum State {
 
 #[derive(Debug)]
 pub(crate) struct Vault {
-    /// The node's folder.
+    /// The node's state folder.
     folder: PathBuf,
     /// Program that creates and mounts images; none on other systems than macOS.
     program: Option<PathBuf>,

@@ -33,7 +33,6 @@ enum Mood {
     BreaksOffWithoutRanges,
     /// Always breaks off at the same place.
     NeverEnds,
-    /// Announces another hash.
     WrongHash,
     /// Sends more than it announced.
     TooLong,

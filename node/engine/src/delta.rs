@@ -18,7 +18,6 @@ const TOGETHER: i32 = 16;
 /// Keeps norms of queries and keys from dividing by zero.
 const EPSILON: f32 = 1e-6;
 
-/// One layer.
 #[derive(Debug)]
 pub(crate) struct GatedDelta {
     pub(crate) config: DeltaConfig,

@@ -26,7 +26,7 @@ struct Part {
     /// Shape of one row, with 0 for the positions of keys and values, which depend on the slab.
     shape: Vec<i32>,
     dtype: Dtype,
-    /// Positions at most.
+    /// Maximum number of positions that are stored.
     room: u32,
 }
 
@@ -68,7 +68,6 @@ impl Part {
 pub struct SavedKv(Vec<Vec<Array>>);
 
 impl KvSlabs {
-    /// No slabs yet.
     pub fn new(config: &LlamaConfig, dtype: Dtype) -> Self {
         let part = |shape: &[u32], dtype| Part {
             shape: shape.iter().map(|dim| *dim as i32).collect(),

@@ -11,7 +11,7 @@ use pomona_sched::RowCost;
 use crate::kv::KvSlabs;
 use crate::llama::Llama;
 
-/// A loaded model.
+/// A loaded model with its KV cache.
 #[derive(Debug)]
 pub(crate) struct Lane {
     pub(crate) llama: Llama,

@@ -35,7 +35,6 @@ pub struct Llama {
     pub(crate) own_inputs: Option<OwnInputs>,
 }
 
-/// One transformer layer.
 #[derive(Debug)]
 pub(crate) struct Layer {
     pub(crate) input_norm: Array,
@@ -164,7 +163,7 @@ impl Llama {
         Ok(pass)
     }
 
-    /// `[N, layers, width]`
+    /// Computes the per-layer inputs, as `[N, layers, width]`.
     fn inputs_of_layers(&self, own: &OwnInputs, tokens: &Array, x: &Array) -> Result<Array, Exception> {
         let width = own.norm.dim(0);
         let number = |number: f32| Array::from_f32(number).as_dtype(x.dtype());
@@ -229,7 +228,6 @@ impl Llama {
         Ok(())
     }
 
-    /// Transformer layers.
     pub(crate) fn layer_count(&self) -> usize {
         self.layers.len()
     }

@@ -26,9 +26,7 @@ pub enum LoadError {
     /// A tensor has another shape than the configuration says.
     #[error("tensor `{name}` has shape {got:?}, expected {want:?}")]
     Shape {
-        /// The tensor.
         name: String,
-        /// Its shape.
         got: Vec<i32>,
         /// The shape it should have.
         want: Vec<i32>,
@@ -36,7 +34,6 @@ pub enum LoadError {
     /// A file cannot be mapped.
     #[error("{0} cannot be read as safetensors")]
     File(String),
-    /// MLX failed.
     #[error("MLX failed while loading")]
     Mlx(#[from] Exception),
 }
@@ -270,7 +267,7 @@ impl Source {
         Ok((Joined::gate_and_up(gate, up, &self.backend)?, down))
     }
 
-    /// Per-layer embeddings.
+    /// Loads the per-layer embeddings, if the model has them.
     fn own_inputs(&mut self) -> Result<Option<OwnInputs>, LoadError> {
         let gemma = self.config.gemma4.clone().filter(|gemma| gemma.input_width > 0);
         let Some(gemma) = gemma else {

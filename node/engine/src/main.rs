@@ -34,19 +34,19 @@ enum Command {
     Info,
     /// Check that a model could be loaded, without reading its weights.
     Check {
-        /// A model folder.
+        /// Folder with the model's config.json and weights.
         #[arg(long)]
         model: PathBuf,
     },
     /// Print the greedy continuation of token ids, and the logits of the last prompt token.
     Greedy {
-        /// A model folder.
+        /// Folder with the model's config.json and weights.
         #[arg(long)]
         model: PathBuf,
         /// Prompt token ids, separated by commas.
         #[arg(long)]
         tokens: String,
-        /// Tokens to generate.
+        /// Number of tokens to generate.
         #[arg(long, default_value_t = 16)]
         count: u32,
         /// Tokens prefilled per step.

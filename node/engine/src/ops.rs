@@ -104,7 +104,7 @@ pub(crate) fn scatter_rows(a: &Array, i0: &Array, i2: &Array, updates: &Array) -
     })
 }
 
-/// `x Wᵀ`.
+/// Multiplies by the transposed weight: `x Wᵀ`.
 pub(crate) fn quantized_matmul(x: &Array, weight: &Quantized) -> Result<Array, Exception> {
     let arguments = Arguments::of(weight);
     // SAFETY: all arrays live until the call returns; the mode ends in NUL.

@@ -25,7 +25,7 @@ pub struct Pass {
     pub(crate) groups: Vec<Group>,
     /// Window of sliding-window layers.
     window: Option<Window>,
-    /// The next layer.
+    /// Index of the next layer to run.
     pub(crate) layer: usize,
 }
 
@@ -39,7 +39,7 @@ pub(crate) struct Window {
 /// Position of one sequence's tokens in the KV cache.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Span {
-    /// Slab.
+    /// Row length in tokens, which identifies the slab.
     pub(crate) capacity: u32,
     /// Row of the slab.
     pub(crate) row: u32,
@@ -56,7 +56,7 @@ pub(crate) struct Span {
 /// Tokens of one sequence that are fed in a step, with their position in the KV cache.
 #[derive(Debug, Clone)]
 pub struct Feed {
-    /// Slab.
+    /// Row length in tokens, which identifies the slab.
     pub capacity: u32,
     /// Row of the slab.
     pub row: u32,
@@ -90,7 +90,7 @@ pub(crate) struct Group {
 /// The part of the KV cache that a group attends to.
 #[derive(Debug)]
 pub(crate) struct View {
-    /// Positions.
+    /// Positions of the keys that are attended to.
     pub(crate) keys: Range<i32>,
     pub(crate) mask: Mask,
 }

@@ -15,7 +15,7 @@ use crate::pass::Pass;
 
 #[derive(Debug)]
 pub(crate) struct SelfAttention {
-    /// Query heads.
+    /// Number of query heads.
     pub(crate) heads: i32,
     /// Heads and width of keys and values, and the layer that has them.
     pub(crate) kept: KeysAndValues,

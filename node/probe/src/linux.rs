@@ -254,7 +254,7 @@ pub(crate) fn boot_session() -> String {
         .unwrap_or_default()
 }
 
-/// The kernel's release.
+/// Returns the release of the kernel.
 pub(crate) fn os_build() -> String {
     fs::read_to_string("/proc/sys/kernel/osrelease")
         .map(|text| text.trim().to_owned())

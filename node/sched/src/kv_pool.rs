@@ -17,7 +17,7 @@ const BEHIND: u32 = 64;
 /// KV cache cost of a sequence in bytes, by kind of layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RowCost {
-    /// Bytes per token.
+    /// Bytes that each token adds.
     pub token: u64,
     /// Bytes of states of a fixed size. They belong to one position: such a row cannot be truncated.
     pub state: u64,
@@ -94,7 +94,7 @@ pub enum KvOp {
     /// Give the slab this many rows, keeping the contents of those that stay; 0 frees it.
     Resize {
         model: ModelName,
-        /// Which slab.
+        /// Row length in tokens, which identifies the slab.
         capacity: u32,
         /// New number of rows.
         rows: u32,
@@ -102,11 +102,9 @@ pub enum KvOp {
     /// Copy a row over another; the source is free afterwards.
     Move {
         model: ModelName,
-        /// Which slab.
+        /// Row length in tokens, which identifies the slab.
         capacity: u32,
-        /// Source row.
         from: u32,
-        /// Destination row.
         to: u32,
     },
 }
@@ -114,7 +112,7 @@ pub enum KvOp {
 #[derive(Debug, Clone, Default)]
 struct Slab {
     rows: u32,
-    /// Occupants, without holes.
+    /// The sequence in each occupied row, without gaps.
     used: Vec<SequenceId>,
 }
 

@@ -45,7 +45,6 @@ impl<'a> PrefixScope<'a> {
     }
 }
 
-/// A cached prefix.
 #[derive(Debug)]
 struct Entry<K> {
     salt: u64,

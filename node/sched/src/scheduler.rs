@@ -43,7 +43,6 @@ pub enum Decision {
     Idle,
     /// Nothing to do before this time.
     WaitUntil(Duration, &'static str),
-    /// Run this step.
     Begin(Step),
     /// Continue an interrupted step with the rows that are left, in their old order, at their current places.
     Resume(Step),
@@ -94,7 +93,6 @@ impl Step {
 #[derive(Debug, Clone, PartialEq)]
 pub struct RowWork {
     pub id: SequenceId,
-    /// Its KV row.
     pub place: RowPlace,
     /// Position of the first token that is fed.
     pub start: u32,

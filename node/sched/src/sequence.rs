@@ -13,7 +13,7 @@ pub struct NewSequence {
     pub id: SequenceId,
     pub model: ModelName,
     pub class: Class,
-    /// Tokens to prefill.
+    /// Number of tokens to prefill.
     pub prompt: u32,
     /// Tokens it may add.
     pub max_new: u32,

@@ -31,9 +31,9 @@ struct Kind {
     model: ModelName,
     /// Less urgent ones run in slices.
     class: Class,
-    /// Rows that decode.
+    /// Counts only the rows that decode.
     rows: usize,
-    /// Prompt tokens.
+    /// Size of the prefill, in prompt tokens.
     prefill: u32,
     /// Context in eighths of a power of two: within one, the tokens that are read differ by a tenth.
     context: u32,
@@ -44,7 +44,7 @@ struct Kind {
 enum Usual {
     /// Times of the first steps, in seconds.
     Learning(Vec<f64>),
-    /// In seconds.
+    /// The usual time of a step, in seconds.
     Known(f64),
 }
 

@@ -90,7 +90,7 @@ struct Engine {
 }
 
 struct World {
-    /// Without relief.
+    /// The knobs before any batch work is shed.
     knobs: EngineKnobs,
     scheduler: Scheduler,
     is_short: bool,

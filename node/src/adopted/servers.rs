@@ -23,7 +23,7 @@ const FIRST_TEXT: Duration = Duration::from_secs(300);
 /// A server that answers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
-    /// Probable product name.
+    /// Product name, guessed from the port.
     pub who: &'static str,
     pub url: String,
     pub models: Vec<String>,
@@ -105,7 +105,7 @@ mod tests {
 
     use super::*;
 
-    /// Answers one request.
+    /// Answers a single request with `body`.
     async fn answers(listener: TcpListener, body: &'static str) -> std::io::Result<String> {
         let (mut socket, _) = listener.accept().await?;
         let mut asked = vec![0; 4096];

@@ -14,13 +14,13 @@ use super::{Progress, PullError};
 const ATTEMPTS: u32 = 5;
 /// The longest wait that a server may ask for; the hub's limits are of five minutes.
 const LONGEST_WAIT: Duration = Duration::from_secs(300);
-/// Largest file.
+/// Size limit of one downloaded file.
 pub(super) const FILE_BYTES: u64 = 1 << 40;
 
 /// A file at a server.
 pub(super) struct RemoteFile {
     pub(super) url: String,
-    /// Its name here.
+    /// File name in the local folder.
     pub(super) name: String,
     pub(super) size: Option<u64>,
     pub(super) sha256: Option<String>,
@@ -185,9 +185,7 @@ fn asked_wait(rate_limit: Option<&str>, retry_after: Option<&str>) -> Option<Dur
 }
 
 enum Stop {
-    /// Worth another attempt.
     Again(String),
-    /// Not.
     Never(String),
 }
 

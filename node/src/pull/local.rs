@@ -112,7 +112,7 @@ fn only_gguf(folder: &Path) -> Result<PathBuf, PullError> {
 pub struct Homes {
     /// `OLLAMA_MODELS`, `~/.ollama/models`, or where its service on Linux has them.
     pub ollama: Vec<PathBuf>,
-    /// `~/.lmstudio/models`.
+    /// LM Studio's model folder, `~/.lmstudio/models`.
     pub lm_studio: PathBuf,
 }
 

@@ -16,9 +16,8 @@ pub struct LlamaConfig {
     pub hidden_size: u32,
     /// Width inside the MLP.
     pub intermediate_size: u32,
-    /// Number of layers.
     pub num_hidden_layers: u32,
-    /// Query heads.
+    /// Number of query heads.
     pub num_attention_heads: u32,
     /// Key and value heads; query heads are a multiple of them.
     pub num_key_value_heads: u32,
@@ -28,7 +27,6 @@ pub struct LlamaConfig {
     pub vocab_size: u32,
     /// Longest context in tokens.
     pub context: u32,
-    /// Epsilon of RMSNorm.
     pub rms_norm_eps: f32,
     /// Base of the rotary frequencies.
     pub rope_theta: f32,
@@ -48,7 +46,6 @@ pub struct LlamaConfig {
     pub attention_scale: f32,
     /// Whether heads have attention sinks, as in gpt-oss.
     pub has_sinks: bool,
-    /// Sliding-window layers.
     pub windows: Option<Windows>,
     pub activation: Activation,
     /// What Gemma does otherwise: scaled embeddings, and norms of outputs too.
@@ -80,7 +77,6 @@ pub struct LlamaConfig {
 /// How rotary frequencies are stretched for longer contexts.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum RopeScaling {
-    /// Not at all.
     None,
     /// Positions divided by a factor (Chen et al., 2023).
     Linear(f32),

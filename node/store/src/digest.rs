@@ -8,7 +8,6 @@ use sha2::{Digest, Sha256};
 
 use crate::StoreError;
 
-/// Digest of bytes.
 pub fn of_bytes(bytes: &[u8]) -> String {
     hex(&Sha256::digest(bytes))
 }

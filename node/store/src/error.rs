@@ -8,20 +8,13 @@ pub enum StoreError {
     /// A file cannot be read or written.
     #[error("cannot use {path}")]
     Io {
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
     /// A file is not what its name says.
     #[error("{path}: {problem}")]
-    Invalid {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        problem: String,
-    },
+    Invalid { path: PathBuf, problem: String },
 }
 
 impl StoreError {
@@ -31,7 +24,6 @@ impl StoreError {
         move |source| StoreError::Io { path, source }
     }
 
-    /// An invalid file.
     pub fn invalid(path: &Path, problem: impl Into<String>) -> StoreError {
         StoreError::Invalid {
             path: path.to_owned(),

@@ -16,7 +16,6 @@ const JSON_LIMIT: u64 = 16 * 1024 * 1024;
 /// One weight file and what is in it.
 #[derive(Debug, Clone)]
 pub struct TensorFile {
-    /// The file.
     pub path: PathBuf,
     /// Its tensors, by their names in a model for text alone.
     pub tensors: BTreeMap<String, TensorInfo>,
@@ -25,10 +24,9 @@ pub struct TensorFile {
 /// A folder with a valid `config.json`, all shards present, and honest headers.
 #[derive(Debug, Clone)]
 pub struct ModelFolder {
-    /// The folder.
     pub path: PathBuf,
     pub config: LlamaConfig,
-    /// Its weights.
+    /// The files that hold the weights.
     pub files: Vec<TensorFile>,
 }
 

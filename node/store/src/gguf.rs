@@ -24,7 +24,6 @@ const MAGIC: &[u8; 4] = b"GGUF";
 pub enum MetaValue {
     /// Any integer or boolean.
     Int(i64),
-    /// Any float.
     Float(f64),
     Text(String),
     /// A list of strings.
@@ -35,7 +34,6 @@ pub enum MetaValue {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GgufTensor {
-    /// Storage.
     pub kind: GgufType,
     /// Shape, slowest dimension first (the file has it the other way round).
     pub shape: Vec<u64>,

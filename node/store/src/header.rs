@@ -18,7 +18,6 @@ pub struct TensorInfo {
     /// Element type as the format spells it (`F32`, `BF16`, `U32`, …).
     pub dtype: String,
     pub shape: Vec<u64>,
-    /// Bytes of data.
     pub bytes: u64,
 }
 

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde_json::Value;
 
-/// Sliding-window layers.
+/// Parameters of the layers with sliding-window attention.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Windows {
     /// Window size in tokens.
@@ -95,11 +95,10 @@ pub enum Activation {
 /// Mixture of experts: each token goes through some of many small MLPs.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ExpertsConfig {
-    /// Number of experts.
     pub count: u32,
-    /// Experts per token.
+    /// Number of experts that each token is routed to.
     pub active: u32,
-    /// Width inside one.
+    /// Intermediate size of one expert.
     pub width: u32,
     /// Whether the shares of a token's experts add up to one.
     pub is_normalised: bool,

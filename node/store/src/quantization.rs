@@ -22,7 +22,7 @@ pub struct Packing {
     pub mode: Mode,
     /// Weights that share a scale.
     pub group_size: u32,
-    /// Bits a weight.
+    /// Number of bits per weight.
     pub bits: u32,
 }
 

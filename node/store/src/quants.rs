@@ -13,9 +13,7 @@ const SUPER: usize = 256;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(non_camel_case_types, reason = "the names that people see in file names")]
 pub enum GgufType {
-    /// 32-bit float.
     F32,
-    /// 16-bit float.
     F16,
     /// 16-bit float with the exponent of a 32-bit one.
     BF16,

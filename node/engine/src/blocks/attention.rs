@@ -10,7 +10,6 @@ use mlx_rs::{Array, Dtype};
 use crate::backend::Backend;
 use crate::blocks::activation::exp;
 
-/// Attention mask.
 #[derive(Debug, Clone)]
 pub enum Mask {
     /// Every query sees every key.
@@ -28,13 +27,13 @@ pub struct Attend<'a> {
     pub queries: &'a Array,
     /// `[rows, kv_heads, seen, dim]`.
     pub keys: &'a Array,
-    /// As `keys`.
+    /// Has the same shape as `keys`.
     pub values: &'a Array,
     /// Hides keys from queries.
     pub mask: &'a Mask,
     /// A score of each head that belongs to no key: heads may look at nothing (Xiao et al., 2023).
     pub sinks: Option<&'a Array>,
-    /// Tokens a row.
+    /// Number of query tokens in each row.
     pub len: i32,
 }
 

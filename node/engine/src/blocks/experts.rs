@@ -22,9 +22,8 @@ pub struct Experts {
     pub gate: Linear,
     /// First product, which is weighed by the other.
     pub up: Linear,
-    /// Second product.
     pub down: Linear,
-    /// Experts per token.
+    /// Number of experts that each token is routed to.
     pub active: i32,
     /// Whether the shares of those add up to one.
     pub is_normalised: bool,
@@ -43,7 +42,6 @@ pub struct Experts {
 pub struct RouterScales {
     /// Weight of the norm.
     pub norm: Array,
-    /// Its epsilon.
     pub eps: f32,
     pub of_experts: Array,
 }
@@ -51,9 +49,7 @@ pub struct RouterScales {
 /// An expert for all tokens.
 #[derive(Debug, Clone)]
 pub struct SharedExpert {
-    /// First products.
     pub gate_up: Joined,
-    /// Second product.
     pub down: Linear,
     /// Weighs its output for each token, if not always 1.
     pub share: Option<Linear>,

@@ -14,7 +14,6 @@ use crate::ops;
 pub enum Weight {
     /// Floating point, `[out, in]`.
     Dense(Array),
-    /// Packed numbers.
     Quantized(Quantized),
 }
 
@@ -117,9 +116,8 @@ impl Weight {
 /// `y = x Wᵀ + b`.
 #[derive(Debug, Clone)]
 pub struct Linear {
-    /// `W`.
     pub weight: Weight,
-    /// `b`, `[out]`.
+    /// Has the shape `[out]`.
     pub bias: Option<Array>,
 }
 
@@ -244,7 +242,7 @@ impl Joined {
 /// Rows of a matrix by token id; also the head of models that tie the two.
 #[derive(Debug, Clone)]
 pub struct Embedding {
-    /// `[vocab, hidden]`.
+    /// Has the shape `[vocab, hidden]`.
     pub weight: Weight,
     /// Type of what `lookup` gives.
     pub dtype: Dtype,

@@ -33,7 +33,7 @@ struct Heads {
     turning: usize,
     /// Heads of queries, keys and values.
     all: usize,
-    /// Width of one.
+    /// Width of one head.
     dim: u32,
     /// Number of its dimensions that are rotated.
     rotary_dim: u32,

@@ -22,7 +22,7 @@ use crate::worker::steps::{Emitted, Outcome, likeliest};
 pub(crate) struct QueuedStep {
     /// Sequence and position of each fed token.
     rows: Vec<(SequenceId, u32)>,
-    /// `[rows]`
+    /// Has the shape `[rows]`.
     tokens: Array,
     /// Start of the device's work on it; `None` when other work came in between.
     started: Option<Duration>,

@@ -46,7 +46,7 @@ pub(super) enum Outcome {
         /// Whether that is the time of the whole step, and of nothing else.
         is_whole: bool,
     },
-    /// Layers are left.
+    /// The slice ended before the last layer.
     Interrupted(Running),
 }
 

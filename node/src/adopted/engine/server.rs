@@ -142,7 +142,6 @@ impl Server {
         }
     }
 
-    /// Makes one answer.
     pub(super) fn answer(
         &self,
         sequence: u64,
