@@ -1,12 +1,10 @@
 //! `config.json`, validated: what the engine follows.
 
-use serde_json::{Value, json};
+mod parse;
 
-use crate::TAKE;
 pub use crate::layers::{
     Activation, DeltaConfig, ExpertsConfig, Gemma4, KeysAndValues, Routing, ShortConv, Windows,
 };
-use crate::layers::{Raw, delta, experts, gemma4, mlp_width, short_conv, windows};
 use crate::quantization::Quantization;
 
 /// Shape of a decoder; field names as in `config.json` of Hugging Face transformers.
@@ -108,169 +106,13 @@ pub enum RopeScaling {
     },
 }
 
-/// The values of `model_type` that run.
-const KINDS: [&str; 15] = [
-    "llama",
-    "mistral",
-    "qwen2",
-    "qwen3",
-    "qwen3_moe",
-    "qwen3_5_text",
-    "qwen3_5_moe_text",
-    "qwen3_next",
-    "gemma3_text",
-    "gemma4_text",
-    "gpt_oss",
-    "glm4_moe",
-    "minimax",
-    "ministral3",
-    "lfm2",
-];
-
 impl LlamaConfig {
     /// Parses and validates `config.json`.
     ///
     /// # Errors
     /// What is missing, out of range or not supported, in one line.
     pub fn parse(json: &[u8]) -> Result<Self, String> {
-        let json = serde_json::from_slice(json).map_err(|error| error.to_string())?;
-        let raw: Raw = serde_json::from_value(of_text(json)).map_err(|error| error.to_string())?;
-        let model_type = match raw.model_type.as_deref() {
-            None => "llama",
-            // A flat file of the part for text.
-            Some("qwen3_5") => "qwen3_5_text",
-            Some("qwen3_5_moe") => "qwen3_5_moe_text",
-            Some("minimax_m2") => "minimax",
-            Some("gemma4" | "gemma4_unified" | "gemma4_unified_text") => "gemma4_text",
-            Some(model_type) => model_type,
-        };
-        if !KINDS.contains(&model_type) {
-            return Err(format!("model_type `{model_type}` is not supported: {TAKE}"));
-        }
-        let is_qwen = model_type.starts_with("qwen");
-        let (is_gemma, is_gpt_oss) = (model_type.starts_with("gemma"), model_type == "gpt_oss");
-        let is_gemma4 = model_type == "gemma4_text";
-        let activation = match raw.hidden_activation.as_deref().or(raw.hidden_act.as_deref()) {
-            None | Some("silu" | "swish") if is_gpt_oss => Activation::Clamped,
-            None | Some("gelu_pytorch_tanh") if is_gemma => Activation::Gelu,
-            None | Some("silu" | "swish") if !is_gemma => Activation::Silu,
-            other => {
-                return Err(format!(
-                    "hidden_act `{}` is not supported",
-                    other.unwrap_or_default()
-                ));
-            }
-        };
-        let ropes = raw.rope_parameters.as_ref().or(raw.rope_scaling.as_ref());
-        let rope = ropes.map(|ropes| ropes.get("full_attention").unwrap_or(ropes));
-        let theta = |rope: Option<&Value>| Some(rope?.get("rope_theta")?.as_f64()? as f32);
-        let of_windows = theta(ropes.and_then(|ropes| ropes.get("sliding_attention")));
-        let heads = raw.num_attention_heads;
-        let head_dim = raw.head_dim.unwrap_or(raw.hidden_size / heads.max(1));
-        let has_delta = model_type.starts_with("qwen3_5") || model_type == "qwen3_next";
-        let part = rope.and_then(|rope| rope.get("partial_rotary_factor")?.as_f64());
-        let part = part.map(|part| part as f32).or(raw.partial_rotary_factor);
-        let part = part.unwrap_or(if has_delta || is_gemma4 { 0.25 } else { 1.0 });
-        let mut layer_types = raw.layer_types.iter().flatten();
-        let has_windows = model_type == "ministral3" && layer_types.any(|kind| kind == "sliding_attention");
-        let windows = (is_gemma || is_gpt_oss || has_windows)
-            .then(|| windows(&raw))
-            .transpose()?;
-        // Within one window every token sees all before it, as in full attention.
-        let window = raw
-            .sliding_window
-            .filter(|_| windows.is_none() && raw.use_sliding_window.unwrap_or(!is_qwen));
-        let rope_scaling = rope.map_or(Ok(RopeScaling::None), rope_scaling)?;
-        let mut context = raw.max_position_embeddings.unwrap_or(2048);
-        let mut attention_scale = match is_gemma4 {
-            true => 1.0,
-            false => raw.query_pre_attn_scalar.unwrap_or(head_dim as f32).powf(-0.5),
-        };
-        if let RopeScaling::Yarn {
-            factor,
-            original_context,
-            magnitude,
-            ..
-        } = rope_scaling
-        {
-            // Files may still name the context from before it was stretched.
-            context = context.max((factor * original_context) as u32);
-            attention_scale *= magnitude * magnitude;
-        }
-        let of_others = raw.quantization_config.as_ref();
-        let quant_method = of_others.and_then(|value| value.get("quant_method")?.as_str());
-        let config = Self {
-            hidden_size: raw.hidden_size,
-            intermediate_size: mlp_width(&raw, model_type)?,
-            num_hidden_layers: raw.num_hidden_layers,
-            num_attention_heads: heads,
-            num_key_value_heads: raw.num_key_value_heads.unwrap_or(heads),
-            head_dim,
-            vocab_size: raw.vocab_size,
-            context: window.map_or(context, |window| context.min(window)),
-            rms_norm_eps: raw
-                .rms_norm_eps
-                .or(raw.norm_eps)
-                .ok_or("rms_norm_eps is missing")?,
-            rope_theta: theta(rope).or(raw.rope_theta.filter(|_| !is_gemma4)).unwrap_or(
-                if is_gemma4 || model_type == "lfm2" {
-                    1e6
-                } else {
-                    1e4
-                },
-            ),
-            rope_traditional: raw.rope_traditional && !is_qwen,
-            rope_scaling,
-            tie_word_embeddings: raw.tie_word_embeddings.filter(|_| !is_gemma),
-            qk_norm: match model_type {
-                "glm4_moe" => raw.use_qk_norm.unwrap_or(false),
-                "minimax" => raw.use_qk_norm.unwrap_or(true),
-                "lfm2" => true,
-                _ => model_type.starts_with("qwen3") || is_gemma,
-            },
-            qk_norm_of_all: model_type == "minimax",
-            long_scores: match model_type {
-                "ministral3" => long_scores(rope),
-                _ => None,
-            },
-            short_conv: match model_type {
-                "lfm2" => Some(short_conv(&raw)?),
-                _ => None,
-            },
-            guessing_layers: raw.num_nextn_predict_layers.unwrap_or(0).min(64),
-            attention_scale,
-            has_sinks: is_gpt_oss,
-            windows: windows.map(|windows| Windows {
-                rope_theta: of_windows.or(windows.rope_theta),
-                ..windows
-            }),
-            activation,
-            is_gemma,
-            gemma4: match is_gemma4 {
-                true => Some(gemma4(&raw, head_dim, part)?),
-                false => None,
-            },
-            softcap: raw.final_logit_softcapping.filter(|_| is_gemma4),
-            rotary_dim: match is_gemma4 {
-                true => head_dim,
-                false => raw
-                    .rotary_dim
-                    .filter(|_| model_type == "minimax")
-                    .unwrap_or((head_dim as f32 * part) as u32),
-            },
-            has_output_gate: has_delta,
-            delta: has_delta.then(|| delta(&raw)).transpose()?,
-            experts: match model_type {
-                "qwen3_moe" | "gpt_oss" | "qwen3_5_moe_text" | "qwen3_next" | "glm4_moe" | "minimax" => {
-                    Some(experts(&raw, model_type)?)
-                }
-                "gemma4_text" if raw.enable_moe_block == Some(true) => Some(experts(&raw, model_type)?),
-                _ => None,
-            },
-            quantization: Quantization::parse(raw.quantization.as_ref(), quant_method)?,
-            quant_method: quant_method.map(str::to_owned),
-            eos_token_ids: token_ids(raw.eos_token_id.as_ref()),
-        };
+        let config = parse::config(json)?;
         config.check_ranges()?;
         Ok(config)
     }
@@ -376,115 +218,6 @@ impl LlamaConfig {
             }
         };
         (0..self.num_hidden_layers).map(numbers).sum()
-    }
-}
-
-/// Text part of a configuration: multimodal models have a section for it, and files leave out the defaults of
-/// transformers.
-fn of_text(mut config: Value) -> Value {
-    if let Some(Value::Object(mut text)) = config.get_mut("text_config").map(Value::take)
-        && let Value::Object(all) = config
-    {
-        for (key, value) in all.into_iter().filter(|(key, _)| key != "text_config") {
-            match key.as_str() {
-                // The part for text may name one of several.
-                "eos_token_id" if !value.is_null() => _ = text.insert(key, value),
-                _ => _ = text.entry(key).or_insert(value),
-            }
-        }
-        config = Value::Object(text);
-    }
-    let defaults = match config["model_type"].as_str() {
-        Some("gemma3_text") => gemma3_defaults(),
-        Some("gemma4_text") => gemma4_defaults(),
-        _ => Value::Null,
-    };
-    if let (Value::Object(config), Value::Object(defaults)) = (&mut config, defaults) {
-        for (key, value) in defaults {
-            config.entry(key).or_insert(value);
-        }
-    }
-    config
-}
-
-fn gemma4_defaults() -> Value {
-    json!({
-        "num_attention_heads": 8, "num_key_value_heads": 1, "head_dim": 256, "global_head_dim": 512, "vocab_size": 262_144,
-        "rms_norm_eps": 1e-6, "max_position_embeddings": 131_072, "rope_local_base_freq": 1e4,
-        "sliding_window": 512, "sliding_window_pattern": 5, "num_kv_shared_layers": 20, "hidden_size_per_layer_input": 256,
-        "final_logit_softcapping": 30.0,
-    })
-}
-
-fn gemma3_defaults() -> Value {
-    json!({
-        "num_attention_heads": 8, "num_key_value_heads": 4, "head_dim": 256, "vocab_size": 262_208,
-        "rms_norm_eps": 1e-6, "max_position_embeddings": 131_072, "rope_theta": 1e6, "rope_local_base_freq": 1e4,
-        "query_pre_attn_scalar": 256, "sliding_window": 4096, "sliding_window_pattern": 6,
-    })
-}
-
-fn long_scores(rope: Option<&Value>) -> Option<(f32, u32)> {
-    let number = |name: &str| rope?.get(name)?.as_f64();
-    let from = number("original_max_position_embeddings")? as u32;
-    Some((number("llama_4_scaling_beta")? as f32, from)).filter(|(_, from)| *from > 0)
-}
-
-fn rope_scaling(value: &Value) -> Result<RopeScaling, String> {
-    let kind = value
-        .get("rope_type")
-        .or_else(|| value.get("type"))
-        .and_then(Value::as_str)
-        .unwrap_or("default");
-    let number = |name: &str| {
-        value
-            .get(name)
-            .and_then(Value::as_f64)
-            .map(|x| x as f32)
-            .filter(|x| x.is_finite() && *x > 0.0)
-            .ok_or_else(|| format!("rope_scaling.{name} must be a positive number"))
-    };
-    Ok(match kind {
-        "default" | "mrope" => RopeScaling::None,
-        // Which dimensions turn is another matter.
-        "proportional" => match value.get("factor") {
-            None | Some(Value::Null) => RopeScaling::None,
-            Some(_) => RopeScaling::Linear(number("factor")?),
-        },
-        "linear" => RopeScaling::Linear(number("factor")?),
-        "llama3" => RopeScaling::Llama3 {
-            factor: number("factor")?,
-            low_freq_factor: number("low_freq_factor")?,
-            high_freq_factor: number("high_freq_factor")?,
-            original_context: number("original_max_position_embeddings")?,
-        },
-        "yarn" => {
-            let or = |name: &str, default: f32| match value.get(name) {
-                None | Some(Value::Null) => Ok(default),
-                Some(_) => number(name),
-            };
-            let factor = number("factor")?;
-            let magnitude = |scale: f32| 1.0 + 0.1 * scale * factor.max(1.0).ln();
-            let of_all = value.get("mscale_all_dim").and_then(Value::as_f64).unwrap_or(0.0);
-            RopeScaling::Yarn {
-                factor,
-                beta_fast: or("beta_fast", 32.0)?,
-                beta_slow: or("beta_slow", 1.0)?,
-                original_context: or("original_max_position_embeddings", 4096.0)?,
-                is_rounded: value.get("truncate") != Some(&Value::Bool(false)),
-                magnitude: magnitude(or("mscale", 1.0)?) / magnitude(of_all as f32),
-            }
-        }
-        other => return Err(format!("rope_scaling type `{other}` is not supported")),
-    })
-}
-
-fn token_ids(value: Option<&Value>) -> Vec<u32> {
-    let one = |value: &Value| value.as_u64().and_then(|id| u32::try_from(id).ok());
-    match value {
-        Some(Value::Array(ids)) => ids.iter().filter_map(one).collect(),
-        Some(id) => one(id).into_iter().collect(),
-        None => Vec::new(),
     }
 }
 

@@ -47,132 +47,216 @@ const OF_GEMMA: [&str; 5] = [
     "rope.local.freq_base",
 ];
 
-/// `quantized` has the bits of each layer that is.
+/// Builds `config.json`. `quantized` maps each quantised layer to its bits per weight.
 pub(crate) fn config(
     gguf: &Gguf,
     architecture: &str,
     eos: Option<u32>,
     quantized: &BTreeMap<String, u32>,
 ) -> Result<Value, StoreError> {
-    let refuse = |problem: String| StoreError::invalid(&gguf.path, problem);
-    // Text does not need the vision encoder.
-    let is_of_vision = |rest: &str| rest.starts_with("vision.") || rest.starts_with("mm.");
-    let is_of_gemma = |rest: &str| architecture == "gemma3" && OF_GEMMA.contains(&rest);
-    let known = |key: &String| {
-        key.strip_prefix(architecture)
-            .and_then(|rest| rest.strip_prefix('.'))
-            .is_none_or(|rest| KNOWN.contains(&rest) || is_of_gemma(rest) || is_of_vision(rest))
-    };
-    if let Some(strange) = gguf.meta.keys().find(|key| !known(key)) {
-        return Err(refuse(format!(
-            "`{strange}` is not supported, and without it answers would be wrong: {TAKE}"
-        )));
-    }
-    let find = |key: &str| gguf.number(&format!("{architecture}.{key}"));
-    let number = |key: &str| {
-        find(key).ok_or_else(|| {
-            refuse(format!(
-                "metadata `{architecture}.{key}` is missing or no single number"
-            ))
-        })
-    };
-    let has_experts = architecture == "qwen3moe";
-    if !has_experts && find("expert_count").is_some_and(|count| count > 0.0) {
-        return Err(refuse(format!(
-            "`{architecture}` with a mixture of experts is not supported: {TAKE}"
-        )));
-    }
-    if find("attention.causal") == Some(0.0) {
-        return Err(refuse(
-            "it sees what follows a token: it embeds texts and writes none".to_owned(),
-        ));
-    }
-    let rows = |name: &str| gguf.tensors.get(name).map(|tensor| tensor.shape[0]);
-    let vocab = rows("token_embd.weight")
-        .ok_or_else(|| refuse("tensor `token_embd.weight` is missing".to_owned()))?;
-    let tokens = match gguf.meta.get("tokenizer.ggml.tokens") {
-        Some(MetaValue::Texts(tokens)) => tokens.len() as u64,
-        _ => 0,
-    };
-    if tokens > vocab {
-        return Err(refuse(format!(
-            "its tokenizer has {tokens} tokens and the model {vocab}: they do not belong together, take another file"
-        )));
-    }
-    let heads = number("attention.head_count")?;
-    let hidden = number("embedding_length")?;
-    let head_dim = find("attention.key_length").unwrap_or(hidden / heads.max(1.0));
-    for key in ["attention.value_length", "rope.dimension_count"] {
-        if let Some(other) = find(key).filter(|value| *value != head_dim) {
-            return Err(refuse(format!(
-                "`{architecture}.{key}` is {other} with heads of {head_dim}: not supported"
-            )));
-        }
-    }
-    let context = number("context_length")?;
-    let mut config = json!({
-        "architectures": [match architecture {
-            "qwen2" => "Qwen2ForCausalLM",
-            "qwen3" => "Qwen3ForCausalLM",
-            "qwen3moe" => "Qwen3MoeForCausalLM",
-            "gemma3" => "Gemma3ForCausalLM",
-            _ => "LlamaForCausalLM",
-        }],
-        "model_type": match architecture {
-            "qwen3moe" => "qwen3_moe",
-            "gemma3" => "gemma3_text",
-            other => other,
-        },
-        "hidden_size": hidden as u64,
-        "intermediate_size": number("feed_forward_length")? as u64,
-        "num_hidden_layers": number("block_count")? as u64,
-        "num_attention_heads": heads as u64,
-        "num_key_value_heads": find("attention.head_count_kv").unwrap_or(heads) as u64,
-        "head_dim": head_dim as u64,
-        "max_position_embeddings": context as u64,
-        "rms_norm_eps": match architecture {
-            "gemma3" => find("attention.layer_norm_rms_epsilon").unwrap_or(1e-6),
-            _ => number("attention.layer_norm_rms_epsilon")?,
-        },
-        "rope_theta": find("rope.freq_base").unwrap_or(10_000.0),
-        // Rows of Llama's queries and keys are stored for interleaved pairs.
-        "rope_traditional": architecture == "llama",
-        "tie_word_embeddings": !gguf.tensors.contains_key("output.weight"),
-        "vocab_size": vocab,
-        "eos_token_id": eos,
-    });
-    if has_experts {
-        config["num_experts"] = json!(number("expert_count")? as u64);
-        config["num_experts_per_tok"] = json!(number("expert_used_count")? as u64);
-        config["moe_intermediate_size"] = json!(number("expert_feed_forward_length")? as u64);
-        config["norm_topk_prob"] = json!(true);
-    }
-    if architecture == "gemma3" {
-        config["hidden_activation"] = json!("gelu_pytorch_tanh");
-        // Files do not say that Gemma 3 27B scales by hidden size / heads, and the others by the width of a head.
-        let is_largest = hidden > 5000.0;
-        config["query_pre_attn_scalar"] = json!(if is_largest { hidden / heads } else { head_dim });
-        let theta = find("rope.freq_base").or_else(|| find("rope.global.freq_base"));
-        config["rope_theta"] = json!(theta.unwrap_or(1e6));
-        let of_windows = find("rope.freq_base_swa").or_else(|| find("rope.local.freq_base"));
-        config["rope_local_base_freq"] = json!(of_windows.unwrap_or(1e4));
-        if let Some(pattern) = find("attention.sliding_window_pattern") {
-            config["sliding_window_pattern"] = json!(pattern as u64);
-        }
-    }
-    if let Some(window) = find("attention.sliding_window").filter(|window| *window > 0.0) {
-        config["sliding_window"] = json!(window as u64);
-    }
-    // Ollama's files of the models that also see do not say that their positions are divided by 8.
-    let has_vision = gguf.meta.keys().any(|key| key.starts_with("gemma3.vision."));
-    let factor = linear_scaling(gguf, architecture).map_err(refuse)?;
-    if let Some(factor) = factor.or(has_vision.then_some(8.0)) {
-        config["rope_scaling"] = json!({ "rope_type": "linear", "factor": factor });
-    }
+    let metadata = Metadata { gguf, architecture };
+    let mut config = metadata
+        .config(eos)
+        .map_err(|problem| StoreError::invalid(&gguf.path, problem))?;
     if let Some(bits) = quantized.values().copied().min() {
         config["quantization"] = quantization(bits, quantized);
     }
     Ok(config)
+}
+
+/// The metadata of a file, with keys relative to its architecture.
+struct Metadata<'a> {
+    gguf: &'a Gguf,
+    architecture: &'a str,
+}
+
+#[derive(Clone, Copy)]
+struct Dimensions {
+    hidden: f64,
+    heads: f64,
+    head_dim: f64,
+}
+
+impl Metadata<'_> {
+    fn config(&self, eos: Option<u32>) -> Result<Value, String> {
+        self.check_keys()?;
+        self.check_features()?;
+        let vocab = self.vocab_size()?;
+        let dimensions = self.dimensions()?;
+        let mut config = self.common_fields(dimensions, vocab, eos)?;
+        match self.architecture {
+            "qwen3moe" => self.add_expert_fields(&mut config)?,
+            "gemma3" => self.add_gemma3_fields(&mut config, dimensions),
+            _ => {}
+        }
+        if let Some(window) = self
+            .optional("attention.sliding_window")
+            .filter(|window| *window > 0.0)
+        {
+            config["sliding_window"] = json!(window as u64);
+        }
+        // Ollama's files of multimodal Gemma 3 do not say that their positions are divided by 8.
+        let has_vision = self.gguf.meta.keys().any(|key| key.starts_with("gemma3.vision."));
+        let factor = linear_scaling(self.gguf, self.architecture)?;
+        if let Some(factor) = factor.or(has_vision.then_some(8.0)) {
+            config["rope_scaling"] = json!({ "rope_type": "linear", "factor": factor });
+        }
+        Ok(config)
+    }
+
+    fn optional(&self, key: &str) -> Option<f64> {
+        self.gguf.number(&format!("{}.{key}", self.architecture))
+    }
+
+    fn required(&self, key: &str) -> Result<f64, String> {
+        let architecture = self.architecture;
+        self.optional(key)
+            .ok_or_else(|| format!("metadata `{architecture}.{key}` is missing or no single number"))
+    }
+
+    /// Refuses keys of the architecture that are not understood.
+    fn check_keys(&self) -> Result<(), String> {
+        let architecture = self.architecture;
+        // Text does not need the vision encoder.
+        let is_of_vision = |rest: &str| rest.starts_with("vision.") || rest.starts_with("mm.");
+        let is_of_gemma = |rest: &str| architecture == "gemma3" && OF_GEMMA.contains(&rest);
+        let known = |key: &String| {
+            key.strip_prefix(architecture)
+                .and_then(|rest| rest.strip_prefix('.'))
+                .is_none_or(|rest| KNOWN.contains(&rest) || is_of_gemma(rest) || is_of_vision(rest))
+        };
+        if let Some(unknown) = self.gguf.meta.keys().find(|key| !known(key)) {
+            return Err(format!(
+                "`{unknown}` is not supported, and without it answers would be wrong: {TAKE}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Refuses embedding models, and experts in an architecture that runs only dense.
+    fn check_features(&self) -> Result<(), String> {
+        let architecture = self.architecture;
+        let has_experts = architecture == "qwen3moe";
+        if !has_experts && self.optional("expert_count").is_some_and(|count| count > 0.0) {
+            return Err(format!(
+                "`{architecture}` with a mixture of experts is not supported: {TAKE}"
+            ));
+        }
+        if self.optional("attention.causal") == Some(0.0) {
+            return Err("it sees what follows a token: it embeds texts and writes none".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Returns the number of rows of the embedding, which must cover the tokenizer.
+    fn vocab_size(&self) -> Result<u64, String> {
+        let embedding = self.gguf.tensors.get("token_embd.weight");
+        let vocab = embedding.ok_or("tensor `token_embd.weight` is missing")?.shape[0];
+        let tokens = match self.gguf.meta.get("tokenizer.ggml.tokens") {
+            Some(MetaValue::Texts(tokens)) => tokens.len() as u64,
+            _ => 0,
+        };
+        if tokens > vocab {
+            return Err(format!(
+                "its tokenizer has {tokens} tokens and the model {vocab}: they do not belong together, take another file"
+            ));
+        }
+        Ok(vocab)
+    }
+
+    fn dimensions(&self) -> Result<Dimensions, String> {
+        let architecture = self.architecture;
+        let heads = self.required("attention.head_count")?;
+        let hidden = self.required("embedding_length")?;
+        let head_dim = self
+            .optional("attention.key_length")
+            .unwrap_or(hidden / heads.max(1.0));
+        for key in ["attention.value_length", "rope.dimension_count"] {
+            if let Some(other) = self.optional(key).filter(|value| *value != head_dim) {
+                return Err(format!(
+                    "`{architecture}.{key}` is {other} with heads of {head_dim}: not supported"
+                ));
+            }
+        }
+        Ok(Dimensions {
+            hidden,
+            heads,
+            head_dim,
+        })
+    }
+
+    /// Builds the fields that every architecture has.
+    fn common_fields(&self, dimensions: Dimensions, vocab: u64, eos: Option<u32>) -> Result<Value, String> {
+        let architecture = self.architecture;
+        let Dimensions {
+            hidden,
+            heads,
+            head_dim,
+        } = dimensions;
+        let context = self.required("context_length")?;
+        Ok(json!({
+            "architectures": [match architecture {
+                "qwen2" => "Qwen2ForCausalLM",
+                "qwen3" => "Qwen3ForCausalLM",
+                "qwen3moe" => "Qwen3MoeForCausalLM",
+                "gemma3" => "Gemma3ForCausalLM",
+                _ => "LlamaForCausalLM",
+            }],
+            "model_type": match architecture {
+                "qwen3moe" => "qwen3_moe",
+                "gemma3" => "gemma3_text",
+                other => other,
+            },
+            "hidden_size": hidden as u64,
+            "intermediate_size": self.required("feed_forward_length")? as u64,
+            "num_hidden_layers": self.required("block_count")? as u64,
+            "num_attention_heads": heads as u64,
+            "num_key_value_heads": self.optional("attention.head_count_kv").unwrap_or(heads) as u64,
+            "head_dim": head_dim as u64,
+            "max_position_embeddings": context as u64,
+            "rms_norm_eps": match architecture {
+                "gemma3" => self.optional("attention.layer_norm_rms_epsilon").unwrap_or(1e-6),
+                _ => self.required("attention.layer_norm_rms_epsilon")?,
+            },
+            "rope_theta": self.optional("rope.freq_base").unwrap_or(10_000.0),
+            // Rows of Llama's queries and keys are stored for interleaved pairs.
+            "rope_traditional": architecture == "llama",
+            "tie_word_embeddings": !self.gguf.tensors.contains_key("output.weight"),
+            "vocab_size": vocab,
+            "eos_token_id": eos,
+        }))
+    }
+
+    fn add_expert_fields(&self, config: &mut Value) -> Result<(), String> {
+        config["num_experts"] = json!(self.required("expert_count")? as u64);
+        config["num_experts_per_tok"] = json!(self.required("expert_used_count")? as u64);
+        config["moe_intermediate_size"] = json!(self.required("expert_feed_forward_length")? as u64);
+        config["norm_topk_prob"] = json!(true);
+        Ok(())
+    }
+
+    fn add_gemma3_fields(&self, config: &mut Value, dimensions: Dimensions) {
+        let Dimensions {
+            hidden,
+            heads,
+            head_dim,
+        } = dimensions;
+        config["hidden_activation"] = json!("gelu_pytorch_tanh");
+        // Files do not say that Gemma 3 27B scales by hidden size / heads, and the others by the width of a head.
+        let is_largest = hidden > 5000.0;
+        config["query_pre_attn_scalar"] = json!(if is_largest { hidden / heads } else { head_dim });
+        let theta = self
+            .optional("rope.freq_base")
+            .or_else(|| self.optional("rope.global.freq_base"));
+        config["rope_theta"] = json!(theta.unwrap_or(1e6));
+        let local_theta = self
+            .optional("rope.freq_base_swa")
+            .or_else(|| self.optional("rope.local.freq_base"));
+        config["rope_local_base_freq"] = json!(local_theta.unwrap_or(1e4));
+        if let Some(pattern) = self.optional("attention.sliding_window_pattern") {
+            config["sliding_window_pattern"] = json!(pattern as u64);
+        }
+    }
 }
 
 /// The factor by which positions are divided.
