@@ -107,21 +107,7 @@ impl Echo {
                 self.models.insert(model.clone(), LoadedModel::default());
                 self.send(&EngineEvent::Loaded { model })
             }
-            EngineCommand::Unload(model) => {
-                self.models.remove(&model);
-                let running = self.running.iter();
-                let of_it = running.filter(|(_, (generation, _))| generation.model == model);
-                let ended: Vec<u64> = of_it.map(|(sequence, _)| *sequence).collect();
-                for sequence in ended {
-                    self.running.remove(&sequence);
-                    let failure = Failure::ModelNotLoaded {
-                        model: model.to_string(),
-                        detail: "it was unloaded".into(),
-                    };
-                    self.tell(sequence, GenerationEvent::Failed(failure))?;
-                }
-                self.send(&EngineEvent::Unloaded(model))
-            }
+            EngineCommand::Unload(model) => self.unload(model),
             EngineCommand::Start { sequence, generation }
             | EngineCommand::StartScoring { sequence, generation }
             | EngineCommand::StartWithin {
@@ -156,24 +142,45 @@ impl Echo {
             EngineCommand::Slos(_) | EngineCommand::Short(_) => Ok(()),
             EngineCommand::Report => {
                 self.send(&EngineEvent::Progress(self.steps))?;
-                let mut classes = BTreeMap::<Class, ClassReport>::new();
-                let mut models = self.models.clone();
-                for (generation, _) in self.running.values() {
-                    classes.entry(generation.class).or_default().running += 1;
-                    if let Some(model) = models.get_mut(&generation.model) {
-                        model.running += 1;
-                    }
-                }
-                let report = EngineReport {
-                    build: build(),
-                    knobs: self.knobs.paced(self.pace),
-                    models,
-                    classes,
-                    steps: self.steps,
-                    ..EngineReport::default()
-                };
+                let report = self.report();
                 self.send(&EngineEvent::Report(Box::new(report)))
             }
+        }
+    }
+
+    /// Removes a model and fails its running sequences.
+    fn unload(&mut self, model: ModelName) -> Result<(), WireError> {
+        self.models.remove(&model);
+        let running = self.running.iter();
+        let of_it = running.filter(|(_, (generation, _))| generation.model == model);
+        let ended: Vec<u64> = of_it.map(|(sequence, _)| *sequence).collect();
+        for sequence in ended {
+            self.running.remove(&sequence);
+            let failure = Failure::ModelNotLoaded {
+                model: model.to_string(),
+                detail: "it was unloaded".into(),
+            };
+            self.tell(sequence, GenerationEvent::Failed(failure))?;
+        }
+        self.send(&EngineEvent::Unloaded(model))
+    }
+
+    fn report(&self) -> EngineReport {
+        let mut classes = BTreeMap::<Class, ClassReport>::new();
+        let mut models = self.models.clone();
+        for (generation, _) in self.running.values() {
+            classes.entry(generation.class).or_default().running += 1;
+            if let Some(model) = models.get_mut(&generation.model) {
+                model.running += 1;
+            }
+        }
+        EngineReport {
+            build: build(),
+            knobs: self.knobs.paced(self.pace),
+            models,
+            classes,
+            steps: self.steps,
+            ..EngineReport::default()
         }
     }
 

@@ -25,6 +25,7 @@ mod reporter;
 mod saved_instructions;
 mod session;
 mod sharing;
+mod startup;
 pub mod store;
 mod supervisor;
 mod vault;
@@ -39,31 +40,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pomona_api::{Access, EntryStats, HttpServer, UsageLog};
-use pomona_clocks::SleepWatch;
-use pomona_cluster_config::{Config, EngineKind};
-use pomona_common::{ClusterId, KnobSet, MachineRole, ModelName, NodeId};
-use pomona_discovery::{Announcement, Discovery, Sighting, Who};
-use pomona_link::{Authority, Dialler, LinkError};
+use pomona_api::HttpServer;
+use pomona_cluster_config::Config;
+use pomona_common::{ModelName, NodeId};
+use pomona_discovery::Discovery;
+use pomona_link::{Authority, LinkError};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use backend::NodeBackend;
-use coordinators::Coordinators;
-use credentials::Credentials;
-use entry::Entry;
-use instructions::Instructed;
-use keys::Keys;
 use lease::Lease;
-use neighbours::Neighbours;
-use reporter::Reporter;
-use saved_instructions::SavedInstructions;
 use session::Drain;
-use sharing::Sharing;
-use store::Store;
-use supervisor::{EngineProgram, EngineView, Setup, Supervisor};
+use startup::{LocalState, Services};
+use supervisor::EngineView;
 use vault::Vault;
 
 /// Why a node does not start.
@@ -131,145 +121,24 @@ impl Node {
     /// # Errors
     /// A port is taken, or the state folder or engine is missing.
     pub async fn start(config: &Config, authority: Option<Arc<Authority>>) -> Result<Self, NodeError> {
-        let folder = config.state.join("node");
-        let vault = Arc::new(Vault::at(&folder));
-        lease::finish(&folder).map_err(state_error(&folder))?;
-        let models = folder.join("models");
-        fs::create_dir_all(&models).map_err(state_error(&models))?;
-        let on_coordinator = authority.is_some();
-        let credentials = Credentials::find(authority, &config.state.join("cluster"), &folder)?;
-        let id = match credentials.as_ref().and_then(Credentials::node) {
-            Some(id) => id,
-            None => node_id(&folder.join("id"))?,
-        };
-        let listener = TcpListener::bind(config.node_http)
+        let state = LocalState::open(config, authority)?;
+        let (id, vault) = (state.id, state.vault.clone());
+        let address = config.node_http;
+        let listener = TcpListener::bind(address)
             .await
-            .map_err(|source| NodeError::Listen {
-                address: config.node_http,
-                source,
-            })?;
-        let instance = random()? as u64;
-        let usage_folder = folder.join("usage");
-        let usage = UsageLog::start(&usage_folder).map_err(state_error(&usage_folder))?;
-        let cluster = credentials.as_ref().map(Credentials::cluster);
-        let keys = open_keys(config, &folder, cluster, instance)?;
-        let program = engine_program(config)?;
-        let name = default_name(config);
+            .map_err(|source| NodeError::Listen { address, source })?;
+        let usage = state.start_usage_log()?;
+
         let stop = CancellationToken::new();
-        let stopped = stop.clone();
         let mut tasks = JoinSet::new();
-        let store = Store::open(models.clone(), &mut tasks, stopped.clone());
-        let instructed = Instructed::new();
-        let supervisor = Supervisor::start(
-            Setup {
-                node: id,
-                program,
-                knobs: config.knobs.clone(),
-                slos: config.slos.clone(),
-                folder: folder.clone(),
-            },
-            (store.clone(), instructed.watch()),
-            &mut tasks,
-            stopped.clone(),
-        );
-        let credentials = credentials.map(Arc::new);
-        let lease = Lease::open(&folder, vault.clone());
-        // Tasks that write to the folder end before it is deleted.
-        let working = stop.child_token();
-        let share = |credentials: &Arc<Credentials>, tasks: &mut JoinSet<()>| {
-            let place = (&store, models.clone(), vault.clone());
-            Sharing::start(config, id, credentials, place, &supervisor, tasks, &working)
-        };
-        let sharing = credentials
-            .as_ref()
-            .map(|credentials| share(credentials, &mut tasks))
-            .transpose()?;
-        let entry_stats = Arc::new(EntryStats::default());
-        let reporter = Reporter::start(
-            config,
-            &supervisor,
-            sharing.as_ref().map(|sharing| sharing.fetcher.failed()),
-            entry_stats.clone(),
-            &mut tasks,
-            stopped.clone(),
-        );
-        let mut known = config.coordinators.clone();
-        if let Some(credentials) = &credentials {
-            // What the configuration says goes first: addresses change.
-            known.extend(credentials.coordinators()?);
-            if known.is_empty() || on_coordinator {
-                known.push(config.own_coordinator());
-            }
-        }
-        let coordinators = Coordinators::new(&known);
-        let entry = Entry::new(
-            id,
-            store.clone(),
-            (supervisor.clone(), instructed.watch()),
-            coordinators.clone(),
-            keys.clone(),
-        );
-        let backend = Arc::new(NodeBackend::new(
-            id,
-            name.clone(),
-            store.clone(),
-            supervisor.clone(),
-            entry.clone(),
-            reporter.clone(),
-            (entry_stats, keys.access().clone(), usage),
-        ));
-        let router = pomona_api::router(backend);
-        let http = HttpServer::start(listener, router);
-        let view = supervisor.view();
-        tasks.spawn(awake::keep_awake(view.clone(), stopped.clone()));
-        let drain = Drain::default();
-        let mut discovery = None;
-        match credentials.zip(sharing) {
-            Some((credentials, sharing)) => {
-                let cluster = credentials.cluster();
-                let mut saved = SavedInstructions::open(&folder, cluster).map_err(state_error(&folder))?;
-                saved.resume(&instructed, &supervisor, &store).await;
-                let context = session::SessionContext {
-                    configured: KnobSet::of(&config.knobs),
-                    id,
-                    name,
-                    instance,
-                    credentials,
-                    renewing: tokio::sync::Mutex::default(),
-                    entry,
-                    store,
-                    supervisor: supervisor.clone(),
-                    fetcher: sharing.fetcher,
-                    pusher: sharing.pusher,
-                    members: sharing.members,
-                    serves: sharing.port,
-                    reporter,
-                    drain: drain.clone(),
-                    lease: lease.clone(),
-                    vault: vault.clone(),
-                    instructed: instructed.clone(),
-                    saved: saved.clone(),
-                    keys: keys.clone(),
-                    dialler: Dialler::default(),
-                };
-                let own = (id, context.serves);
-                discovery = discover(config, cluster, own, &coordinators, &sharing.neighbours);
-                let role = keys.clone();
-                let is_rented = move || role.role() == Some(MachineRole::Rented);
-                tasks.spawn(saved.run(instructed.watch(), is_rented, working.clone()));
-                tasks.spawn(keys.run(working.clone()));
-                tasks.spawn(lease.clone().run(supervisor, working, stopped.clone()));
-                tasks.spawn(notice_sleep(coordinators.clone(), stopped.clone()));
-                if !on_coordinator {
-                    let socket = config.state.join("admin.sock");
-                    tasks.spawn(look::serve(socket, coordinators.clone(), stopped.clone()));
-                }
-                let reach = coordinators.clone();
-                tasks.spawn(instructed.run(move || reach.any(), stopped.clone()));
-                tasks.spawn(coordinators.run(context, stopped));
-            }
-            None => supervisor.follow_store(store, &mut tasks, stopped),
-        }
+        let services = Services::start(config, state, &mut tasks, &stop)?;
+        let backend = Arc::new(services.backend(usage));
+        let http = HttpServer::start(listener, pomona_api::router(backend));
+        let view = services.supervisor.view();
+        tasks.spawn(awake::keep_awake(view.clone(), stop.clone()));
+
+        let (drain, lease) = (services.drain.clone(), services.lease.clone());
+        let discovery = services.connect(config, &mut tasks, &stop).await?;
         tracing::info!(node = %id, http = %config.node_http, "node is up");
         Ok(Self {
             id,
@@ -334,46 +203,6 @@ impl Node {
     }
 }
 
-async fn notice_sleep(coordinators: Coordinators, stopped: CancellationToken) {
-    let mut watch = SleepWatch::default();
-    loop {
-        tokio::select! {
-            slept = pomona_clocks::next_wake(&mut watch) => {
-                tracing::info!(seconds = slept.as_secs(), "the machine slept");
-                coordinators.woke(slept);
-            }
-            () = stopped.cancelled() => return,
-        }
-    }
-}
-
-/// Finds coordinators and other nodes on the LAN, and announces this node if it serves weights there.
-fn discover(
-    config: &Config,
-    cluster: ClusterId,
-    (id, port): (NodeId, u16),
-    coordinators: &Coordinators,
-    neighbours: &Neighbours,
-) -> Option<Discovery> {
-    if !config.mdns {
-        return None;
-    }
-    let own = Announcement {
-        cluster,
-        who: Who::Node(id),
-        port,
-    };
-    let own = Some(own).filter(|_| !config.node_quic.ip().is_loopback());
-    let (coordinators, neighbours) = (coordinators.clone(), neighbours.clone());
-    let found = move |sighting: Sighting| match sighting.who {
-        Who::Coordinator(number) => coordinators.hint(number, sighting.address),
-        Who::Node(node) => neighbours.hint(node, sighting.address),
-    };
-    Discovery::start(cluster, own, found)
-        .inspect_err(|error| tracing::warn!(%error, "no discovery"))
-        .ok()
-}
-
 /// What people call this machine: the configured name, or the host's.
 pub fn default_name(config: &Config) -> String {
     if config.node_name.is_empty() {
@@ -393,17 +222,6 @@ pub fn engine_path(config: &Config) -> Option<PathBuf> {
     found.filter(|path| path.exists())
 }
 
-fn engine_program(config: &Config) -> Result<EngineProgram, NodeError> {
-    match &config.engine {
-        EngineKind::None => Ok(EngineProgram::None),
-        EngineKind::Echo { step_ms } => Ok(EngineProgram::Echo { step_ms: *step_ms }),
-        EngineKind::Mlx => match engine_path(config) {
-            Some(path) => Ok(EngineProgram::Mlx(path)),
-            None => Err(NodeError::NoEngine),
-        },
-    }
-}
-
 /// The node's id: drawn once, kept in a file.
 fn node_id(path: &Path) -> Result<NodeId, NodeError> {
     if let Ok(text) = fs::read_to_string(path)
@@ -414,21 +232,6 @@ fn node_id(path: &Path) -> Result<NodeId, NodeError> {
     let id = NodeId::from_bits(random()?);
     files::write_whole(path, &id.to_string()).map_err(state_error(path))?;
     Ok(id)
-}
-
-fn open_keys(
-    config: &Config,
-    folder: &Path,
-    cluster: Option<ClusterId>,
-    instance: u64,
-) -> Result<Keys, NodeError> {
-    let address = config.node_http;
-    let access = Access::new(config.needs_keys(address), instance).with_origins(&config.origins);
-    let keys = Keys::open(folder, access, cluster).map_err(state_error(folder))?;
-    if !address.ip().is_loopback() && keys.is_empty() {
-        return Err(NodeError::NoKeys { address });
-    }
-    Ok(keys)
 }
 
 fn random() -> Result<u128, NodeError> {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use pomona_common::control::{CoordinatorMessage, NodeMessage, StreamRequest};
-use pomona_common::{Failure, KnobSet, NodeId, REVOKED, StoreKey};
+use pomona_common::{Failure, KnobSet, ModelRecord, NodeId, REVOKED, StoreKey};
 use pomona_link::{
     CERTIFICATE_LIFE, Dialler, FrameReceiver, FrameSender, Identity, LinkError, Purpose, Session, renew,
 };
@@ -22,7 +22,7 @@ use crate::fetcher::{FetchOrder, Fetcher};
 use crate::instructions::Instructed;
 use crate::keys::Keys;
 use crate::lease::Lease;
-use crate::reporter::Reporter;
+use crate::reporter::{Reported, Reporter};
 use crate::saved_instructions::SavedInstructions;
 use crate::store::Store;
 use crate::supervisor::Supervisor;
@@ -54,8 +54,7 @@ pub(crate) struct SessionContext {
     pub(crate) pusher: WeightsPusher,
     /// Nodes of the cluster, as coordinators say.
     pub(crate) members: watch::Sender<Arc<BTreeSet<NodeId>>>,
-    /// Port on which this node serves weights.
-    pub(crate) serves: u16,
+    pub(crate) weights_port: u16,
     /// The knobs of its configuration.
     pub(crate) configured: KnobSet,
     pub(crate) reporter: Reporter,
@@ -66,6 +65,14 @@ pub(crate) struct SessionContext {
     pub(crate) saved: SavedInstructions,
     pub(crate) keys: Keys,
     pub(crate) dialler: Dialler,
+}
+
+/// The stream of a session that carries instructions and reports.
+struct ControlStream {
+    /// The store's models; the list that was sent last is marked as seen.
+    models: watch::Receiver<Arc<Vec<ModelRecord>>>,
+    receive: FrameReceiver,
+    send: FrameSender,
 }
 
 /// Stops serving coordinators: refuses new requests, and lets running ones finish.
@@ -91,7 +98,7 @@ impl SessionContext {
         address: SocketAddr,
         coordinators: &Coordinators,
     ) -> Result<(), LinkError> {
-        let outcome = self.talk(address, coordinators).await;
+        let outcome = self.connect_and_serve(address, coordinators).await;
         if let Err(error) = &outcome
             && error.to_string().contains(REVOKED)
         {
@@ -101,12 +108,16 @@ impl SessionContext {
         outcome
     }
 
-    async fn talk(&self, address: SocketAddr, coordinators: &Coordinators) -> Result<(), LinkError> {
+    async fn connect_and_serve(
+        &self,
+        address: SocketAddr,
+        coordinators: &Coordinators,
+    ) -> Result<(), LinkError> {
         // A store that is not read yet looks empty, and the planner would act on that.
         self.store.scanned().await;
         let identity = self.identity(address).await?;
         // Per session: its coordinator does not know of renewals by others.
-        let mut renewed = self.credentials.are_fresh().then(pomona_clocks::wall);
+        let renewed = self.credentials.are_fresh().then(pomona_clocks::wall);
         let session = self.dialler.dial(address, Purpose::Control, &identity).await?;
         let Some(mut live) = coordinators.began(&session) else {
             // Another address of the same coordinator: known from now on.
@@ -114,7 +125,21 @@ impl SessionContext {
             session.close("there is another session");
             return Ok(());
         };
-        let (mut send, mut receive) = session.open().await?;
+        let mut control = self.send_hello(&session).await?;
+        let CoordinatorMessage::Welcome { version } = control.receive.expect(ANSWER).await? else {
+            return Err(LinkError::Closed("no welcome".into()));
+        };
+        coordinators.answered(address, &session);
+        live.taken_in(&session);
+        self.send_initial_state(&mut control.send, coordinators).await?;
+        tracing::info!(%address, coordinator = %session.peer().role, version, "session with coordinator");
+        self.serve(&session, &mut control, &identity, renewed, coordinators)
+            .await
+    }
+
+    /// Opens the control stream and introduces this node with its models.
+    async fn send_hello(&self, session: &Session) -> Result<ControlStream, LinkError> {
+        let (mut send, receive) = session.open().await?;
         let mut models = self.store.models();
         let hello = NodeMessage::Hello {
             name: self.name.clone(),
@@ -123,25 +148,52 @@ impl SessionContext {
             models: models.borrow_and_update().to_vec(),
         };
         send.send(&hello).await?;
-        let CoordinatorMessage::Welcome { version } = receive.expect(ANSWER).await? else {
-            return Err(LinkError::Closed("no welcome".into()));
-        };
-        coordinators.answered(address, &session);
-        live.taken_in(&session);
-        send.send(&NodeMessage::Serves { port: self.serves }).await?;
+        Ok(ControlStream {
+            models,
+            receive,
+            send,
+        })
+    }
+
+    /// Sends the facts that a coordinator needs once per session.
+    async fn send_initial_state(
+        &self,
+        send: &mut FrameSender,
+        coordinators: &Coordinators,
+    ) -> Result<(), LinkError> {
+        send.send(&NodeMessage::Serves {
+            port: self.weights_port,
+        })
+        .await?;
         let configured = Box::new(self.configured.clone());
         send.send(&NodeMessage::Configured(configured)).await?;
-        let mut said = None;
         if let Some(slept_ms) = coordinators.slept_ms() {
             send.send(&NodeMessage::Woke { slept_ms }).await?;
         }
-        tracing::info!(%address, coordinator = %session.peer().role, version, "session with coordinator");
+        Ok(())
+    }
+
+    /// Handles the coordinator's messages and streams, and keeps it up to date, until the session ends.
+    async fn serve(
+        &self,
+        session: &Session,
+        control: &mut ControlStream,
+        identity: &Identity,
+        mut renewed: Option<SystemTime>,
+        coordinators: &Coordinators,
+    ) -> Result<(), LinkError> {
+        let ControlStream {
+            models,
+            receive,
+            send,
+        } = control;
         let mut streams = JoinSet::new();
         let mut reports = self.reporter.latest();
         let mut renewals = tokio::time::interval(RENEW_LOOK);
         let mut rooms = tokio::time::interval(ROOM_LOOK);
         let mut spending = tokio::time::interval(SPENDING);
         spending.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut said = None;
         let mut told = None;
         let mut gone = self.lease.gone();
         gone.mark_changed();
@@ -168,7 +220,7 @@ impl SessionContext {
                             tracing::error!(%error, "renewed certificate is not on disk");
                         }
                     }
-                    Some(message) => self.on_message(&session, message, coordinators).await,
+                    Some(message) => self.on_message(session, message, coordinators).await,
                     None => return Err(LinkError::Closed("coordinator left".into())),
                 },
                 stream = session.accept() => {
@@ -194,15 +246,7 @@ impl SessionContext {
                         return Ok(());
                     }
                     let reported = reports.borrow_and_update().clone();
-                    let mut report = (*reported.report).clone();
-                    // The report may be from before a sleep, and coordinators go by its clock.
-                    report.wall_ms = pomona_clocks::wall_ms();
-                    send.send(&NodeMessage::Report(Box::new(report))).await?;
-                    if !reported.kill_causes.is_empty() {
-                        send.send(&NodeMessage::KillCauses(reported.kill_causes.clone())).await?;
-                    }
-                    send.send(&NodeMessage::Signs(Box::new(reported.signs.clone()))).await?;
-                    send.send(&NodeMessage::Speeds(reported.speeds)).await?;
+                    send_report(send, &reported).await?;
                 }
             }
         }
@@ -302,6 +346,21 @@ impl SessionContext {
             }
         }
     }
+}
+
+async fn send_report(send: &mut FrameSender, reported: &Reported) -> Result<(), LinkError> {
+    let mut report = (*reported.report).clone();
+    // The report may be from before a sleep, and coordinators go by its clock.
+    report.wall_ms = pomona_clocks::wall_ms();
+    send.send(&NodeMessage::Report(Box::new(report))).await?;
+    if !reported.kill_causes.is_empty() {
+        send.send(&NodeMessage::KillCauses(reported.kill_causes.clone()))
+            .await?;
+    }
+    send.send(&NodeMessage::Signs(Box::new(reported.signs.clone())))
+        .await?;
+    send.send(&NodeMessage::Speeds(reported.speeds)).await?;
+    Ok(())
 }
 
 /// Whether a certificate of 24 hours is due for renewal: at half its life, by the wall clock, which includes sleep. If

@@ -22,19 +22,7 @@ impl Source {
             Some(gemma) if gemma.keys_are_values && !config.has_window(layer) => Values::Keys,
             Some(_) => Values::Normalised,
         };
-        let (mut q, gate) = match config.has_output_gate {
-            true => {
-                // Of each head the query comes first, then the gate.
-                let both = self.linear(&of("q_proj"), 2 * heads * dim, hidden)?;
-                let rows = |from: u32| {
-                    let of_head = |head: u32| (2 * head + from) * dim..(2 * head + from + 1) * dim;
-                    let rows: Vec<u32> = (0..heads).flat_map(of_head).collect();
-                    permuted(&both, &Array::from_slice(&rows, &[rows.len() as i32]))
-                };
-                (rows(0)?, Some(rows(1)?))
-            }
-            false => (self.linear(&of("q_proj"), heads * dim, hidden)?, None),
-        };
+        let (mut q, gate) = self.queries_and_gate(&of("q_proj"), dim)?;
         let mut k = match values {
             Values::Shared => None,
             _ => Some(self.linear(&of("k_proj"), kv_heads * dim, hidden)?),
@@ -88,6 +76,22 @@ impl Source {
             out: self.linear(&of("o_proj"), hidden, heads * dim)?,
             has_window: config.has_window(layer),
         })
+    }
+
+    /// Loads the query projection, and splits off the output gate if the model has one.
+    fn queries_and_gate(&mut self, path: &str, dim: u32) -> Result<(Linear, Option<Linear>), LoadError> {
+        let (heads, hidden) = (self.config.num_attention_heads, self.config.hidden_size);
+        if !self.config.has_output_gate {
+            return Ok((self.linear(path, heads * dim, hidden)?, None));
+        }
+        // In each head the query comes first, then the gate.
+        let both = self.linear(path, 2 * heads * dim, hidden)?;
+        let rows = |from: u32| {
+            let of_head = |head: u32| (2 * head + from) * dim..(2 * head + from + 1) * dim;
+            let rows: Vec<u32> = (0..heads).flat_map(of_head).collect();
+            permuted(&both, &Array::from_slice(&rows, &[rows.len() as i32]))
+        };
+        Ok((rows(0)?, Some(rows(1)?)))
     }
 
     pub(super) fn delta(&mut self, path: &str) -> Result<GatedDelta, LoadError> {

@@ -1,0 +1,328 @@
+//! The steps of a node's start: read the state folder, start the local services, connect to the cluster.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use pomona_api::{Access, EntryStats, UsageLog};
+use pomona_clocks::SleepWatch;
+use pomona_cluster_config::{Config, EngineKind};
+use pomona_common::{ClusterId, KnobSet, MachineRole, NodeId};
+use pomona_discovery::{Announcement, Discovery, Sighting, Who};
+use pomona_link::{Authority, Dialler, LinkError};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::backend::NodeBackend;
+use crate::coordinators::Coordinators;
+use crate::credentials::Credentials;
+use crate::entry::Entry;
+use crate::instructions::Instructed;
+use crate::keys::Keys;
+use crate::lease::{self, Lease};
+use crate::neighbours::Neighbours;
+use crate::reporter::Reporter;
+use crate::saved_instructions::SavedInstructions;
+use crate::session::{Drain, SessionContext};
+use crate::sharing::Sharing;
+use crate::store::Store;
+use crate::supervisor::{EngineProgram, Setup, Supervisor};
+use crate::vault::Vault;
+use crate::{NodeError, default_name, engine_path, look, node_id, random, state_error};
+
+/// The node's state folder and its identity.
+pub(crate) struct LocalState {
+    pub(crate) id: NodeId,
+    pub(crate) vault: Arc<Vault>,
+    /// Distinguishes this run of the node from earlier ones.
+    instance: u64,
+    folder: PathBuf,
+    models: PathBuf,
+    /// `None` if the node belongs to no cluster.
+    credentials: Option<Arc<Credentials>>,
+    on_coordinator: bool,
+}
+
+impl LocalState {
+    /// Opens the state folder, after completing the deletion that an ended lease may have begun.
+    pub(crate) fn open(config: &Config, authority: Option<Arc<Authority>>) -> Result<Self, NodeError> {
+        let folder = config.state.join("node");
+        let vault = Arc::new(Vault::at(&folder));
+        lease::finish(&folder).map_err(state_error(&folder))?;
+        let models = folder.join("models");
+        fs::create_dir_all(&models).map_err(state_error(&models))?;
+        let on_coordinator = authority.is_some();
+        let credentials = Credentials::find(authority, &config.state.join("cluster"), &folder)?;
+        let id = match credentials.as_ref().and_then(Credentials::node) {
+            Some(id) => id,
+            None => node_id(&folder.join("id"))?,
+        };
+        Ok(Self {
+            id,
+            vault,
+            instance: random()? as u64,
+            folder,
+            models,
+            credentials: credentials.map(Arc::new),
+            on_coordinator,
+        })
+    }
+
+    pub(crate) fn start_usage_log(&self) -> Result<UsageLog, NodeError> {
+        let folder = self.folder.join("usage");
+        UsageLog::start(&folder).map_err(state_error(&folder))
+    }
+
+    /// Lists the addresses to dial. Configured ones come first, because stored ones may be outdated.
+    fn coordinator_addresses(&self, config: &Config) -> Result<Vec<SocketAddr>, LinkError> {
+        let mut addresses = config.coordinators.clone();
+        if let Some(credentials) = &self.credentials {
+            addresses.extend(credentials.coordinators()?);
+            if addresses.is_empty() || self.on_coordinator {
+                addresses.push(config.own_coordinator());
+            }
+        }
+        Ok(addresses)
+    }
+}
+
+/// The parts of a node that run without a session with a coordinator.
+pub(crate) struct Services {
+    pub(crate) supervisor: Supervisor,
+    pub(crate) lease: Lease,
+    pub(crate) drain: Drain,
+    state: LocalState,
+    name: String,
+    keys: Keys,
+    store: Store,
+    instructed: Instructed,
+    /// `None` if the node belongs to no cluster.
+    sharing: Option<Sharing>,
+    reporter: Reporter,
+    coordinators: Coordinators,
+    entry: Entry,
+    entry_stats: Arc<EntryStats>,
+    /// Ends the tasks that write to the state folder, before the end of a lease deletes it.
+    stop_writers: CancellationToken,
+}
+
+impl Services {
+    pub(crate) fn start(
+        config: &Config,
+        state: LocalState,
+        tasks: &mut JoinSet<()>,
+        stop: &CancellationToken,
+    ) -> Result<Self, NodeError> {
+        let id = state.id;
+        let cluster = state.credentials.as_deref().map(Credentials::cluster);
+        let keys = open_keys(config, &state.folder, cluster, state.instance)?;
+        let setup = Setup {
+            node: id,
+            program: engine_program(config)?,
+            knobs: config.knobs.clone(),
+            slos: config.slos.clone(),
+            folder: state.folder.clone(),
+        };
+        let name = default_name(config);
+        let store = Store::open(state.models.clone(), tasks, stop.clone());
+        let instructed = Instructed::new();
+        let supervisor = Supervisor::start(setup, (store.clone(), instructed.watch()), tasks, stop.clone());
+        let lease = Lease::open(&state.folder, state.vault.clone());
+
+        let stop_writers = stop.child_token();
+        let share = |credentials: &Arc<Credentials>| {
+            let storage = (&store, state.models.clone(), state.vault.clone());
+            Sharing::start(
+                config,
+                id,
+                credentials,
+                storage,
+                &supervisor,
+                tasks,
+                &stop_writers,
+            )
+        };
+        let sharing = state.credentials.as_ref().map(share).transpose()?;
+
+        let entry_stats = Arc::new(EntryStats::default());
+        let failed_fetches = sharing.as_ref().map(|sharing| sharing.fetcher.failed());
+        let reporter = Reporter::start(
+            config,
+            &supervisor,
+            failed_fetches,
+            entry_stats.clone(),
+            tasks,
+            stop.clone(),
+        );
+        let coordinators = Coordinators::new(&state.coordinator_addresses(config)?);
+        let engine = (supervisor.clone(), instructed.watch());
+        let entry = Entry::new(id, store.clone(), engine, coordinators.clone(), keys.clone());
+        Ok(Self {
+            supervisor,
+            lease,
+            drain: Drain::default(),
+            state,
+            name,
+            keys,
+            store,
+            instructed,
+            sharing,
+            reporter,
+            coordinators,
+            entry,
+            entry_stats,
+            stop_writers,
+        })
+    }
+
+    /// Builds the backend of the node's own `/v1`.
+    pub(crate) fn backend(&self, usage: UsageLog) -> NodeBackend {
+        NodeBackend::new(
+            self.state.id,
+            self.name.clone(),
+            self.store.clone(),
+            self.supervisor.clone(),
+            self.entry.clone(),
+            self.reporter.clone(),
+            (self.entry_stats.clone(), self.keys.access().clone(), usage),
+        )
+    }
+
+    /// Resumes the saved instructions and starts the sessions with coordinators. A node without a cluster loads the
+    /// models of its store instead.
+    pub(crate) async fn connect(
+        mut self,
+        config: &Config,
+        tasks: &mut JoinSet<()>,
+        stop: &CancellationToken,
+    ) -> Result<Option<Discovery>, NodeError> {
+        let Some((credentials, sharing)) = self.state.credentials.take().zip(self.sharing.take()) else {
+            self.supervisor.follow_store(self.store, tasks, stop.clone());
+            return Ok(None);
+        };
+        let (folder, cluster) = (&self.state.folder, credentials.cluster());
+        let mut saved = SavedInstructions::open(folder, cluster).map_err(state_error(folder))?;
+        saved
+            .resume(&self.instructed, &self.supervisor, &self.store)
+            .await;
+        let own = (self.state.id, sharing.port);
+        let discovery = discover(config, cluster, own, &self.coordinators, &sharing.neighbours);
+        self.spawn_member_tasks(config, saved.clone(), tasks, stop);
+        let context = SessionContext {
+            configured: KnobSet::of(&config.knobs),
+            id: self.state.id,
+            name: self.name,
+            instance: self.state.instance,
+            credentials,
+            renewing: tokio::sync::Mutex::default(),
+            entry: self.entry,
+            store: self.store,
+            supervisor: self.supervisor,
+            fetcher: sharing.fetcher,
+            pusher: sharing.pusher,
+            members: sharing.members,
+            weights_port: sharing.port,
+            reporter: self.reporter,
+            drain: self.drain,
+            lease: self.lease,
+            vault: self.state.vault,
+            instructed: self.instructed,
+            saved,
+            keys: self.keys,
+            dialler: Dialler::default(),
+        };
+        tasks.spawn(self.coordinators.run(context, stop.clone()));
+        Ok(discovery)
+    }
+
+    /// Spawns the tasks that a member of a cluster runs beside its sessions.
+    fn spawn_member_tasks(
+        &self,
+        config: &Config,
+        saved: SavedInstructions,
+        tasks: &mut JoinSet<()>,
+        stop: &CancellationToken,
+    ) {
+        let keys = self.keys.clone();
+        let is_rented = move || keys.role() == Some(MachineRole::Rented);
+        tasks.spawn(saved.run(self.instructed.watch(), is_rented, self.stop_writers.clone()));
+        tasks.spawn(self.keys.clone().run(self.stop_writers.clone()));
+        let lease = self.lease.clone();
+        tasks.spawn(lease.run(self.supervisor.clone(), self.stop_writers.clone(), stop.clone()));
+        tasks.spawn(notice_sleep(self.coordinators.clone(), stop.clone()));
+        if !self.state.on_coordinator {
+            let socket = config.state.join("admin.sock");
+            tasks.spawn(look::serve(socket, self.coordinators.clone(), stop.clone()));
+        }
+        let coordinators = self.coordinators.clone();
+        let is_connected = move || coordinators.any();
+        tasks.spawn(self.instructed.clone().run(is_connected, stop.clone()));
+    }
+}
+
+async fn notice_sleep(coordinators: Coordinators, stopped: CancellationToken) {
+    let mut watch = SleepWatch::default();
+    loop {
+        tokio::select! {
+            slept = pomona_clocks::next_wake(&mut watch) => {
+                tracing::info!(seconds = slept.as_secs(), "the machine slept");
+                coordinators.woke(slept);
+            }
+            () = stopped.cancelled() => return,
+        }
+    }
+}
+
+/// Finds coordinators and other nodes on the LAN, and announces this node if it serves weights there.
+fn discover(
+    config: &Config,
+    cluster: ClusterId,
+    (id, port): (NodeId, u16),
+    coordinators: &Coordinators,
+    neighbours: &Neighbours,
+) -> Option<Discovery> {
+    if !config.mdns {
+        return None;
+    }
+    let own = Announcement {
+        cluster,
+        who: Who::Node(id),
+        port,
+    };
+    let own = Some(own).filter(|_| !config.node_quic.ip().is_loopback());
+    let (coordinators, neighbours) = (coordinators.clone(), neighbours.clone());
+    let found = move |sighting: Sighting| match sighting.who {
+        Who::Coordinator(number) => coordinators.hint(number, sighting.address),
+        Who::Node(node) => neighbours.hint(node, sighting.address),
+    };
+    Discovery::start(cluster, own, found)
+        .inspect_err(|error| tracing::warn!(%error, "no discovery"))
+        .ok()
+}
+
+fn engine_program(config: &Config) -> Result<EngineProgram, NodeError> {
+    match &config.engine {
+        EngineKind::None => Ok(EngineProgram::None),
+        EngineKind::Echo { step_ms } => Ok(EngineProgram::Echo { step_ms: *step_ms }),
+        EngineKind::Mlx => match engine_path(config) {
+            Some(path) => Ok(EngineProgram::Mlx(path)),
+            None => Err(NodeError::NoEngine),
+        },
+    }
+}
+
+fn open_keys(
+    config: &Config,
+    folder: &Path,
+    cluster: Option<ClusterId>,
+    instance: u64,
+) -> Result<Keys, NodeError> {
+    let address = config.node_http;
+    let access = Access::new(config.needs_keys(address), instance).with_origins(&config.origins);
+    let keys = Keys::open(folder, access, cluster).map_err(state_error(folder))?;
+    if !address.ip().is_loopback() && keys.is_empty() {
+        return Err(NodeError::NoKeys { address });
+    }
+    Ok(keys)
+}
