@@ -94,8 +94,8 @@ impl Backend {
     /// tell where weights are quantised; those of GGUF files are always f32.
     #[must_use]
     pub fn of_model(&self, folder: &ModelFolder) -> Self {
-        let told = ["model.norm.weight", "model.layers.0.self_attn.q_proj.weight"];
-        let is_f16 = self.is_gpu() && told.iter().any(|tensor| folder.dtype(tensor) == Some("F16"));
+        let probed = ["model.norm.weight", "model.layers.0.self_attn.q_proj.weight"];
+        let is_f16 = self.is_gpu() && probed.iter().any(|tensor| folder.dtype(tensor) == Some("F16"));
         Self {
             dtype: if is_f16 { Dtype::Float16 } else { self.dtype },
             // Recurrent states would take padding for tokens.

@@ -14,7 +14,7 @@ use crate::ops;
 use crate::pass::Pass;
 
 /// Tokens that are computed together. With 32 or more, keys that are alike make the products overflow.
-const TOGETHER: i32 = 16;
+const CHUNK_TOKENS: i32 = 16;
 /// Keeps norms of queries and keys from dividing by zero.
 const EPSILON: f32 = 1e-6;
 
@@ -44,7 +44,7 @@ struct Inputs {
     /// Logarithms of the state's decay, `[rows, len, value_heads, 1]`.
     kept: Array,
     /// Learning rate of each token, as `kept`.
-    learnt: Array,
+    beta: Array,
 }
 
 impl GatedDelta {
@@ -65,9 +65,10 @@ impl GatedDelta {
         let mixed = part(0, channels)?;
         let gate = part(channels, channels + heads * dim)?.reshape(&[count, heads, dim])?;
         let of_heads = channels + heads * dim;
-        let learnt = sigmoid(part(of_heads, of_heads + heads)?.as_dtype(Dtype::Float32)?)?;
-        let said = part(of_heads + heads, of_heads + 2 * heads)?.as_dtype(Dtype::Float32)?;
-        let kept = logaddexp(said.add(&self.decay_bias)?, Array::from_f32(0.0))?.multiply(&self.decay)?;
+        let beta = sigmoid(part(of_heads, of_heads + heads)?.as_dtype(Dtype::Float32)?)?;
+        let raw_decay = part(of_heads + heads, of_heads + 2 * heads)?.as_dtype(Dtype::Float32)?;
+        let kept =
+            logaddexp(raw_decay.add(&self.decay_bias)?, Array::from_f32(0.0))?.multiply(&self.decay)?;
         let mut outputs = Vec::with_capacity(pass.groups.len());
         for group in &pass.groups {
             let tokens = group.rows * group.len;
@@ -80,7 +81,7 @@ impl GatedDelta {
             };
             let mixed = convolve(&self.conv, &of_group(&mixed)?, past, group.row)?;
             let mixed = mixed.multiply(sigmoid(&mixed)?)?;
-            let inputs = self.inputs(&mixed, &of_group(&kept)?, &of_group(&learnt)?)?;
+            let inputs = self.inputs(&mixed, &of_group(&kept)?, &of_group(&beta)?)?;
             let from = [group.row, 0, 0, 0];
             let to = [group.row + group.rows, heads, dim, config.key_dim as i32];
             let (output, next) = inputs.run(&ops::slice(state, &from, &to)?)?;
@@ -105,7 +106,7 @@ impl GatedDelta {
         products.chain(vectors).collect()
     }
 
-    fn inputs(&self, mixed: &Array, kept: &Array, learnt: &Array) -> Result<Inputs, Exception> {
+    fn inputs(&self, mixed: &Array, kept: &Array, beta: &Array) -> Result<Inputs, Exception> {
         let config = &self.config;
         let (rows, len) = (mixed.dim(0), mixed.dim(1));
         let (key_heads, key_dim) = (config.key_heads as i32, config.key_dim as i32);
@@ -130,7 +131,7 @@ impl GatedDelta {
             keys: normed(key_heads * key_dim, scale)?,
             values: values.reshape(&by_head)?.as_dtype(Dtype::Float32)?,
             kept: kept.reshape(&by_head)?,
-            learnt: learnt.reshape(&by_head)?,
+            beta: beta.reshape(&by_head)?,
         })
     }
 }
@@ -142,12 +143,12 @@ impl Inputs {
         if len == 1 {
             return self.step(state);
         }
-        let whole = len / TOGETHER * TOGETHER;
+        let whole = len / CHUNK_TOKENS * CHUNK_TOKENS;
         let mut state = state.clone();
         let mut outputs = Vec::new();
-        for (from, to, together) in [(0, whole, TOGETHER), (whole, len, len - whole)] {
+        for (from, to, chunk_len) in [(0, whole, CHUNK_TOKENS), (whole, len, len - whole)] {
             if from < to {
-                let (output, next) = self.chunks(from, to, together, &state)?;
+                let (output, next) = self.chunks(from, to, chunk_len, &state)?;
                 outputs.push(output);
                 state = next;
             }
@@ -165,49 +166,49 @@ impl Inputs {
         let of_head = |array: &Array, shape: [i32; 2]| array.reshape(&[rows, heads, shape[0], shape[1]]);
         let key = of_head(&self.keys, [1, -1])?;
         let kept = state.multiply(of_head(&self.kept, [1, 1])?.exp()?)?;
-        let known = kept.matmul(key.swap_axes(-1, -2)?)?;
-        let news = of_head(&self.values, [-1, 1])?.subtract(known)?;
-        let change = news.multiply(of_head(&self.learnt, [1, 1])?)?;
+        let predicted = kept.matmul(key.swap_axes(-1, -2)?)?;
+        let deltas = of_head(&self.values, [-1, 1])?.subtract(predicted)?;
+        let change = deltas.multiply(of_head(&self.beta, [1, 1])?)?;
         let state = kept.add(change.multiply(key)?)?;
         let output = state.matmul(of_head(&self.queries, [-1, 1])?)?;
         Ok((output.reshape(&[rows, 1, heads, -1])?, state))
     }
 
-    /// Tokens `from..to`, `together` at once: products of matrices take the place of steps, as section 3 of Yang et al.,
+    /// Tokens `from..to`, `chunk_len` at once: products of matrices take the place of steps, as section 3 of Yang et al.,
     /// "Parallelizing Linear Transformers with the Delta Rule" (2024), derives them.
-    fn chunks(&self, from: i32, to: i32, together: i32, state: &Array) -> Result<(Array, Array), Exception> {
+    fn chunks(&self, from: i32, to: i32, chunk_len: i32, state: &Array) -> Result<(Array, Array), Exception> {
         let (rows, heads) = (self.keys.dim(0), self.keys.dim(2));
-        let count = (to - from) / together;
+        let count = (to - from) / chunk_len;
         // `[count, rows, heads, together, …]`
         let cut = |array: &Array| {
             let width = array.dim(3);
             ops::slice(array, &[0, from, 0, 0], &[rows, to, heads, width])?
-                .reshape(&[rows, count, together, heads, width])?
+                .reshape(&[rows, count, chunk_len, heads, width])?
                 .transpose_axes(&[1, 0, 3, 2, 4])
         };
         let (queries, keys, values) = (cut(&self.queries)?, cut(&self.keys)?, cut(&self.values)?);
-        let learnt = cut(&self.learnt)?;
+        let beta = cut(&self.beta)?;
         let kept = cut(&self.kept)?.cumsum(-2, None, None)?;
         let transposed = |array: &Array| array.swap_axes(-1, -2);
         // Decay of the state between each two tokens.
         let left = kept
             .subtract(transposed(&kept)?)?
-            .add(triangle(together, 1, 0.0, f32::NEG_INFINITY))?
+            .add(triangle(chunk_len, 1, 0.0, f32::NEG_INFINITY))?
             .exp()?;
-        let alike = keys.matmul(transposed(&keys)?)?;
-        let taught = learnt
+        let similarity = keys.matmul(transposed(&keys)?)?;
+        let interactions = beta
             .multiply(&left)?
-            .multiply(alike)?
-            .multiply(triangle(together, 0, 1.0, 0.0))?;
-        let solved = inverse(&taught, together)?;
-        let news = solved.matmul(learnt.multiply(values)?)?;
-        let known = solved.matmul(learnt.multiply(kept.exp()?)?.multiply(&keys)?)?;
+            .multiply(similarity)?
+            .multiply(triangle(chunk_len, 0, 1.0, 0.0))?;
+        let solved = inverse(&interactions, chunk_len)?;
+        let deltas = solved.matmul(beta.multiply(values)?)?;
+        let predicted = solved.matmul(beta.multiply(kept.exp()?)?.multiply(&keys)?)?;
         let read = left.multiply(queries.matmul(transposed(&keys)?)?)?;
-        let asked = kept.exp()?.multiply(queries)?;
+        let decayed_queries = kept.exp()?.multiply(queries)?;
         let last = ops::slice(
             &kept,
-            &[0, 0, 0, together - 1, 0],
-            &[count, rows, heads, together, 1],
+            &[0, 0, 0, chunk_len - 1, 0],
+            &[count, rows, heads, chunk_len, 1],
         )?;
         let written = last.subtract(&kept)?.exp()?.multiply(keys)?;
         let last = last.exp()?;
@@ -216,8 +217,12 @@ impl Inputs {
         for nth in 0..count {
             let of = |array: &Array| array.take_axis(Array::from_int(nth), 0);
             let by_key = transposed(&state)?;
-            let change = of(&news)?.subtract(of(&known)?.matmul(&by_key)?)?;
-            outputs.push(of(&asked)?.matmul(by_key)?.add(of(&read)?.matmul(&change)?)?);
+            let change = of(&deltas)?.subtract(of(&predicted)?.matmul(&by_key)?)?;
+            outputs.push(
+                of(&decayed_queries)?
+                    .matmul(by_key)?
+                    .add(of(&read)?.matmul(&change)?)?,
+            );
             state = of(&last)?
                 .multiply(state)?
                 .add(transposed(&change)?.matmul(of(&written)?)?)?;
@@ -248,11 +253,11 @@ fn inverse(lower: &Array, size: i32) -> Result<Array, Exception> {
     let one = Array::eye::<f32>(size, None, None)?;
     let mut power = lower.negative()?;
     let mut sum = one.add(&power)?;
-    let mut known = 2;
-    while known < size {
+    let mut terms = 2;
+    while terms < size {
         power = power.matmul(&power)?;
         sum = sum.matmul(one.add(&power)?)?;
-        known *= 2;
+        terms *= 2;
     }
     Ok(sum)
 }

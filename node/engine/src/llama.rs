@@ -18,7 +18,7 @@ use crate::pass::{Feed, Pass, Span, Window};
 use crate::self_attention::SelfAttention;
 
 /// Layers after which a CPU starts to compute. A GPU gets its pass as a whole: more starts cost more than they gain.
-const START_EVERY: usize = 4;
+const LAYERS_PER_EVAL: usize = 4;
 
 /// Weights of a model, ready to run.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub struct Llama {
     pub(crate) head: Option<Linear>,
     /// Rope of most layers, and that of sliding-window layers where they have their own.
     pub(crate) ropes: Vec<Rope>,
-    pub(crate) own_inputs: Option<OwnInputs>,
+    pub(crate) per_layer_embeddings: Option<PerLayerEmbeddings>,
 }
 
 #[derive(Debug)]
@@ -45,14 +45,14 @@ pub(crate) struct Layer {
     /// Norms after attention and after the MLP, if any.
     pub(crate) output_norms: Option<[Array; 2]>,
     /// How it uses its per-layer embeddings.
-    pub(crate) own_input: Option<OwnInput>,
+    pub(crate) per_layer_input: Option<PerLayerInput>,
     /// Factor of all that it gives.
     pub(crate) scalar: Option<Array>,
 }
 
 /// Adds per-layer embeddings to a layer (Gemma 3n and 4).
 #[derive(Debug)]
-pub(crate) struct OwnInput {
+pub(crate) struct PerLayerInput {
     pub(crate) gate: Linear,
     pub(crate) projection: Linear,
     pub(crate) norm: Array,
@@ -60,7 +60,7 @@ pub(crate) struct OwnInput {
 
 /// Per-layer embeddings of tokens, looked up and computed from their embeddings.
 #[derive(Debug)]
-pub(crate) struct OwnInputs {
+pub(crate) struct PerLayerEmbeddings {
     pub(crate) embedding: Embedding,
     pub(crate) projection: Linear,
     pub(crate) norm: Array,
@@ -149,7 +149,7 @@ impl Llama {
             }
             x = x.multiply(scale.as_dtype(x.dtype())?)?;
         }
-        let own = self.own_inputs.as_ref();
+        let own = self.per_layer_embeddings.as_ref();
         let own = own
             .map(|own| self.inputs_of_layers(own, tokens, &x))
             .transpose()?;
@@ -158,13 +158,18 @@ impl Llama {
             room: windows.room as i32,
         });
         let mut pass = Pass::new(spans, x, &self.ropes, window, &self.backend)?;
-        pass.own_inputs = own;
+        pass.per_layer_embeddings = own;
         pass.scale_queries(self.config.long_scores, &self.backend)?;
         Ok(pass)
     }
 
     /// Computes the per-layer inputs, as `[N, layers, width]`.
-    fn inputs_of_layers(&self, own: &OwnInputs, tokens: &Array, x: &Array) -> Result<Array, Exception> {
+    fn inputs_of_layers(
+        &self,
+        own: &PerLayerEmbeddings,
+        tokens: &Array,
+        x: &Array,
+    ) -> Result<Array, Exception> {
         let width = own.norm.dim(0);
         let number = |number: f32| Array::from_f32(number).as_dtype(x.dtype());
         let shape = [x.dim(0), self.layers.len() as i32, width];
@@ -205,7 +210,7 @@ impl Llama {
                 y = rms_norm(y, Some(norm), self.config.rms_norm_eps)?;
             }
             let mut x = x.add(y)?;
-            if let (Some(own), Some(inputs)) = (&layer.own_input, &pass.own_inputs) {
+            if let (Some(own), Some(inputs)) = (&layer.per_layer_input, &pass.per_layer_embeddings) {
                 let input = inputs.take_axis(Array::from_int(i as i32), 1)?;
                 let gated = gated(
                     &own.gate.apply(&x)?,
@@ -220,7 +225,7 @@ impl Llama {
                 x = x.multiply(scalar)?;
             }
             pass.x = x;
-            if !self.backend.is_gpu() && (i + 1).is_multiple_of(START_EVERY) {
+            if !self.backend.is_gpu() && (i + 1).is_multiple_of(LAYERS_PER_EVAL) {
                 async_eval([&pass.x])?;
             }
         }

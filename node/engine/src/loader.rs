@@ -15,7 +15,7 @@ use crate::backend::Backend;
 use crate::blocks::linear::{Joined, Weight};
 use crate::blocks::quantized::Quantized;
 use crate::blocks::{Embedding, Linear, Rope};
-use crate::llama::{Layer, Llama, Mixer, Mlp, OwnInput, OwnInputs};
+use crate::llama::{Layer, Llama, Mixer, Mlp, PerLayerEmbeddings, PerLayerInput};
 
 /// Why a folder does not become a model.
 #[derive(Debug, thiserror::Error)]
@@ -189,7 +189,7 @@ impl Source {
             )?;
         }
         Ok(Llama {
-            own_inputs: self.own_inputs()?,
+            per_layer_embeddings: self.per_layer_embeddings()?,
             ropes: Rope::of_model(&config, factors.as_deref(), &self.backend),
             norm: self.norm("model.norm.weight", config.hidden_size)?,
             backend: self.backend.clone(),
@@ -237,9 +237,9 @@ impl Source {
                 ]),
                 false => None,
             },
-            own_input: match own_width {
+            per_layer_input: match own_width {
                 0 => None,
-                width => Some(OwnInput {
+                width => Some(PerLayerInput {
                     gate: self.linear(&path("per_layer_input_gate"), width, hidden)?,
                     projection: self.linear(&path("per_layer_projection"), hidden, width)?,
                     norm: self.norm(&path("post_per_layer_input_norm.weight"), hidden)?,
@@ -268,14 +268,14 @@ impl Source {
     }
 
     /// Loads the per-layer embeddings, if the model has them.
-    fn own_inputs(&mut self) -> Result<Option<OwnInputs>, LoadError> {
+    fn per_layer_embeddings(&mut self) -> Result<Option<PerLayerEmbeddings>, LoadError> {
         let gemma = self.config.gemma4.clone().filter(|gemma| gemma.input_width > 0);
         let Some(gemma) = gemma else {
             return Ok(None);
         };
         let width = self.config.num_hidden_layers * gemma.input_width;
         let hidden = self.config.hidden_size;
-        let own = OwnInputs {
+        let own = PerLayerEmbeddings {
             embedding: Embedding {
                 weight: self.weight("model.embed_tokens_per_layer", gemma.input_vocab, width)?,
                 dtype: self.backend.dtype,

@@ -16,9 +16,9 @@ use pomona_engine::worker::Worker;
 use pomona_store::ModelFolder;
 
 /// Commands that may wait for the engine's thread; the node keeps its own queue.
-const COMMANDS: usize = 1024;
+const COMMAND_QUEUE_CAPACITY: usize = 1024;
 /// Events that may wait for the pipe. When it is full the engine waits: the node is stuck.
-const EVENTS: usize = 8192;
+const EVENT_QUEUE_CAPACITY: usize = 8192;
 
 /// Batch inference engine of Pomona; started by the node, speaks frames on its pipes.
 #[derive(Parser)]
@@ -123,8 +123,8 @@ fn serve(backend: Backend) {
         mlx = build.mlx_version,
         "engine starts"
     );
-    let (command_sender, commands) = mpsc::sync_channel::<EngineCommand>(COMMANDS);
-    let (event_sender, events) = mpsc::sync_channel::<EngineEvent>(EVENTS);
+    let (command_sender, commands) = mpsc::sync_channel::<EngineCommand>(COMMAND_QUEUE_CAPACITY);
+    let (event_sender, events) = mpsc::sync_channel::<EngineEvent>(EVENT_QUEUE_CAPACITY);
     // Ends with the node's end of the pipe; dropping the sender ends the worker.
     let reader = std::thread::spawn(move || {
         let mut input = BufReader::new(std::io::stdin());

@@ -4,13 +4,13 @@ use crate::backend::Backend;
 use crate::device;
 
 /// Set to `false`, weights are never wired.
-const WIRES: &str = "POMONA_WIRE_WEIGHTS";
+const WIRING_VARIABLE: &str = "POMONA_WIRE_WEIGHTS";
 /// Divisor of the KV budget that limits MLX's cache of freed buffers. MLX's own limit is nearly all memory, which gates
 /// then take for the engine's.
-const CACHE_PART: u64 = 4;
+const CACHE_LIMIT_DIVISOR: u64 = 4;
 /// Weights above this part of the GPU's memory, as a divisor, are wired. Near the limit macOS pages them out between
 /// steps, which then take 10 to 40 times as long (mlx-lm#652); small ones are left alone.
-const LARGE_PART: u64 = 2;
+const WIRING_THRESHOLD_DIVISOR: u64 = 2;
 
 /// The memory of this machine's GPU, and what is done with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl GpuMemory {
     /// Bytes to wire when weights of this size are loaded. No more than these: with room for more, concurrent work
     /// brought a Mac down (mlx#3186).
     fn wired(self, weights: u64) -> u64 {
-        let is_large = weights > self.bytes / LARGE_PART;
+        let is_large = weights > self.bytes / WIRING_THRESHOLD_DIVISOR;
         if is_large && weights <= self.bytes {
             weights
         } else {
@@ -56,7 +56,7 @@ impl GpuMemory {
 
     /// Wires the weights that are loaded now, where that helps.
     pub(crate) fn wire(self, weights: u64) {
-        let is_wanted = std::env::var(WIRES).map_or(true, |value| value != "false");
+        let is_wanted = std::env::var(WIRING_VARIABLE).map_or(true, |value| value != "false");
         if !self.is_metal || !is_wanted {
             return;
         }
@@ -72,7 +72,7 @@ impl GpuMemory {
 /// Bounds what MLX keeps of freed buffers.
 pub(crate) fn limit_cache(kv_budget: u64) {
     // Back ends without such a cache refuse, and need none.
-    let _ = mlx_rs::memory::set_cache_limit((kv_budget / CACHE_PART) as usize);
+    let _ = mlx_rs::memory::set_cache_limit((kv_budget / CACHE_LIMIT_DIVISOR) as usize);
 }
 
 #[cfg(test)]

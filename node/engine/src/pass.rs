@@ -21,7 +21,7 @@ pub struct Pass {
     /// Factors of queries, `[tokens, 1, 1]`, where scores grow with the position.
     pub(crate) query_scales: Option<Array>,
     /// Per-layer embeddings, `[tokens, layers, width]`.
-    pub(crate) own_inputs: Option<Array>,
+    pub(crate) per_layer_embeddings: Option<Array>,
     pub(crate) groups: Vec<Group>,
     /// Window of sliding-window layers.
     window: Option<Window>,
@@ -115,7 +115,7 @@ impl Pass {
                 .map(|rope| rope.rotation(&positions))
                 .collect::<Result<_, _>>()?,
             query_scales: None,
-            own_inputs: None,
+            per_layer_embeddings: None,
             groups: groups(&spans, window, backend)?,
             window,
             layer: 0,
@@ -190,7 +190,7 @@ impl Pass {
         if kept.len() < first as usize {
             let kept = Array::from_slice(&kept, &[kept.len() as i32]);
             self.x = self.x.take_axis(&kept, 0)?;
-            for by_token in [&mut self.own_inputs, &mut self.query_scales]
+            for by_token in [&mut self.per_layer_embeddings, &mut self.query_scales]
                 .into_iter()
                 .flatten()
             {

@@ -32,7 +32,7 @@ use crate::worker::lookahead::QueuedStep;
 use crate::worker::steps::Running;
 
 /// Longest sleep without work, after which expiries are checked again.
-const IDLE: Duration = Duration::from_secs(1);
+const MAX_IDLE_SLEEP: Duration = Duration::from_secs(1);
 
 pub struct Worker {
     backend: Backend,
@@ -122,21 +122,21 @@ impl Worker {
     ) -> Result<(), Disconnected> {
         if !wait.is_zero() {
             match commands.recv_timeout(wait) {
-                Ok(command) => self.obey(command)?,
+                Ok(command) => self.handle_command(command)?,
                 Err(RecvTimeoutError::Timeout) => return Ok(()),
                 Err(RecvTimeoutError::Disconnected) => return Err(Disconnected),
             }
         }
         loop {
             match commands.try_recv() {
-                Ok(command) => self.obey(command)?,
+                Ok(command) => self.handle_command(command)?,
                 Err(TryRecvError::Empty) => return Ok(()),
                 Err(TryRecvError::Disconnected) => return Err(Disconnected),
             }
         }
     }
 
-    fn obey(&mut self, command: EngineCommand) -> Result<(), Disconnected> {
+    fn handle_command(&mut self, command: EngineCommand) -> Result<(), Disconnected> {
         match command {
             EngineCommand::Load { model, folder } => self.load(model, folder),
             EngineCommand::Unload(model) => self.unload(model),
@@ -158,7 +158,7 @@ impl Worker {
             }
             EngineCommand::StartText { sequence, .. } | EngineCommand::StartTextWith { sequence, .. } => {
                 let detail = "this engine takes token ids".to_owned();
-                self.tell(sequence, GenerationEvent::Failed(Failure::Internal { detail }))
+                self.send_event(sequence, GenerationEvent::Failed(Failure::Internal { detail }))
             }
             EngineCommand::Cancel { sequence } => self.cancel(sequence),
             EngineCommand::Knobs(knobs) => {
@@ -209,9 +209,9 @@ impl Worker {
                 let mut sequence = Sequence::new(generation, self.now());
                 sequence.constraint = constraint;
                 self.sequences.insert(id, sequence);
-                self.tell(id, GenerationEvent::Granted)
+                self.send_event(id, GenerationEvent::Granted)
             }
-            Err(failure) => self.tell(id, GenerationEvent::Failed(failure)),
+            Err(failure) => self.send_event(id, GenerationEvent::Failed(failure)),
         }
     }
 
@@ -307,10 +307,10 @@ impl Worker {
         }
         let accounting = sequence.accounting(self.now(), self.scheduler.knobs().version, &self.build.build);
         let reason = FinishReason::Cancelled;
-        self.tell(id, GenerationEvent::Finished { reason, accounting })
+        self.send_event(id, GenerationEvent::Finished { reason, accounting })
     }
 
-    fn tell(&self, sequence: SequenceId, event: GenerationEvent) -> Result<(), Disconnected> {
+    fn send_event(&self, sequence: SequenceId, event: GenerationEvent) -> Result<(), Disconnected> {
         self.send(EngineEvent::Sequence { sequence, event })
     }
 

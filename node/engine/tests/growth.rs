@@ -8,7 +8,7 @@ use pomona_common::engine::{EngineCommand, EngineEvent};
 use pomona_common::generation::GenerationEvent;
 use pomona_common::{Accounting, EngineKnobs, FinishReason, Generation, Sampling};
 
-use harness::{Engine, PATIENCE};
+use harness::{EVENT_TIMEOUT, Engine};
 
 /// More than rows are made for from the start; the first one has 2,048.
 const TOKENS: u32 = 4200;
@@ -32,7 +32,7 @@ fn answer(engine: &Engine, resume: &[u32]) -> (Vec<u32>, Accounting) {
     engine.commands.send(start).unwrap();
     let mut tokens = Vec::new();
     loop {
-        let EngineEvent::Sequence { event, .. } = engine.events.recv_timeout(PATIENCE).unwrap() else {
+        let EngineEvent::Sequence { event, .. } = engine.events.recv_timeout(EVENT_TIMEOUT).unwrap() else {
             continue;
         };
         match event {

@@ -13,10 +13,10 @@ use pomona_engine::backend::Backend;
 use pomona_engine::worker::Worker;
 
 /// Concurrent sequences, for fewer slots: interactive ones preempt batch.
-const TOGETHER: u64 = 8;
+const CONCURRENT_SEQUENCES: u64 = 8;
 const SLOTS: u32 = 5;
 const ALL: u64 = 24;
-const PATIENCE: Duration = Duration::from_secs(60);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Answers = BTreeMap<u64, (Vec<u32>, Option<FinishReason>)>;
 
@@ -83,10 +83,10 @@ fn answers(queued_copy_bytes: u64, stops: &BTreeMap<u64, u32>) -> Answers {
     let mut answers = Answers::new();
     let (mut begun, mut ended) = (0, 0);
     while ended < ALL {
-        match events.recv_timeout(PATIENCE).unwrap() {
+        match events.recv_timeout(EVENT_TIMEOUT).unwrap() {
             EngineEvent::Loaded { .. } => {
-                (0..TOGETHER).for_each(start);
-                begun = TOGETHER;
+                (0..CONCURRENT_SEQUENCES).for_each(start);
+                begun = CONCURRENT_SEQUENCES;
             }
             EngineEvent::Sequence { sequence, event } => match event {
                 GenerationEvent::Chunk(chunk) => {

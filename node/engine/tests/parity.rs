@@ -291,8 +291,8 @@ fn a_head_that_is_there_is_used() {
     .unwrap();
     let mut config: serde_json::Value =
         serde_json::from_slice(&std::fs::read(source.join("config.json")).unwrap()).unwrap();
-    let said = config.as_object_mut().unwrap().remove("tie_word_embeddings");
-    assert_eq!(said, Some(false.into()));
+    let removed = config.as_object_mut().unwrap().remove("tie_word_embeddings");
+    assert_eq!(removed, Some(false.into()));
     std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
     let tiny = tiny_models()
         .into_iter()

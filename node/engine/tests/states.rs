@@ -11,7 +11,7 @@ use pomona_common::engine::{EngineCommand, EngineEvent};
 use pomona_common::generation::GenerationEvent;
 use pomona_common::{Accounting, Class, EngineKnobs, Generation, Sampling};
 
-use harness::{Engine, PATIENCE};
+use harness::{EVENT_TIMEOUT, Engine};
 
 const CONVERSATIONS: u64 = 6;
 const TURNS: u64 = 4;
@@ -66,7 +66,8 @@ fn run(engine: &Engine, ids: &[u64], longer: u64, salt: impl Fn(u64) -> u64, ans
     }
     let mut left = ids.len();
     while left > 0 {
-        let EngineEvent::Sequence { sequence, event } = engine.events.recv_timeout(PATIENCE).unwrap() else {
+        let EngineEvent::Sequence { sequence, event } = engine.events.recv_timeout(EVENT_TIMEOUT).unwrap()
+        else {
             continue;
         };
         match event {

@@ -67,19 +67,19 @@ impl SharedExpert {
 }
 
 impl Experts {
-    /// Applies to `[N, hidden]`, whatever sequences the tokens are of; `told` goes to the router.
+    /// Applies to `[N, hidden]`, whatever sequences the tokens are of; `router_input` goes to the router.
     ///
     /// # Errors
     /// MLX refuses the shapes.
-    pub fn apply(&self, x: &Array, told: &Array, backend: &Backend) -> Result<Array, Exception> {
+    pub fn apply(&self, x: &Array, router_input: &Array, backend: &Backend) -> Result<Array, Exception> {
         let shared = self.shared.as_ref();
         let shared = shared.map(|shared| shared.apply(x, self.activation, backend));
         let (tokens, hidden) = (x.dim(0), x.dim(1));
-        let told = match &self.router_scales {
-            Some(scales) => &rms_norm(told, Some(&scales.norm), scales.eps)?,
-            None => told,
+        let router_input = match &self.router_scales {
+            Some(scales) => &rms_norm(router_input, Some(&scales.norm), scales.eps)?,
+            None => router_input,
         };
-        let scores = self.router.apply(told)?;
+        let scores = self.router.apply(router_input)?;
         let (shares, choice) = match self.routing {
             Routing::Softmax => {
                 let shares = softmax_axis(scores, -1, true)?;

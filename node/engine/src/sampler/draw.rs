@@ -11,7 +11,7 @@ use pomona_common::Sampling;
 use super::likeliest;
 
 /// Tokens that `top_p` sorts at first. Eight times as many follow each time.
-const SORTED_AT_FIRST: usize = 64;
+const INITIAL_SORT_LEN: usize = 64;
 
 pub(super) fn draw(logits: &[f32], sampling: &Sampling, position: u32) -> u32 {
     let noise = Gumbel::new(sampling.seed, position);
@@ -53,7 +53,7 @@ fn filter(logits: &[f32], sampling: &Sampling, first: u32) -> Vec<u32> {
     }
     if sampling.top_p < 1.0 {
         let needed = f64::from(sampling.top_p) * tokens.iter().map(weight).sum::<f64>();
-        let (mut mass, mut sorted, mut next) = (0.0, 0, SORTED_AT_FIRST);
+        let (mut mass, mut sorted, mut next) = (0.0, 0, INITIAL_SORT_LEN);
         while sorted < tokens.len() && mass < needed {
             let rest = &mut tokens[sorted..];
             let part = next.min(rest.len());

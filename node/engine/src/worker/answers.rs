@@ -30,7 +30,7 @@ impl Worker {
             self.keep_prefix(row)?;
             let scores = self.sequences.get_mut(&row.id);
             for scores in scores.map_or_else(Vec::new, |sequence| std::mem::take(&mut sequence.scores)) {
-                self.tell(row.id, GenerationEvent::Prompt(scores))?;
+                self.send_event(row.id, GenerationEvent::Prompt(scores))?;
             }
             if let Some(emitted) = emitted.remove(&row.id) {
                 self.emit(row.id, emitted, now)?;
@@ -83,7 +83,7 @@ impl Worker {
         if let Some(failure) = sequence.failure.take() {
             self.scheduler.end(id);
             self.sequences.remove(&id);
-            return self.tell(id, GenerationEvent::Failed(failure));
+            return self.send_event(id, GenerationEvent::Failed(failure));
         }
         let position = sequence.answer.len() as u32;
         sequence.answer.push(emitted.token);
@@ -96,7 +96,7 @@ impl Worker {
                 tokens: vec![emitted.token],
                 logprobs: emitted.logprob.into_iter().collect(),
             };
-            self.tell(id, GenerationEvent::Chunk(chunk))?;
+            self.send_event(id, GenerationEvent::Chunk(chunk))?;
         }
         let is_complete = self.sequences[&id]
             .constraint
@@ -123,7 +123,7 @@ impl Worker {
         if !sequence.is_canary() {
             self.stats.finished(sequence.generation.class, &accounting);
         }
-        self.tell(id, GenerationEvent::Finished { reason, accounting })
+        self.send_event(id, GenerationEvent::Finished { reason, accounting })
     }
 
     /// MLX refused the step: its sequences end, the others go on.
@@ -135,7 +135,7 @@ impl Worker {
             let failure = Failure::Internal {
                 detail: "the engine could not compute this step".into(),
             };
-            self.tell(row.id, GenerationEvent::Failed(failure))?;
+            self.send_event(row.id, GenerationEvent::Failed(failure))?;
         }
         Ok(())
     }

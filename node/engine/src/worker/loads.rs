@@ -17,7 +17,7 @@ use crate::loader::Loading;
 use crate::worker::{Disconnected, Worker};
 
 /// Interactive steps that run before a part of a load may delay the next one.
-const STEPS_A_PART: u32 = 4;
+const STEPS_PER_LOAD_PART: u32 = 4;
 
 /// Pending loads; the first may have begun. The node asks for each model of its target once, which bounds it.
 #[derive(Debug, Default)]
@@ -63,7 +63,7 @@ impl Worker {
     /// Does the next part of the first load, if there is one and it is its turn: after every
     /// step, but only after some when they are interactive ones.
     pub(super) fn load_part(&mut self) -> Result<(), Disconnected> {
-        if self.interactive_steps < STEPS_A_PART && self.interactive_steps > 0 {
+        if self.interactive_steps < STEPS_PER_LOAD_PART && self.interactive_steps > 0 {
             return Ok(());
         }
         self.interactive_steps = 0;
@@ -176,7 +176,7 @@ impl Worker {
                 model: model.to_string(),
                 detail: "it was unloaded".into(),
             };
-            self.tell(id, GenerationEvent::Failed(failure))?;
+            self.send_event(id, GenerationEvent::Failed(failure))?;
         }
         self.drop_ended_passes();
         self.lanes.remove(&model);

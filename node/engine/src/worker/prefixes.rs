@@ -8,14 +8,14 @@ use crate::worker::steps::lost_rows;
 use crate::worker::{Disconnected, Worker};
 
 /// Least number of new tokens worth a saved state.
-const WORTH_A_STATE: u32 = 256;
+const MIN_TOKENS_PER_STATE: u32 = 256;
 /// Tokens with which templates begin an answer, at most: the next turn of a conversation may have others there.
 const ANSWER_START: u32 = 16;
 
 /// Length of the part of a prompt that the next turn shares, for rows that cannot be truncated to it later.
 fn next_turn(prompt: u32, found: u32) -> Option<u32> {
     let beginning = prompt.saturating_sub(ANSWER_START);
-    (beginning >= found + WORTH_A_STATE).then_some(beginning)
+    (beginning >= found + MIN_TOKENS_PER_STATE).then_some(beginning)
 }
 
 impl Worker {

@@ -13,7 +13,7 @@ use crate::worker::Worker;
 use crate::worker::steps::Running;
 
 /// Number of tokens that are scored and reported together: with large vocabularies their logits take 600 kB each.
-const AT_ONCE: usize = 128;
+const SCORE_BATCH_TOKENS: usize = 128;
 
 impl Worker {
     /// Scores the prompt tokens of this step, for requests that ask for it.
@@ -40,7 +40,10 @@ impl Worker {
             let after: Vec<i32> = place.take(next.len()).collect();
             let top = sequence.generation.sampling.top_logprobs.unwrap_or_default();
             let mut position = row.start + 1;
-            for (after, next) in after.chunks(AT_ONCE).zip(next.chunks(AT_ONCE)) {
+            for (after, next) in after
+                .chunks(SCORE_BATCH_TOKENS)
+                .zip(next.chunks(SCORE_BATCH_TOKENS))
+            {
                 let logits = lane.llama.logits_after(pass, after)?;
                 sequence.scores.push(Chunk {
                     position,

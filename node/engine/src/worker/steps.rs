@@ -16,10 +16,10 @@ use crate::lane::Sequence;
 use crate::pass::{Feed, Pass};
 use crate::sampler;
 use crate::worker::lookahead::QueuedStep;
-use crate::worker::{Disconnected, IDLE, Worker, unconstrained};
+use crate::worker::{Disconnected, MAX_IDLE_SLEEP, Worker, unconstrained};
 
 /// Least number of prompt tokens to report: with fewer, the fixed cost of a step dominates.
-const TOLD_TOKENS: u32 = 128;
+const MIN_REPORTED_TOKENS: u32 = 128;
 
 /// A step on its way.
 #[derive(Debug)]
@@ -81,12 +81,12 @@ impl Worker {
             Decision::Idle => {
                 self.start_queued(None);
                 self.interactive_steps = 0;
-                return Ok(IDLE);
+                return Ok(MAX_IDLE_SLEEP);
             }
             Decision::WaitUntil(at, _) => {
                 self.start_queued(None);
                 self.interactive_steps = 0;
-                return Ok(at.saturating_sub(now).min(IDLE));
+                return Ok(at.saturating_sub(now).min(MAX_IDLE_SLEEP));
             }
             Decision::Begin(step) => {
                 let running = self.begin(&step);
@@ -140,7 +140,7 @@ impl Worker {
             },
             _ => step,
         };
-        if step.tokens < TOLD_TOKENS {
+        if step.tokens < MIN_REPORTED_TOKENS {
             self.prompt = Some(step);
             return Ok(());
         }
@@ -157,7 +157,7 @@ impl Worker {
                 detail: "no slot became free in time".into(),
                 retry_after_s: self.scheduler.slot_comes_in(class, now),
             };
-            self.tell(id, GenerationEvent::Failed(failure))?;
+            self.send_event(id, GenerationEvent::Failed(failure))?;
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use pomona_common::{EngineKnobs, ModelName};
 use pomona_engine::backend::Backend;
 use pomona_engine::worker::Worker;
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Engine {
     pub(crate) model: ModelName,
@@ -53,7 +53,10 @@ impl Engine {
         };
         commands.send(EngineCommand::Knobs(knobs)).unwrap();
         commands.send(load).unwrap();
-        while !matches!(events.recv_timeout(PATIENCE).unwrap(), EngineEvent::Loaded { .. }) {}
+        while !matches!(
+            events.recv_timeout(EVENT_TIMEOUT).unwrap(),
+            EngineEvent::Loaded { .. }
+        ) {}
         Self {
             model,
             commands,
