@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::system;
 
 /// Where macOS leaves its reports.
-const REPORTS: &str = "/Library/Logs/DiagnosticReports";
+const REPORTS_FOLDER: &str = "/Library/Logs/DiagnosticReports";
 /// Name of the engine's process.
 const ENGINE: &str = "pomona-engine";
 /// Limits from here on mean none (version 1 says about 2^63).
@@ -151,7 +151,7 @@ impl KillTally {
             "" => ENGINE,
             name => name,
         };
-        let found = reports::find(Path::new(REPORTS), (self.pid, name), &self.boot, began)?;
+        let found = reports::find(Path::new(REPORTS_FOLDER), (self.pid, name), &self.boot, began)?;
         Ok(found.map(KillCause::Report))
     }
 }

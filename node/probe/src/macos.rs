@@ -17,15 +17,15 @@ use crate::pmset;
 /// Milliseconds over which macmon averages: one report.
 const SAMPLE_MS: u32 = 1000;
 /// Interval between runs of the system's tools.
-const TOOLS: Duration = Duration::from_secs(10);
+const TOOL_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Age after which readings of the tools or the power sensors are dropped: one of them hangs, or has ended.
-const HANGS: Duration = Duration::from_secs(30);
+const MAX_READING_AGE: Duration = Duration::from_secs(30);
 /// A process that takes more of a core than this, in percent, is at work.
-const BUSY: f32 = 10.0;
+const BUSY_CPU_PERCENT: f32 = 10.0;
 /// CPU percent of the external cameras' driver above which one of them is on; else it sleeps.
-const AWAKE: f32 = 1.0;
+const CAMERA_CPU_PERCENT: f32 = 1.0;
 /// The processes of that driver.
-const CABLE_CAMERAS: [&str; 1] = ["UVCAssistant"];
+const EXTERNAL_CAMERA_PROCESSES: [&str; 1] = ["UVCAssistant"];
 /// Processes of Xcode that build or index.
 const BUILDERS: [&str; 5] = [
     "XCBBuildService",
@@ -63,7 +63,7 @@ impl Sensors {
         }
         let tools = Arc::new(Mutex::new((Instant::now(), Conditions::default())));
         let weak = Arc::downgrade(&tools);
-        std::thread::spawn(move || ask_tools(&weak));
+        std::thread::spawn(move || poll_tools(&weak));
         Self {
             power: latest,
             tools,
@@ -88,14 +88,14 @@ impl Sensors {
     /// macmon's thread ends on chips that it does not know.
     fn latest_power(&self) -> Option<Power> {
         let power = lock(&self.power).clone();
-        power.filter(|power| power.read.elapsed() < HANGS)
+        power.filter(|power| power.read.elapsed() < MAX_READING_AGE)
     }
 
     /// What feeds the machine and what else it does.
     pub(crate) fn conditions(&mut self) -> Conditions {
-        let (asked, said) = lock(&self.tools).clone();
-        let mut conditions = match asked.elapsed() < HANGS {
-            true => said,
+        let (asked, polled) = lock(&self.tools).clone();
+        let mut conditions = match asked.elapsed() < MAX_READING_AGE {
+            true => polled,
             false => Conditions::default(),
         };
         let gpu = self.latest_power().map(|power| Percent(power.gpu));
@@ -179,7 +179,7 @@ fn sample_power(latest: &Weak<Mutex<Option<Power>>>) {
 }
 
 /// Asks the system's own tools; ends when the probe is dropped.
-fn ask_tools(latest: &Weak<Mutex<(Instant, Conditions)>>) {
+fn poll_tools(latest: &Weak<Mutex<(Instant, Conditions)>>) {
     let mut system = System::new().ok();
     while let Some(latest) = latest.upgrade() {
         let (supply, battery) = pmset::battery(&output("/usr/bin/pmset", &["-g", "batt"]));
@@ -193,25 +193,25 @@ fn ask_tools(latest: &Weak<Mutex<(Instant, Conditions)>>) {
             system.refresh_processes_specifics(ProcessesToUpdate::All, true, kinds);
         }
         let busy = |names: &[&str], above| system.as_ref().map(|system| is_busy(system, names, above));
-        let cable = busy(&CABLE_CAMERAS, AWAKE).unwrap_or_default();
+        let cable = busy(&EXTERNAL_CAMERA_PROCESSES, CAMERA_CPU_PERCENT).unwrap_or_default();
         let capture = pmset::capture(pmset::microphone(&assertions), pmset::camera(&camera), cable);
         let activity = Activity {
-            indexing: Reading::measured(busy(&BUILDERS, BUSY)),
-            video: Reading::measured(busy(&CODECS, BUSY)),
+            indexing: Reading::measured(busy(&BUILDERS, BUSY_CPU_PERCENT)),
+            video: Reading::measured(busy(&CODECS, BUSY_CPU_PERCENT)),
             capture: Reading::measured(capture),
             locked: Reading::measured(pmset::locked(&root)),
             idle_s: Reading::measured(pmset::idle_s(&input)),
         };
-        let said = Conditions {
+        let polled = Conditions {
             supply: Reading::measured(supply),
             battery: Reading::measured(battery.map(Percent)),
             low_power: Reading::measured(low_power),
             activity,
             ..Conditions::default()
         };
-        *lock(&latest) = (Instant::now(), said);
+        *lock(&latest) = (Instant::now(), polled);
         drop(latest);
-        std::thread::sleep(TOOLS);
+        std::thread::sleep(TOOL_POLL_INTERVAL);
     }
 }
 

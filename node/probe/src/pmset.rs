@@ -112,9 +112,12 @@ mod tests {
 
     #[test]
     fn a_camera_alone_is_capture_too() {
-        let heard = microphone("Resources: audio-in BuiltInMicrophoneDevice");
+        let recording = microphone("Resources: audio-in BuiltInMicrophoneDevice");
         let silent = microphone("Resources: audio-out BuiltInSpeakerDevice");
-        assert_eq!((heard, silent, microphone("")), (Some(true), Some(false), None));
+        assert_eq!(
+            (recording, silent, microphone("")),
+            (Some(true), Some(false), None)
+        );
         let built_in = |active: &str, streaming: &str| {
             camera(&format!(
                 "+-o AppleH16CamIn  <class AppleH16CamIn, id 0x1000003a1, registered, matched, active>\n    {{\n      \"FrontCameraActive\" = {active}\n      \"FrontCameraStreaming\" = {streaming}\n      \"SensorType\" = Yes\n    }}\n"
@@ -128,7 +131,7 @@ mod tests {
         assert_eq!(camera(""), None);
 
         assert_eq!(capture(silent, on, false), Some(true));
-        assert_eq!(capture(heard, off, false), Some(true));
+        assert_eq!(capture(recording, off, false), Some(true));
         assert_eq!(capture(silent, off, false), Some(false));
         assert_eq!(capture(silent, None, true), Some(true));
         assert_eq!(capture(silent, None, false), None);

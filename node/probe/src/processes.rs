@@ -9,9 +9,9 @@ use sysinfo::{Pid, ProcessRefreshKind, ProcessesToUpdate, System};
 use crate::system;
 
 /// Time for which a list of child processes is used: to find them, all processes are read.
-const LOOKS: Duration = Duration::from_secs(10);
+const PROCESS_LIST_TTL: Duration = Duration::from_secs(10);
 /// Processes of one server; more are not counted.
-const MOST: usize = 64;
+const MAX_PROCESSES: usize = 64;
 
 /// A process whose memory is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,7 +44,7 @@ impl Processes {
         let Some(system) = system else {
             return (Reading::Unavailable, system::footprint(pid));
         };
-        let is_fresh = |(of, at): (Watched, Instant)| of == watched && at.elapsed() < LOOKS;
+        let is_fresh = |(of, at): (Watched, Instant)| of == watched && at.elapsed() < PROCESS_LIST_TTL;
         let is_old = !self.found.is_some_and(is_fresh);
         if is_old {
             self.found = Some((watched, Instant::now()));
@@ -52,7 +52,7 @@ impl Processes {
                 Watched::Alone(pid) => vec![Pid::from_u32(pid)],
                 // Process 1, which may listen for a server, is the ancestor of all others.
                 Watched::WithChildren(1) => vec![Pid::from_u32(1)],
-                Watched::WithChildren(pid) => family(system, Pid::from_u32(pid)),
+                Watched::WithChildren(pid) => process_tree(system, Pid::from_u32(pid)),
             };
         }
         let kind = ProcessRefreshKind::nothing().with_memory().without_tasks();
@@ -73,21 +73,21 @@ fn sum(pids: &[Pid], of: impl Fn(&Pid) -> Option<u64>) -> Reading<Bytes> {
 }
 
 /// A process and its descendants, it first.
-fn family(system: &mut System, first: Pid) -> Vec<Pid> {
+fn process_tree(system: &mut System, first: Pid) -> Vec<Pid> {
     let kind = ProcessRefreshKind::nothing().without_tasks();
     system.refresh_processes_specifics(ProcessesToUpdate::All, true, kind);
-    let mut family = vec![first];
+    let mut process_tree = vec![first];
     let mut next = 0;
-    while let Some(parent) = family.get(next).copied() {
+    while let Some(parent) = process_tree.get(next).copied() {
         next += 1;
         let children = system
             .processes()
             .iter()
             .filter(|(_, one)| one.parent() == Some(parent));
-        let room = MOST - family.len();
-        family.extend(children.map(|(pid, _)| *pid).take(room));
+        let room = MAX_PROCESSES - process_tree.len();
+        process_tree.extend(children.map(|(pid, _)| *pid).take(room));
     }
-    family
+    process_tree
 }
 
 #[cfg(test)]

@@ -85,10 +85,10 @@ mod tests {
     fn what_a_script_says_never_passes_for_measured() -> std::io::Result<()> {
         let folder = tempfile::tempdir()?;
         let file = folder.path().join("readings.json");
-        let said = r#"{"power_watts": 70, "swap_used_bytes": 7, "memory_available_bytes": 8, "pressure_percent": 9,
+        let contents = r#"{"power_watts": 70, "swap_used_bytes": 7, "memory_available_bytes": 8, "pressure_percent": 9,
             "on_battery": true, "battery_percent": 40, "low_power": true, "gpu_percent": 3, "indexing": true, "video": true,
             "capture": true, "locked": false, "idle_s": 5}"#;
-        std::fs::write(&file, said)?;
+        std::fs::write(&file, contents)?;
         let mut report = MachineReport {
             power: Reading::Measured(Watts(12.0)),
             swap_used: Reading::Measured(Bytes(1)),

@@ -14,11 +14,11 @@ use std::time::SystemTime;
 use serde::Deserialize;
 
 /// Reports that are read, the newest first: a Mac keeps some dozens.
-const REPORTS: usize = 64;
+const MAX_REPORTS: usize = 64;
 /// A report is shorter: a jetsam report lists all processes, in some 300 kB.
-const BYTES: u64 = 8 * 1024 * 1024;
+const MAX_REPORT_BYTES: u64 = 8 * 1024 * 1024;
 /// What is told of a panic.
-const LINE: usize = 160;
+const MAX_PANIC_CHARS: usize = 160;
 
 #[derive(Deserialize)]
 struct Jetsam {
@@ -56,7 +56,7 @@ pub(super) fn find(
         .filter(|(_, name)| name.starts_with("JetsamEvent-") || is_panic(name))
         .collect();
     reports.sort();
-    for (_, report) in reports.into_iter().rev().take(REPORTS) {
+    for (_, report) in reports.into_iter().rev().take(MAX_REPORTS) {
         let text = read(&folder.join(&report))?;
         let found = if is_panic(&report) {
             of_panic(&text, pid, boot)
@@ -79,7 +79,9 @@ fn is_panic(name: &str) -> bool {
 
 fn read(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
-    fs::File::open(path)?.take(BYTES).read_to_end(&mut bytes)?;
+    fs::File::open(path)?
+        .take(MAX_REPORT_BYTES)
+        .read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
@@ -121,7 +123,7 @@ fn of_panic(text: &str, pid: u32, boot: &str) -> Option<String> {
     let first = text.lines().find(|line| line.starts_with("panic("))?;
     Some(format!(
         "the Mac went down: {}",
-        first.chars().take(LINE).collect::<String>()
+        first.chars().take(MAX_PANIC_CHARS).collect::<String>()
     ))
 }
 
@@ -150,9 +152,9 @@ mod tests {
 
     #[test]
     fn jetsam_names_whom_it_ended_and_why() {
-        let told = of_jetsam(JETSAM, 812, ENGINE);
+        let explanation = of_jetsam(JETSAM, 812, ENGINE);
         assert_eq!(
-            told.as_deref(),
+            explanation.as_deref(),
             Some("jetsam ended it: vm-compressor-space-shortage")
         );
         assert_eq!(
@@ -171,8 +173,8 @@ mod tests {
     fn a_panic_counts_when_it_is_of_memory_or_in_the_engine() {
         let gpu = "\"completeMemory() prepare count underflow\" @IOGPUMemory.cpp:550";
         let of_panic = |text: &str, pid| of_panic(text, pid, BOOT);
-        let told = of_panic(&panic(gpu, "OK", 1), 812);
-        assert!(told.is_some_and(|told| told.contains("prepare count underflow")));
+        let explanation = of_panic(&panic(gpu, "OK", 1), 812);
+        assert!(explanation.is_some_and(|explanation| explanation.contains("prepare count underflow")));
         assert!(of_panic(&panic("watchdog timeout", "BAD", 1), 812).is_some());
         assert!(of_panic(&panic("a driver", "OK", 812), 812).is_some());
         assert_eq!(of_panic(&panic("a driver", "OK", 8123), 812), None);
