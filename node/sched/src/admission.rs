@@ -6,7 +6,7 @@ use std::time::Duration;
 use pomona_common::{Class, ModelName, limits};
 
 use crate::scheduler::Scheduler;
-use crate::sequence::{FIRST, Phase, SequenceId};
+use crate::sequence::{Phase, RESUMED_QUEUE_KEY, SequenceId};
 
 pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<SequenceId> {
     let mut admitted = Vec::new();
@@ -18,7 +18,7 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<SequenceId>
         let before = admitted.len();
         let queue: Vec<(Duration, SequenceId)> = scheduler.waiting[class.index()].iter().copied().collect();
         let idle = scheduler.population(Some(class), None).1 == 0;
-        for (place, id) in queue {
+        for (queue_key, id) in queue {
             if scheduler.population(Some(class), None).1 >= paced.class(class).max_slots {
                 // The limit of this class does not block the others.
                 break;
@@ -28,7 +28,7 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<SequenceId>
                 // memory that it waits for.
                 return admitted;
             }
-            enter(scheduler, class, id, place, now);
+            enter(scheduler, class, id, queue_key, now);
             admitted.push(id);
         }
         if admitted.len() > before && idle {
@@ -49,8 +49,8 @@ pub(crate) fn window_left(scheduler: &Scheduler, class: Class, now: Duration) ->
     let paced = scheduler.paced_knobs();
     let knobs = paced.class(class);
     let queue = &scheduler.waiting[class.index()];
-    let (place, id) = queue.first()?;
-    if *place == FIRST {
+    let (queue_key, id) = queue.first()?;
+    if *queue_key == RESUMED_QUEUE_KEY {
         // It continues an answer.
         return None;
     }
@@ -158,8 +158,8 @@ pub(crate) fn give_back(scheduler: &mut Scheduler) {
 fn preempt(scheduler: &mut Scheduler, id: SequenceId) {
     scheduler.vacate(id);
     if let Some(sequence) = scheduler.sequences.get_mut(&id) {
-        sequence.goes_back();
-        scheduler.waiting[sequence.class.index()].insert((sequence.place, id));
+        sequence.requeue();
+        scheduler.waiting[sequence.class.index()].insert((sequence.queue_key, id));
     }
 }
 
@@ -168,12 +168,12 @@ pub(crate) fn outgrow(scheduler: &mut Scheduler, id: SequenceId) {
     scheduler.vacate(id);
     if let Some(sequence) = scheduler.sequences.get_mut(&id) {
         sequence.outgrows_row();
-        scheduler.waiting[sequence.class.index()].insert((sequence.place, id));
+        scheduler.waiting[sequence.class.index()].insert((sequence.queue_key, id));
     }
 }
 
-fn enter(scheduler: &mut Scheduler, class: Class, id: SequenceId, place: Duration, now: Duration) {
-    scheduler.waiting[class.index()].remove(&(place, id));
+fn enter(scheduler: &mut Scheduler, class: Class, id: SequenceId, queue_key: Duration, now: Duration) {
+    scheduler.waiting[class.index()].remove(&(queue_key, id));
     scheduler.turnover[class.index()].left(now);
     scheduler.admissions += 1;
     let order = scheduler.admissions;

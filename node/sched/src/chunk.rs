@@ -12,7 +12,7 @@ use crate::scheduler::RowWork;
 /// models the moving average makes up for the difference.
 const CONTEXT_UNIT: f64 = 1000.0;
 /// Smallest chunk. With fewer tokens a matrix product is hardly faster.
-const LEAST: u32 = 16;
+const MIN_CHUNK_TOKENS: u32 = 16;
 
 /// Measured seconds per layer for a token without context, by model.
 #[derive(Debug, Clone, Default)]
@@ -25,7 +25,7 @@ impl ChunkSizes {
             .iter()
             .map(|row| f64::from(row.len) * cost(row.start + row.len));
         let tokens: f64 = weighed.sum();
-        if tokens > 0.0 && rows.iter().all(|row| row.len >= LEAST) {
+        if tokens > 0.0 && rows.iter().all(|row| row.len >= MIN_CHUNK_TOKENS) {
             let seen = layer.as_secs_f64() / tokens;
             let known = self.0.entry(model.clone()).or_insert(seen);
             *known = (*known * 3.0 + seen) / 4.0;
@@ -39,7 +39,7 @@ impl ChunkSizes {
             return u32::MAX;
         };
         let tokens = time.as_secs_f64() / (seconds * cost(context)).max(1e-12);
-        let fitting = (tokens as u32).clamp(LEAST, 1 << 16);
+        let fitting = (tokens as u32).clamp(MIN_CHUNK_TOKENS, 1 << 16);
         1 << fitting.ilog2()
     }
 
@@ -80,7 +80,7 @@ mod tests {
         sizes.note(&model, &[row(0, 256)], Duration::from_millis(40));
         assert_eq!(sizes.fitting(&model, 0, slice), 128);
         assert_eq!(sizes.fitting(&model, 3000, slice), 32);
-        assert_eq!(sizes.fitting(&model, 60_000, slice), LEAST);
+        assert_eq!(sizes.fitting(&model, 60_000, slice), MIN_CHUNK_TOKENS);
         Ok(())
     }
 }

@@ -12,7 +12,7 @@ use crate::sequence::SequenceId;
 pub const CAPACITY_STEP: u32 = 256;
 
 /// Places behind a row's last token that padding and a token queued ahead may have taken.
-const BEHIND: u32 = 64;
+const TRAILING_POSITIONS: u32 = 64;
 
 /// KV cache cost of a sequence in bytes, by kind of layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +56,8 @@ impl RowCost {
     /// Whether a row with `from` tokens can be truncated to its first `to`.
     pub fn can_cut(self, from: u32, to: u32) -> bool {
         let is_there = |window: WindowCost| {
-            from + BEHIND <= window.room || from.saturating_sub(to) + BEHIND <= window.step()
+            from + TRAILING_POSITIONS <= window.room
+                || from.saturating_sub(to) + TRAILING_POSITIONS <= window.step()
         };
         from == to || (self.state == 0 && self.window.is_none_or(is_there))
     }

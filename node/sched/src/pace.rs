@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 /// Poll interval while batch stands still.
-const LOOK: Duration = Duration::from_secs(1);
+const PAUSED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest rest between turns of batch, so that no watchdog takes the engine for hung.
-const REST: Duration = Duration::from_secs(20);
+const MAX_BATCH_REST: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone)]
 pub(crate) struct Pace {
@@ -59,11 +59,11 @@ impl Pace {
     /// End of the current rest of batch, if any: by the present pace, not that at which the rest began.
     pub(crate) fn rest(&self, now: Duration) -> Option<Duration> {
         if self.percent == 0 {
-            return Some(now + LOOK);
+            return Some(now + PAUSED_POLL_INTERVAL);
         }
         let (ended, took) = self.ended;
         let rest = took * (100 - self.percent) / self.percent;
-        let until = ended + rest.min(REST);
+        let until = ended + rest.min(MAX_BATCH_REST);
         (until > now).then_some(until)
     }
 }
@@ -130,7 +130,7 @@ mod tests {
             prop_assert!(most >= (10 * percent).div_ceil(100), "{most}");
             prop_assert!(most <= (20 * percent).div_ceil(100).min((500 + 5 * percent).div_ceil(100)), "{most}");
             // The longest rest bounds how slow it gets.
-            let slowest = takes.as_secs_f64() / (takes + REST).as_secs_f64();
+            let slowest = takes.as_secs_f64() / (takes + MAX_BATCH_REST).as_secs_f64();
             let wanted = (f64::from(percent) / 100.0).max(slowest);
             let share = busy.as_secs_f64() / now.as_secs_f64();
             prop_assert!((share / wanted - 1.0).abs() < 0.1, "{share} of {wanted}");

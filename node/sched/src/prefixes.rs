@@ -17,14 +17,14 @@ const MIN_TOKENS: usize = 16;
 /// The same for models with recurrent states: these add many megabytes, and a step of their own.
 const MIN_WITH_STATE: usize = 256;
 /// Recent prompts that new ones are compared with.
-const HISTORY: usize = 64;
+const HISTORY_PROMPTS: usize = 64;
 /// Tokens of a prompt that are remembered for comparison.
 const HISTORY_TOKENS: usize = 4096;
 /// Share of the KV budget that is reserved for prefixes, as a divisor.
-const SHARE: u64 = 8;
+const RESERVED_KV_DIVISOR: u64 = 8;
 /// Extra lifetime of entries that were reused: an editor's completions, one a second, must not evict a conversation
 /// while its user reads the answer.
-const PROVED: Duration = Duration::from_secs(600);
+const REUSE_LIFETIME_BONUS: Duration = Duration::from_secs(600);
 
 /// Prompts that may share a cached prefix: the same model and salt.
 #[derive(Debug, Clone, Copy)]
@@ -58,7 +58,7 @@ impl<K> Entry<K> {
     /// Eviction key: the least one goes first.
     fn worth(&self) -> Duration {
         match self.proved {
-            true => self.used + PROVED,
+            true => self.used + REUSE_LIFETIME_BONUS,
             false => self.used,
         }
     }
@@ -79,7 +79,7 @@ impl<K> Entry<K> {
 }
 
 #[derive(Debug)]
-struct OfModel<K> {
+struct ModelPrefixes<K> {
     /// Cost of an entry, the same as of a row.
     cost: RowCost,
     entries: Vec<Entry<K>>,
@@ -89,7 +89,7 @@ struct OfModel<K> {
 /// Cached prefixes of all models, each with its KV. Times are since an origin of the caller's choice, monotonic.
 #[derive(Debug)]
 pub struct Prefixes<K> {
-    models: BTreeMap<ModelName, OfModel<K>>,
+    models: BTreeMap<ModelName, ModelPrefixes<K>>,
 }
 
 impl<K> Default for Prefixes<K> {
@@ -103,19 +103,19 @@ impl<K> Default for Prefixes<K> {
 /// Reduces the KV budget to the part for rows, without that for prefixes.
 #[must_use]
 pub fn with_prefix_share(mut knobs: EngineKnobs) -> EngineKnobs {
-    knobs.kv_budget_bytes -= knobs.kv_budget_bytes / SHARE;
+    knobs.kv_budget_bytes -= knobs.kv_budget_bytes / RESERVED_KV_DIVISOR;
     knobs
 }
 
 /// Bytes reserved for prefixes beside a budget of `rows` bytes for rows.
 pub(crate) fn prefix_share(rows: u64) -> u64 {
-    rows / (SHARE - 1)
+    rows / (RESERVED_KV_DIVISOR - 1)
 }
 
 impl<K> Prefixes<K> {
     /// Adds a model with the KV cache cost of its sequences.
     pub fn add_model(&mut self, model: ModelName, cost: impl Into<RowCost>) {
-        let of_model = OfModel {
+        let of_model = ModelPrefixes {
             cost: cost.into(),
             entries: Vec::new(),
             history: VecDeque::new(),
@@ -186,7 +186,7 @@ impl<K> Prefixes<K> {
             .max()
             .unwrap_or(0)
             .min(prompt.len().saturating_sub(1));
-        if history.len() == HISTORY {
+        if history.len() == HISTORY_PROMPTS {
             history.pop_front();
         }
         let head = &prompt[..prompt.len().min(HISTORY_TOKENS)];
@@ -277,7 +277,7 @@ impl<K> Prefixes<K> {
     /// Bytes of KV that are kept.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        let of_model = |of: &OfModel<K>| {
+        let of_model = |of: &ModelPrefixes<K>| {
             let bytes = |entry: &Entry<K>| of.cost.of(entry.tokens.len() as u64);
             of.entries.iter().map(bytes).sum::<u64>()
         };

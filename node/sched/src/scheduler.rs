@@ -262,19 +262,19 @@ impl Scheduler {
         }
         let longest = self.pool.longest_row(&new.model);
         let left = left.min(longest.saturating_sub(new.prompt));
-        let place = new.place(now, self.queues[new.class.index()].wait);
+        let queue_key = new.queue_key(now, self.queues[new.class.index()].wait);
         let waiting = &mut self.waiting[new.class.index()];
         if waiting.is_empty() {
             self.turnover[new.class.index()].begins();
         }
-        waiting.insert((place, new.id));
+        waiting.insert((queue_key, new.id));
         let sequence = Sequence {
             model: new.model,
             class: new.class,
             known: new.prompt,
             left,
             phase: Phase::Waiting,
-            place,
+            queue_key,
             arrived: now,
             expires: now + queue.wait,
             admitted: 0,
@@ -296,7 +296,7 @@ impl Scheduler {
         let Some(sequence) = self.sequences.remove(&id) else {
             return;
         };
-        self.waiting[sequence.class.index()].remove(&(sequence.place, id));
+        self.waiting[sequence.class.index()].remove(&(sequence.queue_key, id));
         self.vacate(id);
     }
 

@@ -30,27 +30,27 @@ pub struct NewSequence {
 /// minute gives none.
 const HEAD_START: Duration = Duration::from_secs(300);
 /// Divisor of the longest queue wait that bounds the head start, so that overtaken requests do not time out.
-const HEAD_START_PART: u32 = 4;
+const HEAD_START_DIVISOR: u32 = 4;
 /// Least number of cached tokens for a head start.
-const WORTH_PASSING: u32 = 256;
+const HEAD_START_MIN_TOKENS: u32 = 256;
 /// Queue key of sequences that continue an answer: it sorts before all arrival times.
-pub(crate) const FIRST: Duration = Duration::ZERO;
-const SECOND: Duration = Duration::from_nanos(1);
+pub(crate) const RESUMED_QUEUE_KEY: Duration = Duration::ZERO;
+const MIN_ARRIVAL_QUEUE_KEY: Duration = Duration::from_nanos(1);
 /// Longest answer, in tokens, for which the whole KV row is reserved. Few answers get as long as a higher limit allows.
-const WHOLE: u32 = 4096;
+const MAX_FULLY_RESERVED_TOKENS: u32 = 4096;
 /// Tokens reserved beyond the known ones for longer answers. An answer that fills its row moves to a larger one.
-const AHEAD: u32 = 1024;
+const RESERVE_AHEAD_TOKENS: u32 = 1024;
 
 impl NewSequence {
     /// Queue key of a sequence that arrives `now`: the lowest one of a class goes first. `wait` is the longest queue
     /// wait of the class.
-    pub(crate) fn place(&self, now: Duration, wait: Duration) -> Duration {
-        let is_mostly_kept = self.kept >= WORTH_PASSING && self.kept >= self.prompt.div_ceil(2);
-        let head_start = HEAD_START.min(wait / HEAD_START_PART);
+    pub(crate) fn queue_key(&self, now: Duration, wait: Duration) -> Duration {
+        let is_mostly_kept = self.kept >= HEAD_START_MIN_TOKENS && self.kept >= self.prompt.div_ceil(2);
+        let head_start = HEAD_START.min(wait / HEAD_START_DIVISOR);
         match self.class {
-            _ if self.begun => FIRST,
-            Class::Batch if is_mostly_kept => now.saturating_sub(head_start).max(SECOND),
-            _ => now.max(SECOND),
+            _ if self.begun => RESUMED_QUEUE_KEY,
+            Class::Batch if is_mostly_kept => now.saturating_sub(head_start).max(MIN_ARRIVAL_QUEUE_KEY),
+            _ => now.max(MIN_ARRIVAL_QUEUE_KEY),
         }
     }
 }
@@ -78,8 +78,8 @@ pub(crate) struct Sequence {
     /// Tokens it may still add.
     pub(crate) left: u32,
     pub(crate) phase: Phase,
-    /// Queue key; see [`Sequence::goes_back`].
-    pub(crate) place: Duration,
+    /// Queue key; see [`Sequence::requeue`].
+    pub(crate) queue_key: Duration,
     pub(crate) arrived: Duration,
     /// Time at which it ends if it still waits.
     pub(crate) expires: Duration,
@@ -93,21 +93,26 @@ pub(crate) struct Sequence {
 
 impl Sequence {
     /// Returns a preempted sequence to the queue, before new arrivals, cached or not.
-    pub(crate) fn goes_back(&mut self) {
+    pub(crate) fn requeue(&mut self) {
         self.phase = Phase::Waiting;
-        let before_others = self.arrived.saturating_sub(HEAD_START).max(SECOND);
-        self.place = self.place.min(before_others);
+        let before_others = self.arrived.saturating_sub(HEAD_START).max(MIN_ARRIVAL_QUEUE_KEY);
+        self.queue_key = self.queue_key.min(before_others);
     }
 
     /// Returns a sequence that has filled its KV row to the queue, before all others, for a larger row.
     pub(crate) fn outgrows_row(&mut self) {
         self.phase = Phase::Waiting;
-        self.place = FIRST;
+        self.queue_key = RESUMED_QUEUE_KEY;
     }
 
     /// Tokens its KV row must hold.
     pub(crate) fn need(&self) -> u32 {
-        self.known + if self.left > WHOLE { AHEAD } else { self.left }
+        self.known
+            + if self.left > MAX_FULLY_RESERVED_TOKENS {
+                RESERVE_AHEAD_TOKENS
+            } else {
+                self.left
+            }
     }
 
     /// Tokens in the KV cache while it prefills.

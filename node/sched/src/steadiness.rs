@@ -11,23 +11,23 @@ use pomona_common::{Class, ModelName};
 use crate::scheduler::Step;
 
 /// Period that the reported speed covers.
-const WINDOW: Duration = Duration::from_secs(30);
-/// Steps are summed up over this period, so that the window has a bounded number of parts.
-const PART: Duration = Duration::from_secs(1);
+const SPEED_WINDOW: Duration = Duration::from_secs(30);
+/// Steps are summed up over this period, so that the window has a bounded number of buckets.
+const BUCKET_DURATION: Duration = Duration::from_secs(1);
 /// Least time in steps for a result, in seconds.
-const ENOUGH_S: f64 = 2.0;
+const MIN_MEASURED_S: f64 = 2.0;
 /// Number of steps from which the usual time of a kind is learned.
-const ENOUGH_STEPS: usize = 20;
+const BASELINE_STEPS: usize = 20;
 /// Maximum number of kinds of steps; beyond it the least recently seen one is dropped.
-const KINDS: usize = 1024;
+const MAX_STEP_KINDS: usize = 1024;
 /// The usual time starts as the lower quartile of the first steps of a kind, and stays one: each second of slower steps
 /// raises it by this share, so that half an hour of slow steps becomes usual, and each second of faster ones lowers it
 /// by three times as much.
-const GROWS: f64 = 0.000_2;
+const BASELINE_DRIFT_PER_S: f64 = 0.000_2;
 
 /// Key of steps that take equally long.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Kind {
+struct StepKind {
     model: ModelName,
     /// Less urgent ones run in slices.
     class: Class,
@@ -41,31 +41,31 @@ struct Kind {
 
 /// Usual time of a kind of steps.
 #[derive(Debug, Clone)]
-enum Usual {
+enum Baseline {
     /// Times of the first steps, in seconds.
     Learning(Vec<f64>),
     /// The usual time of a step, in seconds.
     Known(f64),
 }
 
-impl Usual {
-    /// Learns from a step, and returns its usual time. `most` is a bound from steps with a little less or more context,
+impl Baseline {
+    /// Learns from a step, and returns its usual time. `upper_bound` is a bound from steps with a little less or more context,
     /// so that a chip which throttles does not teach what is usual.
-    fn note(&mut self, seconds: f64, most: f64) -> Option<f64> {
+    fn note(&mut self, seconds: f64, upper_bound: f64) -> Option<f64> {
         match self {
-            Usual::Learning(first) => {
+            Baseline::Learning(first) => {
                 first.push(seconds);
-                if first.len() >= ENOUGH_STEPS {
+                if first.len() >= BASELINE_STEPS {
                     first.sort_by(f64::total_cmp);
-                    *self = Usual::Known(first[first.len() / 4].min(most));
+                    *self = Baseline::Known(first[first.len() / 4].min(upper_bound));
                 }
                 None
             }
-            Usual::Known(usual) => {
+            Baseline::Known(usual) => {
                 if seconds < *usual {
-                    *usual *= 1.0 - 3.0 * GROWS * seconds;
+                    *usual *= 1.0 - 3.0 * BASELINE_DRIFT_PER_S * seconds;
                 } else {
-                    *usual *= 1.0 + GROWS * seconds;
+                    *usual *= 1.0 + BASELINE_DRIFT_PER_S * seconds;
                 }
                 Some(usual.min(seconds))
             }
@@ -75,7 +75,7 @@ impl Usual {
 
 /// Usual and actual time of the steps in a part of the window, in seconds.
 #[derive(Debug, Clone, Copy)]
-struct Part {
+struct Bucket {
     began: Duration,
     usual: f64,
     took: f64,
@@ -84,8 +84,8 @@ struct Part {
 #[derive(Debug, Clone, Default)]
 pub struct Steadiness {
     /// Usual times, and when each kind was last seen.
-    kinds: BTreeMap<Kind, (Usual, Duration)>,
-    parts: VecDeque<Part>,
+    kinds: BTreeMap<StepKind, (Baseline, Duration)>,
+    buckets: VecDeque<Bucket>,
 }
 
 impl Steadiness {
@@ -95,7 +95,7 @@ impl Steadiness {
         if seconds <= 0.0 {
             return;
         }
-        let kind = Kind {
+        let kind = StepKind {
             model: step.model.clone(),
             class: step.class,
             rows: step.rows.iter().filter(|row| row.len == 1).count(),
@@ -105,22 +105,24 @@ impl Steadiness {
         if !self.kinds.contains_key(&kind) {
             self.make_room();
         }
-        let most = match self.kinds.get(&kind) {
-            Some((Usual::Learning(first), _)) if first.len() + 1 >= ENOUGH_STEPS => self.most(&kind),
+        let upper_bound = match self.kinds.get(&kind) {
+            Some((Baseline::Learning(first), _)) if first.len() + 1 >= BASELINE_STEPS => {
+                self.upper_bound(&kind)
+            }
             _ => f64::INFINITY,
         };
-        let new = || (Usual::Learning(Vec::new()), now);
+        let new = || (Baseline::Learning(Vec::new()), now);
         let (usual, seen_at) = self.kinds.entry(kind).or_insert_with(new);
         *seen_at = now;
-        let Some(usual) = usual.note(seconds, most) else {
+        let Some(usual) = usual.note(seconds, upper_bound) else {
             return;
         };
-        match self.parts.back_mut() {
-            Some(part) if now.saturating_sub(part.began) < PART => {
-                part.usual += usual;
-                part.took += seconds;
+        match self.buckets.back_mut() {
+            Some(bucket) if now.saturating_sub(bucket.began) < BUCKET_DURATION => {
+                bucket.usual += usual;
+                bucket.took += seconds;
             }
-            _ => self.parts.push_back(Part {
+            _ => self.buckets.push_back(Bucket {
                 began: now,
                 usual,
                 took: seconds,
@@ -132,9 +134,9 @@ impl Steadiness {
     /// Speed of the latest steps in percent of the usual one; `None` while too few can be compared.
     pub fn percent(&mut self, now: Duration) -> Option<u32> {
         self.forget_old(now);
-        let took: f64 = self.parts.iter().map(|part| part.took).sum();
-        let usual: f64 = self.parts.iter().map(|part| part.usual).sum();
-        (took >= ENOUGH_S).then(|| (100.0 * usual / took).round() as u32)
+        let took: f64 = self.buckets.iter().map(|bucket| bucket.took).sum();
+        let usual: f64 = self.buckets.iter().map(|bucket| bucket.usual).sum();
+        (took >= MIN_MEASURED_S).then(|| (100.0 * usual / took).round() as u32)
     }
 
     /// Forgets a model that is gone.
@@ -144,15 +146,15 @@ impl Steadiness {
 
     /// Upper bound of a kind's usual time, from the neighbouring kinds: less context makes steps no slower, and more
     /// context slows them by no larger factor than it grows itself.
-    fn most(&self, kind: &Kind) -> f64 {
+    fn upper_bound(&self, kind: &StepKind) -> f64 {
         let known = |context: u32, times: f64| {
-            let next = Kind {
+            let next = StepKind {
                 context,
                 ..kind.clone()
             };
             match self.kinds.get(&next) {
-                Some((Usual::Known(usual), _)) => times * usual,
-                Some((Usual::Learning(_), _)) | None => f64::INFINITY,
+                Some((Baseline::Known(usual), _)) => times * usual,
+                Some((Baseline::Learning(_), _)) | None => f64::INFINITY,
             }
         };
         let less = known(kind.context.wrapping_sub(1), 2f64.powf(1.0 / 8.0));
@@ -160,14 +162,14 @@ impl Steadiness {
     }
 
     fn forget_old(&mut self, now: Duration) {
-        let is_old = |part: &Part| now.saturating_sub(part.began) > WINDOW;
-        while self.parts.front().is_some_and(is_old) {
-            self.parts.pop_front();
+        let is_old = |bucket: &Bucket| now.saturating_sub(bucket.began) > SPEED_WINDOW;
+        while self.buckets.front().is_some_and(is_old) {
+            self.buckets.pop_front();
         }
     }
 
     fn make_room(&mut self) {
-        if self.kinds.len() < KINDS {
+        if self.kinds.len() < MAX_STEP_KINDS {
             return;
         }
         let oldest = self.kinds.iter().min_by_key(|(_, (_, seen_at))| *seen_at);
@@ -223,19 +225,19 @@ mod tests {
     {
         let (mut steady, mut now) = (Steadiness::default(), Duration::ZERO);
         let four = step(4, 1000, 1).ok_or("no step")?;
-        let told = run(&mut steady, &four, 20, 60, &mut now);
-        assert!(told.is_some_and(|percent| percent > 85), "{told:?}");
+        let speed = run(&mut steady, &four, 20, 60, &mut now);
+        assert!(speed.is_some_and(|percent| percent > 85), "{speed:?}");
         // More rows take longer, which is no slowdown.
         let eight = step(8, 1000, 1).ok_or("no step")?;
-        let told = run(&mut steady, &eight, 40, 60, &mut now);
-        assert!(told.is_some_and(|percent| percent > 85), "{told:?}");
-        let told = run(&mut steady, &four, 34, 60, &mut now);
+        let speed = run(&mut steady, &eight, 40, 60, &mut now);
+        assert!(speed.is_some_and(|percent| percent > 85), "{speed:?}");
+        let speed = run(&mut steady, &four, 34, 60, &mut now);
         assert!(
-            told.is_some_and(|percent| (50..65).contains(&percent)),
-            "{told:?}"
+            speed.is_some_and(|percent| (50..65).contains(&percent)),
+            "{speed:?}"
         );
-        let told = run(&mut steady, &four, 34, 3600, &mut now);
-        assert!(told.is_some_and(|percent| percent > 80), "{told:?}");
+        let speed = run(&mut steady, &four, 34, 3600, &mut now);
+        assert!(speed.is_some_and(|percent| percent > 80), "{speed:?}");
         // A slowdown also shows while answers grow.
         let (mut steady, mut now) = (Steadiness::default(), Duration::ZERO);
         for start in [1000, 1100, 1200] {
@@ -243,8 +245,8 @@ mod tests {
             run(&mut steady, &some, 20, 10, &mut now);
         }
         let grown = step(4, 1320, 1).ok_or("no step")?;
-        let told = run(&mut steady, &grown, 34, 40, &mut now);
-        assert!(told.is_some_and(|percent| percent < 80), "{told:?}");
+        let speed = run(&mut steady, &grown, 34, 40, &mut now);
+        assert!(speed.is_some_and(|percent| percent < 80), "{speed:?}");
         // No step ran within the window.
         assert_eq!(steady.percent(now + Duration::from_secs(40)), None);
         Ok(())
@@ -255,13 +257,13 @@ mod tests {
         let (mut steady, mut now) = (Steadiness::default(), Duration::ZERO);
         for len in 1..2000 {
             let some = step(1, 10, len).ok_or("no step")?;
-            let told = run(&mut steady, &some, 60, 1, &mut now);
-            assert_eq!(told, None);
+            let speed = run(&mut steady, &some, 60, 1, &mut now);
+            assert_eq!(speed, None);
         }
-        assert_eq!(steady.kinds.len(), KINDS);
+        assert_eq!(steady.kinds.len(), MAX_STEP_KINDS);
         let chunk = step(1, 0, 128).ok_or("no step")?;
         assert!(run(&mut steady, &chunk, 60, 300, &mut now).is_some());
-        assert!(steady.parts.len() <= 32);
+        assert!(steady.buckets.len() <= 32);
         Ok(())
     }
 }

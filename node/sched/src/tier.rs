@@ -5,7 +5,7 @@ use pomona_common::Class;
 use crate::sequence::{Phase, Sequence};
 
 /// Prompt tokens that run beside answers in one go, at most.
-const LONGEST_SHARED: u32 = 256;
+const MAX_SHARED_PREFILL_TOKENS: u32 = 256;
 
 /// A level of urgency, the most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,7 +32,7 @@ impl Tier {
     pub(crate) fn of(sequence: &Sequence, chunk: u32) -> Self {
         match (sequence.class, sequence.phase) {
             (Class::Interactive, Phase::Prefill { done })
-                if sequence.known - done > chunk.min(LONGEST_SHARED) / 2 =>
+                if sequence.known - done > chunk.min(MAX_SHARED_PREFILL_TOKENS) / 2 =>
             {
                 Self::LongPrompts
             }

@@ -16,10 +16,10 @@ use crate::tier::Tier;
 /// Number of times in a row that steps for first tokens may overtake a tier or model that is due.
 const FIRST_TOKENS_IN_A_ROW: u32 = 4;
 /// Credit that a turn costs, in percent.
-const TURN: u32 = 100;
+const TURN_COST: u32 = 100;
 /// Credit that long interactive prompts earn by each step of short ones and of answers: two slices, so that beside one
 /// stream on a CPU both have about half of the time.
-const LONG_PROMPTS_SHARE: u32 = 2 * TURN;
+const LONG_PROMPTS_SHARE: u32 = 2 * TURN_COST;
 
 /// State kept between steps.
 #[derive(Debug, Clone, Default)]
@@ -131,7 +131,7 @@ pub(crate) fn next(scheduler: &mut Scheduler, now: Duration) -> Option<Turn> {
         for other in others() {
             // Turns do not accumulate: a tier that was overtaken gets one, not several in a row.
             let credit = &mut turns.credit[other.index()];
-            if *credit < TURN {
+            if *credit < TURN_COST {
                 *credit += share(&scheduler.knobs, other);
             }
         }
@@ -143,8 +143,8 @@ pub(crate) fn next(scheduler: &mut Scheduler, now: Duration) -> Option<Turn> {
     let mut rides = [false; 4];
     for other in others().filter(|other| *other > tier) {
         let credit = &mut turns.credit[other.index()];
-        if *credit >= TURN && claim(other).only_decodes_on(&model) {
-            *credit -= TURN;
+        if *credit >= TURN_COST && claim(other).only_decodes_on(&model) {
+            *credit -= TURN_COST;
             rides[other.index()] = true;
         }
     }
@@ -156,7 +156,7 @@ impl Turns {
     fn tier(&mut self, top: Tier, first_token: bool) -> Tier {
         let earned = Tier::ALL
             .into_iter()
-            .find(|tier| *tier > top && self.credit[tier.index()] >= TURN);
+            .find(|tier| *tier > top && self.credit[tier.index()] >= TURN_COST);
         match earned {
             Some(_) if first_token && self.passed_tier < FIRST_TOKENS_IN_A_ROW => {
                 self.passed_tier += 1;
@@ -164,7 +164,7 @@ impl Turns {
             }
             Some(tier) => {
                 self.passed_tier = 0;
-                self.credit[tier.index()] -= TURN;
+                self.credit[tier.index()] -= TURN_COST;
                 tier
             }
             None => {
