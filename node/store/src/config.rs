@@ -61,7 +61,7 @@ pub struct LlamaConfig {
     /// Layers with a convolution in place of attention.
     pub short_conv: Option<ShortConv>,
     /// Layers behind the last one for multi-token prediction, which are not needed.
-    pub guessing_layers: u32,
+    pub mtp_layers: u32,
     /// Experts in place of the MLP, in some layers or all.
     pub experts: Option<ExpertsConfig>,
     /// How weights are quantised; `None` when they are not.

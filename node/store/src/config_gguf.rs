@@ -7,10 +7,10 @@ use serde_json::{Map, Value, json};
 
 use crate::gguf::{Gguf, MetaValue};
 use crate::quants::GROUP;
-use crate::{StoreError, TAKE};
+use crate::{SUPPORTED_MODELS_HINT, StoreError};
 
 /// Keys that are read below, or that say nothing of the arithmetic.
-const KNOWN: [&str; 25] = [
+const KNOWN_KEYS: [&str; 25] = [
     "attention.causal",
     "attention.head_dim",
     "attention.head_count",
@@ -38,8 +38,8 @@ const KNOWN: [&str; 25] = [
     "vocab_size",
 ];
 
-/// As [`KNOWN`], of Gemma 3. Ollama's files have their own names, and a softcap that this model does not use.
-const OF_GEMMA: [&str; 5] = [
+/// As [`KNOWN_KEYS`], of Gemma 3. Ollama's files have their own names, and a softcap that this model does not use.
+const GEMMA3_KEYS: [&str; 5] = [
     "attention.sliding_window_pattern",
     "final_logit_softcapping",
     "rope.freq_base_swa",
@@ -119,15 +119,15 @@ impl Metadata<'_> {
         let architecture = self.architecture;
         // Text does not need the vision encoder.
         let is_of_vision = |rest: &str| rest.starts_with("vision.") || rest.starts_with("mm.");
-        let is_of_gemma = |rest: &str| architecture == "gemma3" && OF_GEMMA.contains(&rest);
+        let is_of_gemma = |rest: &str| architecture == "gemma3" && GEMMA3_KEYS.contains(&rest);
         let known = |key: &String| {
             key.strip_prefix(architecture)
                 .and_then(|rest| rest.strip_prefix('.'))
-                .is_none_or(|rest| KNOWN.contains(&rest) || is_of_gemma(rest) || is_of_vision(rest))
+                .is_none_or(|rest| KNOWN_KEYS.contains(&rest) || is_of_gemma(rest) || is_of_vision(rest))
         };
         if let Some(unknown) = self.gguf.meta.keys().find(|key| !known(key)) {
             return Err(format!(
-                "`{unknown}` is not supported, and without it answers would be wrong: {TAKE}"
+                "`{unknown}` is not supported, and without it answers would be wrong: {SUPPORTED_MODELS_HINT}"
             ));
         }
         Ok(())
@@ -139,7 +139,7 @@ impl Metadata<'_> {
         let has_experts = architecture == "qwen3moe";
         if !has_experts && self.optional("expert_count").is_some_and(|count| count > 0.0) {
             return Err(format!(
-                "`{architecture}` with a mixture of experts is not supported: {TAKE}"
+                "`{architecture}` with a mixture of experts is not supported: {SUPPORTED_MODELS_HINT}"
             ));
         }
         if self.optional("attention.causal") == Some(0.0) {

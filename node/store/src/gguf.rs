@@ -12,11 +12,11 @@ use crate::StoreError;
 pub use crate::quants::GgufType;
 
 /// Most tensors and metadata entries of one file.
-const ENTRIES: u64 = 65_536;
+const MAX_ENTRIES: u64 = 65_536;
 /// Longest string; chat templates and token texts are far shorter.
-const STRING_BYTES: u64 = 4 * 1024 * 1024;
+const MAX_STRING_BYTES: u64 = 4 * 1024 * 1024;
 /// Longest array: larger vocabularies than any published.
-const ARRAY_ITEMS: u64 = 4 * 1024 * 1024;
+const MAX_ARRAY_ITEMS: u64 = 4 * 1024 * 1024;
 /// What every file begins with.
 const MAGIC: &[u8; 4] = b"GGUF";
 
@@ -164,7 +164,7 @@ impl Reader {
     }
 
     fn text(&mut self) -> Result<String, String> {
-        let len = self.count("bytes in a string", STRING_BYTES)?;
+        let len = self.count("bytes in a string", MAX_STRING_BYTES)?;
         let mut bytes = vec![0; len as usize];
         self.inner
             .read_exact(&mut bytes)
@@ -195,7 +195,7 @@ impl Reader {
             8 => Ok(MetaValue::Text(self.text()?)),
             9 => {
                 let item = self.u32()?;
-                let count = self.count("items in an array", ARRAY_ITEMS)?;
+                let count = self.count("items in an array", MAX_ARRAY_ITEMS)?;
                 if item == 8 {
                     return (0..count)
                         .map(|_| self.text())
@@ -227,8 +227,8 @@ fn parse(reader: &mut Reader, file_len: u64) -> Result<Header, String> {
     if !matches!(version, 2 | 3) {
         return Err(format!("GGUF version {version} is not supported"));
     }
-    let tensor_count = reader.count("tensors", ENTRIES)?;
-    let meta_count = reader.count("metadata entries", ENTRIES)?;
+    let tensor_count = reader.count("tensors", MAX_ENTRIES)?;
+    let meta_count = reader.count("metadata entries", MAX_ENTRIES)?;
     let mut meta = BTreeMap::new();
     for _ in 0..meta_count {
         let key = reader.text()?;

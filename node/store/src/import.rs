@@ -11,12 +11,12 @@ use serde_json::{Value, json};
 
 use crate::gguf::{Gguf, GgufTensor, GgufType};
 use crate::quants::{self, GROUP};
-use crate::{StoreError, TAKE, config_gguf, tokenizer_gguf};
+use crate::{SUPPORTED_MODELS_HINT, StoreError, config_gguf, tokenizer_gguf};
 
 /// GGUF's names of the architectures that the engine runs.
 const ARCHITECTURES: [&str; 5] = ["llama", "qwen2", "qwen3", "qwen3moe", "gemma3"];
 /// Tensors of vision encoders.
-const OF_VISION: [&str; 2] = ["v.", "mm."];
+const VISION_TENSORS: [&str; 2] = ["v.", "mm."];
 
 /// Writes `config.json`, `model.safetensors` and the files of the tokenizer into `folder`, which must exist. Quantised
 /// tensors become MLX triples, see [`quants::groups`] for what that changes.
@@ -26,10 +26,10 @@ const OF_VISION: [&str; 2] = ["v.", "mm."];
 pub fn import_gguf(file: &Path, folder: &Path) -> Result<(), StoreError> {
     let mut gguf = Gguf::open(file)?;
     gguf.tensors
-        .retain(|name, _| !OF_VISION.iter().any(|part| name.starts_with(part)));
+        .retain(|name, _| !VISION_TENSORS.iter().any(|part| name.starts_with(part)));
     let architecture = gguf.text("general.architecture").unwrap_or("unknown");
     if !ARCHITECTURES.contains(&architecture) {
-        let problem = format!("the architecture `{architecture}` is not supported: {TAKE}");
+        let problem = format!("the architecture `{architecture}` is not supported: {SUPPORTED_MODELS_HINT}");
         return Err(StoreError::invalid(file, problem));
     }
     let tokenizer = tokenizer_gguf::build(&gguf)?;
@@ -44,13 +44,13 @@ pub fn import_gguf(file: &Path, folder: &Path) -> Result<(), StoreError> {
     let mut tensors = BTreeMap::new();
     for (name, tensor) in &gguf.tensors {
         let name = mlx_name(name, architecture).ok_or_else(|| {
-            let problem = format!("tensor `{name}` is not of a model of its kind: {TAKE}");
+            let problem = format!("tensor `{name}` is not of a model of its kind: {SUPPORTED_MODELS_HINT}");
             StoreError::invalid(&gguf.path, problem)
         })?;
         // GGUF has 1 + weight; the engine adds the 1 itself.
         let less_one = architecture == "gemma3" && name.ends_with("norm.weight");
         if less_one && tensor.kind != GgufType::F32 {
-            let problem = format!("`{name}` is not in 32-bit floats: {TAKE}");
+            let problem = format!("`{name}` is not in 32-bit floats: {SUPPORTED_MODELS_HINT}");
             return Err(StoreError::invalid(&gguf.path, problem));
         }
         for part in parts(tensor.kind) {

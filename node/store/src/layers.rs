@@ -206,13 +206,13 @@ pub(crate) struct Raw {
 }
 
 /// Tokens that one step may add to those that a window sees.
-const STEP: u32 = 1024;
+const MAX_STEP_TOKENS: u32 = 1024;
 
 pub(crate) fn windows(raw: &Raw) -> Result<Windows, String> {
     let tokens = number("sliding_window", raw.sliding_window, 1 << 24)?;
     Ok(Windows {
         tokens,
-        room: tokens.next_multiple_of(256) + STEP,
+        room: tokens.next_multiple_of(256) + MAX_STEP_TOKENS,
         layers: of_layers(raw, "sliding_attention", raw.sliding_window_pattern.unwrap_or(2))?,
         rope_theta: raw.rope_local_base_freq,
     })

@@ -1,7 +1,7 @@
 //! Names of tensors.
 
 /// Vision and audio parts, and heads for multi-token prediction: text needs none of them.
-const OTHER_PARTS: [&str; 9] = [
+const NON_TEXT_PARTS: [&str; 9] = [
     "vision_tower",
     "vision_model",
     "vision_embedder",
@@ -14,7 +14,7 @@ const OTHER_PARTS: [&str; 9] = [
 ];
 
 /// Parts of names that some families have otherwise.
-const OTHER_NAMES: [(&str, &str); 16] = [
+const NAME_ALIASES: [(&str, &str); 16] = [
     (
         ".block_sparse_moe.e_score_correction_bias",
         ".mlp.gate.e_score_correction_bias",
@@ -38,7 +38,7 @@ const OTHER_NAMES: [(&str, &str); 16] = [
 
 /// The name that a tensor or layer has in a model for text alone; `None` for parts that text does not need.
 pub fn of_text(name: &str) -> Option<String> {
-    let is_other = |part: &str| OTHER_PARTS.contains(&part);
+    let is_other = |part: &str| NON_TEXT_PARTS.contains(&part);
     if name.split('.').take(2).any(is_other) {
         return None;
     }
@@ -49,7 +49,7 @@ pub fn of_text(name: &str) -> Option<String> {
     };
     // Layers are named without the dot that parts of tensors' names end with.
     name.push('.');
-    for (other, usual) in OTHER_NAMES {
+    for (other, usual) in NAME_ALIASES {
         name = name.replace(other, usual);
     }
     name.pop();

@@ -7,7 +7,7 @@ use half::f16;
 /// smallest group that MLX multiplies.
 pub(crate) const GROUP: usize = 32;
 /// Numbers of a block of the K types.
-const SUPER: usize = 256;
+const SUPER_BLOCK_LEN: usize = 256;
 
 /// Storage of a tensor that can be imported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub enum GgufType {
 }
 
 /// Types of ggml that are not imported, by their numbers.
-const OTHERS: [(u32, &str); 23] = [
+const UNSUPPORTED_TYPES: [(u32, &str); 23] = [
     (9, "Q8_1"),
     (10, "Q2_K"),
     (11, "Q3_K"),
@@ -77,7 +77,7 @@ impl GgufType {
             14 => GgufType::Q6_K,
             30 => GgufType::BF16,
             other => {
-                let name = OTHERS.iter().find(|(code, _)| *code == other);
+                let name = UNSUPPORTED_TYPES.iter().find(|(code, _)| *code == other);
                 let name = name.map_or_else(|| format!("type {other}"), |(_, name)| (*name).to_owned());
                 return Err(format!(
                     "{name} cannot be imported; take the same model as Q4_K_M, Q5_K_M, Q6_K, Q8_0 or BF16"
@@ -195,7 +195,7 @@ fn codes(fifth_bits: Option<&[u8]>, nibbles: &[u8]) -> [u8; GROUP] {
 fn with_scales(block: &[u8], fifth_bits: Option<&[u8]>, nibbles: &[u8], take: &mut impl FnMut(&Group)) {
     let (scale, minimum) = (half(block).to_f32(), half(&block[2..]).to_f32());
     let packed = &block[4..16];
-    for g in 0..SUPER / GROUP {
+    for g in 0..SUPER_BLOCK_LEN / GROUP {
         let (six_bit_scale, six_bit_minimum) = if g < 4 {
             (packed[g] & 63, packed[g + 4] & 63)
         } else {
@@ -217,7 +217,7 @@ fn with_scales(block: &[u8], fifth_bits: Option<&[u8]>, nibbles: &[u8], take: &m
 }
 
 /// The values of a block of Q6_K.
-fn six_bits(block: &[u8]) -> [f32; SUPER] {
+fn six_bits(block: &[u8]) -> [f32; SUPER_BLOCK_LEN] {
     let (low, high, scales) = (&block[..128], &block[128..192], &block[192..208]);
     let scale = half(&block[208..]).to_f32();
     std::array::from_fn(|i| {

@@ -181,15 +181,15 @@ mod tests {
     /// As `llama-vocab.cpp` has it.
     #[test]
     fn the_name_of_the_pre_tokenizer_has_its_defaults() -> Result<(), StoreError> {
-        for (pre, said, ignores_merges, adds_bos) in [
+        for (pre, declared, ignores_merges, adds_bos) in [
             ("llama-bpe", None, true, true),
             ("llama-bpe", Some(0), true, false),
             ("smollm", None, false, false),
             ("smollm", Some(1), false, true),
         ] {
-            let made = with(pre, said)?;
+            let made = with(pre, declared)?;
             assert_eq!(made.tokenizer["model"]["ignore_merges"], ignores_merges, "{pre}");
-            assert_eq!(made.config["add_bos_token"], adds_bos, "{pre} {said:?}");
+            assert_eq!(made.config["add_bos_token"], adds_bos, "{pre} {declared:?}");
         }
         assert!(with("other", None).is_err());
         Ok(())

@@ -4,10 +4,10 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::folder::ModelFolder;
-use crate::{StoreError, TAKE, text};
+use crate::{SUPPORTED_MODELS_HINT, StoreError, text};
 
 /// Tensor that is computed from the configuration; old files have it.
-const COMPUTED: &str = "rotary_emb.inv_freq";
+const COMPUTED_TENSOR: &str = "rotary_emb.inv_freq";
 
 impl ModelFolder {
     /// Checks that answers would be the model's own: no tensor is left over, and the tokenizer's vocabulary is the
@@ -22,7 +22,7 @@ impl ModelFolder {
                     Some(method) if self.config.quantization.is_none() => format!(
                         "its weights are packed by `{method}`: take the model in MLX's format, or as GGUF"
                     ),
-                    _ => format!("tensor `{name}` is not of a model of its kind: {TAKE}"),
+                    _ => format!("tensor `{name}` is not of a model of its kind: {SUPPORTED_MODELS_HINT}"),
                 };
                 return Err(StoreError::invalid(&file.path, problem));
             }
@@ -61,7 +61,8 @@ impl ModelFolder {
         let layer = layer.and_then(|rest| rest.split_once('.'));
         let Some((layer, module)) = layer.and_then(|(number, module)| Some((number.parse().ok()?, module)))
         else {
-            return matches!(name, "rope_freqs.weight" | "model.norm.weight") || name.ends_with(COMPUTED);
+            return matches!(name, "rope_freqs.weight" | "model.norm.weight")
+                || name.ends_with(COMPUTED_TENSOR);
         };
         let is_norm = module.ends_with("norm");
         let has_experts = self.config.experts_of(layer).is_some();
@@ -83,13 +84,12 @@ impl ModelFolder {
             Some(("mlp", module)) => is_of_mlp(module),
             Some(_) => false,
         };
-        let guessing =
-            self.config.num_hidden_layers..self.config.num_hidden_layers + self.config.guessing_layers;
+        let guessing = self.config.num_hidden_layers..self.config.num_hidden_layers + self.config.mtp_layers;
         if guessing.contains(&layer) {
             return true;
         }
         layer < self.config.num_hidden_layers && is_taken && (!is_norm || part == "weight")
-            || name.ends_with(COMPUTED)
+            || name.ends_with(COMPUTED_TENSOR)
     }
 
     /// Accepts a layer's norms, and what Gemma has besides.

@@ -13,7 +13,7 @@ use pomona_text::ModelText;
 /// With one score for all pieces, as files have it that were made without `tokenizer.model`.
 const LIKE_CONVERTED: &str = "llama-spm*";
 /// Between two texts of an `.inp` file.
-const BORDER: &str = "\n__ggml_vocab_test__\n";
+const TEXT_SEPARATOR: &str = "\n__ggml_vocab_test__\n";
 
 fn text_of(vocabulary: &Gguf) -> ModelText {
     let folder = tempfile::tempdir().unwrap();
@@ -59,7 +59,7 @@ fn tokens_are_those_of_the_models_own_tokenizers() {
             *scores = MetaValue::Numbers(vec![-1000.0; 32_000]);
         }
         let model = text_of(&vocabulary);
-        for (text, tokens) in texts.split(BORDER).zip(tokens.lines()) {
+        for (text, tokens) in texts.split(TEXT_SEPARATOR).zip(tokens.lines()) {
             let expected: Vec<u32> = tokens.split_whitespace().map(|id| id.parse().unwrap()).collect();
             let got = model.encode(text).unwrap();
             compared += 1;

@@ -3,12 +3,12 @@
 use serde_json::{Value, json};
 
 use super::{LlamaConfig, RopeScaling};
-use crate::TAKE;
+use crate::SUPPORTED_MODELS_HINT;
 use crate::layers::{self, Activation, ExpertsConfig, Raw, Windows};
 use crate::quantization::Quantization;
 
 /// The values of `model_type` that run.
-const KINDS: [&str; 15] = [
+const SUPPORTED_MODEL_TYPES: [&str; 15] = [
     "llama",
     "mistral",
     "qwen2",
@@ -29,7 +29,7 @@ const KINDS: [&str; 15] = [
 /// Parses `config.json`. The caller checks the ranges of the result.
 pub(super) fn config(json: &[u8]) -> Result<LlamaConfig, String> {
     let json = serde_json::from_slice(json).map_err(|error| error.to_string())?;
-    let raw: Raw = serde_json::from_value(of_text(json)).map_err(|error| error.to_string())?;
+    let raw: Raw = serde_json::from_value(text_config(json)).map_err(|error| error.to_string())?;
     let model_type = canonical_model_type(&raw)?;
     Resolver {
         raw: &raw,
@@ -48,8 +48,10 @@ fn canonical_model_type(raw: &Raw) -> Result<&str, String> {
         Some("gemma4" | "gemma4_unified" | "gemma4_unified_text") => "gemma4_text",
         Some(model_type) => model_type,
     };
-    if !KINDS.contains(&model_type) {
-        return Err(format!("model_type `{model_type}` is not supported: {TAKE}"));
+    if !SUPPORTED_MODEL_TYPES.contains(&model_type) {
+        return Err(format!(
+            "model_type `{model_type}` is not supported: {SUPPORTED_MODELS_HINT}"
+        ));
     }
     Ok(model_type)
 }
@@ -57,7 +59,7 @@ fn canonical_model_type(raw: &Raw) -> Result<&str, String> {
 /// Applies the rules of a model family to the raw fields.
 struct Resolver<'a> {
     raw: &'a Raw,
-    /// Always one of [`KINDS`].
+    /// Always one of [`SUPPORTED_MODEL_TYPES`].
     model_type: &'a str,
 }
 
@@ -96,7 +98,7 @@ impl Resolver<'_> {
                 "lfm2" => Some(layers::short_conv(raw)?),
                 _ => None,
             },
-            guessing_layers: raw.num_nextn_predict_layers.unwrap_or(0).min(64),
+            mtp_layers: raw.num_nextn_predict_layers.unwrap_or(0).min(64),
             attention_scale: self.attention_scale(rope_scaling),
             has_sinks: self.is_gpt_oss(),
             windows,
@@ -266,7 +268,7 @@ impl Resolver<'_> {
 
 /// Text part of a configuration: multimodal models have a section for it, and files leave out the defaults of
 /// transformers.
-fn of_text(mut config: Value) -> Value {
+fn text_config(mut config: Value) -> Value {
     if let Some(Value::Object(mut text)) = config.get_mut("text_config").map(Value::take)
         && let Value::Object(all) = config
     {

@@ -5,14 +5,14 @@ use super::{Gguf, GgufTensor};
 use crate::StoreError;
 
 /// Most files of one model.
-const FILES: u64 = 1024;
+const MAX_FILES: u64 = 1024;
 
 impl Gguf {
     /// The whole of a model of which this is one of `count` parts.
     pub(super) fn with_siblings(self, count: u64) -> Result<Self, StoreError> {
         let refuse = |problem: String| StoreError::invalid(&self.path, problem);
-        if count > FILES {
-            return Err(refuse(format!("split into {count} files, more than {FILES}")));
+        if count > MAX_FILES {
+            return Err(refuse(format!("split into {count} files, more than {MAX_FILES}")));
         }
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
         let own = self.number("split.no").unwrap_or(0.0) as u64 + 1;

@@ -3,7 +3,7 @@
 
 use super::{NORMAL, Tokens};
 
-const ENDS: [&str; 26] = [
+const END_TOKENS: [&str; 26] = [
     "<|eot_id|>",
     "<|eom_id|>",
     "<|eot|>",
@@ -36,7 +36,7 @@ const ENDS: [&str; 26] = [
 pub(super) fn by_text(tokens: &Tokens<'_>) -> impl Iterator<Item = u32> {
     let is_end = move |(id, text): &(usize, &String)| {
         // Vocabularies may have `</s>` as ordinary text, but not `<|im_end|>`.
-        ENDS.contains(&text.as_str()) && (tokens.kind(*id) != NORMAL || text.starts_with("<|"))
+        END_TOKENS.contains(&text.as_str()) && (tokens.kind(*id) != NORMAL || text.starts_with("<|"))
     };
     tokens
         .texts

@@ -11,9 +11,9 @@ use crate::gguf::{Gguf, MetaValue};
 /// Stands for a space in pieces.
 const SPACE: &str = "▁";
 /// Longer pieces are not put together out of others; real ones have some 50 bytes.
-const PIECE_BYTES: usize = 256;
+const MAX_PIECE_BYTES: usize = 256;
 /// Most merges; a vocabulary of 256,000 pieces has half a million.
-const MERGES: usize = 4 * 1024 * 1024;
+const MAX_MERGES: usize = 4 * 1024 * 1024;
 
 pub(super) fn tokenizer(gguf: &Gguf, tokens: &Tokens<'_>) -> Result<Value, StoreError> {
     let Some(MetaValue::Numbers(scores)) = gguf.meta.get("tokenizer.ggml.scores") else {
@@ -72,7 +72,9 @@ fn merges<'a>(tokens: &Tokens<'a>, scores: &[f64]) -> Option<Vec<[&'a str; 2]>> 
         .collect();
     let mut merges = Vec::new();
     let pieces = texts.iter().enumerate();
-    for (id, piece) in pieces.filter(|(id, piece)| tokens.kind(*id) == NORMAL && piece.len() <= PIECE_BYTES) {
+    for (id, piece) in
+        pieces.filter(|(id, piece)| tokens.kind(*id) == NORMAL && piece.len() <= MAX_PIECE_BYTES)
+    {
         let score = score(tokens, scores, id);
         for (at, _) in piece.char_indices().skip(1) {
             let (left, right) = piece.split_at(at);
@@ -80,7 +82,7 @@ fn merges<'a>(tokens: &Tokens<'a>, scores: &[f64]) -> Option<Vec<[&'a str; 2]>> 
                 merges.push((score, (id, *first, *second), [left, right]));
             }
         }
-        if merges.len() > MERGES {
+        if merges.len() > MAX_MERGES {
             return None;
         }
     }
