@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use pomona_link::Pace;
 use pomona_link::{Accepted, Endpoint, Purpose};
-use pomona_node::weights::{Givers, fetch};
+use pomona_node::weights::{WeightSources, fetch};
 use serde_json::json;
 use site::{Cluster, big_model};
 
@@ -77,12 +77,12 @@ async fn weights(cluster: &Cluster) -> (f64, f64) {
             *seen.lock().unwrap() = began.elapsed();
         }
     };
-    let givers = Givers::Nodes(vec![from.address]);
+    let sources = WeightSources::Nodes(vec![from.address]);
     let pace = Pace::new(|| false);
     fetch(
         to.models(),
         &record,
-        &givers,
+        &sources,
         &cluster.identity(to.id),
         &pace,
         progress,

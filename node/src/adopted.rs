@@ -21,9 +21,9 @@ use sha2::{Digest, Sha256};
 use crate::files::{self, write_whole};
 
 /// File in a model's folder that names its server, in place of weights.
-const ADOPTED: &str = "adopted.json";
+const ADOPTED_FILE: &str = "adopted.json";
 /// File in the node's folder that names the server with the GPU, while it is lent.
-const LEASE: &str = "gpu.json";
+const GPU_LEASE_FILE: &str = "gpu.json";
 
 /// A model that a server has.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +54,7 @@ pub struct GpuLease {
 impl Adopted {
     /// Reads `adopted.json`, if the folder has one.
     pub fn read(folder: &Path) -> Option<io::Result<Self>> {
-        let text = match fs::read_to_string(folder.join(ADOPTED)) {
+        let text = match fs::read_to_string(folder.join(ADOPTED_FILE)) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
             Err(error) => return Some(Err(error)),
@@ -87,7 +87,7 @@ impl Adopted {
         }
         fs::create_dir_all(&folder)?;
         let text = serde_json::to_string_pretty(self)?;
-        write_whole(&folder.join(ADOPTED), &text)?;
+        write_whole(&folder.join(ADOPTED_FILE), &text)?;
         Ok(folder)
     }
 
@@ -158,7 +158,7 @@ impl GpuLease {
     /// # Errors
     /// The file cannot be read. The GPU may be lent, and two programs must not compute at once.
     pub fn read(node: &Path) -> io::Result<Option<Self>> {
-        match fs::read_to_string(node.join(LEASE)) {
+        match fs::read_to_string(node.join(GPU_LEASE_FILE)) {
             Ok(text) => Ok(Some(serde_json::from_str(&text)?)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
@@ -170,7 +170,7 @@ impl GpuLease {
     /// # Errors
     /// The folder cannot be written.
     pub fn write(&self, node: &Path) -> io::Result<()> {
-        write_whole(&node.join(LEASE), &serde_json::to_string_pretty(self)?)
+        write_whole(&node.join(GPU_LEASE_FILE), &serde_json::to_string_pretty(self)?)
     }
 
     /// Takes the GPU back.
@@ -178,7 +178,7 @@ impl GpuLease {
     /// # Errors
     /// The file cannot be removed.
     pub fn end(node: &Path) -> io::Result<()> {
-        files::remove(&node.join(LEASE))
+        files::remove(&node.join(GPU_LEASE_FILE))
     }
 }
 
@@ -188,7 +188,7 @@ impl GpuLease {
 /// A folder cannot be removed.
 pub fn forget_all(models: &Path) -> io::Result<()> {
     let entries = fs::read_dir(models).into_iter().flatten().filter_map(Result::ok);
-    for entry in entries.filter(|entry| entry.path().join(ADOPTED).exists()) {
+    for entry in entries.filter(|entry| entry.path().join(ADOPTED_FILE).exists()) {
         fs::remove_dir_all(entry.path())?;
     }
     Ok(())
@@ -250,7 +250,7 @@ mod tests {
         let lease = GpuLease { server: adopted.url };
         lease.write(models.path())?;
         assert_eq!(GpuLease::read(models.path())?, Some(lease));
-        fs::write(models.path().join(LEASE), "{")?;
+        fs::write(models.path().join(GPU_LEASE_FILE), "{")?;
         assert!(GpuLease::read(models.path()).is_err());
         GpuLease::end(models.path())?;
         GpuLease::end(models.path())

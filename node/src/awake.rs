@@ -14,7 +14,7 @@ use crate::supervisor::EngineView;
 /// Between two looks at the engine.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Time that the machine stays awake after the last work: the next request of a batch comes soon.
-const LINGER: Duration = Duration::from_secs(60);
+const AWAKE_LINGER: Duration = Duration::from_secs(60);
 
 /// Follows the engine until the stop. On other systems than macOS nothing is done.
 pub(crate) async fn keep_awake(view: watch::Receiver<EngineView>, stopped: CancellationToken) {
@@ -64,7 +64,7 @@ impl Assertion {
         if works {
             self.worked = Some(now);
         }
-        let is_wanted = self.worked.is_some_and(|worked| now - worked < LINGER);
+        let is_wanted = self.worked.is_some_and(|worked| now - worked < AWAKE_LINGER);
         let runs = self
             .holder
             .as_mut()

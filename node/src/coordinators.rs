@@ -17,9 +17,9 @@ use crate::paths;
 use crate::session::SessionContext;
 
 /// New sessions follow a wake within this time.
-const AWAKE: Duration = Duration::from_secs(30);
+const RECENT_WAKE_WINDOW: Duration = Duration::from_secs(30);
 /// Interval between warnings that no coordinator is in reach.
-const COMPLAIN: Duration = Duration::from_secs(10);
+const UNREACHABLE_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// See the module's documentation. Clones share it.
 #[derive(Clone)]
@@ -33,7 +33,7 @@ struct Inner {
     sessions: Mutex<BTreeMap<u64, Session>>,
     /// The cluster's models, by coordinator, with the index of its log.
     catalogues: Mutex<BTreeMap<u64, Catalogue>>,
-    news: Notify,
+    contacts_changed: Notify,
     /// When the machine woke last, and after how long, in milliseconds.
     woke: Mutex<Option<(Instant, u64)>>,
     /// Whether a coordinator said last that this node is revoked.
@@ -44,11 +44,11 @@ struct Inner {
 type Catalogue = (u64, Arc<Vec<ModelRecord>>);
 
 /// A session that counts until it is dropped.
-pub(crate) struct Live {
+pub(crate) struct SessionGuard {
     coordinators: Coordinators,
     peer: u64,
     /// The session, once the coordinator has accepted this node.
-    entered: Option<Session>,
+    accepted: Option<Session>,
 }
 
 impl Coordinators {
@@ -64,7 +64,7 @@ impl Coordinators {
             paths: Mutex::default(),
             sessions: Mutex::default(),
             catalogues: Mutex::default(),
-            news: Notify::new(),
+            contacts_changed: Notify::new(),
             woke: Mutex::default(),
             is_revoked: AtomicBool::new(false),
         }))
@@ -74,7 +74,7 @@ impl Coordinators {
     pub(crate) async fn run(self, context: SessionContext, stopped: CancellationToken) {
         let context = Arc::new(context);
         let mut sessions = JoinSet::new();
-        let mut complained: Option<Instant> = None;
+        let mut last_logged: Option<Instant> = None;
         let mut paths = JoinSet::new();
         paths.spawn(paths::watch(self.clone(), context.clone(), stopped.clone()));
         loop {
@@ -86,7 +86,7 @@ impl Coordinators {
             let wait = next.map_or(Duration::from_secs(3600), |at| at.saturating_sub(self.now()));
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
-                () = self.0.news.notified() => {}
+                () = self.0.contacts_changed.notified() => {}
                 Some(ended) = sessions.join_next() => {
                     let Ok((address, outcome)) = ended else {
                         continue;
@@ -98,8 +98,8 @@ impl Coordinators {
                     };
                     if !failed {
                         tracing::info!(%address, %error, "session with coordinator ended");
-                    } else if complained.is_none_or(|at| at.elapsed() > COMPLAIN) {
-                        complained = Some(Instant::now());
+                    } else if last_logged.is_none_or(|at| at.elapsed() > UNREACHABLE_LOG_INTERVAL) {
+                        last_logged = Some(Instant::now());
                         tracing::info!(%address, %error, "coordinator not reached");
                     }
                 }
@@ -109,14 +109,14 @@ impl Coordinators {
     }
 
     /// Registers a session with a coordinator; `None` if there is one already.
-    pub(crate) fn began(&self, session: &Session) -> Option<Live> {
+    pub(crate) fn began(&self, session: &Session) -> Option<SessionGuard> {
         let peer = session.peer().role.coordinator()?;
         let first = self.contacts().began(peer);
         // If it is not the first, dropping it reverts the count.
-        let live = Live {
+        let live = SessionGuard {
             coordinators: self.clone(),
             peer,
-            entered: None,
+            accepted: None,
         };
         first.then_some(live)
     }
@@ -128,7 +128,7 @@ impl Coordinators {
         for session in lock(&self.0.sessions).values() {
             session.close("the node's machine slept");
         }
-        self.0.news.notify_one();
+        self.0.contacts_changed.notify_one();
     }
 
     /// A coordinator whose network paths are due for measurement, and its addresses, the one in use first.
@@ -150,7 +150,7 @@ impl Coordinators {
     }
 
     /// Ends the session with a coordinator, so that this path is used.
-    pub(crate) fn take_line(&self, peer: u64, address: SocketAddr) {
+    pub(crate) fn switch_path(&self, peer: u64, address: SocketAddr) {
         let now = self.now();
         lock(&self.0.paths).changes(peer, now);
         self.contacts().prefer(address, now);
@@ -160,7 +160,7 @@ impl Coordinators {
     }
 
     /// Postpones a change of paths.
-    pub(crate) fn take_line_later(&self, peer: u64) {
+    pub(crate) fn postpone_path_switch(&self, peer: u64) {
         let now = self.now();
         lock(&self.0.paths).again(peer, now);
     }
@@ -168,7 +168,7 @@ impl Coordinators {
     /// How long the machine slept, in milliseconds, if it has just woken.
     pub(crate) fn slept_ms(&self) -> Option<u64> {
         let woke = *lock(&self.0.woke);
-        woke.filter(|(at, _)| at.elapsed() < AWAKE)
+        woke.filter(|(at, _)| at.elapsed() < RECENT_WAKE_WINDOW)
             .map(|(_, slept_ms)| slept_ms)
     }
 
@@ -228,14 +228,14 @@ impl Coordinators {
     pub(crate) fn learn_cluster(&self, list: &[(u64, SocketAddr)]) {
         let now = self.now();
         self.contacts().learn_cluster(list, now);
-        self.0.news.notify_one();
+        self.0.contacts_changed.notify_one();
     }
 
     /// Records an unverified announcement of a coordinator.
     pub(crate) fn hint(&self, number: u64, address: SocketAddr) {
         let now = self.now();
         self.contacts().learn(address, Source::Hint, Some(number), now);
-        self.0.news.notify_one();
+        self.0.contacts_changed.notify_one();
     }
 
     fn next_dial(&self) -> Option<SocketAddr> {
@@ -252,9 +252,9 @@ impl Coordinators {
     }
 }
 
-impl Live {
+impl SessionGuard {
     /// Makes the session available until this is dropped: the coordinator has accepted this node.
-    pub(crate) fn taken_in(&mut self, session: &Session) {
+    pub(crate) fn mark_accepted(&mut self, session: &Session) {
         let (address, round_trip) = (session.remote_address(), session.round_trip());
         let now = self.coordinators.now();
         let known = lock(&self.coordinators.0.paths).began(self.peer, address, round_trip, now);
@@ -262,7 +262,7 @@ impl Live {
             tracing::warn!(coordinator = self.peer, %address, ?faster, "on a slower line than before");
         }
         lock(&self.coordinators.0.sessions).insert(self.peer, session.clone());
-        self.entered = Some(session.clone());
+        self.accepted = Some(session.clone());
     }
 }
 
@@ -270,9 +270,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Drop for Live {
+impl Drop for SessionGuard {
     fn drop(&mut self) {
-        if let Some(session) = self.entered.take() {
+        if let Some(session) = self.accepted.take() {
             lock(&self.coordinators.0.sessions).remove(&self.peer);
             lock(&self.coordinators.0.catalogues).remove(&self.peer);
             lock(&self.coordinators.0.paths).ended(self.peer);
@@ -280,6 +280,6 @@ impl Drop for Live {
             session.close("the node ends this session");
         }
         self.coordinators.contacts().ended(self.peer);
-        self.coordinators.0.news.notify_one();
+        self.coordinators.0.contacts_changed.notify_one();
     }
 }

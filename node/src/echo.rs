@@ -14,7 +14,7 @@ use pomona_common::{Accounting, Class, EngineKnobs, Failure, FinishReason, Gener
 use pomona_wire::WireError;
 
 /// Commands that may wait.
-const COMMANDS: usize = 4096;
+const COMMAND_QUEUE_CAPACITY: usize = 4096;
 
 struct Echo {
     step: Duration,
@@ -31,7 +31,7 @@ struct Echo {
 /// # Errors
 /// The pipes fail.
 pub fn run(step: Duration) -> Result<(), WireError> {
-    let (sender, commands) = mpsc::sync_channel::<EngineCommand>(COMMANDS);
+    let (sender, commands) = mpsc::sync_channel::<EngineCommand>(COMMAND_QUEUE_CAPACITY);
     // Ends with the node's end of the pipe.
     let reader = std::thread::spawn(move || {
         let mut input = BufReader::new(io::stdin());
@@ -63,7 +63,7 @@ pub fn run(step: Duration) -> Result<(), WireError> {
                 if echo.running.is_empty() {
                     due = Instant::now() + step;
                 }
-                echo.obey(command)?;
+                echo.handle_command(command)?;
             }
             Err(RecvTimeoutError::Timeout) => {
                 due += echo.step;
@@ -101,7 +101,7 @@ pub fn token(prompt: &[u32], i: u32) -> u32 {
 }
 
 impl Echo {
-    fn obey(&mut self, command: EngineCommand) -> Result<(), WireError> {
+    fn handle_command(&mut self, command: EngineCommand) -> Result<(), WireError> {
         match command {
             EngineCommand::Load { model, .. } => {
                 self.models.insert(model.clone(), LoadedModel::default());
@@ -115,17 +115,17 @@ impl Echo {
             } => {
                 let emitted = generation.resume.len() as u32;
                 self.running.insert(sequence, (*generation, emitted));
-                self.tell(sequence, GenerationEvent::Granted)?;
+                self.send_event(sequence, GenerationEvent::Granted)?;
                 if self.step.is_zero() { self.step() } else { Ok(()) }
             }
             EngineCommand::StartText { sequence, .. } | EngineCommand::StartTextWith { sequence, .. } => {
-                self.tell(sequence, GenerationEvent::Failed(tokens_only()))
+                self.send_event(sequence, GenerationEvent::Failed(tokens_only()))
             }
             EngineCommand::Cancel { sequence } => match self.running.remove(&sequence) {
                 Some((generation, emitted)) => {
                     let accounting = Self::accounting((&self.knobs, self.step), &generation, emitted);
                     let reason = FinishReason::Cancelled;
-                    self.tell(sequence, GenerationEvent::Finished { reason, accounting })
+                    self.send_event(sequence, GenerationEvent::Finished { reason, accounting })
                 }
                 None => Ok(()),
             },
@@ -160,7 +160,7 @@ impl Echo {
                 model: model.to_string(),
                 detail: "it was unloaded".into(),
             };
-            self.tell(sequence, GenerationEvent::Failed(failure))?;
+            self.send_event(sequence, GenerationEvent::Failed(failure))?;
         }
         self.send(&EngineEvent::Unloaded(model))
     }
@@ -226,12 +226,12 @@ impl Echo {
         self.running
             .retain(|_, (generation, emitted)| *emitted < generation.max_tokens);
         for (sequence, event) in events {
-            self.tell(sequence, event)?;
+            self.send_event(sequence, event)?;
         }
         Ok(())
     }
 
-    fn tell(&mut self, sequence: u64, event: GenerationEvent) -> Result<(), WireError> {
+    fn send_event(&mut self, sequence: u64, event: GenerationEvent) -> Result<(), WireError> {
         self.send(&EngineEvent::Sequence { sequence, event })
     }
 

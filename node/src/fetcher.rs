@@ -16,23 +16,23 @@ use crate::credentials::Credentials;
 use crate::neighbours::Neighbours;
 use crate::store::fetch_folder;
 use crate::vault::{State, Vault};
-use crate::weights::{FetchError, Givers, fetch};
+use crate::weights::{FetchError, WeightSources, fetch};
 
 /// Orders that may wait; coordinators repeat changed ones.
-const WISHES: usize = 64;
+const ORDER_QUEUE_CAPACITY: usize = 64;
 /// Coordinators that may relay a model; the last one that offered comes first.
-const COORDINATORS: usize = 5;
+const MAX_RELAYING_COORDINATORS: usize = 5;
 /// First and longest wait before a model is tried again.
-const AGAIN_FIRST: Duration = Duration::from_secs(2);
-const AGAIN_LONGEST: Duration = Duration::from_secs(120);
+const INITIAL_FETCH_BACKOFF: Duration = Duration::from_secs(2);
+const MAX_FETCH_BACKOFF: Duration = Duration::from_secs(120);
 /// Consecutive partial fetches from the named nodes before other sources are tried.
-const BROKEN: u32 = 3;
+const MAX_PARTIAL_FETCHES: u32 = 3;
 /// Poll interval while the store's volume opens.
-const LOOK: Duration = Duration::from_millis(200);
+const VAULT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time after the start in which the neighbours on the LAN are discovered.
-const LAN_SEEN: Duration = Duration::from_secs(3);
+const LAN_DISCOVERY_TIME: Duration = Duration::from_secs(3);
 /// Interval between log lines about a fetch's progress.
-const SAY: Duration = Duration::from_secs(10);
+const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A model to fetch, with its sources.
 #[derive(Debug, Clone, PartialEq)]
@@ -62,9 +62,9 @@ impl Fetcher {
         tasks: &mut JoinSet<()>,
         stop: CancellationToken,
     ) -> Self {
-        let (orders, receiver) = mpsc::channel(WISHES);
+        let (orders, receiver) = mpsc::channel(ORDER_QUEUE_CAPACITY);
         let (sender, failed) = watch::channel(BTreeSet::new());
-        let work = Work {
+        let work = FetchWorker {
             id,
             models,
             vault,
@@ -86,8 +86,8 @@ impl Fetcher {
     }
 
     /// Queues an order. A full queue drops it, and the coordinator's next change repeats it.
-    pub(crate) fn wish(&self, wish: FetchOrder) {
-        let _ = self.orders.try_send(wish);
+    pub(crate) fn submit(&self, order: FetchOrder) {
+        let _ = self.orders.try_send(order);
     }
 
     /// Models whose last fetch failed. They are tried again.
@@ -96,7 +96,7 @@ impl Fetcher {
     }
 }
 
-struct Work {
+struct FetchWorker {
     id: NodeId,
     models: PathBuf,
     vault: Arc<Vault>,
@@ -111,50 +111,50 @@ struct Work {
     broken: BTreeMap<ModelName, u32>,
 }
 
-impl Work {
+impl FetchWorker {
     /// Fetches one model at a time: together they would only share the link.
     async fn run(mut self, mut orders: mpsc::Receiver<FetchOrder>) {
         let mut open: BTreeMap<ModelName, FetchOrder> = BTreeMap::new();
-        let mut pause = AGAIN_FIRST;
+        let mut pause = INITIAL_FETCH_BACKOFF;
         loop {
-            while let Ok(wish) = orders.try_recv() {
-                self.note(&mut open, wish);
+            while let Ok(order) = orders.try_recv() {
+                self.note(&mut open, order);
             }
-            let Some(wish) = open.values().next().cloned() else {
+            let Some(order) = open.values().next().cloned() else {
                 match orders.recv().await {
-                    Some(wish) => self.note(&mut open, wish),
+                    Some(order) => self.note(&mut open, order),
                     None => return,
                 }
                 continue;
             };
-            let name = wish.record.name.clone();
-            match self.bring(&wish).await {
+            let name = order.record.name.clone();
+            match self.fetch_model(&order).await {
                 Ok(()) => {
                     tracing::info!(model = %name, "model brought from other nodes");
                     self.broken.remove(&name);
                     self.failed.send_if_modified(|failed| failed.remove(&name));
                     open.remove(&name);
-                    pause = AGAIN_FIRST;
+                    pause = INITIAL_FETCH_BACKOFF;
                 }
                 Err(error) => {
                     tracing::warn!(model = %name, error = &error as &dyn std::error::Error, "model not brought");
                     self.failed.send_if_modified(|failed| failed.insert(name.clone()));
                     if matches!(error, FetchError::Broken(..)) {
-                        pause = AGAIN_FIRST;
+                        pause = INITIAL_FETCH_BACKOFF;
                     }
                     // Other models get their turn, and sources may change meanwhile.
                     open.remove(&name);
                     tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(AGAIN_LONGEST);
-                    open.entry(name).or_insert(wish);
+                    pause = (pause * 2).min(MAX_FETCH_BACKOFF);
+                    open.entry(name).or_insert(order);
                 }
             }
         }
     }
 
-    fn note(&mut self, open: &mut BTreeMap<ModelName, FetchOrder>, wish: FetchOrder) {
-        let name = wish.record.name.clone();
-        if wish.nodes.is_empty() && wish.coordinators.is_empty() {
+    fn note(&mut self, open: &mut BTreeMap<ModelName, FetchOrder>, order: FetchOrder) {
+        let name = order.record.name.clone();
+        if order.nodes.is_empty() && order.coordinators.is_empty() {
             open.remove(&name);
             self.strange.remove(&name);
             self.broken.remove(&name);
@@ -169,21 +169,21 @@ impl Work {
             return;
         }
         // An order names either nodes or coordinators, so orders are merged.
-        let open = open.entry(name).or_insert_with(|| wish.clone());
-        open.record = wish.record;
-        if !wish.nodes.is_empty() {
-            open.nodes = wish.nodes;
+        let open = open.entry(name).or_insert_with(|| order.clone());
+        open.record = order.record;
+        if !order.nodes.is_empty() {
+            open.nodes = order.nodes;
         }
-        for coordinator in wish.coordinators {
+        for coordinator in order.coordinators {
             if !open.coordinators.contains(&coordinator) {
                 open.coordinators.insert(0, coordinator);
-                open.coordinators.truncate(COORDINATORS);
+                open.coordinators.truncate(MAX_RELAYING_COORDINATORS);
             }
         }
     }
 
-    async fn bring(&mut self, wish: &FetchOrder) -> Result<(), FetchError> {
-        let (name, digests) = (&wish.record.name, &wish.record.digests);
+    async fn fetch_model(&mut self, order: &FetchOrder) -> Result<(), FetchError> {
+        let (name, digests) = (&order.record.name, &order.record.digests);
         self.writable(name).await?;
         if self.models.join(name.as_folder()).exists() {
             return Ok(());
@@ -192,10 +192,10 @@ impl Work {
             .credentials
             .identity(self.id)
             .map_err(|error| FetchError::NoSource(name.to_string(), error.to_string()))?;
-        let named = Givers::Nodes(wish.nodes.clone());
+        let named = WeightSources::Nodes(order.nodes.clone());
         // A neighbour with other contents would discard the partial download.
         let mut asks_neighbours = true;
-        match self.bring_from(wish, named, &identity).await {
+        match self.fetch_from(order, named, &identity).await {
             Err(FetchError::NoSource(_, why)) => tracing::info!(model = %name, why, "no node named gives it"),
             Err(FetchError::Broken(_, why)) if self.is_broken_for_good(name) => {
                 tracing::info!(model = %name, why, "those that are named stop half-way");
@@ -204,10 +204,10 @@ impl Work {
             outcome => return outcome,
         }
         // After a start, the neighbours on the LAN are not known yet.
-        tokio::time::sleep(LAN_SEEN.saturating_sub(self.began.elapsed())).await;
+        tokio::time::sleep(LAN_DISCOVERY_TIME.saturating_sub(self.began.elapsed())).await;
         if asks_neighbours && self.strange.get(name) != Some(digests) {
-            let near = Givers::Nodes(self.neighbours.addresses());
-            match self.bring_from(wish, near, &identity).await {
+            let near = WeightSources::Nodes(self.neighbours.addresses());
+            match self.fetch_from(order, near, &identity).await {
                 Err(FetchError::NoSource(_, why)) => {
                     tracing::info!(model = %name, why, "no neighbour gives it")
                 }
@@ -219,18 +219,18 @@ impl Work {
                 outcome => return outcome,
             }
         }
-        if !wish.coordinators.is_empty() {
+        if !order.coordinators.is_empty() {
             tracing::warn!(model = %name, "no node is reached: weights come through a coordinator, which is slower");
         }
-        let through = Givers::Coordinators(wish.coordinators.clone());
-        self.bring_from(wish, through, &identity).await
+        let through = WeightSources::Coordinators(order.coordinators.clone());
+        self.fetch_from(order, through, &identity).await
     }
 
     /// Counts a partial fetch from the named nodes. Returns whether to try other sources now.
     fn is_broken_for_good(&mut self, name: &ModelName) -> bool {
         let times = self.broken.entry(name.clone()).or_default();
         *times += 1;
-        *times > BROKEN
+        *times > MAX_PARTIAL_FETCHES
     }
 
     /// Waits until models may be written, so that none is stored outside the encrypted volume.
@@ -238,7 +238,7 @@ impl Work {
         loop {
             match self.vault.state() {
                 State::Closed | State::Open => return Ok(()),
-                State::Opening => tokio::time::sleep(LOOK).await,
+                State::Opening => tokio::time::sleep(VAULT_POLL_INTERVAL).await,
                 State::Failed(why) => return Err(FetchError::NoSource(name.to_string(), why)),
                 State::Ended => {
                     let why = "this node ends".to_owned();
@@ -248,25 +248,27 @@ impl Work {
         }
     }
 
-    async fn bring_from(
+    async fn fetch_from(
         &self,
-        wish: &FetchOrder,
-        givers: Givers,
+        order: &FetchOrder,
+        sources: WeightSources,
         identity: &Identity,
     ) -> Result<(), FetchError> {
-        let name = wish.record.name.to_string();
-        let said = std::sync::Mutex::new(Instant::now());
+        let name = order.record.name.to_string();
+        let last_logged = std::sync::Mutex::new(Instant::now());
         let progress = move |done: u64, total: u64| {
-            let mut said = said.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-            if said.elapsed() > SAY {
-                *said = Instant::now();
+            let mut last_logged = last_logged
+                .lock()
+                .unwrap_or_else(std::sync::PoisonError::into_inner);
+            if last_logged.elapsed() > PROGRESS_LOG_INTERVAL {
+                *last_logged = Instant::now();
                 tracing::info!(model = name, done, total, "bytes of a model brought");
             }
         };
         fetch(
             &self.models,
-            &wish.record,
-            &givers,
+            &order.record,
+            &sources,
             identity,
             &self.pace,
             progress,

@@ -10,9 +10,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Time without any coordinator after which the node stops shedding batch work: none is there to end it.
-const FORGOTTEN: Duration = Duration::from_secs(300);
+const SHEDDING_EXPIRY: Duration = Duration::from_secs(300);
 /// Interval between checks for coordinators.
-const LOOK: Duration = Duration::from_secs(5);
+const CONTACT_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Instructions {
@@ -36,7 +36,7 @@ pub(crate) struct Agreed {
 /// A handle on them; clones share them.
 #[derive(Debug, Clone)]
 pub(crate) struct Instructed {
-    told: Arc<Mutex<ReceivedState>>,
+    received: Arc<Mutex<ReceivedState>>,
     now: watch::Sender<Instructions>,
 }
 
@@ -54,7 +54,7 @@ struct ReceivedState {
 impl Instructed {
     pub(crate) fn new() -> Self {
         Self {
-            told: Arc::new(Mutex::new(ReceivedState {
+            received: Arc::new(Mutex::new(ReceivedState {
                 applied: 0,
                 comfort_applied: 0,
                 reached: Instant::now(),
@@ -66,13 +66,13 @@ impl Instructed {
 
     /// Applies the shed level, as said by a coordinator that knows the log up to `applied`.
     pub(crate) fn relieve(&self, applied: u64, relief: Relief) {
-        let mut told = self.told();
+        let mut received = self.received();
         // Ignores coordinators that lag behind.
-        if applied < told.applied {
+        if applied < received.applied {
             return;
         }
-        told.applied = applied;
-        told.reached = Instant::now();
+        received.applied = applied;
+        received.reached = Instant::now();
         let changed = self
             .now
             .send_if_modified(|now| std::mem::replace(&mut now.relief, relief) != relief);
@@ -83,26 +83,26 @@ impl Instructed {
 
     /// Applies the power budget, as said by a coordinator that knows the log up to `applied`.
     pub(crate) fn set_comfort(&self, applied: u64, watts: Option<Watts>) {
-        let mut told = self.told();
-        if applied < told.comfort_applied {
+        let mut received = self.received();
+        if applied < received.comfort_applied {
             return;
         }
-        told.comfort_applied = applied;
+        received.comfort_applied = applied;
         self.now
             .send_if_modified(|now| std::mem::replace(&mut now.comfort, watts) != watts);
     }
 
     /// Starts with the settings on disk.
     pub(crate) fn resume(&self, agreed: Agreed) {
-        self.told().from_disk = agreed.clone();
+        self.received().from_disk = agreed.clone();
         self.now.send_modify(|now| now.agreed = agreed);
     }
 
     /// Applies settings that the cluster agrees on; the newest version wins.
     pub(crate) fn agree<T: Versioned>(&self, of: impl Fn(&mut Agreed) -> &mut Option<T>, set: T) {
         // Held until they are applied: of two coordinators at once only one is the first.
-        let mut told = self.told();
-        let is_first = of(&mut told.from_disk).take().is_some();
+        let mut received = self.received();
+        let is_first = of(&mut received.from_disk).take().is_some();
         let version = set.version();
         if self
             .now
@@ -112,8 +112,8 @@ impl Instructed {
         }
     }
 
-    fn told(&self) -> MutexGuard<'_, ReceivedState> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+    fn received(&self) -> MutexGuard<'_, ReceivedState> {
+        self.received.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn watch(&self) -> watch::Receiver<Instructions> {
@@ -124,13 +124,13 @@ impl Instructed {
     pub(crate) async fn run(self, in_reach: impl Fn() -> bool, stopped: CancellationToken) {
         loop {
             tokio::select! {
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(CONTACT_POLL_INTERVAL) => {}
                 () = stopped.cancelled() => return,
             }
-            let mut told = self.told();
+            let mut received = self.received();
             if in_reach() {
-                told.reached = Instant::now();
-            } else if told.reached.elapsed() > FORGOTTEN {
+                received.reached = Instant::now();
+            } else if received.reached.elapsed() > SHEDDING_EXPIRY {
                 self.now
                     .send_if_modified(|now| std::mem::take(&mut now.relief) != Relief::default());
             }
@@ -144,9 +144,9 @@ fn learn<T: Versioned>(known: &mut Option<T>, set: T, is_first: bool) -> bool {
     if !is_first {
         return set.replace_in(known);
     }
-    let is_news = known.as_ref() != Some(&set);
+    let is_changed = known.as_ref() != Some(&set);
     *known = Some(set);
-    is_news
+    is_changed
 }
 
 #[cfg(test)]
@@ -193,8 +193,8 @@ mod tests {
         });
         assert_eq!(version(), Some(9));
         // The cluster was set back; after that the newest counts again.
-        for (said, known) in [(4, 4), (3, 4), (5, 5)] {
-            instructed.agree(|agreed| &mut agreed.fallbacks, lists(said));
+        for (sent, known) in [(4, 4), (3, 4), (5, 5)] {
+            instructed.agree(|agreed| &mut agreed.fallbacks, lists(sent));
             assert_eq!(version(), Some(known));
         }
     }
@@ -211,14 +211,14 @@ mod tests {
             "one that lags behind knows no better"
         );
         let stop = CancellationToken::new();
-        let looks = instructed.clone().run(|| false, stop.clone());
+        let polling = instructed.clone().run(|| false, stop.clone());
         let ends = async {
-            tokio::time::sleep(FORGOTTEN - LOOK).await;
+            tokio::time::sleep(SHEDDING_EXPIRY - CONTACT_POLL_INTERVAL).await;
             assert_eq!(now.borrow().relief.rung, Rung::Pause);
-            tokio::time::sleep(3 * LOOK).await;
+            tokio::time::sleep(3 * CONTACT_POLL_INTERVAL).await;
             assert_eq!(now.borrow().relief.rung, Rung::Normal);
             stop.cancel();
         };
-        tokio::join!(looks, ends);
+        tokio::join!(polling, ends);
     }
 }

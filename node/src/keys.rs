@@ -17,13 +17,13 @@ use tokio_util::sync::CancellationToken;
 use crate::files::{read_json, write_json};
 
 /// Interval between writes, because many keys may arrive in a row.
-const WRITES: Duration = Duration::from_secs(1);
+const KEY_WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// See the module's documentation. Clones share it.
 #[derive(Debug, Clone)]
 pub(crate) struct Keys {
     access: Access,
-    learned: Arc<Mutex<Kept>>,
+    learned: Arc<Mutex<KeyState>>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ struct OnDisk {
 }
 
 #[derive(Debug)]
-struct Kept {
+struct KeyState {
     cluster: Option<ClusterId>,
     learned: Learned,
     path: PathBuf,
@@ -55,7 +55,7 @@ impl Keys {
             Learned::default()
         };
         access.learn(|ring| learned.fill(ring));
-        let kept = Kept {
+        let kept = KeyState {
             cluster,
             learned,
             path,
@@ -119,7 +119,9 @@ impl Keys {
     /// start.
     pub(crate) async fn run(self, stopped: CancellationToken) {
         loop {
-            let is_last = tokio::time::timeout(WRITES, stopped.cancelled()).await.is_ok();
+            let is_last = tokio::time::timeout(KEY_WRITE_INTERVAL, stopped.cancelled())
+                .await
+                .is_ok();
             // A rented machine that leaves destroys its folder, and has nothing to keep.
             if let Some((path, on_disk)) = self.unwritten()
                 && !(is_last && self.role() == Some(MachineRole::Rented))
@@ -151,7 +153,7 @@ impl Keys {
         (!is_written).then(|| (kept.path.clone(), on_disk()))
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+    fn kept(&self) -> MutexGuard<'_, KeyState> {
         self.learned.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

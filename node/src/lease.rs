@@ -16,29 +16,29 @@ use crate::supervisor::Supervisor;
 use crate::vault::{self, Vault};
 
 /// Interval between checks of the clock.
-const LOOK: Duration = Duration::from_secs(1);
+const EXPIRY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive checks past the end before the lease ends. After a start, a wake or a clock jump, a coordinator has this
 /// long to say that it was prolonged.
-const LOOKS: u32 = 20;
+const EXPIRY_GRACE_POLLS: u32 = 20;
 /// Delay before files that could not be removed are tried again.
-const AGAIN: Duration = Duration::from_secs(2);
+const DELETE_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Time for pending writes to the emptied folder, which is then emptied again.
-const SETTLED: Duration = Duration::from_millis(500);
+const WRITE_SETTLE_TIME: Duration = Duration::from_millis(500);
 /// Marks that deletion has begun, so that it resumes after a power-off.
-const BEGUN: &str = "evicting";
+const DELETION_MARKER: &str = "evicting";
 /// File with the end of the lease, in seconds since 1970, and the log index that it is from.
-const ENDS: &str = "lease";
+const LEASE_END_FILE: &str = "lease";
 /// Marks the machine as rented.
-const RENTED: &str = "rented";
+const RENTED_MARKER: &str = "rented";
 /// Deleted last: the node needs it to report that it is done.
 const MEMBERSHIP: &str = "membership";
 /// Folders that may be symbolic links to a user's disk: the models, and their name while they are moved into an
 /// encrypted volume.
-const LINKED: [&str; 2] = ["models", vault::CLEAR];
+const LINKABLE_FOLDERS: [&str; 2] = ["models", vault::CLEAR];
 
 /// When the lease ends.
 #[derive(Debug, Clone, Copy, Default)]
-struct Known {
+struct LeaseTerm {
     /// Log index of the coordinator that said so.
     applied: u64,
     /// In seconds since 1970.
@@ -53,8 +53,8 @@ pub(crate) struct Lease(Arc<Inner>);
 struct Inner {
     folder: PathBuf,
     vault: Arc<Vault>,
-    known: Mutex<Known>,
-    told: Notify,
+    known: Mutex<LeaseTerm>,
+    end_requested: Notify,
     ending: AtomicBool,
     /// Whether everything is deleted.
     gone: watch::Sender<bool>,
@@ -63,10 +63,10 @@ struct Inner {
 impl Lease {
     /// Opens the lease of the node whose state is in `folder`, with the last known end.
     pub(crate) fn open(folder: &Path, vault: Arc<Vault>) -> Self {
-        let kept = fs::read_to_string(folder.join(ENDS)).unwrap_or_default();
+        let kept = fs::read_to_string(folder.join(LEASE_END_FILE)).unwrap_or_default();
         let mut words = kept.split_whitespace();
         let mut number = || words.next().and_then(|word| word.parse().ok());
-        let known = Known {
+        let known = LeaseTerm {
             ends_s: number(),
             applied: number().unwrap_or(0),
         };
@@ -74,7 +74,7 @@ impl Lease {
             folder: folder.to_owned(),
             vault,
             known: Mutex::new(known),
-            told: Notify::new(),
+            end_requested: Notify::new(),
             ending: AtomicBool::new(false),
             gone: watch::Sender::new(false),
         }))
@@ -87,8 +87,8 @@ impl Lease {
         if applied < known.applied || self.0.ending.load(Ordering::Acquire) {
             return;
         }
-        *known = Known { applied, ends_s };
-        let path = self.0.folder.join(ENDS);
+        *known = LeaseTerm { applied, ends_s };
+        let path = self.0.folder.join(LEASE_END_FILE);
         let ends = ends_s.map_or("-".to_owned(), |ends_s| ends_s.to_string());
         let kept = write_whole(&path, &format!("{ends} {applied}"));
         if let Err(error) = kept {
@@ -98,12 +98,12 @@ impl Lease {
 
     /// Ends the lease now, as a coordinator demands.
     pub(crate) fn end(&self) {
-        self.0.told.notify_one();
+        self.0.end_requested.notify_one();
     }
 
     /// Remembers on disk that this machine is rented.
     pub(crate) fn note_rented(&self) {
-        let path = self.0.folder.join(RENTED);
+        let path = self.0.folder.join(RENTED_MARKER);
         let ending = self.0.ending.load(Ordering::Acquire);
         if !ending
             && !path.exists()
@@ -115,8 +115,8 @@ impl Lease {
 
     /// Handles this node's permanent exclusion. A rented machine has missed the order to leave, so its lease ends; any
     /// other machine keeps its data.
-    pub(crate) fn shut_out(&self) {
-        if self.0.folder.join(RENTED).exists() {
+    pub(crate) fn on_revoked(&self) {
+        if self.0.folder.join(RENTED_MARKER).exists() {
             self.end();
         }
     }
@@ -153,7 +153,7 @@ impl Lease {
             };
             tracing::error!(%error, "not everything is removed yet");
             tokio::select! {
-                () = tokio::time::sleep(AGAIN) => {}
+                () = tokio::time::sleep(DELETE_RETRY_DELAY) => {}
                 () = stopped.cancelled() => return,
             }
         }
@@ -163,10 +163,10 @@ impl Lease {
     /// Waits for a coordinator's order, or for the end by the local clock.
     async fn ended(&self) {
         let mut over = 0;
-        while over < LOOKS {
+        while over < EXPIRY_GRACE_POLLS {
             tokio::select! {
-                () = self.0.told.notified() => return,
-                () = tokio::time::sleep(LOOK) => {}
+                () = self.0.end_requested.notified() => return,
+                () = tokio::time::sleep(EXPIRY_POLL_INTERVAL) => {}
             }
             let known = *self.0.known.lock().unwrap_or_else(PoisonError::into_inner);
             let is_over = known
@@ -181,7 +181,7 @@ impl Lease {
             let this = self.0.clone();
             let destroyed = tokio::task::spawn_blocking(move || destroy(&this.folder, &this.vault)).await;
             destroyed.map_err(io::Error::other)??;
-            tokio::time::sleep(SETTLED).await;
+            tokio::time::sleep(WRITE_SETTLE_TIME).await;
         }
         Ok(())
     }
@@ -192,7 +192,7 @@ impl Lease {
 /// # Errors
 /// Something cannot be removed.
 pub(crate) fn finish(folder: &Path) -> io::Result<()> {
-    if folder.join(BEGUN).exists() {
+    if folder.join(DELETION_MARKER).exists() {
         tracing::info!("the lease has ended: what is left of the cluster is removed");
         destroy(folder, &Vault::at(folder))?;
     }
@@ -205,15 +205,15 @@ pub(crate) fn finish(folder: &Path) -> io::Result<()> {
 /// A file cannot be removed.
 pub(crate) fn forget(folder: &Path) -> io::Result<()> {
     finish(folder)?;
-    files::remove(&folder.join(RENTED))?;
-    files::remove(&folder.join(ENDS))
+    files::remove(&folder.join(RENTED_MARKER))?;
+    files::remove(&folder.join(LEASE_END_FILE))
 }
 
 /// Deletes everything in the node's folder, the membership last, its key overwritten before. Continues after an error,
 /// and returns the first one.
 fn destroy(folder: &Path, vault: &Vault) -> io::Result<()> {
     fs::create_dir_all(folder)?;
-    fs::File::create(folder.join(BEGUN))?.sync_all()?;
+    fs::File::create(folder.join(DELETION_MARKER))?.sync_all()?;
     let mut outcome = Ok(());
     let mut note = |removed: io::Result<()>| {
         if outcome.is_ok() {
@@ -225,8 +225,8 @@ fn destroy(folder: &Path, vault: &Vault) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         let name = entry.file_name();
-        if name != MEMBERSHIP && name != BEGUN {
-            let follow = LINKED.iter().any(|linked| name == *linked);
+        if name != MEMBERSHIP && name != DELETION_MARKER {
+            let follow = LINKABLE_FOLDERS.iter().any(|linked| name == *linked);
             note(remove(&entry.path(), follow));
         }
     }
@@ -238,7 +238,7 @@ fn destroy(folder: &Path, vault: &Vault) -> io::Result<()> {
         note(fs::remove_dir_all(&membership));
     }
     outcome?;
-    files::remove(&folder.join(BEGUN))
+    files::remove(&folder.join(DELETION_MARKER))
 }
 
 /// Removes one entry, files overwritten first. With `follow`, also empties the folder behind a link.
@@ -293,7 +293,7 @@ mod tests {
         fs::remove_file(node.join("membership/node.key"))?;
         finish(&node)?;
         assert!(node.join(MEMBERSHIP).exists(), "nobody asked for that");
-        fs::write(node.join(BEGUN), "")?;
+        fs::write(node.join(DELETION_MARKER), "")?;
         finish(&node)?;
         assert_eq!(fs::read_dir(&node)?.count(), 0);
         Ok(())
@@ -309,7 +309,7 @@ mod tests {
         );
         fs::create_dir_all(&home)?;
         fs::write(home.join("letter"), "mine")?;
-        for linked in LINKED {
+        for linked in LINKABLE_FOLDERS {
             fs::create_dir_all(disk.join("a__b"))?;
             fs::create_dir_all(&node)?;
             std::os::unix::fs::symlink(&disk, node.join(linked))?;

@@ -2,6 +2,7 @@
 //! second, follows its target, and serves `/v1` on loopback, with or without a coordinator.
 #![forbid(unsafe_code)]
 
+mod admin_proxy;
 pub mod adopted;
 mod awake;
 mod backend;
@@ -15,7 +16,6 @@ mod instructions;
 mod joining;
 mod keys;
 mod lease;
-mod look;
 mod neighbours;
 mod paths;
 mod pipes;
@@ -97,9 +97,9 @@ pub enum NodeError {
 }
 
 /// How long coordinators have to hear that the node has left.
-const GOODBYE: Duration = Duration::from_secs(3);
+const DEPARTURE_NOTICE_TIME: Duration = Duration::from_secs(3);
 /// How long running answers may go on after the stop.
-const GRACE: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A running node; dropping it ends its tasks and its engine.
 pub struct Node {
@@ -176,12 +176,12 @@ impl Node {
     pub async fn departed(&self) {
         // It ends with this node only.
         let _ = self.lease.gone().wait_for(|gone| *gone).await;
-        tokio::time::sleep(GOODBYE).await;
+        tokio::time::sleep(DEPARTURE_NOTICE_TIME).await;
     }
 
     /// Accepts no more requests, and lets the running answers finish for a moment.
     pub async fn drain(&mut self) {
-        tokio::join!(self.http.stop(), self.drain.run(GRACE));
+        tokio::join!(self.http.stop(), self.drain.run(DRAIN_TIMEOUT));
     }
 
     /// Ends the node and its engine; answers that still run are cut.

@@ -10,11 +10,11 @@ use pomona_common::NodeId;
 use tokio::sync::watch;
 
 /// Nodes that are remembered, the latest ones.
-const NODES: usize = 64;
+const MAX_NODES: usize = 64;
 /// Addresses of one node that are remembered, the latest ones.
-const ADDRESSES: usize = 4;
+const MAX_ADDRESSES_PER_NODE: usize = 4;
 /// Addresses that are asked for a model.
-const ASKED: usize = 16;
+const MAX_FETCH_ADDRESSES: usize = 16;
 
 /// See the module's documentation. Clones share it.
 #[derive(Debug, Clone)]
@@ -37,7 +37,7 @@ impl Neighbours {
     /// Records an unverified announcement of a node.
     pub(crate) fn hint(&self, node: NodeId, address: SocketAddr) {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_full = |seen: &BTreeMap<NodeId, _>| seen.len() >= NODES && !seen.contains_key(&node);
+        let is_full = |seen: &BTreeMap<NodeId, _>| seen.len() >= MAX_NODES && !seen.contains_key(&node);
         if is_full(&seen) {
             // Nodes outside the cluster make room.
             let members = self.members.borrow();
@@ -52,7 +52,7 @@ impl Neighbours {
         let addresses = seen.entry(node).or_default();
         addresses.retain(|known| *known != address);
         addresses.push_front(address);
-        addresses.truncate(ADDRESSES);
+        addresses.truncate(MAX_ADDRESSES_PER_NODE);
     }
 
     /// LAN addresses of the cluster's nodes, the latest of each first.
@@ -65,7 +65,7 @@ impl Neighbours {
         addresses.sort_by_key(|(rank, _)| *rank);
         addresses
             .into_iter()
-            .take(ASKED)
+            .take(MAX_FETCH_ADDRESSES)
             .map(|(_, address)| address)
             .collect()
     }
@@ -95,6 +95,6 @@ mod tests {
         }
         // The latest of each first, four of one at most, and not this node itself.
         assert_eq!(neighbours.addresses(), [24, 3, 23, 22, 21].map(at));
-        assert!(neighbours.seen.lock().map(|seen| seen.len()).unwrap_or(0) <= NODES);
+        assert!(neighbours.seen.lock().map(|seen| seen.len()).unwrap_or(0) <= MAX_NODES);
     }
 }

@@ -14,9 +14,9 @@ use crate::coordinators::Coordinators;
 use crate::session::SessionContext;
 
 /// Interval between checks for due measurements.
-const LOOK: Duration = Duration::from_secs(1);
+const PATH_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Addresses of one coordinator that are measured.
-const ADDRESSES: usize = 8;
+const MAX_MEASURED_ADDRESSES: usize = 8;
 
 /// Runs until the stop.
 pub(crate) async fn watch(
@@ -26,7 +26,7 @@ pub(crate) async fn watch(
 ) {
     loop {
         tokio::select! {
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(PATH_POLL_INTERVAL) => {}
             () = stopped.cancelled() => return,
         }
         while let Some((peer, addresses)) = coordinators.paths_due() {
@@ -34,7 +34,7 @@ pub(crate) async fn watch(
                 continue;
             }
             let mut measuring = JoinSet::new();
-            for address in addresses.into_iter().take(ADDRESSES) {
+            for address in addresses.into_iter().take(MAX_MEASURED_ADDRESSES) {
                 let context = context.clone();
                 measuring.spawn(async move { Some((address, measure(&context, peer, address).await.ok()?)) });
             }
@@ -46,9 +46,9 @@ pub(crate) async fn watch(
             // Answers that this node generates would have to be migrated: they end first.
             if context.is_idle() {
                 tracing::info!(coordinator = peer, ?faster, "a faster line is taken");
-                coordinators.take_line(peer, faster.address);
+                coordinators.switch_path(peer, faster.address);
             } else {
-                coordinators.take_line_later(peer);
+                coordinators.postpone_path_switch(peer);
             }
         }
     }

@@ -199,8 +199,8 @@ impl Puller {
         let mut check = Command::new(engine);
         check.arg("check").arg("--model").arg(folder).stdin(Stdio::null());
         match check.env("POMONA_LOG", "off").output() {
-            Ok(said) if said.status.code() == Some(CANNOT_LOAD.into()) => {
-                let why = String::from_utf8_lossy(&said.stderr);
+            Ok(output) if output.status.code() == Some(CANNOT_LOAD.into()) => {
+                let why = String::from_utf8_lossy(&output.stderr);
                 Err(PullError::Unloadable(why.trim().to_owned()))
             }
             // An engine that does not run, or is older, says nothing of the model.

@@ -11,7 +11,7 @@ use pomona_link::{Endpoint, Identity, LinkError, Membership, Purpose, any_port_t
 use crate::credentials::membership_folder;
 
 /// A coordinator that refuses a node says so within this time.
-const REFUSAL: Duration = Duration::from_millis(400);
+const REFUSAL_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// This machine's membership in a cluster, read without starting a node.
 pub struct Belonging {
@@ -60,7 +60,7 @@ impl Belonging {
         let session = endpoint.dial(address, Purpose::Control).await?;
         let round_trip = session.round_trip();
         // A revoked node is told so after the handshake.
-        let refused = tokio::time::timeout(round_trip * 2 + REFUSAL, session.ended()).await;
+        let refused = tokio::time::timeout(round_trip * 2 + REFUSAL_TIMEOUT, session.ended()).await;
         session.close("only looking");
         endpoint.close().await;
         match refused {

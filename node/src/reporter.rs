@@ -36,7 +36,7 @@ impl Reporter {
     pub(crate) fn start(
         config: &Config,
         supervisor: &Supervisor,
-        not_brought: Option<watch::Receiver<BTreeSet<ModelName>>>,
+        failed_fetches: Option<watch::Receiver<BTreeSet<ModelName>>>,
         entry_stats: Arc<EntryStats>,
         tasks: &mut JoinSet<()>,
         stopped: CancellationToken,
@@ -73,8 +73,8 @@ impl Reporter {
                 });
                 supervisor.note_machine(&machine, family.unwrap_or_default());
                 let mut report = report(sequence, machine, &engine, &entry_stats);
-                if let Some(not_brought) = &not_brought {
-                    report.failed.extend(not_brought.borrow().iter().cloned());
+                if let Some(failed_fetches) = &failed_fetches {
+                    report.failed.extend(failed_fetches.borrow().iter().cloned());
                 }
                 // Read before, not while the engine's state is borrowed.
                 let swapped_out = probe.swapped_out();

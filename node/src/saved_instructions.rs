@@ -86,13 +86,13 @@ impl SavedInstructions {
     /// Records a coordinator's target; the newest wins.
     pub(crate) fn learn_target(&self, target: &NodeTarget) {
         self.target.send_if_modified(|known| {
-            let is_news = known
+            let is_changed = known
                 .as_ref()
                 .is_none_or(|known| known.generation < target.generation);
-            if is_news {
+            if is_changed {
                 *known = Some(target.clone());
             }
-            is_news
+            is_changed
         });
     }
 
@@ -159,11 +159,11 @@ mod tests {
     async fn the_newest_is_there_again_and_another_clusters_is_not() -> io::Result<()> {
         let folder = tempfile::tempdir()?;
         let (cluster, other) = (ClusterId::from_bits(1), ClusterId::from_bits(2));
-        let told = SavedInstructions::open(folder.path(), cluster)?;
+        let saved = SavedInstructions::open(folder.path(), cluster)?;
         let instructed = Instructed::new();
         for generation in [3, 7, 5] {
             let models = BTreeMap::new();
-            told.learn_target(&NodeTarget { generation, models });
+            saved.learn_target(&NodeTarget { generation, models });
         }
         let knobs = KnobSet {
             version: 2,
@@ -179,14 +179,15 @@ mod tests {
         // Stopped before the first look: it is written all the same, unless the machine is rented.
         let stopped = CancellationToken::new();
         stopped.cancel();
-        told.clone()
+        saved
+            .clone()
             .run(instructed.watch(), || true, stopped.clone())
             .await;
         assert_eq!(
             SavedInstructions::open(folder.path(), cluster)?.written.target,
             None
         );
-        told.run(instructed.watch(), || false, stopped).await;
+        saved.run(instructed.watch(), || false, stopped).await;
         let again = SavedInstructions::open(folder.path(), cluster)?.written;
         assert_eq!(again.target.map(|target| target.generation), Some(7));
         assert_eq!(
@@ -220,8 +221,8 @@ mod tests {
     fn a_damaged_file_is_as_good_as_none() -> io::Result<()> {
         let folder = tempfile::tempdir()?;
         std::fs::write(folder.path().join("told.json"), "{\"target\":")?;
-        let told = SavedInstructions::open(folder.path(), ClusterId::from_bits(1))?;
-        assert_eq!(told.written.target, None);
+        let saved = SavedInstructions::open(folder.path(), ClusterId::from_bits(1))?;
+        assert_eq!(saved.written.target, None);
         Ok(())
     }
 }

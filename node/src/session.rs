@@ -30,14 +30,14 @@ use crate::vault::Vault;
 use crate::weights_pusher::WeightsPusher;
 
 /// Interval between checks whether the certificate is due for renewal.
-const RENEW_LOOK: Duration = Duration::from_secs(60);
+const RENEWAL_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval between checks of the free disk space, and the smallest change that is reported.
-const ROOM_LOOK: Duration = Duration::from_secs(10);
-const ROOM_CHANGE_BYTES: u64 = 256 * 1024 * 1024;
+const DISK_POLL_INTERVAL: Duration = Duration::from_secs(10);
+const MIN_DISK_CHANGE_BYTES: u64 = 256 * 1024 * 1024;
 /// Interval between reports of what API keys used here.
-const SPENDING: Duration = Duration::from_secs(1);
+const USAGE_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a coordinator's answer to a hello, and for a peer's first frame.
-const ANSWER: Duration = Duration::from_secs(5);
+const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// State that all sessions of this node share.
 pub(crate) struct SessionContext {
@@ -103,7 +103,7 @@ impl SessionContext {
             && error.to_string().contains(REVOKED)
         {
             coordinators.revoked();
-            self.lease.shut_out();
+            self.lease.on_revoked();
         }
         outcome
     }
@@ -126,11 +126,12 @@ impl SessionContext {
             return Ok(());
         };
         let mut control = self.send_hello(&session).await?;
-        let CoordinatorMessage::Welcome { version } = control.receive.expect(ANSWER).await? else {
+        let CoordinatorMessage::Welcome { version } = control.receive.expect(FIRST_FRAME_TIMEOUT).await?
+        else {
             return Err(LinkError::Closed("no welcome".into()));
         };
         coordinators.answered(address, &session);
-        live.taken_in(&session);
+        live.mark_accepted(&session);
         self.send_initial_state(&mut control.send, coordinators).await?;
         tracing::info!(%address, coordinator = %session.peer().role, version, "session with coordinator");
         self.serve(&session, &mut control, &identity, renewed, coordinators)
@@ -189,12 +190,12 @@ impl SessionContext {
         } = control;
         let mut streams = JoinSet::new();
         let mut reports = self.reporter.latest();
-        let mut renewals = tokio::time::interval(RENEW_LOOK);
-        let mut rooms = tokio::time::interval(ROOM_LOOK);
-        let mut spending = tokio::time::interval(SPENDING);
+        let mut renewals = tokio::time::interval(RENEWAL_POLL_INTERVAL);
+        let mut disk_polls = tokio::time::interval(DISK_POLL_INTERVAL);
+        let mut spending = tokio::time::interval(USAGE_REPORT_INTERVAL);
         spending.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut said = None;
-        let mut told = None;
+        let mut sent_free_bytes = None;
+        let mut sent_batch = None;
         let mut gone = self.lease.gone();
         gone.mark_changed();
         loop {
@@ -205,11 +206,11 @@ impl SessionContext {
                     send.send(&NodeMessage::Renew { public_key }).await?;
                 },
                 // The first tick comes at once here as well.
-                _ = rooms.tick() => if let Some(room) = self.room(&mut said) {
-                    send.send(&room).await?;
+                _ = disk_polls.tick() => if let Some(disk_update) = self.disk_update(&mut sent_free_bytes) {
+                    send.send(&disk_update).await?;
                 },
                 _ = spending.tick() => if let Some(batch) = self.keys.access().batch()
-                    && told.replace(batch.number) != Some(batch.number)
+                    && sent_batch.replace(batch.number) != Some(batch.number)
                 {
                     send.send(&NodeMessage::Spent(batch)).await?;
                 },
@@ -275,17 +276,18 @@ impl SessionContext {
         Ok(renewed)
     }
 
-    /// Free space for models, if it differs enough from what was `said` last.
-    fn room(&self, said: &mut Option<u64>) -> Option<NodeMessage> {
+    /// Free space for models, if it differs enough from the value that was sent last.
+    fn disk_update(&self, sent_free_bytes: &mut Option<u64>) -> Option<NodeMessage> {
         // Partial downloads count as free space, because the planner reserves the full model size.
         let disk = pomona_probe::disk_free(self.store.folder())?;
         // An encrypted volume reports its size limit, but it grows on the disk beneath.
         let beneath = self.vault.disk().and_then(pomona_probe::disk_free);
-        let free_bytes = beneath.map_or(disk, |beneath| disk.min(beneath)) + self.store.half_brought();
-        if said.is_some_and(|said| said.abs_diff(free_bytes) < ROOM_CHANGE_BYTES) {
+        let free_bytes =
+            beneath.map_or(disk, |beneath| disk.min(beneath)) + self.store.partial_download_bytes();
+        if sent_free_bytes.is_some_and(|sent| sent.abs_diff(free_bytes) < MIN_DISK_CHANGE_BYTES) {
             return None;
         }
-        *said = Some(free_bytes);
+        *sent_free_bytes = Some(free_bytes);
         Some(NodeMessage::Room { free_bytes })
     }
 
@@ -315,18 +317,18 @@ impl SessionContext {
             CoordinatorMessage::Members(members) => {
                 self.members.send_replace(Arc::new(members.into_iter().collect()));
             }
-            CoordinatorMessage::Fetch { record, sources } => self.fetcher.wish(FetchOrder {
+            CoordinatorMessage::Fetch { record, sources } => self.fetcher.submit(FetchOrder {
                 record,
                 nodes: sources,
                 coordinators: Vec::new(),
             }),
-            CoordinatorMessage::Through(record) => self.fetcher.wish(FetchOrder {
+            CoordinatorMessage::Through(record) => self.fetcher.submit(FetchOrder {
                 record,
                 nodes: Vec::new(),
                 coordinators: vec![session.remote_address()],
             }),
             CoordinatorMessage::StoreKey(key) => self.open_vault(key),
-            CoordinatorMessage::Give => self.pusher.give_through(session.remote_address()),
+            CoordinatorMessage::Give => self.pusher.push_through(session.remote_address()),
             CoordinatorMessage::Lease { applied, ends_s } => self.lease.learn(applied, ends_s),
             CoordinatorMessage::Evict => self.lease.end(),
             CoordinatorMessage::Relief { applied, relief } => self.instructed.relieve(applied, relief),
@@ -378,7 +380,7 @@ async fn serve_stream(
     mut receive: FrameReceiver,
 ) {
     let _answer = drain.answers.token();
-    let request = receive.expect::<StreamRequest>(ANSWER).await;
+    let request = receive.expect::<StreamRequest>(FIRST_FRAME_TIMEOUT).await;
     let outcome = match request.map(StreamRequest::whole) {
         // The coordinator has chosen this machine.
         Ok(

@@ -22,7 +22,7 @@ use crate::weights::WeightsServer;
 use crate::weights_pusher::WeightsPusher;
 
 /// Interval between checks for a renewed certificate.
-const LOOK: Duration = Duration::from_secs(20);
+const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(20);
 
 pub(crate) struct Sharing {
     pub(crate) fetcher: Fetcher,
@@ -66,9 +66,9 @@ impl Sharing {
         tasks.spawn(server.clone().run(stop.clone()));
         let pusher = WeightsPusher::start(id, credentials.clone(), server, tasks, stop.clone());
         tasks.spawn(renew(endpoint, id, credentials.clone(), stop.clone()));
-        let place = (models, vault);
+        let storage = (models, vault);
         let near = neighbours.clone();
-        let fetcher = Fetcher::start(id, place, near, credentials.clone(), pace, tasks, stop.clone());
+        let fetcher = Fetcher::start(id, storage, near, credentials.clone(), pace, tasks, stop.clone());
         Ok(Self {
             fetcher,
             pusher,
@@ -85,7 +85,7 @@ async fn renew(endpoint: Arc<Endpoint>, id: NodeId, credentials: Arc<Credentials
     let mut issued = pomona_clocks::wall();
     loop {
         tokio::select! {
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(CERTIFICATE_POLL_INTERVAL) => {}
             () = stop.cancelled() => return,
         }
         let now = pomona_clocks::wall();

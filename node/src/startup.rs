@@ -29,7 +29,7 @@ use crate::sharing::Sharing;
 use crate::store::Store;
 use crate::supervisor::{EngineProgram, Setup, Supervisor};
 use crate::vault::Vault;
-use crate::{NodeError, default_name, engine_path, look, node_id, random, state_error};
+use crate::{NodeError, admin_proxy, default_name, engine_path, node_id, random, state_error};
 
 /// The node's state folder and its identity.
 pub(crate) struct LocalState {
@@ -253,7 +253,11 @@ impl Services {
         tasks.spawn(notice_sleep(self.coordinators.clone(), stop.clone()));
         if !self.state.on_coordinator {
             let socket = config.state.join("admin.sock");
-            tasks.spawn(look::serve(socket, self.coordinators.clone(), stop.clone()));
+            tasks.spawn(admin_proxy::serve(
+                socket,
+                self.coordinators.clone(),
+                stop.clone(),
+            ));
         }
         let coordinators = self.coordinators.clone();
         let is_connected = move || coordinators.any();

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use crate::adopted::Adopted;
 
 /// How often the directory is looked at: a pull by another process appears within this time.
-const RESCAN: Duration = Duration::from_secs(2);
+const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// The record, kept in the model's folder.
 const RECORD: &str = "pomona.json";
 /// The manifest, kept there as well.
@@ -62,7 +62,7 @@ impl Store {
                     read_once.send_replace(true);
                 }
                 tokio::select! {
-                    () = tokio::time::sleep(RESCAN) => {}
+                    () = tokio::time::sleep(RESCAN_INTERVAL) => {}
                     () = stopped.cancelled() => return,
                 }
             }
@@ -92,7 +92,7 @@ impl Store {
     }
 
     /// Disk space of partial downloads from other nodes, in bytes.
-    pub(crate) fn half_brought(&self) -> u64 {
+    pub(crate) fn partial_download_bytes(&self) -> u64 {
         let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().filter_map(Result::ok);
         let suffix = format!(".fetch{PARTIAL}");
         let folders =

@@ -21,10 +21,10 @@ const NEW_IMAGE: &str = "models.new.sparsebundle";
 /// Unencrypted models from before the image existed, until they are moved into it.
 pub(crate) const CLEAR: &str = "models.clear";
 /// Size limit of the image, which takes only the space of its content.
-const SIZE: &str = "8t";
+const MAX_IMAGE_SIZE: &str = "8t";
 const PROGRAM: &str = "/usr/bin/hdiutil";
 /// Bytes copied between two checks for a shutdown.
-const BLOCK: usize = 1 << 20;
+const COPY_BLOCK_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum State {
@@ -105,7 +105,7 @@ impl Vault {
     /// Mounts the volume, creating it if necessary, and moves unencrypted models into it.
     fn attach(&self, key: &StoreKey) -> io::Result<()> {
         let _work = self.work.lock().unwrap_or_else(PoisonError::into_inner);
-        self.check_going_on()?;
+        self.check_not_closing()?;
         let Some(program) = &self.program else {
             tracing::warn!(
                 "this machine is rented, and its models lie in the clear: encrypted volumes are on macOS only"
@@ -134,7 +134,7 @@ impl Vault {
             }
         }
         if self.clear().exists() {
-            self.bring_in(&self.clear(), &models)?;
+            self.migrate_models(&self.clear(), &models)?;
         }
         tracing::info!("the models of this rented machine lie on an encrypted volume");
         Ok(())
@@ -146,7 +146,7 @@ impl Vault {
             fs::remove_dir_all(&new)?;
         }
         let kind = ["create", "-encryption", "AES-256", "-stdinpass"];
-        let shape = ["-type", "SPARSEBUNDLE", "-fs", "APFS", "-size", SIZE];
+        let shape = ["-type", "SPARSEBUNDLE", "-fs", "APFS", "-size", MAX_IMAGE_SIZE];
         let name = ["-volname", "Pomona models"];
         let create = [kind.as_slice(), &shape, &name].concat();
         run(program, &create, &new, Some(passphrase))?;
@@ -175,13 +175,13 @@ impl Vault {
     }
 
     /// Moves models, folder by folder, to another volume. An interrupted move resumes.
-    fn bring_in(&self, from: &Path, to: &Path) -> io::Result<()> {
+    fn migrate_models(&self, from: &Path, to: &Path) -> io::Result<()> {
         for entry in fs::read_dir(from)? {
             let entry = entry?;
             let target = to.join(entry.file_name());
             if entry.file_type()?.is_dir() {
                 fs::create_dir_all(&target)?;
-                self.bring_in(&entry.path(), &target)?;
+                self.migrate_models(&entry.path(), &target)?;
             } else {
                 self.copy(&entry.path(), &target)?;
                 fs::remove_file(entry.path())?;
@@ -197,9 +197,9 @@ impl Vault {
     /// Copies a file, but stops early if the node shuts down.
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
         let (mut from, mut to) = (fs::File::open(from)?, fs::File::create(to)?);
-        let mut block = vec![0; BLOCK];
+        let mut block = vec![0; COPY_BLOCK_BYTES];
         loop {
-            self.check_going_on()?;
+            self.check_not_closing()?;
             match from.read(&mut block)? {
                 0 => return to.sync_all(),
                 read => to.write_all(block.get(..read).unwrap_or_default())?,
@@ -207,7 +207,7 @@ impl Vault {
         }
     }
 
-    fn check_going_on(&self) -> io::Result<()> {
+    fn check_not_closing(&self) -> io::Result<()> {
         match self.state() {
             State::Ended => Err(io::Error::other("this node ends")),
             _ => Ok(()),
@@ -275,12 +275,12 @@ fn run(program: &Path, arguments: &[&str], last: &Path, key: Option<&str>) -> io
     if ended.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&ended.stderr);
+    let stderr = String::from_utf8_lossy(&ended.stderr);
     let what = arguments.first().copied().unwrap_or_default();
     Err(io::Error::other(format!(
         "{} {what} failed: {}",
         program.display(),
-        said.trim()
+        stderr.trim()
     )))
 }
 

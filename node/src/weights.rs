@@ -12,7 +12,7 @@ mod work;
 
 use std::io;
 
-pub use fetch::{FetchError, Givers, fetch};
+pub use fetch::{FetchError, WeightSources, fetch};
 pub use serve::WeightsServer;
 
 /// Disk work, off the threads that keep sessions alive.

@@ -15,7 +15,7 @@ use crate::credentials::Credentials;
 use crate::weights::WeightsServer;
 
 /// Coordinators that are served at once.
-const COORDINATORS: usize = 5;
+const MAX_COORDINATORS: usize = 5;
 
 /// A handle; clones share the sessions.
 #[derive(Clone)]
@@ -31,8 +31,8 @@ impl WeightsPusher {
         tasks: &mut JoinSet<()>,
         stop: CancellationToken,
     ) -> Self {
-        let (asked, receiver) = mpsc::channel(COORDINATORS);
-        let work = Arc::new(Work {
+        let (asked, receiver) = mpsc::channel(MAX_COORDINATORS);
+        let work = Arc::new(PushWorker {
             id,
             credentials,
             server,
@@ -47,18 +47,18 @@ impl WeightsPusher {
     }
 
     /// Opens a session for the coordinator at this address, which asks again while it has none.
-    pub(crate) fn give_through(&self, coordinator: SocketAddr) {
+    pub(crate) fn push_through(&self, coordinator: SocketAddr) {
         let _ = self.asked.try_send(coordinator);
     }
 }
 
-struct Work {
+struct PushWorker {
     id: NodeId,
     credentials: Arc<Credentials>,
     server: Arc<WeightsServer>,
 }
 
-impl Work {
+impl PushWorker {
     async fn run(self: Arc<Self>, mut asked: mpsc::Receiver<SocketAddr>) {
         let mut open = BTreeSet::new();
         let mut sessions = JoinSet::new();
@@ -68,10 +68,10 @@ impl Work {
                     let Some(address) = address else {
                         return;
                     };
-                    if open.len() < COORDINATORS && open.insert(address) {
+                    if open.len() < MAX_COORDINATORS && open.insert(address) {
                         let this = self.clone();
                         sessions.spawn(async move {
-                            if let Err(error) = this.give(address).await {
+                            if let Err(error) = this.push(address).await {
                                 tracing::info!(%address, %error, "no weights through this coordinator");
                             }
                             address
@@ -89,7 +89,7 @@ impl Work {
         }
     }
 
-    async fn give(&self, address: SocketAddr) -> Result<(), LinkError> {
+    async fn push(&self, address: SocketAddr) -> Result<(), LinkError> {
         let identity = self.credentials.identity(self.id)?;
         let endpoint = Endpoint::client(any_port_toward(address), identity)?;
         let session = endpoint.dial(address, Purpose::Give).await?;

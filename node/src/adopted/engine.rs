@@ -29,10 +29,10 @@ use queue::{Job, Queue};
 use server::{Ended, Server};
 
 /// Capacity of the queues of commands and events.
-const WAITING: usize = 4096;
+const QUEUE_CAPACITY: usize = 4096;
 
 /// What happens while answers are made.
-enum News {
+enum ServerUpdate {
     /// More of an answer.
     More(u64, GenerationEvent),
     /// An answer is over.
@@ -64,12 +64,12 @@ struct Adapter {
     began: Instant,
     running: BTreeMap<u64, Running>,
     classes: BTreeMap<Class, ClassReport>,
-    news: mpsc::Sender<News>,
+    updates: mpsc::Sender<ServerUpdate>,
     /// Answers and looks at servers; they end with it.
     tasks: JoinSet<()>,
     progress: u64,
     /// The server process that was reported last.
-    serves: Option<u32>,
+    server_pid: Option<u32>,
     output: Stdout,
 }
 
@@ -78,7 +78,7 @@ struct Adapter {
 /// # Errors
 /// The pipes fail.
 pub async fn run() -> Result<(), WireError> {
-    let (sender, mut commands) = mpsc::channel::<EngineCommand>(WAITING);
+    let (sender, mut commands) = mpsc::channel::<EngineCommand>(QUEUE_CAPACITY);
     let mut readers = JoinSet::new();
     readers.spawn(async move {
         let mut input = BufReader::new(tokio::io::stdin());
@@ -88,7 +88,7 @@ pub async fn run() -> Result<(), WireError> {
             }
         }
     });
-    let (news, mut incoming) = mpsc::channel(WAITING);
+    let (updates, mut incoming) = mpsc::channel(QUEUE_CAPACITY);
     let mut adapter = Adapter {
         knobs: EngineKnobs::default(),
         slos: SloSet::default(),
@@ -100,35 +100,35 @@ pub async fn run() -> Result<(), WireError> {
         began: Instant::now(),
         running: BTreeMap::new(),
         classes: BTreeMap::new(),
-        news,
+        updates,
         tasks: JoinSet::new(),
         progress: 0,
-        serves: None,
+        server_pid: None,
         output: tokio::io::stdout(),
     };
     adapter.send(&EngineEvent::Ready(reported::build())).await?;
     loop {
         tokio::select! {
             command = commands.recv() => match command {
-                Some(command) => adapter.obey(command).await?,
+                Some(command) => adapter.handle_command(command).await?,
                 None => return Ok(()),
             },
-            Some(news) = incoming.recv() => adapter.on_news(news).await?,
+            Some(update) = incoming.recv() => adapter.on_update(update).await?,
             Some(_) = adapter.tasks.join_next(), if !adapter.tasks.is_empty() => {}
         }
-        adapter.start_what_may();
+        adapter.start_queued();
     }
 }
 
 impl Adapter {
-    async fn obey(&mut self, command: EngineCommand) -> Result<(), WireError> {
+    async fn handle_command(&mut self, command: EngineCommand) -> Result<(), WireError> {
         match command {
             EngineCommand::Load { model, folder } => self.load(model, &folder).await,
             EngineCommand::Unload(model) => {
                 self.servers.remove(&model);
                 self.end_all_of(&model, "it was given up").await?;
                 self.send(&EngineEvent::Unloaded(model)).await?;
-                self.say_who_serves().await
+                self.report_server_pid().await
             }
             EngineCommand::StartText {
                 sequence,
@@ -154,7 +154,7 @@ impl Adapter {
                     model: generation.model.to_string(),
                     detail: "the engine here is a server that takes text".into(),
                 };
-                self.tell(sequence, GenerationEvent::Failed(failure)).await
+                self.send_event(sequence, GenerationEvent::Failed(failure)).await
             }
             EngineCommand::Cancel { sequence } => {
                 self.queue.remove(sequence);
@@ -165,7 +165,7 @@ impl Adapter {
                 self.class(job.generation.class).cancelled += 1;
                 let (reason, usage) = (FinishReason::Cancelled, None);
                 let event = Ended::Whole { reason, usage }.event(&job, began, self.knobs.version);
-                self.tell(sequence, event).await
+                self.send_event(sequence, event).await
             }
             EngineCommand::Knobs(knobs) => {
                 self.knobs = knobs;
@@ -187,7 +187,7 @@ impl Adapter {
             EngineCommand::Report => {
                 // The proxy is alive whatever its servers do, which have timeouts of their own.
                 self.progress += 1;
-                self.look_at_folders().await?;
+                self.rescan_folders().await?;
                 self.refuse_what_waited_too_long().await?;
                 self.send(&EngineEvent::Progress(self.progress)).await?;
                 let report = Box::new(self.report());
@@ -214,9 +214,9 @@ impl Adapter {
         }
         match Server::new(adopted, Path::new(folder)) {
             Ok(server) => {
-                let look = server.look(model.clone(), self.news.clone());
-                let look = self.tasks.spawn(look);
-                self.servers.insert(model, server.looked_at_by(look));
+                let monitor = server.monitor(model.clone(), self.updates.clone());
+                let monitor = self.tasks.spawn(monitor);
+                self.servers.insert(model, server.with_monitor(monitor));
                 Ok(())
             }
             Err(why) => self.not_loaded(model, why).await,
@@ -255,13 +255,13 @@ impl Adapter {
                 texts: 0,
             };
             self.queue.push(sequence, job);
-            return self.tell(sequence, GenerationEvent::Granted).await;
+            return self.send_event(sequence, GenerationEvent::Granted).await;
         };
-        self.tell(sequence, GenerationEvent::Failed(failure)).await
+        self.send_event(sequence, GenerationEvent::Failed(failure)).await
     }
 
     /// Starts what has a slot, the most urgent class first.
-    fn start_what_may(&mut self) {
+    fn start_queued(&mut self) {
         loop {
             let running = self
                 .running
@@ -280,7 +280,7 @@ impl Adapter {
             let Some(server) = self.servers.get(&job.generation.model) else {
                 continue;
             };
-            let answer = server.answer(sequence, job.text.clone(), self.news.clone());
+            let answer = server.answer(sequence, job.text.clone(), self.updates.clone());
             let running = Running {
                 task: self.tasks.spawn(answer),
                 began: Instant::now(),
@@ -290,9 +290,9 @@ impl Adapter {
         }
     }
 
-    async fn on_news(&mut self, news: News) -> Result<(), WireError> {
-        match news {
-            News::More(sequence, event) => {
+    async fn on_update(&mut self, update: ServerUpdate) -> Result<(), WireError> {
+        match update {
+            ServerUpdate::More(sequence, event) => {
                 let Some(running) = self.running.get_mut(&sequence) else {
                     return Ok(());
                 };
@@ -309,9 +309,9 @@ impl Adapter {
                 if let Some(server) = self.servers.get_mut(&model) {
                     server.tokens += 1;
                 }
-                self.tell(sequence, event).await
+                self.send_event(sequence, event).await
             }
-            News::Ended(sequence, ended) => {
+            ServerUpdate::Ended(sequence, ended) => {
                 let Some(running) = self.running.remove(&sequence) else {
                     return Ok(());
                 };
@@ -321,14 +321,14 @@ impl Adapter {
                 }
                 let gone = ended.is_gone();
                 let event = ended.event(&running.job, running.began, self.knobs.version);
-                self.tell(sequence, event).await?;
+                self.send_event(sequence, event).await?;
                 match gone {
                     Some(why) => self.on_server(running.job.generation.model, Err(why)).await,
                     None => Ok(()),
                 }
             }
-            News::Server(model, state) => self.on_server(model, state).await,
-            News::Load(model, load) => {
+            ServerUpdate::Server(model, state) => self.on_server(model, state).await,
+            ServerUpdate::Load(model, load) => {
                 let ours = self.count(|generation| generation.model == model);
                 if let Some(server) = self.servers.get_mut(&model) {
                     server.others.note(load, ours);
@@ -355,22 +355,22 @@ impl Adapter {
             Ok(pid) => {
                 server.why_not = None;
                 server.pid = pid;
-                self.say_who_serves().await?;
+                self.report_server_pid().await?;
                 if was_up {
                     return Ok(());
                 }
                 self.send(&EngineEvent::Loaded { model }).await
             }
             Err(why) => {
-                let is_news = server.why_not.as_ref() != Some(&why);
+                let is_changed = server.why_not.as_ref() != Some(&why);
                 server.why_not = Some(why.clone());
                 if was_up {
                     self.end_all_of(&model, "its server is gone").await?;
                     // While the model still counts as loaded, so that it is blamed for its server's end.
-                    self.say_who_serves().await?;
+                    self.report_server_pid().await?;
                     self.send(&EngineEvent::Unloaded(model.clone())).await?;
                 }
-                if is_news {
+                if is_changed {
                     self.not_loaded(model, why).await
                 } else {
                     Ok(())
@@ -380,17 +380,17 @@ impl Adapter {
     }
 
     /// Reports the process to watch: of several servers, the first one's.
-    async fn say_who_serves(&mut self) -> Result<(), WireError> {
+    async fn report_server_pid(&mut self) -> Result<(), WireError> {
         let up = self.servers.values().filter(|server| server.is_up);
         let pid = up.filter_map(|server| server.pid).next();
-        if std::mem::replace(&mut self.serves, pid) == pid {
+        if std::mem::replace(&mut self.server_pid, pid) == pid {
             return Ok(());
         }
         self.send(&EngineEvent::Serves(pid)).await
     }
 
     /// Applies changes of adopted models: other slots, keys or addresses.
-    async fn look_at_folders(&mut self) -> Result<(), WireError> {
+    async fn rescan_folders(&mut self) -> Result<(), WireError> {
         let changed = |(model, server): (&ModelName, &Server)| {
             let adopted = Adopted::read(&server.folder)?.ok()?;
             (adopted != server.adopted).then(|| (model.clone(), adopted))
@@ -414,7 +414,7 @@ impl Adapter {
             }
             self.load(model, &folder.to_string_lossy()).await?;
         }
-        self.say_who_serves().await
+        self.report_server_pid().await
     }
 
     /// As the scheduler of `pomona-engine` has it.
@@ -427,7 +427,8 @@ impl Adapter {
                 detail: "no slot of the server came free in time".into(),
                 retry_after_s: self.comes_in(&generation, waiting + 1),
             };
-            self.tell(sequence, GenerationEvent::Failed(failure)).await?;
+            self.send_event(sequence, GenerationEvent::Failed(failure))
+                .await?;
         }
         Ok(())
     }
@@ -458,7 +459,8 @@ impl Adapter {
                 model: model.to_string(),
                 detail: detail.to_owned(),
             };
-            self.tell(sequence, GenerationEvent::Failed(failure)).await?;
+            self.send_event(sequence, GenerationEvent::Failed(failure))
+                .await?;
         }
         Ok(())
     }
@@ -467,7 +469,7 @@ impl Adapter {
         self.classes.entry(class).or_default()
     }
 
-    async fn tell(&mut self, sequence: u64, event: GenerationEvent) -> Result<(), WireError> {
+    async fn send_event(&mut self, sequence: u64, event: GenerationEvent) -> Result<(), WireError> {
         self.send(&EngineEvent::Sequence { sequence, event }).await
     }
 

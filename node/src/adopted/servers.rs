@@ -16,9 +16,9 @@ pub const KNOWN: &[(u16, &str)] = &[
     (11434, "Ollama"),
 ];
 /// Timeout for the list of models: a running server answers at once.
-const LOOK: Duration = Duration::from_secs(2);
+const MODEL_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the first text, for a long prompt on a laptop.
-const FIRST_TEXT: Duration = Duration::from_secs(300);
+const FIRST_TEXT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A server that answers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub fn client(address: ServerAddress, key_file: Option<&Path>) -> Result<Client,
         key: key.transpose()?,
         parallel: 1024,
         rate: Rate::default(),
-        first_text: FIRST_TEXT,
+        first_text: FIRST_TEXT_TIMEOUT,
         // What it does is seen, and a restart must not keep it out for minutes.
         left_alone: false,
         authorities: None,
@@ -57,7 +57,7 @@ pub fn client(address: ServerAddress, key_file: Option<&Path>) -> Result<Client,
 /// # Errors
 /// The server does not run, or does not speak OpenAI's API.
 pub async fn models(client: &Client) -> Result<Vec<String>, UpstreamError> {
-    let asked = tokio::time::timeout(LOOK, client.get("/models")).await;
+    let asked = tokio::time::timeout(MODEL_LIST_TIMEOUT, client.get("/models")).await;
     let listed = asked.unwrap_or(Err(UpstreamError::Silent(pomona_upstream::Phase::Status)))?;
     let models = listed["data"].as_array();
     let models = models.ok_or_else(|| UpstreamError::Garbage("no list of models".to_owned()))?;

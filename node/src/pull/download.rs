@@ -11,9 +11,9 @@ use ureq::config::RedirectAuthHeaders;
 use super::{Progress, PullError};
 
 /// Attempts in a row that bring a file no further; each goes on where the last one stopped.
-const ATTEMPTS: u32 = 5;
+const MAX_STALLED_ATTEMPTS: u32 = 5;
 /// The longest wait that a server may ask for; the hub's limits are of five minutes.
-const LONGEST_WAIT: Duration = Duration::from_secs(300);
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(300);
 /// Size limit of one downloaded file.
 pub(super) const FILE_BYTES: u64 = 1 << 40;
 
@@ -56,29 +56,34 @@ impl Downloads {
         loop {
             let problem = match self.append(file, &path, progress) {
                 Ok(()) => return check(file, &path),
-                Err(Stop::Again(problem)) => problem,
-                Err(Stop::Never(problem)) => return Err(PullError::at(&file.url, problem)),
+                Err(AttemptError::Transient(problem)) => problem,
+                Err(AttemptError::Permanent(problem)) => return Err(PullError::at(&file.url, problem)),
             };
             // Attempts that bring the file forward are not counted: they end with the file.
             let now = fs::metadata(&path).map_or(0, |meta| meta.len());
             fruitless = if now > have { 0 } else { fruitless + 1 };
             have = have.max(now);
-            if fruitless >= ATTEMPTS {
-                let problem = format!("{problem} ({ATTEMPTS} attempts)");
+            if fruitless >= MAX_STALLED_ATTEMPTS {
+                let problem = format!("{problem} ({MAX_STALLED_ATTEMPTS} attempts)");
                 return Err(PullError::at(&file.url, problem));
             }
             std::thread::sleep(Duration::from_millis(100 << fruitless));
         }
     }
 
-    fn append(&self, file: &RemoteFile, path: &Path, progress: &mut dyn FnMut(Progress)) -> Result<(), Stop> {
+    fn append(
+        &self,
+        file: &RemoteFile,
+        path: &Path,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<(), AttemptError> {
         let have = fs::metadata(path).map_or(0, |meta| meta.len());
         if file.size.is_some_and(|size| size == have) && have > 0 {
             return Ok(());
         }
         let response = self
             .request(&file.url, (have > 0).then_some(have), None)
-            .map_err(|error| Stop::Again(error.to_string()))?;
+            .map_err(|error| AttemptError::Transient(error.to_string()))?;
         let status = response.status().as_u16();
         let resumed = status == 206;
         match status {
@@ -86,11 +91,16 @@ impl Downloads {
             // Past the end: what is here is not what is there.
             416 => {
                 let _ = fs::remove_file(path);
-                return Err(Stop::Again("the server refused to resume".to_owned()));
+                return Err(AttemptError::Transient("the server refused to resume".to_owned()));
             }
-            500..=599 | 429 => return Err(Stop::Again(format!("status {status}"))),
-            401 | 403 => return Err(Stop::Never(format!("status {status}: {}", self.refused))),
-            _ => return Err(Stop::Never(format!("status {status}"))),
+            500..=599 | 429 => return Err(AttemptError::Transient(format!("status {status}"))),
+            401 | 403 => {
+                return Err(AttemptError::Permanent(format!(
+                    "status {status}: {}",
+                    self.refused
+                )));
+            }
+            _ => return Err(AttemptError::Permanent(format!("status {status}"))),
         }
         let mut done = if resumed { have } else { 0 };
         let mut out = OpenOptions::new()
@@ -99,25 +109,25 @@ impl Downloads {
             .append(resumed)
             .truncate(!resumed)
             .open(path)
-            .map_err(|error| Stop::Never(error.to_string()))?;
+            .map_err(|error| AttemptError::Permanent(error.to_string()))?;
         let mut body = response.into_body().into_reader();
         let mut buffer = vec![0; 1 << 18];
         loop {
             let n = body
                 .read(&mut buffer)
-                .map_err(|error| Stop::Again(error.to_string()))?;
+                .map_err(|error| AttemptError::Transient(error.to_string()))?;
             if n == 0 {
                 break;
             }
             done += n as u64;
             if done > file.size.unwrap_or(FILE_BYTES) {
                 let _ = fs::remove_file(path);
-                return Err(Stop::Never(
+                return Err(AttemptError::Permanent(
                     "the file is longer than it was announced to be".to_owned(),
                 ));
             }
             out.write_all(&buffer[..n])
-                .map_err(|error| Stop::Never(error.to_string()))?;
+                .map_err(|error| AttemptError::Permanent(error.to_string()))?;
             progress(Progress {
                 file: file.name.clone(),
                 done,
@@ -125,9 +135,9 @@ impl Downloads {
             });
         }
         match file.size {
-            Some(size) if done < size => {
-                Err(Stop::Again(format!("the body ended at {done} of {size} bytes")))
-            }
+            Some(size) if done < size => Err(AttemptError::Transient(format!(
+                "the body ended at {done} of {size} bytes"
+            ))),
             _ => Ok(()),
         }
     }
@@ -139,10 +149,10 @@ impl Downloads {
         from: Option<u64>,
         accept: Option<&str>,
     ) -> Result<ureq::http::Response<ureq::Body>, ureq::Error> {
-        for _ in 1..ATTEMPTS {
+        for _ in 1..MAX_STALLED_ATTEMPTS {
             let response = self.request_once(url, from, accept)?;
             let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
-            let wait = asked_wait(header("ratelimit"), header("retry-after"));
+            let wait = requested_delay(header("ratelimit"), header("retry-after"));
             let Some(wait) = wait.filter(|_| response.status() == 429) else {
                 return Ok(response);
             };
@@ -174,19 +184,19 @@ impl Downloads {
 
 /// How long a server wants to be left alone: `RateLimit: "api";r=0;t=42` (draft-ietf-httpapi-ratelimit-headers), or
 /// `Retry-After` in seconds.
-fn asked_wait(rate_limit: Option<&str>, retry_after: Option<&str>) -> Option<Duration> {
+fn requested_delay(rate_limit: Option<&str>, retry_after: Option<&str>) -> Option<Duration> {
     let reset = rate_limit.and_then(|limit| {
         limit
             .split([';', ','])
             .find_map(|part| part.trim().strip_prefix("t="))
     });
     let seconds = reset.or(retry_after)?.trim().parse().ok()?;
-    Some(Duration::from_secs(seconds).min(LONGEST_WAIT))
+    Some(Duration::from_secs(seconds).min(MAX_RETRY_AFTER))
 }
 
-enum Stop {
-    Again(String),
-    Never(String),
+enum AttemptError {
+    Transient(String),
+    Permanent(String),
 }
 
 /// Checks length and digest; a wrong file is removed, so that the next pull starts it afresh.
@@ -225,7 +235,8 @@ mod tests {
 
     #[test]
     fn a_server_says_how_long_to_wait() {
-        let wait = |rate_limit, retry_after| asked_wait(rate_limit, retry_after).map(|wait| wait.as_secs());
+        let wait =
+            |rate_limit, retry_after| requested_delay(rate_limit, retry_after).map(|wait| wait.as_secs());
         assert_eq!(wait(Some(r#""resolvers";r=0;t=42"#), Some("7")), Some(42));
         assert_eq!(wait(None, Some("7")), Some(7));
         assert_eq!(wait(Some("t=99999"), None), Some(300), "bounded");

@@ -7,7 +7,7 @@ use super::download::{Downloads, RemoteFile};
 use super::{PullError, wanted};
 
 /// Files of one repository that are looked at.
-const FILES: usize = 512;
+const MAX_FILES: usize = 512;
 
 pub struct Hub {
     /// Base URL, `https://huggingface.co` unless `HF_ENDPOINT` says otherwise.
@@ -45,7 +45,7 @@ impl Hub {
             .ok_or_else(|| failed("no list of files".to_owned()))?;
         let files: Vec<RemoteFile> = siblings
             .iter()
-            .take(FILES)
+            .take(MAX_FILES)
             .filter_map(|file| {
                 let file_name = file["rfilename"].as_str().filter(|name| wanted(name))?;
                 Some(RemoteFile {

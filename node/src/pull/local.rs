@@ -10,9 +10,9 @@ use serde_json::Value;
 use super::{Progress, PullError, Puller, io_error};
 
 /// Files of one folder that are looked at.
-const FILES: usize = 4096;
+const MAX_FILES: usize = 4096;
 /// What a wheel begins with, as every zip archive.
-const ZIP: &[u8] = b"PK\x03\x04";
+const ZIP_MAGIC: &[u8] = b"PK\x03\x04";
 
 impl Puller {
     /// Imports whatever model a path holds: an MLX folder, a GGUF file or a folder with one, a wheel.
@@ -34,7 +34,7 @@ impl Puller {
             }
         } else if Gguf::is_at(path) {
             self.import_gguf(name, path, progress)
-        } else if begins_with(path, ZIP)? {
+        } else if begins_with(path, ZIP_MAGIC)? {
             self.import_wheel(name, path, progress)
         } else {
             Err(no_model(path, "neither GGUF nor a wheel"))
@@ -77,7 +77,7 @@ fn part(name: &str) -> Option<u32> {
 fn only_gguf(folder: &Path) -> Result<PathBuf, PullError> {
     let entries = fs::read_dir(folder).map_err(io_error(folder))?;
     let mut models: Vec<PathBuf> = entries
-        .take(FILES)
+        .take(MAX_FILES)
         .filter_map(Result::ok)
         .map(|entry| entry.path())
         .filter(|path| {

@@ -19,7 +19,7 @@ const LISTING_BYTES: u64 = 32 << 20;
 /// What stays free on the disk.
 const DISK_RESERVE: u64 = 1 << 30;
 /// Entries of a wheel that are looked at.
-const ENTRIES: usize = 65_536;
+const MAX_WHEEL_ENTRIES: usize = 65_536;
 
 /// A Python package index, such as PyPI.
 pub struct Index {
@@ -193,8 +193,8 @@ pub(super) fn unpack(
     };
     let file = File::open(wheel).map_err(io_error(wheel))?;
     let mut archive = ZipArchive::new(file).map_err(|error| damaged(error.to_string()))?;
-    if archive.len() > ENTRIES {
-        return Err(damaged(format!("it has more than {ENTRIES} entries")));
+    if archive.len() > MAX_WHEEL_ENTRIES {
+        return Err(damaged(format!("it has more than {MAX_WHEEL_ENTRIES} entries")));
     }
     // Names that are not UTF-8 are none of ours.
     let names: Vec<String> = archive

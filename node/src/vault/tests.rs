@@ -160,7 +160,7 @@ fn a_stop_does_not_wait_for_what_is_brought_in() -> io::Result<()> {
     fs::write(node.join(CLEAR).join("weights"), "weights")?;
     let vault = Vault::with(&node, Some(stand_in(folder.path())?), is_attached);
     vault.close()?;
-    assert!(vault.bring_in(&vault.clear(), &vault.models()).is_err());
+    assert!(vault.migrate_models(&vault.clear(), &vault.models()).is_err());
     assert_eq!(
         fs::read_to_string(vault.clear().join("weights"))?,
         "weights",

@@ -18,19 +18,19 @@ use super::work::{Piece, Work};
 use crate::store::{fetch_folder, write_record_of};
 
 /// Nodes that are asked at once.
-const SOURCES: usize = 4;
+const MAX_SOURCES: usize = 4;
 /// Chunks in flight per node.
-const PER_SOURCE: usize = 4;
+const CHUNKS_PER_SOURCE: usize = 4;
 /// Timeout of a chunk. Nodes are slow while their engine works.
-const CHUNK: Duration = Duration::from_secs(60);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of a manifest: a node reads the whole model for its first one.
-const MANIFEST: Duration = Duration::from_secs(300);
+const MANIFEST_TIMEOUT: Duration = Duration::from_secs(300);
 /// Poll interval for pieces that failed elsewhere.
-const LOOK: Duration = Duration::from_millis(20);
+const PIECE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Sources of a model.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Givers {
+pub enum WeightSources {
     /// Nodes, all at once.
     Nodes(Vec<SocketAddr>),
     /// Coordinators that relay the model, which is slower. Only the first that works is used: all of them ask the same
@@ -55,7 +55,7 @@ pub enum FetchError {
 }
 
 /// Reason for closing the session with a node that sent wrong data.
-const DAMAGED: &str = "a chunk is not what its digest says";
+const DAMAGED_CLOSE_REASON: &str = "a chunk is not what its digest says";
 
 /// Fetches a model into the store, resuming an earlier attempt. `progress` gets the bytes fetched and the total.
 ///
@@ -64,13 +64,13 @@ const DAMAGED: &str = "a chunk is not what its digest says";
 pub async fn fetch(
     models: &Path,
     record: &ModelRecord,
-    givers: &Givers,
+    sources: &WeightSources,
     identity: &Identity,
     pace: &Pace,
     progress: impl Fn(u64, u64) + Send + Sync + 'static,
 ) -> Result<(), FetchError> {
     let name = record.name.to_string();
-    let (sessions, manifest) = reach(givers, identity, record)
+    let (sessions, manifest) = reach(sources, identity, record)
         .await
         .map_err(|why| FetchError::NoSource(name.clone(), why))?;
     let folder = fetch_folder(models, &record.name);
@@ -95,7 +95,7 @@ pub async fn fetch(
     let mut why = String::new();
     let mut workers = JoinSet::new();
     for session in sessions {
-        for _ in 0..PER_SOURCE {
+        for _ in 0..CHUNKS_PER_SOURCE {
             workers.spawn(job.clone().take_from(session.clone()));
         }
     }
@@ -103,15 +103,15 @@ pub async fn fetch(
         match ended {
             Ok(Ok(())) => {}
             // The real cause: the node's other workers fail because its session was closed, and may report first.
-            Ok(Err(Stop::Damaged)) => why = DAMAGED.into(),
-            Ok(Err(Stop::Source(reason))) if why.is_empty() => why = reason,
-            Ok(Err(Stop::Source(_))) => {}
-            Ok(Err(Stop::Disk(error))) => return Err(error.into()),
+            Ok(Err(TransferError::Damaged)) => why = DAMAGED_CLOSE_REASON.into(),
+            Ok(Err(TransferError::Source(reason))) if why.is_empty() => why = reason,
+            Ok(Err(TransferError::Source(_))) => {}
+            Ok(Err(TransferError::Disk(error))) => return Err(error.into()),
             Err(error) => why = error.to_string(),
         }
     }
     if !job.work().is_done() {
-        let none_came = job.brought() == total - absent;
+        let none_came = job.fetched_bytes() == total - absent;
         return Err(if none_came {
             FetchError::NoSource(name, why)
         } else {
@@ -145,17 +145,17 @@ fn settle(job: &Job, models: &Path, folder: &Path, record: &ModelRecord) -> Resu
 
 /// Opens sessions with the sources and gets the manifest.
 async fn reach(
-    givers: &Givers,
+    sources: &WeightSources,
     identity: &Identity,
     record: &ModelRecord,
 ) -> Result<(Vec<Session>, Manifest), String> {
-    match givers {
-        Givers::Nodes(nodes) => {
+    match sources {
+        WeightSources::Nodes(nodes) => {
             let sessions = dial(nodes, Purpose::Weights, identity).await;
             let manifest = manifest(&sessions, record).await?;
             Ok((sessions, manifest))
         }
-        Givers::Coordinators(coordinators) => {
+        WeightSources::Coordinators(coordinators) => {
             let mut why = "no coordinator passes it on".to_owned();
             for coordinator in coordinators {
                 let sessions = dial(&[*coordinator], Purpose::Relay, identity).await;
@@ -181,7 +181,7 @@ async fn dial(sources: &[SocketAddr], purpose: Purpose, identity: &Identity) -> 
     let mut sessions = Vec::new();
     while let Some(dialled) = dials.join_next().await {
         match dialled {
-            Ok(Ok(session)) if sessions.len() < SOURCES => sessions.push(session),
+            Ok(Ok(session)) if sessions.len() < MAX_SOURCES => sessions.push(session),
             Ok(Err(error)) => tracing::info!(%error, "no weights from there"),
             _ => {}
         }
@@ -197,7 +197,7 @@ async fn manifest(sessions: &[Session], record: &ModelRecord) -> Result<Manifest
         let asked = async {
             let (mut send, mut receive) = session.open().await?;
             send.send(&WeightsRequest::Manifest(record.name.clone())).await?;
-            let manifest: Manifest = receive.expect(MANIFEST).await?;
+            let manifest: Manifest = receive.expect(MANIFEST_TIMEOUT).await?;
             send.finish();
             manifest.check().map_err(LinkError::Closed)?;
             Ok::<Manifest, LinkError>(manifest)
@@ -220,7 +220,7 @@ struct Job {
     progress: Box<dyn Fn(u64, u64) + Send + Sync>,
 }
 
-enum Stop {
+enum TransferError {
     /// The node sent wrong data.
     Damaged,
     /// The node sends no more.
@@ -230,14 +230,14 @@ enum Stop {
 
 impl Job {
     /// Takes pieces from one node until nothing is missing, or the node fails.
-    async fn take_from(self: Arc<Self>, session: Session) -> Result<(), Stop> {
+    async fn take_from(self: Arc<Self>, session: Session) -> Result<(), TransferError> {
         let mut buffer = Vec::new();
         loop {
             let next = self.work().next();
             let Some(piece) = next else {
                 if self.work().is_waiting() {
                     // Another worker may fail and give its piece back.
-                    tokio::time::sleep(LOOK).await;
+                    tokio::time::sleep(PIECE_POLL_INTERVAL).await;
                     continue;
                 }
                 return Ok(());
@@ -246,20 +246,20 @@ impl Job {
                 Ok(()) => {
                     let (this, bytes) = (self.clone(), std::mem::take(&mut buffer));
                     let kept = blocking(move || Ok((this.partial.keep(piece, &bytes)?, bytes))).await;
-                    kept.map_err(Stop::Disk).map(|(kept, bytes)| {
+                    kept.map_err(TransferError::Disk).map(|(kept, bytes)| {
                         let len = bytes.len();
                         buffer = bytes;
                         kept.then_some(len)
                     })
                 }
-                Err(error) => Err(Stop::Source(error.to_string())),
+                Err(error) => Err(TransferError::Source(error.to_string())),
             };
             match kept {
                 Ok(Some(len)) => self.count(len),
                 Ok(None) => {
                     self.work().failed(piece);
-                    session.close(DAMAGED);
-                    return Err(Stop::Damaged);
+                    session.close(DAMAGED_CLOSE_REASON);
+                    return Err(TransferError::Damaged);
                 }
                 Err(stop) => {
                     self.work().failed(piece);
@@ -281,9 +281,9 @@ impl Job {
         send.send(&request).await?;
         send.finish();
         buffer.resize(len, 0);
-        tokio::time::timeout(CHUNK, receive.fill(buffer))
+        tokio::time::timeout(CHUNK_TIMEOUT, receive.fill(buffer))
             .await
-            .map_err(|_| LinkError::Deadline(CHUNK))?
+            .map_err(|_| LinkError::Deadline(CHUNK_TIMEOUT))?
     }
 
     fn count(&self, len: usize) {
@@ -294,7 +294,7 @@ impl Job {
     }
 
     /// Bytes on disk, including those of earlier attempts.
-    fn brought(&self) -> u64 {
+    fn fetched_bytes(&self) -> u64 {
         *self.arrived.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -17,11 +17,11 @@ use super::blocking;
 use crate::store::Store;
 
 /// Nodes that are served at once.
-const SESSIONS: usize = 16;
+const MAX_SESSIONS: usize = 16;
 /// Chunks of one node that are read and sent at once.
-const STREAMS: usize = 8;
+const MAX_STREAMS_PER_SESSION: usize = 8;
 /// Timeout for a node's request.
-const REQUEST: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct WeightsServer {
     endpoint: Arc<Endpoint>,
@@ -60,7 +60,7 @@ impl WeightsServer {
             let Some(incoming) = incoming else {
                 return;
             };
-            if sessions.len() >= SESSIONS {
+            if sessions.len() >= MAX_SESSIONS {
                 continue;
             }
             let this = this.clone();
@@ -96,7 +96,7 @@ impl WeightsServer {
     }
 
     async fn answer(&self, session: &Session) {
-        let slots = Arc::new(Semaphore::new(STREAMS));
+        let slots = Arc::new(Semaphore::new(MAX_STREAMS_PER_SESSION));
         let mut streams = JoinSet::new();
         loop {
             tokio::select! {
@@ -124,7 +124,7 @@ async fn give(
     mut send: FrameSender,
     mut receive: FrameReceiver,
 ) -> Result<(), LinkError> {
-    let request = receive.expect::<WeightsRequest>(REQUEST).await?;
+    let request = receive.expect::<WeightsRequest>(REQUEST_TIMEOUT).await?;
     let store = store.clone();
     // Dropping the stream without finishing it tells the peer that there is nothing.
     let nothing = |error: io::Error| LinkError::Closed(error.to_string());

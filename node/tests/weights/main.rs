@@ -15,18 +15,18 @@ use std::time::Duration;
 
 use pomona_common::ModelRecord;
 use pomona_link::Pace;
-use pomona_node::weights::{FetchError, Givers, fetch};
+use pomona_node::weights::{FetchError, WeightSources, fetch};
 use site::{Cluster, MODEL, Site, big_model};
 
 const MIB: usize = 1 << 20;
 
 async fn get(cluster: &Cluster, to: &Site, record: &ModelRecord, from: &[&Site]) -> Result<(), FetchError> {
-    let givers = Givers::Nodes(from.iter().map(|site| site.address).collect());
+    let sources = WeightSources::Nodes(from.iter().map(|site| site.address).collect());
     let pace = Pace::new(|| false);
     fetch(
         to.models(),
         record,
-        &givers,
+        &sources,
         &cluster.identity(to.id),
         &pace,
         |_, _| (),
@@ -81,11 +81,11 @@ async fn an_interrupted_fetch_goes_on_where_it_stopped() {
     let identity = cluster.identity(to.id);
     // Busy, so that there is time to interrupt it.
     let busy = Pace::new(|| true);
-    let givers = Givers::Nodes(vec![from.address]);
+    let sources = WeightSources::Nodes(vec![from.address]);
     let fetching = fetch(
         to.models(),
         &record,
-        &givers,
+        &sources,
         &identity,
         &busy,
         move |bytes, _| {
@@ -109,7 +109,7 @@ async fn an_interrupted_fetch_goes_on_where_it_stopped() {
     fetch(
         to.models(),
         &record,
-        &givers,
+        &sources,
         &identity,
         &idle,
         move |bytes, _| {

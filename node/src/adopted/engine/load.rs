@@ -7,13 +7,13 @@ use pomona_upstream::Client;
 use serde_json::Value;
 
 /// Timeout of a load query.
-const WAITS: Duration = Duration::from_secs(2);
+const LOAD_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Checks until a server without a known endpoint is tried again, in five minutes: it may have been too busy to answer.
-const RESTS: u32 = 150;
+const REDETECT_AFTER_POLLS: u32 = 150;
 /// Failed checks in a row after which the last known load is forgotten.
-const MISSES: u32 = 3;
+const MAX_FAILED_POLLS: u32 = 3;
 /// Upper bound of a plausible load.
-const MOST: u64 = 1024;
+const MAX_LOAD: u64 = 1024;
 
 /// Path of a load endpoint, and how one model's load is read from its answer.
 type Endpoint = (&'static str, fn(&Value, &str) -> Option<u64>);
@@ -40,9 +40,9 @@ impl Load {
     }
 
     /// Running and waiting requests of a model, if the server tells.
-    pub(super) async fn look(&mut self, client: &Client, model: &str) -> Option<u64> {
+    pub(super) async fn poll(&mut self, client: &Client, model: &str) -> Option<u64> {
         if let Some((path, read)) = self.endpoint {
-            return Some(read(&told(client, path).await?, model)?.min(MOST));
+            return Some(read(&get_json(client, path).await?, model)?.min(MAX_LOAD));
         }
         if self.rests > 0 {
             self.rests -= 1;
@@ -50,24 +50,27 @@ impl Load {
         }
         for (path, read) in ENDPOINTS {
             // Servers answer unknown paths in strange ways; an unreadable answer is not a load.
-            let told = told(client, path).await;
-            if let Some(load) = told.and_then(|told| read(&told, model)) {
+            let document = get_json(client, path).await;
+            if let Some(load) = document.and_then(|document| read(&document, model)) {
                 self.endpoint = Some((path, read));
-                return Some(load.min(MOST));
+                return Some(load.min(MAX_LOAD));
             }
         }
-        self.rests = RESTS;
+        self.rests = REDETECT_AFTER_POLLS;
         None
     }
 }
 
-async fn told(client: &Client, path: &str) -> Option<Value> {
-    tokio::time::timeout(WAITS, client.get_at(path)).await.ok()?.ok()
+async fn get_json(client: &Client, path: &str) -> Option<Value> {
+    tokio::time::timeout(LOAD_QUERY_TIMEOUT, client.get_at(path))
+        .await
+        .ok()?
+        .ok()
 }
 
 /// mlx-batch-server: a coordinator a model, which is made with the first request.
-fn of_batch_server(told: &Value, model: &str) -> Option<u64> {
-    let coordinators = told["coordinators"].as_object()?;
+fn of_batch_server(document: &Value, model: &str) -> Option<u64> {
+    let coordinators = document["coordinators"].as_object()?;
     let Some(coordinator) = coordinators.get(model) else {
         return Some(0);
     };
@@ -76,16 +79,16 @@ fn of_batch_server(told: &Value, model: &str) -> Option<u64> {
 }
 
 /// vllm-mlx: its engine's counters, which stay 0 for the simple one, or the requests that hold its model.
-fn of_vllm_mlx(told: &Value, _model: &str) -> Option<u64> {
-    let count = |name: &str| told[name].as_u64();
+fn of_vllm_mlx(document: &Value, _model: &str) -> Option<u64> {
+    let count = |name: &str| document[name].as_u64();
     let batched = count("num_running")?.saturating_add(count("num_waiting").unwrap_or(0));
-    let resident = told["residency"]["active_requests"].as_u64().unwrap_or(0);
+    let resident = document["residency"]["active_requests"].as_u64().unwrap_or(0);
     Some(batched.max(resident))
 }
 
 /// llama-server: its slots. Requests that have none yet are not visible.
-fn of_llama_server(told: &Value, _model: &str) -> Option<u64> {
-    let slots = told.as_array().filter(|slots| !slots.is_empty())?;
+fn of_llama_server(document: &Value, _model: &str) -> Option<u64> {
+    let slots = document.as_array().filter(|slots| !slots.is_empty())?;
     let works = slots.iter().map(|slot| slot["is_processing"].as_bool());
     let works: Option<Vec<bool>> = works.collect();
     Some(works?.into_iter().filter(|works| *works).count() as u64)
@@ -105,7 +108,7 @@ impl Others {
     pub(super) fn note(&mut self, load: Option<u64>, ours: u32) {
         let Some(load) = load else {
             self.missed += 1;
-            if self.missed >= MISSES {
+            if self.missed >= MAX_FAILED_POLLS {
                 *self = Self::default();
             }
             return;

@@ -11,20 +11,20 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::News;
+use super::ServerUpdate;
 use super::load::{Load, Others};
 use super::queue::{Job, Slots};
 use crate::adopted::{Adopted, servers};
 
 /// Interval between checks for a missing server, and of the load of a running one.
-const LOOK_FOR: Duration = Duration::from_secs(2);
+const SERVER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Load checks between two checks of its models: some servers scan all models for the list.
-const LOADS_A_LOOK: u32 = 5;
+const POLLS_PER_MODEL_CHECK: u32 = 5;
 /// Checks after which its process is looked up again.
-const WHOSE: u32 = 6;
+const CHECKS_PER_PID_LOOKUP: u32 = 6;
 /// Failed checks in a row after which the server counts as gone: a busy one may be late with its list. A refused
 /// connection counts at once.
-const MISSES: u32 = 12;
+const MAX_FAILED_CHECKS: u32 = 12;
 
 pub(super) struct Server {
     pub(super) adopted: Adopted,
@@ -41,13 +41,13 @@ pub(super) struct Server {
     /// Texts that it has sent.
     pub(super) tokens: u64,
     /// The task that watches the server, until this is dropped.
-    look: Option<AbortHandle>,
+    monitor: Option<AbortHandle>,
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        if let Some(look) = &self.look {
-            look.abort();
+        if let Some(monitor) = &self.monitor {
+            monitor.abort();
         }
     }
 }
@@ -63,12 +63,12 @@ impl Server {
             pid: None,
             others: Others::default(),
             tokens: 0,
-            look: None,
+            monitor: None,
         })
     }
 
-    pub(super) fn looked_at_by(mut self, look: AbortHandle) -> Self {
-        self.look = Some(look);
+    pub(super) fn with_monitor(mut self, monitor: AbortHandle) -> Self {
+        self.monitor = Some(monitor);
         self
     }
 
@@ -80,14 +80,14 @@ impl Server {
     }
 
     /// Reports its state and its load until the receiver is gone.
-    pub(super) fn look(
+    pub(super) fn monitor(
         &self,
         model: ModelName,
-        news: mpsc::Sender<News>,
+        updates: mpsc::Sender<ServerUpdate>,
     ) -> impl Future<Output = ()> + Send + use<> {
         let (client, adopted) = (self.client.clone(), self.adopted.clone());
         async move {
-            let (mut missed, mut known, mut load) = (MISSES, None, Load::default());
+            let (mut missed, mut known, mut load) = (MAX_FAILED_CHECKS, None, Load::default());
             for nth in 0u32.. {
                 let seen = match servers::models(&client).await {
                     Ok(models) if models.contains(&adopted.model) => Ok(()),
@@ -106,7 +106,7 @@ impl Server {
                         // The server may have been restarted between two checks.
                         let is_old = known
                             .is_none_or(|pid: Option<u32>| pid.is_some_and(|pid| !pomona_probe::lives(pid)));
-                        if is_old || nth % WHOSE == 0 {
+                        if is_old || nth % CHECKS_PER_PID_LOOKUP == 0 {
                             let port = client.address().port;
                             let pid = tokio::task::spawn_blocking(move || pomona_probe::listener(port)).await;
                             known = Some(pid.ok().flatten());
@@ -115,7 +115,7 @@ impl Server {
                     }
                     Err((why, is_gone)) => {
                         missed = missed.saturating_add(1);
-                        let is_over = is_gone || missed >= MISSES;
+                        let is_over = is_gone || missed >= MAX_FAILED_CHECKS;
                         if is_over {
                             // It comes back as another process.
                             known = None;
@@ -125,18 +125,25 @@ impl Server {
                     }
                 };
                 if let Some(state) = state
-                    && news.send(News::Server(model.clone(), state)).await.is_err()
+                    && updates
+                        .send(ServerUpdate::Server(model.clone(), state))
+                        .await
+                        .is_err()
                 {
                     return;
                 }
-                for _ in 0..if known.is_some() { LOADS_A_LOOK } else { 1 } {
+                for _ in 0..if known.is_some() { POLLS_PER_MODEL_CHECK } else { 1 } {
                     if known.is_some() {
-                        let requests = load.look(&client, &adopted.model).await;
-                        if news.send(News::Load(model.clone(), requests)).await.is_err() {
+                        let requests = load.poll(&client, &adopted.model).await;
+                        if updates
+                            .send(ServerUpdate::Load(model.clone(), requests))
+                            .await
+                            .is_err()
+                        {
                             return;
                         }
                     }
-                    tokio::time::sleep(LOOK_FOR).await;
+                    tokio::time::sleep(SERVER_POLL_INTERVAL).await;
                 }
             }
         }
@@ -146,16 +153,16 @@ impl Server {
         &self,
         sequence: u64,
         ask: TextRequest,
-        news: mpsc::Sender<News>,
+        updates: mpsc::Sender<ServerUpdate>,
     ) -> impl Future<Output = ()> + Send + use<> {
         let (client, there) = (self.client.clone(), self.adopted.model.clone());
         async move {
-            let ended = match make(&client, &ask, &there, sequence, &news).await {
+            let ended = match make(&client, &ask, &there, sequence, &updates).await {
                 Ok(ended) => ended,
                 Err(error) => Ended::Failed(error),
             };
             // Fails only when the receiver is gone.
-            let _ = news.send(News::Ended(sequence, ended)).await;
+            let _ = updates.send(ServerUpdate::Ended(sequence, ended)).await;
         }
     }
 }
@@ -165,7 +172,7 @@ async fn make(
     ask: &TextRequest,
     there: &str,
     sequence: u64,
-    news: &mpsc::Sender<News>,
+    updates: &mpsc::Sender<ServerUpdate>,
 ) -> Result<Ended, UpstreamError> {
     let tokens = u64::from(ask.prompt_tokens) + u64::from(ask.max_tokens);
     let mut answer = client.turn(tokens)?.ask(ask, there).await?;
@@ -186,7 +193,7 @@ async fn make(
             return Ok(Ended::Whole { reason, usage });
         }
         texts += 1;
-        if news.send(News::More(sequence, event)).await.is_err() {
+        if updates.send(ServerUpdate::More(sequence, event)).await.is_err() {
             return Err(UpstreamError::BrokeOff);
         }
     }

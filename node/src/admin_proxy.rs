@@ -17,11 +17,11 @@ use tokio_util::sync::CancellationToken;
 use crate::coordinators::Coordinators;
 
 /// Longest answer: the state of a cluster with hundreds of nodes.
-const ANSWER_BYTES: usize = 16 * 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
 /// One question and its answer.
-const ANSWER: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of commands that are served concurrently.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_REQUESTS: usize = 8;
 
 /// Serves the socket of a coordinator, which this machine lacks, until the stop.
 pub(crate) async fn serve(socket: PathBuf, coordinators: Coordinators, stop: CancellationToken) {
@@ -32,12 +32,12 @@ pub(crate) async fn serve(socket: PathBuf, coordinators: Coordinators, stop: Can
     let mut asked = JoinSet::new();
     loop {
         tokio::select! {
-            accepted = listener.accept(), if asked.len() < AT_ONCE => {
+            accepted = listener.accept(), if asked.len() < MAX_CONCURRENT_REQUESTS => {
                 if let Ok((stream, _)) = accepted {
                     let coordinators = coordinators.clone();
                     asked.spawn(async move {
                         // Clients may disconnect early.
-                        let _ = tokio::time::timeout(ANSWER, answer(stream, &coordinators)).await;
+                        let _ = tokio::time::timeout(REQUEST_TIMEOUT, answer(stream, &coordinators)).await;
                     });
                 }
             }
@@ -66,7 +66,7 @@ async fn answer(mut stream: UnixStream, coordinators: &Coordinators) -> io::Resu
     let head = String::from_utf8_lossy(&head);
     let mut words = head.split(' ');
     let (status, body) = match (words.next(), words.next()) {
-        (Some("GET"), Some(path)) => look(coordinators, path).await,
+        (Some("GET"), Some(path)) => forward(coordinators, path).await,
         _ => refused(403, "this is changed on a machine with a coordinator"),
     };
     let response = format!(
@@ -83,7 +83,7 @@ fn refused(status: u16, why: &str) -> (u16, Vec<u8>) {
 }
 
 /// The nearest coordinator that answers.
-async fn look(coordinators: &Coordinators, path: &str) -> (u16, Vec<u8>) {
+async fn forward(coordinators: &Coordinators, path: &str) -> (u16, Vec<u8>) {
     let request = StreamRequest::Look(path.to_owned());
     let mut reachable = coordinators.reachable();
     reachable.sort_by_key(|coordinator| coordinator.rtt_us);
@@ -116,7 +116,7 @@ async fn ask(session: &Session, request: &StreamRequest) -> Result<(u16, Vec<u8>
     let (mut send, mut receive) = session.open().await?;
     send.send(request).await?;
     send.finish();
-    let mut answer = receive.rest(ANSWER_BYTES).await?;
+    let mut answer = receive.rest(MAX_RESPONSE_BYTES).await?;
     if answer.len() < 2 {
         return Err(LinkError::Closed("an answer without a status".into()));
     }
