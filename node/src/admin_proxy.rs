@@ -18,7 +18,7 @@ use crate::coordinators::Coordinators;
 
 /// Longest answer: the state of a cluster with hundreds of nodes.
 const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
-/// One question and its answer.
+/// Timeout for one request and its response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of commands that are served concurrently.
 const MAX_CONCURRENT_REQUESTS: usize = 8;

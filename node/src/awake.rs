@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::supervisor::EngineView;
 
-/// Between two looks at the engine.
+/// Interval between checks whether the engine has work.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Time that the machine stays awake after the last work: the next request of a batch comes soon.
 const AWAKE_LINGER: Duration = Duration::from_secs(60);

@@ -180,7 +180,7 @@ mod tests {
         });
         let record = Box::new(KeyRecord::new("ci", KeyHash([1; 32]), 0));
         keys.learn(CoordinatorMessage::Key { applied, id, record });
-        // Stopped before the first look: it is written all the same.
+        // Stopped before the first tick: it is written all the same.
         let stopped = CancellationToken::new();
         stopped.cancel();
         keys.run(stopped).await;

@@ -83,7 +83,7 @@ impl Lease {
     /// Records the end, as said by a coordinator that knows the log up to `applied`.
     pub(crate) fn learn(&self, applied: u64, ends_s: Option<u64>) {
         let mut known = self.0.known.lock().unwrap_or_else(PoisonError::into_inner);
-        // Ignores coordinators that lag behind, and any news once the lease is ending.
+        // Ignores coordinators that lag behind, and all updates once the lease is ending.
         if applied < known.applied || self.0.ending.load(Ordering::Acquire) {
             return;
         }

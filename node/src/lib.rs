@@ -86,7 +86,7 @@ pub enum NodeError {
     /// The system gives no randomness.
     #[error("the system gives no randomness: {0}")]
     Random(String),
-    /// A machine that founded a cluster does not join another one by the way.
+    /// A machine that founded a cluster cannot also join another one.
     #[error(
         "this machine has a cluster of its own in {0}: remove its folder `cluster` if nobody needs it, or set POMONA_STATE to another folder"
     )]
@@ -96,7 +96,7 @@ pub enum NodeError {
     Link(#[from] LinkError),
 }
 
-/// How long coordinators have to hear that the node has left.
+/// Time allowed for the notice of departure to reach the coordinators.
 const DEPARTURE_NOTICE_TIME: Duration = Duration::from_secs(3);
 /// How long running answers may go on after the stop.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -158,7 +158,7 @@ impl Node {
     }
 
     /// Calls `show` with the models being loaded, bytes done and in all, whenever that changes;
-    /// comes back when the node has ended.
+    /// returns when the node has ended.
     pub async fn follow_loads(&self, mut show: impl FnMut(&BTreeMap<ModelName, (u64, u64)>)) {
         let mut view = self.view.clone();
         loop {
@@ -171,7 +171,7 @@ impl Node {
         }
     }
 
-    /// Comes back when a rented node has left: nothing of the cluster is on this machine, and the
+    /// Returns when a rented node has left: nothing of the cluster is on this machine, and the
     /// coordinators had a moment to hear of it.
     pub async fn departed(&self) {
         // It ends with this node only.
@@ -203,7 +203,7 @@ impl Node {
     }
 }
 
-/// What people call this machine: the configured name, or the host's.
+/// Returns the configured node name, or the host name.
 pub fn default_name(config: &Config) -> String {
     if config.node_name.is_empty() {
         pomona_probe::host_name()

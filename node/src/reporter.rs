@@ -23,7 +23,7 @@ pub(crate) struct Reporter {
     latest: watch::Receiver<Arc<Reported>>,
 }
 
-/// What is told once a second.
+/// The data that is sent to coordinators once a second.
 #[derive(Debug, Default)]
 pub(crate) struct Reported {
     pub(crate) report: Arc<NodeReport>,
@@ -98,7 +98,7 @@ impl Reporter {
         Self { latest }
     }
 
-    /// The latest report, and news of it.
+    /// Subscribes to the latest report.
     pub(crate) fn latest(&self) -> watch::Receiver<Arc<Reported>> {
         self.latest.clone()
     }

@@ -176,7 +176,7 @@ mod tests {
         };
         instructed.agree(|agreed| &mut agreed.fallbacks, fallbacks.clone());
         let agreed = instructed.watch().borrow().agreed.clone();
-        // Stopped before the first look: it is written all the same, unless the machine is rented.
+        // Stopped before the first tick: it is written all the same, unless the machine is rented.
         let stopped = CancellationToken::new();
         stopped.cancel();
         saved

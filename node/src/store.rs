@@ -75,7 +75,7 @@ impl Store {
         }
     }
 
-    /// Models in the store, and news of them.
+    /// Subscribes to the list of models in the store.
     pub fn models(&self) -> watch::Receiver<Arc<Vec<ModelRecord>>> {
         self.models.clone()
     }

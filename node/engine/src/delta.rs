@@ -43,7 +43,7 @@ struct Inputs {
     values: Array,
     /// Logarithms of the state's decay, `[rows, len, value_heads, 1]`.
     kept: Array,
-    /// Learning rate of each token, as `kept`.
+    /// Learning rate of each token, in the shape of `kept`.
     beta: Array,
 }
 

@@ -15,7 +15,7 @@ fn call(op: impl FnOnce(*mut mlx_sys::mlx_array, mlx_sys::mlx_stream) -> i32) ->
     // SAFETY: `mlx_array_new` makes an empty handle that the operation fills and `Array` owns.
     let mut result = unsafe { mlx_sys::mlx_array_new() };
     let status = op(&mut result, stream.as_ref().as_ptr());
-    // SAFETY: the handle is live and owned by nobody else, also when the operation failed.
+    // SAFETY: the handle is live and has no other owner, also when the operation failed.
     let array = unsafe { Array::from_ptr(result) };
     if status == 0 {
         Ok(array)

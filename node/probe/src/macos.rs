@@ -239,7 +239,7 @@ pub(crate) fn lives(pid: u32) -> bool {
     if let Some(info) = information(pid) {
         return info.pbi_status != libc::SZOMB;
     }
-    // SAFETY: signal 0 is sent to nobody; the call only says whether it could be.
+    // SAFETY: signal 0 is never delivered; the call only says whether it could be.
     let status = unsafe { libc::kill(pid as libc::pid_t, 0) };
     status != 0 && std::io::Error::last_os_error().raw_os_error() == Some(libc::EPERM)
 }

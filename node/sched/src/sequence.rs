@@ -78,7 +78,7 @@ pub(crate) struct Sequence {
     /// Tokens it may still add.
     pub(crate) left: u32,
     pub(crate) phase: Phase,
-    /// Queue key; see [`Sequence::requeue`].
+    /// Lower keys are admitted first; see [`Sequence::requeue`].
     pub(crate) queue_key: Duration,
     pub(crate) arrived: Duration,
     /// Time at which it ends if it still waits.

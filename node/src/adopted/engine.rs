@@ -31,7 +31,7 @@ use server::{Ended, Server};
 /// Capacity of the queues of commands and events.
 const QUEUE_CAPACITY: usize = 4096;
 
-/// What happens while answers are made.
+/// A message from a task that streams an answer or monitors a server.
 enum ServerUpdate {
     /// More of an answer.
     More(u64, GenerationEvent),
@@ -65,7 +65,7 @@ struct Adapter {
     running: BTreeMap<u64, Running>,
     classes: BTreeMap<Class, ClassReport>,
     updates: mpsc::Sender<ServerUpdate>,
-    /// Answers and looks at servers; they end with it.
+    /// Tasks that stream answers and monitor servers.
     tasks: JoinSet<()>,
     progress: u64,
     /// The server process that was reported last.

@@ -46,7 +46,7 @@ pub struct LlamaConfig {
     pub has_sinks: bool,
     pub windows: Option<Windows>,
     pub activation: Activation,
-    /// What Gemma does otherwise: scaled embeddings, and norms of outputs too.
+    /// Gemma scales its embeddings and also normalises the outputs of attention and MLP.
     pub is_gemma: bool,
     /// Further parameters of Gemma 4.
     pub gemma4: Option<Gemma4>,

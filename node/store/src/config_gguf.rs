@@ -274,7 +274,7 @@ fn linear_scaling(gguf: &Gguf, architecture: &str) -> Result<Option<f64>, String
     }
 }
 
-/// The least bits are the default, layers with others are named.
+/// Builds the `quantization` field, which lists only the layers that differ from `default_bits`.
 fn quantization(default_bits: u32, quantized: &BTreeMap<String, u32>) -> Value {
     let mut map = Map::new();
     map.insert("group_size".into(), GROUP.into());

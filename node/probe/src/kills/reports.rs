@@ -17,7 +17,7 @@ use serde::Deserialize;
 const MAX_REPORTS: usize = 64;
 /// A report is shorter: a jetsam report lists all processes, in some 300 kB.
 const MAX_REPORT_BYTES: u64 = 8 * 1024 * 1024;
-/// What is told of a panic.
+/// Length at which the first line of a panic is cut.
 const MAX_PANIC_CHARS: usize = 160;
 
 #[derive(Deserialize)]
