@@ -42,17 +42,7 @@ pub(crate) fn run(
                 ));
             }
         }
-        NodeCommand::Approve { node, yes } => {
-            let path = path_of(node)?;
-            let shown = ask(config, &Method::GET, &path)?;
-            let words = shown["words"].as_str().unwrap_or("-");
-            let name = shown["name"].as_str().unwrap_or(node);
-            if !yes && !confirmed(&format!("Does {name} show {words}? [y/N] "))? {
-                bail!("not approved");
-            }
-            ask(config, &Method::POST, &format!("{path}/approval"))?;
-            tables::say(&format!("{name} may serve; it connects within seconds."));
-        }
+        NodeCommand::Approve { node, yes } => approve(config, node, *yes)?,
         NodeCommand::List => nodes::list_once(config, json)?,
         NodeCommand::Revoke { node } => {
             ask(config, &Method::DELETE, &path_of(node)?)?;
@@ -93,6 +83,19 @@ pub(crate) fn run(
         NodeCommand::UninstallService => service::uninstall(config, "node")?,
         NodeCommand::Evict { node, yes } => leases::evict(config, node, *yes)?,
     }
+    Ok(())
+}
+
+fn approve(config: &Config, node: &str, yes: bool) -> anyhow::Result<()> {
+    let path = path_of(node)?;
+    let shown = ask(config, &Method::GET, &path)?;
+    let words = shown["words"].as_str().unwrap_or("-");
+    let name = shown["name"].as_str().unwrap_or(node);
+    if !yes && !confirmed(&format!("Does {name} show {words}? [y/N] "))? {
+        bail!("not approved");
+    }
+    ask(config, &Method::POST, &format!("{path}/approval"))?;
+    tables::say(&format!("{name} may serve; it connects within seconds."));
     Ok(())
 }
 

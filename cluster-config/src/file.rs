@@ -78,37 +78,8 @@ pub(crate) fn parse(text: &str, problems: &mut Vec<String>) -> Config {
                 }
                 true
             }),
-            "security" => reader.nested(name, value, |reader, name, value| {
-                match name {
-                    "security.approve" => {
-                        let mut policy = String::new();
-                        reader.text(name, value, &mut policy);
-                        match policy.as_str() {
-                            "token" => config.approve_manually = false,
-                            "manual" => config.approve_manually = true,
-                            other => reader
-                                .problems
-                                .push(format!("{name}: `{other}` is neither `token` nor `manual`")),
-                        }
-                    }
-                    "security.require_keys" => reader.boolean(name, value, &mut config.require_keys),
-                    _ => return false,
-                }
-                true
-            }),
-            "gates" => reader.nested(name, value, |reader, name, value| match name {
-                "gates.swap" => {
-                    reader.nested(name, value, |reader, name, value| {
-                        if name != "gates.swap.literal" {
-                            return false;
-                        }
-                        reader.boolean(name, value, &mut config.literal_swap);
-                        true
-                    });
-                    true
-                }
-                _ => false,
-            }),
+            "security" => security(reader, value, &mut config),
+            "gates" => gates(reader, value, &mut config),
             "node" => reader.nested(name, value, |reader, name, value| {
                 match name {
                     "node.name" => reader.text(name, value, &mut config.node_name),
@@ -119,24 +90,65 @@ pub(crate) fn parse(text: &str, problems: &mut Vec<String>) -> Config {
             }),
             "cloud" => config.clouds = cloud::clouds(reader, value),
             "engine" => engine(reader, value, &mut config),
-            "probe" => reader.nested(name, value, |reader, name, value| {
-                match name {
-                    "probe.interval_ms" => {
-                        let mut ms = 0;
-                        reader.number(name, value, &mut ms);
-                        config.probe_interval = Duration::from_millis(ms);
-                    }
-                    "probe.power" => reader.boolean(name, value, &mut config.probe_power),
-                    "probe.script" => reader.optional_path(name, value, &mut config.probe_script),
-                    _ => return false,
-                }
-                true
-            }),
+            "probe" => probe(reader, value, &mut config),
             _ => return false,
         }
         true
     });
     config
+}
+
+fn security(reader: &mut Reader<'_>, value: &Value, config: &mut Config) {
+    reader.nested("security", value, |reader, name, value| {
+        match name {
+            "security.approve" => {
+                let mut policy = String::new();
+                reader.text(name, value, &mut policy);
+                match policy.as_str() {
+                    "token" => config.approve_manually = false,
+                    "manual" => config.approve_manually = true,
+                    other => reader
+                        .problems
+                        .push(format!("{name}: `{other}` is neither `token` nor `manual`")),
+                }
+            }
+            "security.require_keys" => reader.boolean(name, value, &mut config.require_keys),
+            _ => return false,
+        }
+        true
+    });
+}
+
+fn gates(reader: &mut Reader<'_>, value: &Value, config: &mut Config) {
+    reader.nested("gates", value, |reader, name, value| match name {
+        "gates.swap" => {
+            reader.nested(name, value, |reader, name, value| {
+                if name != "gates.swap.literal" {
+                    return false;
+                }
+                reader.boolean(name, value, &mut config.literal_swap);
+                true
+            });
+            true
+        }
+        _ => false,
+    });
+}
+
+fn probe(reader: &mut Reader<'_>, value: &Value, config: &mut Config) {
+    reader.nested("probe", value, |reader, name, value| {
+        match name {
+            "probe.interval_ms" => {
+                let mut ms = 0;
+                reader.number(name, value, &mut ms);
+                config.probe_interval = Duration::from_millis(ms);
+            }
+            "probe.power" => reader.boolean(name, value, &mut config.probe_power),
+            "probe.script" => reader.optional_path(name, value, &mut config.probe_script),
+            _ => return false,
+        }
+        true
+    });
 }
 
 fn engine(reader: &mut Reader<'_>, value: &Value, config: &mut Config) {

@@ -221,19 +221,11 @@ impl Import<'_> {
                 .push(format!("{at}: `{group}` stands for many models: name each"));
             return;
         }
-        let told = text("custom_llm_provider");
-        let (provider, there) = match model.split_once('/') {
-            Some((provider, there)) if told.is_none_or(|told| told == provider) => (provider, there),
-            _ => match told {
-                Some(told) => (told, model.as_str()),
-                None if OF_OPENAI.iter().any(|start| model.starts_with(start)) => ("openai", model.as_str()),
-                None => {
-                    self.left.push(format!(
-                        "{at}: `{model}` does not say whose it is: write `openai/{model}` for a server of OpenAI's API"
-                    ));
-                    return;
-                }
-            },
+        let Some((provider, there)) = split_provider(&model, text("custom_llm_provider")) else {
+            self.left.push(format!(
+                "{at}: `{model}` does not say whose it is: write `openai/{model}` for a server of OpenAI's API"
+            ));
+            return;
         };
         let of_provider = PROVIDERS.iter().find(|(name, ..)| *name == provider);
         let address = match (base.as_deref(), of_provider) {
@@ -256,7 +248,7 @@ impl Import<'_> {
         let usual = of_provider.filter(|(_, usual, _)| *usual == address);
         let key = self.key(at, params.get("api_key"), usual.map(|(.., key)| *key), &hint);
         let place = (address, key);
-        let [parallel, rpm, tpm] = LIMITS.map(|name| self.number(at, name, params.get(name)));
+        let limits = LIMITS.map(|name| self.number(at, name, params.get(name)));
         self.rest(at, entry, params);
         let deployment = Deployment {
             group,
@@ -268,10 +260,15 @@ impl Import<'_> {
             self.places.push(place.clone());
             self.hints.insert(place.clone(), hint);
         }
+        self.add_to_cloud(at, place, deployment, limits);
+    }
+
+    /// Adds a deployment and its limits, which are in the order of [`LIMITS`].
+    fn add_to_cloud(&mut self, at: &str, place: Place, deployment: Deployment, limits: [Option<u64>; 3]) {
         let cloud = self.clouds.entry(place).or_default();
         // Several deployments of one account share what it may take.
         let sums = [&mut cloud.parallel, &mut cloud.rpm, &mut cloud.tpm];
-        for ((sum, more), name) in sums.into_iter().zip([parallel, rpm, tpm]).zip(LIMITS) {
+        for ((sum, more), name) in sums.into_iter().zip(limits).zip(LIMITS) {
             if !cloud.deployments.is_empty() && (sum.is_some() || more.is_some()) {
                 self.changed.push(format!(
                     "{at}.litellm_params.{name}: is added up with those of the other models at this address: a cloud has one"
@@ -483,6 +480,18 @@ impl Import<'_> {
         placed
             .map(|((_, i), cloud)| (self.places[i].clone(), cloud))
             .collect()
+    }
+}
+
+/// Splits `provider/name`. An explicit provider takes precedence, and OpenAI's models need none.
+fn split_provider<'a>(model: &'a str, explicit: Option<&'a str>) -> Option<(&'a str, &'a str)> {
+    match (model.split_once('/'), explicit) {
+        (Some((provider, name)), _) if explicit.is_none_or(|explicit| explicit == provider) => {
+            Some((provider, name))
+        }
+        (_, Some(provider)) => Some((provider, model)),
+        _ if OF_OPENAI.iter().any(|start| model.starts_with(start)) => Some(("openai", model)),
+        _ => None,
     }
 }
 

@@ -18,8 +18,10 @@ const TEXT: &str = "/v1/completions";
 pub(crate) fn cases() -> Vec<Case> {
     let mut cases = Vec::new();
     raw(&mut cases);
-    fields(&mut cases);
+    shared_fields(&mut cases);
+    endpoint_fields(&mut cases);
     messages(&mut cases);
+    contents(&mut cases);
     prompts(&mut cases);
     models(&mut cases);
     headers(&mut cases);
@@ -111,11 +113,13 @@ fn raw(cases: &mut Vec<Case>) {
     }
 }
 
-/// One field wrong, the rest right.
-fn fields(cases: &mut Vec<Case>) {
+/// A field, bad values of it, and the error code that they get.
+type BadValues = (&'static str, Vec<Value>, &'static str);
+
+fn bad_sampling_values() -> Vec<BadValues> {
     let wrong_type = "invalid_type";
     let range = "invalid_value";
-    let table: Vec<(&str, Vec<Value>, &'static str)> = vec![
+    vec![
         (
             "temperature",
             vec![json!("hot"), json!([]), json!({}), json!(true)],
@@ -134,7 +138,6 @@ fn fields(cases: &mut Vec<Case>) {
             vec![json!(-2), json!(i64::MAX), json!(u64::MAX), json!(1e300)],
             range,
         ),
-        ("ignore_eos", vec![json!("yes"), json!(1)], wrong_type),
         ("min_p", vec![json!("low")], wrong_type),
         ("min_p", vec![json!(-0.5), json!(1.5)], range),
         (
@@ -147,29 +150,8 @@ fn fields(cases: &mut Vec<Case>) {
         ("presence_penalty", vec![json!(-2.5), json!(3)], range),
         ("frequency_penalty", vec![json!({})], wrong_type),
         ("frequency_penalty", vec![json!(-9), json!(9)], range),
-        (
-            "max_tokens",
-            vec![json!("ten"), json!(1.5), json!([]), json!(true)],
-            wrong_type,
-        ),
-        (
-            "max_tokens",
-            vec![json!(0), json!(-2), json!(i64::MIN), json!(u64::MAX), json!(1e18)],
-            range,
-        ),
-        ("max_completion_tokens", vec![json!("ten")], wrong_type),
-        ("max_completion_tokens", vec![json!(0), json!(-5)], range),
-        ("n", vec![json!("two"), json!(1.2)], wrong_type),
-        ("n", vec![json!(0), json!(-1), json!(5), json!(1_000_000)], range),
         ("seed", vec![json!("x"), json!(0.5), json!([])], wrong_type),
         ("seed", vec![json!(1e30)], range),
-        ("stream", vec![json!("yes"), json!(1), json!([])], wrong_type),
-        (
-            "stop",
-            vec![json!(5), json!({}), json!([1]), json!([["a"]])],
-            wrong_type,
-        ),
-        ("stop", vec![json!(vec!["a"; 33]), json!("x".repeat(300))], range),
         (
             "logit_bias",
             vec![
@@ -186,14 +168,47 @@ fn fields(cases: &mut Vec<Case>) {
             vec![json!({ "1": 101 }), json!({ "1": -1000 }), many_biases()],
             range,
         ),
+    ]
+}
+
+fn bad_request_values() -> Vec<BadValues> {
+    let wrong_type = "invalid_type";
+    let range = "invalid_value";
+    vec![
+        ("ignore_eos", vec![json!("yes"), json!(1)], wrong_type),
+        (
+            "max_tokens",
+            vec![json!("ten"), json!(1.5), json!([]), json!(true)],
+            wrong_type,
+        ),
+        (
+            "max_tokens",
+            vec![json!(0), json!(-2), json!(i64::MIN), json!(u64::MAX), json!(1e18)],
+            range,
+        ),
+        ("max_completion_tokens", vec![json!("ten")], wrong_type),
+        ("max_completion_tokens", vec![json!(0), json!(-5)], range),
+        ("n", vec![json!("two"), json!(1.2)], wrong_type),
+        ("n", vec![json!(0), json!(-1), json!(5), json!(1_000_000)], range),
+        ("stream", vec![json!("yes"), json!(1), json!([])], wrong_type),
+        (
+            "stop",
+            vec![json!(5), json!({}), json!([1]), json!([["a"]])],
+            wrong_type,
+        ),
+        ("stop", vec![json!(vec!["a"; 33]), json!("x".repeat(300))], range),
         ("service_tier", vec![json!(1), json!([]), json!({})], wrong_type),
         (
             "model",
             vec![json!(1), json!([]), json!({}), json!(true)],
             wrong_type,
         ),
-    ];
-    for (field, values, code) in table {
+    ]
+}
+
+/// One wrong field that chat and text completions share, the rest right.
+fn shared_fields(cases: &mut Vec<Case>) {
+    for (field, values, code) in bad_sampling_values().into_iter().chain(bad_request_values()) {
         for value in values {
             let shown: String = value.to_string().chars().take(24).collect();
             cases.push(case(
@@ -212,6 +227,12 @@ fn fields(cases: &mut Vec<Case>) {
             ));
         }
     }
+}
+
+/// One wrong field that is specific to an endpoint.
+fn endpoint_fields(cases: &mut Vec<Case>) {
+    let wrong_type = "invalid_type";
+    let range = "invalid_value";
     for (field, value, code) in [
         ("logprobs", json!("yes"), wrong_type),
         ("top_logprobs", json!(21), range),
@@ -327,6 +348,14 @@ fn messages(cases: &mut Vec<Case>) {
             one(json!({ "role": "function", "content": "x" })),
             "invalid_value",
         ),
+    ] {
+        cases.push(case(name, CHAT, body, 400, code));
+    }
+}
+
+fn contents(cases: &mut Vec<Case>) {
+    let one = |message: Value| chat("messages", json!([message]));
+    for (name, body, code) in [
         (
             "no content",
             one(json!({ "role": "user" })),

@@ -57,22 +57,7 @@ pub(crate) fn run(scale: Scale) -> Outcome {
         eventually("batch runs", SOON, || batch(&here(), "running") > 0);
         std::thread::sleep(USUAL);
         assert_eq!(rung(&here()), "normal");
-        let began = Instant::now();
-        late.store(true, Ordering::Relaxed);
-        eventually("batch is made small", TIGHTENS, || rung(&here()) == "tighten");
-        let tightened_s = began.elapsed().as_secs_f64();
-        assert!(!has_tripped(&coordinator, "tail"), "batch is made small first");
-        eventually("the gate trips", TRIPS, || has_tripped(&coordinator, "tail"));
-        let tripped_s = began.elapsed().as_secs_f64();
-        refuses_more(&coordinator, "tail");
-        let gates = coordinator.json(&["gates", "show"]);
-        let evidence = gates["transitions"][0]["samples"].as_array().map_or(0, Vec::len);
-        assert!(evidence > 3, "{gates}");
-        eventually("batch stands still", SOON, || {
-            let before = batch(&here(), "tokens");
-            std::thread::sleep(Duration::from_secs(3));
-            batch(&here(), "tokens") == before
-        });
+        let (tightened_s, tripped_s) = trip_gate(&coordinator, &late);
         late.store(false, Ordering::Relaxed);
         let began = Instant::now();
         eventually("it clears", CLEARS, || !has_tripped(&coordinator, "tail"));
@@ -90,18 +75,7 @@ pub(crate) fn run(scale: Scale) -> Outcome {
         )
     });
     let (tightened_s, tripped_s, cleared_s) = times;
-    let rungs: Vec<Value> = by_rung(&samples)
-        .into_iter()
-        .map(|(rung, from, seconds, tokens)| {
-            let until = from + Duration::from_secs_f64(seconds);
-            let of_rung = asked.iter().filter(|(at, _)| (from..until).contains(at));
-            let firsts: Vec<f64> = of_rung.map(|(_, first)| *first).collect();
-            json!({
-                "rung": rung, "seconds": seconds, "batch_tok_s": tokens as f64 / seconds.max(1e-9),
-                "ttft_p50_s": quantile(&firsts, 0.5), "ttft_p95_s": quantile(&firsts, 0.95),
-            })
-        })
-        .collect();
+    let rungs = figures_by_rung(&samples, &asked);
     let figures = json!({
         "streams": STREAMS, "batch_answers": made.load(Ordering::Relaxed),
         "tightened_s": tightened_s, "tripped_s": tripped_s, "cleared_s": cleared_s, "rungs": rungs,
@@ -119,6 +93,44 @@ pub(crate) fn run(scale: Scale) -> Outcome {
         "{figures}"
     );
     Outcome::Figures(figures)
+}
+
+/// Delays answers until batch work stops. Returns the seconds until it was tightened, and until the gate tripped.
+fn trip_gate(coordinator: &Machine, late: &AtomicBool) -> (f64, f64) {
+    let here = || of_role(coordinator, "rack");
+    let began = Instant::now();
+    late.store(true, Ordering::Relaxed);
+    eventually("batch is made small", TIGHTENS, || rung(&here()) == "tighten");
+    let tightened_s = began.elapsed().as_secs_f64();
+    assert!(!has_tripped(coordinator, "tail"), "batch is made small first");
+    eventually("the gate trips", TRIPS, || has_tripped(coordinator, "tail"));
+    let tripped_s = began.elapsed().as_secs_f64();
+    refuses_more(coordinator, "tail");
+    let gates = coordinator.json(&["gates", "show"]);
+    let evidence = gates["transitions"][0]["samples"].as_array().map_or(0, Vec::len);
+    assert!(evidence > 3, "{gates}");
+    eventually("batch stands still", SOON, || {
+        let before = batch(&here(), "tokens");
+        std::thread::sleep(Duration::from_secs(3));
+        batch(&here(), "tokens") == before
+    });
+    (tightened_s, tripped_s)
+}
+
+/// Batch throughput and interactive latency at each rung.
+fn figures_by_rung(samples: &[(Instant, String, u64)], asked: &[(Instant, f64)]) -> Vec<Value> {
+    by_rung(samples)
+        .into_iter()
+        .map(|(rung, from, seconds, tokens)| {
+            let until = from + Duration::from_secs_f64(seconds);
+            let of_rung = asked.iter().filter(|(at, _)| (from..until).contains(at));
+            let firsts: Vec<f64> = of_rung.map(|(_, first)| *first).collect();
+            json!({
+                "rung": rung, "seconds": seconds, "batch_tok_s": tokens as f64 / seconds.max(1e-9),
+                "ttft_p50_s": quantile(&firsts, 0.5), "ttft_p95_s": quantile(&firsts, 0.95),
+            })
+        })
+        .collect()
 }
 
 /// Batch tokens a second while it was at a rung.

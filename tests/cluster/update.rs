@@ -1,7 +1,7 @@
 //! A cluster of the released version is updated machine by machine while clients ask: no answer is lost, and what people
 //! stored is there.
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -20,23 +20,7 @@ pub(crate) fn run(_: Scale) -> Outcome {
     let Some(released) = std::env::var_os("POMONA_TEST_RELEASED") else {
         return Outcome::Skipped("the released programs are needed: `cargo xtask test update`");
     };
-    let released = PathBuf::from(released);
-    let mut coordinators = [(); 3].map(|()| Machine::empty());
-    let mut nodes = [(); 3].map(|()| Machine::empty());
-    for machine in coordinators.iter_mut().chain(&mut nodes) {
-        machine.install(released.clone());
-    }
-    found(&mut coordinators, |first| {
-        vec!["--coordinator".into(), first.quic()]
-    });
-    for (node, role) in nodes.iter_mut().zip(["laptop", "rack", "rack"]) {
-        node.pull_model();
-        join(&coordinators[0], node, role, Some(&coordinators[0].quic()));
-        node.start_node(ENGINE);
-    }
-    eventually("all have the model", SOON, || {
-        holders(&coordinators[0], MODEL) == 3
-    });
+    let (mut coordinators, mut nodes) = start_released(Path::new(&released));
     let key = coordinators[0].json(&["key", "create", "kept"]);
     assert!(coordinators[0].pomona(&["knobs", "set", "batch.window_ms=60"]).0);
 
@@ -76,7 +60,43 @@ pub(crate) fn run(_: Scale) -> Outcome {
     eventually("it answers", SOON, || ask(entry, 0).is_ok());
 
     let answers = answers.into_inner().unwrap();
-    for (client, answer) in &answers {
+    assert_complete_and_repeatable(&answers);
+    eventually("nobody is behind", SOON, || {
+        !coordinators[0].pomona(&["nodes"]).1.contains("another version")
+    });
+    keeps_what_was_stored(&coordinators, &key);
+    let silence = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
+    let silence = silence.map(|answer| answer.longest_silence.as_secs_f64());
+    Outcome::Figures(json!({
+        "machines": pauses.len(), "answers": answers.len(), "moved": moved, "lost": 0,
+        "longest_silence_s": silence.fold(0.0, f64::max), "longest_stop_s": pauses.into_iter().fold(0.0, f64::max),
+    }))
+}
+
+/// Starts coordinators and nodes with the released programs.
+fn start_released(released: &Path) -> ([Machine; 3], [Machine; 3]) {
+    let mut coordinators = [(); 3].map(|()| Machine::empty());
+    let mut nodes = [(); 3].map(|()| Machine::empty());
+    for machine in coordinators.iter_mut().chain(&mut nodes) {
+        machine.install(released.to_owned());
+    }
+    found(&mut coordinators, |first| {
+        vec!["--coordinator".into(), first.quic()]
+    });
+    for (node, role) in nodes.iter_mut().zip(["laptop", "rack", "rack"]) {
+        node.pull_model();
+        join(&coordinators[0], node, role, Some(&coordinators[0].quic()));
+        node.start_node(ENGINE);
+    }
+    eventually("all have the model", SOON, || {
+        holders(&coordinators[0], MODEL) == 3
+    });
+    (coordinators, nodes)
+}
+
+/// Asserts that every answer is complete, and equal to its client's first one.
+fn assert_complete_and_repeatable(answers: &[(usize, Result<Streamed, String>)]) {
+    for (client, answer) in answers {
         let answer = answer
             .as_ref()
             .unwrap_or_else(|why| panic!("client {client}: {why}"));
@@ -90,16 +110,6 @@ pub(crate) fn run(_: Scale) -> Outcome {
             "client {client}"
         );
     }
-    eventually("nobody is behind", SOON, || {
-        !coordinators[0].pomona(&["nodes"]).1.contains("another version")
-    });
-    keeps_what_was_stored(&coordinators, &key);
-    let silence = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
-    let silence = silence.map(|answer| answer.longest_silence.as_secs_f64());
-    Outcome::Figures(json!({
-        "machines": pauses.len(), "answers": answers.len(), "moved": moved, "lost": 0,
-        "longest_silence_s": silence.fold(0.0, f64::max), "longest_stop_s": pauses.into_iter().fold(0.0, f64::max),
-    }))
 }
 
 /// Stops a machine, and starts it with the programs of today. Gives the seconds between.

@@ -180,7 +180,22 @@ fn what_no_machine_answers_goes_to_an_approved_cloud_and_nothing_else_does() {
         );
     }
 
-    // The very answer of the cloud, at both kinds of endpoint, in one piece and as it is made.
+    answers_are_passed_on(&home, &away);
+    usage_is_settled(&home, &away);
+    log_of_what_went_out(&home);
+    kept_at_home(&home);
+    ceilings(&home);
+
+    ok(&home, &["cloud", "revoke", "away"]);
+    refused(&batch(home.coordinator), "cloud:away: it is not approved");
+    let (_, changes, _) = home.pomona(&["audit"]);
+    for action in ["cloud.approve", "cloud.revoke", "model.private", "key.budget"] {
+        assert!(changes.contains(action), "{changes}");
+    }
+}
+
+/// The cloud's answer arrives unchanged at both kinds of endpoint, streamed or not.
+fn answers_are_passed_on(home: &Cluster, away: &Cluster) {
     let there = post(away.coordinator, &greedy("Hi", 6), &[]).text();
     for port in [home.coordinator, home.node] {
         let said = batch(port);
@@ -207,8 +222,10 @@ fn what_no_machine_answers_goes_to_an_approved_cloud_and_nothing_else_does() {
         assert_eq!(usage["completion_tokens"], 6, "{}", said.body);
         assert!(said.body.ends_with("data: [DONE]\n\n"));
     }
+}
 
-    // What it took, and no more than that, when it is over.
+/// Exactly the four answers of [`answers_are_passed_on`] are charged.
+fn usage_is_settled(home: &Cluster, away: &Cluster) {
     let of = |name: &str| {
         let list = home.json(&["cloud", "list"]);
         let clouds = list["clouds"].as_array().unwrap();
@@ -239,17 +256,6 @@ fn what_no_machine_answers_goes_to_an_approved_cloud_and_nothing_else_does() {
             .contains("POMONA_TEST_NO_SUCH_KEY is not set")
     );
     assert_eq!(keyless["month"]["requests"], 0);
-
-    log_of_what_went_out(&home);
-    kept_at_home(&home);
-    ceilings(&home);
-
-    ok(&home, &["cloud", "revoke", "away"]);
-    refused(&batch(home.coordinator), "cloud:away: it is not approved");
-    let (_, changes, _) = home.pomona(&["audit"]);
-    for action in ["cloud.approve", "cloud.revoke", "model.private", "key.budget"] {
-        assert!(changes.contains(action), "{changes}");
-    }
 }
 
 fn log_of_what_went_out(home: &Cluster) {

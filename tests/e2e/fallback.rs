@@ -40,31 +40,49 @@ fn id(at: &Machine, name: &str) -> String {
     node["id"].as_str().unwrap().to_owned()
 }
 
+fn start_node(coordinator: &Machine, name: &str, role: &str) -> Machine {
+    let mut machine = Machine::empty();
+    machine.pull_model();
+    let token = [
+        "token",
+        "create",
+        "--role",
+        role,
+        "--name",
+        name,
+        "--lease-hours",
+        "8",
+    ];
+    // Only rented machines have a lease.
+    let named = if role == "rented" { &token[..] } else { &token[..6] };
+    machine.join(coordinator, named);
+    machine.start_node("echo:1");
+    machine
+}
+
+fn bad_lists_are_refused(coordinator: &Machine) {
+    for (bad, why) in [
+        ("batch=rak,pause", "`rak` is nowhere to go"),
+        ("batch=rack,pause,rented", "pause ends a list"),
+        ("batch=pause:5", "names nobody who answers"),
+        ("interactive=rack,local", "local comes first"),
+        ("batch=rack,local,rented", "after all kinds"),
+        ("bulk=rack", "unknown class"),
+        ("batch", "no CLASS=LIST"),
+    ] {
+        let (ok, _, errors) = coordinator.pomona(&["fallback", "set", bad]);
+        assert!(!ok && errors.contains(why), "{bad}: {errors}");
+    }
+}
+
 #[test]
 fn requests_follow_the_list_of_their_class() {
     let _one = crate::engine_lock();
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
     eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
-    let machines = [("laptop", "laptop"), ("mini", "rack"), ("hired", "rented")].map(|(name, role)| {
-        let mut machine = Machine::empty();
-        machine.pull_model();
-        let token = [
-            "token",
-            "create",
-            "--role",
-            role,
-            "--name",
-            name,
-            "--lease-hours",
-            "8",
-        ];
-        // Only rented machines have a lease.
-        let named = if role == "rented" { &token[..] } else { &token[..6] };
-        machine.join(&coordinator, named);
-        machine.start_node("echo:1");
-        machine
-    });
+    let machines = [("laptop", "laptop"), ("mini", "rack"), ("hired", "rented")]
+        .map(|(name, role)| start_node(&coordinator, name, role));
     let [laptop, mini, hired] = ["laptop", "mini", "hired"];
     assert!(
         coordinator
@@ -88,18 +106,7 @@ fn requests_follow_the_list_of_their_class() {
     assert_eq!(answered_by(machines[0].node, "interactive"), node(laptop));
     assert_eq!(answered_by(machines[0].node, "batch"), node(mini));
 
-    for (bad, why) in [
-        ("batch=rak,pause", "`rak` is nowhere to go"),
-        ("batch=rack,pause,rented", "pause ends a list"),
-        ("batch=pause:5", "names nobody who answers"),
-        ("interactive=rack,local", "local comes first"),
-        ("batch=rack,local,rented", "after all kinds"),
-        ("bulk=rack", "unknown class"),
-        ("batch", "no CLASS=LIST"),
-    ] {
-        let (ok, _, errors) = coordinator.pomona(&["fallback", "set", bad]);
-        assert!(!ok && errors.contains(why), "{bad}: {errors}");
-    }
+    bad_lists_are_refused(&coordinator);
     let set = |list: &str| {
         let (ok, _, errors) = coordinator.pomona(&["fallback", "set", list]);
         assert!(ok, "{errors}");

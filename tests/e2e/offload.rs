@@ -109,9 +109,37 @@ fn a_hot_laptop_hands_its_batch_answers_to_the_rack_and_keeps_its_persons() {
         metrics = get_from(laptop.node, "/metrics").1;
     });
     assert_eq!(before, "normal");
-    // What the rack drew for the laptop's answers is known where they were asked.
-    let at_rack = seen(&coordinator, "rack")["id"].clone();
-    let is_told = |record: &Value| {
+    energy_of_moved_answers_is_recorded(&coordinator, &laptop);
+    let why = seen(&coordinator, "laptop")["relieved"]["reason"].clone();
+    let why = why.as_str().unwrap();
+    assert!(why.contains("(scripted), comfortable are 20 W"), "{why}");
+    let log = coordinator.log();
+    assert_eq!(log.matches("answer goes on elsewhere").count(), STREAMS, "{log}");
+    comfort_gate_opens(&coordinator);
+    let rung = metrics
+        .lines()
+        .find(|line| line.starts_with("pomona_node_relief_rung{"));
+    assert!(rung.is_some_and(|line| line.ends_with(" 5")), "{metrics}");
+
+    batch_for_laptops_is_held_and_refused(&coordinator, &laptop);
+
+    // The same answers undisturbed, in less time.
+    let mut rack = rack.unwrap();
+    rack.stop();
+    rack.start_node("echo");
+    eventually("the rack is back", SOON, || is_loaded(&coordinator, "rack"));
+    let undisturbed = stream_all(&rack, || ());
+    for (i, (got, undisturbed)) in streams.iter().zip(&undisturbed).enumerate() {
+        assert!(got.error.is_none() && got.done, "stream {i}: {:?}", got.error);
+        assert_eq!(got.text, undisturbed.text, "stream {i}");
+        assert_eq!(got.usage["completion_tokens"], TOKENS, "stream {i}");
+    }
+}
+
+/// The laptop's usage log has the energy that the rack used for its answers.
+fn energy_of_moved_answers_is_recorded(coordinator: &Machine, laptop: &Machine) {
+    let at_rack = seen(coordinator, "rack")["id"].clone();
+    let has_rack_energy = |record: &Value| {
         let answer = &record["answers"][0];
         let is_moved = answer["node"] == at_rack && answer["power_source"] == "scripted";
         is_moved && answer["joules"].as_f64() > Some(0.0)
@@ -121,13 +149,11 @@ fn a_hot_laptop_hands_its_batch_answers_to_the_rack_and_keeps_its_persons() {
         let records = usage
             .iter()
             .map(|line| serde_json::from_str::<Value>(line).unwrap());
-        records.filter(is_told).count() > STREAMS
+        records.filter(has_rack_energy).count() > STREAMS
     });
-    let why = seen(&coordinator, "laptop")["relieved"]["reason"].clone();
-    let why = why.as_str().unwrap();
-    assert!(why.contains("(scripted), comfortable are 20 W"), "{why}");
-    let log = coordinator.log();
-    assert_eq!(log.matches("answer goes on elsewhere").count(), STREAMS, "{log}");
+}
+
+fn comfort_gate_opens(coordinator: &Machine) {
     eventually("the gate is open", GATED, || {
         !coordinator.json(&["gates", "show"])["open"][0].is_null()
     });
@@ -140,12 +166,10 @@ fn a_hot_laptop_hands_its_batch_answers_to_the_rack_and_keeps_its_persons() {
     );
     let evidence = gates["transitions"][0]["samples"].as_array().unwrap();
     assert!(evidence.len() > 3, "{gates}");
-    let rung = metrics
-        .lines()
-        .find(|line| line.starts_with("pomona_node_relief_rung{"));
-    assert!(rung.is_some_and(|line| line.ends_with(" 5")), "{metrics}");
+}
 
-    // Where batch work may go to laptops only, it is held as long as the list says, and then told when to come.
+/// Batch work that may only go to laptops waits for the list's pause, then gets `429` with `Retry-After`.
+fn batch_for_laptops_is_held_and_refused(coordinator: &Machine, laptop: &Machine) {
     let list = |list: &[&str]| assert!(coordinator.pomona(&[&["fallback"], list].concat()).0);
     list(&["set", "batch=laptop,pause:3"]);
     for entry in [coordinator.coordinator, laptop.node] {
@@ -160,18 +184,6 @@ fn a_hot_laptop_hands_its_batch_answers_to_the_rack_and_keeps_its_persons() {
     }
     assert_eq!(ask(coordinator.coordinator, "interactive").0, 200);
     list(&["rollback", "0"]);
-
-    // The same answers undisturbed, in less time.
-    let mut rack = rack.unwrap();
-    rack.stop();
-    rack.start_node("echo");
-    eventually("the rack is back", SOON, || is_loaded(&coordinator, "rack"));
-    let undisturbed = stream_all(&rack, || ());
-    for (i, (got, undisturbed)) in streams.iter().zip(&undisturbed).enumerate() {
-        assert!(got.error.is_none() && got.done, "stream {i}: {:?}", got.error);
-        assert_eq!(got.text, undisturbed.text, "stream {i}");
-        assert_eq!(got.usage["completion_tokens"], TOKENS, "stream {i}");
-    }
 }
 
 /// What the cluster agrees on replaces configurations, and answers say which version served them.

@@ -112,8 +112,19 @@ fn models_go_where_policy_and_machines_allow() {
         holders(&coordinator).len() == 1 && loaded(&coordinator).len() == 1
     });
 
-    // A drained node: the answer that runs there ends well, elsewhere if need be.
-    let holder = loaded(&coordinator)[0].clone();
+    drain_loses_no_answer(&coordinator);
+
+    // Without requests it is unloaded, until the next one.
+    assert!(coordinator.pomona(&["model", "place", MODEL, "--keep", "3"]).0);
+    eventually("it is unloaded", SOON, || holders(&coordinator).is_empty());
+    ok(&stream_from(coordinator.coordinator, &body(8)));
+    assert_eq!(holders(&coordinator).len(), 1);
+    bad_commands_are_refused(&coordinator);
+}
+
+/// An answer that runs on a drained node finishes, elsewhere if need be.
+fn drain_loses_no_answer(coordinator: &Machine) {
+    let holder = loaded(coordinator)[0].clone();
     std::thread::scope(|scope| {
         let running = scope.spawn(|| stream_from(coordinator.coordinator, &body(600)));
         std::thread::sleep(Duration::from_millis(500));
@@ -124,19 +135,16 @@ fn models_go_where_policy_and_machines_allow() {
         assert_eq!(running.finish.as_deref(), Some("length"));
     });
     assert!(
-        !loaded(&coordinator).contains(&holder),
+        !loaded(coordinator).contains(&holder),
         "{:?}",
-        holders(&coordinator)
+        holders(coordinator)
     );
     ok(&stream_from(coordinator.coordinator, &body(8)));
     let (uncordoned, _, errors) = coordinator.pomona(&["node", "uncordon", &holder]);
     assert!(uncordoned, "{errors}");
+}
 
-    // Without requests it is unloaded, until the next one.
-    assert!(coordinator.pomona(&["model", "place", MODEL, "--keep", "3"]).0);
-    eventually("it is unloaded", SOON, || holders(&coordinator).is_empty());
-    ok(&stream_from(coordinator.coordinator, &body(8)));
-    assert_eq!(holders(&coordinator).len(), 1);
+fn bad_commands_are_refused(coordinator: &Machine) {
     for (bad, expected) in [
         (
             &["model", "place", MODEL, "--pin", "nobody"][..],

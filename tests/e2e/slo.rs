@@ -20,35 +20,8 @@ fn counter(home: &Cluster, name: &str) -> u64 {
 fn service_levels_reach_every_queue_and_what_is_missed_is_counted() {
     let _one = crate::engine_lock();
     let home = Cluster::start("echo:20");
-    for (bad, why) in [
-        ("batch.queue=0", "batch: queue must be 1 to 256"),
-        ("interactive.wait_s=900", "a request takes no longer"),
-        ("interactive.ttft_ms=-5", "no whole number from 0 on"),
-        ("interactive.ttft=5", "there are queue, wait_s, ttft_ms"),
-        ("batch.ttft_us_per_token=5", "says that there is no budget"),
-    ] {
-        let (ok, _, errors) = home.pomona(&["slo", "set", bad]);
-        assert!(!ok && errors.contains(why), "{bad}: {errors}");
-    }
-    let ask = || assert_eq!(home.post("/v1/chat/completions", &greedy("Hi", 3)).0, 200);
-    assert!(home.pomona(&["slo", "set", "interactive.ttft_ms=60000"]).0);
-    ask();
-    let judged = || counter(&home, "pomona_slo_judged_total");
-    let missed = || counter(&home, "pomona_slo_missed_total");
-    assert_eq!((judged(), missed()), (1, 0));
-    // Its steps take twenty milliseconds.
-    let promised = [
-        "slo",
-        "set",
-        "interactive.ttft_ms=10",
-        "interactive.ttft_us_per_token=1",
-    ];
-    assert!(home.pomona(&promised).0);
-    ask();
-    assert_eq!((judged(), missed()), (2, 1));
-    assert!(home.pomona(&["slo", "rollback", "1"]).0);
-    ask();
-    assert_eq!((judged(), missed()), (3, 1));
+    bad_levels_are_refused(&home);
+    missed_budgets_are_counted(&home);
 
     // A server with one slot for batch and one that waits for it.
     let server = Cluster::start("echo:5");
@@ -95,4 +68,39 @@ fn service_levels_reach_every_queue_and_what_is_missed_is_counted() {
         ok && out.contains("Version 4") && out.contains("ttft_us_per_token"),
         "{out}"
     );
+}
+
+fn bad_levels_are_refused(home: &Cluster) {
+    for (bad, why) in [
+        ("batch.queue=0", "batch: queue must be 1 to 256"),
+        ("interactive.wait_s=900", "a request takes no longer"),
+        ("interactive.ttft_ms=-5", "no whole number from 0 on"),
+        ("interactive.ttft=5", "there are queue, wait_s, ttft_ms"),
+        ("batch.ttft_us_per_token=5", "says that there is no budget"),
+    ] {
+        let (ok, _, errors) = home.pomona(&["slo", "set", bad]);
+        assert!(!ok && errors.contains(why), "{bad}: {errors}");
+    }
+}
+
+fn missed_budgets_are_counted(home: &Cluster) {
+    let ask = || assert_eq!(home.post("/v1/chat/completions", &greedy("Hi", 3)).0, 200);
+    assert!(home.pomona(&["slo", "set", "interactive.ttft_ms=60000"]).0);
+    ask();
+    let judged = || counter(home, "pomona_slo_judged_total");
+    let missed = || counter(home, "pomona_slo_missed_total");
+    assert_eq!((judged(), missed()), (1, 0));
+    // Its steps take twenty milliseconds.
+    let strict = [
+        "slo",
+        "set",
+        "interactive.ttft_ms=10",
+        "interactive.ttft_us_per_token=1",
+    ];
+    assert!(home.pomona(&strict).0);
+    ask();
+    assert_eq!((judged(), missed()), (2, 1));
+    assert!(home.pomona(&["slo", "rollback", "1"]).0);
+    ask();
+    assert_eq!((judged(), missed()), (3, 1));
 }

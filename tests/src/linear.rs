@@ -53,6 +53,11 @@ impl Zone {
 /// # Errors
 /// What is wrong, in words.
 pub fn check(initial: &str, history: &[Operation]) -> Result<(), String> {
+    check_overlaps(&zones(initial, history)?)
+}
+
+/// Computes the zone of each value. Fails on reads that no write explains.
+fn zones<'a>(initial: &'a str, history: &'a [Operation]) -> Result<BTreeMap<&'a str, Zone>, String> {
     let mut zones: BTreeMap<&str, Zone> = BTreeMap::new();
     let beginning = Zone {
         first_end: 0,
@@ -100,13 +105,18 @@ pub fn check(initial: &str, history: &[Operation]) -> Result<(), String> {
         zone.first_end = zone.first_end.min(read.answered);
         zone.last_begin = zone.last_begin.max(read.asked);
     }
+    Ok(zones)
+}
+
+/// Checks that no forward zone overlaps another one or contains a backward zone.
+fn check_overlaps(zones: &BTreeMap<&str, Zone>) -> Result<(), String> {
     let forward: Vec<(&str, Zone)> = zones
         .iter()
         .map(|(v, z)| (*v, *z))
         .filter(|(_, z)| z.is_forward())
         .collect();
     for (i, (value, zone)) in forward.iter().enumerate() {
-        for (other, inner) in &zones {
+        for (other, inner) in zones {
             let clash = if inner.is_forward() {
                 let earlier = forward[..i].iter().any(|(seen, _)| seen == other);
                 !earlier

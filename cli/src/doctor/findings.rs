@@ -390,10 +390,8 @@ mod tests {
         assert_eq!(worst(&healthy()), []);
     }
 
-    #[test]
-    fn every_trouble_is_named_with_what_to_do() {
-        let unreached = (([10, 0, 0, 2], 7712).into(), Err("no answer".to_owned()));
-        let cases: [(Facts, Level, &str); 12] = [
+    fn machine_troubles() -> [(Facts, Level, &'static str); 6] {
+        [
             (
                 Facts {
                     state_mode: Some(0o755),
@@ -442,6 +440,12 @@ mod tests {
                 Level::Warning,
                 "sleep",
             ),
+        ]
+    }
+
+    fn cluster_troubles() -> [(Facts, Level, &'static str); 6] {
+        let unreached = (([10, 0, 0, 2], 7712).into(), Err("no answer".to_owned()));
+        [
             (
                 Facts {
                     expired: true,
@@ -491,8 +495,12 @@ mod tests {
                 Level::Bad,
                 "coordinator here",
             ),
-        ];
-        for (facts, level, what) in cases {
+        ]
+    }
+
+    #[test]
+    fn every_trouble_is_named_with_what_to_do() {
+        for (facts, level, what) in machine_troubles().into_iter().chain(cluster_troubles()) {
             assert_eq!(worst(&facts), [(level, what)]);
         }
     }

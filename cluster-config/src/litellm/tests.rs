@@ -118,6 +118,16 @@ fn what_can_be_carried_over_is_and_the_rest_is_named() -> Result<(), Box<dyn Err
         "3".parse()?
     );
 
+    assert_changes_and_omissions_are_named(&imported);
+    let all = format!("{imported:?}");
+    assert!(
+        !all.contains("sk-in-the-file") && !all.contains("sk-1234"),
+        "{all}"
+    );
+    Ok(())
+}
+
+fn assert_changes_and_omissions_are_named(imported: &Imported) {
     let has = |lines: &[String], text: &str| lines.iter().any(|line| line.contains(text));
     for text in [
         "model_list[1]: its key stands in the file",
@@ -140,12 +150,6 @@ fn what_can_be_carried_over_is_and_the_rest_is_named() -> Result<(), Box<dyn Err
     ] {
         assert!(has(&imported.left, text), "{text}: {:#?}", imported.left);
     }
-    let all = format!("{imported:?}");
-    assert!(
-        !all.contains("sk-in-the-file") && !all.contains("sk-1234"),
-        "{all}"
-    );
-    Ok(())
 }
 
 /// The commonest file: both models at one account.
@@ -226,22 +230,22 @@ fn what_is_no_configuration_is_said_so() {
     assert!(imported.is_ok_and(|imported| imported.left.len() == 7 && imported.clouds.is_empty()));
 }
 
-/// As people write them, each with what was wrong once.
+/// Two variables and a file to include.
+const OFFICE: Outside<'static> = Outside {
+    variable: &|name| match name {
+        "SMALL_URL" => Some("https://llm.office.example/v1".to_owned()),
+        "SMALL_MODEL" => Some("openai/small-1".to_owned()),
+        _ => None,
+    },
+    file: &|path| match path {
+        "models.yaml" => Ok("model_list: [{model_name: b, litellm_params: {model: ollama/b}}]".to_owned()),
+        _ => Err("there is no such file".to_owned()),
+    },
+};
+
+/// Files as people write them; each case is a regression.
 #[test]
 fn ordinary_files_start_as_they_are() -> Result<(), Box<dyn Error>> {
-    let outside = Outside {
-        variable: &|name| match name {
-            "SMALL_URL" => Some("https://llm.office.example/v1".to_owned()),
-            "SMALL_MODEL" => Some("openai/small-1".to_owned()),
-            _ => None,
-        },
-        file: &|path| match path {
-            "models.yaml" => {
-                Ok("model_list: [{model_name: b, litellm_params: {model: ollama/b}}]".to_owned())
-            }
-            _ => Err("there is no such file".to_owned()),
-        },
-    };
     let entry = |params: &str| format!("model_list: [{{model_name: small, litellm_params: {{{params}}}}}]\n");
     let free = "input_cost_per_token: 0, output_cost_per_token: 0";
     for (text, address, there, key) in [
@@ -284,7 +288,7 @@ fn ordinary_files_start_as_they_are() -> Result<(), Box<dyn Error>> {
             CloudKey::Variable("OPENAI_API_KEY".into()),
         ),
     ] {
-        let imported = import(&text, &BTreeMap::new(), &outside)?;
+        let imported = import(&text, &BTreeMap::new(), &OFFICE)?;
         let config = Config::load(&imported.toml, &BTreeMap::<String, String>::new())?;
         let cloud = &config.clouds[&imported.clouds[0]];
         assert_eq!(
@@ -294,10 +298,10 @@ fn ordinary_files_start_as_they_are() -> Result<(), Box<dyn Error>> {
         );
         assert_eq!(cloud.models[&"small".parse::<ModelName>()?].name, there, "{text}");
     }
-    let included = import("include: [models.yaml]\n", &BTreeMap::new(), &outside)?;
+    let included = import("include: [models.yaml]\n", &BTreeMap::new(), &OFFICE)?;
     assert!(included.toml.contains("models.\"b\""), "{}", included.toml);
     assert!(
-        import("include: [other.yaml]\n", &BTreeMap::new(), &outside)
+        import("include: [other.yaml]\n", &BTreeMap::new(), &OFFICE)
             .is_err_and(|why| why.contains("other.yaml"))
     );
     Ok(())

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use pomona_common::{CloudName, ModelName};
 
-use super::{Cloud, Import, PROVIDERS, Place, model_of};
+use super::{Cloud, Deployment, Import, PROVIDERS, Place, model_of};
 use crate::cloud::PARALLEL_MAX;
 
 impl Import<'_> {
@@ -18,9 +18,7 @@ impl Import<'_> {
         cloud: Cloud,
         names: &BTreeMap<String, ModelName>,
     ) {
-        let quoted = |text: &str| toml::Value::String(text.to_owned()).to_string();
         let begins = toml.len();
-        let mut has_models = false;
         // Writing to a string cannot fail.
         let _ = writeln!(toml, "[cloud.{name}]\nurl = {}", quoted(address));
         if let Some(key) = key {
@@ -32,6 +30,19 @@ impl Import<'_> {
                 "# everybody on the way reads prompts and key\nallow_http = true"
             );
         }
+        self.write_limits(toml, name, &cloud);
+        let has_models = self.write_models(toml, address, &cloud.deployments, names);
+        if !has_models {
+            // A cloud without a model is refused.
+            let section = toml.split_off(begins);
+            for line in section.lines() {
+                let _ = writeln!(toml, "# {}", line.trim_start_matches("# "));
+            }
+        }
+        toml.push('\n');
+    }
+
+    fn write_limits(&mut self, toml: &mut String, name: &CloudName, cloud: &Cloud) {
         if let Some(parallel) = cloud.parallel {
             let most = PARALLEL_MAX as u64;
             if parallel > most {
@@ -49,8 +60,19 @@ impl Import<'_> {
                 let _ = writeln!(toml, "{setting} = {}", value.max(1));
             }
         }
+    }
+
+    /// Writes a line for each model. Returns whether any has prices; the others are commented out.
+    fn write_models(
+        &mut self,
+        toml: &mut String,
+        address: &str,
+        deployments: &[Deployment],
+        names: &BTreeMap<String, ModelName>,
+    ) -> bool {
+        let mut has_models = false;
         let mut seen = BTreeSet::new();
-        for one in cloud.deployments {
+        for one in deployments {
             let Some(model) = model_of(&one.group, names) else {
                 let left = format!(
                     "`{}`: is no name that a model of the cluster can have: say which with --model {}=NAME",
@@ -97,15 +119,12 @@ impl Import<'_> {
                 }
             }
         }
-        if !has_models {
-            // A cloud without a model is refused.
-            let section = toml.split_off(begins);
-            for line in section.lines() {
-                let _ = writeln!(toml, "# {}", line.trim_start_matches("# "));
-            }
-        }
-        toml.push('\n');
+        has_models
     }
+}
+
+fn quoted(text: &str) -> String {
+    toml::Value::String(text.to_owned()).to_string()
 }
 
 fn host(address: &str) -> &str {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pomona_common::failure::InvalidCode;
 use pomona_common::{Failure, ModelRecord};
-use pomona_text::{AnswerStart, Conversation, ModelText};
+use pomona_text::{AnswerStart, Conversation, Message, ModelText, Rendered};
 
 use crate::backend::Backend;
 use crate::conversation::without_images;
@@ -105,22 +105,7 @@ fn resolve_one(
     let mut grammar = request.output.as_ref().map(|output| output.grammar.clone());
     let ids = match prompt {
         Prompt::Chat(messages) => {
-            let required = request.tools.required.as_ref();
-            let mut variables = request.variables.clone();
-            if let Some(effort) = &request.effort {
-                let thinks = variables.entry("enable_thinking");
-                thinks.or_insert((effort != "none").into());
-                variables.insert("reasoning_effort".to_owned(), effort.as_str().into());
-            }
-            let conversation = Conversation {
-                messages,
-                tools: &request.tools.definitions,
-                required,
-                variables: &variables,
-                grammar: grammar.as_deref(),
-            };
-            let rendered = text.render_chat(&conversation);
-            let rendered = rendered.map_err(|error| invalid(error.to_string()))?;
+            let rendered = render_chat(text, request, messages).map_err(invalid)?;
             start = rendered.start;
             grammar = rendered.grammar;
             text.encode(&rendered.text).map_err(encode_error)?
@@ -159,6 +144,41 @@ fn resolve_one(
             parameter,
         });
     }
+    check_grammar(request, prompt, grammar.as_deref())?;
+    Ok(ResolvedPrompt {
+        tokens: ids.len() as u32,
+        ids,
+        echo,
+        start,
+        grammar: grammar.map(Arc::from),
+    })
+}
+
+/// Applies the chat template; an error is a message for the client.
+fn render_chat(
+    text: &ModelText,
+    request: &CompletionRequest,
+    messages: &[Message],
+) -> Result<Rendered, String> {
+    let required = request.tools.required.as_ref();
+    let mut variables = request.variables.clone();
+    if let Some(effort) = &request.effort {
+        let thinks = variables.entry("enable_thinking");
+        thinks.or_insert((effort != "none").into());
+        variables.insert("reasoning_effort".to_owned(), effort.as_str().into());
+    }
+    let conversation = Conversation {
+        messages,
+        tools: &request.tools.definitions,
+        required,
+        variables: &variables,
+        grammar: request.output.as_ref().map(|output| output.grammar.as_str()),
+    };
+    text.render_chat(&conversation).map_err(|error| error.to_string())
+}
+
+/// Refuses structured output for a prefilled answer, and grammars that do not compile.
+fn check_grammar(request: &CompletionRequest, prompt: &Prompt, grammar: Option<&str>) -> Result<(), Refusal> {
     if let (Prompt::Chat(messages), Some(output)) = (prompt, &request.output)
         && messages.len() > 1
         && messages
@@ -168,18 +188,12 @@ fn resolve_one(
         let text = format!("an answer that is begun cannot have a `{}`", output.field);
         return Err(Failure::invalid(&output.field, InvalidCode::InvalidValue, text).into());
     }
-    if let Some(grammar) = &grammar {
+    if let Some(grammar) = grammar {
         let field = request.output.as_ref().map_or("tools", |output| &output.field);
         pomona_grammar::check(grammar).map_err(|error| {
             let text = format!("an answer cannot keep to `{field}`: {error}");
             Failure::invalid(field, InvalidCode::Unsupported, text)
         })?;
     }
-    Ok(ResolvedPrompt {
-        tokens: ids.len() as u32,
-        ids,
-        echo,
-        start,
-        grammar: grammar.map(Arc::from),
-    })
+    Ok(())
 }

@@ -98,104 +98,118 @@ impl CallParser {
     pub(crate) fn push(&mut self, text: &str) -> Vec<Part> {
         self.held.push_str(text);
         let mut parts = Vec::new();
-        loop {
-            match self.state {
-                State::Start => match self.held.trim_start().chars().next() {
-                    None => return parts,
-                    Some('{' | '[') => self.state = State::Json,
-                    Some(_) => self.state = State::Text,
-                },
-                State::Json => {
-                    if self.held.len() < self.due {
-                        return parts;
-                    }
-                    if is_incomplete(&self.held) || !self.calls(&self.held).0.is_empty() {
-                        self.due = self.held.len() + self.held.len() / 8;
-                        return parts;
-                    }
-                    self.state = State::Text;
+        while self.advance(&mut parts) {}
+        parts
+    }
+
+    /// Makes one transition. Returns `false` if that needs more text.
+    fn advance(&mut self, parts: &mut Vec<Part>) -> bool {
+        match self.state {
+            State::Start => match self.held.trim_start().chars().next() {
+                None => return false,
+                Some('{' | '[') => self.state = State::Json,
+                Some(_) => self.state = State::Text,
+            },
+            State::Json => {
+                if self.held.len() < self.due {
+                    return false;
                 }
-                State::Text => {
-                    let openings = [
-                        (OPEN, State::Tagged),
-                        (CALLS, State::Marked),
-                        // Qwen 3 Coder leaves the first tag out at times.
-                        (function_tags::OPEN, State::Function),
-                        (ENCLOSURES[0].open, State::Enclosed(0)),
-                        (ENCLOSURES[1].open, State::Enclosed(1)),
-                        (CLOSE, State::Text),
-                    ];
-                    let found = openings.map(|(tag, next)| Some((self.held.find(tag)?, tag, next)));
-                    let first = found.into_iter().flatten().min_by_key(|(at, ..)| *at);
-                    let Some((at, tag, next)) = first else {
-                        let keep = openings.map(|(tag, _)| overlap(&self.held, tag));
-                        let keep = keep.into_iter().max().unwrap_or_default();
-                        let rest = self.held.split_off(self.held.len() - keep);
-                        let text = std::mem::replace(&mut self.held, rest);
-                        self.add_text(text, &mut parts);
-                        return parts;
-                    };
-                    let rest = self.held.split_off(at + tag.len());
-                    let mut text = std::mem::replace(&mut self.held, rest);
-                    text.truncate(at);
-                    self.add_text(text, &mut parts);
-                    if tag == CLOSE && !self.follows_call {
-                        self.add_text(tag.to_owned(), &mut parts);
-                    }
-                    self.state = next;
+                if is_incomplete(&self.held) || !self.calls(&self.held).0.is_empty() {
+                    self.due = self.held.len() + self.held.len() / 8;
+                    return false;
                 }
-                State::Tagged => {
-                    // Arguments may contain the closing tag: the JSON before that one is incomplete.
-                    let mut ends = self.held.match_indices(CLOSE).map(|(at, _)| at);
-                    let is_in_tags = |text: &str| {
-                        function_tags::is_incomplete(text, &QWEN)
-                            || function_tags::is_incomplete_with_keys(text)
-                    };
-                    let is_end = |at: &usize| {
-                        let text = &self.held[..*at];
-                        !is_incomplete(text)
-                            && (!is_in_tags(text) || begins_anew(&self.held, *at, CLOSE, OPEN))
-                    };
-                    let Some(at) = ends.find(is_end) else {
-                        return parts;
-                    };
-                    let rest = self.held.split_off(at + CLOSE.len());
-                    let mut body = std::mem::replace(&mut self.held, rest);
-                    body.truncate(at);
-                    self.end_tagged(&body, CLOSE, &mut parts);
+                self.state = State::Text;
+            }
+            State::Text => return self.scan_text(parts),
+            State::Tagged => {
+                let Some(at) = self.find_tagged_end() else {
+                    return false;
+                };
+                let body = self.take_until(at, CLOSE);
+                self.end_tagged(&body, CLOSE, parts);
+            }
+            State::Function => {
+                let ends = self.held.match_indices(function_tags::CLOSE);
+                let mut ends = ends.map(|(at, tag)| at + tag.len());
+                let call = |end: usize| [function_tags::OPEN, &self.held[..end]].concat();
+                let Some(end) = ends.find(|end| !function_tags::is_incomplete(&call(*end), &QWEN)) else {
+                    return false;
+                };
+                self.end_function(end, parts);
+            }
+            State::Enclosed(nth) => {
+                let tags = &ENCLOSURES[nth];
+                let mut ends = self.held.match_indices(tags.close).map(|(at, _)| at);
+                let is_end = |at: &usize| {
+                    !(tags.is_incomplete)(&self.held[..*at])
+                        || begins_anew(&self.held, *at, tags.close, tags.open)
+                };
+                let Some(at) = ends.find(is_end) else {
+                    return false;
+                };
+                let body = self.take_until(at, tags.close);
+                self.end_enclosed(tags, &body, tags.close, parts);
+            }
+            State::Marked => {
+                if is_incomplete_marked(&self.held) {
+                    return false;
                 }
-                State::Function => {
-                    let ends = self.held.match_indices(function_tags::CLOSE);
-                    let mut ends = ends.map(|(at, tag)| at + tag.len());
-                    let call = |end: usize| [function_tags::OPEN, &self.held[..end]].concat();
-                    let Some(end) = ends.find(|end| !function_tags::is_incomplete(&call(*end), &QWEN)) else {
-                        return parts;
-                    };
-                    self.end_function(end, &mut parts);
-                }
-                State::Enclosed(nth) => {
-                    let tags = &ENCLOSURES[nth];
-                    let mut ends = self.held.match_indices(tags.close).map(|(at, _)| at);
-                    let is_end = |at: &usize| {
-                        !(tags.is_incomplete)(&self.held[..*at])
-                            || begins_anew(&self.held, *at, tags.close, tags.open)
-                    };
-                    let Some(at) = ends.find(is_end) else {
-                        return parts;
-                    };
-                    let rest = self.held.split_off(at + tags.close.len());
-                    let mut body = std::mem::replace(&mut self.held, rest);
-                    body.truncate(at);
-                    self.end_enclosed(tags, &body, tags.close, &mut parts);
-                }
-                State::Marked => {
-                    if is_incomplete_marked(&self.held) {
-                        return parts;
-                    }
-                    self.end_marked(&mut parts);
-                }
+                self.end_marked(parts);
             }
         }
+        true
+    }
+
+    /// Emits the text before the next tag. Returns whether there is such a tag.
+    fn scan_text(&mut self, parts: &mut Vec<Part>) -> bool {
+        let openings = [
+            (OPEN, State::Tagged),
+            (CALLS, State::Marked),
+            // Qwen 3 Coder leaves the first tag out at times.
+            (function_tags::OPEN, State::Function),
+            (ENCLOSURES[0].open, State::Enclosed(0)),
+            (ENCLOSURES[1].open, State::Enclosed(1)),
+            (CLOSE, State::Text),
+        ];
+        let found = openings.map(|(tag, next)| Some((self.held.find(tag)?, tag, next)));
+        let first = found.into_iter().flatten().min_by_key(|(at, ..)| *at);
+        let Some((at, tag, next)) = first else {
+            let keep = openings.map(|(tag, _)| overlap(&self.held, tag));
+            let keep = keep.into_iter().max().unwrap_or_default();
+            let rest = self.held.split_off(self.held.len() - keep);
+            let text = std::mem::replace(&mut self.held, rest);
+            self.add_text(text, parts);
+            return false;
+        };
+        let text = self.take_until(at, tag);
+        self.add_text(text, parts);
+        if tag == CLOSE && !self.follows_call {
+            self.add_text(tag.to_owned(), parts);
+        }
+        self.state = next;
+        true
+    }
+
+    /// Finds the closing tag of a tagged call.
+    fn find_tagged_end(&self) -> Option<usize> {
+        // Arguments may contain the closing tag: the JSON before that one is incomplete.
+        let mut ends = self.held.match_indices(CLOSE).map(|(at, _)| at);
+        let is_in_tags = |text: &str| {
+            function_tags::is_incomplete(text, &QWEN) || function_tags::is_incomplete_with_keys(text)
+        };
+        let is_end = |at: &usize| {
+            let text = &self.held[..*at];
+            !is_incomplete(text) && (!is_in_tags(text) || begins_anew(&self.held, *at, CLOSE, OPEN))
+        };
+        ends.find(is_end)
+    }
+
+    /// Takes the held text before the tag at `at`, and drops the tag.
+    fn take_until(&mut self, at: usize, tag: &str) -> String {
+        let rest = self.held.split_off(at + tag.len());
+        let mut text = std::mem::replace(&mut self.held, rest);
+        text.truncate(at);
+        text
     }
 
     /// Ends the answer. A call without its closing tag counts if its JSON is complete.
@@ -386,205 +400,4 @@ fn is_incomplete(text: &str) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::RequiredTool;
-    use crate::call_format::CallFormat;
-
-    fn parser() -> CallParser {
-        let tool = |name: &str| {
-            let properties = json!({ "path": { "type": "string" }, "lines": { "type": "integer" } });
-            json!({ "function": { "name": name, "parameters": { "properties": properties, "required": ["path"] } } })
-        };
-        CallParser::new([tool("read"), tool("write")].into())
-    }
-
-    /// Text and calls, with neighbouring texts joined.
-    fn parse(pieces: &[&str]) -> Vec<Part> {
-        let mut parser = parser();
-        let mut parts: Vec<Part> = pieces.iter().flat_map(|piece| parser.push(piece)).collect();
-        parts.extend(parser.finish());
-        let mut joined: Vec<Part> = Vec::new();
-        for part in parts {
-            match (joined.last_mut(), part) {
-                (Some(Part::Text(before)), Part::Text(text)) => before.push_str(&text),
-                (_, part) => joined.push(part),
-            }
-        }
-        joined
-    }
-
-    fn call(name: &str, arguments: Value) -> Part {
-        Part::Call(Call {
-            name: name.into(),
-            arguments,
-        })
-    }
-
-    #[test]
-    fn calls_are_found_however_the_text_is_cut() {
-        let read = || call("read", json!({ "path": "a.rs" }));
-        let text = |text: &str| Part::Text(text.into());
-        let cases = [
-            ("plain é text < here ", vec![text("plain é text < here ")]),
-            ("  ", vec![text("  ")]),
-            (
-                "Let me look.\n<tool_call>\n{\"name\": \"read\", \"arguments\": {\"path\": \"a.rs\"}}\n</tool_call>\n",
-                vec![text("Let me look."), read()],
-            ),
-            (
-                "<tool_call>[{\"name\":\"read\",\"arguments\":\"{\\\"path\\\":\\\"a.rs\\\"}\"},{\"name\":\"write\"}]</tool_call> Done.",
-                vec![read(), call("write", json!({})), text("Done.")],
-            ),
-            (
-                "Look: <|tool_call>call:read{path:<|\"|>a.rs<|\"|>}<tool_call|>",
-                vec![text("Look:"), read()],
-            ),
-            (
-                "<tool_call>read\n<arg_key>path</arg_key>\n<arg_value>12</arg_value>\n<arg_key>lines</arg_key><arg_value>12</arg_value>\n</tool_call>",
-                vec![call("read", json!({ "path": "12", "lines": 12 }))],
-            ),
-            (
-                "Look:\n<minimax:tool_call>\n<invoke name=\"read\">\n<parameter name=\"path\">a.rs</parameter>\n</invoke>\n</minimax:tool_call>",
-                vec![text("Look:"), read()],
-            ),
-            (
-                "<tool_call>read<arg_key>path</arg_key><arg_value>a </tool_call> b</arg_value></tool_call>",
-                vec![call("read", json!({ "path": "a </tool_call> b" }))],
-            ),
-            (
-                "<tool_call>read<arg_key>path</arg_key><arg_value>a</tool_call>\n<tool_call>read<arg_key>path</arg_key><arg_value>a.rs</arg_value></tool_call>",
-                vec![
-                    text("<tool_call>read<arg_key>path</arg_key><arg_value>a</tool_call>"),
-                    read(),
-                ],
-            ),
-            // Without its end more arguments may follow.
-            (
-                "<tool_call>read<arg_key>path</arg_key><arg_value>a.rs</arg_value>",
-                vec![text(
-                    "<tool_call>read<arg_key>path</arg_key><arg_value>a.rs</arg_value>",
-                )],
-            ),
-            (
-                "<minimax:tool_call><invoke name=\"read\"><parameter name=\"path\"><parameter name=\"a\"></minimax:tool_call>\n</parameter></invoke></minimax:tool_call>",
-                vec![call(
-                    "read",
-                    json!({ "path": "<parameter name=\"a\"></minimax:tool_call>\n" }),
-                )],
-            ),
-            ("<|tool_call>call:read{\"path\": \"a.rs\"}", vec![read()]),
-            (
-                "<|tool_call>call:other{}<tool_call|>",
-                vec![text("<|tool_call>call:other{}<tool_call|>")],
-            ),
-            (
-                "Look:\n<tool_call>\n<function=read>\n<parameter=path>\n12\n</parameter>\n<parameter=lines>\n12\n</parameter>\n</function>\n</tool_call>",
-                vec![text("Look:"), call("read", json!({ "path": "12", "lines": 12 }))],
-            ),
-            (
-                "Look: <function=read><parameter=path>a.rs</parameter></function>\n</tool_call>\n<function=rm></function> </tool_call>",
-                vec![
-                    text("Look:"),
-                    read(),
-                    text("<function=rm></function> </tool_call>"),
-                ],
-            ),
-            (
-                "<tool_call><function=read><parameter=path>a.rs</parameter></function><function=write></function></tool_call>",
-                vec![read(), call("write", json!({}))],
-            ),
-            (
-                "<tool_call><function=write><parameter=path>\n</parameter></tool_call>\n</parameter></function></tool_call> Done.",
-                vec![
-                    call("write", json!({ "path": "</parameter></tool_call>" })),
-                    text("Done."),
-                ],
-            ),
-            (
-                "<tool_call>{\"name\":\"read\",\"arguments\":{\"path\":\"a.rs\"}}",
-                vec![read()],
-            ),
-            (
-                "{\"name\": \"read\", \"parameters\": {\"path\": \"a.rs\"}}; {\"name\": \"write\", \"parameters\": {}}",
-                vec![read(), call("write", json!({}))],
-            ),
-            (
-                "{\"name\":\"read\",\"parameters\":{\"path\":\"a.rs\"}}}\n\nThis reads it.",
-                vec![read(), text("This reads it.")],
-            ),
-            (
-                "[Reading]\n<tool_call>{\"name\":\"read\",\"arguments\":{\"path\":\"a.rs\"}}</tool_call>",
-                vec![text("[Reading]"), read()],
-            ),
-            (
-                "With <tool_call>:\n<tool_call>{\"name\":\"read\",\"arguments\":{\"path\":\"a.rs\"}}</tool_call>",
-                vec![text("With <tool_call>:"), read()],
-            ),
-            (
-                "<tool_call>{\"name\":\"write\",\"arguments\":{\"text\":\"</tool_call>\"}}</tool_call>",
-                vec![call("write", json!({ "text": "</tool_call>" }))],
-            ),
-            (
-                "Let me look.[TOOL_CALLS]read[ARGS]{\"path\": \"a.rs\"}[TOOL_CALLS]write[CALL_ID]x1[ARGS]{}",
-                vec![text("Let me look."), read(), call("write", json!({}))],
-            ),
-            (
-                "[TOOL_CALLS] [{\"name\": \"read\", \"arguments\": {\"path\": \"a.rs\"}}, {\"name\": \"write\"}]",
-                vec![read(), call("write", json!({}))],
-            ),
-            (
-                "[TOOL_CALLS]rm[ARGS]{} [TOOL_CALLS] is a mark",
-                vec![text("[TOOL_CALLS]rm[ARGS]{} [TOOL_CALLS] is a mark")],
-            ),
-            // Calls that are none stay text.
-            (
-                "<tool_call>{\"name\":\"rm\"}</tool_call>",
-                vec![text("<tool_call>{\"name\":\"rm\"}</tool_call>")],
-            ),
-            ("<tool_call>{\"name\":", vec![text("<tool_call>{\"name\":")]),
-            (
-                "{\"name\": \"Ann\", \"age\": 7}\n",
-                vec![text("{\"name\": \"Ann\", \"age\": 7}\n")],
-            ),
-        ];
-        for (answer, expected) in cases {
-            assert_eq!(parse(&[answer]), expected, "{answer}");
-            for at in (0..answer.len()).filter(|at| answer.is_char_boundary(*at)) {
-                let (head, tail) = answer.split_at(at);
-                assert_eq!(parse(&[head, tail]), expected, "{head}|{tail}");
-            }
-            let characters: Vec<String> = answer.chars().map(String::from).collect();
-            let characters: Vec<&str> = characters.iter().map(String::as_str).collect();
-            assert_eq!(parse(&characters), expected, "{answer}");
-        }
-    }
-
-    #[test]
-    fn a_required_call_begins_as_one() -> Result<(), pomona_grammar::GrammarError> {
-        let tools = [json!({ "type": "function", "function": { "name": "read", "parameters": null } })];
-        for format in [CallFormat::Tagged, CallFormat::Bare, CallFormat::Marked] {
-            let named = RequiredTool::Named("read".into());
-            let mut parser = parser();
-            assert!(parser.push(&format.start(&named)).is_empty());
-            let mut parts = parser.push(&format!("{{\"path\": \"a.rs\"}}{}", format.after_arguments()));
-            parts.extend(parser.finish());
-            assert_eq!(parts, [call("read", json!({ "path": "a.rs" }))]);
-            for tool in [&named, &RequiredTool::Any] {
-                pomona_grammar::check(&format.grammar_after_start(tool, &tools))?;
-            }
-            pomona_grammar::check(&format.grammar(&tools))?;
-        }
-        let schema = json!({ "properties": { "path": { "type": "string" } }, "required": ["path"] });
-        let tools = [json!({ "type": "function", "function": { "name": "read", "parameters": schema } })];
-        let format = CallFormat::Functions;
-        let mut parser = parser();
-        assert!(parser.push(&format.start(&RequiredTool::Any)).is_empty());
-        parser.push("read>\n<parameter=path>\na.rs\n</parameter>\n</function>");
-        assert_eq!(parser.finish(), [call("read", json!({ "path": "a.rs" }))]);
-        for tool in [RequiredTool::Named("read".into()), RequiredTool::Any] {
-            pomona_grammar::check(&format.grammar_after_start(&tool, &tools))?;
-        }
-        Ok(())
-    }
-}
+mod tests;

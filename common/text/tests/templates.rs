@@ -25,15 +25,8 @@ const OTHERS: [&str; 9] = [
     "meetkai-functionary-medium-v3.2",
 ];
 
-#[test]
-fn agents_are_understood_in_every_template() {
-    let Some(folder) = std::env::var_os("POMONA_TEST_VOCABULARIES").map(PathBuf::from) else {
-        println!("SKIPPED templates: POMONA_TEST_VOCABULARIES is not set, run `cargo xtask test`");
-        return;
-    };
-    let tool = json!({ "type": "function", "function": { "name": "read_file", "description": "Reads a file.", "parameters": {
-        "type": "object", "properties": { "path": { "type": "string", "description": "Which." } }, "required": ["path"],
-    } } });
+/// A question, two tool calls and their results.
+fn agent_messages() -> [Message; 5] {
     let call = |id: &str, path: &str| ToolCall {
         id: id.into(),
         kind: "function",
@@ -47,7 +40,7 @@ fn agents_are_understood_in_every_template() {
         name: Some("read_file".into()),
         ..Message::new("tool", text)
     };
-    let messages = [
+    [
         Message::new("system", "Rules of the orchard."),
         Message::new("user", "Which pears are ripe?"),
         Message {
@@ -57,7 +50,19 @@ fn agents_are_understood_in_every_template() {
         },
         result("call00001", "Conference"),
         result("call00002", "Boskoop"),
-    ];
+    ]
+}
+
+#[test]
+fn agents_are_understood_in_every_template() {
+    let Some(folder) = std::env::var_os("POMONA_TEST_VOCABULARIES").map(PathBuf::from) else {
+        println!("SKIPPED templates: POMONA_TEST_VOCABULARIES is not set, run `cargo xtask test`");
+        return;
+    };
+    let tool = json!({ "type": "function", "function": { "name": "read_file", "description": "Reads a file.", "parameters": {
+        "type": "object", "properties": { "path": { "type": "string", "description": "Which." } }, "required": ["path"],
+    } } });
+    let messages = agent_messages();
     let (mut failed, mut rendered_ones) = (Vec::new(), 0);
     for entry in fs::read_dir(folder.join("templates")).unwrap() {
         let path = entry.unwrap().path();

@@ -86,13 +86,7 @@ impl World {
             Action::Cut(from, to, false) => {
                 self.cuts.remove(&(from, to));
             }
-            Action::Person(node, person) => {
-                self.nodes[node].mac.person = person;
-                if !person.unplugged && self.nodes[node].mac.has_gone_out() {
-                    self.nodes[node].mac.charge(1.0);
-                    self.machine(Id::Node(node)).wake(now);
-                }
-            }
+            Action::Person(node, person) => self.set_person(node, person),
             Action::Battery(node, percent) => self.nodes[node].mac.charge(percent),
             Action::Wedge(node, wedged) => {
                 if self.nodes[node].machine.runs() {
@@ -130,16 +124,27 @@ impl World {
                 }
             }
             Action::Steps(Id::Coordinator(number), seconds) => self.coordinator(number).clock_off_s = seconds,
-            Action::Steps(Id::Node(node), seconds) => {
-                let before = std::mem::replace(&mut self.nodes[node].clock_off_s, seconds);
-                if before.abs_diff(seconds) > NOTICED_S {
-                    self.nodes[node].quota.stepped();
-                }
-            }
+            Action::Steps(Id::Node(node), seconds) => self.set_clock_offset(node, seconds),
             Action::Commit(command) => self.log.commit(command, &mut self.random),
             Action::Ask(entry, request) => {
                 self.ask(entry, request, None);
             }
+        }
+    }
+
+    fn set_person(&mut self, node: usize, person: Person) {
+        let now = self.now;
+        self.nodes[node].mac.person = person;
+        if !person.unplugged && self.nodes[node].mac.has_gone_out() {
+            self.nodes[node].mac.charge(1.0);
+            self.machine(Id::Node(node)).wake(now);
+        }
+    }
+
+    fn set_clock_offset(&mut self, node: usize, seconds: i64) {
+        let before = std::mem::replace(&mut self.nodes[node].clock_off_s, seconds);
+        if before.abs_diff(seconds) > NOTICED_S {
+            self.nodes[node].quota.stepped();
         }
     }
 

@@ -111,6 +111,14 @@ fn one_of<T: Copy, const N: usize>(world: &mut World, all: [T; N]) -> T {
 
 /// Schedules minutes of random faults.
 pub fn trouble(world: &mut World) {
+    schedule_faults(world);
+    schedule_approvals(world);
+    schedule_spills(world);
+    schedule_key_usage(world);
+    schedule_requests(world);
+}
+
+fn schedule_faults(world: &mut World) {
     let everybody = world.everybody();
     let mut at = 8_000;
     while at < TROUBLE {
@@ -143,37 +151,10 @@ pub fn trouble(world: &mut World) {
                     world.at(at + span, Action::Cut(id, other, false));
                 }
             }
-            8 => {
-                let node = world.random.between(1, NODES as u64) as usize;
-                let span = world.random.between(2_000, 30_000);
-                let says = one_of(world, [f32::NAN, 10_000.0, -5.0, 60.0]);
-                world.at(at, Action::SaysWatts(node, Some(says)));
-                world.at(at + span, Action::SaysWatts(node, None));
-            }
-            9 => {
-                let node = world.random.between(1, NODES as u64) as usize;
-                let span = one_of(world, [(1_000, 20_000), (30_000, 90_000)]);
-                let span = world.random.between(span.0, span.1);
-                let says = one_of(world, [95.0, 95.0, f32::NAN, 1_000.0, -3.0]);
-                world.at(at, Action::Pressed(node, Some(says)));
-                world.at(at + span, Action::Pressed(node, None));
-            }
-            10 => {
-                let node = 1;
-                let span = world.random.between(5_000, 60_000);
-                let person = Person {
-                    builds: world.random.one_in(2),
-                    unplugged: world.random.one_in(2),
-                    ..Person::default()
-                };
-                if world.random.one_in(2) {
-                    // Some run empty meanwhile.
-                    let percent = one_of(world, [0.05, 0.3, 8.0, 40.0]);
-                    world.at(at, Action::Battery(node, percent));
-                }
-                world.at(at, Action::Person(node, person));
-                world.at(at + span, Action::Person(node, Person::default()));
-            }
+            6 => change_availability(world, at),
+            8 => override_power(world, at),
+            9 => override_pressure(world, at),
+            10 => use_laptop(world, at),
             11 => {
                 let node = world.random.between(1, NODES as u64) as usize;
                 world.at(at, Action::Crash(node));
@@ -190,63 +171,113 @@ pub fn trouble(world: &mut World) {
                 let seconds = one_of(world, [-90_000, -3_600, -5, 7, 3_600, 90_000]);
                 world.at(at, Action::Steps(id, seconds));
             }
-            14 | 15 => {
-                // Some resume before the watchdog acts.
-                let node = world.random.between(1, NODES as u64) as usize;
-                let span = world.random.between(1_000, 70_000);
-                let how = one_of(world, [Wedged::Mute, Wedged::Speaks]);
-                world.at(at, Action::Wedge(node, Some(how)));
-                world.at(at + span, Action::Wedge(node, None));
-            }
-            16 => {
-                let node = world.random.between(1, NODES as u64) as usize;
-                let span = world.random.between(2_000, 30_000);
-                let says = one_of(world, [(0.0, 0.0), (1e6, 1e6), (1.0, 2.0), (1e6, 0.0)]);
-                world.at(at, Action::SaysMemory(node, Some(says)));
-                world.at(at + span, Action::SaysMemory(node, None));
-            }
-            6 => {
-                let node = world.random.between(1, NODES as u64) as usize;
-                let until_s = BEGAN_S + at / 1000 + 5;
-                let availability = match world.random.between(0, 3) {
-                    0 => Availability::Open,
-                    1 => Availability::Cordoned,
-                    _ => Availability::Draining { until_s },
-                };
-                let node = node_id(node);
-                world.at(
-                    at,
-                    Action::Commit(Command::SetAvailability { node, availability }),
-                );
-            }
-            _ => {
-                let policy = ModelPolicy {
-                    replicas: Replicas::Count(world.random.between(1, 4) as u32),
-                    ..ModelPolicy::default()
-                };
-                let model = model(0);
-                world.at(at, Action::Commit(Command::SetPolicy { model, policy }));
-            }
+            14 | 15 => wedge_engine(world, at),
+            16 => override_memory(world, at),
+            _ => change_replicas(world, at),
         }
     }
+}
+
+fn change_availability(world: &mut World, at: u64) {
+    let node = world.random.between(1, NODES as u64) as usize;
+    let until_s = BEGAN_S + at / 1000 + 5;
+    let availability = match world.random.between(0, 3) {
+        0 => Availability::Open,
+        1 => Availability::Cordoned,
+        _ => Availability::Draining { until_s },
+    };
+    let node = node_id(node);
+    world.at(
+        at,
+        Action::Commit(Command::SetAvailability { node, availability }),
+    );
+}
+
+fn override_power(world: &mut World, at: u64) {
+    let node = world.random.between(1, NODES as u64) as usize;
+    let span = world.random.between(2_000, 30_000);
+    let reading = one_of(world, [f32::NAN, 10_000.0, -5.0, 60.0]);
+    world.at(at, Action::SaysWatts(node, Some(reading)));
+    world.at(at + span, Action::SaysWatts(node, None));
+}
+
+fn override_pressure(world: &mut World, at: u64) {
+    let node = world.random.between(1, NODES as u64) as usize;
+    let span = one_of(world, [(1_000, 20_000), (30_000, 90_000)]);
+    let span = world.random.between(span.0, span.1);
+    let reading = one_of(world, [95.0, 95.0, f32::NAN, 1_000.0, -3.0]);
+    world.at(at, Action::Pressed(node, Some(reading)));
+    world.at(at + span, Action::Pressed(node, None));
+}
+
+fn use_laptop(world: &mut World, at: u64) {
+    let node = 1;
+    let span = world.random.between(5_000, 60_000);
+    let person = Person {
+        builds: world.random.one_in(2),
+        unplugged: world.random.one_in(2),
+        ..Person::default()
+    };
+    if world.random.one_in(2) {
+        // Some run empty meanwhile.
+        let percent = one_of(world, [0.05, 0.3, 8.0, 40.0]);
+        world.at(at, Action::Battery(node, percent));
+    }
+    world.at(at, Action::Person(node, person));
+    world.at(at + span, Action::Person(node, Person::default()));
+}
+
+fn wedge_engine(world: &mut World, at: u64) {
+    // Some resume before the watchdog acts.
+    let node = world.random.between(1, NODES as u64) as usize;
+    let span = world.random.between(1_000, 70_000);
+    let how = one_of(world, [Wedged::Mute, Wedged::Speaks]);
+    world.at(at, Action::Wedge(node, Some(how)));
+    world.at(at + span, Action::Wedge(node, None));
+}
+
+fn override_memory(world: &mut World, at: u64) {
+    let node = world.random.between(1, NODES as u64) as usize;
+    let span = world.random.between(2_000, 30_000);
+    let reading = one_of(world, [(0.0, 0.0), (1e6, 1e6), (1.0, 2.0), (1e6, 0.0)]);
+    world.at(at, Action::SaysMemory(node, Some(reading)));
+    world.at(at + span, Action::SaysMemory(node, None));
+}
+
+fn change_replicas(world: &mut World, at: u64) {
+    let policy = ModelPolicy {
+        replicas: Replicas::Count(world.random.between(1, 4) as u32),
+        ..ModelPolicy::default()
+    };
+    let model = model(0);
+    world.at(at, Action::Commit(Command::SetPolicy { model, policy }));
+}
+
+fn schedule_approvals(world: &mut World) {
     let mut at = 6_000;
     while at < TROUBLE {
         at += world.random.between(500, 20_000);
         let approval = (world.random.between(1, 60), world.random.between(0, 20_000));
-        let says = match world.random.between(0, 4) {
+        let action = match world.random.between(0, 4) {
             0 => Action::SetPrivate(world.random.one_in(2)),
             1 => Action::Approve(None),
             _ => Action::Approve(Some(approval)),
         };
-        world.at(at, says);
+        world.at(at, action);
     }
-    at = 6_000;
+}
+
+fn schedule_spills(world: &mut World) {
+    let mut at = 6_000;
     while at < TROUBLE {
         at += world.random.between(500, 6_000);
         let number = world.random.between(1, COORDINATORS + 1);
         world.at(at, Action::Spill(number));
     }
-    at = 6_000;
+}
+
+fn schedule_key_usage(world: &mut World) {
+    let mut at = 6_000;
     while at < TROUBLE {
         at += world.random.between(200, 4_000);
         let node = world.random.between(0, NODES as u64) as usize;
@@ -256,7 +287,10 @@ pub fn trouble(world: &mut World) {
             world.at(at, Action::Take(node, tokens));
         }
     }
-    at = 6_000;
+}
+
+fn schedule_requests(world: &mut World) {
+    let mut at = 6_000;
     while at < TROUBLE {
         at += world.random.between(100, 1_500);
         let mut entry = Id::Coordinator(world.random.between(1, COORDINATORS + 1));
