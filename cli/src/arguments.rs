@@ -160,7 +160,7 @@ pub(crate) enum Command {
     },
     /// Restore a coordinator from a backup, on a machine without a cluster.
     Restore {
-        /// The backup.
+        /// File written by `pomona backup`.
         file: PathBuf,
     },
     /// Find what keeps this machine from working in a cluster, and say how to fix it.
@@ -173,7 +173,7 @@ pub(crate) enum Command {
     /// Speak the engine protocol with made-up tokens (benchmarks and tests).
     #[command(hide = true)]
     EchoEngine {
-        /// Milliseconds per step.
+        /// Duration of each step, in milliseconds.
         #[arg(long, default_value_t = 0)]
         step_ms: u64,
     },
@@ -207,13 +207,13 @@ pub(crate) enum ModelCommand {
         alias: Option<String>,
         /// The model that answers, as `pomona models` shows it.
         model: Option<String>,
-        /// Remove the alias.
+        /// Remove the alias instead of setting it.
         #[arg(long, requires = "alias", conflicts_with = "model")]
         remove: bool,
     },
     /// Delete a model from this machine and from the catalogue.
     Remove {
-        /// Its name.
+        /// The model, as `pomona models` shows it.
         name: String,
     },
 }
@@ -250,7 +250,7 @@ pub(crate) enum GatesCommand {
     Watch,
     /// Close a resolved ticket; some close by themselves when their gate clears.
     Close {
-        /// Its number.
+        /// Number of the ticket to close.
         ticket: u64,
     },
     /// Allow a model again on a node whose engine was killed with it.
@@ -268,13 +268,13 @@ pub(crate) enum PlanCommand {
     Show,
     /// How the latest plans differ from the ones before, and what the next one would change.
     Diff {
-        /// Number of plans.
+        /// How many of the latest plans to show.
         #[arg(long, default_value_t = 5)]
         plans: usize,
     },
     /// Explain for each node why it has one model or not.
     Explain {
-        /// Its name.
+        /// The model, as `pomona models` shows it.
         model: String,
     },
 }
@@ -296,7 +296,7 @@ pub(crate) enum NodeCommand {
     Drain {
         /// Its name or id, as `pomona nodes` shows it.
         node: String,
-        /// Deadline, in seconds.
+        /// Deadline of the drain, in seconds.
         #[arg(long, default_value_t = 300)]
         within: u64,
         /// Wait until the node is empty.
@@ -332,10 +332,10 @@ pub(crate) enum NodeCommand {
     Lease {
         /// Its name or id, as `pomona nodes` shows it.
         node: String,
-        /// Hours from now.
+        /// End the lease this many hours from now.
         #[arg(long, group = "end")]
         hours: Option<f64>,
-        /// No end.
+        /// Let the lease run without an end.
         #[arg(long, group = "end")]
         none: bool,
         /// Minutes of draining before the end.
@@ -351,7 +351,7 @@ pub(crate) enum NodeCommand {
         /// Watts of the whole machine.
         #[arg(long, group = "comfort")]
         watts: Option<u16>,
-        /// No limit.
+        /// Set no power limit for this node.
         #[arg(long, group = "comfort")]
         off: bool,
         /// The default for a laptop's chip; other machines have no limit.
@@ -367,7 +367,7 @@ pub(crate) enum NodeCommand {
     Evict {
         /// Its name or id, as `pomona nodes` shows it.
         node: String,
-        /// Do not ask.
+        /// Do not ask for confirmation.
         #[arg(long)]
         yes: bool,
     },
@@ -375,7 +375,7 @@ pub(crate) enum NodeCommand {
     Rename {
         /// Its name or id, as `pomona nodes` shows it.
         node: String,
-        /// The new name.
+        /// New name of the node.
         name: String,
     },
 }
@@ -407,7 +407,7 @@ pub(crate) enum CoordinatorCommand {
     /// Stop this machine's coordinator first. Afterwards it is the only one, and refuses the others. Changes that only
     /// they had are lost.
     Recover {
-        /// Do not ask.
+        /// Do not ask for confirmation.
         #[arg(long)]
         yes: bool,
     },
@@ -428,7 +428,7 @@ pub(crate) struct ServiceOptions {
 pub(crate) enum TokenCommand {
     /// Create a token that lets one machine join once. It is shown only once.
     Create {
-        /// Lifetime, in minutes.
+        /// Minutes until the token expires.
         #[arg(long, default_value_t = 10)]
         minutes: u64,
         /// Kind of machine: laptop, rack or rented.
@@ -463,7 +463,7 @@ pub(crate) struct Chat {
     /// Instructions for the model.
     #[arg(long)]
     pub(crate) system: Option<String>,
-    /// 0 is deterministic.
+    /// Sampling temperature; 0 is deterministic.
     #[arg(long, default_value_t = 0.7)]
     pub(crate) temperature: f32,
     /// Longest answer, in tokens.

@@ -16,7 +16,6 @@ pub(crate) struct Log {
     pub(crate) empty: &'static str,
 }
 
-/// The audit log.
 pub(crate) const CHANGES: Log = Log {
     path: "/admin/v1/audit",
     empty: "Nothing was changed yet.",

@@ -15,7 +15,7 @@ use zip::{CompressionMethod, ZipArchive, ZipWriter};
 use crate::admin::{ask, has_coordinator, is_running};
 use crate::tables;
 
-/// What a backup says of itself.
+/// File with a backup's metadata.
 const MANIFEST: &str = "backup.json";
 /// Version of the file's layout.
 const FORMAT: u64 = 1;

@@ -10,7 +10,7 @@ use crate::arguments::keys::{KeyCommand, KeyTerms};
 use crate::tables::{self, list, text};
 
 const PATH: &str = "/admin/v1/keys";
-/// What lifts a restriction.
+/// Value that lifts a restriction.
 const ANY: &str = "any";
 
 pub(crate) fn run(config: &Config, command: &KeyCommand, json: bool) -> anyhow::Result<()> {

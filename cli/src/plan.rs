@@ -161,7 +161,7 @@ fn wanted(policy: &Value) -> String {
     words.join(", ")
 }
 
-/// `pomona model place`.
+/// Runs `pomona model place`.
 pub(crate) fn place(config: &Config, place: &Place) -> anyhow::Result<()> {
     let mut change = Map::new();
     if let Some(replicas) = &place.replicas {

@@ -35,7 +35,6 @@ impl Progress {
     }
 }
 
-/// See [`Progress::log`].
 pub(crate) struct LogWriter(Progress);
 
 impl Write for LogWriter {

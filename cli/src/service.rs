@@ -56,7 +56,6 @@ impl Service {
         }
     }
 
-    /// The command line.
     fn arguments(&self) -> Vec<String> {
         let mut arguments = vec![self.program.to_string_lossy().into_owned()];
         if let Some(config) = &self.config {

@@ -24,7 +24,7 @@ pub(crate) fn complain(error: &anyhow::Error) {
 /// Whether something could not be printed.
 static IS_LOST: AtomicBool = AtomicBool::new(false);
 
-/// Prints a line.
+/// Prints a line to standard output.
 pub(crate) fn say(text: &str) {
     put(&format!("{text}\n"));
 }
@@ -210,7 +210,6 @@ pub(crate) fn models(config: &Config, json: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Bytes as gibibytes.
 pub(crate) fn gib(bytes: f64) -> String {
     format!("{:.2} GiB", bytes / (1u64 << 30) as f64)
 }
@@ -227,7 +226,7 @@ pub(crate) fn text(value: &Value) -> String {
     }
 }
 
-/// Seconds since 1970.
+/// Unix time in seconds.
 fn now_s() -> u64 {
     std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)

@@ -12,7 +12,6 @@ use crate::file::Reader;
 
 /// Default number of concurrent answers from one cloud: providers count requests per minute, and few teams have more.
 const PARALLEL: usize = 16;
-/// Maximum.
 pub(crate) const PARALLEL_MAX: usize = 256;
 /// Default and maximum seconds for the first text: a coordinator waits no longer.
 const FIRST_TEXT_S: u64 = 60;
@@ -44,7 +43,7 @@ pub struct CloudConfig {
 /// Source of a cloud's API key: never the configuration itself, which people share.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CloudKey {
-    /// It wants none.
+    /// The cloud needs no key.
     None,
     Variable(String),
     File(PathBuf),

@@ -26,7 +26,7 @@ pub struct Config {
     /// Folder of all state.
     pub state: PathBuf,
     pub coordinator_http: SocketAddr,
-    /// Coordinator's QUIC.
+    /// Address on which the coordinator listens for QUIC.
     pub quic: SocketAddr,
     pub node_http: SocketAddr,
     /// Address for serving weights.
@@ -65,13 +65,10 @@ pub struct Config {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EngineKind {
-    /// `pomona-engine`.
+    /// The `pomona-engine` program, which computes with MLX.
     Mlx,
     /// The deterministic stand-in, for benchmarks and fault tests.
-    Echo {
-        /// Milliseconds per step.
-        step_ms: u64,
-    },
+    Echo { step_ms: u64 },
     /// None: the node only reports.
     None,
 }

@@ -40,7 +40,7 @@ const COMPATIBLE: &[&str] = &[
     "custom_openai",
     "text-completion-openai",
 ];
-/// The same for Ollama, which LiteLLM's users give its own address without the path of that API.
+/// Prefixes of Ollama, whose `api_base` usually lacks `/v1`.
 const OLLAMA: [&str; 2] = ["ollama", "ollama_chat"];
 const OLLAMA_ADDRESS: &str = "http://localhost:11434";
 /// Beginnings of names that OpenAI's models have. LiteLLM has a list of all.
@@ -54,7 +54,7 @@ const OF_OPENAI: [&str; 8] = [
     "text-embedding-",
     "davinci-",
 ];
-/// Prices of an entry, and of what is beside it.
+/// Price settings, in `litellm_params` or `model_info`.
 const PRICES: [&str; 2] = ["input_cost_per_token", "output_cost_per_token"];
 /// Limits of an entry.
 const LIMITS: [&str; 3] = ["max_parallel_requests", "rpm", "tpm"];
@@ -181,7 +181,7 @@ fn reason(name: &str) -> &'static str {
 }
 
 impl Import<'_> {
-    /// What a text stands for: `os.environ/NAME` is in the environment.
+    /// Expands `os.environ/NAME`; other texts stay as they are.
     fn resolved(&mut self, at: &str, field: &str, text: &str) -> Option<String> {
         let Some(variable) = text.strip_prefix("os.environ/") else {
             return Some(text.to_owned());

@@ -16,7 +16,6 @@ use crate::{Outcome, Scale, keep, quantile};
 const REGISTERS: usize = 3;
 /// Clients that write, each at one coordinator after the other.
 const WRITERS: usize = 3;
-/// Clients that read.
 const READERS: usize = 3;
 
 /// Between the return of one leader and the death of the next.

@@ -12,7 +12,6 @@ use serde_json::{Value, json};
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// What an endpoint says.
 struct Said {
     status: u16,
     cloud: Option<String>,

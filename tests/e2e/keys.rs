@@ -6,7 +6,6 @@ use pomona_tests::lan::Lan;
 use pomona_tests::{Cluster, MODEL, Machine, agent, eventually, get_from, greedy};
 use serde_json::{Value, json};
 
-/// What came back.
 struct Answered {
     status: u16,
     headers: Vec<(String, String)>,

@@ -114,7 +114,6 @@ impl Errand {
         Self(started.expect("this program starts again"))
     }
 
-    /// Its standard input.
     pub fn input(&mut self) -> &mut ChildStdin {
         self.0.stdin.as_mut().expect("a pipe")
     }

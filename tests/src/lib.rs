@@ -40,7 +40,7 @@ pub fn programs() -> PathBuf {
     given.or_else(beside).expect("a folder with programs")
 }
 
-/// The workspace's folder.
+/// Root folder of the workspace.
 pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
@@ -63,9 +63,9 @@ pub fn gguf() -> PathBuf {
 pub struct Cluster {
     child: Child,
     pub state: tempfile::TempDir,
-    /// Node's HTTP port.
+    /// HTTP port of the node.
     pub node: u16,
-    /// Coordinator's HTTP port.
+    /// HTTP port of the coordinator.
     pub coordinator: u16,
     quic: u16,
     engine: String,
@@ -147,7 +147,6 @@ impl Cluster {
         self.wait_ready();
     }
 
-    /// What it logged.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.state.path().join("log")).unwrap_or_default()
     }
@@ -341,19 +340,18 @@ pub fn eventually(what: &str, within: Duration, mut check: impl FnMut() -> bool)
 /// A streamed answer, put together.
 #[derive(Debug, Default)]
 pub struct Streamed {
-    /// All content.
+    /// The content of all events, concatenated.
     pub text: String,
     /// From the request to the first content.
     pub first: Option<Duration>,
-    /// `finish_reason`.
+    /// The `finish_reason` of the answer.
     pub finish: Option<String>,
-    /// An error event.
     pub error: Option<Value>,
     /// `usage`, if it came, and `pomona` beside it.
     pub usage: Value,
     /// What each answer took.
     pub accounting: Value,
-    /// `[DONE]` came.
+    /// Whether the stream ended with `[DONE]`.
     pub done: bool,
     /// The longest time between two lines, keep-alives included.
     pub longest_silence: Duration,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// How an operation ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// It was acknowledged.
+    /// The client got an acknowledgement.
     Done,
     /// It certainly did nothing.
     Failed,
@@ -28,7 +28,6 @@ pub struct Operation {
     pub asked: u64,
     /// When the client had its answer.
     pub answered: u64,
-    /// How it ended.
     pub outcome: Outcome,
 }
 

@@ -13,9 +13,9 @@ use crate::{MODEL, admin_at, children, end, free_ports, gguf, programs};
 pub struct Machine {
     pub state: tempfile::TempDir,
     running: Option<Child>,
-    /// Node's HTTP port.
+    /// HTTP port of the node.
     pub node: u16,
-    /// Coordinator's HTTP port.
+    /// HTTP port of the coordinator.
     pub coordinator: u16,
     quic: u16,
     /// The network namespace that it is in; this machine's own loopback otherwise.
@@ -243,7 +243,6 @@ impl Machine {
         std::fs::read_to_string(self.path("node/id")).unwrap_or_default()
     }
 
-    /// What it logged.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.state.path().join("log")).unwrap_or_default()
     }

@@ -20,7 +20,7 @@ const VERSIONS: [(&str, &str, &str, &str); 2] = [
     ),
 ];
 
-/// See the module's documentation; it ends with the value, when nothing is in it any more.
+/// A memory cgroup. Dropping it removes the group if it is empty.
 #[derive(Debug)]
 pub struct MemoryGroup {
     folder: PathBuf,
@@ -59,7 +59,7 @@ impl MemoryGroup {
         confined
     }
 
-    /// Bytes in use.
+    /// Memory in use, in bytes.
     pub fn used(&self) -> u64 {
         let text = fs::read_to_string(self.folder.join(self.used)).expect("a group");
         text.trim().parse().expect("a number")

@@ -23,11 +23,11 @@ const CLIENTS: usize = 64;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Hop {
     delay: Duration,
-    /// In percent.
+    /// Share of datagrams to drop, in percent.
     loss: u64,
     /// No datagram gets to the target.
     cut_up: bool,
-    /// None comes back.
+    /// No datagram returns from the target.
     cut_down: bool,
 }
 

@@ -24,7 +24,7 @@ pub(crate) enum CloudCommand {
     },
     /// Revoke the approval of a cloud.
     Revoke {
-        /// Its name.
+        /// The cloud, as `pomona cloud list` shows it.
         name: String,
     },
     /// List the requests that went to clouds, and verify their hash chain.
@@ -47,7 +47,7 @@ pub(crate) enum CloudCommand {
     Private {
         /// The model, as `pomona models` shows it.
         model: String,
-        /// Undo that.
+        /// Allow clouds and rented Macs for the model again.
         #[arg(long)]
         no: bool,
     },

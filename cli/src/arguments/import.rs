@@ -10,7 +10,7 @@ pub(crate) enum ImportCommand {
     ///
     /// Comments at the top say what was not converted, and what to do next. Nothing is changed.
     Litellm {
-        /// Its config.yaml.
+        /// Path of the proxy's config.yaml.
         file: PathBuf,
         /// The cluster's model for a `model_name` of the file (may be repeated), such as
         /// `gpt-4o=mlx-community/Qwen3-8B`. Others keep their names.

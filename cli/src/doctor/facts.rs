@@ -7,7 +7,6 @@ use std::time::Duration;
 use pomona_common::NodeId;
 use serde_json::Value;
 
-/// See the module's documentation.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Facts {
     pub(super) macos: bool,
@@ -43,12 +42,12 @@ pub(super) struct Facts {
     pub(super) status: Option<Value>,
 }
 
-/// A TCP port.
+/// State of a local TCP port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Port {
     Free,
-    /// Pomona answers there.
+    /// Pomona listens on the port.
     Ours,
-    /// Another program does.
+    /// Another program listens on the port.
     Taken,
 }

@@ -14,7 +14,7 @@ const DISK_EMPTY: u64 = 1 << 30;
 /// A coordinator on the LAN answers sooner.
 const FAR: Duration = Duration::from_millis(30);
 
-/// How bad it is.
+/// Severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Level {
     Good,
@@ -34,7 +34,7 @@ impl fmt::Display for Level {
     }
 }
 
-/// One thing that was looked at.
+/// Result of one check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Finding {
     pub(super) what: &'static str,

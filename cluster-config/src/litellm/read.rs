@@ -7,7 +7,7 @@ use super::shown;
 /// Included files of one configuration.
 const INCLUDED: usize = 32;
 
-/// What a configuration refers to.
+/// Access to the variables and files that a configuration refers to.
 pub struct Outside<'a> {
     /// Variables of the environment.
     pub variable: &'a dyn Fn(&str) -> Option<String>,

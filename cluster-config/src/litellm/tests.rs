@@ -3,7 +3,6 @@ use std::error::Error;
 use super::*;
 use crate::{CloudKey, Config};
 
-/// Nothing is outside.
 const ALONE: Outside<'static> = Outside {
     variable: &|_| None,
     file: &|_| Err("there is no such file".to_owned()),

@@ -165,7 +165,7 @@ pub(super) fn hint(provider: &str, address: &str) -> String {
     parts.next().unwrap_or(provider).to_owned()
 }
 
-/// A name of its own, after what hints at it; the suffix stays whole.
+/// Derives an unused name from the hint; the suffix is never truncated.
 pub(super) fn name(hint: &str, suffix: &str, taken: &mut BTreeSet<CloudName>) -> Option<CloudName> {
     let plain: String = hint.to_lowercase();
     let plain: String = plain

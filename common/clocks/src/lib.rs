@@ -38,7 +38,6 @@ pub fn follow_script(file: PathBuf) {
     let _ = SCRIPT.set(file);
 }
 
-/// Both clocks now.
 pub fn read() -> Reading {
     let awake = || BEGAN.get_or_init(Instant::now).elapsed();
     let both = || {

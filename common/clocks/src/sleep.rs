@@ -6,10 +6,9 @@ use crate::{Reading, read};
 
 /// Shortest sleep that counts: readings of awake machines differ by less, and shorter sleep ends no session.
 const NAP: Duration = Duration::from_millis(1500);
-/// Interval between readings.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// Compares readings. Pure.
+/// Detects sleep by comparing readings; reads no clock itself.
 #[derive(Debug, Default)]
 pub struct SleepWatch {
     last: Option<Reading>,

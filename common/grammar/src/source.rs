@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 
 use crate::GrammarError;
 
-/// A JSON schema.
 #[derive(Debug, Clone, Copy)]
 pub struct Schema<'a> {
     /// The schema; `null` is any object.

@@ -4,7 +4,7 @@ use std::fmt;
 
 use pomona_common::{Class, ModelName};
 
-/// See the module's documentation; texts are for the key's holder.
+/// Why a request is refused. The messages address the key's holder.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
     /// No key came, where one is needed.
@@ -29,7 +29,6 @@ pub enum Denied {
     /// A limit of the key is reached.
     #[error("this API key has reached its limit of {bound}; come back in {retry_after_s} s")]
     Limited {
-        /// Which.
         bound: Bound,
         /// When to come back, in seconds.
         retry_after_s: u64,
@@ -41,7 +40,6 @@ pub enum Denied {
     TooMuch {
         /// Tokens that it may take.
         needed: u64,
-        /// Which limit.
         bound: Bound,
     },
 }
@@ -49,9 +47,8 @@ pub enum Denied {
 /// A limit, as clients see it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bound {
-    /// How many.
     pub limit: u64,
-    /// Of what, such as `tokens a minute`.
+    /// Unit of the limit, such as `tokens a minute`.
     pub of: &'static str,
     /// For which model only.
     pub model: Option<ModelName>,

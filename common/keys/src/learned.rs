@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ring::KeyRing;
 
-/// See the module's documentation. Saved to disk, except for usage.
+/// Saved to disk, except for usage.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Learned {
     /// Log index of the latest list of keys.

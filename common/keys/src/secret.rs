@@ -28,7 +28,7 @@ impl KeySecret {
         Self { id, secret }
     }
 
-    /// Its public name.
+    /// The public part of the key.
     pub fn id(&self) -> KeyId {
         self.id
     }

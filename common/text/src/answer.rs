@@ -41,7 +41,6 @@ impl AnswerText {
         }
     }
 
-    /// Adds a token.
     pub fn push(&mut self, token: u32) -> Piece {
         if self.stopped {
             return Piece::default();

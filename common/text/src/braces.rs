@@ -4,7 +4,7 @@ use serde_json::{Map, Value};
 
 use crate::tools::Call;
 
-/// Tags around calls.
+/// Gemma's opening and closing tags of a call.
 pub(crate) const OPEN: &str = "<|tool_call>";
 pub(crate) const CLOSE: &str = "<tool_call|>";
 /// Beginning of a call.

@@ -22,7 +22,7 @@ pub(crate) enum CallFormat {
     Functions,
     /// JSON as the whole answer.
     Bare,
-    /// `[TOOL_CALLS]name[ARGS]{…}`.
+    /// Mistral's format, which is `[TOOL_CALLS]name[ARGS]{…}`.
     Marked,
     /// A message on a channel of its own.
     Channels,
@@ -70,7 +70,7 @@ impl CallFormat {
         }
     }
 
-    /// A whole call.
+    /// Returns the grammar of a complete call.
     pub(crate) fn grammar(self, tools: &[Value]) -> String {
         self.calls(self.before_name(), tools)
     }

@@ -21,11 +21,10 @@ pub enum Part {
     Reasoning(String),
     /// Text for the reader.
     Text(String),
-    /// A complete call.
     Call(Call),
 }
 
-/// Tags of some models around calls, and how those are read.
+/// A model family's tags around calls, and the parser of their content.
 struct Enclosure {
     open: &'static str,
     close: &'static str,
@@ -69,13 +68,13 @@ enum State {
     /// Nothing but white space has arrived.
     Start,
     Text,
-    /// Behind an opening tag.
+    /// After an opening `<tool_call>`.
     Tagged,
-    /// Behind Mistral's mark.
+    /// After Mistral's `[TOOL_CALLS]` token.
     Marked,
-    /// Behind the tag of a function without one before it.
+    /// After `<function=` without a preceding `<tool_call>`.
     Function,
-    /// Behind a tag with an end of its own.
+    /// After the opening tag of this entry of `ENCLOSURES`.
     Enclosed(usize),
     /// The answer begins like JSON, and is assigned at its end.
     Json,

@@ -103,7 +103,7 @@ impl ChannelParser {
         }
     }
 
-    /// Ends the answer.
+    /// Flushes buffered text at the end of the answer.
     pub(crate) fn finish(&mut self) -> Vec<Part> {
         let mut parts = Vec::new();
         let held = std::mem::take(&mut self.held);

@@ -10,7 +10,6 @@ use crate::tools::Call;
 pub struct Message {
     /// `system`, `user`, `assistant` or `tool`.
     pub role: String,
-    /// Its text.
     pub content: String,
     /// Reasoning before an assistant's text.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -46,7 +45,7 @@ pub struct Image {
 pub struct ToolCall {
     /// Refers results to it.
     pub id: String,
-    /// `function`.
+    /// Always `function`, as in OpenAI's API.
     #[serde(rename = "type")]
     pub kind: &'static str,
     pub function: Call,
@@ -71,7 +70,7 @@ impl Message {
 /// Which tool an answer has to call.
 #[derive(Debug, Clone, PartialEq)]
 pub enum RequiredTool {
-    /// One of them.
+    /// Any of the request's tools.
     Any,
     Named(String),
 }
@@ -108,7 +107,6 @@ impl<'a> Conversation<'a> {
 /// A rendered conversation, ready for the answer.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Rendered {
-    /// The prompt.
     pub text: String,
     /// State of the answer at the end of the prompt.
     pub start: AnswerStart,

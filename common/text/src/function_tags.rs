@@ -7,7 +7,6 @@ use crate::tools::Call;
 
 /// Beginning of Qwen's calls.
 pub(crate) const OPEN: &str = "<function=";
-/// Their end.
 pub(crate) const CLOSE: &str = "</function>";
 const PARAMETER_END: &str = "</parameter>";
 const KEY: &str = "<arg_key>";

@@ -70,7 +70,7 @@ impl AnswerParser {
         self.parts(split.reasoning, split.answer)
     }
 
-    /// Ends the answer.
+    /// Flushes buffered text at the end of the answer.
     pub fn finish(&mut self) -> Vec<Part> {
         let split = self.reasoning.as_mut().map(ReasoningSplitter::finish);
         let split = split.unwrap_or_default();

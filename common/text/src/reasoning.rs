@@ -117,7 +117,7 @@ impl ReasoningSplitter {
         )
     }
 
-    /// Ends the answer.
+    /// Flushes buffered text at the end of the answer.
     pub(crate) fn finish(&mut self) -> Split {
         let held = std::mem::take(&mut self.held);
         let (reasoning, answer) = match self.state {

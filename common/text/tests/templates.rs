@@ -12,7 +12,7 @@ use serde_json::{Map, json};
 const TOKENIZER: &str = r#"{"version":"1.0","truncation":null,"padding":null,"normalizer":null,"pre_tokenizer":null,"decoder":null,
     "added_tokens":[],"post_processor":null,"model":{"type":"BPE","vocab":{"a":0},"merges":[]}}"#;
 
-/// These leave calls out of what went before, or need Python.
+/// Templates that omit earlier tool calls, or need Python.
 const OTHERS: [&str; 9] = [
     "GigaChat3-10B-A1.8B",
     "GigaChat3.1-10B-A1.8B",

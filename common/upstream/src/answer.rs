@@ -38,9 +38,8 @@ pub enum Piece {
     Text(String),
     /// Reasoning, or a call of a tool.
     Part(TextPart),
-    /// It is whole.
+    /// The answer is complete.
     End {
-        /// Why it ends.
         reason: FinishReason,
         /// Tokens as the server counts them, if it does.
         usage: Option<Usage>,

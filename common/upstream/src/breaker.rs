@@ -10,7 +10,7 @@ const SHORTEST: Duration = Duration::from_secs(5);
 /// Longest such time, whatever the server asks.
 const LONGEST: Duration = Duration::from_secs(300);
 
-/// See the module's documentation. Times count from any moment, the same for all calls.
+/// Times count from any moment, the same for all calls.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Breaker {
     failures: u32,

@@ -30,7 +30,6 @@ use crate::rate::Rate;
 
 /// How a server is asked.
 pub struct Settings {
-    /// Where it is.
     pub address: ServerAddress,
     /// Its API key, if it wants one.
     pub key: Option<String>,
@@ -103,12 +102,11 @@ impl Client {
         })))
     }
 
-    /// Where it is.
     pub fn address(&self) -> &ServerAddress {
         &self.0.address
     }
 
-    /// Answers under way.
+    /// Number of requests in flight.
     pub fn under_way(&self) -> usize {
         self.0.parallel - self.0.slots.available_permits()
     }
@@ -272,7 +270,7 @@ impl Turn {
         self.client.0.rate().took(self.number, tokens);
     }
 
-    /// See [`Settings::first_text`].
+    /// The timeout set by [`Settings::first_text`].
     pub(crate) fn first_text(&self) -> Duration {
         self.client.0.first_text
     }

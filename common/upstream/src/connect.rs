@@ -18,7 +18,6 @@ use crate::error::{Phase, UpstreamError};
 /// Connection timeout of each address.
 const ADDRESS: Duration = Duration::from_millis(1500);
 
-/// Bytes both ways.
 pub(crate) trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
 

@@ -13,7 +13,7 @@ pub enum Phase {
     Status,
     /// From the status to the first text.
     FirstText,
-    /// Between two texts.
+    /// From one piece of text to the next.
     Text,
 }
 
@@ -54,14 +54,12 @@ pub enum UpstreamError {
     /// This minute's requests or tokens are taken.
     #[error("its minute is full, and has room in {} s", .0.as_secs().max(1))]
     MinuteFull(Duration),
-    /// No connection.
     #[error("it is not reached: {0}")]
     Unreachable(String),
     #[error("it redirects (HTTP {0}), which is not followed: configure where it really is")]
     Redirects(u16),
     #[error("it refuses: HTTP {status}{}", code.as_deref().map(|code| format!(" ({code})")).unwrap_or_default())]
     Refused {
-        /// HTTP status.
         status: u16,
         /// Its name for the reason, where that is one word.
         code: Option<String>,

@@ -76,7 +76,7 @@ pub trait Places<P> {
     fn grant(&self, seek: Seek) -> u64;
 }
 
-/// See the module's documentation. Times are in milliseconds.
+/// Times are in milliseconds.
 pub struct Answers<P> {
     answers: BTreeMap<u64, Answer<P>>,
 }
@@ -290,13 +290,11 @@ impl<P: Copy + Eq> Answers<P> {
         relay.is_some_and(|relay| relay.is_whole(accounting))
     }
 
-    /// Cancels an answer.
     pub fn drop_answer(&mut self, number: u64) -> Vec<Wish<P>> {
         let answer = self.answers.remove(&number);
         answer.map_or_else(Vec::new, |answer| answer.cancel(number))
     }
 
-    /// Advances all answers.
     pub fn tick(&mut self, places: &impl Places<P>, now: u64) -> Vec<Wish<P>> {
         let mut wishes = Vec::new();
         let mut asking = self

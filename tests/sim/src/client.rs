@@ -23,13 +23,13 @@ pub struct Client {
     pub got: u32,
     /// Cached prompt tokens at the node that finished it, or had it when it was given up.
     pub cached: u32,
-    /// Its final node.
+    /// The last node that worked on the answer.
     pub made_by: Option<NodeId>,
     pub asked: u64,
     /// When the first token came.
     pub first: Option<u64>,
     pub last: u64,
-    /// Between two tokens.
+    /// Longest gap between two tokens, in milliseconds.
     pub longest_pause: u64,
     pub end: Option<End>,
 }
@@ -131,7 +131,7 @@ impl World {
         self.say(format_args!("answer {number}: {end:?} after {moves} moves"));
     }
 
-    /// Disconnects a client.
+    /// Disconnects the client of this answer.
     pub fn give_up(&mut self, number: u64) {
         let entry = self.clients.get(&number).map(|client| client.entry);
         if let Some(Id::Node(node)) = entry {

@@ -34,7 +34,6 @@ const ROUND: u64 = 500;
 /// Milliseconds to wait for a model that is loading.
 const EXPECT: u64 = 5_000;
 
-/// A connected node.
 pub struct Connected {
     end: End,
     stored: Vec<ModelRecord>,
@@ -44,7 +43,7 @@ pub struct Connected {
     /// Key usage at its endpoint, and the counted part that it was told.
     spent: Option<Batch>,
     told_spent: Option<Charged>,
-    /// The node's process.
+    /// Identifies the node's current process.
     instance: u64,
     since: u64,
     told: Option<u64>,
@@ -52,7 +51,6 @@ pub struct Connected {
     told_relief: Option<Relief>,
 }
 
-/// A coordinator's actions.
 pub enum Wish {
     Send(NodeId, Wire),
     /// Tells the other end that its session has ended.

@@ -59,7 +59,7 @@ struct Running {
     left: Option<u64>,
 }
 
-/// See the module's documentation. Times are in microseconds.
+/// Times are in microseconds.
 pub struct Engine {
     scheduler: Scheduler,
     prefixes: Prefixes<()>,
@@ -90,7 +90,7 @@ pub struct Engine {
     first_tokens: Vec<FirstToken>,
     prompts: Vec<PromptStep>,
     noise: Random,
-    /// Completed steps.
+    /// Number of completed steps.
     pub steps: u64,
     /// How the engine is wedged, and the requests received since then.
     wedged: Option<(Wedged, Vec<Ask>)>,
@@ -318,7 +318,6 @@ impl Engine {
         }
     }
 
-    /// Cancels an answer.
     pub fn cancel(&mut self, asked: (Asker, u64)) {
         self.forget_waiting(|one| one == asked);
         if let Some(id) = self.ids.get(&asked).copied() {

@@ -29,7 +29,7 @@ pub struct Faults {
     pub wedged: u64,
     /// Steps of the offload ladder.
     pub rungs: usize,
-    /// Transitions of gates.
+    /// Number of gate transitions.
     pub gates: u64,
     /// Cloud requests that the log allowed, and those that it refused.
     pub spills: (usize, usize),

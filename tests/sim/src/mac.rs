@@ -109,9 +109,9 @@ pub fn kinds(text: &str) -> anyhow::Result<BTreeMap<String, Kind>> {
 pub struct Work {
     pub weight_bytes: u64,
     pub kv_bytes_per_token: u64,
-    /// Rows that decode.
+    /// Number of decoding rows.
     pub rows: u32,
-    /// Prompt tokens.
+    /// Number of prompt tokens to compute.
     pub prefill: u32,
     /// Tokens of KV cache that are read.
     pub context: u64,
@@ -156,7 +156,7 @@ pub struct Mac {
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Says {
     pub watts: Option<f32>,
-    /// Memory pressure, percent.
+    /// Memory pressure in percent.
     pub pressure: Option<f32>,
     /// The engine's footprint, percent of the memory.
     pub resident: Option<f32>,
@@ -304,7 +304,7 @@ impl Mac {
         if is_fair { Thermal::Fair } else { Thermal::Nominal }
     }
 
-    /// Memory pressure, percent.
+    /// Memory pressure in percent.
     pub fn pressure(&self) -> f32 {
         let share = 100.0 * self.used() / self.total();
         self.says.pressure.unwrap_or(share.min(100.0) as f32)

@@ -43,7 +43,7 @@ struct FaultsArguments {
     /// Hours of simulated time, over as many seeds as that takes.
     #[arg(long, default_value_t = 200.0)]
     hours: f64,
-    /// The first seed.
+    /// Seed of the first run.
     #[arg(long, default_value_t = 0)]
     first: u64,
     /// Only this one, with its whole history.
@@ -65,7 +65,7 @@ struct DayArguments {
     /// How many days are drawn.
     #[arg(long, default_value_t = 20)]
     seeds: u64,
-    /// The first seed.
+    /// Seed of the first run.
     #[arg(long, default_value_t = 1)]
     first: u64,
     /// Aggregate loads, percent of capacity.

@@ -31,7 +31,6 @@ use entry::View;
 
 /// Milliseconds that a load takes.
 const LOAD: u64 = 400;
-/// Milliseconds between reports.
 const REPORT: u64 = 1000;
 
 pub struct Node {
@@ -95,7 +94,6 @@ pub struct Node {
     pub clock_off_s: i64,
 }
 
-/// A node's actions.
 pub enum Wish {
     Dial(SocketAddr),
     Send(u64, Wire),

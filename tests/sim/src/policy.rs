@@ -124,7 +124,7 @@ pub struct Router {
     tuning: Tuning,
     /// Kind and memory bandwidth in GB/s.
     machines: BTreeMap<NodeId, (MachineRole, f64)>,
-    /// Requesters' nodes.
+    /// The node of each request's sender.
     owners: BTreeMap<u64, NodeId>,
     asked: BTreeMap<u64, Asked>,
     latencies: BTreeMap<(Class, NodeId), Latencies>,
@@ -169,7 +169,7 @@ impl Router {
         }
     }
 
-    /// Cancels a request.
+    /// Forgets a request that its client cancelled.
     pub fn given_up(&mut self, number: u64) {
         self.owners.remove(&number);
         self.asked.remove(&number);

@@ -12,7 +12,7 @@ use crate::trouble::model;
 use crate::world::World;
 
 const ADDRESS: &str = "https://cloud.example/v1";
-/// Money is no matter here: tokens have a ceiling.
+/// A nominal amount: only the token ceiling is tested.
 const MONEY: Money = Money(1);
 /// Answers take at most so many milliseconds.
 const TAKES: u64 = 20_000;

@@ -304,7 +304,7 @@ fn schedule_requests(world: &mut World) {
     }
 }
 
-/// Ends all faults.
+/// Schedules the end of all faults.
 pub fn heal(world: &mut World, at: u64) {
     let everybody = world.everybody();
     for id in &everybody {

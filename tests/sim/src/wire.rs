@@ -5,7 +5,7 @@ use std::fmt;
 use pomona_common::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::{Generation, GenerationEvent};
 
-/// A machine.
+/// Identifies a simulated machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Id {
     Coordinator(u64),
@@ -30,7 +30,6 @@ pub enum Wire {
     /// a number of the asker's.
     Open(u64, Box<Generation>),
     Event(u64, GenerationEvent),
-    /// Cancels an answer.
     Cancel(u64),
     KeepAlive,
     Close,

@@ -143,7 +143,7 @@ impl World {
         self.now_s().saturating_add_signed(off)
     }
 
-    /// Schedules an action.
+    /// Schedules an action for a time in milliseconds.
     pub fn at(&mut self, at: u64, action: Action) {
         self.schedule(at, Event::Do(Box::new(action)));
     }

@@ -20,7 +20,7 @@ const STALL: u64 = 2_000;
 /// From so many requests in a minute on, one in twenty may be late.
 const ENOUGH: usize = 5;
 
-/// One interactive answer.
+/// Measurements of one interactive answer.
 #[derive(Debug, Clone, Copy)]
 pub struct Interactive {
     pub owner: usize,
@@ -88,7 +88,7 @@ pub struct Share {
     pub hot_s: (f64, f64),
 }
 
-/// One run.
+/// Results of one simulated day.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Figures {
     pub policy: Policy,
@@ -100,7 +100,7 @@ pub struct Figures {
     /// Of all people with this chip together.
     pub missed_by_chip: BTreeMap<String, f64>,
     pub asked_minutes: f64,
-    /// Milliseconds.
+    /// Percentiles of the time to the first token, in milliseconds.
     pub ttft_p50: f64,
     pub ttft_p95: f64,
     pub interactive_failed: usize,

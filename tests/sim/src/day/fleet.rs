@@ -30,7 +30,7 @@ const FLEET: [(&str, u64); 12] = [
     ("mini-m4-pro", 24),
     ("mini-m4-pro", 24),
 ];
-/// The first ones have people.
+/// Number of machines with a user; they come first in the fleet.
 pub const PEOPLE: usize = 8;
 /// Each number of a machine is within this share of the usual one.
 const SPREAD: f64 = 0.3;

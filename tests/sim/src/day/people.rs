@@ -7,7 +7,7 @@ use crate::mac::Person;
 use crate::wire::Id;
 
 const MINUTE: u64 = 60_000;
-/// Gigabytes that an editor, a browser and a chat take beyond the system's own.
+/// Bytes that an editor, a browser and a chat take beyond the system's own.
 const PROGRAMS: f64 = 5e9;
 /// What a build takes on top.
 const BUILD: f64 = 3e9;
@@ -15,7 +15,6 @@ const BUILD: f64 = 3e9;
 /// A stretch of time in milliseconds.
 type Span = (u64, u64);
 
-/// A person's day.
 #[derive(Debug, Clone)]
 pub struct Day {
     /// When the lid is open.

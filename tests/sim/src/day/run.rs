@@ -47,7 +47,7 @@ struct Running<'a> {
     again: BTreeSet<(u64, usize)>,
     /// Conversations with a turn that is not answered, and the turns that wait for it.
     talks: BTreeMap<usize, VecDeque<usize>>,
-    /// Of each person.
+    /// One entry for each person.
     tools: Vec<Tools>,
     interactive: Vec<Interactive>,
     /// Open request of each editor.

@@ -57,7 +57,7 @@ pub struct Hour {
     pub source: &'static str,
     /// Completions of an editor.
     pub code: Vec<Recorded>,
-    /// Batch requests.
+    /// Requests of the batch class.
     pub aggregate: Vec<Recorded>,
 }
 
@@ -125,7 +125,7 @@ type LogNormal = (f64, f64, u32);
 struct Turns {
     /// How many turns in a thousand are followed by another.
     go_on: u64,
-    /// Seconds between two.
+    /// Seconds between two turns.
     gap: LogNormal,
     /// Prompt tokens that come on top of the last prompt and its answer.
     more: LogNormal,

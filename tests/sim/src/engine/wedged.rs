@@ -5,14 +5,13 @@ use super::{Asker, Engine, Out};
 /// How an engine hangs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wedged {
-    /// Sends no reports.
+    /// Neither reports nor makes progress.
     Mute,
     /// Reports, but makes no progress.
     Speaks,
 }
 
 impl Engine {
-    /// Whether it reports.
     pub fn speaks(&self) -> bool {
         self.wedged.as_ref().is_none_or(|(how, _)| *how == Wedged::Speaks)
     }

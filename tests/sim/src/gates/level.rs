@@ -12,11 +12,10 @@ const SIGHTINGS: usize = 4;
 /// Swap that is ignored, in MB.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Level {
-    /// Cannot be determined.
     Unknown,
     /// All that is in use: no batch work is to blame.
     All,
-    /// Between these bounds.
+    /// Between a lower and an upper bound.
     Within(f64, f64),
 }
 

@@ -91,7 +91,7 @@ struct Second {
     is_heard: bool,
 }
 
-/// A judged situation.
+/// A kind of situation that the reference judges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Case {
     Tripped,
