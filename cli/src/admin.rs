@@ -17,7 +17,12 @@ pub(crate) fn ask(config: &Config, method: &Method, path: &str) -> anyhow::Resul
 }
 
 /// One request with a body, one answer.
-pub(crate) fn tell(config: &Config, method: &Method, path: &str, body: &Value) -> anyhow::Result<Value> {
+pub(crate) fn ask_with_body(
+    config: &Config,
+    method: &Method,
+    path: &str,
+    body: &Value,
+) -> anyhow::Result<Value> {
     send(config, method, path, body.to_string().into())
 }
 

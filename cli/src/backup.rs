@@ -18,7 +18,7 @@ use crate::tables;
 /// File with a backup's metadata.
 const MANIFEST: &str = "backup.json";
 /// Version of the file's layout.
-const FORMAT: u64 = 1;
+const FORMAT_VERSION: u64 = 1;
 /// Folders below the state folder that make a coordinator.
 const FOLDERS: [&str; 2] = ["cluster", "coordinator"];
 /// Databases that a running coordinator writes to; it hands out copies.
@@ -61,7 +61,7 @@ fn write(state: &Path, databases: &Path, file: &Path) -> anyhow::Result<Value> {
     let cluster = fs::read_to_string(state.join("cluster/cluster"))?;
     let number = fs::read_to_string(state.join("cluster/number"))?;
     let manifest = json!({
-        "format": FORMAT, "stored": pomona_coordinator::STORED, "version": env!("CARGO_PKG_VERSION"),
+        "format": FORMAT_VERSION, "stored": pomona_coordinator::STORED, "version": env!("CARGO_PKG_VERSION"),
         "cluster": cluster.trim(), "coordinator": number.trim(), "at_s": pomona_clocks::wall_s(),
     });
     let partial = file.with_added_extension("partial");
@@ -124,7 +124,9 @@ pub(crate) fn restore(config: &Config, file: &Path, json: bool) -> anyhow::Resul
         ZipArchive::new(archive).map_err(|_| anyhow::anyhow!("{shown} is no backup, or was cut short"))?;
     let manifest = manifest(&mut archive).with_context(|| format!("{shown} is no backup of Pomona"))?;
     let text = |field: &str| manifest[field].as_str().unwrap_or("?").to_owned();
-    if manifest["format"] != FORMAT || manifest["stored"].as_u64() > Some(pomona_coordinator::STORED.into()) {
+    if manifest["format"] != FORMAT_VERSION
+        || manifest["stored"].as_u64() > Some(pomona_coordinator::STORED.into())
+    {
         bail!(
             "{shown} was made by Pomona {}, which is newer than this one: update first",
             text("version")

@@ -11,7 +11,7 @@ use crate::arguments::Chat;
 use crate::tables;
 
 /// In the environment and not among the settings, which services are installed with.
-const KEY: &str = "POMONA_API_KEY";
+const API_KEY_VARIABLE: &str = "POMONA_API_KEY";
 
 pub(crate) fn chat(config: &Config, chat: &Chat) -> anyhow::Result<()> {
     let endpoint = Endpoint::new(config);
@@ -61,7 +61,9 @@ impl Endpoint {
         Self {
             agent,
             base: format!("http://{}/v1", endpoint(config)),
-            authorization: std::env::var(KEY).ok().map(|key| format!("Bearer {key}")),
+            authorization: std::env::var(API_KEY_VARIABLE)
+                .ok()
+                .map(|key| format!("Bearer {key}")),
         }
     }
 
@@ -130,7 +132,7 @@ impl Endpoint {
 fn refuse(status: ureq::http::StatusCode, body: &Value) -> anyhow::Result<()> {
     if status == ureq::http::StatusCode::UNAUTHORIZED {
         bail!(
-            "{} ({KEY} in the environment is sent)",
+            "{} ({API_KEY_VARIABLE} in the environment is sent)",
             body["error"]["message"].as_str().unwrap_or("a key is needed")
         );
     }

@@ -5,7 +5,7 @@ use hyper::Method;
 use pomona_cluster_config::Config;
 use serde_json::{Value, json};
 
-use crate::admin::{ask, encoded, tell};
+use crate::admin::{ask, ask_with_body, encoded};
 use crate::arguments::CloudCommand;
 use crate::audit;
 use crate::tables::{self, list, text};
@@ -27,7 +27,7 @@ pub(crate) fn run(config: &Config, command: &CloudCommand, json: bool) -> anyhow
             let wanted = json!({
                 "lasts_s": (days * 86_400.0) as u64, "money": money, "tokens": tokens_of(tokens)?,
             });
-            tell(
+            ask_with_body(
                 config,
                 &Method::PUT,
                 &format!("{PATH}/{}", encoded(name)),
@@ -52,12 +52,12 @@ pub(crate) fn run(config: &Config, command: &CloudCommand, json: bool) -> anyhow
         CloudCommand::Budget { key, money } => {
             let monthly = (money != "none").then_some(money);
             let path = format!("/admin/v1/keys/{}/budget", encoded(key));
-            tell(config, &Method::PUT, &path, &json!({ "monthly": monthly }))?;
+            ask_with_body(config, &Method::PUT, &path, &json!({ "monthly": monthly }))?;
             tables::say("It holds from now on, for this month too: `pomona cloud list`.");
         }
         CloudCommand::Private { model, no } => {
             let path = format!("/admin/v1/private/{}", encoded(model));
-            tell(config, &Method::PUT, &path, &json!({ "private": !no }))?;
+            ask_with_body(config, &Method::PUT, &path, &json!({ "private": !no }))?;
             tables::say(if *no {
                 "Its prompts may go where the lists say."
             } else {
@@ -149,8 +149,8 @@ mod tests {
 
     #[test]
     fn tokens_are_written_as_people_do() {
-        for (said, tokens) in [("5", 5), ("12k", 12_000), ("3M", 3_000_000)] {
-            assert_eq!(tokens_of(said).ok(), Some(tokens));
+        for (input, tokens) in [("5", 5), ("12k", 12_000), ("3M", 3_000_000)] {
+            assert_eq!(tokens_of(input).ok(), Some(tokens));
         }
         for bad in ["", "M", "-1", "1.5M", "5G", "99999999999999M"] {
             assert!(tokens_of(bad).is_err(), "{bad}");

@@ -16,7 +16,7 @@ use crate::{service, tables};
 
 const PATH: &str = "/admin/v1/coordinators";
 /// Handing over takes two commits; longer means that no coordinator can take over.
-const HAND_OVER: Duration = Duration::from_secs(20);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn run(
     config: &Config,
@@ -156,7 +156,7 @@ fn hand_over(config: &Config) -> anyhow::Result<()> {
     }
     let number = own["number"].clone();
     ask(config, &Method::DELETE, &format!("{PATH}/{number}"))?;
-    let deadline = Instant::now() + HAND_OVER;
+    let deadline = Instant::now() + HANDOVER_TIMEOUT;
     while Instant::now() < deadline {
         let status = ask(config, &Method::GET, "/admin/v1/status")?;
         if status["raft"]["member"] == false {
@@ -168,5 +168,5 @@ fn hand_over(config: &Config) -> anyhow::Result<()> {
         }
         std::thread::sleep(Duration::from_millis(200));
     }
-    bail!("the others have not taken over within {HAND_OVER:?}; look with `pomona coordinator list`")
+    bail!("the others have not taken over within {HANDOVER_TIMEOUT:?}; look with `pomona coordinator list`")
 }

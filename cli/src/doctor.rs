@@ -25,9 +25,9 @@ use facts::{Facts, Port};
 use findings::{Level, findings};
 
 /// A healthy engine answers `info` sooner.
-const ENGINE: Duration = Duration::from_secs(15);
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Coordinators of a LAN answer within a second; some are slow.
-const LOOK: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Looks, prints what was found, and fails when something is broken.
 pub(crate) fn run(config: &Config, json: bool) -> anyhow::Result<()> {
@@ -136,14 +136,14 @@ fn engine(config: &Config) -> Option<Result<String, String>> {
     })
 }
 
-/// Runs the engine's `info`, for at most [`ENGINE`].
+/// Runs the engine's `info`, for at most [`ENGINE_TIMEOUT`].
 fn info(program: &Path) -> std::io::Result<Output> {
     let mut child = Command::new(program)
         .arg("info")
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()?;
-    let deadline = Instant::now() + ENGINE;
+    let deadline = Instant::now() + ENGINE_TIMEOUT;
     while child.try_wait()?.is_none() {
         if Instant::now() > deadline {
             child.kill()?;
@@ -156,11 +156,11 @@ fn info(program: &Path) -> std::io::Result<Output> {
 }
 
 fn port(address: SocketAddr) -> Port {
-    if TcpStream::connect_timeout(&address, LOOK).is_err() {
+    if TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_err() {
         return Port::Free;
     }
     let agent: ureq::Agent = ureq::Agent::config_builder()
-        .timeout_global(Some(LOOK))
+        .timeout_global(Some(PROBE_TIMEOUT))
         .proxy(None)
         .build()
         .into();
@@ -178,7 +178,7 @@ fn cluster_of(config: &Config, joined: Option<&Belonging>) -> Option<ClusterId> 
         .or_else(|| Some(founded()?.cluster()))
 }
 
-/// Coordinators seen on the LAN within [`LOOK`]; `None` if discovery cannot start.
+/// Coordinators seen on the LAN within [`PROBE_TIMEOUT`]; `None` if discovery cannot start.
 fn sightings(cluster: ClusterId) -> Option<Vec<u64>> {
     let (sender, receiver) = std::sync::mpsc::sync_channel(limits::CONTACTS);
     let _discovery = Discovery::start(cluster, None, move |sighting| {
@@ -188,7 +188,7 @@ fn sightings(cluster: ClusterId) -> Option<Vec<u64>> {
         }
     })
     .ok()?;
-    std::thread::sleep(LOOK);
+    std::thread::sleep(PROBE_TIMEOUT);
     let mut seen: Vec<u64> = receiver.try_iter().collect();
     seen.sort_unstable();
     seen.dedup();

@@ -54,7 +54,7 @@ pub(crate) fn run(config: &Config, command: &EngineCommand, json: bool) -> anyho
                 bail!("{url} is Pomona's own endpoint: it would answer from itself");
             }
             let server = (url.as_str(), key_file.as_deref());
-            let (there, name, memory) = look(server, model.as_deref(), name.as_deref())?;
+            let (there, name, memory) = inspect_server(server, model.as_deref(), name.as_deref())?;
             fits(&memory, *force)?;
             let adopted = Adopted {
                 url: url.trim_end_matches('/').to_owned(),
@@ -151,7 +151,7 @@ struct Memory {
 }
 
 /// The server's model, its name in the cluster, and the memory used after an answer.
-fn look(
+fn inspect_server(
     (url, key_file): (&str, Option<&Path>),
     model: Option<&str>,
     name: Option<&str>,
@@ -293,13 +293,16 @@ mod tests {
         let gib = 1 << 30;
         let most = 16 * gib - RESERVE_BYTES;
         assert!(fits(Some(most), Some(16 * gib), false).is_ok());
-        for (of_server, total, says) in [
+        for (of_server, total, expected) in [
             (Some(most + 1), Some(16 * gib), "smaller model"),
             (Some(u64::MAX), Some(16 * gib), "smaller model"),
             (None, Some(16 * gib), "another user's"),
         ] {
             let error = fits(of_server, total, false).map_err(|error| error.to_string());
-            assert!(error.is_err_and(|error| error.contains(says)), "{of_server:?}");
+            assert!(
+                error.is_err_and(|error| error.contains(expected)),
+                "{of_server:?}"
+            );
             assert!(fits(of_server, total, true).is_ok());
         }
     }

@@ -13,7 +13,7 @@ use crate::tables::{self, ago, list, text};
 
 const PATH: &str = "/admin/v1/gates";
 /// Transitions that the overview ends with.
-const LATEST: usize = 10;
+const RECENT_TRANSITIONS: usize = 10;
 
 pub(crate) fn run(config: &Config, command: Option<&GatesCommand>, json: bool) -> anyhow::Result<()> {
     match command.unwrap_or(&GatesCommand::Show) {
@@ -86,7 +86,7 @@ fn show(answer: &Value) {
     if !transitions.is_empty() {
         tables::say("\nLatest:");
     }
-    for passed in &transitions[transitions.len().saturating_sub(LATEST)..] {
+    for passed in &transitions[transitions.len().saturating_sub(RECENT_TRANSITIONS)..] {
         tables::say(&line(passed));
     }
 }

@@ -5,7 +5,7 @@ use hyper::Method;
 use pomona_cluster_config::Config;
 use serde_json::{Map, Value, json};
 
-use crate::admin::{ask, encoded, tell};
+use crate::admin::{ask, ask_with_body, encoded};
 use crate::arguments::keys::{KeyCommand, KeyTerms};
 use crate::tables::{self, list, text};
 
@@ -18,14 +18,14 @@ pub(crate) fn run(config: &Config, command: &KeyCommand, json: bool) -> anyhow::
         KeyCommand::Create { name, days, terms } => {
             let ends_in_s = days.map(|days| seconds(days, 86_400.0)).transpose()?;
             let wanted = json!({ "name": name, "ends_in_s": ends_in_s, "terms": change(terms)? });
-            let made = tell(config, &Method::POST, PATH, &wanted)?;
+            let made = ask_with_body(config, &Method::POST, PATH, &wanted)?;
             show_once(&made, json, "Whoever has it can ask in its name.");
         }
         KeyCommand::List => tables::asked(config, PATH, json, |keys| show(list(keys)))?,
         KeyCommand::Rotate { key, grace_hours } => {
             let grace_s = seconds(*grace_hours, 3600.0)?;
             let path = format!("{}/rotation", path_of(key)?);
-            let made = tell(config, &Method::POST, &path, &json!({ "grace_s": grace_s }))?;
+            let made = ask_with_body(config, &Method::POST, &path, &json!({ "grace_s": grace_s }))?;
             let until = match grace_s {
                 0 => "The key of before opens nothing any more.".to_owned(),
                 _ => format!("The key of before opens too for {grace_hours} hours, and for 30 days at most."),
@@ -37,7 +37,7 @@ pub(crate) fn run(config: &Config, command: &KeyCommand, json: bool) -> anyhow::
             if change.as_object().is_none_or(Map::is_empty) {
                 bail!("say what is to change, such as `--limit rpm=60`; see `pomona key change --help`");
             }
-            tell(config, &Method::PATCH, &path_of(key)?, &change)?;
+            ask_with_body(config, &Method::PATCH, &path_of(key)?, &change)?;
             tables::say("It is good for that from now on: `pomona key list`.");
         }
         KeyCommand::Revoke { key } => {

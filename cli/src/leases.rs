@@ -5,7 +5,7 @@ use hyper::Method;
 use pomona_cluster_config::Config;
 use serde_json::{Value, json};
 
-use crate::admin::{ask, tell};
+use crate::admin::{ask, ask_with_body};
 use crate::node_commands::{confirmed, path_of};
 use crate::tables;
 
@@ -20,7 +20,7 @@ pub(crate) fn set(config: &Config, node: &str, hours: Option<f64>, drain_minutes
     let path = format!("{}/lease", path_of(node)?);
     match hours {
         Some(hours) => {
-            tell(config, &Method::PUT, &path, &lease(hours, drain_minutes))?;
+            ask_with_body(config, &Method::PUT, &path, &lease(hours, drain_minutes))?;
             tables::say(&format!(
                 "{node} leaves in {hours} hours; it is drained {drain_minutes} minutes before."
             ));

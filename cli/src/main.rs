@@ -42,9 +42,9 @@ use progress::Progress;
 
 /// Default log filter. openraft warns of every call to an unreachable coordinator, ten times a second;
 /// Pomona logs its loss once.
-const LOG: &str = "info,openraft=error,openraft::replication=off";
+const DEFAULT_LOG_FILTER: &str = "info,openraft=error,openraft::replication=off";
 /// The configuration is wrong (`EX_USAGE` of sysexits.h).
-const USAGE: u8 = 64;
+const EXIT_USAGE: u8 = 64;
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
@@ -53,7 +53,7 @@ fn main() -> ExitCode {
     tracing_subscriber::fmt()
         .with_env_filter(
             tracing_subscriber::EnvFilter::try_from_env("POMONA_LOG")
-                .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(LOG)),
+                .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(DEFAULT_LOG_FILTER)),
         )
         .with_writer(move || log.log())
         .with_ansi(std::io::stderr().is_terminal())
@@ -68,7 +68,7 @@ fn main() -> ExitCode {
         Ok(config) => config,
         Err(error) => {
             tables::complain(&error);
-            return ExitCode::from(USAGE);
+            return ExitCode::from(EXIT_USAGE);
         }
     };
     if let Some(script) = &config.clock_script {

@@ -12,7 +12,7 @@ use pomona_link::JoinToken;
 use pomona_link::join::Joined;
 use serde_json::{Value, json};
 
-use crate::admin::{ask, tell};
+use crate::admin::{ask, ask_with_body};
 use crate::arguments::TokenCommand;
 use crate::{leases, tables};
 
@@ -50,7 +50,7 @@ pub(crate) fn make_token(
     json: bool,
     (start, warning): (&str, &str),
 ) -> anyhow::Result<()> {
-    let made = tell(config, &Method::POST, "/admin/v1/tokens", wanted)?;
+    let made = ask_with_body(config, &Method::POST, "/admin/v1/tokens", wanted)?;
     if json {
         tables::print_json(&made);
         return Ok(());
@@ -141,7 +141,7 @@ fn say_joined(config: &Config, joined: &Joined, token: &JoinToken, at: SocketAdd
 }
 
 /// Coordinators of a LAN answer within a second; some are slow.
-const LOOK: Duration = Duration::from_secs(3);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Coordinators to try: from the command line, else the configuration, else the LAN and then this
 /// machine.
@@ -177,7 +177,7 @@ fn found_on_lan(token: &JoinToken) -> anyhow::Result<Vec<SocketAddr>> {
             let _ = sender.try_send(sighting.address);
         }
     })?;
-    let first = sightings.recv_timeout(LOOK).ok();
+    let first = sightings.recv_timeout(DISCOVERY_TIMEOUT).ok();
     // Its other addresses come with it.
     Ok(first.into_iter().chain(sightings.try_iter().take(8)).collect())
 }

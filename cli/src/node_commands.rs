@@ -9,12 +9,12 @@ use hyper::Method;
 use pomona_cluster_config::Config;
 use serde_json::{Value, json};
 
-use crate::admin::{ask, tell};
+use crate::admin::{ask, ask_with_body};
 use crate::arguments::NodeCommand;
 use crate::{admin, leases, nodes, service, tables};
 
 /// A drained node gets its last target, and unloads, within this time after the deadline.
-const SLACK: Duration = Duration::from_secs(15);
+const DRAIN_GRACE: Duration = Duration::from_secs(15);
 
 pub(crate) fn run(
     config: &Config,
@@ -24,17 +24,17 @@ pub(crate) fn run(
 ) -> anyhow::Result<()> {
     match command {
         NodeCommand::Cordon { node } => {
-            open_or_close(config, node, &json!("cordoned"))?;
+            set_availability(config, node, &json!("cordoned"))?;
             tables::say(&format!("{node} takes nothing new."));
         }
         NodeCommand::Uncordon { node } => {
-            open_or_close(config, node, &json!("open"))?;
+            set_availability(config, node, &json!("open"))?;
             tables::say(&format!("{node} is open."));
         }
         NodeCommand::Drain { node, within, wait } => {
-            open_or_close(config, node, &json!({ "draining": { "within_s": within } }))?;
+            set_availability(config, node, &json!({ "draining": { "within_s": within } }))?;
             if *wait {
-                wait_until_empty(config, node, Duration::from_secs(*within) + SLACK)?;
+                wait_until_empty(config, node, Duration::from_secs(*within) + DRAIN_GRACE)?;
                 tables::say(&format!("{node} is empty."));
             } else {
                 tables::say(&format!(
@@ -51,11 +51,11 @@ pub(crate) fn run(
             ));
         }
         NodeCommand::Rename { node, name } => {
-            tell(config, &Method::PATCH, &path_of(node)?, &json!({ "name": name }))?;
+            ask_with_body(config, &Method::PATCH, &path_of(node)?, &json!({ "name": name }))?;
             tables::say(&format!("{node} is now called {name}."));
         }
         NodeCommand::Role { node, role } => {
-            tell(config, &Method::PATCH, &path_of(node)?, &json!({ "role": role }))?;
+            ask_with_body(config, &Method::PATCH, &path_of(node)?, &json!({ "role": role }))?;
             tables::say(&format!("{node} is a {role} machine now."));
         }
         NodeCommand::Lease {
@@ -76,7 +76,7 @@ pub(crate) fn run(
                 None => json!("usual"),
             };
             let path = format!("{}/comfort", path_of(node)?);
-            tell(config, &Method::PUT, &path, &comfort)?;
+            ask_with_body(config, &Method::PUT, &path, &comfort)?;
             tables::say(&format!("{node}: comfort is set, see `pomona nodes`."));
         }
         NodeCommand::InstallService(options) => service::install((config, file), "node", options)?,
@@ -99,9 +99,9 @@ fn approve(config: &Config, node: &str, yes: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn open_or_close(config: &Config, node: &str, availability: &Value) -> anyhow::Result<Value> {
+fn set_availability(config: &Config, node: &str, availability: &Value) -> anyhow::Result<Value> {
     let path = format!("{}/availability", path_of(node)?);
-    tell(config, &Method::PUT, &path, availability)
+    ask_with_body(config, &Method::PUT, &path, availability)
 }
 
 /// Waits until a node has given up every model.

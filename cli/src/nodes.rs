@@ -11,7 +11,7 @@ use crate::admin::ask;
 use crate::tables::{self, STATUS, gib, list, text};
 
 /// Refresh interval of `--watch`.
-const EVERY: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Seconds of power that `--watch` draws, and how many of them share a character.
 const DRAWN_S: u64 = 60;
 const CELL_S: u64 = 5;
@@ -44,7 +44,7 @@ pub(crate) fn watch(config: &Config, json: bool) -> anyhow::Result<()> {
         let home = if in_place { "\x1b[H\x1b[J" } else { "" };
         writeln!(out, "{home}{text}")?;
         out.flush()?;
-        std::thread::sleep(EVERY);
+        std::thread::sleep(REFRESH_INTERVAL);
     }
 }
 
@@ -86,10 +86,10 @@ const COLUMNS: [(&str, bool); 15] = [
     ("LEASE ENDS", true),
 ];
 /// Width that all of them need.
-const WIDE: u16 = 170;
+const FULL_TABLE_WIDTH: u16 = 170;
 
 fn listed(status: &Value, power: Option<&Value>) -> String {
-    let is_narrow = tables::terminal_width().is_some_and(|width| width < WIDE);
+    let is_narrow = tables::terminal_width().is_some_and(|width| width < FULL_TABLE_WIDTH);
     let is_shown = |column: &usize| !is_narrow || COLUMNS[*column].1;
     let shown: Vec<usize> = (0..COLUMNS.len()).filter(is_shown).collect();
     let mut header: Vec<&str> = shown.iter().map(|column| COLUMNS[*column].0).collect();

@@ -4,7 +4,7 @@ use hyper::Method;
 use pomona_cluster_config::Config;
 use serde_json::{Map, Value, json};
 
-use crate::admin::{ask, tell};
+use crate::admin::{ask, ask_with_body};
 use crate::arguments::{Place, PlanCommand};
 use crate::tables::{self, list, text};
 
@@ -186,7 +186,7 @@ pub(crate) fn place(config: &Config, place: &Place) -> anyhow::Result<()> {
         "say what is to change, see `pomona model place --help`"
     );
     let path = format!("/admin/v1/models/{}", place.model);
-    let answer = tell(config, &Method::PATCH, &path, &Value::Object(change))?;
+    let answer = ask_with_body(config, &Method::PATCH, &path, &Value::Object(change))?;
     if answer["changed"] == true {
         tables::say("The next plan follows it: `pomona plan show`.");
     } else {
@@ -211,7 +211,10 @@ mod tests {
             |replicas: Value| json!({ "name": "m", "policy": { "replicas": replicas }, "holders": [{}] });
         assert_eq!(missing(&model(1.into())), None);
         assert_eq!(missing(&model("Everywhere".into())), None);
-        let said = missing(&model(3.into())).map(|row| row.concat());
-        assert!(said.is_some_and(|said| said.contains("2 of 3 replicas") && said.contains("explain m")));
+        let warning = missing(&model(3.into())).map(|row| row.concat());
+        assert!(
+            warning
+                .is_some_and(|warning| warning.contains("2 of 3 replicas") && warning.contains("explain m"))
+        );
     }
 }

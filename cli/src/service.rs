@@ -17,8 +17,8 @@ use crate::arguments::ServiceOptions;
 use crate::tables;
 
 /// Retries of launchctl, and the pause before each.
-const LOADS: u32 = 12;
-const AGAIN: std::time::Duration = std::time::Duration::from_secs(2);
+const LAUNCHCTL_RETRIES: u32 = 12;
+const LAUNCHCTL_RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(2);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Service {
@@ -189,11 +189,11 @@ fn service(config: &Config, file: Option<&Path>, part: &'static str) -> anyhow::
 /// still ends.
 fn load(command: &[String], may_fail: bool) -> anyhow::Result<()> {
     let mut outcome = run(command, may_fail);
-    for _ in 0..LOADS {
+    for _ in 0..LAUNCHCTL_RETRIES {
         if outcome.is_ok() || command.first().is_none_or(|program| program != "launchctl") {
             break;
         }
-        std::thread::sleep(AGAIN);
+        std::thread::sleep(LAUNCHCTL_RETRY_DELAY);
         outcome = run(command, may_fail);
     }
     outcome

@@ -12,7 +12,7 @@ const DISK_LOW: u64 = 10 << 30;
 /// With less, the cluster's log soon cannot be written.
 const DISK_EMPTY: u64 = 1 << 30;
 /// A coordinator on the LAN answers sooner.
-const FAR: Duration = Duration::from_millis(30);
+const SLOW_ROUND_TRIP: Duration = Duration::from_millis(30);
 
 /// Severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,7 +128,7 @@ fn disk(facts: &Facts) -> Finding {
 fn engine(facts: &Facts) -> Option<Finding> {
     let what = "engine";
     Some(match facts.engine.as_ref()? {
-        Ok(says) => good(what, says.clone()),
+        Ok(info) => good(what, info.clone()),
         Err(why) => finding(
             Level::Bad,
             what,
@@ -200,7 +200,7 @@ fn coordinators(facts: &Facts) -> Vec<Finding> {
         .coordinators
         .iter()
         .map(|(address, reached)| match reached {
-            Ok(round_trip) if *round_trip > FAR => finding(
+            Ok(round_trip) if *round_trip > SLOW_ROUND_TRIP => finding(
                 Level::Warning,
                 what,
                 format!("{address} is {} ms away", round_trip.as_millis()),
@@ -315,11 +315,11 @@ fn cluster(facts: &Facts) -> Vec<Finding> {
 }
 
 /// Two programs that use Metal at once can bring a Mac down (vllm-mlx issue 442).
-fn server((who, url): &(&'static str, String)) -> Finding {
+fn server((program, url): &(&'static str, String)) -> Finding {
     finding(
         Level::Warning,
         "other server",
-        format!("{url} answers, probably {who}: two programs on one GPU are in each other's way"),
+        format!("{url} answers, probably {program}: two programs on one GPU are in each other's way"),
         format!("`pomona engine adopt {url}` makes it this node's engine; or end it"),
     )
 }
