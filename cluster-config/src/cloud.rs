@@ -11,7 +11,7 @@ use url::{Host, Url};
 use crate::file::Reader;
 
 /// Default number of concurrent answers from one cloud: providers count requests per minute, and few teams have more.
-const PARALLEL: usize = 16;
+const PARALLEL_DEFAULT: usize = 16;
 pub(crate) const PARALLEL_MAX: usize = 256;
 /// Default and maximum seconds for the first text: a coordinator waits no longer.
 const FIRST_TEXT_S: u64 = 60;
@@ -76,7 +76,7 @@ pub(crate) fn clouds(reader: &mut Reader<'_>, value: &Value) -> BTreeMap<CloudNa
 
 fn cloud(reader: &mut Reader<'_>, section: &str, value: &Value) -> Option<CloudConfig> {
     let before = reader.problems.len();
-    let (mut url, mut allow_http, mut parallel) = (String::new(), false, PARALLEL);
+    let (mut url, mut allow_http, mut parallel) = (String::new(), false, PARALLEL_DEFAULT);
     let (mut key_env, mut key_file, mut authorities) = (String::new(), None, None);
     let mut max_tokens_field = "max_tokens".to_owned();
     let (mut requests, mut tokens) = (u32::MAX, u64::MAX);

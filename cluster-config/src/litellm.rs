@@ -44,7 +44,7 @@ const COMPATIBLE: &[&str] = &[
 const OLLAMA: [&str; 2] = ["ollama", "ollama_chat"];
 const OLLAMA_ADDRESS: &str = "http://localhost:11434";
 /// Beginnings of names that OpenAI's models have. LiteLLM has a list of all.
-const OF_OPENAI: [&str; 8] = [
+const OPENAI_MODEL_PREFIXES: [&str; 8] = [
     "gpt-",
     "chatgpt-",
     "o1",
@@ -59,7 +59,7 @@ const PRICES: [&str; 2] = ["input_cost_per_token", "output_cost_per_token"];
 /// Limits of an entry.
 const LIMITS: [&str; 3] = ["max_parallel_requests", "rpm", "tpm"];
 /// Characters shown of a value.
-const SHOWN: usize = 80;
+const MAX_SHOWN_CHARS: usize = 80;
 
 /// Result of an import.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,7 +83,7 @@ struct Deployment {
     /// Name for clients: `model_name`.
     group: String,
     /// Name at the server.
-    there: String,
+    upstream_name: String,
     order: i64,
     prices: Option<(String, String)>,
 }
@@ -221,7 +221,7 @@ impl Import<'_> {
                 .push(format!("{at}: `{group}` stands for many models: name each"));
             return;
         }
-        let Some((provider, there)) = split_provider(&model, text("custom_llm_provider")) else {
+        let Some((provider, upstream_name)) = split_provider(&model, text("custom_llm_provider")) else {
             self.left.push(format!(
                 "{at}: `{model}` does not say whose it is: write `openai/{model}` for a server of OpenAI's API"
             ));
@@ -252,7 +252,7 @@ impl Import<'_> {
         self.rest(at, entry, params);
         let deployment = Deployment {
             group,
-            there: name_there(provider, there),
+            upstream_name: full_model_name(provider, upstream_name),
             order: params.get("order").and_then(Value::as_i64).unwrap_or(i64::MAX),
             prices: prices(&entry["model_info"], params),
         };
@@ -280,12 +280,12 @@ impl Import<'_> {
     }
 
     /// A limit; invalid ones are reported.
-    fn number(&mut self, at: &str, name: &str, said: Option<&Value>) -> Option<u64> {
-        let said = said.filter(|said| !said.is_null())?;
-        let text = said.as_str().and_then(|text| text.trim().parse().ok());
-        let number = said.as_u64().or(text).filter(|number| *number > 0);
+    fn number(&mut self, at: &str, name: &str, configured: Option<&Value>) -> Option<u64> {
+        let configured = configured.filter(|configured| !configured.is_null())?;
+        let text = configured.as_str().and_then(|text| text.trim().parse().ok());
+        let number = configured.as_u64().or(text).filter(|number| *number > 0);
         if number.is_none() {
-            let shown = shown(said);
+            let shown = shown(configured);
             self.left.push(format!(
                 "{at}.litellm_params.{name}: {shown} is no limit: write it yourself"
             ));
@@ -386,7 +386,7 @@ impl Import<'_> {
         let answering = self.answering(fallbacks, names);
         let taken = |place: &Place| Some((place.clone(), self.clouds.remove(place)?, ""));
         let mut sections: Vec<(Place, Cloud, &str)> = self.places.iter().filter_map(taken).collect();
-        self.name_disorder(&sections);
+        self.report_order_conflicts(&sections);
         sections.extend(
             answering
                 .into_iter()
@@ -411,7 +411,7 @@ impl Import<'_> {
     }
 
     /// Reports models with another order of clouds in the file: the list has one order for all.
-    fn name_disorder(&mut self, sections: &[(Place, Cloud, &str)]) {
+    fn report_order_conflicts(&mut self, sections: &[(Place, Cloud, &str)]) {
         let mut last: BTreeMap<&str, i64> = BTreeMap::new();
         for one in sections.iter().flat_map(|(_, cloud, _)| &cloud.deployments) {
             let before = last.insert(&one.group, one.order);
@@ -490,13 +490,13 @@ fn split_provider<'a>(model: &'a str, explicit: Option<&'a str>) -> Option<(&'a 
             Some((provider, name))
         }
         (_, Some(provider)) => Some((provider, model)),
-        _ if OF_OPENAI.iter().any(|start| model.starts_with(start)) => Some(("openai", model)),
+        _ if OPENAI_MODEL_PREFIXES.iter().any(|start| model.starts_with(start)) => Some(("openai", model)),
         _ => None,
     }
 }
 
 /// The provider's full name of a model, where LiteLLM allows a shorter one.
-fn name_there(provider: &str, name: &str) -> String {
+fn full_model_name(provider: &str, name: &str) -> String {
     match provider {
         "fireworks_ai" if !name.starts_with("accounts/") => format!("accounts/fireworks/models/{name}"),
         // Only its own models have no vendor prefix.
@@ -523,7 +523,7 @@ fn prices(info: &Value, params: &Map<String, Value>) -> Option<(String, String)>
 }
 
 fn shown(value: &Value) -> String {
-    value.to_string().chars().take(SHOWN).collect()
+    value.to_string().chars().take(MAX_SHOWN_CHARS).collect()
 }
 
 #[cfg(test)]

@@ -9,11 +9,11 @@ impl Import<'_> {
     pub(super) fn key(
         &mut self,
         at: &str,
-        said: Option<&Value>,
+        configured: Option<&Value>,
         usual: Option<&str>,
         hint: &str,
     ) -> Option<String> {
-        match said.and_then(Value::as_str) {
+        match configured.and_then(Value::as_str) {
             Some(text) => match text.strip_prefix("os.environ/") {
                 Some(variable) => Some(variable.to_owned()),
                 None if ["", "none", "None", "sk-none", "EMPTY"].contains(&text) => None,

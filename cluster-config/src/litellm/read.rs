@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 use super::shown;
 
 /// Included files of one configuration.
-const INCLUDED: usize = 32;
+const MAX_INCLUDES: usize = 32;
 
 /// Access to the variables and files that a configuration refers to.
 pub struct Outside<'a> {
@@ -34,7 +34,7 @@ pub(super) fn with_included(
     let Some(include) = file.remove("include") else {
         return Ok(file);
     };
-    for path in include.as_array().into_iter().flatten().take(INCLUDED) {
+    for path in include.as_array().into_iter().flatten().take(MAX_INCLUDES) {
         let path = path
             .as_str()
             .ok_or_else(|| format!("include: {} is no file", shown(path)))?;

@@ -3,7 +3,7 @@ use std::error::Error;
 use super::*;
 use crate::{CloudKey, Config};
 
-const ALONE: Outside<'static> = Outside {
+const NO_ENVIRONMENT: Outside<'static> = Outside {
     variable: &|_| None,
     file: &|_| Err("there is no such file".to_owned()),
 };
@@ -59,7 +59,11 @@ fn names(pairs: &[(&str, &str)]) -> Result<BTreeMap<String, ModelName>, Box<dyn 
 
 #[test]
 fn what_can_be_carried_over_is_and_the_rest_is_named() -> Result<(), Box<dyn Error>> {
-    let imported = import(FILE, &names(&[("qwen", "mlx-community/Qwen3-8B")])?, &ALONE)?;
+    let imported = import(
+        FILE,
+        &names(&[("qwen", "mlx-community/Qwen3-8B")])?,
+        &NO_ENVIRONMENT,
+    )?;
     let clouds: Vec<&str> = imported.clouds.iter().map(CloudName::as_str).collect();
     // Clouds with the requested model come before those with a substitute.
     let order = [
@@ -172,15 +176,15 @@ litellm_settings:
   fallbacks: [{"big": ["small", "nobody", "small", "big"]}, {"*": ["small"]}]
   budget_duration: 30d
 "#;
-    let imported = import(text, &BTreeMap::new(), &ALONE)?;
+    let imported = import(text, &BTreeMap::new(), &NO_ENVIRONMENT)?;
     let clouds: Vec<&str> = imported.clouds.iter().map(CloudName::as_str).collect();
     assert_eq!(clouds, ["openai", "groq", "openai-for-others", "groq-for-others"]);
     let config = Config::load(&imported.toml, &BTreeMap::<String, String>::new())?;
     let big = "big".parse::<ModelName>()?;
-    for (cloud, there) in [("openai", "gpt-4o"), ("openai-for-others", "gpt-4o-mini")] {
+    for (cloud, upstream_name) in [("openai", "gpt-4o"), ("openai-for-others", "gpt-4o-mini")] {
         assert_eq!(
             config.clouds[&cloud.parse::<CloudName>()?].models[&big].name,
-            there
+            upstream_name
         );
     }
     let openai = &config.clouds[&"openai".parse::<CloudName>()?];
@@ -219,13 +223,13 @@ fn what_is_no_configuration_is_said_so() {
         ),
     ] {
         assert!(
-            import(text, &none, &ALONE).is_err_and(|error| error.contains(why)),
+            import(text, &none, &NO_ENVIRONMENT).is_err_and(|error| error.contains(why)),
             "{why}"
         );
     }
     // Entries that make no sense are named one by one.
     let odd = "model_list: [1, {model_name: a}, {model_name: a, litellm_params: {model: 5}}, {litellm_params: {}}]\nx: 3\nlitellm_settings: {fallbacks: 7, max_budget: -1}\n";
-    let imported = import(odd, &none, &ALONE);
+    let imported = import(odd, &none, &NO_ENVIRONMENT);
     assert!(imported.is_ok_and(|imported| imported.left.len() == 7 && imported.clouds.is_empty()));
 }
 
@@ -247,7 +251,7 @@ const OFFICE: Outside<'static> = Outside {
 fn ordinary_files_start_as_they_are() -> Result<(), Box<dyn Error>> {
     let entry = |params: &str| format!("model_list: [{{model_name: small, litellm_params: {{{params}}}}}]\n");
     let free = "input_cost_per_token: 0, output_cost_per_token: 0";
-    for (text, address, there, key) in [
+    for (text, address, upstream_name, key) in [
         (
             entry("model: hosted_vllm/small-1, api_base: 'http://127.0.0.1:9911/v1', api_key: EMPTY"),
             "http://127.0.0.1:9911/v1",
@@ -295,7 +299,11 @@ fn ordinary_files_start_as_they_are() -> Result<(), Box<dyn Error>> {
             (address, &key),
             "{text}"
         );
-        assert_eq!(cloud.models[&"small".parse::<ModelName>()?].name, there, "{text}");
+        assert_eq!(
+            cloud.models[&"small".parse::<ModelName>()?].name,
+            upstream_name,
+            "{text}"
+        );
     }
     let included = import("include: [models.yaml]\n", &BTreeMap::new(), &OFFICE)?;
     assert!(included.toml.contains("models.\"b\""), "{}", included.toml);
@@ -316,7 +324,7 @@ model_list:
   - {model_name: d, litellm_params: {model: claude-sonnet-4-5, api_key: os.environ/ANTHROPIC_API_KEY}}
   - {model_name: e, litellm_params: {model: openai/e, api_base: os.environ/NOWHERE}}
 "#;
-    let imported = import(text, &BTreeMap::new(), &ALONE)?;
+    let imported = import(text, &BTreeMap::new(), &NO_ENVIRONMENT)?;
     for key in ["LLM_API_KEY", "GPU_API_KEY", "GPU_API_KEY_2"] {
         assert!(
             imported.toml.contains(&format!("\"{key}\"")),

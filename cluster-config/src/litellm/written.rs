@@ -92,7 +92,7 @@ impl Import<'_> {
                 format!(
                     "models.{} = {{ name = {}, input = {}, output = {} }}",
                     quoted(model.as_str()),
-                    quoted(&one.there),
+                    quoted(&one.upstream_name),
                     prices.0,
                     prices.1
                 )
@@ -102,7 +102,7 @@ impl Import<'_> {
                     has_models = true;
                     let _ = writeln!(toml, "{}", line((input, output)));
                 }
-                None if is_own(address) => {
+                None if is_private_network(address) => {
                     has_models = true;
                     self.changed.push(format!(
                         "`{}`: costs nothing, since it is in a network of your own and the file has no prices",
@@ -141,7 +141,7 @@ fn is_loopback(address: &str) -> bool {
 }
 
 /// Whether an address is in a private network, where tokens have no price.
-fn is_own(address: &str) -> bool {
+fn is_private_network(address: &str) -> bool {
     let name = host(address);
     match name.parse::<IpAddr>() {
         Ok(IpAddr::V4(ip)) => ip.is_loopback() || ip.is_private() || ip.is_link_local(),
