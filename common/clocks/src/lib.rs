@@ -18,7 +18,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 pub use sleep::{SleepWatch, next_wake};
 
 /// Readings no further apart count as one moment.
-const SAME: Duration = Duration::from_millis(50);
+const MAX_READING_GAP: Duration = Duration::from_millis(50);
 /// The file of a script, if there is one.
 static SCRIPT: OnceLock<PathBuf> = OnceLock::new();
 static BEGAN: OnceLock<Instant> = OnceLock::new();
@@ -47,7 +47,7 @@ pub fn read() -> Reading {
     let mut reading = both();
     // A stall between the two would look like sleep: they are read again.
     for _ in 0..3 {
-        if reading.2 - reading.0 < SAME {
+        if reading.2 - reading.0 < MAX_READING_GAP {
             break;
         }
         reading = both();

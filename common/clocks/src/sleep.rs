@@ -5,8 +5,8 @@ use std::time::Duration;
 use crate::{Reading, read};
 
 /// Shortest sleep that counts: readings of awake machines differ by less, and shorter sleep ends no session.
-const NAP: Duration = Duration::from_millis(1500);
-const LOOK: Duration = Duration::from_millis(250);
+const MIN_SLEEP: Duration = Duration::from_millis(1500);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Detects sleep by comparing readings; reads no clock itself.
 #[derive(Debug, Default)]
@@ -20,7 +20,7 @@ impl SleepWatch {
         let last = self.last.replace(now)?;
         let awake = now.awake.saturating_sub(last.awake);
         let slept = now.boot.saturating_sub(last.boot).saturating_sub(awake);
-        (slept >= NAP).then_some(slept)
+        (slept >= MIN_SLEEP).then_some(slept)
     }
 }
 
@@ -30,7 +30,7 @@ pub async fn next_wake(watch: &mut SleepWatch) -> Duration {
         if let Some(slept) = watch.look(read()) {
             return slept;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
