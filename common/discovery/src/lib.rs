@@ -16,14 +16,14 @@ pub use sighting::{Sighting, Who};
 
 const SERVICE: &str = "_pomona._udp.local.";
 /// Interval at which the thread checks for its end.
-const LOOK: Duration = Duration::from_millis(250);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which the daemon's cache is checked.
-const WEIGH: Duration = Duration::from_secs(2);
+const CACHE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Records that the daemon may keep: it has no bound of its own, and senders choose how long records live. A LAN with
 /// all nodes of the largest cluster has some hundreds.
-const RECORDS: i64 = 4096;
+const MAX_CACHED_RECORDS: i64 = 4096;
 /// Wait before a daemon that was flooded, or did not start, is restarted.
-const AGAIN: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// What a process announces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,7 +67,7 @@ impl Discovery {
                         tracing::info!(why, "discovery starts anew");
                         last = why;
                     }
-                    std::thread::sleep(AGAIN);
+                    std::thread::sleep(RESTART_DELAY);
                 }
             })?;
         Ok(Self {
@@ -89,7 +89,7 @@ impl Drop for Discovery {
 
 /// Why a daemon is given up.
 #[derive(Debug, thiserror::Error)]
-enum Trouble {
+enum DaemonError {
     #[error("mDNS does not work here: {0}")]
     Daemon(#[from] mdns_sd::Error),
     #[error("somebody floods the LAN with services: {0} records")]
@@ -104,22 +104,22 @@ fn watch(
     own: Option<Announcement>,
     stopped: &AtomicBool,
     found: &mut impl FnMut(Sighting),
-) -> Result<(), Trouble> {
+) -> Result<(), DaemonError> {
     let daemon = ServiceDaemon::new()?;
-    let outcome = look(&daemon, cluster, own, stopped, found);
+    let outcome = announce_and_browse(&daemon, cluster, own, stopped, found);
     if let Ok(ended) = daemon.shutdown() {
-        let _ = ended.recv_timeout(LOOK);
+        let _ = ended.recv_timeout(STOP_POLL_INTERVAL);
     }
     outcome
 }
 
-fn look(
+fn announce_and_browse(
     daemon: &ServiceDaemon,
     cluster: ClusterId,
     own: Option<Announcement>,
     stopped: &AtomicBool,
     found: &mut impl FnMut(Sighting),
-) -> Result<(), Trouble> {
+) -> Result<(), DaemonError> {
     // Loopback addresses are of no use on the LAN.
     daemon.disable_interface(vec![IfKind::LoopbackV4, IfKind::LoopbackV6])?;
     if let Some(own) = own {
@@ -128,7 +128,7 @@ fn look(
     let events = daemon.browse(SERVICE)?;
     let mut weighed = Instant::now();
     while !stopped.load(Ordering::Relaxed) {
-        match events.recv_timeout(LOOK) {
+        match events.recv_timeout(STOP_POLL_INTERVAL) {
             Ok(ServiceEvent::ServiceResolved(service)) => {
                 for sighting in sighting::of(&service) {
                     if sighting.cluster == cluster {
@@ -137,13 +137,13 @@ fn look(
                 }
             }
             Ok(_) | Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => return Err(Trouble::Ended),
+            Err(RecvTimeoutError::Disconnected) => return Err(DaemonError::Ended),
         }
-        if weighed.elapsed() >= WEIGH {
+        if weighed.elapsed() >= CACHE_CHECK_INTERVAL {
             weighed = Instant::now();
             let records = records(&daemon.get_metrics()?);
-            if records > RECORDS {
-                return Err(Trouble::Flood(records));
+            if records > MAX_CACHED_RECORDS {
+                return Err(DaemonError::Flood(records));
             }
         }
     }
@@ -152,7 +152,7 @@ fn look(
 
 /// Records in the daemon's cache.
 fn records(metrics: &Receiver<mdns_sd::Metrics>) -> i64 {
-    let metrics = metrics.recv_timeout(LOOK).unwrap_or_default();
+    let metrics = metrics.recv_timeout(STOP_POLL_INTERVAL).unwrap_or_default();
     let kinds = [
         "cached-ptr",
         "cached-srv",

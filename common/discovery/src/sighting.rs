@@ -6,7 +6,7 @@ use mdns_sd::ResolvedService;
 use pomona_common::{ClusterId, NodeId};
 
 /// Addresses read per service: machines have a few interfaces.
-const ADDRESSES: usize = 8;
+const MAX_ADDRESSES: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Who {
@@ -70,7 +70,7 @@ fn read(
     };
     addresses
         .filter(may_be_dialled)
-        .take(ADDRESSES)
+        .take(MAX_ADDRESSES)
         .map(sighting)
         .collect()
 }
@@ -145,7 +145,7 @@ mod tests {
         let many = (0..255u8).map(|n| IpAddr::from([10, 0, 0, n]));
         assert_eq!(
             read(Some("1"), Some(CLUSTER), (Some("3"), None), 7712, many).len(),
-            ADDRESSES
+            MAX_ADDRESSES
         );
     }
 
