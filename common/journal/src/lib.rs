@@ -8,7 +8,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 /// End of the names of the files, which are numbers that count up.
-const ENDING: &str = "jsonl";
+const FILE_EXTENSION: &str = "jsonl";
 
 /// How much is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,7 +104,7 @@ pub fn lines(folder: &Path) -> io::Result<Vec<String>> {
 }
 
 fn path(folder: &Path, number: u64) -> PathBuf {
-    folder.join(format!("{number:08}.{ENDING}"))
+    folder.join(format!("{number:08}.{FILE_EXTENSION}"))
 }
 
 /// The numbers of the files, in order.
@@ -119,7 +119,7 @@ fn numbers(folder: &Path) -> io::Result<Vec<u64>> {
         let name = entry?.file_name();
         let number: Option<u64> = name
             .to_str()
-            .and_then(|name| name.strip_suffix(ENDING)?.strip_suffix('.')?.parse().ok());
+            .and_then(|name| name.strip_suffix(FILE_EXTENSION)?.strip_suffix('.')?.parse().ok());
         numbers.extend(number);
     }
     numbers.sort_unstable();
