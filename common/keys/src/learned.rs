@@ -86,8 +86,8 @@ impl Learned {
 
     /// Fills an endpoint's ring.
     pub fn fill(&self, ring: &mut KeyRing) {
-        let told = self.keys.iter();
-        ring.keys = told
+        let received = self.keys.iter();
+        ring.keys = received
             .filter_map(|(id, key)| Some((*id, key.as_ref()?.1.clone())))
             .collect();
         self.fill_spent(ring);

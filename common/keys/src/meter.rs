@@ -33,7 +33,7 @@ pub struct Meter {
     sent: Option<Batch>,
     /// Number of the latest batch, and what it ended with: the next one goes on after it.
     number: u64,
-    told: Option<(Account, u64)>,
+    batch_cursor: Option<(Account, u64)>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -61,7 +61,7 @@ impl Meter {
             fresh: BTreeMap::new(),
             sent: None,
             number: 0,
-            told: None,
+            batch_cursor: None,
         }
     }
 
@@ -76,7 +76,7 @@ impl Meter {
         model: &ModelName,
         now_s: u64,
     ) -> Result<Reserved, Denied> {
-        let mut full = Full::default();
+        let mut full = ReachedLimit::default();
         for (account, limits) in accounts(key, record, model) {
             let running = self.running.get(&account).map_or(0, |running| running.requests);
             if let Some(limit) = limits.concurrency.filter(|limit| running >= *limit) {
@@ -118,7 +118,7 @@ impl Meter {
         tokens: u64,
         now_s: u64,
     ) -> Result<(), Denied> {
-        let mut full = Full::default();
+        let mut full = ReachedLimit::default();
         for account in &reserved.accounts {
             let Some(limits) = limits_of(account, record) else {
                 continue;
@@ -199,12 +199,12 @@ impl Meter {
     /// than fit one.
     pub fn batch(&mut self) -> Option<Batch> {
         if self.sent.is_none() && !self.fresh.is_empty() {
-            let after = self.told.take().map_or(Unbounded, Excluded);
+            let after = self.batch_cursor.take().map_or(Unbounded, Excluded);
             let next = self.fresh.range((after, Unbounded)).chain(&self.fresh);
             // Once around and no further.
             let count = limits::BATCH_ENTRIES.min(self.fresh.len());
             let next: Vec<(Account, u64)> = next.take(count).map(|(at, _)| at.clone()).collect();
-            self.told = next.last().cloned();
+            self.batch_cursor = next.last().cloned();
             let mut spent = Vec::with_capacity(count);
             for at in next {
                 if let Some(amount) = self.fresh.remove(&at) {
@@ -266,9 +266,9 @@ impl Meter {
 
 /// The reached limit with the longest wait.
 #[derive(Default)]
-struct Full(Option<(u64, Bound)>);
+struct ReachedLimit(Option<(u64, Bound)>);
 
-impl Full {
+impl ReachedLimit {
     fn note(&mut self, wait_s: u64, bound: Bound) {
         if self.0.as_ref().is_none_or(|(longest_s, _)| *longest_s < wait_s) {
             self.0 = Some((wait_s, bound));

@@ -142,7 +142,7 @@ fn accounts_take_turns_in_batches() -> Result<(), IdError> {
     let model = "org/m".parse()?;
     let record = record(KeyLimits::default());
     let (mut meter, ring) = (Meter::new(1), KeyRing::default());
-    let mut told = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     for round in 1..=3 {
         for key in 0..600 {
             let key = (KeyId::from_bits(key), &record);
@@ -151,7 +151,7 @@ fn accounts_take_turns_in_batches() -> Result<(), IdError> {
             }
         }
         let batch = meter.batch();
-        told.extend(
+        reported.extend(
             batch
                 .into_iter()
                 .flat_map(|batch| batch.spent)
@@ -159,7 +159,7 @@ fn accounts_take_turns_in_batches() -> Result<(), IdError> {
         );
         meter.counted(Some((1, round)), 30);
     }
-    assert_eq!(told.len(), 600, "nobody waits for others who spend more");
+    assert_eq!(reported.len(), 600, "nobody waits for others who spend more");
     Ok(())
 }
 
