@@ -12,9 +12,9 @@ pub(crate) const CALL: &str = "call:";
 /// Stands at both ends of a text.
 const QUOTE: &str = "<|\"|>";
 /// Maximum nesting; a model that repeats itself opens lists and objects endlessly.
-const DEPTH: u32 = 100;
+const MAX_DEPTH: u32 = 100;
 /// Special tokens that are a part of answers.
-pub(crate) const MARKS: [&str; 5] = [OPEN, CLOSE, QUOTE, "<|channel>", "<channel|>"];
+pub(crate) const SPECIAL_TOKENS: [&str; 5] = [OPEN, CLOSE, QUOTE, "<|channel>", "<channel|>"];
 
 /// The calls that a text consists of; none of other texts, or where a tool is unknown.
 pub(crate) fn parse(text: &str, tools: &[Value]) -> Vec<Call> {
@@ -41,7 +41,7 @@ fn call(text: &str) -> Option<(Call, &str)> {
     let mut values = serde_json::Deserializer::from_str(text).into_iter::<Map<String, Value>>();
     let (arguments, rest) = match values.next() {
         Some(Ok(arguments)) => (arguments, &text[values.byte_offset()..]),
-        _ => object(text, DEPTH)?,
+        _ => object(text, MAX_DEPTH)?,
     };
     let call = Call {
         name: name.trim().to_owned(),

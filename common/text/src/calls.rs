@@ -141,7 +141,7 @@ impl CallParser {
                 let mut ends = self.held.match_indices(tags.close).map(|(at, _)| at);
                 let is_end = |at: &usize| {
                     !(tags.is_incomplete)(&self.held[..*at])
-                        || begins_anew(&self.held, *at, tags.close, tags.open)
+                        || is_followed_by_call(&self.held, *at, tags.close, tags.open)
                 };
                 let Some(at) = ends.find(is_end) else {
                     return false;
@@ -198,7 +198,7 @@ impl CallParser {
         };
         let is_end = |at: &usize| {
             let text = &self.held[..*at];
-            !is_incomplete(text) && (!is_in_tags(text) || begins_anew(&self.held, *at, CLOSE, OPEN))
+            !is_incomplete(text) && (!is_in_tags(text) || is_followed_by_call(&self.held, *at, CLOSE, OPEN))
         };
         ends.find(is_end)
     }
@@ -372,7 +372,7 @@ impl CallParser {
 }
 
 /// Whether another call follows a closing tag: the one before it has ended, whatever it lacks.
-fn begins_anew(text: &str, at: usize, close: &str, open: &str) -> bool {
+fn is_followed_by_call(text: &str, at: usize, close: &str, open: &str) -> bool {
     text[at + close.len()..].trim_start().starts_with(open)
 }
 

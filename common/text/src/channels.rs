@@ -15,7 +15,7 @@ const MESSAGE: &str = "<|message|>";
 /// Tokens after a message.
 const ENDS: [&str; 5] = ["<|end|>", "<|call|>", "<|return|>", START, CHANNEL];
 /// Special tokens that are a part of answers.
-pub(crate) const MARKS: [&str; 7] = [
+pub(crate) const SPECIAL_TOKENS: [&str; 7] = [
     START,
     CHANNEL,
     MESSAGE,
@@ -296,7 +296,7 @@ mod tests {
             ..Message::new("assistant", "Let me look.")
         };
         let turns = conversation(&[asked, result("b"), result("a"), Message::new("user", "So?")]);
-        let told: Vec<(&str, &str, &str)> = turns
+        let actual: Vec<(&str, &str, &str)> = turns
             .iter()
             .map(|turn| {
                 let call = turn.tool_calls.first().map_or("", |call| &call.id);
@@ -304,7 +304,7 @@ mod tests {
             })
             .collect();
         assert_eq!(
-            told,
+            actual,
             [
                 ("", "Hm.\n\nLet me look.", "a"),
                 ("a", "", ""),

@@ -52,7 +52,7 @@ pub struct ModelText {
 }
 
 /// Splits special tokens in users' texts. No text has this character.
-const BREAK: char = '\u{fdd0}';
+const TOKEN_SEPARATOR: char = '\u{fdd0}';
 
 impl ModelText {
     /// Builds tokenizer and template.
@@ -110,7 +110,7 @@ impl ModelText {
 
     /// Breaks up names of special tokens, so that a message cannot begin or end a turn.
     fn as_plain_text(&self, text: &str) -> String {
-        let text = text.replace(BREAK, "");
+        let text = text.replace(TOKEN_SEPARATOR, "");
         let Some(special) = self.special.as_ref().filter(|special| special.is_match(&text)) else {
             return text;
         };
@@ -118,7 +118,7 @@ impl ModelText {
         special.replace_all_with(&text, &mut plain, |_, name, plain| {
             let first = name.chars().next().map_or(0, char::len_utf8);
             plain.push_str(&name[..first]);
-            plain.push(BREAK);
+            plain.push(TOKEN_SEPARATOR);
             plain.push_str(&name[first..]);
             true
         });
@@ -141,7 +141,9 @@ impl ModelText {
     /// # Errors
     /// The tokenizer refuses the text.
     pub fn encode(&self, text: &str) -> Result<Vec<u32>, TextError> {
-        let parts = text.split(BREAK).map(|part| self.encode_with(part, false));
+        let parts = text
+            .split(TOKEN_SEPARATOR)
+            .map(|part| self.encode_with(part, false));
         Ok(parts.collect::<Result<Vec<_>, _>>()?.concat())
     }
 

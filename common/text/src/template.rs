@@ -106,8 +106,8 @@ impl Template {
     pub(crate) fn marks(&self) -> &'static [&'static str] {
         match self.calls {
             CallFormat::Marked => &[call_format::CALLS, call_format::ARGUMENTS, call_format::CALL_ID],
-            CallFormat::Channels => &channels::MARKS,
-            CallFormat::Braces => &braces::MARKS,
+            CallFormat::Channels => &channels::SPECIAL_TOKENS,
+            CallFormat::Braces => &braces::SPECIAL_TOKENS,
             CallFormat::Tagged | CallFormat::Functions | CallFormat::Bare => &[],
         }
     }
@@ -332,15 +332,15 @@ pub(crate) fn python_json(
             let formatter = PrettyFormatter::with_indent(width.as_bytes());
             value.serialize(&mut Serializer::with_formatter(&mut out, formatter))?;
         }
-        None => value.serialize(&mut Serializer::with_formatter(&mut out, Spaced))?,
+        None => value.serialize(&mut Serializer::with_formatter(&mut out, SpacedFormatter))?,
     }
     Ok(String::from_utf8_lossy(&out).into_owned())
 }
 
 /// A space after commas and colons.
-struct Spaced;
+struct SpacedFormatter;
 
-impl Formatter for Spaced {
+impl Formatter for SpacedFormatter {
     fn begin_array_value<W: ?Sized + Write>(&mut self, writer: &mut W, first: bool) -> io::Result<()> {
         writer.write_all(if first { b"" } else { b", " })
     }

@@ -13,7 +13,7 @@ const TOKENIZER: &str = r#"{"version":"1.0","truncation":null,"padding":null,"no
     "added_tokens":[],"post_processor":null,"model":{"type":"BPE","vocab":{"a":0},"merges":[]}}"#;
 
 /// Templates that omit earlier tool calls, or need Python.
-const OTHERS: [&str; 9] = [
+const UNSUPPORTED_TEMPLATES: [&str; 9] = [
     "GigaChat3-10B-A1.8B",
     "GigaChat3.1-10B-A1.8B",
     "Kimi-K2-Instruct",
@@ -67,7 +67,10 @@ fn agents_are_understood_in_every_template() {
     for entry in fs::read_dir(folder.join("templates")).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
-        let Some(name) = name.strip_suffix(".jinja").filter(|name| !OTHERS.contains(name)) else {
+        let Some(name) = name
+            .strip_suffix(".jinja")
+            .filter(|name| !UNSUPPORTED_TEMPLATES.contains(name))
+        else {
             continue;
         };
         let text = ModelText::new(TextBundle {
