@@ -28,7 +28,7 @@ const EMBEDDINGS_BYTES: usize = 128 * 1024 * 1024;
 /// Approximate size of a piece of embeddings.
 const PIECE_BYTES: usize = 64 * 1024;
 /// Time limit for reading a refusal or a document.
-const REFUSAL: Duration = Duration::from_secs(5);
+const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Characters of an error code.
 const CODE_CHARS: usize = 64;
 
@@ -199,7 +199,7 @@ pub(crate) async fn document(response: Response<Incoming>) -> Result<Value, Upst
         return Err(refusal(response).await);
     }
     let mut body = response.into_body();
-    let read = tokio::time::timeout(REFUSAL, read_some(&mut body, DOCUMENT_BYTES)).await;
+    let read = tokio::time::timeout(BODY_TIMEOUT, read_some(&mut body, DOCUMENT_BYTES)).await;
     let read = read.map_err(|_| UpstreamError::Silent(Phase::Text))?;
     serde_json::from_slice(&read).map_err(|_| UpstreamError::Garbage("what is no JSON".to_owned()))
 }
@@ -208,7 +208,7 @@ async fn refusal(response: Response<Incoming>) -> UpstreamError {
     let status = response.status().as_u16();
     let retry_after = retry_after(response.headers(), SystemTime::now());
     let mut body = response.into_body();
-    let body = tokio::time::timeout(REFUSAL, read_some(&mut body, REFUSAL_BYTES)).await;
+    let body = tokio::time::timeout(BODY_TIMEOUT, read_some(&mut body, REFUSAL_BYTES)).await;
     UpstreamError::Refused {
         status,
         code: body.ok().and_then(|body| code(&body)),

@@ -13,12 +13,12 @@ const MAX_TOKENS: &str = "max_tokens";
 
 /// The path below the server's base, and the body.
 pub(crate) fn body(ask: &TextRequest, model: &str, max_tokens_field: &str) -> (&'static str, Value) {
-    let said = ask.body.as_deref().map(serde_json::from_str);
-    if let Some(Ok(Value::Object(mut said))) = said
-        && said.contains_key("input")
+    let client_body = ask.body.as_deref().map(serde_json::from_str);
+    if let Some(Ok(Value::Object(mut client_body))) = client_body
+        && client_body.contains_key("input")
     {
-        said.insert("model".to_owned(), model.into());
-        return (EMBEDDINGS, said.into());
+        client_body.insert("model".to_owned(), model.into());
+        return (EMBEDDINGS, client_body.into());
     }
     let mut body = json!({
         "model": model,
@@ -29,9 +29,9 @@ pub(crate) fn body(ask: &TextRequest, model: &str, max_tokens_field: &str) -> (&
         // Clouds are paid for each token.
         body[max_tokens_field] = ask.max_tokens.into();
     }
-    if let Some(Ok(Value::Object(said))) = ask.body.as_deref().map(serde_json::from_str) {
-        let is_chat = said.contains_key("messages");
-        for (name, value) in said {
+    if let Some(Ok(Value::Object(client_body))) = ask.body.as_deref().map(serde_json::from_str) {
+        let is_chat = client_body.contains_key("messages");
+        for (name, value) in client_body {
             let name = if name == MAX_TOKENS {
                 max_tokens_field
             } else {
@@ -104,13 +104,13 @@ mod tests {
         });
         assert_eq!(body(&ask, "m", "max_completion_tokens"), ("/completions", all));
         ask.body = Some("{\"messages\":[],\"tools\":[],\"max_tokens\":5}".into());
-        let said = json!({
+        let client_body = json!({
             "model": "m", "stream": true, "stream_options": { "include_usage": true }, "messages": [], "tools": [],
             "max_completion_tokens": 5,
         });
         assert_eq!(
             body(&ask, "m", "max_completion_tokens"),
-            ("/chat/completions", said)
+            ("/chat/completions", client_body)
         );
         ask.body = Some("{\"input\":[\"a\"]}".into());
         assert_eq!(

@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 /// Failures in a row that open the breaker: one may be an accident.
-const FAILURES: u32 = 3;
+const FAILURE_THRESHOLD: u32 = 3;
 /// First time that it stays open; doubled after each trial that fails.
-const SHORTEST: Duration = Duration::from_secs(5);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(5);
 /// Longest such time, whatever the server asks.
-const LONGEST: Duration = Duration::from_secs(300);
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
 
 /// Times count from any moment, the same for all calls.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -35,7 +35,7 @@ impl Breaker {
             return Err(until - now);
         }
         if self.trial {
-            return Err(SHORTEST);
+            return Err(INITIAL_BACKOFF);
         }
         self.trial = true;
         Ok(true)
@@ -47,7 +47,7 @@ impl Breaker {
         if is_trial {
             self.open = None;
             self.trial = false;
-            self.failures = FAILURES - 1;
+            self.failures = FAILURE_THRESHOLD - 1;
         }
     }
 
@@ -59,16 +59,16 @@ impl Breaker {
     pub fn failed(&mut self, is_trial: bool, now: Duration, retry_after: Option<Duration>) {
         let is_trial = is_trial && std::mem::take(&mut self.trial);
         self.failures = self.failures.saturating_add(1);
-        if self.failures < FAILURES && retry_after.is_none() && !is_trial {
+        if self.failures < FAILURE_THRESHOLD && retry_after.is_none() && !is_trial {
             return;
         }
         let waits = match self.open {
             // Requests from before it opened do not lengthen the time.
             Some((_, wait)) if !is_trial => wait,
             Some((_, wait)) => wait * 2,
-            None => SHORTEST,
+            None => INITIAL_BACKOFF,
         };
-        let wait = waits.max(retry_after.unwrap_or_default()).min(LONGEST);
+        let wait = waits.max(retry_after.unwrap_or_default()).min(MAX_BACKOFF);
         let until = self.open.map_or(Duration::ZERO, |(until, _)| until);
         self.open = Some(((now + wait).max(until), wait));
         self.asked = retry_after.is_some();
@@ -104,16 +104,16 @@ mod tests {
     #[test]
     fn one_that_fails_is_left_alone_longer_and_longer_and_comes_back_by_one_answer() {
         let mut breaker = Breaker::default();
-        for _ in 0..FAILURES {
+        for _ in 0..FAILURE_THRESHOLD {
             assert_eq!(breaker.admit(s(0)), Ok(false));
             breaker.failed(false, s(0), None);
         }
         assert_eq!(breaker.admit(s(1)), Err(s(4)));
         assert_eq!(breaker.admit(s(5)), Ok(true), "one tries");
-        assert_eq!(breaker.admit(s(5)), Err(SHORTEST), "and nobody else");
+        assert_eq!(breaker.admit(s(5)), Err(INITIAL_BACKOFF), "and nobody else");
         // An earlier request ends, which is not the trial's outcome.
         breaker.gave_up(false);
-        assert_eq!(breaker.admit(s(5)), Err(SHORTEST));
+        assert_eq!(breaker.admit(s(5)), Err(INITIAL_BACKOFF));
         breaker.failed(true, s(6), None);
         assert_eq!(breaker.admit(s(7)), Err(s(9)));
         assert_eq!(breaker.admit(s(16)), Ok(true));
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn what_it_asks_for_is_kept_within_reason() {
-        for (asked, waits) in [(s(60), s(60)), (s(86_400), LONGEST)] {
+        for (asked, waits) in [(s(60), s(60)), (s(86_400), MAX_BACKOFF)] {
             let mut breaker = Breaker::default();
             breaker.failed(false, s(1), Some(asked));
             assert_eq!(breaker.admit(s(1)), Err(waits));
@@ -162,7 +162,7 @@ mod tests {
                 prop_assert!(under_way.iter().filter(|is_trial| **is_trial).count() <= 1);
             }
             under_way.into_iter().for_each(|is_trial| breaker.gave_up(is_trial));
-            now += LONGEST;
+            now += MAX_BACKOFF;
             prop_assert!(breaker.admit(now).is_ok());
             breaker.succeeded();
             prop_assert_eq!(breaker.admit(now), Ok(false));

@@ -155,7 +155,7 @@ impl Client {
         drop(breaker);
         let mut turn = Turn {
             client: self.clone(),
-            told: false,
+            outcome_recorded: false,
             is_trial,
             number: 0,
             _slot: slot,
@@ -219,7 +219,7 @@ impl Shared {
 pub struct Turn {
     client: Client,
     /// Whether the breaker was told.
-    told: bool,
+    outcome_recorded: bool,
     /// Whether it is the breaker's trial request.
     is_trial: bool,
     /// Among the requests of its minute.
@@ -280,13 +280,13 @@ impl Turn {
     }
 
     pub(crate) fn succeeded(&mut self) {
-        self.told = true;
+        self.outcome_recorded = true;
         self.client.0.breaker().succeeded();
     }
 
     pub(crate) fn failed(&mut self, error: &UpstreamError) {
         if error.is_ill() && self.client.0.left_alone {
-            self.told = true;
+            self.outcome_recorded = true;
             let now = self.client.0.began.elapsed();
             let mut breaker = self.client.0.breaker();
             breaker.failed(self.is_trial, now, error.retry_after());
@@ -296,7 +296,7 @@ impl Turn {
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        if !self.told {
+        if !self.outcome_recorded {
             self.client.0.breaker().gave_up(self.is_trial);
         }
     }

@@ -16,10 +16,10 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 use crate::error::{Phase, UpstreamError};
 
 /// Connection timeout of each address.
-const ADDRESS: Duration = Duration::from_millis(1500);
+const ADDRESS_TIMEOUT: Duration = Duration::from_millis(1500);
 
-pub(crate) trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
+pub(crate) trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 
 /// What TLS needs: the authorities that browsers trust (Mozilla's list), and those of a file.
 ///
@@ -53,7 +53,7 @@ pub(crate) fn connector(more_authorities: Option<&[u8]>) -> Result<TlsConnector,
 async fn dial(address: &ServerAddress) -> io::Result<TcpStream> {
     let mut outcome = Err(io::Error::other("the name has no address"));
     for one in lookup_host((address.host.as_str(), address.port)).await? {
-        outcome = match timeout(ADDRESS, TcpStream::connect(one)).await {
+        outcome = match timeout(ADDRESS_TIMEOUT, TcpStream::connect(one)).await {
             Ok(Ok(socket)) => return Ok(socket),
             Ok(Err(error)) => Err(error),
             Err(_) => Err(io::Error::new(
@@ -72,17 +72,17 @@ async fn dial(address: &ServerAddress) -> io::Result<TcpStream> {
 pub(crate) async fn connect(
     address: &ServerAddress,
     tls: Option<&TlsConnector>,
-) -> Result<Box<dyn Wire>, UpstreamError> {
+) -> Result<Box<dyn Transport>, UpstreamError> {
     let connecting = async {
         let socket = dial(address).await?;
         // Requests go out in one piece, without waiting for acknowledgements.
         socket.set_nodelay(true)?;
         let Some(tls) = tls else {
-            return Ok(Box::new(socket) as Box<dyn Wire>);
+            return Ok(Box::new(socket) as Box<dyn Transport>);
         };
         let name = ServerName::try_from(address.host.clone()).map_err(io::Error::other)?;
         let wire = tls.connect(name, socket).await?;
-        Ok(Box::new(wire) as Box<dyn Wire>)
+        Ok(Box::new(wire) as Box<dyn Transport>)
     };
     match timeout(Phase::Connect.limit(Duration::ZERO), connecting).await {
         Ok(dialled) => dialled.map_err(|error: io::Error| UpstreamError::Unreachable(error.to_string())),

@@ -9,7 +9,7 @@ use crate::error::UpstreamError;
 /// One event: a token with everything that servers add to it is far shorter.
 const EVENT_BYTES: usize = 128 * 1024;
 /// Calls of one answer.
-const CALLS: usize = 256;
+const MAX_TOOL_CALLS: usize = 256;
 /// Arguments of one call: files that agents write.
 const ARGUMENTS_BYTES: usize = 2 * 1024 * 1024;
 /// A whole answer, with what servers put around its tokens.
@@ -26,12 +26,12 @@ pub struct Events {
     reason: Option<FinishReason>,
     usage: Option<Usage>,
     /// Calls come in pieces.
-    calls: Vec<PartOfCall>,
+    calls: Vec<PartialCall>,
     ended: bool,
 }
 
 #[derive(Debug, Default)]
-struct PartOfCall {
+struct PartialCall {
     /// Some servers leave it out, or number every call 0.
     index: Option<u64>,
     id: String,
@@ -139,7 +139,7 @@ impl Events {
         if choice["finish_reason"].is_string() {
             let calls = std::mem::take(&mut self.calls).into_iter();
             pieces.extend(
-                calls.map(|PartOfCall { name, arguments, .. }| {
+                calls.map(|PartialCall { name, arguments, .. }| {
                     Piece::Part(TextPart::Call { name, arguments })
                 }),
             );
@@ -160,19 +160,19 @@ impl Events {
         let index = call["index"].as_u64();
         let id = call["id"].as_str().unwrap_or_default();
         let name = call["function"]["name"].as_str().unwrap_or_default();
-        let goes_on = |known: &PartOfCall| {
+        let goes_on = |known: &PartialCall| {
             let is_same = id == known.id || (id.is_empty() && (name.is_empty() || known.name.is_empty()));
             known.index == index && is_same
         };
         let position = self.calls.iter().rposition(goes_on).unwrap_or(self.calls.len());
-        if position >= CALLS {
+        if position >= MAX_TOOL_CALLS {
             return Err(garbage("more calls than any answer has"));
         }
         if position == self.calls.len() {
-            self.calls.push(PartOfCall {
+            self.calls.push(PartialCall {
                 index,
                 id: id.to_owned(),
-                ..PartOfCall::default()
+                ..PartialCall::default()
             });
         }
         let part = &mut self.calls[position];

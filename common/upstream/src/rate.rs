@@ -6,7 +6,7 @@ use std::time::Duration;
 
 const MINUTE: Duration = Duration::from_secs(60);
 /// Largest number of requests a minute, with or without a limit.
-const MOST: usize = 16_384;
+const MAX_REQUESTS_PER_MINUTE: usize = 16_384;
 
 /// A bound on requests and on tokens of the last sixty seconds.
 #[derive(Debug, Clone, Default)]
@@ -36,7 +36,9 @@ impl Rate {
         while self.recent.front().is_some_and(|(at, ..)| *at + MINUTE <= now) {
             self.recent.pop_front();
         }
-        let most = self.requests.map_or(MOST, |most| MOST.min(most as usize));
+        let most = self.requests.map_or(MAX_REQUESTS_PER_MINUTE, |most| {
+            MAX_REQUESTS_PER_MINUTE.min(most as usize)
+        });
         let mut left = self.recent.len();
         let mut taken = self
             .recent

@@ -18,7 +18,7 @@ const END: &str = "data: {\"choices\":[{\"delta\":{},\"finish_reason\":\"stop\"}
 
 /// What a server does with a connection, after it has read the request.
 #[derive(Clone)]
-enum Does {
+enum Behaviour {
     /// Sends this and closes.
     Sends(String),
     /// Sends this and keeps the connection open.
@@ -32,7 +32,7 @@ struct Server {
     requests: tokio::sync::mpsc::Receiver<String>,
 }
 
-async fn server(does: Does, parallel: usize) -> Server {
+async fn server(behaviour: Behaviour, parallel: usize) -> Server {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = ServerAddress {
         tls: false,
@@ -46,7 +46,7 @@ async fn server(does: Does, parallel: usize) -> Server {
         let mut open = JoinSet::new();
         loop {
             let (socket, _) = listener.accept().await.unwrap();
-            open.spawn(serve(socket, does.clone(), sender.clone()));
+            open.spawn(serve(socket, behaviour.clone(), sender.clone()));
         }
     });
     let client = Client::new(Settings {
@@ -66,7 +66,7 @@ async fn server(does: Does, parallel: usize) -> Server {
     }
 }
 
-async fn serve(mut socket: TcpStream, does: Does, requests: tokio::sync::mpsc::Sender<String>) {
+async fn serve(mut socket: TcpStream, behaviour: Behaviour, requests: tokio::sync::mpsc::Sender<String>) {
     let mut read = Vec::new();
     let mut buffer = [0; 4096];
     while !String::from_utf8_lossy(&read).ends_with('}') {
@@ -77,9 +77,9 @@ async fn serve(mut socket: TcpStream, does: Does, requests: tokio::sync::mpsc::S
         read.extend_from_slice(&buffer[..count]);
     }
     let _ = requests.try_send(String::from_utf8(read).unwrap());
-    let (Does::Sends(text) | Does::Hangs(text)) = &does;
+    let (Behaviour::Sends(text) | Behaviour::Hangs(text)) = &behaviour;
     let _ = socket.write_all(text.as_bytes()).await;
-    if matches!(does, Does::Hangs(_)) {
+    if matches!(behaviour, Behaviour::Hangs(_)) {
         // Until the client goes away.
         while socket.read(&mut buffer).await.is_ok_and(|count| count > 0) {}
     }
@@ -109,7 +109,7 @@ async fn all(client: &Client) -> Result<Vec<Piece>, UpstreamError> {
 
 #[tokio::test]
 async fn an_answer_comes_as_it_is_made_and_the_request_says_only_what_it_must() {
-    let mut server = server(Does::Sends(format!("{HEAD}{TEXT}{END}")), 2).await;
+    let mut server = server(Behaviour::Sends(format!("{HEAD}{TEXT}{END}")), 2).await;
     let end = Piece::End {
         reason: FinishReason::Stop,
         usage: None,
@@ -169,7 +169,7 @@ async fn what_is_no_answer_is_named_and_tells_no_secret() {
         ("SSH-2.0-OpenSSH_9.9\r\n\r\n".to_owned(), "no HTTP"),
         (String::new(), "broke off"),
     ] {
-        let server = server(Does::Sends(sent.clone()), 2).await;
+        let server = server(Behaviour::Sends(sent.clone()), 2).await;
         let error = all(&server.client).await.unwrap_err().to_string();
         assert!(
             error.contains(why) && !error.contains("secret"),
@@ -188,7 +188,7 @@ async fn each_phase_has_its_time_and_silence_with_comments_is_silence() {
         (format!("{HEAD}{THOUGHT}"), Phase::Text),
         (format!("{HEAD}{TEXT}"), Phase::Text),
     ] {
-        let server = server(Does::Hangs(sent.clone()), 2).await;
+        let server = server(Behaviour::Hangs(sent.clone()), 2).await;
         let began = tokio::time::Instant::now();
         assert_eq!(
             all(&server.client).await,
@@ -206,7 +206,7 @@ async fn each_phase_has_its_time_and_silence_with_comments_is_silence() {
 #[tokio::test]
 async fn one_that_fails_is_left_alone_and_one_that_only_refuses_a_request_is_not() {
     let ill = server(
-        Does::Sends("HTTP/1.1 503 No\r\ncontent-length: 0\r\n\r\n".into()),
+        Behaviour::Sends("HTTP/1.1 503 No\r\ncontent-length: 0\r\n\r\n".into()),
         2,
     )
     .await;
@@ -218,7 +218,7 @@ async fn one_that_fails_is_left_alone_and_one_that_only_refuses_a_request_is_not
     }
     assert!(matches!(all(&ill.client).await, Err(UpstreamError::LeftAlone(_))));
     // One that begins every time, and never ends.
-    let flaky = server(Does::Sends(format!("{HEAD}{TEXT}")), 2).await;
+    let flaky = server(Behaviour::Sends(format!("{HEAD}{TEXT}")), 2).await;
     for _ in 0..3 {
         assert_eq!(all(&flaky.client).await, Err(UpstreamError::BrokeOff));
     }
@@ -227,14 +227,14 @@ async fn one_that_fails_is_left_alone_and_one_that_only_refuses_a_request_is_not
         Err(UpstreamError::LeftAlone(_))
     ));
     let busy = "HTTP/1.1 429 No\r\nretry-after: 40\r\ncontent-length: 0\r\n\r\n";
-    let busy = server(Does::Sends(busy.into()), 2).await;
+    let busy = server(Behaviour::Sends(busy.into()), 2).await;
     assert!(all(&busy.client).await.is_err());
     match all(&busy.client).await {
         Err(UpstreamError::NoRoom(left)) => assert!(left > Duration::from_secs(38), "{left:?}"),
         other => panic!("{other:?}"),
     }
     let strict = server(
-        Does::Sends("HTTP/1.1 400 No\r\ncontent-length: 0\r\n\r\n".into()),
+        Behaviour::Sends("HTTP/1.1 400 No\r\ncontent-length: 0\r\n\r\n".into()),
         2,
     )
     .await;
@@ -248,7 +248,7 @@ async fn one_that_fails_is_left_alone_and_one_that_only_refuses_a_request_is_not
 
 #[tokio::test]
 async fn no_more_answers_are_under_way_than_may_be_and_one_that_is_dropped_frees_its_place() {
-    let server = server(Does::Hangs(format!("{HEAD}{TEXT}")), 1).await;
+    let server = server(Behaviour::Hangs(format!("{HEAD}{TEXT}")), 1).await;
     let mut answer = ask(&server.client).await.unwrap();
     assert_eq!(answer.next().await, Ok(Some(Piece::Text("Apples".into()))));
     assert!(matches!(ask(&server.client).await, Err(UpstreamError::Busy(1))));
