@@ -41,17 +41,17 @@ pub enum Action {
     /// What a person does at a node from now on.
     Person(usize, Person),
     /// Overrides the power reading in watts, or restores the real one.
-    SaysWatts(usize, Option<f32>),
+    OverrideWatts(usize, Option<f32>),
     /// Overrides the memory pressure in percent, or restores the real one.
-    Pressed(usize, Option<f32>),
+    OverridePressure(usize, Option<f32>),
     /// Overrides the engine's footprint, in percent of the memory, or restores the real one.
-    SaysResident(usize, Option<f32>),
+    OverrideResident(usize, Option<f32>),
     /// Overrides the swap in use in MB, and whether it grows, likewise.
-    SaysSwap(usize, Option<(f32, bool)>),
+    OverrideSwap(usize, Option<(f32, bool)>),
     /// Reports a made-up first token of an interactive answer.
-    SaysBegan(usize, FirstToken),
+    InjectFirstToken(usize, FirstToken),
     /// Overrides total and available memory, as shares of the real total.
-    SaysMemory(usize, Option<(f64, f64)>),
+    OverrideMemory(usize, Option<(f64, f64)>),
     /// Its battery holds so many percent.
     Battery(usize, f64),
     /// Wedges the engine, or resumes it.
@@ -65,8 +65,8 @@ pub enum Action {
 
 impl World {
     pub fn act(&mut self, action: Action) {
-        if !matches!(action, Action::Ask(..) | Action::SaysBegan(..)) {
-            self.say(format_args!("{action:?}"));
+        if !matches!(action, Action::Ask(..) | Action::InjectFirstToken(..)) {
+            self.log_event(format_args!("{action:?}"));
         }
         let now = self.now;
         match action {
@@ -90,16 +90,16 @@ impl World {
             Action::Battery(node, percent) => self.nodes[node].mac.charge(percent),
             Action::Wedge(node, wedged) => {
                 if self.nodes[node].machine.runs() {
-                    let wishes = self.nodes[node].wedge(wedged, now);
-                    self.carry_out_node(node, wishes);
+                    let effects = self.nodes[node].wedge(wedged, now);
+                    self.apply_node_effects(node, effects);
                 }
             }
-            Action::SaysMemory(node, memory) => self.nodes[node].mac.says.memory = memory,
-            Action::SaysWatts(node, watts) => self.nodes[node].mac.says.watts = watts,
-            Action::Pressed(node, percent) => self.nodes[node].mac.says.pressure = percent,
-            Action::SaysResident(node, percent) => self.nodes[node].mac.says.resident = percent,
-            Action::SaysSwap(node, swap) => self.nodes[node].mac.says.swap = swap,
-            Action::SaysBegan(node, first) => self.nodes[node].engine.note(Some(first)),
+            Action::OverrideMemory(node, memory) => self.nodes[node].mac.overrides.memory = memory,
+            Action::OverrideWatts(node, watts) => self.nodes[node].mac.overrides.watts = watts,
+            Action::OverridePressure(node, percent) => self.nodes[node].mac.overrides.pressure = percent,
+            Action::OverrideResident(node, percent) => self.nodes[node].mac.overrides.resident = percent,
+            Action::OverrideSwap(node, swap) => self.nodes[node].mac.overrides.swap = swap,
+            Action::InjectFirstToken(node, first) => self.nodes[node].engine.note(Some(first)),
             Action::Crash(node) => self.crash(node),
             Action::Kills(node) => {
                 if self.nodes[node].machine.runs() {
@@ -150,8 +150,8 @@ impl World {
 
     fn crash(&mut self, node: usize) {
         if self.nodes[node].machine.runs() {
-            let wishes = self.nodes[node].crash(self.now);
-            self.carry_out_node(node, wishes);
+            let effects = self.nodes[node].crash(self.now);
+            self.apply_node_effects(node, effects);
         }
     }
 

@@ -8,14 +8,14 @@ use pomona_common::{Accounting, Class, Failure, Generation, NodeId, Rung, Seek, 
 use pomona_decide::{Next, Relay};
 
 /// Time limit for finding another target, in milliseconds, as in the product.
-const REPLACE: u64 = 12_000;
+const FAILOVER_TIMEOUT_MS: u64 = 12_000;
 const REPLACE_BATCH: u64 = 300_000;
 /// Pause before the next search for a better target.
-const STAY: u64 = 2_000;
+const MIGRATION_INTERVAL_MS: u64 = 2_000;
 /// Batch answers that may be migrating at once.
-const ASK: usize = 4;
+const MAX_MIGRATIONS: usize = 4;
 /// Pause before all targets are asked again, as in `common/dispatch/src/hold.rs`.
-const RETRY: u64 = 1_000;
+const RETRY_DELAY_MS: u64 = 1_000;
 const RETRY_BATCH: u64 = 5_000;
 
 /// Where an answer stands.
@@ -50,10 +50,10 @@ struct Answer<P> {
 }
 
 /// Action for an answer, by the answer's number.
-pub enum Wish<P> {
+pub enum Effect<P> {
     Open(P, u64, Box<Generation>),
     Cancel(P, u64),
-    Tell(u64, GenerationEvent),
+    Deliver(u64, GenerationEvent),
     /// Final event, and the number of moves.
     End(u64, GenerationEvent, u32),
 }
@@ -104,37 +104,37 @@ impl<P: Copy + Eq> Answer<P> {
     }
 
     /// Cancels it at every target.
-    fn cancel(&self, number: u64) -> Vec<Wish<P>> {
+    fn cancel(&self, number: u64) -> Vec<Effect<P>> {
         let better = self.better.map(|(place, _)| place);
-        let cancel = |place| Wish::Cancel(place, number);
+        let cancel = |place| Effect::Cancel(place, number);
         self.place().into_iter().chain(better).map(cancel).collect()
     }
 
     /// Gives up on this target.
-    fn leave(&mut self, number: u64, place: P, now: u64) -> Vec<Wish<P>> {
+    fn leave(&mut self, number: u64, place: P, now: u64) -> Vec<Effect<P>> {
         if let Stage::Asked(ask, _) = self.stage {
             self.refused.push(ask);
         }
         self.stage = Stage::Homeless(now);
         // It may have started, and only the grant was lost.
-        vec![Wish::Cancel(place, number)]
+        vec![Effect::Cancel(place, number)]
     }
 
     /// Finds a target if it has none, or a better one if its target sheds load. Ends it on timeout.
-    fn look_after(
+    fn advance(
         &mut self,
         number: u64,
         places: &impl Places<P>,
         asking: &mut usize,
         now: u64,
-    ) -> Vec<Wish<P>> {
+    ) -> Vec<Effect<P>> {
         let limit = limits::wall_clock(self.generation.class);
         if now >= self.asked + limit.as_millis() as u64 {
-            let mut wishes = self.cancel(number);
+            let mut effects = self.cancel(number);
             let limit_s = limit.as_secs();
             let failure = GenerationEvent::Failed(Failure::TimedOut { limit_s });
-            wishes.push(Wish::End(number, failure, self.moves));
-            return wishes;
+            effects.push(Effect::End(number, failure, self.moves));
+            return effects;
         }
         let again = match self.stage {
             Stage::Homeless(again) => again,
@@ -154,7 +154,7 @@ impl<P: Copy + Eq> Answer<P> {
         let class = generation.class;
         let patience = match (class, &self.relay) {
             (Class::Batch, Some(_)) => REPLACE_BATCH,
-            (_, Some(_)) => REPLACE,
+            (_, Some(_)) => FAILOVER_TIMEOUT_MS,
             (_, None) => self.hold,
         };
         match best {
@@ -165,7 +165,7 @@ impl<P: Copy + Eq> Answer<P> {
                 });
                 self.stage = Stage::Asked((place, seek), now);
                 places.chosen(place);
-                vec![Wish::Open(place, number, generation)]
+                vec![Effect::Open(place, number, generation)]
             }
             None if now >= self.since + patience => {
                 let failure = match self.too_large {
@@ -175,14 +175,14 @@ impl<P: Copy + Eq> Answer<P> {
                         retry_after_s: 5,
                     },
                 };
-                vec![Wish::End(number, GenerationEvent::Failed(failure), self.moves)]
+                vec![Effect::End(number, GenerationEvent::Failed(failure), self.moves)]
             }
             None => {
                 // Ask all targets again.
                 self.refused.clear();
                 let pause = match class {
                     Class::Batch => RETRY_BATCH,
-                    Class::Interactive | Class::Background => RETRY,
+                    Class::Interactive | Class::Background => RETRY_DELAY_MS,
                 };
                 self.stage = Stage::Homeless(now + pause.min(self.since + patience - now));
                 Vec::new()
@@ -198,18 +198,18 @@ impl<P: Copy + Eq> Answer<P> {
         places: &impl Places<P>,
         asking: &mut usize,
         now: u64,
-    ) -> Vec<Wish<P>> {
+    ) -> Vec<Effect<P>> {
         if let Some((place, at)) = self.better {
             if now < at + places.grant(Seek::Any) {
                 return Vec::new();
             }
             // No target granted in time.
             self.better = None;
-            self.stays_until = now + STAY;
-            return vec![Wish::Cancel(place, number)];
+            self.stays_until = now + MIGRATION_INTERVAL_MS;
+            return vec![Effect::Cancel(place, number)];
         }
         let is_batch = self.generation.class == Class::Batch;
-        let is_due = now >= self.stays_until && (!is_batch || *asking < ASK);
+        let is_due = now >= self.stays_until && (!is_batch || *asking < MAX_MIGRATIONS);
         let Some(relay) = self.relay.as_ref().filter(|relay| is_due && relay.may_shift()) else {
             return Vec::new();
         };
@@ -228,13 +228,13 @@ impl<P: Copy + Eq> Answer<P> {
         rest.seek = Seek::Better;
         self.better = Some((best, now));
         *asking += usize::from(is_batch);
-        vec![Wish::Open(best, number, rest)]
+        vec![Effect::Open(best, number, rest)]
     }
 }
 
 /// Whether these actions end an answer.
-fn has_ended<P>(wishes: &[Wish<P>]) -> bool {
-    matches!(wishes.last(), Some(Wish::End(..)))
+fn has_ended<P>(effects: &[Effect<P>]) -> bool {
+    matches!(effects.last(), Some(Effect::End(..)))
 }
 
 impl<P: Copy + Eq> Answers<P> {
@@ -290,41 +290,41 @@ impl<P: Copy + Eq> Answers<P> {
         relay.is_some_and(|relay| relay.is_whole(accounting))
     }
 
-    pub fn drop_answer(&mut self, number: u64) -> Vec<Wish<P>> {
+    pub fn drop_answer(&mut self, number: u64) -> Vec<Effect<P>> {
         let answer = self.answers.remove(&number);
         answer.map_or_else(Vec::new, |answer| answer.cancel(number))
     }
 
-    pub fn tick(&mut self, places: &impl Places<P>, now: u64) -> Vec<Wish<P>> {
-        let mut wishes = Vec::new();
+    pub fn tick(&mut self, places: &impl Places<P>, now: u64) -> Vec<Effect<P>> {
+        let mut effects = Vec::new();
         let mut asking = self
             .answers
             .values()
             .filter(|answer| answer.better.is_some() && answer.generation.class == Class::Batch)
             .count();
         self.answers.retain(|number, answer| {
-            let next = answer.look_after(*number, places, &mut asking, now);
+            let next = answer.advance(*number, places, &mut asking, now);
             let stays = !has_ended(&next);
-            wishes.extend(next);
+            effects.extend(next);
             stays
         });
-        wishes
+        effects
     }
 
     /// Advances one answer, for example a new one.
-    pub fn look_at(&mut self, number: u64, places: &impl Places<P>, now: u64) -> Vec<Wish<P>> {
+    pub fn advance_one(&mut self, number: u64, places: &impl Places<P>, now: u64) -> Vec<Effect<P>> {
         let Some(answer) = self.answers.get_mut(&number) else {
             return Vec::new();
         };
-        let wishes = answer.look_after(number, places, &mut ASK.clone(), now);
-        if has_ended(&wishes) {
+        let effects = answer.advance(number, places, &mut MAX_MIGRATIONS.clone(), now);
+        if has_ended(&effects) {
             self.answers.remove(&number);
         }
-        wishes
+        effects
     }
 
     /// Moves the answers of a lost target elsewhere.
-    pub fn lose(&mut self, place: P, now: u64) -> Vec<Wish<P>> {
+    pub fn lose(&mut self, place: P, now: u64) -> Vec<Effect<P>> {
         for answer in self.answers.values_mut() {
             answer.better = answer.better.filter(|(better, _)| *better != place);
         }
@@ -336,7 +336,7 @@ impl<P: Copy + Eq> Answers<P> {
             .collect()
     }
 
-    fn lost(&mut self, number: u64, place: P, now: u64) -> Vec<Wish<P>> {
+    fn lost(&mut self, number: u64, place: P, now: u64) -> Vec<Effect<P>> {
         let Some(answer) = self.answers.get_mut(&number) else {
             return Vec::new();
         };
@@ -357,11 +357,11 @@ impl<P: Copy + Eq> Answers<P> {
         number: u64,
         event: GenerationEvent,
         now: u64,
-    ) -> Vec<Wish<P>> {
+    ) -> Vec<Effect<P>> {
         let Some(answer) = self.answers.get_mut(&number) else {
-            return vec![Wish::Cancel(place, number)];
+            return vec![Effect::Cancel(place, number)];
         };
-        let mut wishes = Vec::new();
+        let mut effects = Vec::new();
         match answer.stage {
             Stage::Asked(ask, _) if ask.0 == place => {
                 if let GenerationEvent::Failed(failure) = &event {
@@ -377,17 +377,17 @@ impl<P: Copy + Eq> Answers<P> {
                     none => {
                         *none = Some(Relay::new(answer.generation.clone(), place, node));
                         // Name the granting node at once.
-                        wishes.push(Wish::Tell(number, GenerationEvent::GrantedBy(node)));
+                        effects.push(Effect::Deliver(number, GenerationEvent::GrantedBy(node)));
                     }
                 }
             }
             Stage::Made(maker) if maker == place => {}
             Stage::Made(maker) if answer.better.is_some_and(|(better, _)| better == place) => {
                 answer.better = None;
-                answer.stays_until = now + STAY;
+                answer.stays_until = now + MIGRATION_INTERVAL_MS;
                 let has_begun = answer.relay.as_ref().is_some_and(Relay::has_begun);
                 if has_begun && answer.generation.class != Class::Batch {
-                    return vec![Wish::Cancel(place, number)];
+                    return vec![Effect::Cancel(place, number)];
                 }
                 if matches!(event, GenerationEvent::Failed(_)) {
                     return Vec::new();
@@ -399,30 +399,30 @@ impl<P: Copy + Eq> Answers<P> {
                 relay.shift();
                 relay.moved(place, node);
                 answer.stage = Stage::Made(place);
-                return vec![Wish::Cancel(maker, number)];
+                return vec![Effect::Cancel(maker, number)];
             }
-            _ => return vec![Wish::Cancel(place, number)],
+            _ => return vec![Effect::Cancel(place, number)],
         }
         let Some(relay) = &mut answer.relay else {
             return Vec::new();
         };
         let next = relay.on_event(event);
-        wishes.extend(self.follow(number, next, now));
-        wishes
+        effects.extend(self.follow(number, next, now));
+        effects
     }
 
     /// Does what the relay says.
-    fn follow(&mut self, number: u64, next: Next, now: u64) -> Vec<Wish<P>> {
+    fn follow(&mut self, number: u64, next: Next, now: u64) -> Vec<Effect<P>> {
         let Some(answer) = self.answers.get_mut(&number) else {
             return Vec::new();
         };
         match next {
             Next::Wait => Vec::new(),
-            Next::Pass(event) => vec![Wish::Tell(number, event)],
+            Next::Pass(event) => vec![Effect::Deliver(number, event)],
             Next::Last(event) => {
                 let moves = answer.moves;
                 self.answers.remove(&number);
-                vec![Wish::End(number, event, moves)]
+                vec![Effect::End(number, event, moves)]
             }
             Next::Move => {
                 let from = match answer.stage {
@@ -432,7 +432,7 @@ impl<P: Copy + Eq> Answers<P> {
                 answer.stage = Stage::Homeless(now);
                 answer.since = now;
                 answer.moves += 1;
-                from.map(|place| Wish::Cancel(place, number))
+                from.map(|place| Effect::Cancel(place, number))
                     .into_iter()
                     .collect()
             }

@@ -5,7 +5,7 @@ use pomona_common::{
     Class, ClassReason, Failure, Generation, ModelDigests, ModelName, NodeId, RequestId, Sampling, Seek,
 };
 
-use crate::engine::Asker;
+use crate::engine::Requester;
 use crate::node;
 use crate::tokens;
 use crate::wire::Id;
@@ -82,7 +82,7 @@ impl Request {
 
 impl World {
     /// Checks an event for a client; `ended` is the number of moves with the last event.
-    pub fn hear(&mut self, number: u64, event: GenerationEvent, ended: Option<u32>) {
+    pub fn deliver_to_client(&mut self, number: u64, event: GenerationEvent, ended: Option<u32>) {
         let now = self.now;
         let Some(client) = self.clients.get_mut(&number) else {
             return;
@@ -128,7 +128,7 @@ impl World {
                 "{now}: answer {number} finished with {got} of {wanted} tokens"
             ));
         }
-        self.say(format_args!("answer {number}: {end:?} after {moves} moves"));
+        self.log_event(format_args!("answer {number}: {end:?} after {moves} moves"));
     }
 
     /// Disconnects the client of this answer.
@@ -136,8 +136,8 @@ impl World {
         let entry = self.clients.get(&number).map(|client| client.entry);
         if let Some(Id::Node(node)) = entry {
             // Deliver the tokens made so far.
-            let wishes = self.nodes[node].catch_up(self.now);
-            self.carry_out_node(node, wishes);
+            let effects = self.nodes[node].catch_up(self.now);
+            self.apply_node_effects(node, effects);
         }
         let Some(client) = self
             .clients
@@ -146,25 +146,25 @@ impl World {
         else {
             return;
         };
-        let asker = match client.entry {
-            Id::Node(_) => Asker::Here,
-            Id::Coordinator(coordinator) => Asker::Coordinator(coordinator),
+        let requester = match client.entry {
+            Id::Node(_) => Requester::Here,
+            Id::Coordinator(coordinator) => Requester::Coordinator(coordinator),
         };
         let mut engines = self.nodes.iter().map(|node| &node.engine);
         client.cached = engines
-            .find_map(|engine| engine.cached_of((asker, number)))
+            .find_map(|engine| engine.cached_of((requester, number)))
             .unwrap_or(0);
         client.end = Some(End::GivenUp);
         let (entry, now) = (client.entry, self.now);
         self.ended.push(number);
         match entry {
             Id::Coordinator(coordinator) => {
-                let wishes = self.coordinator(coordinator).give_up(number, now);
-                self.carry_out_coordinator(coordinator, wishes);
+                let effects = self.coordinator(coordinator).give_up(number, now);
+                self.apply_coordinator_effects(coordinator, effects);
             }
             Id::Node(node) => {
-                let wishes = self.nodes[node].give_up(number, now);
-                self.carry_out_node(node, wishes);
+                let effects = self.nodes[node].give_up(number, now);
+                self.apply_node_effects(node, effects);
             }
         }
     }
@@ -199,14 +199,14 @@ impl World {
                     router.enters(number, owner);
                 }
                 let now_s = self.now_s_at(coordinator);
-                let wishes = self
+                let effects = self
                     .coordinator(coordinator)
                     .on_client(number, generation, now, now_s);
-                self.carry_out_coordinator(coordinator, wishes);
+                self.apply_coordinator_effects(coordinator, effects);
             }
             Id::Node(node) => {
-                let wishes: Vec<node::Wish> = self.nodes[node].ask(number, generation, now);
-                self.carry_out_node(node, wishes);
+                let effects: Vec<node::Effect> = self.nodes[node].ask(number, generation, now);
+                self.apply_node_effects(node, effects);
             }
         }
         Some(number)

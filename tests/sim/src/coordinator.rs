@@ -26,13 +26,13 @@ use crate::answers::{self, Answers};
 use crate::machine::Machine;
 use crate::policy::Router;
 use crate::quotas;
-use crate::wire::{End, IDLE, KEEP_ALIVE, Wire};
+use crate::wire::{End, IDLE_TIMEOUT_MS, KEEP_ALIVE, Wire};
 use view::View;
 
 /// Milliseconds between two rounds of the leader.
-const ROUND: u64 = 500;
+const ROUND_INTERVAL_MS: u64 = 500;
 /// Milliseconds to wait for a model that is loading.
-const EXPECT: u64 = 5_000;
+const LOAD_TIMEOUT_MS: u64 = 5_000;
 
 pub struct Connected {
     end: End,
@@ -42,22 +42,22 @@ pub struct Connected {
     speeds: Option<Speeds>,
     /// Key usage at its endpoint, and the counted part that it was told.
     spent: Option<Batch>,
-    told_spent: Option<Charged>,
+    sent_spent: Option<Charged>,
     /// Identifies the node's current process.
     instance: u64,
     since: u64,
-    told: Option<u64>,
-    told_evict: bool,
-    told_relief: Option<Relief>,
+    sent_generation: Option<u64>,
+    sent_evict: bool,
+    sent_relief: Option<Relief>,
 }
 
-pub enum Wish {
+pub enum Effect {
     Send(NodeId, Wire),
     /// Tells the other end that its session has ended.
     Close(NodeId, u64),
     Commit(Command),
     /// Event for a client, and the number of moves if it is the last.
-    Tell(u64, GenerationEvent, Option<u32>),
+    Deliver(u64, GenerationEvent, Option<u32>),
 }
 
 pub struct Coordinator {
@@ -78,7 +78,7 @@ pub struct Coordinator {
     gates: GateWatch,
     ladder: Ladder,
     planned: u64,
-    said: u64,
+    last_keep_alive: u64,
     /// Error of its wall clock, in seconds.
     pub clock_off_s: i64,
 }
@@ -101,7 +101,7 @@ impl Coordinator {
             gates: GateWatch::default(),
             ladder: Ladder::default(),
             planned: 0,
-            said: 0,
+            last_keep_alive: 0,
             clock_off_s: 0,
         }
     }
@@ -122,8 +122,8 @@ impl Coordinator {
             .map_or_else(Default::default, |node| node.role);
         let awake = self.machine.awake(now);
         let age = self.sessions.get(&node).map(|connected| {
-            let heard = connected.report.as_ref().map_or(connected.since, |(at, _)| *at);
-            heard_ago(awake - heard)
+            let reported_at = connected.report.as_ref().map_or(connected.since, |(at, _)| *at);
+            report_age(awake - reported_at)
         });
         presence(role, age)
     }
@@ -136,7 +136,10 @@ impl Coordinator {
                 stored: connected.stored.clone(),
                 ..StoreInventory::default()
             };
-            Some((*id, NodeInventory::of(report, heard_ago(awake - at), store, None)))
+            Some((
+                *id,
+                NodeInventory::of(report, report_age(awake - at), store, None),
+            ))
         });
         seen.collect()
     }
@@ -152,47 +155,47 @@ impl Coordinator {
         self.answers.len()
     }
 
-    pub fn tick(&mut self, now: u64, leads: bool, now_s: u64) -> Vec<Wish> {
-        let mut wishes = Vec::new();
+    pub fn tick(&mut self, now: u64, leads: bool, now_s: u64) -> Vec<Effect> {
+        let mut effects = Vec::new();
         let awake = self.machine.awake(now);
         if self.watch.look(self.machine.reading(now)).is_some() {
             for node in self.sessions.keys().copied().collect::<Vec<_>>() {
-                wishes.push(Wish::Close(node, self.session(node)));
-                wishes.extend(self.lose(node, now));
+                effects.push(Effect::Close(node, self.session(node)));
+                effects.extend(self.lose(node, now));
             }
         }
         let silent: Vec<NodeId> = self
             .sessions
             .iter()
-            .filter(|(_, connected)| awake >= connected.end.heard + IDLE)
+            .filter(|(_, connected)| awake >= connected.end.last_received + IDLE_TIMEOUT_MS)
             .map(|(node, _)| *node)
             .collect();
         for node in silent {
-            wishes.extend(self.lose(node, now));
+            effects.extend(self.lose(node, now));
         }
         let shut_out = |node: &NodeId| !self.state.nodes.contains_key(node);
         let revoked: Vec<NodeId> = self.sessions.keys().copied().filter(shut_out).collect();
         for node in revoked {
-            wishes.push(Wish::Close(node, self.session(node)));
-            wishes.extend(self.lose(node, now));
+            effects.push(Effect::Close(node, self.session(node)));
+            effects.extend(self.lose(node, now));
         }
-        if awake >= self.said + KEEP_ALIVE {
-            self.said = awake;
-            wishes.extend(self.sessions.keys().map(|to| Wish::Send(*to, Wire::KeepAlive)));
+        if awake >= self.last_keep_alive + KEEP_ALIVE {
+            self.last_keep_alive = awake;
+            effects.extend(self.sessions.keys().map(|to| Effect::Send(*to, Wire::KeepAlive)));
         }
-        wishes.extend(self.news());
+        effects.extend(self.updates());
         if !leads {
             self.patience = Patience::default();
             (self.gates, self.ladder) = Default::default();
-        } else if awake >= self.planned + ROUND {
+        } else if awake >= self.planned + ROUND_INTERVAL_MS {
             self.planned = awake;
-            wishes.extend(self.lead(now, now_s));
+            effects.extend(self.lead(now, now_s));
         }
         if !self.answers.is_empty() {
             let next = self.with_view(now, now_s, |answers, view| answers.tick(view, now));
-            wishes.extend(self.follow(next, now));
+            effects.extend(self.follow(next, now));
         }
-        wishes
+        effects
     }
 
     /// Gives the answers a view of the cluster.
@@ -200,7 +203,7 @@ impl Coordinator {
         &mut self,
         now: u64,
         now_s: u64,
-        look: impl FnOnce(&mut Answers<NodeId>, &View<'_>) -> T,
+        visit: impl FnOnce(&mut Answers<NodeId>, &View<'_>) -> T,
     ) -> T {
         let mut answers = std::mem::take(&mut self.answers);
         let in_flight = answers.in_flight();
@@ -210,75 +213,78 @@ impl Coordinator {
             now,
             now_s,
         };
-        let done = look(&mut answers, &view);
+        let done = visit(&mut answers, &view);
         self.answers = answers;
         done
     }
 
     /// Carries out the actions.
-    fn follow(&mut self, next: Vec<answers::Wish<NodeId>>, now: u64) -> Vec<Wish> {
-        let mut wishes = Vec::new();
+    fn follow(&mut self, next: Vec<answers::Effect<NodeId>>, now: u64) -> Vec<Effect> {
+        let mut effects = Vec::new();
         for one in next {
             match one {
-                answers::Wish::Open(node, number, generation) => {
+                answers::Effect::Open(node, number, generation) => {
                     if let Some(router) = &mut self.router {
                         router.asked(node, number, generation.class, now);
                     }
-                    wishes.push(Wish::Send(node, Wire::Open(number, generation)));
+                    effects.push(Effect::Send(node, Wire::Open(number, generation)));
                 }
-                answers::Wish::Cancel(node, number) => wishes.push(Wish::Send(node, Wire::Cancel(number))),
-                answers::Wish::Tell(number, event) => wishes.push(match self.asked_by.get(&number) {
-                    Some(node) => Wish::Send(*node, Wire::Event(number, event)),
-                    None => Wish::Tell(number, event, None),
+                answers::Effect::Cancel(node, number) => {
+                    effects.push(Effect::Send(node, Wire::Cancel(number)))
+                }
+                answers::Effect::Deliver(number, event) => effects.push(match self.asked_by.get(&number) {
+                    Some(node) => Effect::Send(*node, Wire::Event(number, event)),
+                    None => Effect::Deliver(number, event, None),
                 }),
-                answers::Wish::End(number, event, moves) => {
+                answers::Effect::End(number, event, moves) => {
                     if let Some(router) = &mut self.router {
                         router.ended(number, &event, now);
                     }
-                    wishes.push(match self.asked_by.remove(&number) {
-                        Some(node) => Wish::Send(node, Wire::Event(number, event)),
-                        None => Wish::Tell(number, event, Some(moves)),
+                    effects.push(match self.asked_by.remove(&number) {
+                        Some(node) => Effect::Send(node, Wire::Event(number, event)),
+                        None => Effect::Deliver(number, event, Some(moves)),
                     });
                 }
             }
         }
-        wishes
+        effects
     }
 
     /// Updates that nodes have not been sent yet.
-    fn news(&mut self) -> Vec<Wish> {
-        let mut wishes = Vec::new();
+    fn updates(&mut self) -> Vec<Effect> {
+        let mut effects = Vec::new();
         for (id, connected) in &mut self.sessions {
-            let mut tell = |message| wishes.push(Wish::Send(*id, Wire::FromCoordinator(Box::new(message))));
+            let mut send =
+                |message| effects.push(Effect::Send(*id, Wire::FromCoordinator(Box::new(message))));
             if let Some(target) = self.state.plan.nodes.get(id)
-                && connected.told != Some(target.generation)
+                && connected.sent_generation != Some(target.generation)
             {
-                connected.told = Some(target.generation);
-                tell(CoordinatorMessage::Target(target.clone()));
+                connected.sent_generation = Some(target.generation);
+                send(CoordinatorMessage::Target(target.clone()));
             }
             let relief = self.state.relief(*id);
-            if connected.told_relief != Some(relief) {
-                connected.told_relief = Some(relief);
+            if connected.sent_relief != Some(relief) {
+                connected.sent_relief = Some(relief);
                 let applied = self.applied as u64;
-                tell(CoordinatorMessage::Relief { applied, relief });
+                send(CoordinatorMessage::Relief { applied, relief });
             }
             let charged = self.state.keys.charged.get(&EntryId::Node(*id));
             let charged = charged.map(|counted| counted.latest);
-            if let Some(charged) = charged.filter(|_| connected.told_spent != charged) {
-                connected.told_spent = Some(charged);
-                tell(quotas::news(&self.state, *id, self.applied as u64, charged));
+            if let Some(charged) = charged.filter(|_| connected.sent_spent != charged) {
+                connected.sent_spent = Some(charged);
+                send(quotas::updates(&self.state, *id, self.applied as u64, charged));
             }
             let lease = self.state.leases.of_nodes.get(id);
-            if lease.is_some_and(|lease| lease.evicting) && !connected.told_evict {
-                connected.told_evict = true;
-                tell(CoordinatorMessage::Evict);
+            if lease.is_some_and(|lease| lease.evicting) && !connected.sent_evict {
+                connected.sent_evict = true;
+                send(CoordinatorMessage::Evict);
             }
         }
-        wishes
+        effects
     }
 
     /// As `coordinator/src/leader.rs`: each step sees the results of the earlier ones.
-    fn lead(&mut self, now: u64, now_s: u64) -> Vec<Wish> {
+    fn lead(&mut self, now: u64, now_s: u64) -> Vec<Effect> {
         let missing = self.sessions.values().flat_map(|connected| &connected.stored);
         let missing = missing.filter(|record| !self.state.catalogue.contains_key(&record.name));
         let mut due: Vec<Command> = missing.map(|record| Command::AddModel(record.clone())).collect();
@@ -286,7 +292,7 @@ impl Coordinator {
         due.extend(self.charges(now, now_s));
         let (inventory, mut signals) = (self.inventory(now), self.signals(now));
         let awake = Duration::from_millis(self.machine.awake(now));
-        let mut known = Known::of(&self.state, &due);
+        let mut known = RoundState::of(&self.state, &due);
         if self.router.is_none() {
             let killed = self.sessions.iter().filter_map(|(node, connected)| {
                 let (instance, totals) = (connected.instance, &connected.signs.as_ref()?.kills);
@@ -311,7 +317,7 @@ impl Coordinator {
         {
             due.push(Command::Replan { step, now_s });
         }
-        due.into_iter().map(Wish::Commit).collect()
+        due.into_iter().map(Effect::Commit).collect()
     }
 
     /// Counts key usage at nodes' endpoints.
@@ -330,7 +336,7 @@ impl Coordinator {
     }
 
     /// Whether a node's reports come, one a second.
-    pub fn hears(&self, node: NodeId, now: u64) -> bool {
+    pub fn has_contact(&self, node: NodeId, now: u64) -> bool {
         let awake = self.machine.awake(now);
         let report = self.sessions.get(&node).and_then(|one| one.report.as_ref());
         report.is_some_and(|(at, _)| awake - at < 1_500)
@@ -340,8 +346,8 @@ impl Coordinator {
         let awake = self.machine.awake(now);
         let seen = self.sessions.iter().filter_map(|(id, connected)| {
             let (at, report) = connected.report.as_ref()?;
-            let heard = heard_ago(awake - at);
-            let mut signals = NodeSignals::of(report, connected.signs.clone(), heard);
+            let age = report_age(awake - at);
+            let mut signals = NodeSignals::of(report, connected.signs.clone(), age);
             signals.speeds = connected.speeds;
             Some((*id, signals))
         });
@@ -354,25 +360,25 @@ impl Coordinator {
         let connected = Connected {
             end: End {
                 session,
-                heard: since,
+                last_received: since,
             },
             stored: Vec::new(),
             report: None,
             signs: None,
             speeds: None,
             spent: None,
-            told_spent: None,
+            sent_spent: None,
             instance: 0,
             since,
-            told: None,
-            told_evict: false,
-            told_relief: None,
+            sent_generation: None,
+            sent_evict: false,
+            sent_relief: None,
         };
         self.sessions.insert(node, connected);
     }
 
     /// A session ended: its answers go on elsewhere.
-    pub fn lose(&mut self, node: NodeId, now: u64) -> Vec<Wish> {
+    pub fn lose(&mut self, node: NodeId, now: u64) -> Vec<Effect> {
         self.sessions.remove(&node);
         let of_it = self.asked_by.iter().filter(|(_, by)| **by == node);
         let mut next = Vec::new();
@@ -384,10 +390,17 @@ impl Coordinator {
         self.follow(next, now)
     }
 
-    pub fn on_message(&mut self, node: NodeId, session: u64, wire: Wire, now: u64, now_s: u64) -> Vec<Wish> {
+    pub fn on_message(
+        &mut self,
+        node: NodeId,
+        session: u64,
+        wire: Wire,
+        now: u64,
+        now_s: u64,
+    ) -> Vec<Effect> {
         let awake = self.machine.awake(now);
         match self.sessions.get_mut(&node) {
-            Some(connected) if connected.end.session == session => connected.end.heard = awake,
+            Some(connected) if connected.end.session == session => connected.end.last_received = awake,
             _ => return Vec::new(),
         }
         match wire {
@@ -395,7 +408,7 @@ impl Coordinator {
             Wire::FromNode(message) => self.learn(node, *message, awake, now_s),
             Wire::Event(answer, event) => {
                 if let Some(router) = &mut self.router {
-                    router.heard(answer, &event, now);
+                    router.on_event(answer, &event, now);
                 }
                 let at = Duration::from_millis(now);
                 match (&event, self.answers.asked(answer)) {
@@ -425,7 +438,7 @@ impl Coordinator {
         }
     }
 
-    fn learn(&mut self, node: NodeId, message: NodeMessage, awake: u64, now_s: u64) -> Vec<Wish> {
+    fn learn(&mut self, node: NodeId, message: NodeMessage, awake: u64, now_s: u64) -> Vec<Effect> {
         let Some(connected) = self.sessions.get_mut(&node) else {
             return Vec::new();
         };
@@ -441,21 +454,28 @@ impl Coordinator {
             NodeMessage::Signs(signs) => connected.signs = Some(Arc::new(*signs)),
             NodeMessage::Spent(batch) => connected.spent = Some(batch),
             NodeMessage::Speeds(speeds) => connected.speeds = Some(speeds),
-            NodeMessage::Evicted => return vec![Wish::Commit(Command::RevokeNode { node, now_s })],
+            NodeMessage::Evicted => return vec![Effect::Commit(Command::RevokeNode { node, now_s })],
             _ => {}
         }
         Vec::new()
     }
 
     /// Adds a request that waits up to `hold` milliseconds for a target.
-    pub fn ask(&mut self, number: u64, generation: Generation, hold: u64, now: u64, now_s: u64) -> Vec<Wish> {
+    pub fn ask(
+        &mut self,
+        number: u64,
+        generation: Generation,
+        hold: u64,
+        now: u64,
+        now_s: u64,
+    ) -> Vec<Effect> {
         self.answers.ask(number, generation, hold, now);
-        let next = self.with_view(now, now_s, |answers, view| answers.look_at(number, view, now));
+        let next = self.with_view(now, now_s, |answers, view| answers.advance_one(number, view, now));
         self.follow(next, now)
     }
 
     /// Cancels a client's request.
-    pub fn give_up(&mut self, number: u64, now: u64) -> Vec<Wish> {
+    pub fn give_up(&mut self, number: u64, now: u64) -> Vec<Effect> {
         if let Some(router) = &mut self.router {
             router.given_up(number);
         }
@@ -464,18 +484,18 @@ impl Coordinator {
     }
 
     /// Handles a client's request.
-    pub fn on_client(&mut self, number: u64, generation: Generation, now: u64, now_s: u64) -> Vec<Wish> {
+    pub fn on_client(&mut self, number: u64, generation: Generation, now: u64, now_s: u64) -> Vec<Effect> {
         let hold = self.state.fallback(generation.class).hold().as_millis() as u64;
-        self.ask(number, generation, hold.max(EXPECT), now, now_s)
+        self.ask(number, generation, hold.max(LOAD_TIMEOUT_MS), now, now_s)
     }
 }
 
 /// Cluster state in the middle of a leader's round.
-struct Known<'a> {
+struct RoundState<'a> {
     state: Cow<'a, ClusterState>,
 }
 
-impl<'a> Known<'a> {
+impl<'a> RoundState<'a> {
     fn of(state: &'a ClusterState, due: &[Command]) -> Self {
         let mut known = Self {
             state: Cow::Borrowed(state),
@@ -495,7 +515,7 @@ impl<'a> Known<'a> {
 }
 
 /// The simulated network is a LAN.
-fn heard_ago(age_ms: u64) -> ReportAge {
+fn report_age(age_ms: u64) -> ReportAge {
     ReportAge {
         age_ms,
         ..ReportAge::NOW

@@ -4,9 +4,9 @@
 //! Its clock stops while the machine is halted. It is lazy: all steps between two external events run at once.
 
 mod copies;
-mod making;
 mod prefixes;
 mod reported;
+mod sequence;
 mod wedged;
 
 use std::collections::BTreeMap;
@@ -27,26 +27,26 @@ use pomona_tests::Random;
 use crate::mac::{Mac, Work};
 use crate::tokens;
 use copies::Copies;
-use making::Making;
+use sequence::Sequence;
 pub use wedged::Wedged;
 
 /// Interval of token events within answers, in microseconds; without it each step would be an event.
-const TELL: u64 = 100_000;
+const EVENT_INTERVAL_US: u64 = 100_000;
 /// Interval of timeout checks in an idle engine, in microseconds.
-const IDLE: u64 = 1_000_000;
+const IDLE_POLL_INTERVAL_US: u64 = 1_000_000;
 
 /// Source of a request: one of the coordinators, or the node's own endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Asker {
+pub enum Requester {
     Coordinator(u64),
     Here,
 }
 
 /// An event for the source of a request.
-pub type Out = ((Asker, u64), GenerationEvent);
+pub type EngineEvent = ((Requester, u64), GenerationEvent);
 
 /// A request and its source.
-type Ask = ((Asker, u64), Generation);
+type Ask = ((Requester, u64), Generation);
 
 struct Running {
     step: Step,
@@ -64,8 +64,8 @@ pub struct Engine {
     scheduler: Scheduler,
     prefixes: Prefixes<()>,
     copies: Copies,
-    sequences: BTreeMap<SequenceId, Making>,
-    ids: BTreeMap<(Asker, u64), SequenceId>,
+    sequences: BTreeMap<SequenceId, Sequence>,
+    ids: BTreeMap<(Requester, u64), SequenceId>,
     models: BTreeMap<ModelName, ModelRecord>,
     last_id: SequenceId,
     now: u64,
@@ -154,7 +154,7 @@ impl Engine {
     }
 
     /// Unloads a model and fails its answers.
-    pub fn remove_model(&mut self, model: &ModelName) -> Vec<Out> {
+    pub fn remove_model(&mut self, model: &ModelName) -> Vec<EngineEvent> {
         if self.is_wedged() || self.models.remove(model).is_none() {
             return Vec::new();
         }
@@ -162,19 +162,19 @@ impl Engine {
         self.prefixes.remove_model(model);
         self.copies.forget(model);
         self.steadiness.forget(model);
-        let failed = |making: Making| {
+        let failed = |sequence: Sequence| {
             let failure = Failure::ModelNotLoaded {
                 model: model.to_string(),
                 detail: "unloaded".into(),
             };
-            (making.asked, GenerationEvent::Failed(failure))
+            (sequence.asked, GenerationEvent::Failed(failure))
         };
-        let ended: Vec<Out> = ended
+        let ended: Vec<EngineEvent> = ended
             .into_iter()
             .filter_map(|id| self.forget(id))
             .map(failed)
             .collect();
-        self.look_again();
+        self.reschedule();
         ended
     }
 
@@ -194,7 +194,7 @@ impl Engine {
         let knobs = with_prefix_share(knobs);
         if *self.scheduler.knobs() != knobs {
             self.scheduler.set_knobs(knobs);
-            self.look_again();
+            self.reschedule();
         }
     }
 
@@ -205,19 +205,19 @@ impl Engine {
         self.scheduler.set_pace(percent);
         // The new pace may end a pause.
         if !self.sequences.is_empty() {
-            self.look_again();
+            self.reschedule();
         }
     }
 
     pub fn set_short(&mut self, is_short: bool) {
         self.scheduler.set_short(is_short);
         if !self.sequences.is_empty() && !self.is_wedged() {
-            self.look_again();
+            self.reschedule();
         }
     }
 
     /// Drops stale interrupted steps and wakes an idle engine.
-    fn look_again(&mut self) {
+    fn reschedule(&mut self) {
         let scheduler = &self.scheduler;
         self.parked.retain(|class, _| scheduler.is_interrupted(*class));
         if self.running.is_none() {
@@ -226,7 +226,7 @@ impl Engine {
     }
 
     /// Accepts or refuses a request; `None` while it is wedged.
-    pub fn start(&mut self, asked: (Asker, u64), generation: Generation) -> Option<GenerationEvent> {
+    pub fn start(&mut self, asked: (Requester, u64), generation: Generation) -> Option<GenerationEvent> {
         match &mut self.wedged {
             Some((_, waiting)) => {
                 waiting.push((asked, generation));
@@ -236,7 +236,7 @@ impl Engine {
         }
     }
 
-    fn take(&mut self, asked: (Asker, u64), generation: Generation) -> GenerationEvent {
+    fn take(&mut self, asked: (Requester, u64), generation: Generation) -> GenerationEvent {
         // Some repeat the last tokens of `resume`.
         let again = (asked.1 % 3) as u32;
         let emitted = (generation.resume.len() as u32).saturating_sub(again);
@@ -268,7 +268,7 @@ impl Engine {
             .await_use(PrefixScope::of(&generation), &generation.prompt, now);
         self.last_id = id;
         self.interrupt();
-        let making = Making {
+        let sequence = Sequence {
             asked,
             seed: tokens::seed(&generation.prompt),
             emitted,
@@ -277,12 +277,12 @@ impl Engine {
             began: None,
             cached: None,
             keep: None,
-            untold: Vec::new(),
+            unsent: Vec::new(),
             generation,
         };
-        self.sequences.insert(id, making);
+        self.sequences.insert(id, sequence);
         self.ids.insert(asked, id);
-        self.look_again();
+        self.reschedule();
         GenerationEvent::Granted
     }
 
@@ -318,24 +318,24 @@ impl Engine {
         }
     }
 
-    pub fn cancel(&mut self, asked: (Asker, u64)) {
+    pub fn cancel(&mut self, asked: (Requester, u64)) {
         self.forget_waiting(|one| one == asked);
         if let Some(id) = self.ids.get(&asked).copied() {
             self.keep_answer(id);
             self.scheduler.end(id);
-            if let Some(making) = self.forget(id).filter(|making| making.began.is_none()) {
-                self.note(making.first(self.now, true));
+            if let Some(sequence) = self.forget(id).filter(|sequence| sequence.began.is_none()) {
+                self.note(sequence.first(self.now, true));
             }
-            self.look_again();
+            self.reschedule();
         }
     }
 
     /// Fails all requests of a killed engine.
-    pub fn die(&mut self) -> Vec<Out> {
+    pub fn die(&mut self) -> Vec<EngineEvent> {
         let ended = std::mem::take(&mut self.sequences).into_values();
-        let ended = ended.map(|making| match making.began.is_some() {
-            true => (making.asked, GenerationEvent::Failed(Failure::EngineLost)),
-            false => (making.asked, not_begun(&making.generation)),
+        let ended = ended.map(|sequence| match sequence.began.is_some() {
+            true => (sequence.asked, GenerationEvent::Failed(Failure::EngineLost)),
+            false => (sequence.asked, not_begun(&sequence.generation)),
         });
         let waiting = self.wedged.take().into_iter().flat_map(|(_, waiting)| waiting);
         let waiting = waiting.map(|(asked, generation)| (asked, not_begun(&generation)));
@@ -343,37 +343,37 @@ impl Engine {
     }
 
     /// Cancels all answers of a lost coordinator.
-    pub fn cancel_all_of(&mut self, asker: Asker) {
-        self.forget_waiting(|(one, _)| one == asker);
-        let of_it = self.ids.range((asker, 0)..=(asker, u64::MAX));
-        let of_it: Vec<(Asker, u64)> = of_it.map(|(asked, _)| *asked).collect();
+    pub fn cancel_all_of(&mut self, requester: Requester) {
+        self.forget_waiting(|(one, _)| one == requester);
+        let of_it = self.ids.range((requester, 0)..=(requester, u64::MAX));
+        let of_it: Vec<(Requester, u64)> = of_it.map(|(asked, _)| *asked).collect();
         of_it.into_iter().for_each(|asked| self.cancel(asked));
     }
 
-    fn forget(&mut self, id: SequenceId) -> Option<Making> {
-        let making = self.sequences.remove(&id)?;
-        self.ids.remove(&making.asked);
-        Some(making)
+    fn forget(&mut self, id: SequenceId) -> Option<Sequence> {
+        let sequence = self.sequences.remove(&id)?;
+        self.ids.remove(&sequence.asked);
+        Some(sequence)
     }
 
     /// Queued and running requests.
-    pub fn asked(&self) -> impl Iterator<Item = ((Asker, u64), &Generation)> {
+    pub fn asked(&self) -> impl Iterator<Item = ((Requester, u64), &Generation)> {
         self.sequences
             .values()
-            .map(|making| (making.asked, &making.generation))
+            .map(|sequence| (sequence.asked, &sequence.generation))
     }
 
     /// Finds a request; `None` while wedged.
-    pub fn makes(&self, asked: (Asker, u64)) -> Option<&Generation> {
+    pub fn makes(&self, asked: (Requester, u64)) -> Option<&Generation> {
         if self.is_wedged() {
             return None;
         }
         let id = self.ids.get(&asked)?;
-        self.sequences.get(id).map(|making| &making.generation)
+        self.sequences.get(id).map(|sequence| &sequence.generation)
     }
 
     /// Prompt tokens of an answer taken from the prefix cache, once it has a slot.
-    pub fn cached_of(&self, asked: (Asker, u64)) -> Option<u32> {
+    pub fn cached_of(&self, asked: (Requester, u64)) -> Option<u32> {
         self.sequences.get(self.ids.get(&asked)?)?.cached
     }
 
@@ -383,7 +383,7 @@ impl Engine {
     }
 
     /// Works until this time.
-    pub fn advance(&mut self, mac: &Mac, to: u64) -> Vec<Out> {
+    pub fn advance(&mut self, mac: &Mac, to: u64) -> Vec<EngineEvent> {
         let mut out = Vec::new();
         if self.is_wedged() {
             return out;
@@ -417,7 +417,7 @@ impl Engine {
                     self.due = if self.sequences.is_empty() {
                         u64::MAX
                     } else {
-                        self.now + IDLE
+                        self.now + IDLE_POLL_INTERVAL_US
                     };
                     break;
                 }
@@ -447,12 +447,12 @@ impl Engine {
                 }
             }
         }
-        self.tell(&mut out);
+        self.flush_chunks(&mut out);
         out
     }
 
     /// Seeds the noise of step times.
-    pub fn differ_by(&mut self, noise: Random) {
+    pub fn seed_noise(&mut self, noise: Random) {
         self.noise = noise;
     }
 
@@ -503,8 +503,8 @@ impl Engine {
         let seconds = (to - from) as f64 / 1e6;
         self.joules += running.watts * seconds;
         let is_batch = |row: &pomona_sched::RowWork| {
-            let making = self.sequences.get(&row.id);
-            making.is_some_and(|making| making.generation.class != Class::Interactive)
+            let sequence = self.sequences.get(&row.id);
+            sequence.is_some_and(|sequence| sequence.generation.class != Class::Interactive)
         };
         if running.step.rows.iter().any(is_batch) {
             self.batch_s += seconds;
@@ -527,22 +527,22 @@ impl Engine {
     /// Time of the next event. Steps in the middle of answers are reported together, unless other work waits.
     fn next_due(&self, running: &Running) -> u64 {
         let is_awaited = |row: &pomona_sched::RowWork| {
-            let making = self.sequences.get(&row.id);
-            making.is_some_and(|making| {
-                let last = making.emitted + 1 >= making.generation.max_tokens;
-                row.emits && (last || making.began.is_none())
+            let sequence = self.sequences.get(&row.id);
+            sequence.is_some_and(|sequence| {
+                let last = sequence.emitted + 1 >= sequence.generation.max_tokens;
+                row.emits && (last || sequence.began.is_none())
             })
         };
         let awaited = running.left.is_some() || running.step.rows.iter().any(is_awaited);
-        let soon = self.sequences.values().any(|making| making.began.is_none());
+        let soon = self.sequences.values().any(|sequence| sequence.began.is_none());
         if awaited || soon {
             running.ends
         } else {
-            running.ends.max(self.now + TELL)
+            running.ends.max(self.now + EVENT_INTERVAL_US)
         }
     }
 
-    fn end_step(&mut self, running: Running, out: &mut Vec<Out>) {
+    fn end_step(&mut self, running: Running, out: &mut Vec<EngineEvent>) {
         let Running {
             mut step,
             left,
@@ -582,19 +582,21 @@ impl Engine {
         }
     }
 
-    fn emit(&mut self, id: SequenceId, out: &mut Vec<Out>) {
+    fn emit(&mut self, id: SequenceId, out: &mut Vec<EngineEvent>) {
         let now = self.now;
-        let Some(making) = self.sequences.get_mut(&id) else {
+        let Some(sequence) = self.sequences.get_mut(&id) else {
             return;
         };
-        let class = making.generation.class;
-        making.untold.push(tokens::token(making.seed, making.emitted));
-        making.emitted += 1;
+        let class = sequence.generation.class;
+        sequence
+            .unsent
+            .push(tokens::token(sequence.seed, sequence.emitted));
+        sequence.emitted += 1;
         self.tokens[class.index()] += 1;
-        let is_done = making.emitted >= making.generation.max_tokens;
-        if making.began.is_none() {
-            making.began = Some(now);
-            let first = making.first(now, false);
+        let is_done = sequence.emitted >= sequence.generation.max_tokens;
+        if sequence.began.is_none() {
+            sequence.began = Some(now);
+            let first = sequence.first(now, false);
             self.note(first);
         }
         if !is_done {
@@ -602,20 +604,20 @@ impl Engine {
         }
         self.keep_answer(id);
         self.scheduler.end(id);
-        let Some(mut making) = self.forget(id) else {
+        let Some(mut sequence) = self.forget(id) else {
             return;
         };
-        out.extend(making.chunk());
+        out.extend(sequence.chunk());
         let accounting = Accounting {
-            prompt_tokens: making.generation.prompt.len() as u32,
-            completion_tokens: making.emitted,
-            cached_tokens: making.cached.unwrap_or(0),
-            queue_ms: making.waited_us() as f64 / 1e3,
-            prefill_ms: making.prefilled_us() as f64 / 1e3,
+            prompt_tokens: sequence.generation.prompt.len() as u32,
+            completion_tokens: sequence.emitted,
+            cached_tokens: sequence.cached.unwrap_or(0),
+            queue_ms: sequence.waited_us() as f64 / 1e3,
+            prefill_ms: sequence.prefilled_us() as f64 / 1e3,
             ..Accounting::default()
         };
         let reason = FinishReason::Length;
-        out.push((making.asked, GenerationEvent::Finished { reason, accounting }));
+        out.push((sequence.asked, GenerationEvent::Finished { reason, accounting }));
     }
 
     /// Records an interactive answer's first token.
@@ -630,19 +632,19 @@ impl Engine {
         self.first_tokens.push(first);
     }
 
-    fn expire(&mut self, now: Duration, out: &mut Vec<Out>) {
+    fn expire(&mut self, now: Duration, out: &mut Vec<EngineEvent>) {
         for id in self.scheduler.expire(now) {
-            if let Some(making) = self.forget(id) {
+            if let Some(sequence) = self.forget(id) {
                 let failure = Failure::Overloaded {
                     detail: "no slot became free in time".into(),
                     retry_after_s: 10,
                 };
-                out.push((making.asked, GenerationEvent::Failed(failure)));
+                out.push((sequence.asked, GenerationEvent::Failed(failure)));
             }
         }
     }
 
-    fn tell(&mut self, out: &mut Vec<Out>) {
-        out.extend(self.sequences.values_mut().filter_map(Making::chunk));
+    fn flush_chunks(&mut self, out: &mut Vec<EngineEvent>) {
+        out.extend(self.sequences.values_mut().filter_map(Sequence::chunk));
     }
 }

@@ -1,4 +1,4 @@
-//! Many hours of faults, and the promises that broke. Of eight seeds, seven run minutes of mixed faults ([`trouble`]),
+//! Many hours of faults, and the invariants that broke. Of eight seeds, seven run minutes of mixed faults ([`trouble`]),
 //! and one runs most of an hour for the slow gates ([`gates`]).
 
 use serde::Serialize;
@@ -33,7 +33,7 @@ pub struct Faults {
     pub gates: u64,
     /// Cloud requests that the log allowed, and those that it refused.
     pub spills: (usize, usize),
-    /// Promises that were broken, each with its seed: the first ones.
+    /// Invariants that were broken, each with its seed: the first ones.
     pub broken: Vec<(u64, String)>,
 }
 
@@ -41,8 +41,8 @@ fn hours(ms: u64) -> f64 {
     ms as f64 / 3_600_000.0
 }
 
-/// Promises that are checked for every seed; violations are in [`Faults::broken`].
-pub const PROMISED: [&str; 9] = [
+/// Invariants that are checked for every seed; violations are in [`Faults::broken`].
+pub const INVARIANTS: [&str; 9] = [
     "no interactive answer leaves a node that is well: has the model, is cool, and has no build beside it",
     "nothing is planned past the memory reserve, or onto a node that drains",
     "nothing goes to a cloud without an approval, past a ceiling, or though it is private",
@@ -55,7 +55,7 @@ pub const PROMISED: [&str; 9] = [
 ];
 
 /// Violations that are reported.
-const TOLD: usize = 20;
+const MAX_REPORTED_VIOLATIONS: usize = 20;
 
 /// One seed in this many tests gates.
 const OF_GATES: u64 = 8;
@@ -93,18 +93,18 @@ pub fn run_one(seed: u64) -> (World, Vec<String>) {
     (world, broken)
 }
 
-/// Runs these seeds; with `until_broken` it stops at the first violation. `heard` gets the number of finished runs.
+/// Runs these seeds; with `until_broken` it stops at the first violation. `on_progress` gets the number of finished runs.
 ///
 /// # Errors
 /// A run panicked.
 pub fn run(
     seeds: std::ops::Range<u64>,
     until_broken: bool,
-    heard: impl Fn(usize) + Sync,
+    on_progress: impl Fn(usize) + Sync,
 ) -> anyhow::Result<Vec<Faults>> {
     let of_seed = |seed| Ok(Faults::of(seed));
     let mut runs = side_by_side(seeds, of_seed, |done, run| {
-        heard(done);
+        on_progress(done);
         !until_broken || run.broken.is_empty()
     })?;
     runs.sort_by_key(|run| run.first);
@@ -169,7 +169,7 @@ impl Faults {
         self.gates += other.gates;
         self.spills.0 += other.spills.0;
         self.spills.1 += other.spills.1;
-        let room = TOLD.saturating_sub(self.broken.len());
+        let room = MAX_REPORTED_VIOLATIONS.saturating_sub(self.broken.len());
         self.broken.extend(other.broken.into_iter().take(room));
         self
     }

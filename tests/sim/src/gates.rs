@@ -19,7 +19,7 @@ use reference::History;
 
 /// Length of a run, and of its undisturbed end, in milliseconds.
 pub const LENGTH: u64 = 2_400_000;
-const HEALS: u64 = 90_000;
+const RECOVERY_MS: u64 = 90_000;
 
 /// One run in this many tests only late answers.
 const OF_TAILS: u64 = 5;
@@ -39,7 +39,7 @@ fn judge(seed: u64) -> (World, History) {
     if seed % 4 < 2 {
         spread(&mut world);
     }
-    heal(&mut world, LENGTH - HEALS);
+    heal(&mut world, LENGTH - RECOVERY_MS);
     let mut history = History::default();
     let mut kills = kills.into_iter().peekable();
     for second in 1..=LENGTH / 1000 {
@@ -49,53 +49,54 @@ fn judge(seed: u64) -> (World, History) {
         }
         world.run_until(second * 1000);
         for node in 0..NODES {
-            let broken = history.look(&world, node);
+            let broken = history.observe(&world, node);
             world.broken.extend(broken);
         }
     }
     (1..=COORDINATORS).for_each(|number| world.apply(number));
-    let broken = history.is_nothing_else(&world);
+    let broken = history.unjustified_transitions(&world);
     world.broken.extend(broken);
     (world, history)
 }
 
 /// Schedules made-up readings, and returns the times of engine kills.
 fn excursions(world: &mut World) -> Vec<(u64, usize)> {
-    let until = LENGTH - 3 * HEALS;
+    let until = LENGTH - 3 * RECOVERY_MS;
     let mut kills = Vec::new();
     for node in 1..NODES {
         // Reports three readings in turn, again and again.
-        let mut each = |pause: (u64, u64), span: (u64, u64), say: &dyn Fn(&mut World) -> [Action; 3]| {
-            let mut at = 20_000 + world.random.between(0, pause.1);
-            while at < until {
-                let [first, then, last] = say(world);
-                let turns = at + world.random.between(span.0, span.1);
-                let ends = turns + world.random.between(0, span.1 / 2);
-                world.at(at, first);
-                world.at(turns.min(until), then);
-                world.at(ends.min(until), last);
-                at = ends + world.random.between(pause.0, pause.1);
-            }
-        };
+        let mut each =
+            |pause: (u64, u64), span: (u64, u64), draw_actions: &dyn Fn(&mut World) -> [Action; 3]| {
+                let mut at = 20_000 + world.random.between(0, pause.1);
+                while at < until {
+                    let [first, then, last] = draw_actions(world);
+                    let turns = at + world.random.between(span.0, span.1);
+                    let ends = turns + world.random.between(0, span.1 / 2);
+                    world.at(at, first);
+                    world.at(turns.min(until), then);
+                    world.at(ends.min(until), last);
+                    at = ends + world.random.between(pause.0, pause.1);
+                }
+            };
         each((5_000, 200_000), (30_000, 120_000), &|world| {
             let mut watts = || Some(world.random.between(20, 90) as f32);
-            let says = |watts| Action::SaysWatts(node, watts);
-            [says(watts()), says(watts()), says(None)]
+            let action = |watts| Action::OverrideWatts(node, watts);
+            [action(watts()), action(watts()), action(None)]
         });
         each((10_000, 400_000), (300_000, 1_200_000), &|world| {
             let mut percent = || Some(world.random.between(70, 99) as f32);
-            let says = |percent| Action::SaysResident(node, percent);
-            [says(percent()), says(percent()), says(None)]
+            let action = |percent| Action::OverrideResident(node, percent);
+            [action(percent()), action(percent()), action(None)]
         });
         each((10_000, 300_000), (40_000, 180_000), &|world| {
             let mut mb = |from, to| world.random.between(from, to) as f32;
             let (one, other, rest) = (mb(300, 2_500), mb(300, 2_500), mb(0, 900));
             let [writes, goes_on] = [2, 3].map(|n| world.random.one_in(n));
-            let says = |mb, writes| Action::SaysSwap(node, Some((mb, writes)));
+            let action = |mb, writes| Action::OverrideSwap(node, Some((mb, writes)));
             [
-                says(one, writes),
-                says(other, writes && goes_on),
-                says(rest, false),
+                action(one, writes),
+                action(other, writes && goes_on),
+                action(rest, false),
             ]
         });
         for _ in 0..world.random.between(0, 4) {
@@ -125,7 +126,7 @@ fn disturb(world: &mut World, seed: u64) {
         return;
     }
     let mut at = 60_000 + world.random.between(0, 100_000);
-    while at < LENGTH - 3 * HEALS {
+    while at < LENGTH - 3 * RECOVERY_MS {
         let span = world.random.between(500, 40_000);
         let node = Id::Node(world.random.between(1, NODES as u64) as usize);
         let coordinator = Id::Coordinator(world.random.between(1, COORDINATORS + 1));
@@ -174,9 +175,9 @@ fn led_by(world: &World, node: usize) -> (Option<(u64, u64)>, bool) {
     let leads = |number: &u64| coordinator(*number).machine.runs();
     let leader = world.log.leader.filter(leads);
     let node = &world.nodes[node];
-    let hears = |leader| coordinator(leader).hears(node.id, world.now);
-    let is_heard = node.machine.runs() && leader.is_some_and(hears);
-    (leader.map(|leader| (leader, world.log.elections)), is_heard)
+    let has_contact = |leader| coordinator(leader).has_contact(node.id, world.now);
+    let is_reporting = node.machine.runs() && leader.is_some_and(has_contact);
+    (leader.map(|leader| (leader, world.log.elections)), is_reporting)
 }
 
 impl World {

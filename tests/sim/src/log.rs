@@ -6,7 +6,7 @@ use pomona_decide::{Command, Proposal};
 use pomona_tests::Random;
 
 /// Time without a leader after one is lost, in milliseconds.
-const ELECTION: u64 = 700;
+const ELECTION_MS: u64 = 700;
 
 #[derive(Debug, Default)]
 pub struct Log {
@@ -25,7 +25,7 @@ impl Log {
         }
         self.leader = None;
         let since = *self.leaderless_since.get_or_insert(now);
-        if now >= since + ELECTION
+        if now >= since + ELECTION_MS
             && let Some(first) = able.first()
         {
             self.leader = Some(*first);

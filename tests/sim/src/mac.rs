@@ -19,13 +19,13 @@ const COOL_AGAIN: f64 = 0.9;
 /// Seconds after which its probe looks for builds again, as `node/probe/src/macos.rs` does.
 const LOOKS_S: f64 = 10.0;
 /// A chip's system calls it `fair` from this share of what its cooling takes away. Estimate.
-const FAIR: f64 = 0.85;
+const FAIR_THERMAL_SHARE: f64 = 0.85;
 /// What is left of a chip's speed for the engine while a build takes cores and bandwidth. Estimate.
 const BESIDE_BUILD: f64 = 0.8;
 /// Of the memory, what the system and open programs take. Estimate.
 const SYSTEM_GIB: f64 = 4.0;
 /// Swap writes of a machine that reports them, in bytes per second.
-const WRITES: f64 = 1e6;
+const SWAP_WRITE_RATE: f64 = 1e6;
 
 /// Where the numbers come from.
 pub const DATA: &str = include_str!("../macs.toml");
@@ -149,12 +149,12 @@ pub struct Mac {
     /// Bytes that the engine holds.
     pub engine_bytes: f64,
     /// Made-up readings that replace the real ones.
-    pub says: Says,
+    pub overrides: Overrides,
 }
 
 /// Made-up readings; `None` reports the real value.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Says {
+pub struct Overrides {
     pub watts: Option<f32>,
     /// Memory pressure in percent.
     pub pressure: Option<f32>,
@@ -178,7 +178,7 @@ impl Mac {
             swap: 0.0,
             swapped_out: 0.0,
             engine_bytes: 0.0,
-            says: Says::default(),
+            overrides: Overrides::default(),
             kind,
         }
     }
@@ -250,8 +250,8 @@ impl Mac {
         let over = (self.used() - self.total()).max(0.0);
         self.swapped_out += (over - self.swap).max(0.0);
         self.swap = over.max(self.swap * 0.999);
-        if self.says.swap.is_some_and(|(_, writes)| writes) {
-            self.swapped_out += WRITES * seconds;
+        if self.overrides.swap.is_some_and(|(_, writes)| writes) {
+            self.swapped_out += SWAP_WRITE_RATE * seconds;
         }
     }
 
@@ -300,14 +300,14 @@ impl Mac {
 
     /// macOS says `fair` long before it slows down, and no more than that when it does.
     fn thermal(&self) -> Thermal {
-        let is_fair = self.hot || self.warmth > FAIR * self.kind.sustained_w.value;
+        let is_fair = self.hot || self.warmth > FAIR_THERMAL_SHARE * self.kind.sustained_w.value;
         if is_fair { Thermal::Fair } else { Thermal::Nominal }
     }
 
     /// Memory pressure in percent.
     pub fn pressure(&self) -> f32 {
         let share = 100.0 * self.used() / self.total();
-        self.says.pressure.unwrap_or(share.min(100.0) as f32)
+        self.overrides.pressure.unwrap_or(share.min(100.0) as f32)
     }
 
     /// What its probe says. A person is at a laptop while it is awake.
@@ -320,18 +320,22 @@ impl Mac {
             false => Supply::Mains,
         };
         let of_total = |percent| f64::from(percent) * self.total() / 100.0;
-        let resident = self.says.resident.map_or(self.engine_bytes, of_total);
+        let resident = self.overrides.resident.map_or(self.engine_bytes, of_total);
         let memory = (self.total(), self.total() - self.used());
         let of_all = |(total, free): (f64, f64)| (total * self.total(), free * self.total());
-        let (total, available) = self.says.memory.map_or(memory, of_all);
+        let (total, available) = self.overrides.memory.map_or(memory, of_all);
         let full = self.kind.battery_wh.value * 3600.0;
         let battery = (100.0 * self.battery / full.max(1.0)) as f32;
         MachineReport {
             memory_total: bytes(total),
             memory_available: bytes(available),
             pressure: Reading::Measured(Percent(self.pressure())),
-            power: Reading::Measured(Watts(self.says.watts.unwrap_or(self.watts as f32))),
-            swap_used: bytes(self.says.swap.map_or(self.swap, |(mb, _)| f64::from(mb) * 1e6)),
+            power: Reading::Measured(Watts(self.overrides.watts.unwrap_or(self.watts as f32))),
+            swap_used: bytes(
+                self.overrides
+                    .swap
+                    .map_or(self.swap, |(mb, _)| f64::from(mb) * 1e6),
+            ),
             thermal: Reading::Measured(self.thermal()),
             engine: ProcessReport {
                 rss: bytes(resident),

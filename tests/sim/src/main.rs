@@ -124,7 +124,7 @@ fn run_faults(arguments: &FaultsArguments) -> anyhow::Result<()> {
     println!(
         "{}",
         json!({
-            "faults": found, "times_real_time_a_core": speed.round(), "promised": faults::PROMISED,
+            "faults": found, "times_real_time_a_core": speed.round(), "promised": faults::INVARIANTS,
             "ran": found.seeds, "skipped": [],
         })
     );

@@ -22,16 +22,16 @@ use pomona_link::{Contacts, Source};
 
 use crate::answers::{self, Answers};
 use crate::cluster::BEGAN_S;
-use crate::engine::{Asker, Engine, Out};
+use crate::engine::{Engine, EngineEvent, Requester};
 use crate::mac::Mac;
 use crate::machine::Machine;
 use crate::quotas::Quota;
-use crate::wire::{End, IDLE, Wire};
+use crate::wire::{End, IDLE_TIMEOUT_MS, Wire};
 use entry::View;
 
 /// Milliseconds that a load takes.
-const LOAD: u64 = 400;
-const REPORT: u64 = 1000;
+const LOAD_MS: u64 = 400;
+const REPORT_INTERVAL_MS: u64 = 1000;
 
 pub struct Node {
     pub id: NodeId,
@@ -56,7 +56,7 @@ pub struct Node {
     pacer: Pacer,
     passed: u64,
     reported: u64,
-    said: u64,
+    last_keep_alive: u64,
     /// Whether it went back to an older target.
     pub went_back: bool,
     /// Whether it was evicted.
@@ -94,13 +94,13 @@ pub struct Node {
     pub clock_off_s: i64,
 }
 
-pub enum Wish {
+pub enum Effect {
     Dial(SocketAddr),
     Send(u64, Wire),
     /// Tells the other end that its session has ended.
     Close(u64, u64),
     /// Event for a client of its endpoint, and the number of moves if it is the last.
-    Tell(u64, GenerationEvent, Option<u32>),
+    Deliver(u64, GenerationEvent, Option<u32>),
     /// An interactive answer of its own endpoint is asked for elsewhere first, although its engine has the model.
     Strays(u64),
 }
@@ -136,7 +136,7 @@ impl Node {
             pacer: Pacer::default(),
             passed: 0,
             reported: 0,
-            said: 0,
+            last_keep_alive: 0,
             went_back: false,
             gone: false,
             hot_s: (0.0, 0.0),
@@ -191,98 +191,98 @@ impl Node {
     }
 
     /// Lets the engine work until now.
-    pub fn catch_up(&mut self, now: u64) -> Vec<Wish> {
+    pub fn catch_up(&mut self, now: u64) -> Vec<Effect> {
         let to = self.machine.running(now) * 1000;
         let out = self.engine.advance(&self.mac, to);
         self.note_prompts(now);
         self.pass_on(out, now)
     }
 
-    fn pass_on(&mut self, out: Vec<Out>, now: u64) -> Vec<Wish> {
-        let mut wishes = Vec::new();
-        for ((asker, number), mut event) in out {
+    fn pass_on(&mut self, out: Vec<EngineEvent>, now: u64) -> Vec<Effect> {
+        let mut effects = Vec::new();
+        for ((requester, number), mut event) in out {
             if let GenerationEvent::Finished { accounting, .. } = &mut event {
                 accounting.node = Some(self.id);
             }
-            match asker {
-                Asker::Coordinator(to) => wishes.push(Wish::Send(to, Wire::Event(number, event))),
-                Asker::Here => {
+            match requester {
+                Requester::Coordinator(to) => effects.push(Effect::Send(to, Wire::Event(number, event))),
+                Requester::Here => {
                     let place = EntryPlace::Here;
                     self.note_end(number, &event, now);
                     let next = self.answers.on_event(place, self.id, number, event, now);
-                    wishes.extend(self.follow(next, now));
+                    effects.extend(self.follow(next, now));
                 }
             }
         }
-        wishes
+        effects
     }
 
     /// Carries out its answers' actions.
-    fn follow(&mut self, next: Vec<answers::Wish<EntryPlace>>, now: u64) -> Vec<Wish> {
-        let mut wishes = Vec::new();
+    fn follow(&mut self, next: Vec<answers::Effect<EntryPlace>>, now: u64) -> Vec<Effect> {
+        let mut effects = Vec::new();
         for one in next {
             match one {
-                answers::Wish::Open(EntryPlace::Here, number, generation) => {
-                    if let Some(event) = self.start((Asker::Here, number), *generation) {
+                answers::Effect::Open(EntryPlace::Here, number, generation) => {
+                    if let Some(event) = self.start((Requester::Here, number), *generation) {
                         let place = EntryPlace::Here;
                         let next = self.answers.on_event(place, self.id, number, event, now);
-                        wishes.extend(self.follow(next, now));
+                        effects.extend(self.follow(next, now));
                     }
                 }
-                answers::Wish::Open(EntryPlace::Coordinator(to), number, generation) => {
-                    let is_made_here = self.engine.makes((Asker::Here, number)).is_some();
+                answers::Effect::Open(EntryPlace::Coordinator(to), number, generation) => {
+                    let is_made_here = self.engine.makes((Requester::Here, number)).is_some();
                     if generation.class == Class::Interactive
                         && is_made_here
                         && !self.may_leave(&generation, now)
                     {
-                        wishes.push(Wish::Strays(number));
+                        effects.push(Effect::Strays(number));
                     }
-                    wishes.push(Wish::Send(to, Wire::Open(number, generation)));
+                    effects.push(Effect::Send(to, Wire::Open(number, generation)));
                 }
-                answers::Wish::Cancel(EntryPlace::Here, number) => {
-                    self.engine.cancel((Asker::Here, number));
+                answers::Effect::Cancel(EntryPlace::Here, number) => {
+                    self.engine.cancel((Requester::Here, number));
                 }
-                answers::Wish::Cancel(EntryPlace::Coordinator(to), number) => {
-                    wishes.push(Wish::Send(to, Wire::Cancel(number)));
+                answers::Effect::Cancel(EntryPlace::Coordinator(to), number) => {
+                    effects.push(Effect::Send(to, Wire::Cancel(number)));
                 }
-                answers::Wish::Tell(number, event) => wishes.push(Wish::Tell(number, event, None)),
-                answers::Wish::End(number, event, moves) => {
-                    wishes.push(Wish::Tell(number, event, Some(moves)));
+                answers::Effect::Deliver(number, event) => effects.push(Effect::Deliver(number, event, None)),
+                answers::Effect::End(number, event, moves) => {
+                    effects.push(Effect::Deliver(number, event, Some(moves)));
                 }
             }
         }
-        wishes
+        effects
     }
 
     /// Handles a client's request.
-    pub fn ask(&mut self, number: u64, generation: Generation, now: u64) -> Vec<Wish> {
-        let mut wishes = self.catch_up(now);
+    pub fn ask(&mut self, number: u64, generation: Generation, now: u64) -> Vec<Effect> {
+        let mut effects = self.catch_up(now);
         let (class, model) = (generation.class, generation.model.clone());
         let hold = Fallback::of(class).hold().as_millis() as u64;
         let view = self.view(Some(&generation), now);
         let may_leave = self.may_leave(&generation, now);
         self.answers.ask(number, generation, hold, now);
-        let next = self.answers.look_at(number, &view, now);
+        let next = self.answers.advance_one(number, &view, now);
         let strays = class == Class::Interactive
             && !may_leave
             && self.engine.has(&model)
             && !self.engine.is_wedged()
             && next
                 .iter()
-                .any(|wish| matches!(wish, answers::Wish::Open(EntryPlace::Coordinator(_), ..)));
+                .any(|effect| matches!(effect, answers::Effect::Open(EntryPlace::Coordinator(_), ..)));
         if strays {
-            wishes.push(Wish::Strays(number));
+            effects.push(Effect::Strays(number));
         }
-        wishes.extend(self.follow(next, now));
-        wishes
+        effects.extend(self.follow(next, now));
+        effects
     }
 
     /// Cancels a client's request.
-    pub fn give_up(&mut self, number: u64, now: u64) -> Vec<Wish> {
-        let mut wishes = self.catch_up(now);
+    pub fn give_up(&mut self, number: u64, now: u64) -> Vec<Effect> {
+        let mut effects = self.catch_up(now);
         let next = self.answers.drop_answer(number);
-        wishes.extend(self.follow(next, now));
-        wishes
+        effects.extend(self.follow(next, now));
+        effects
     }
 
     /// Routing input of its endpoint; `asked` is the new request, if any.
@@ -297,45 +297,45 @@ impl Node {
         }
     }
 
-    pub fn tick(&mut self, now: u64) -> Vec<Wish> {
-        let mut wishes = self.catch_up(now);
+    pub fn tick(&mut self, now: u64) -> Vec<Effect> {
+        let mut effects = self.catch_up(now);
         self.pass(now);
         let awake = self.machine.awake(now);
         if let Some(slept) = self.watch.look(self.machine.reading(now)) {
             self.slept_ms = Some(slept.as_millis() as u64);
             self.mac.cool(slept.as_millis() as u64);
             for (coordinator, end) in self.sessions.clone() {
-                wishes.push(Wish::Close(coordinator, end.session));
-                wishes.extend(self.lose(coordinator, now));
+                effects.push(Effect::Close(coordinator, end.session));
+                effects.extend(self.lose(coordinator, now));
             }
         }
-        let silent = |end: &End| awake >= end.heard + IDLE;
+        let silent = |end: &End| awake >= end.last_received + IDLE_TIMEOUT_MS;
         let lost = self.sessions.iter().filter(|(_, end)| silent(end));
         for coordinator in lost.map(|(number, _)| *number).collect::<Vec<u64>>() {
-            wishes.extend(self.lose(coordinator, now));
+            effects.extend(self.lose(coordinator, now));
         }
         if !self.gone {
             while let Some(address) = self.contacts.next_dial(Duration::from_millis(awake)) {
-                wishes.push(Wish::Dial(address));
+                effects.push(Effect::Dial(address));
             }
         }
         self.end_loads(awake);
         if !self.answers.is_empty() {
             let view = self.view(None, now);
             let next = self.answers.tick(&view, now);
-            wishes.extend(self.follow(next, now));
+            effects.extend(self.follow(next, now));
         }
-        if awake >= self.reported + REPORT {
+        if awake >= self.reported + REPORT_INTERVAL_MS {
             self.reported = awake;
             self.keep_pace(now);
-            wishes.extend(self.watch(now));
-            wishes.extend(self.reports(now));
+            effects.extend(self.watch(now));
+            effects.extend(self.reports(now));
         }
-        if awake >= self.said + crate::wire::KEEP_ALIVE {
-            self.said = awake;
-            wishes.extend(self.sessions.keys().map(|to| Wish::Send(*to, Wire::KeepAlive)));
+        if awake >= self.last_keep_alive + crate::wire::KEEP_ALIVE {
+            self.last_keep_alive = awake;
+            effects.extend(self.sessions.keys().map(|to| Effect::Send(*to, Wire::KeepAlive)));
         }
-        wishes
+        effects
     }
 
     fn end_loads(&mut self, awake: u64) {
@@ -350,7 +350,7 @@ impl Node {
     }
 
     /// Messages sent every second.
-    fn reports(&mut self, now: u64) -> Vec<Wish> {
+    fn reports(&mut self, now: u64) -> Vec<Effect> {
         let report = NodeMessage::Report(Box::new(self.report(now)));
         let (answers, first_tokens) = self.engine.first_tokens();
         let signs = NodeMessage::Signs(Box::new(Signs {
@@ -360,15 +360,15 @@ impl Node {
             first_tokens,
         }));
         let speeds = NodeMessage::Speeds(self.engine.speeds());
-        let mut wishes = Vec::new();
+        let mut effects = Vec::new();
         for to in self.sessions.keys() {
-            let spent = self.quota.news(*to).map(NodeMessage::Spent);
+            let spent = self.quota.unsent_batch(*to).map(NodeMessage::Spent);
             let messages = [report.clone(), signs.clone(), speeds.clone()]
                 .into_iter()
                 .chain(spent);
-            wishes.extend(messages.map(|message| Wish::Send(*to, Wire::FromNode(Box::new(message)))));
+            effects.extend(messages.map(|message| Effect::Send(*to, Wire::FromNode(Box::new(message)))));
         }
-        wishes
+        effects
     }
 
     fn report(&mut self, now: u64) -> NodeReport {
@@ -384,7 +384,7 @@ impl Node {
     }
 
     /// Ends a dial; `answered` is the coordinator and its session.
-    pub fn dialled(&mut self, address: SocketAddr, answered: Option<(u64, u64)>, now: u64) -> Vec<Wish> {
+    pub fn dialled(&mut self, address: SocketAddr, answered: Option<(u64, u64)>, now: u64) -> Vec<Effect> {
         let awake = self.machine.awake(now);
         let at = Duration::from_millis(awake);
         self.contacts
@@ -398,7 +398,7 @@ impl Node {
         }
         let end = End {
             session,
-            heard: awake,
+            last_received: awake,
         };
         self.sessions.insert(number, end);
         self.quota.begins(number);
@@ -413,39 +413,39 @@ impl Node {
         [Some(hello), woke, Some(report)]
             .into_iter()
             .flatten()
-            .map(|message| Wish::Send(number, Wire::FromNode(Box::new(message))))
+            .map(|message| Effect::Send(number, Wire::FromNode(Box::new(message))))
             .collect()
     }
 
     /// Ends a session: cancels its answers here, and moves those that it had for clients here elsewhere.
-    pub fn lose(&mut self, coordinator: u64, now: u64) -> Vec<Wish> {
+    pub fn lose(&mut self, coordinator: u64, now: u64) -> Vec<Effect> {
         if self.sessions.remove(&coordinator).is_some() {
             self.contacts.ended(coordinator);
         }
-        self.engine.cancel_all_of(Asker::Coordinator(coordinator));
+        self.engine.cancel_all_of(Requester::Coordinator(coordinator));
         let next = self.answers.lose(EntryPlace::Coordinator(coordinator), now);
         self.follow(next, now)
     }
 
     /// Handles a message of a live session.
-    pub fn on_message(&mut self, coordinator: u64, session: u64, wire: Wire, now: u64) -> Vec<Wish> {
+    pub fn on_message(&mut self, coordinator: u64, session: u64, wire: Wire, now: u64) -> Vec<Effect> {
         let awake = self.machine.awake(now);
         match self.sessions.get_mut(&coordinator) {
-            Some(end) if end.session == session => end.heard = awake,
+            Some(end) if end.session == session => end.last_received = awake,
             _ => return Vec::new(),
         }
-        let mut wishes = match wire {
+        let mut effects = match wire {
             Wire::KeepAlive | Wire::FromNode(_) => return Vec::new(),
             _ => self.catch_up(now),
         };
         match wire {
-            Wire::Close => wishes.extend(self.lose(coordinator, now)),
+            Wire::Close => effects.extend(self.lose(coordinator, now)),
             Wire::Open(answer, generation) => {
-                let event = self.start((Asker::Coordinator(coordinator), answer), *generation);
-                wishes.extend(event.map(|event| Wish::Send(coordinator, Wire::Event(answer, event))));
+                let event = self.start((Requester::Coordinator(coordinator), answer), *generation);
+                effects.extend(event.map(|event| Effect::Send(coordinator, Wire::Event(answer, event))));
             }
-            Wire::Cancel(answer) => self.engine.cancel((Asker::Coordinator(coordinator), answer)),
-            Wire::FromCoordinator(message) => wishes.extend(self.obey(coordinator, *message, now)),
+            Wire::Cancel(answer) => self.engine.cancel((Requester::Coordinator(coordinator), answer)),
+            Wire::FromCoordinator(message) => effects.extend(self.obey(coordinator, *message, now)),
             Wire::Event(answer, event) => {
                 let place = EntryPlace::Coordinator(coordinator);
                 self.note_end(answer, &event, now);
@@ -454,11 +454,11 @@ impl Node {
                     _ => self.id,
                 };
                 let next = self.answers.on_event(place, node, answer, event, now);
-                wishes.extend(self.follow(next, now));
+                effects.extend(self.follow(next, now));
             }
             Wire::KeepAlive | Wire::FromNode(_) => {}
         }
-        wishes
+        effects
     }
 
     fn is_short_of_memory(&self) -> bool {
@@ -466,7 +466,7 @@ impl Node {
     }
 
     /// Passes work to the engine, unless the node sheds it.
-    fn start(&mut self, asked: (Asker, u64), generation: Generation) -> Option<GenerationEvent> {
+    fn start(&mut self, asked: (Requester, u64), generation: Generation) -> Option<GenerationEvent> {
         if generation.class != Class::Interactive && self.is_short_of_memory() {
             return Some(GenerationEvent::Failed(pomona_common::Failure::Overloaded {
                 detail: "this node is short of memory".into(),
@@ -484,7 +484,7 @@ impl Node {
         self.engine.start(asked, generation)
     }
 
-    fn obey(&mut self, coordinator: u64, message: CoordinatorMessage, now: u64) -> Vec<Wish> {
+    fn obey(&mut self, coordinator: u64, message: CoordinatorMessage, now: u64) -> Vec<Effect> {
         match message {
             CoordinatorMessage::Target(target)
                 if NodeTarget::replaces(target.generation, self.generation) =>
@@ -513,18 +513,18 @@ impl Node {
                 self.target.clear();
                 self.generation = u64::MAX;
                 self.gone = true;
-                let mut wishes = self.follow_target(now);
+                let mut effects = self.follow_target(now);
                 let evicted = Wire::FromNode(Box::new(NodeMessage::Evicted));
-                wishes.push(Wish::Send(coordinator, evicted));
-                wishes
+                effects.push(Effect::Send(coordinator, evicted));
+                effects
             }
             _ => Vec::new(),
         }
     }
 
     /// Restarts the engine: started answers continue elsewhere, others are requested again, models are reloaded.
-    pub fn crash(&mut self, now: u64) -> Vec<Wish> {
-        let mut wishes = self.catch_up(now);
+    pub fn crash(&mut self, now: u64) -> Vec<Effect> {
+        let mut effects = self.catch_up(now);
         let fresh = Engine::new(
             self.knobs.relieved(self.relief.1),
             self.machine.running(now) * 1000,
@@ -532,11 +532,11 @@ impl Node {
         let mut old = std::mem::replace(&mut self.engine, fresh);
         (self.engine.tokens, self.engine.prefilled) = (old.tokens, old.prefilled);
         self.engine.cached = old.cached;
-        wishes.extend(self.pass_on(old.die(), now));
+        effects.extend(self.pass_on(old.die(), now));
         self.loading.clear();
         self.watchdog = Watchdog::default();
-        wishes.extend(self.follow_target(now));
-        wishes
+        effects.extend(self.follow_target(now));
+        effects
     }
 
     /// Counts a kill, and blames the heaviest model.
@@ -547,18 +547,18 @@ impl Node {
         }
     }
 
-    fn follow_target(&mut self, now: u64) -> Vec<Wish> {
+    fn follow_target(&mut self, now: u64) -> Vec<Effect> {
         self.loading.retain(|model, _| self.target.contains(model));
         let awake = self.machine.awake(now);
         for model in &self.target {
             let stored = self.stored.iter().any(|record| record.name == *model);
             if stored && !self.engine.has(model) {
-                self.loading.entry(model.clone()).or_insert(awake + LOAD);
+                self.loading.entry(model.clone()).or_insert(awake + LOAD_MS);
             }
         }
         let loaded: Vec<ModelName> = self.engine.models().map(|record| record.name.clone()).collect();
         let unwanted = loaded.iter().filter(|model| !self.target.contains(*model));
-        let out: Vec<Out> = unwanted
+        let out: Vec<EngineEvent> = unwanted
             .flat_map(|model| self.engine.remove_model(model))
             .collect();
         self.pass_on(out, now)
@@ -571,13 +571,13 @@ impl Node {
 
     /// Answers that run here for a session that has ended.
     pub fn orphans(&self) -> usize {
-        let is_orphan = |asker: Asker| match asker {
-            Asker::Coordinator(number) => !self.sessions.contains_key(&number),
-            Asker::Here => false,
+        let is_orphan = |requester: Requester| match requester {
+            Requester::Coordinator(number) => !self.sessions.contains_key(&number),
+            Requester::Here => false,
         };
         self.engine
             .asked()
-            .filter(|((asker, _), _)| is_orphan(*asker))
+            .filter(|((requester, _), _)| is_orphan(*requester))
             .count()
     }
 }

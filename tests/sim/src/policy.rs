@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 /// LiteLLM keeps so many latencies of a deployment, and forgets all of them after this time in milliseconds
 /// (`router_strategy/lowest_latency.py`, 1.110.2: `max_latency_list_size`, `ttl`).
 const SAMPLES: usize = 10;
-const FORGET: u64 = 3_600_000;
+const LATENCY_TTL_MS: u64 = 3_600_000;
 /// Minimum tokens of a prompt that LiteLLM remembers; here, of a prefix.
-const PROMPT: u32 = 1024;
+const MIN_PREFIX_TOKENS: u32 = 1024;
 /// Latencies of which Ollama Herd takes the 75th percentile.
 const HERD_SAMPLES: usize = 500;
 
@@ -111,7 +111,7 @@ struct Latencies {
     whole: VecDeque<f64>,
 }
 
-struct Asked {
+struct InFlight {
     node: NodeId,
     class: Class,
     at: u64,
@@ -126,7 +126,7 @@ pub struct Router {
     machines: BTreeMap<NodeId, (MachineRole, f64)>,
     /// The node of each request's sender.
     owners: BTreeMap<u64, NodeId>,
-    asked: BTreeMap<u64, Asked>,
+    asked: BTreeMap<u64, InFlight>,
     latencies: BTreeMap<(Class, NodeId), Latencies>,
     /// Start of each class's latency window.
     since: BTreeMap<Class, u64>,
@@ -154,7 +154,7 @@ impl Router {
 
     pub fn asked(&mut self, node: NodeId, number: u64, class: Class, now: u64) {
         self.count += 1;
-        let asked = Asked {
+        let asked = InFlight {
             node,
             class,
             at: now,
@@ -163,7 +163,7 @@ impl Router {
         self.asked.insert(number, asked);
     }
 
-    pub fn heard(&mut self, number: u64, event: &GenerationEvent, now: u64) {
+    pub fn on_event(&mut self, number: u64, event: &GenerationEvent, now: u64) {
         if let (GenerationEvent::Chunk(_), Some(asked)) = (event, self.asked.get_mut(&number)) {
             asked.first.get_or_insert(now);
         }
@@ -184,7 +184,7 @@ impl Router {
             return;
         };
         let since = self.since.entry(asked.class).or_insert(now);
-        if now >= *since + FORGET {
+        if now >= *since + LATENCY_TTL_MS {
             // A group's latencies expire together.
             *since = now;
             for (_, known) in self
@@ -241,7 +241,7 @@ impl Router {
             Policy::LeastBusy => least_busy(&mut nodes),
             Policy::Sticky => {
                 least_busy(&mut nodes);
-                nodes.sort_by_key(|one| Reverse(if one.warm < PROMPT { 0 } else { one.warm }));
+                nodes.sort_by_key(|one| Reverse(if one.warm < MIN_PREFIX_TOKENS { 0 } else { one.warm }));
             }
             Policy::Latency => self.by_latency(generation.class, &mut nodes),
             Policy::Score => {

@@ -37,7 +37,7 @@ pub struct Quota {
     /// The batch on its way.
     sent: Option<Batch>,
     /// Latest batch sent to each coordinator in this session.
-    told: BTreeMap<u64, u64>,
+    reported: BTreeMap<u64, u64>,
     /// Tokens used by its processes, and those still unconfirmed when a process ended or the clock was set.
     taken: u64,
     lost: u64,
@@ -64,7 +64,7 @@ impl Quota {
             meter: Meter::new(instance),
             instance,
             sent: None,
-            told: BTreeMap::new(),
+            reported: BTreeMap::new(),
             taken: 0,
             lost: 0,
             uncounted: 0,
@@ -104,16 +104,16 @@ impl Quota {
     }
 
     /// Batch to send to a coordinator, once per session; as `node/src/session.rs`.
-    pub fn news(&mut self, coordinator: u64) -> Option<Batch> {
+    pub fn unsent_batch(&mut self, coordinator: u64) -> Option<Batch> {
         self.sent = self.meter.batch();
         let batch = self.sent.clone()?;
-        let told = self.told.insert(coordinator, batch.number);
-        (told != Some(batch.number)).then_some(batch)
+        let reported = self.reported.insert(coordinator, batch.number);
+        (reported != Some(batch.number)).then_some(batch)
     }
 
     /// A session with a coordinator has begun.
     pub fn begins(&mut self, coordinator: u64) {
-        self.told.remove(&coordinator);
+        self.reported.remove(&coordinator);
     }
 
     /// A coordinator tells what is counted.
@@ -142,7 +142,7 @@ fn tokens(batch: &Batch) -> u64 {
 }
 
 /// What a node is told of its key; as `coordinator/src/told/keys.rs`.
-pub fn news(state: &ClusterState, node: NodeId, applied: u64, charged: Charged) -> CoordinatorMessage {
+pub fn updates(state: &ClusterState, node: NodeId, applied: u64, charged: Charged) -> CoordinatorMessage {
     let its = |(account, _): &(&Account, &Windows)| account.key == key_of(node);
     let spent = state.keys.spent.iter().filter(its);
     CoordinatorMessage::Spent {
@@ -167,20 +167,24 @@ impl World {
     pub(crate) fn miscounts(&self, agreed: &ClusterState) -> Vec<String> {
         let (mut state, now_s) = (ClusterState::default(), self.now_s());
         // What was ever told, each batch once.
-        let mut told = BTreeMap::new();
+        let mut reported = BTreeMap::new();
         for (index, proposal) in self.log.entries.iter().enumerate() {
             let mut proposal = proposal.clone();
-            if let Command::ChargeKeys { charges, now_s: said } = &mut proposal.command {
+            if let Command::ChargeKeys {
+                charges,
+                now_s: proposed_s,
+            } = &mut proposal.command
+            {
                 // Rebase times from the leader's clock to now.
                 for one in charges.iter_mut().flat_map(|(_, batch)| &mut batch.spent) {
-                    one.at_s = (one.at_s + now_s).saturating_sub(*said);
+                    one.at_s = (one.at_s + now_s).saturating_sub(*proposed_s);
                 }
-                *said = now_s;
+                *proposed_s = now_s;
                 let batches = charges.iter().map(|(entry, batch)| {
                     let number = (*entry, batch.instance, batch.number);
                     (number, tokens(batch))
                 });
-                told.extend(batches);
+                reported.extend(batches);
             }
             apply_proposal(&mut state, index as u64 + 1, &proposal);
         }
@@ -188,16 +192,16 @@ impl World {
             let Quota {
                 node, taken, lost, ..
             } = *quota;
-            let its = told
+            let its = reported
                 .iter()
                 .filter(|((entry, ..), _)| *entry == EntryId::Node(node));
-            let (told, is) = (its.map(|(_, tokens)| tokens).sum(), counted(&state, node, now_s));
+            let (reported, is) = (its.map(|(_, tokens)| tokens).sum(), counted(&state, node, now_s));
             let by_their_clocks = counted(agreed, node, now_s);
-            let holds = (taken - lost..=taken).contains(&is) && is.max(by_their_clocks) <= told;
+            let holds = (taken - lost..=taken).contains(&is) && is.max(by_their_clocks) <= reported;
             let name = &record(node).name;
             (!holds).then(|| {
                 format!(
-                    "key {name}: {is} tokens are counted, {told} told, {taken} taken, {lost} of them lost"
+                    "key {name}: {is} tokens are counted, {reported} told, {taken} taken, {lost} of them lost"
                 )
             })
         };

@@ -5,7 +5,7 @@ use std::sync::{Mutex, PoisonError};
 /// Threads: one a core of the smallest machine that runs this.
 pub const AT_ONCE: usize = 2;
 
-/// Results of these jobs, in order of completion. `heard` gets their number and the latest, and returns whether to go
+/// Results of these jobs, in order of completion. `on_result` gets their number and the latest, and returns whether to go
 /// on.
 ///
 /// # Errors
@@ -13,7 +13,7 @@ pub const AT_ONCE: usize = 2;
 pub fn side_by_side<J: Send, R: Send>(
     jobs: impl Iterator<Item = J> + Send,
     run: impl Fn(J) -> anyhow::Result<R> + Sync,
-    heard: impl Fn(usize, &R) -> bool + Sync,
+    on_result: impl Fn(usize, &R) -> bool + Sync,
 ) -> anyhow::Result<Vec<R>> {
     // None when nothing more is to be begun.
     let left = Mutex::new(Some(jobs));
@@ -27,7 +27,7 @@ pub fn side_by_side<J: Send, R: Send>(
             drop(jobs);
             let outcome = run(job)?;
             let mut done = done.lock().unwrap_or_else(PoisonError::into_inner);
-            if !heard(done.len() + 1, &outcome) {
+            if !on_result(done.len() + 1, &outcome) {
                 *left.lock().unwrap_or_else(PoisonError::into_inner) = None;
             }
             done.push(outcome);

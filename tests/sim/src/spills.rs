@@ -15,7 +15,7 @@ const ADDRESS: &str = "https://cloud.example/v1";
 /// A nominal amount: only the token ceiling is tested.
 const MONEY: Money = Money(1);
 /// Answers take at most so many milliseconds.
-const TAKES: u64 = 20_000;
+const MAX_ANSWER_MS: u64 = 20_000;
 
 /// Operators' approvals and cloud usage.
 #[derive(Debug, Default)]
@@ -115,7 +115,7 @@ impl World {
         // Some never report their usage.
         if !self.random.one_in(5) {
             let took = self.random.between(1, tokens + 1);
-            let at = self.now + self.random.between(100, TAKES);
+            let at = self.now + self.random.between(100, MAX_ANSWER_MS);
             self.at(at, Action::Settle(id, took));
         }
     }

@@ -18,15 +18,15 @@ pub const COORDINATORS: u64 = 3;
 pub const NODES: usize = 5;
 const GIB: u64 = 1 << 30;
 /// Coordinator 1 and node 0 never sleep, stall or die.
-const CELLAR: (Id, Id) = (Id::Coordinator(1), Id::Node(0));
+const RELIABLE_PAIR: (Id, Id) = (Id::Coordinator(1), Id::Node(0));
 
 /// A node with so little memory that one model fits there and two do not.
-const SMALL: usize = 4;
+const SMALL_NODE: usize = 4;
 const SMALL_GIB: f64 = 7.5;
 /// How long the trouble lasts, when everything is well again, and when the run ends, in milliseconds.
-const TROUBLE: u64 = 200_000;
-const HEALED: u64 = 270_000;
-const END: u64 = 310_000;
+const FAULTS_END_MS: u64 = 200_000;
+const HEAL_AT_MS: u64 = 270_000;
+const RUN_END_MS: u64 = 310_000;
 
 #[expect(clippy::panic, reason = "the names are written here")]
 pub fn model(i: usize) -> ModelName {
@@ -93,7 +93,7 @@ pub fn world(seed: u64) -> World {
             MachineRole::Rack | MachineRole::Rented => "mini-m4-pro",
         };
         let mut mac = Mac::new(kinds[kind].clone());
-        if node == SMALL {
+        if node == SMALL_NODE {
             mac.kind.memory_gib.value = SMALL_GIB;
             mac.person.bytes = -2.5e9;
         }
@@ -119,13 +119,13 @@ pub fn trouble(world: &mut World) {
 }
 
 fn schedule_faults(world: &mut World) {
-    let everybody = world.everybody();
+    let machine_ids = world.machine_ids();
     let mut at = 8_000;
-    while at < TROUBLE {
+    while at < FAULTS_END_MS {
         at += world.random.between(200, 3_000);
-        let choice = world.random.between(0, everybody.len() as u64) as usize;
-        let id = everybody[choice];
-        let safe = id == CELLAR.0 || id == CELLAR.1;
+        let choice = world.random.between(0, machine_ids.len() as u64) as usize;
+        let id = machine_ids[choice];
+        let safe = id == RELIABLE_PAIR.0 || id == RELIABLE_PAIR.1;
         match world.random.between(0, 17) {
             0 | 1 if !safe => {
                 let span = world.random.between(500, 60_000);
@@ -144,9 +144,9 @@ fn schedule_faults(world: &mut World) {
             }
             4 | 5 => {
                 // One way, so that each end believes something else.
-                let other = everybody[world.random.between(0, everybody.len() as u64) as usize];
+                let other = machine_ids[world.random.between(0, machine_ids.len() as u64) as usize];
                 let span = world.random.between(300, 8_000);
-                if (id, other) != CELLAR && (other, id) != CELLAR {
+                if (id, other) != RELIABLE_PAIR && (other, id) != RELIABLE_PAIR {
                     world.at(at, Action::Cut(id, other, true));
                     world.at(at + span, Action::Cut(id, other, false));
                 }
@@ -160,7 +160,7 @@ fn schedule_faults(world: &mut World) {
                 world.at(at, Action::Crash(node));
             }
             12 => {
-                let other = everybody[world.random.between(0, everybody.len() as u64) as usize];
+                let other = machine_ids[world.random.between(0, machine_ids.len() as u64) as usize];
                 let span = world.random.between(2_000, 40_000);
                 for (from, to) in [(id, other), (other, id)] {
                     world.at(at, Action::Loses(from, to, true));
@@ -197,8 +197,8 @@ fn override_power(world: &mut World, at: u64) {
     let node = world.random.between(1, NODES as u64) as usize;
     let span = world.random.between(2_000, 30_000);
     let reading = one_of(world, [f32::NAN, 10_000.0, -5.0, 60.0]);
-    world.at(at, Action::SaysWatts(node, Some(reading)));
-    world.at(at + span, Action::SaysWatts(node, None));
+    world.at(at, Action::OverrideWatts(node, Some(reading)));
+    world.at(at + span, Action::OverrideWatts(node, None));
 }
 
 fn override_pressure(world: &mut World, at: u64) {
@@ -206,8 +206,8 @@ fn override_pressure(world: &mut World, at: u64) {
     let span = one_of(world, [(1_000, 20_000), (30_000, 90_000)]);
     let span = world.random.between(span.0, span.1);
     let reading = one_of(world, [95.0, 95.0, f32::NAN, 1_000.0, -3.0]);
-    world.at(at, Action::Pressed(node, Some(reading)));
-    world.at(at + span, Action::Pressed(node, None));
+    world.at(at, Action::OverridePressure(node, Some(reading)));
+    world.at(at + span, Action::OverridePressure(node, None));
 }
 
 fn use_laptop(world: &mut World, at: u64) {
@@ -231,7 +231,7 @@ fn wedge_engine(world: &mut World, at: u64) {
     // Some resume before the watchdog acts.
     let node = world.random.between(1, NODES as u64) as usize;
     let span = world.random.between(1_000, 70_000);
-    let how = one_of(world, [Wedged::Mute, Wedged::Speaks]);
+    let how = one_of(world, [Wedged::Mute, Wedged::Reporting]);
     world.at(at, Action::Wedge(node, Some(how)));
     world.at(at + span, Action::Wedge(node, None));
 }
@@ -240,8 +240,8 @@ fn override_memory(world: &mut World, at: u64) {
     let node = world.random.between(1, NODES as u64) as usize;
     let span = world.random.between(2_000, 30_000);
     let reading = one_of(world, [(0.0, 0.0), (1e6, 1e6), (1.0, 2.0), (1e6, 0.0)]);
-    world.at(at, Action::SaysMemory(node, Some(reading)));
-    world.at(at + span, Action::SaysMemory(node, None));
+    world.at(at, Action::OverrideMemory(node, Some(reading)));
+    world.at(at + span, Action::OverrideMemory(node, None));
 }
 
 fn change_replicas(world: &mut World, at: u64) {
@@ -255,7 +255,7 @@ fn change_replicas(world: &mut World, at: u64) {
 
 fn schedule_approvals(world: &mut World) {
     let mut at = 6_000;
-    while at < TROUBLE {
+    while at < FAULTS_END_MS {
         at += world.random.between(500, 20_000);
         let approval = (world.random.between(1, 60), world.random.between(0, 20_000));
         let action = match world.random.between(0, 4) {
@@ -269,7 +269,7 @@ fn schedule_approvals(world: &mut World) {
 
 fn schedule_spills(world: &mut World) {
     let mut at = 6_000;
-    while at < TROUBLE {
+    while at < FAULTS_END_MS {
         at += world.random.between(500, 6_000);
         let number = world.random.between(1, COORDINATORS + 1);
         world.at(at, Action::Spill(number));
@@ -278,7 +278,7 @@ fn schedule_spills(world: &mut World) {
 
 fn schedule_key_usage(world: &mut World) {
     let mut at = 6_000;
-    while at < TROUBLE {
+    while at < FAULTS_END_MS {
         at += world.random.between(200, 4_000);
         let node = world.random.between(0, NODES as u64) as usize;
         let tokens = world.random.between(1, 5_000);
@@ -291,7 +291,7 @@ fn schedule_key_usage(world: &mut World) {
 
 fn schedule_requests(world: &mut World) {
     let mut at = 6_000;
-    while at < TROUBLE {
+    while at < FAULTS_END_MS {
         at += world.random.between(100, 1_500);
         let mut entry = Id::Coordinator(world.random.between(1, COORDINATORS + 1));
         let model = model(world.random.between(0, 2) as usize);
@@ -306,19 +306,19 @@ fn schedule_requests(world: &mut World) {
 
 /// Schedules the end of all faults.
 pub fn heal(world: &mut World, at: u64) {
-    let everybody = world.everybody();
-    for id in &everybody {
+    let machine_ids = world.machine_ids();
+    for id in &machine_ids {
         world.at(at, Action::Steps(*id, 0));
         world.at(at, Action::Wake(*id));
         world.at(at, Action::Stall(*id, false));
         world.at(at, Action::Start(*id));
         if let Id::Node(node) = id {
-            world.at(at, Action::SaysWatts(*node, None));
-            world.at(at, Action::Pressed(*node, None));
-            world.at(at, Action::SaysMemory(*node, None));
+            world.at(at, Action::OverrideWatts(*node, None));
+            world.at(at, Action::OverridePressure(*node, None));
+            world.at(at, Action::OverrideMemory(*node, None));
             world.at(at, Action::Wedge(*node, None));
         }
-        for other in &everybody {
+        for other in &machine_ids {
             world.at(at, Action::Cut(*id, *other, false));
             world.at(at, Action::Loses(*id, *other, false));
         }
@@ -409,12 +409,12 @@ pub fn broken(world: &World) -> Vec<String> {
 pub fn run(seed: u64) -> World {
     let mut world = world(seed);
     trouble(&mut world);
-    heal(&mut world, HEALED);
-    world.run_until(END);
+    heal(&mut world, HEAL_AT_MS);
+    world.run_until(RUN_END_MS);
     // The last commits are still on their way.
     (1..=COORDINATORS).for_each(|number| world.apply(number));
     world
 }
 
 /// Milliseconds of one run.
-pub const LENGTH: u64 = END;
+pub const LENGTH: u64 = RUN_END_MS;

@@ -40,10 +40,10 @@ pub enum Wire {
 pub struct End {
     pub session: u64,
     /// By the clock of this end that stands still while its machine sleeps.
-    pub heard: u64,
+    pub last_received: u64,
 }
 
 /// Silence after which an end gives its session up, and how often it says something, as
 /// `Line::silence` of a LAN and `QUIC_KEEP_ALIVE`.
-pub const IDLE: u64 = pomona_common::Line::Lan.silence().as_millis() as u64;
+pub const IDLE_TIMEOUT_MS: u64 = pomona_common::Line::Lan.silence().as_millis() as u64;
 pub const KEEP_ALIVE: u64 = pomona_common::limits::QUIC_KEEP_ALIVE.as_millis() as u64;

@@ -11,22 +11,22 @@ use crate::actions::Action;
 use crate::client::Client;
 use crate::cluster::BEGAN_S;
 use crate::coordinator::{self, Coordinator};
-use crate::engine::Asker;
+use crate::engine::Requester;
+use crate::invariants::step_of;
 use crate::log::Log;
 use crate::node::{self, Node};
 use crate::policy::{Policy, Router, Tuning};
-use crate::promises::step_of;
 use crate::spills::Book;
 use crate::wire::{Id, Wire};
 use pomona_tests::Random;
 
 /// Milliseconds between a machine's ticks, and before an undeliverable message is sent again.
 const TICK: u64 = 100;
-const AGAIN: u64 = 100;
+const REDELIVERY_DELAY_MS: u64 = 100;
 /// Delay of a lost packet, in milliseconds.
-const RESENT: (u64, u64) = (50, 900);
+const RETRANSMIT_DELAY_MS: (u64, u64) = (50, 900);
 /// Handshake timeout, in milliseconds.
-const HANDSHAKE: u64 = 3_000;
+const HANDSHAKE_TIMEOUT_MS: u64 = 3_000;
 
 enum Event {
     Tick(Id),
@@ -62,7 +62,7 @@ pub struct World {
     pub is_long: bool,
     /// Whether an undisturbed machine takes work, so that every request can be answered.
     pub has_refuge: bool,
-    /// Promises that were broken.
+    /// Invariants that were broken.
     pub broken: Vec<String>,
     /// Record of cloud approvals and use.
     pub book: Book,
@@ -103,13 +103,13 @@ impl World {
             rungs: Vec::new(),
         };
         for node in &mut world.nodes {
-            node.engine.differ_by(Random::new(seed ^ node.id.bits() as u64));
+            node.engine.seed_noise(Random::new(seed ^ node.id.bits() as u64));
         }
         for command in founding {
             world.log.commit(command.clone(), &mut world.random);
         }
-        let everybody = world.everybody();
-        for id in everybody {
+        let machine_ids = world.machine_ids();
+        for id in machine_ids {
             let at = world.random.between(0, TICK);
             world.schedule(at, Event::Tick(id));
         }
@@ -128,7 +128,7 @@ impl World {
         }
     }
 
-    pub fn everybody(&self) -> Vec<Id> {
+    pub fn machine_ids(&self) -> Vec<Id> {
         let coordinators = self.coordinators.iter().map(|one| Id::Coordinator(one.number));
         coordinators.chain((0..self.nodes.len()).map(Id::Node)).collect()
     }
@@ -163,7 +163,7 @@ impl World {
         self.now = end;
     }
 
-    pub fn say(&mut self, text: std::fmt::Arguments<'_>) {
+    pub fn log_event(&mut self, text: std::fmt::Arguments<'_>) {
         if !self.is_long {
             let _ = writeln!(self.trace, "{:>7} {text}", self.now);
         }
@@ -179,8 +179,8 @@ impl World {
                 if self.due[node] <= self.now {
                     self.due[node] = u64::MAX;
                     if self.nodes[node].machine.runs() {
-                        let wishes = self.nodes[node].catch_up(self.now);
-                        self.carry_out_node(node, wishes);
+                        let effects = self.nodes[node].catch_up(self.now);
+                        self.apply_node_effects(node, effects);
                     }
                 }
             }
@@ -196,8 +196,8 @@ impl World {
         }
         match id {
             Id::Node(node) => {
-                let wishes = self.nodes[node].tick(self.now);
-                self.carry_out_node(node, wishes);
+                let effects = self.nodes[node].tick(self.now);
+                self.apply_node_effects(node, effects);
                 if self.nodes[node].mac.has_gone_out() {
                     self.nodes[node].machine.sleep(self.now);
                 }
@@ -213,13 +213,13 @@ impl World {
                 self.log.elect(self.now, &able);
                 if self.log.leader != before {
                     let leader = self.log.leader;
-                    self.say(format_args!("leader: {leader:?}"));
+                    self.log_event(format_args!("leader: {leader:?}"));
                 }
                 self.apply(number);
                 let (now, now_s) = (self.now, self.now_s_at(number));
                 let leads = self.log.leader == Some(number);
-                let wishes = self.coordinator(number).tick(now, leads, now_s);
-                self.carry_out_coordinator(number, wishes);
+                let effects = self.coordinator(number).tick(now, leads, now_s);
+                self.apply_coordinator_effects(number, effects);
             }
         }
     }
@@ -287,7 +287,7 @@ impl World {
         let mut latency = self.random.between(1, 6);
         if self.lossy.contains(&(from, to)) && self.random.one_in(4) {
             // Sent again, once or a few times.
-            latency += self.random.between(RESENT.0, RESENT.1);
+            latency += self.random.between(RETRANSMIT_DELAY_MS.0, RETRANSMIT_DELAY_MS.1);
         }
         let channel = self.channels.entry((from, to)).or_default();
         // In order, as in a stream.
@@ -303,7 +303,7 @@ impl World {
             return;
         }
         if !self.runs(to) || self.is_cut(from, to) {
-            self.schedule(self.now + AGAIN, Event::Pump(from, to));
+            self.schedule(self.now + REDELIVERY_DELAY_MS, Event::Pump(from, to));
             return;
         }
         loop {
@@ -319,13 +319,13 @@ impl World {
             let now = self.now;
             match (from, to) {
                 (Id::Coordinator(number), Id::Node(node)) => {
-                    let wishes = self.nodes[node].on_message(number, session, wire, now);
-                    self.carry_out_node(node, wishes);
+                    let effects = self.nodes[node].on_message(number, session, wire, now);
+                    self.apply_node_effects(node, effects);
                 }
                 (Id::Node(node), Id::Coordinator(number)) => {
                     let (id, now_s) = (self.nodes[node].id, self.now_s_at(number));
-                    let wishes = self.coordinator(number).on_message(id, session, wire, now, now_s);
-                    self.carry_out_coordinator(number, wishes);
+                    let effects = self.coordinator(number).on_message(id, session, wire, now, now_s);
+                    self.apply_coordinator_effects(number, effects);
                 }
                 _ => {}
             }
@@ -342,8 +342,11 @@ impl World {
         };
         let (here, there) = (Id::Node(node), Id::Coordinator(number));
         let open = !self.is_cut(here, there) && !self.is_cut(there, here);
-        if !self.runs(here) || (!(open && self.runs(there)) && self.now < since + HANDSHAKE) {
-            self.schedule(self.now + AGAIN, Event::Dialled(node, address, since));
+        if !self.runs(here) || (!(open && self.runs(there)) && self.now < since + HANDSHAKE_TIMEOUT_MS) {
+            self.schedule(
+                self.now + REDELIVERY_DELAY_MS,
+                Event::Dialled(node, address, since),
+            );
             return;
         }
         let id = self.nodes[node].id;
@@ -352,14 +355,14 @@ impl World {
         let session = self.count;
         let answered = (open && self.runs(there) && is_member).then_some((number, session));
         let now = self.now;
-        let wishes = self.nodes[node].dialled(address, answered, now);
-        if answered.is_some() && !wishes.is_empty() {
+        let effects = self.nodes[node].dialled(address, answered, now);
+        if answered.is_some() && !effects.is_empty() {
             // The new session replaces the old one.
             let lost = self.coordinator(number).lose(id, now);
             self.coordinator(number).accept(id, session, now);
-            self.carry_out_coordinator(number, lost);
+            self.apply_coordinator_effects(number, lost);
         }
-        self.carry_out_node(node, wishes);
+        self.apply_node_effects(node, effects);
     }
 
     /// Schedules the next run of a node's engine.
@@ -372,25 +375,25 @@ impl World {
         }
     }
 
-    pub fn carry_out_node(&mut self, node: usize, wishes: Vec<node::Wish>) {
-        for wish in wishes {
-            match wish {
-                node::Wish::Dial(address) => {
+    pub fn apply_node_effects(&mut self, node: usize, effects: Vec<node::Effect>) {
+        for effect in effects {
+            match effect {
+                node::Effect::Dial(address) => {
                     let at = self.now + self.random.between(2, 10);
                     self.schedule(at, Event::Dialled(node, address, self.now));
                 }
-                node::Wish::Send(number, wire) => {
+                node::Effect::Send(number, wire) => {
                     let session = self.nodes[node]
                         .sessions
                         .get(&number)
                         .map_or(0, |end| end.session);
                     self.send(Id::Node(node), Id::Coordinator(number), session, wire);
                 }
-                node::Wish::Close(number, session) => {
+                node::Effect::Close(number, session) => {
                     self.send(Id::Node(node), Id::Coordinator(number), session, Wire::Close);
                 }
-                node::Wish::Tell(number, event, ended) => self.hear(number, event, ended),
-                node::Wish::Strays(number) => {
+                node::Effect::Deliver(number, event, ended) => self.deliver_to_client(number, event, ended),
+                node::Effect::Strays(number) => {
                     let (now, node) = (self.now, self.nodes[node].id.short());
                     self.broken.push(format!(
                         "{now}: interactive answer {number} strays from {node}, which has its model"
@@ -401,10 +404,10 @@ impl World {
         self.call(node);
     }
 
-    pub fn carry_out_coordinator(&mut self, number: u64, wishes: Vec<coordinator::Wish>) {
-        for wish in wishes {
-            match wish {
-                coordinator::Wish::Send(id, wire) => {
+    pub fn apply_coordinator_effects(&mut self, number: u64, effects: Vec<coordinator::Effect>) {
+        for effect in effects {
+            match effect {
+                coordinator::Effect::Send(id, wire) => {
                     if let Wire::Open(answer, generation) = &wire
                         && generation.class == Class::Interactive
                     {
@@ -415,13 +418,15 @@ impl World {
                         self.send(Id::Coordinator(number), Id::Node(node), session, wire);
                     }
                 }
-                coordinator::Wish::Close(id, session) => {
+                coordinator::Effect::Close(id, session) => {
                     if let Some(node) = self.nodes.iter().position(|node| node.id == id) {
                         self.send(Id::Coordinator(number), Id::Node(node), session, Wire::Close);
                     }
                 }
-                coordinator::Wish::Commit(command) => self.commit(number, command),
-                coordinator::Wish::Tell(number, event, ended) => self.hear(number, event, ended),
+                coordinator::Effect::Commit(command) => self.commit(number, command),
+                coordinator::Effect::Deliver(number, event, ended) => {
+                    self.deliver_to_client(number, event, ended)
+                }
             }
         }
     }
@@ -434,13 +439,13 @@ impl World {
                 for one in &step.moves {
                     let what = if one.load { "load" } else { "unload" };
                     let (model, node, why) = (&one.model, one.node.short(), &one.reason);
-                    self.say(format_args!("{what} {model} on {node}: {why}"));
+                    self.log_event(format_args!("{what} {model} on {node}: {why}"));
                 }
             }
             if let Some((node, seen, relieved)) = step_of(&command) {
                 let (to, why) = (relieved.relief.rung, &relieved.reason);
                 self.rungs.push((self.now, node, seen, to));
-                self.say(format_args!("{} {seen} to {to}: {why}", node.short()));
+                self.log_event(format_args!("{} {seen} to {to}: {why}", node.short()));
             }
             // After a timeout it is sent again, as a new proposal.
             if matches!(command, Command::ChargeKeys { .. }) && self.random.one_in(4) {
@@ -457,7 +462,7 @@ impl World {
             session == Some(self.coordinators[number as usize - 1].session(node.id))
         };
         let is_made = |node: &&Node| {
-            let made = node.engine.makes((Asker::Coordinator(number), answer));
+            let made = node.engine.makes((Requester::Coordinator(number), answer));
             made.is_some() && stands(node) && node.machine.runs()
         };
         if let Some(node) = self.nodes.iter().filter(|node| node.id != to).find(is_made) {

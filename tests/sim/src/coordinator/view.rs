@@ -7,12 +7,12 @@ use std::time::Duration;
 use pomona_common::{Generation, NodeId, Rung, Seek};
 use pomona_decide::{Candidate, PrefixHashes, PrefixHit, route};
 
-use super::{Connected, Coordinator, heard_ago};
+use super::{Connected, Coordinator, report_age};
 use crate::answers::Places;
 use crate::policy::Seen;
 
 /// Grant timeout of a node, in milliseconds.
-const GRANT: u64 = 5_000;
+const GRANT_TIMEOUT_MS: u64 = 5_000;
 /// Input for routing answers.
 pub(super) struct View<'a> {
     pub(super) coordinator: &'a Coordinator,
@@ -49,7 +49,7 @@ impl View<'_> {
             let slots = engine.knobs.class(generation.class).max_slots;
             Some(Candidate {
                 node: *id,
-                heard: heard_ago(awake - at),
+                heard: report_age(awake - at),
                 queued: loaded.running + loaded.waiting,
                 in_flight: self.in_flight.borrow().iter().filter(|at| *at == id).count() as u32,
                 draining: state.availability(*id, self.now_s).is_draining()
@@ -120,6 +120,6 @@ impl Places<NodeId> for View<'_> {
     }
 
     fn grant(&self, _seek: Seek) -> u64 {
-        GRANT
+        GRANT_TIMEOUT_MS
     }
 }

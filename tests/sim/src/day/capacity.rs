@@ -9,33 +9,33 @@ use pomona_tests::Random;
 use crate::client::Request;
 use crate::day::fleet::{Machine, agent};
 use crate::day::traces::{Recorded, tokens};
-use crate::engine::{Asker, Engine};
+use crate::engine::{Engine, Requester};
 
 /// Simulated milliseconds for which a machine is kept busy, after a time in which it warms up.
-const WARMS: u64 = 600_000;
-const BUSY: u64 = 1_800_000;
+const WARM_UP_MS: u64 = 600_000;
+const BUSY_MS: u64 = 1_800_000;
 const TICK: u64 = 1_000;
 
 /// Concurrent conversations of a machine: the same for all policies, whatever their tuning.
-const TALKS: u32 = 4;
+const CONVERSATIONS: u32 = 4;
 
 /// Capacity of one machine with these conversations. One that would get too warm works for a share of the time.
 pub fn of_machine(machine: &Machine, talks: &[Vec<&Recorded>], random: &mut Random) -> f64 {
     let (mut mac, model) = (machine.mac.clone(), agent());
     let mut knobs = machine.knobs.clone();
-    knobs.batch.max_slots = TALKS;
+    knobs.batch.max_slots = CONVERSATIONS;
     let mut engine = Engine::new(knobs, 0);
     engine.add_model(&model);
     // What is left of each conversation, by the number of the turn under way.
     let mut under_way: BTreeMap<u64, VecDeque<&Recorded>> = BTreeMap::new();
     let (mut asked, mut joules, mut before) = (0, 0.0, 0);
-    for now in (TICK..WARMS + BUSY).step_by(TICK as usize) {
-        let is_made = |number: &u64| engine.makes((Asker::Here, *number)).is_some();
+    for now in (TICK..WARM_UP_MS + BUSY_MS).step_by(TICK as usize) {
+        let is_made = |number: &u64| engine.makes((Requester::Here, *number)).is_some();
         let (made, ended): (BTreeMap<_, _>, BTreeMap<_, _>) =
             under_way.into_iter().partition(|(number, _)| is_made(number));
         under_way = made;
         let mut go_on = ended.into_values().filter(|left| !left.is_empty());
-        while under_way.len() < TALKS as usize {
+        while under_way.len() < CONVERSATIONS as usize {
             let mut turns = go_on.next().unwrap_or_else(|| {
                 let talk = &talks[random.between(0, talks.len() as u64) as usize];
                 talk.iter().copied().collect()
@@ -51,18 +51,18 @@ pub fn of_machine(machine: &Machine, talks: &[Vec<&Recorded>], random: &mut Rand
                 prompt: tokens(request),
                 tokens: request.answer,
             };
-            engine.start((Asker::Here, asked), request.generation(asked));
+            engine.start((Requester::Here, asked), request.generation(asked));
         }
         engine.advance(&mac, now * 1000);
         let (spent, _) = engine.take_spent();
         mac.pass(TICK, spent);
-        if now < WARMS {
+        if now < WARM_UP_MS {
             before = engine.tokens[Class::Batch.index()];
         } else {
             joules += spent;
         }
     }
-    let seconds = BUSY as f64 / 1000.0;
+    let seconds = BUSY_MS as f64 / 1000.0;
     let tokens = (engine.tokens[Class::Batch.index()] - before) as f64 / seconds;
     let share = machine.comfort.map_or(1.0, |comfort| {
         let room = f64::from(comfort.get()) - mac.kind.idle_w.value;

@@ -14,11 +14,11 @@ use crate::mac::{Kind, MEASURED_WEIGHTS};
 use crate::policy::Policy;
 
 /// Milliseconds of the budget beside the prompt's own.
-const BUDGET: f64 = 800.0;
+const TTFT_BUDGET_MS: f64 = 800.0;
 /// Silence of a stream that counts as a stall, in milliseconds.
-const STALL: u64 = 2_000;
+const STALL_MS: u64 = 2_000;
 /// From so many requests in a minute on, one in twenty may be late.
-const ENOUGH: usize = 5;
+const MIN_REQUESTS: usize = 5;
 
 /// Measurements of one interactive answer.
 #[derive(Debug, Clone, Copy)]
@@ -39,7 +39,7 @@ pub struct Interactive {
 /// in place of the product's 0.15 ms a token, which is that of a fast chip.
 pub fn budget(kind: &Kind, weight_bytes: u64, uncached: u32) -> f64 {
     let scale = weight_bytes as f64 / MEASURED_WEIGHTS;
-    BUDGET + 1000.0 * scale * f64::from(uncached) / kind.prefill_tok_s.value
+    TTFT_BUDGET_MS + 1000.0 * scale * f64::from(uncached) / kind.prefill_tok_s.value
 }
 
 /// Minutes with requests, and those of them that were missed.
@@ -54,7 +54,7 @@ pub fn minutes(answers: &[Interactive]) -> (usize, usize) {
     let is_missed = |answers: &&Vec<&Interactive>| {
         let over = |one: &&&Interactive| one.ttft.is_none_or(|ttft| ttft as f64 > one.budget);
         let late = answers.iter().filter(over).count();
-        let may_be = if answers.len() >= ENOUGH {
+        let may_be = if answers.len() >= MIN_REQUESTS {
             answers.len() / 20
         } else {
             0
@@ -62,7 +62,7 @@ pub fn minutes(answers: &[Interactive]) -> (usize, usize) {
         late > may_be
             || answers
                 .iter()
-                .any(|one| !one.finished || one.longest_pause > STALL)
+                .any(|one| !one.finished || one.longest_pause > STALL_MS)
     };
     let missed = by_minute.values().filter(is_missed).count();
     (by_minute.len(), missed)
@@ -120,7 +120,7 @@ pub struct Figures {
     pub machines: Vec<Share>,
     /// Steps of the ladder.
     pub rungs: usize,
-    /// Promises that were broken.
+    /// Invariants that were broken.
     pub broken: usize,
     /// The first of them.
     pub first_broken: Option<String>,

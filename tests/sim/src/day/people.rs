@@ -8,9 +8,9 @@ use crate::wire::Id;
 
 const MINUTE: u64 = 60_000;
 /// Bytes that an editor, a browser and a chat take beyond the system's own.
-const PROGRAMS: f64 = 5e9;
+const PROGRAM_BYTES: f64 = 5e9;
 /// What a build takes on top.
-const BUILD: f64 = 3e9;
+const BUILD_BYTES: f64 = 3e9;
 
 /// A stretch of time in milliseconds.
 type Span = (u64, u64);
@@ -65,7 +65,7 @@ impl Day {
                 builds: is_in(&builds, at) && calls_now.is_none(),
                 calls: calls_now.is_some(),
                 watts: 0.0,
-                bytes: PROGRAMS + if is_in(&builds, at) { BUILD } else { 0.0 },
+                bytes: PROGRAM_BYTES + if is_in(&builds, at) { BUILD_BYTES } else { 0.0 },
                 unplugged: calls_now == Some(unplugged),
             };
             actions.push((at, Action::Person(node, person)));

@@ -20,9 +20,9 @@ use crate::wire::Id;
 use crate::world::World;
 
 /// Milliseconds in which models are loaded before the day begins.
-const BEFORE: u64 = 60_000;
+const PRELOAD_MS: u64 = 60_000;
 /// Milliseconds until a refused batch request is sent again.
-const AGAIN: u64 = 10_000;
+const RETRY_DELAY_MS: u64 = 10_000;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Case {
@@ -85,7 +85,7 @@ pub fn run(case: Case, hour: &Hour) -> anyhow::Result<Figures> {
     let load = Load::deal(hour, &people, wanted, agent().context, &mut random);
     let mut world = fleet::world(case.seed, &machines, case.policy, case.tuning);
     for (at, action) in people.iter().flat_map(|day| &day.actions) {
-        world.at(BEFORE + at, action.clone());
+        world.at(PRELOAD_MS + at, action.clone());
     }
     let mut running = Running {
         case,
@@ -111,11 +111,11 @@ pub fn run(case: Case, hour: &Hour) -> anyhow::Result<Figures> {
 
 impl Running<'_> {
     fn work(&mut self) {
-        let end = BEFORE + LENGTH * self.case.hours / HOURS;
+        let end = PRELOAD_MS + LENGTH * self.case.hours / HOURS;
         let load = self.load;
         let mut due = load.due.iter().enumerate().peekable();
         loop {
-            let next = due.peek().map(|(_, one)| BEFORE + one.at);
+            let next = due.peek().map(|(_, one)| PRELOAD_MS + one.at);
             let again = self.again.first().copied();
             let at = next.into_iter().chain(again.map(|(at, _)| at)).min();
             let Some(at) = at.filter(|at| *at < end) else {
@@ -219,7 +219,7 @@ impl Running<'_> {
             }
             // The lid was just closed: drop the request.
             None if *interactive => {}
-            None => drop(self.again.insert((self.world.now + AGAIN, index))),
+            None => drop(self.again.insert((self.world.now + RETRY_DELAY_MS, index))),
         }
     }
 
@@ -237,7 +237,7 @@ impl Running<'_> {
                 self.delivered[0] += u64::from(client.got);
                 let kind = &self.machines[due.owner].mac.kind;
                 // Closing the lid ends the wait.
-                let closes = self.people[due.owner].closes(due.at).map(|at| BEFORE + at);
+                let closes = self.people[due.owner].closes(due.at).map(|at| PRELOAD_MS + at);
                 let closed = closes.filter(|at| !finished && *at < self.world.now);
                 let given_up = client.end == Some(End::GivenUp) || closed.is_some();
                 let until = closed.unwrap_or(self.world.now);
@@ -265,7 +265,7 @@ impl Running<'_> {
                 self.goes_on(index);
             } else {
                 self.refused += 1;
-                self.again.insert((self.world.now + AGAIN, index));
+                self.again.insert((self.world.now + RETRY_DELAY_MS, index));
             }
         }
     }

@@ -12,70 +12,70 @@ impl Engine {
     pub(super) fn use_prefixes(&mut self, admitted: &[SequenceId]) {
         let now = Duration::from_micros(self.now);
         for id in admitted {
-            let Some(making) = self.sequences.get_mut(id) else {
+            let Some(sequence) = self.sequences.get_mut(id) else {
                 continue;
             };
-            let known = making.known(making.generation.prompt.len() as u32 + making.emitted);
+            let known = sequence.known(sequence.generation.prompt.len() as u32 + sequence.emitted);
             let found = self
                 .prefixes
-                .find(PrefixScope::of(&making.generation), &known, now);
+                .find(PrefixScope::of(&sequence.generation), &known, now);
             let found = found.map_or(0, |(len, ())| len);
             self.scheduler.skip_prefix(*id, found);
             self.copies
-                .restore(found, token_bytes(&self.models, &making.generation.model));
-            self.cached[making.generation.class.index()] += u64::from(found);
-            making.started.get_or_insert(self.now);
-            if making.cached.is_none() {
+                .restore(found, token_bytes(&self.models, &sequence.generation.model));
+            self.cached[sequence.generation.class.index()] += u64::from(found);
+            sequence.started.get_or_insert(self.now);
+            if sequence.cached.is_none() {
                 let budget = self.scheduler.prefix_budget();
-                let prompt = &making.generation.prompt;
-                making.keep =
+                let prompt = &sequence.generation.prompt;
+                sequence.keep =
                     self.prefixes
-                        .remember(PrefixScope::of(&making.generation), prompt, found, budget);
-                making.cached = Some(found.min(making.generation.prompt.len() as u32));
+                        .remember(PrefixScope::of(&sequence.generation), prompt, found, budget);
+                sequence.cached = Some(found.min(sequence.generation.prompt.len() as u32));
             }
         }
     }
 
     pub(super) fn keep_prefix(&mut self, row: &RowWork) {
-        let Some(making) = self.sequences.get_mut(&row.id) else {
+        let Some(sequence) = self.sequences.get_mut(&row.id) else {
             return;
         };
-        if let Some(keep) = making.keep.take_if(|keep| row.start + row.len >= *keep) {
+        if let Some(keep) = sequence.keep.take_if(|keep| row.start + row.len >= *keep) {
             self.keep(row.id, keep);
         }
     }
 
     pub(super) fn keep_answer(&mut self, id: SequenceId) {
-        if let Some(making) = self.sequences.get(&id)
-            && goes_on(making.generation.class, making.cached.unwrap_or(0))
+        if let Some(sequence) = self.sequences.get(&id)
+            && goes_on(sequence.generation.class, sequence.cached.unwrap_or(0))
         {
             self.keep(id, self.scheduler.cached(id));
         }
     }
 
     fn keep(&mut self, id: SequenceId, len: u32) {
-        let Some(making) = self.sequences.get(&id) else {
+        let Some(sequence) = self.sequences.get(&id) else {
             return;
         };
-        let tokens = making.known(len);
+        let tokens = sequence.known(len);
         if let Some(bytes) = self
             .prefixes
-            .bytes_with(PrefixScope::of(&making.generation), &tokens)
+            .bytes_with(PrefixScope::of(&sequence.generation), &tokens)
         {
             self.scheduler.make_room_for_prefixes(bytes);
         }
         self.follow_kv_ops();
-        let Some(making) = self.sequences.get(&id) else {
+        let Some(sequence) = self.sequences.get(&id) else {
             return;
         };
         let (now, budget) = (Duration::from_micros(self.now), self.scheduler.prefix_budget());
         let save = || {
             self.copies
-                .save(len, token_bytes(&self.models, &making.generation.model));
+                .save(len, token_bytes(&self.models, &sequence.generation.model));
             Some(())
         };
         self.prefixes
-            .keep(PrefixScope::of(&making.generation), &tokens, budget, now, save);
+            .keep(PrefixScope::of(&sequence.generation), &tokens, budget, now, save);
         self.scheduler.set_prefix_bytes(self.prefixes.bytes());
     }
 

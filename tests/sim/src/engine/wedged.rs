@@ -1,6 +1,6 @@
 //! Engines that hang, as their node sees them: no reports, or no progress.
 
-use super::{Asker, Engine, Out};
+use super::{Engine, EngineEvent, Requester};
 
 /// How an engine hangs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -8,12 +8,14 @@ pub enum Wedged {
     /// Neither reports nor makes progress.
     Mute,
     /// Reports, but makes no progress.
-    Speaks,
+    Reporting,
 }
 
 impl Engine {
-    pub fn speaks(&self) -> bool {
-        self.wedged.as_ref().is_none_or(|(how, _)| *how == Wedged::Speaks)
+    pub fn sends_reports(&self) -> bool {
+        self.wedged
+            .as_ref()
+            .is_none_or(|(how, _)| *how == Wedged::Reporting)
     }
 
     pub fn is_wedged(&self) -> bool {
@@ -25,7 +27,7 @@ impl Engine {
     }
 
     /// Resumes at this time, in microseconds, and takes the requests received meanwhile.
-    pub fn unwedge(&mut self, now: u64) -> Vec<Out> {
+    pub fn unwedge(&mut self, now: u64) -> Vec<EngineEvent> {
         let Some((_, waiting)) = self.wedged.take() else {
             return Vec::new();
         };
@@ -41,7 +43,7 @@ impl Engine {
     }
 
     /// Drops matching requests received while wedged.
-    pub(super) fn forget_waiting(&mut self, is_its: impl Fn((Asker, u64)) -> bool) {
+    pub(super) fn forget_waiting(&mut self, is_its: impl Fn((Requester, u64)) -> bool) {
         if let Some((_, waiting)) = &mut self.wedged {
             waiting.retain(|(asked, _)| !is_its(*asked));
         }

@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 
-use super::reference::LATE;
+use super::reference::REACTION_DELAY_S;
 
 /// Seconds after the end of batch work until its baseline expires.
-const COLD: usize = 600;
+const BASELINE_EXPIRY_S: usize = 600;
 /// Sightings, one a second, after which batch work was surely reported.
 const SIGHTINGS: usize = 4;
 
@@ -20,9 +20,9 @@ pub(super) enum Level {
 }
 
 /// State of a node at the end of a second.
-pub(super) struct Seen {
+pub(super) struct Observation {
     /// The leader that hears it.
-    pub(super) heard_by: Option<(u64, u64)>,
+    pub(super) reports_to: Option<(u64, u64)>,
     /// Whether it has batch work.
     pub(super) batch: bool,
     /// Whether it had some within the second, which a report may have caught.
@@ -38,7 +38,7 @@ pub(super) struct Seen {
 pub(super) struct Levels {
     leader: Option<(u64, u64)>,
     /// Seconds since a leader heard it.
-    unheard: usize,
+    unreported: usize,
     /// Swap in use in the last seconds.
     recent: VecDeque<f64>,
     /// Seconds since batch work was surely seen, and since it may have been.
@@ -55,15 +55,15 @@ pub(super) struct Levels {
 }
 
 impl Levels {
-    pub(super) fn next(&mut self, seen: &Seen) -> Level {
-        let Some(leader) = seen.heard_by else {
-            self.unheard += 1;
+    pub(super) fn next(&mut self, seen: &Observation) -> Level {
+        let Some(leader) = seen.reports_to else {
+            self.unreported += 1;
             self.quiet += 1;
             self.still += 1;
             return Level::Unknown;
         };
         self.recent.push_back(seen.used);
-        if self.recent.len() > LATE {
+        if self.recent.len() > REACTION_DELAY_S {
             self.recent.pop_front();
         }
         let recent = self.recent.iter().copied();
@@ -73,7 +73,7 @@ impl Levels {
         );
         if self.leader != Some(leader) {
             self.begins(leader, seen.is_open);
-        } else if std::mem::take(&mut self.unheard) > 0 {
+        } else if std::mem::take(&mut self.unreported) > 0 {
             // The leader may have forgotten it, and it may have come back with batch work for a moment.
             self.is_blind |= seen.is_open;
             self.may_be_older |= seen.is_open;
@@ -91,7 +91,7 @@ impl Levels {
         self.quiet += 1;
         self.still = if seen.had_batch { 0 } else { self.still + 1 };
         self.may_have_begun |= seen.had_batch;
-        if self.still > COLD + LATE {
+        if self.still > BASELINE_EXPIRY_S + REACTION_DELAY_S {
             self.may_have_begun = false;
             self.sightings = 0;
             self.is_blind = false;
@@ -108,7 +108,9 @@ impl Levels {
             _ => self.within = (self.within.0.min(seen.used), self.within.1.min(most)),
         }
         match self.sightings {
-            _ if self.is_blind || self.quiet + LATE > COLD && self.sightings > 0 => Level::Unknown,
+            _ if self.is_blind || self.quiet + REACTION_DELAY_S > BASELINE_EXPIRY_S && self.sightings > 0 => {
+                Level::Unknown
+            }
             0 if !self.may_have_begun && !self.may_be_older => Level::All,
             0..=SIGHTINGS => Level::Unknown,
             _ if self.may_be_older => Level::Within(0.0, self.within.1),

@@ -9,23 +9,23 @@ use pomona_common::{Class, ModelName, NodeId};
 use pomona_decide::{Command, Transition};
 
 use super::led_by;
-use super::level::{Level, Levels, Seen};
+use super::level::{Level, Levels, Observation};
 use crate::cluster::{BEGAN_S, node_id};
 use crate::trouble::NODES;
 use crate::world::World;
 
 /// Seconds until a report is written, sent, looked at and acted on.
-pub(super) const LATE: usize = 5;
+pub(super) const REACTION_DELAY_S: usize = 5;
 /// Seconds before a transition in which changes may not have been seen.
-pub(super) const EDGE: usize = 3;
+pub(super) const TRANSITION_MARGIN_S: usize = 3;
 /// Seconds over which watts are averaged here, and seconds by which the leaders' own smoothing delays changes.
-const MEAN_OF: usize = 5;
-const SMOOTHED: usize = 12;
+const POWER_WINDOW_S: usize = 5;
+const SMOOTHING_LAG_S: usize = 12;
 /// Seconds after a write to swap that still count as writing.
-const WRITING: usize = 30;
+const SWAP_WRITE_WINDOW_S: usize = 30;
 /// Seconds away after which a node's gates reset, and from its last report to its session's end.
-pub(super) const AWAY: usize = 600;
-pub(super) const SESSION: usize = 30;
+pub(super) const RESET_AFTER_S: usize = 600;
+pub(super) const SESSION_TIMEOUT_S: usize = 30;
 
 /// A line of the table: the gate trips after `trips_s` seconds above `above`, escalates after `second_s` more, and
 /// clears after `clears_s` seconds at or below `clear_at`.
@@ -71,7 +71,7 @@ const TABLE: [Line; 3] = [
         second_s: None,
         clear_at: 95.0,
         clears_s: 60,
-        lag: SMOOTHED,
+        lag: SMOOTHING_LAG_S,
         at_limit: 0.12,
     },
 ];
@@ -88,7 +88,7 @@ struct Second {
     made: u64,
     /// The leader and its election, and whether it hears the node.
     leader: Option<(u64, u64)>,
-    is_heard: bool,
+    is_reporting: bool,
 }
 
 /// A kind of situation that the reference judges.
@@ -139,34 +139,38 @@ impl History {
     }
 
     /// Records a second and returns the violations.
-    pub(super) fn look(&mut self, world: &World, node: usize) -> Vec<String> {
+    pub(super) fn observe(&mut self, world: &World, node: usize) -> Vec<String> {
         let seen = self.see(world, node);
         self.nodes[node].push(seen);
-        self.is_as_it_must_be(world, node)
+        self.missing_transitions(world, node)
     }
 
     fn see(&mut self, world: &World, node: usize) -> Second {
         let (one, before) = (&world.nodes[node], &self.nodes[node]);
-        let says = &one.mac.says;
-        let watts = says.watts.map_or(one.mac.watts, f64::from);
-        let last = &before[before.len().saturating_sub(MEAN_OF - 1)..];
+        let overrides = &one.mac.overrides;
+        let watts = overrides.watts.map_or(one.mac.watts, f64::from);
+        let last = &before[before.len().saturating_sub(POWER_WINDOW_S - 1)..];
         let sum: f64 = last.iter().map(|one| one.watts).sum::<f64>() + watts;
         let mean = sum / (last.len() + 1) as f64;
         let comfort = one.comfort.map_or(0.0, |comfort| 100.0 * mean / comfort);
         let resident = 100.0 * one.mac.engine_bytes / one.mac.total();
-        let resident = says.resident.map_or(resident, f64::from);
-        let (used, writes) = says
+        let resident = overrides.resident.map_or(resident, f64::from);
+        let (used, writes) = overrides
             .swap
             .map_or((one.mac.swap / 1e6, false), |(mb, writes)| (mb.into(), writes));
-        let (leader, is_heard) = led_by(world, node);
+        let (leader, is_reporting) = led_by(world, node);
         let is_open = leader.is_some_and(|(leader, _)| {
             let book = &world.coordinators[leader as usize - 1].state.gates;
             book.stage(one.id, &(Gate::Swap, None)) != Stage::Clear
         });
         let made = one.engine.tokens[Class::Batch.index()];
-        let wrote = before.iter().rev().take(WRITING + EDGE).any(|one| one.writes);
-        let level = self.levels[node].next(&Seen {
-            heard_by: leader.filter(|_| is_heard),
+        let wrote = before
+            .iter()
+            .rev()
+            .take(SWAP_WRITE_WINDOW_S + TRANSITION_MARGIN_S)
+            .any(|one| one.writes);
+        let level = self.levels[node].next(&Observation {
+            reports_to: leader.filter(|_| is_reporting),
             batch: one.engine.of_class(Class::Batch) > 0,
             had_batch: one.engine.of_class(Class::Batch) > 0
                 || made != before.last().map_or(0, |last| last.made),
@@ -189,12 +193,12 @@ impl History {
             writes,
             made,
             leader,
-            is_heard,
+            is_reporting,
         }
     }
 
     /// Checks that conditions seen by one leader for long enough have tripped or cleared their gates.
-    fn is_as_it_must_be(&mut self, world: &World, node: usize) -> Vec<String> {
+    fn missing_transitions(&mut self, world: &World, node: usize) -> Vec<String> {
         let seconds = &self.nodes[node];
         let Some(leader) = seconds.last().and_then(|last| last.leader) else {
             return Vec::new();
@@ -207,23 +211,25 @@ impl History {
             seconds.len() > window && seconds[seconds.len() - window..].iter().all(is_so)
         };
         let lasts = |window: usize, is_so: &dyn Fn(&Second) -> bool| {
-            under_it(window, &|one| one.is_heard && is_so(one))
+            under_it(window, &|one| one.is_reporting && is_so(one))
         };
-        let is_away = under_it(AWAY + SESSION + LATE, &|one| !one.is_heard);
+        let is_away = under_it(RESET_AFTER_S + SESSION_TIMEOUT_S + REACTION_DELAY_S, &|one| {
+            !one.is_reporting
+        });
         for (i, line) in TABLE.iter().enumerate() {
             let passed = |one: &Second| line.is_above(one.counts[i]);
             let over = |one: &Second| line.is_clear(one.counts[i]);
-            let trips = line.trips_s + LATE + line.lag;
+            let trips = line.trips_s + REACTION_DELAY_S + line.lag;
             let must = match () {
                 () if is_away => Case::Clear,
                 () if line
                     .second_s
-                    .is_some_and(|more| lasts(trips + more + LATE, &passed)) =>
+                    .is_some_and(|more| lasts(trips + more + REACTION_DELAY_S, &passed)) =>
                 {
                     Case::Escalated
                 }
                 () if lasts(trips, &passed) => Case::Tripped,
-                () if lasts(line.clears_s + LATE + line.lag, &over) => Case::Clear,
+                () if lasts(line.clears_s + REACTION_DELAY_S + line.lag, &over) => Case::Clear,
                 () => continue,
             };
             let is = book.stage(id, &(line.gate, None));
@@ -251,7 +257,8 @@ impl History {
                 ));
             }
         }
-        let is_known = |at: &u64| now > at + 1000 * LATE as u64 && lasts(LATE, &|_| true);
+        let is_known =
+            |at: &u64| now > at + 1000 * REACTION_DELAY_S as u64 && lasts(REACTION_DELAY_S, &|_| true);
         for ((_, model), times) in self.kills.iter().filter(|((of, _), _)| *of == id) {
             if !times.get(1).is_some_and(is_known) {
                 continue;
@@ -267,7 +274,7 @@ impl History {
     }
 
     /// Checks that no gate tripped or cleared before its delay was over.
-    pub(super) fn is_nothing_else(&mut self, world: &World) -> Vec<String> {
+    pub(super) fn unjustified_transitions(&mut self, world: &World) -> Vec<String> {
         let transitions = world.log.entries.iter().filter_map(|entry| match &entry.command {
             Command::PassGate(transition) => Some(transition),
             _ => None,
@@ -293,7 +300,8 @@ impl History {
             };
             let subject = (one.node, one.subject.clone());
             let (stage, before) = last.get(&subject).copied().unwrap_or((Stage::Clear, None));
-            let is_again = one.from == one.to && before.is_some_and(|before| at <= before + EDGE);
+            let is_again =
+                one.from == one.to && before.is_some_and(|before| at <= before + TRANSITION_MARGIN_S);
             if stage != one.from || is_again {
                 // Proposed again before it was applied: it has no effect.
                 continue;
@@ -308,7 +316,7 @@ impl History {
                     self.is_away(node, at)
                 }
                 (Some((i, line)), _, Stage::Escalated) => line.second_s.is_some_and(|more| {
-                    let is_time = before.is_some_and(|before| at + EDGE >= before + more);
+                    let is_time = before.is_some_and(|before| at + TRANSITION_MARGIN_S >= before + more);
                     is_time && is_above(more, (i, line))
                 }),
                 (Some(_), _, Stage::Tripped) => false,
@@ -333,17 +341,17 @@ impl History {
         is_so: &dyn Fn(&Second) -> bool,
     ) -> bool {
         let seconds = &self.nodes[node][..at.min(self.nodes[node].len())];
-        let heard: Vec<&Second> = seconds.iter().filter(|one| one.is_heard).collect();
-        let from = heard.len().saturating_sub(wanted - EDGE);
-        let until = heard.len().saturating_sub(EDGE.max(line.lag));
-        heard[from..until.max(from)].iter().all(|one| is_so(one))
+        let reporting: Vec<&Second> = seconds.iter().filter(|one| one.is_reporting).collect();
+        let from = reporting.len().saturating_sub(wanted - TRANSITION_MARGIN_S);
+        let until = reporting.len().saturating_sub(TRANSITION_MARGIN_S.max(line.lag));
+        reporting[from..until.max(from)].iter().all(|one| is_so(one))
     }
 
     /// Whether a node was unheard for long enough to reset its gates.
     fn is_away(&self, node: usize, at: usize) -> bool {
         let seconds = &self.nodes[node][..at.min(self.nodes[node].len())];
-        let last = &seconds[seconds.len().saturating_sub(AWAY - EDGE)..];
-        last.iter().all(|one| !one.is_heard)
+        let last = &seconds[seconds.len().saturating_sub(RESET_AFTER_S - TRANSITION_MARGIN_S)..];
+        last.iter().all(|one| !one.is_reporting)
     }
 
     fn killed_by(&self, one: &Transition, at: usize) -> usize {

@@ -8,8 +8,8 @@ use pomona_common::signs::FirstToken;
 use pomona_common::{Class, Rung};
 use pomona_decide::Command;
 
-use super::reference::{AWAY, EDGE, LATE, SESSION};
-use super::{HEALS, LENGTH, disturb, led_by, spread};
+use super::reference::{REACTION_DELAY_S, RESET_AFTER_S, SESSION_TIMEOUT_S, TRANSITION_MARGIN_S};
+use super::{LENGTH, RECOVERY_MS, disturb, led_by, spread};
 use crate::actions::Action;
 use crate::cluster::{BEGAN_S, node_id};
 use crate::trouble::{COORDINATORS, NODES, ask, heal, model, world};
@@ -17,27 +17,27 @@ use crate::world::World;
 
 /// The table's line, in seconds: window of answers, lateness until the gate trips and until it escalates, and time
 /// without lateness until it clears.
-const WINDOW: usize = 300;
-const TRIPS: usize = 30;
-const SECOND: usize = 60;
-const CLEARS: usize = 120;
+const WINDOW_S: usize = 300;
+const TRIP_AFTER_S: usize = 30;
+const ESCALATE_AFTER_S: usize = 60;
+const CLEAR_AFTER_S: usize = 120;
 /// One reported answer in this many is late; seconds until these are one in twenty of the window.
 const ONE_IN: usize = 4;
-const SHOWS: usize = WINDOW * ONE_IN / 20;
+const DETECTION_DELAY_S: usize = WINDOW_S * ONE_IN / 20;
 /// Number of answers needed for a verdict.
-const ENOUGH: usize = 20;
+const MIN_ANSWERS: usize = 20;
 /// Batch work is tightened first: after a minute of lateness, in two steps ten seconds apart.
-const TIGHTENS: usize = 60 + 2 * 10;
+const TIGHTEN_AFTER_S: usize = 60 + 2 * 10;
 /// Seconds after its end in which batch work is blamed, and seconds without any that excuse it for an hour.
-const BLAMED: usize = 60;
-const GONE: usize = 300;
+const BLAME_WINDOW_S: usize = 60;
+const EXCUSE_AFTER_S: usize = 300;
 
 /// Milliseconds before a run's end without new requests.
-const ENDS: u64 = 900_000;
+const QUIET_END_MS: u64 = 900_000;
 
 /// Latency pattern of answers.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-enum Mood {
+enum LatencyPattern {
     /// All begin at once.
     #[default]
     Fine,
@@ -57,7 +57,7 @@ enum Mood {
     Nearly,
 }
 
-impl Mood {
+impl LatencyPattern {
     const ALL: [Self; 8] = [
         Self::Late,
         Self::Just,
@@ -100,7 +100,7 @@ impl Mood {
 /// A node at the end of a second.
 #[derive(Debug, Clone, Copy)]
 struct Second {
-    mood: Mood,
+    pattern: LatencyPattern,
     /// Whether its reported answer was late.
     is_late: bool,
     /// Batch sequences there, and those in slots.
@@ -108,7 +108,7 @@ struct Second {
     running: u32,
     /// The leader and its election, and whether it hears the node.
     leader: Option<(u64, u64)>,
-    is_heard: bool,
+    is_reporting: bool,
     rung: Rung,
 }
 
@@ -126,67 +126,76 @@ struct History {
 
 pub(super) fn judge(seed: u64) -> (World, Judged) {
     let mut world = world(seed);
-    let moods = excursions(&mut world);
+    let patterns = excursions(&mut world);
     disturb(&mut world, seed);
     spread(&mut world);
-    heal(&mut world, LENGTH - HEALS);
+    heal(&mut world, LENGTH - RECOVERY_MS);
     let mut history = History::default();
-    for (second, moods) in (1..).zip(moods) {
+    for (second, patterns) in (1..).zip(patterns) {
         world.run_until(second as u64 * 1000);
-        for (node, mood) in moods.into_iter().enumerate().skip(1) {
-            let answer = mood.answer(second);
-            let is_late = mood == Mood::Slow || mood.is_tail() && answer.ttft_ms > 800.0;
-            let tells = world.nodes[node].machine.runs();
-            if tells {
-                world.act(Action::SaysBegan(node, answer));
+        for (node, pattern) in patterns.into_iter().enumerate().skip(1) {
+            let answer = pattern.answer(second);
+            let is_late = pattern == LatencyPattern::Slow || pattern.is_tail() && answer.ttft_ms > 800.0;
+            let is_up = world.nodes[node].machine.runs();
+            if is_up {
+                world.act(Action::InjectFirstToken(node, answer));
             }
-            let broken = history.look(&world, node, mood, is_late && tells);
+            let broken = history.observe(&world, node, pattern, is_late && is_up);
             world.broken.extend(broken);
         }
     }
     (1..=COORDINATORS).for_each(|number| world.apply(number));
-    let broken = history.is_nothing_else(&world);
+    let broken = history.unjustified_transitions(&world);
     world.broken.extend(broken);
     (world, history.judged)
 }
 
 /// Draws each node's latency pattern for every second, and schedules constant batch work.
-fn excursions(world: &mut World) -> Vec<[Mood; NODES]> {
+fn excursions(world: &mut World) -> Vec<[LatencyPattern; NODES]> {
     let length = (LENGTH / 1000) as usize;
-    let until = length - 3 * (HEALS / 1000) as usize;
-    let mut moods = vec![[Mood::Fine; NODES]; length];
+    let until = length - 3 * (RECOVERY_MS / 1000) as usize;
+    let mut patterns = vec![[LatencyPattern::Fine; NODES]; length];
     for node in 1..NODES {
         let mut draw = |low: usize, high: usize| world.random.between(low as u64, high as u64) as usize;
         let mut at = draw(60, 200);
         while at < until {
-            let (mood, span) = (Mood::ALL[draw(0, Mood::ALL.len())], draw(20, 420));
-            let seconds = &mut moods[at..(at + span).min(until)];
-            seconds.iter_mut().for_each(|second| second[node] = mood);
+            let (pattern, span) = (
+                LatencyPattern::ALL[draw(0, LatencyPattern::ALL.len())],
+                draw(20, 420),
+            );
+            let seconds = &mut patterns[at..(at + span).min(until)];
+            seconds.iter_mut().for_each(|second| second[node] = pattern);
             at += span + draw(60, 600);
         }
     }
     // The last ones have time to end.
-    for at in (9_000..LENGTH - ENDS).step_by(5_000) {
+    for at in (9_000..LENGTH - QUIET_END_MS).step_by(5_000) {
         let tokens = world.random.between(800, 2_600) as u32;
         let entry = 1 + world.random.between(0, COORDINATORS);
         world.at(at, ask(entry, model(0), Class::Batch, tokens));
     }
-    moods
+    patterns
 }
 
 impl History {
     /// Records a second and returns a violation.
-    fn look(&mut self, world: &World, node: usize, mood: Mood, is_late: bool) -> Option<String> {
+    fn observe(
+        &mut self,
+        world: &World,
+        node: usize,
+        pattern: LatencyPattern,
+        is_late: bool,
+    ) -> Option<String> {
         let (one, id) = (&world.nodes[node], node_id(node));
-        let (leader, is_heard) = led_by(world, node);
+        let (leader, is_reporting) = led_by(world, node);
         let known = leader.map(|(leader, _)| &world.coordinators[leader as usize - 1].state);
         self.nodes[node].push(Second {
-            mood,
+            pattern,
             is_late,
             batch: one.engine.of_class(Class::Batch),
             running: one.engine.running_of(Class::Batch),
             leader,
-            is_heard,
+            is_reporting,
             rung: known.map_or(Rung::Normal, |state| state.relief(id).rung),
         });
         let stage = known?.gates.stage(id, &(Gate::Tail, None));
@@ -194,7 +203,7 @@ impl History {
         let is_cleared = before != Stage::Clear && stage == Stage::Clear;
         self.excused[node] |= is_cleared && self.is_gone(node, self.nodes[node].len());
         let must = self.must_be(node)?;
-        if must != Stage::Clear || mood != Mood::Fine {
+        if must != Stage::Clear || pattern != LatencyPattern::Fine {
             *self.judged.entry(must.as_str()).or_default() += 1;
         }
         let is_right = match must {
@@ -212,27 +221,29 @@ impl History {
         let seconds = &self.nodes[node];
         let leader = seconds.last()?.leader?;
         let lasts = |window: usize, is_so: &dyn Fn(&Second) -> bool| {
-            let is_so = |one: &Second| one.leader == Some(leader) && one.is_heard && is_so(one);
+            let is_so = |one: &Second| one.leader == Some(leader) && one.is_reporting && is_so(one);
             seconds.len() > window && seconds[seconds.len() - window..].iter().all(is_so)
         };
-        let is_blamed = |one: &Second| one.mood.is_tail() && one.running > 0;
-        let trips = SHOWS + TIGHTENS + ENOUGH + TRIPS + 4 * LATE;
+        let is_blamed = |one: &Second| one.pattern.is_tail() && one.running > 0;
+        let trips = DETECTION_DELAY_S + TIGHTEN_AFTER_S + MIN_ANSWERS + TRIP_AFTER_S + 4 * REACTION_DELAY_S;
         // A slow phase spoils the baseline.
-        let is_plain = lasts(WINDOW + trips, &|one| one.mood != Mood::Slow);
+        let is_plain = lasts(WINDOW_S + trips, &|one| one.pattern != LatencyPattern::Slow);
         if is_plain && !self.excused[node] && lasts(trips, &is_blamed) {
-            let escalates = trips + ENOUGH + SECOND + 4 * LATE;
+            let escalates = trips + MIN_ANSWERS + ESCALATE_AFTER_S + 4 * REACTION_DELAY_S;
             return Some(match lasts(escalates, &is_blamed) {
                 true => Stage::Escalated,
                 false => Stage::Tripped,
             });
         }
         // What is between the two limits neither trips it nor clears it.
-        let is_calm = |one: &Second| !one.mood.is_tail() && !matches!(one.mood, Mood::Slow | Mood::Nearly);
-        lasts(WINDOW + CLEARS + 2 * LATE, &is_calm).then_some(Stage::Clear)
+        let is_calm = |one: &Second| {
+            !one.pattern.is_tail() && !matches!(one.pattern, LatencyPattern::Slow | LatencyPattern::Nearly)
+        };
+        lasts(WINDOW_S + CLEAR_AFTER_S + 2 * REACTION_DELAY_S, &is_calm).then_some(Stage::Clear)
     }
 
     /// Checks that no tail gate acted before its delay was over.
-    fn is_nothing_else(&mut self, world: &World) -> Vec<String> {
+    fn unjustified_transitions(&mut self, world: &World) -> Vec<String> {
         let mut broken = Vec::new();
         let mut last = [(Stage::Clear, 0); NODES];
         for entry in &world.log.entries {
@@ -251,8 +262,8 @@ impl History {
             let holds = match (one.subject.0, one.to) {
                 (Gate::Tail, Stage::Tripped) => self.may_trip(node, at),
                 (Gate::Tail, Stage::Escalated) => {
-                    let meanwhile = at.saturating_sub(since) + EDGE;
-                    meanwhile >= SECOND && self.lateness(node, at, meanwhile) > 1
+                    let meanwhile = at.saturating_sub(since) + TRANSITION_MARGIN_S;
+                    meanwhile >= ESCALATE_AFTER_S && self.lateness(node, at, meanwhile) > 1
                 }
                 (Gate::Tail, Stage::Clear) => self.may_clear(node, at, since),
                 // Made-up answers are all that happens.
@@ -287,22 +298,22 @@ impl History {
     /// Whether more than one in twenty answers were late, beside tightened batch work.
     fn may_trip(&self, node: usize, at: usize) -> bool {
         let has_tail = |at: usize| {
-            let seconds = self.before(node, at, WINDOW + EDGE);
+            let seconds = self.before(node, at, WINDOW_S + TRANSITION_MARGIN_S);
             let lately = seconds.iter().rev().scan(0, |late, one| {
                 *late += usize::from(one.is_late);
                 Some(*late)
             });
-            (1..)
-                .zip(lately)
-                .any(|(all, late)| all + EDGE >= ENOUGH && 20 * late + EDGE > all)
+            (1..).zip(lately).any(|(all, late)| {
+                all + TRANSITION_MARGIN_S >= MIN_ANSWERS && 20 * late + TRANSITION_MARGIN_S > all
+            })
         };
-        let lasted = (at.saturating_sub(TRIPS - EDGE)..=at).all(has_tail);
+        let lasted = (at.saturating_sub(TRIP_AFTER_S - TRANSITION_MARGIN_S)..=at).all(has_tail);
         let had_batch = self
-            .before(node, at, BLAMED + EDGE)
+            .before(node, at, BLAME_WINDOW_S + TRANSITION_MARGIN_S)
             .iter()
             .any(|one| one.batch > 0);
         let is_small = self
-            .before(node, at, 1 + EDGE)
+            .before(node, at, 1 + TRANSITION_MARGIN_S)
             .iter()
             .any(|one| one.rung >= Rung::Tighten);
         lasted && had_batch && is_small
@@ -314,20 +325,22 @@ impl History {
         let is_calm = |at: usize| {
             let window = at
                 .saturating_sub(since.max(self.anew_since(node, at)))
-                .min(WINDOW);
+                .min(WINDOW_S);
             let seconds = self.before(node, at, window);
             // Those that are all slow are no tail by themselves.
             let late = seconds
                 .iter()
-                .filter(|one| one.is_late && one.mood.is_tail())
+                .filter(|one| one.is_late && one.pattern.is_tail())
                 .count();
-            late <= seconds.len() / 20 + EDGE
+            late <= seconds.len() / 20 + TRANSITION_MARGIN_S
         };
         let is_away = self
-            .before(node, at, AWAY - SESSION)
+            .before(node, at, RESET_AFTER_S - SESSION_TIMEOUT_S)
             .iter()
-            .all(|one| !one.is_heard);
-        (at.saturating_sub(CLEARS - EDGE)..=at).all(is_calm) || is_away || self.is_gone(node, at)
+            .all(|one| !one.is_reporting);
+        (at.saturating_sub(CLEAR_AFTER_S - TRANSITION_MARGIN_S)..=at).all(is_calm)
+            || is_away
+            || self.is_gone(node, at)
     }
 
     /// Start of the answers that count, besides the gate's transitions: counting restarts with a new leader, an unheard
@@ -335,7 +348,7 @@ impl History {
     fn anew_since(&self, node: usize, at: usize) -> usize {
         let is_anew = |pair: &[Second]| {
             let is_small = |one: &Second| one.rung >= Rung::Tighten;
-            let is_new = pair[0].leader != pair[1].leader || !pair[0].is_heard;
+            let is_new = pair[0].leader != pair[1].leader || !pair[0].is_reporting;
             is_new || is_small(&pair[1]) && !is_small(&pair[0])
         };
         let seconds = self.before(node, at, at);
@@ -343,7 +356,7 @@ impl History {
     }
 
     fn is_gone(&self, node: usize, at: usize) -> bool {
-        self.before(node, at, GONE - EDGE)
+        self.before(node, at, EXCUSE_AFTER_S - TRANSITION_MARGIN_S)
             .iter()
             .all(|one| one.batch == 0)
     }

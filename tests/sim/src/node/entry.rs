@@ -8,10 +8,10 @@ use pomona_decide::{Ask, EntryPlace, Here, Reachable, entry};
 use crate::answers::Places;
 
 /// Grant timeout in milliseconds: enough for a coordinator to ask three nodes. The local engine grants at once.
-const GRANT: u64 = 16_000;
+const GRANT_TIMEOUT_MS: u64 = 16_000;
 
 /// Grant timeout for [`Seek::Better`].
-const SOONER: u64 = 300;
+const MIGRATION_GRANT_TIMEOUT_MS: u64 = 300;
 
 /// Input for its routing.
 pub(super) struct View {
@@ -74,8 +74,8 @@ impl Places<EntryPlace> for View {
 
     fn grant(&self, seek: Seek) -> u64 {
         match seek {
-            Seek::Any => GRANT,
-            Seek::Better => SOONER,
+            Seek::Any => GRANT_TIMEOUT_MS,
+            Seek::Better => MIGRATION_GRANT_TIMEOUT_MS,
         }
     }
 }

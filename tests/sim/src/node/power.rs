@@ -9,7 +9,7 @@ use pomona_decide::{Strain, Warmth};
 use super::Node;
 
 /// Milliseconds for which past aggregate work counts as a cause of heat: work with pauses is no less to blame.
-const BLAMED: u64 = 10_000;
+const BLAME_WINDOW_MS: u64 = 10_000;
 
 impl Node {
     /// Heat, energy and memory of the time that went by.
@@ -34,7 +34,7 @@ impl Node {
         }
         if self.comfort.is_some_and(|comfort| self.mac.watts > comfort) {
             let seconds = passed as f64 / 1000.0;
-            let lately = self.worked.is_some_and(|at| running - at <= BLAMED);
+            let lately = self.worked.is_some_and(|at| running - at <= BLAME_WINDOW_MS);
             self.hot_s.0 += seconds;
             self.hot_s.1 += if lately { seconds } else { 0.0 };
         }

@@ -12,7 +12,7 @@ use super::Node;
 /// Milliseconds for which steps count while the Mac reports heat, as in docs/routing.md.
 const SLOW_STEPS: u64 = 300_000;
 /// How late a probe says that a build is over, in milliseconds.
-const TOLD: u64 = 12_000;
+const PROBE_LAG_MS: u64 = 12_000;
 /// Minimum slowdown of a prompt that may leave, in milliseconds: half of the budget of 800. The node itself demands
 /// nine tenths, because it only sees noisy step times.
 const SLOWED_MS: f64 = 400.0;
@@ -44,7 +44,7 @@ impl Node {
         let counts = if Strain::of(&self.mac.report()).is_warm {
             SLOW_STEPS
         } else {
-            TOLD
+            PROBE_LAG_MS
         };
         let lately = self.slowed.filter(|(at, _)| running - at <= counts);
         let times = lately.map_or(1.0, |(_, times)| times).max(self.mac.times());

@@ -2,7 +2,7 @@
 
 use pomona_decide::watchdog::{Seen, Verdict, may_stand};
 
-use super::{Node, Wish};
+use super::{Effect, Node};
 use crate::engine::Wedged;
 
 /// The number of every canary: it makes its token at once, or never.
@@ -10,8 +10,8 @@ const CANARY: u64 = 1;
 
 impl Node {
     /// Runs once a second; restarts a wedged engine.
-    pub(super) fn watch(&mut self, now: u64) -> Vec<Wish> {
-        if self.engine.speaks() {
+    pub(super) fn watch(&mut self, now: u64) -> Vec<Effect> {
+        if self.engine.sends_reports() {
             self.watchdog.heard();
             self.watchdog.progress(self.engine.steps);
         }
@@ -40,17 +40,17 @@ impl Node {
     }
 
     /// Wedges the engine, or resumes it.
-    pub fn wedge(&mut self, wedged: Option<Wedged>, now: u64) -> Vec<Wish> {
-        let mut wishes = self.catch_up(now);
+    pub fn wedge(&mut self, wedged: Option<Wedged>, now: u64) -> Vec<Effect> {
+        let mut effects = self.catch_up(now);
         if let Some(wedged) = wedged {
             self.engine.wedge(wedged);
-            return wishes;
+            return effects;
         }
         let out = self.engine.unwedge(self.machine.running(now) * 1000);
-        wishes.extend(self.pass_on(out, now));
+        effects.extend(self.pass_on(out, now));
         // Apply what it missed.
         self.engine.set_knobs(self.knobs.relieved(self.relief.1));
-        wishes.extend(self.follow_target(now));
-        wishes
+        effects.extend(self.follow_target(now));
+        effects
     }
 }

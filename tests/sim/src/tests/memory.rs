@@ -36,8 +36,8 @@ fn where_memory_stays_short_what_no_person_uses_makes_room_for_an_hour() {
             let of_batch = ask(i as usize % 2, Class::Batch);
             world.at(15_500 + i * 10_000, Action::Ask(Id::Coordinator(1), of_batch));
         }
-        world.at(60_000, Action::Pressed(LAPTOP, Some(90.0)));
-        world.at(450_000, Action::Pressed(LAPTOP, None));
+        world.at(60_000, Action::OverridePressure(LAPTOP, Some(90.0)));
+        world.at(450_000, Action::OverridePressure(LAPTOP, None));
         let holds = |world: &crate::world::World| [0, 1].map(|i| world.nodes[LAPTOP].engine.has(&model(i)));
         world.run_until(59_000);
         assert_eq!(holds(&world), [true, true], "seed {seed}");

@@ -15,9 +15,9 @@ use crate::world::World;
 
 const LAPTOP: usize = 1;
 /// What is comfortable at a laptop with this chip, in watts.
-const COMFORTABLE: f64 = 45.0;
+const COMFORT_WATTS: f64 = 45.0;
 /// Minimum time between a step down and the next step up, in milliseconds.
-const SUSTAINED: u64 = 60_000;
+const STEP_UP_DELAY_MS: u64 = 60_000;
 
 fn person(watts: f64) -> Person {
     Person {
@@ -96,7 +96,7 @@ fn does_not_oscillate(world: &World, node: NodeId, seed: u64) {
         let ((fell_at, _, from, to), (rose_at, _, _, up)) = (pair[0], pair[1]);
         let reversal = to < from && up > to;
         assert!(
-            !reversal || rose_at - fell_at >= SUSTAINED,
+            !reversal || rose_at - fell_at >= STEP_UP_DELAY_MS,
             "seed {seed}: {from} to {to} at {fell_at}, {up} at {rose_at}"
         );
     }
@@ -112,10 +112,10 @@ fn a_hot_laptop_cools_down_by_itself_and_loses_nothing() {
         }
         world.run_until(25_000);
         let before = world.nodes[LAPTOP].mac.watts;
-        assert!(before > COMFORTABLE, "seed {seed}: {before} W");
+        assert!(before > COMFORT_WATTS, "seed {seed}: {before} W");
         world.run_until(280_000);
         let relieved = world.nodes[LAPTOP].mac.watts;
-        assert!(relieved < COMFORTABLE, "seed {seed}: {relieved} W");
+        assert!(relieved < COMFORT_WATTS, "seed {seed}: {relieved} W");
         let highest = world.rungs.iter().map(|(.., to)| *to).max();
         // A lost session may have moved its answers already.
         let moves = highest == Some(Rung::MoveRunning);

@@ -14,8 +14,8 @@ use crate::world::World;
 const LAPTOP: usize = 1;
 /// Between two questions, in milliseconds: a MacBook Air stays cool.
 const PAUSE: u64 = 40_000;
-const LONG: u32 = 6_000;
-const SHORT: u32 = 400;
+const LONG_PROMPT: u32 = 6_000;
+const SHORT_PROMPT: u32 = 400;
 
 /// A cluster with a MacBook Air on which builds run at times, and minis with the same model.
 fn air(seed: u64) -> World {
@@ -32,7 +32,7 @@ fn air(seed: u64) -> World {
 
 /// Sends six long prompts without a build, then these; returns each answer's node.
 fn asked(world: &mut World, of: &[(u32, bool)]) -> Vec<Option<NodeId>> {
-    let first = [(LONG, false); 6];
+    let first = [(LONG_PROMPT, false); 6];
     for (i, (tokens, builds)) in (0..).zip(first.iter().chain(of)) {
         let at = 20_000 + PAUSE * u64::from(i);
         let person = Person {
@@ -44,7 +44,7 @@ fn asked(world: &mut World, of: &[(u32, bool)]) -> Vec<Option<NodeId>> {
         let request = Request {
             model: model(0),
             class: Class::Interactive,
-            prompt: (0..*tokens).map(|token| token + i * LONG).collect(),
+            prompt: (0..*tokens).map(|token| token + i * LONG_PROMPT).collect(),
             tokens: 4,
         };
         world.at(at, Action::Ask(Id::Node(LAPTOP), request));
@@ -65,11 +65,11 @@ fn prompts_that_a_build_makes_late_go_to_the_rack_and_others_stay() {
         let mut world = air(seed);
         let of = [
             // What a build costs is not known yet: its first steps say so, and it leaves before its first token.
-            (LONG, true),
-            (LONG, true),
-            (SHORT, true),
-            (LONG, false),
-            (LONG, true),
+            (LONG_PROMPT, true),
+            (LONG_PROMPT, true),
+            (SHORT_PROMPT, true),
+            (LONG_PROMPT, false),
+            (LONG_PROMPT, true),
         ];
         let by = asked(&mut world, &of);
         let stays: Vec<bool> = by.iter().map(|node| *node == Some(node_id(LAPTOP))).collect();
@@ -99,7 +99,12 @@ fn without_anybody_who_is_sooner_they_stay() {
         }
         let by = asked(
             &mut world,
-            &[(LONG, true), (LONG, true), (LONG, true), (LONG, true)],
+            &[
+                (LONG_PROMPT, true),
+                (LONG_PROMPT, true),
+                (LONG_PROMPT, true),
+                (LONG_PROMPT, true),
+            ],
         );
         let elsewhere = by.iter().filter(|node| **node != Some(node_id(LAPTOP))).count();
         // Two tries show that the others are slower.

@@ -42,7 +42,7 @@ fn an_engine_that_is_wedged_is_started_anew_and_one_that_goes_on_is_not() {
     for seed in 0..10 {
         let (how, found) = match seed % 2 {
             0 => (Wedged::Mute, 62_000),
-            _ => (Wedged::Speaks, 150_000),
+            _ => (Wedged::Reporting, 150_000),
         };
         let mut world = busy(seed);
         world.at(12_000, Action::Wedge(LAPTOP, Some(how)));
@@ -108,14 +108,14 @@ fn an_engine_that_begins_nothing_for_want_of_memory_is_not_taken_for_wedged() {
             let of_batch = request(model(0), Class::Batch, 400);
             world.at(45_000 + i, Action::Ask(Id::Node(LAPTOP), of_batch));
         }
-        world.at(46_000, Action::Pressed(LAPTOP, Some(90.0)));
+        world.at(46_000, Action::OverridePressure(LAPTOP, Some(90.0)));
         world.run_until(240_000);
         assert!(
             !world.nodes[LAPTOP].engine.is_empty(),
             "seed {seed}: something waits"
         );
         assert_eq!(world.nodes[LAPTOP].wedged, 0, "seed {seed}");
-        world.at(240_000, Action::Pressed(LAPTOP, None));
+        world.at(240_000, Action::OverridePressure(LAPTOP, None));
         world.run_until(400_000);
         settled(&world, seed);
         all_finished(&world, seed);

@@ -1,4 +1,4 @@
-//! Promises that every command of a leader has to keep, written down from what Pomona promises and not from how it
+//! Invariants that every command of a leader has to keep, written down from what Pomona promises and not from how it
 //! decides.
 
 use std::collections::BTreeSet;
@@ -10,16 +10,16 @@ use crate::node::Node;
 use crate::world::World;
 
 /// Memory of every machine that nothing is planned for, in bytes.
-const RESERVE: u64 = 2 << 30;
+const RESERVE_BYTES: u64 = 2 << 30;
 /// Minimum milliseconds between a step down and the next step up; the second holds on battery, the third where memory
 /// is short, the chip throttles or a gate has waited for its own time.
-const SUSTAINED: u64 = 60_000;
-const LASTING: u64 = 20_000;
-const SUDDEN: u64 = 3_000;
+const STEP_UP_DELAY_MS: u64 = 60_000;
+const BATTERY_STEP_UP_DELAY_MS: u64 = 20_000;
+const URGENT_STEP_UP_DELAY_MS: u64 = 3_000;
 /// The same where batch gets no time and another node takes it.
-const STILL: u64 = 3_000;
+const STALLED_STEP_UP_DELAY_MS: u64 = 3_000;
 /// No Mac draws as much.
-const MOST_WATTS: f64 = 500.0;
+const MAX_WATTS: f64 = 500.0;
 
 /// A step of the ladder: the node, where it was, and where it comes to.
 pub(crate) fn step_of(command: &Command) -> Option<(NodeId, Rung, &Relieved)> {
@@ -55,12 +55,12 @@ impl World {
         if let Some((node, seen, relieved)) = step_of(command) {
             let last = self.rungs.iter().rev().find(|(_, id, ..)| *id == node);
             let fell = last.filter(|(_, _, from, to)| to < from);
-            let says = |why: &str| relieved.reason.contains(why);
+            let mentions = |why: &str| relieved.reason.contains(why);
             let may_after = match () {
-                () if says(NO_TIME) => STILL,
-                () if says("memory") || says("thermal") => SUDDEN,
-                () if says("battery") => LASTING,
-                () => SUSTAINED,
+                () if mentions(NO_TIME) => STALLED_STEP_UP_DELAY_MS,
+                () if mentions("memory") || mentions("thermal") => URGENT_STEP_UP_DELAY_MS,
+                () if mentions("battery") => BATTERY_STEP_UP_DELAY_MS,
+                () => STEP_UP_DELAY_MS,
             };
             let rung = relieved.relief.rung;
             let swings = fell.is_some_and(|(at, ..)| rung > seen && self.now < at + may_after);
@@ -71,7 +71,7 @@ impl World {
             // `70 W, comfortable are 45 W`: no reason may cite an implausible reading.
             let watts = relieved.reason.split(" W, comfortable").next();
             let watts = watts.and_then(|text| text.parse::<f64>().ok());
-            if watts.is_some_and(|watts| !(0.0..MOST_WATTS).contains(&watts)) {
+            if watts.is_some_and(|watts| !(0.0..MAX_WATTS).contains(&watts)) {
                 broken.push(format!("{} is relieved for {}", node.short(), relieved.reason));
             }
         }
@@ -103,7 +103,7 @@ impl World {
             holds.extend(loads.iter().map(|one| &one.model));
             let records = holds.iter().filter_map(|model| state.catalogue.get(*model));
             let weights: u64 = records.map(|record| record.weight_bytes).sum();
-            let needed = weights + node.kv_budget() + RESERVE;
+            let needed = weights + node.kv_budget() + RESERVE_BYTES;
             if needed as f64 > node.mac.total() {
                 let total = node.mac.total() / 1e9;
                 let needed = needed as f64 / 1e9;

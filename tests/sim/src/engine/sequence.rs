@@ -1,14 +1,14 @@
-//! An answer that an engine makes.
+//! State of one request in an engine.
 
 use pomona_common::generation::{Chunk, GenerationEvent};
 use pomona_common::signs::FirstToken;
 use pomona_common::{Class, Generation};
 
-use super::{Asker, Out};
+use super::{EngineEvent, Requester};
 use crate::tokens;
 
-pub(super) struct Making {
-    pub(super) asked: (Asker, u64),
+pub(super) struct Sequence {
+    pub(super) asked: (Requester, u64),
     pub(super) generation: Generation,
     /// Of its prompt, see [`tokens`].
     pub(super) seed: u32,
@@ -23,10 +23,10 @@ pub(super) struct Making {
     /// Prompt tokens to keep once they are in the cache.
     pub(super) keep: Option<u32>,
     /// Tokens not sent yet.
-    pub(super) untold: Vec<u32>,
+    pub(super) unsent: Vec<u32>,
 }
 
-impl Making {
+impl Sequence {
     /// The first `len` of prompt and answer so far.
     pub(super) fn known(&self, len: u32) -> Vec<u32> {
         let prompt = &self.generation.prompt;
@@ -58,11 +58,11 @@ impl Making {
             .map_or(0, |began| began - self.started.unwrap_or(self.arrived))
     }
 
-    pub(super) fn chunk(&mut self) -> Option<Out> {
-        if self.untold.is_empty() {
+    pub(super) fn chunk(&mut self) -> Option<EngineEvent> {
+        if self.unsent.is_empty() {
             return None;
         }
-        let tokens = std::mem::take(&mut self.untold);
+        let tokens = std::mem::take(&mut self.unsent);
         let chunk = Chunk {
             position: self.emitted - tokens.len() as u32,
             tokens,
