@@ -15,7 +15,7 @@ use crate::{Outcome, Scale, keep, quantile};
 /// Clients of each endpoint.
 const CLIENTS: usize = 3;
 /// Between a kill and the next start, and between that and the next kill.
-const PAUSE: Duration = Duration::from_secs(4);
+const RESTART_PAUSE: Duration = Duration::from_secs(4);
 
 /// What became of one request.
 struct Sample {
@@ -65,16 +65,16 @@ pub(crate) fn run(scale: Scale) -> Outcome {
             }
         }
         for round in 0..scale.pick(3, 15) {
-            std::thread::sleep(PAUSE / 2);
+            std::thread::sleep(RESTART_PAUSE / 2);
             let at = round % 3;
             let began = Instant::now();
             coordinators[at].kill();
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(RESTART_PAUSE);
             coordinators[at].start_coordinator();
             eventually("it is back", SOON, || is_whole(&coordinators[at], 3));
             down.push((format!("coordinator_{}", at + 1), began, Instant::now()));
         }
-        std::thread::sleep(PAUSE / 2);
+        std::thread::sleep(RESTART_PAUSE / 2);
     });
     let samples = samples.into_inner().expect("no client panicked");
     keep("entry", &json!({ "samples": raw(&samples) }));

@@ -19,6 +19,9 @@ pub(crate) fn refuses_more(coordinator: &Machine, name: &str) {
     assert!(ok, "{errors}");
     let shown = coordinator.json(&["knobs", "show"]).to_string();
     let forced = "forced while a gate had tripped: ";
-    let who = shown.split_once(forced).map(|(_, rest)| rest.split('"').next());
-    assert!(who.flatten().is_some_and(|who| !who.trim().is_empty()), "{shown}");
+    let actor = shown.split_once(forced).map(|(_, rest)| rest.split('"').next());
+    assert!(
+        actor.flatten().is_some_and(|actor| !actor.trim().is_empty()),
+        "{shown}"
+    );
 }

@@ -13,19 +13,19 @@ use crate::{Outcome, Scale, keep};
 
 /// Tokens that the key may use in a day: more than a minute of the thousand a second or so that the clients request.
 /// Endpoints share their counts once a second, and may exceed the limit by as much.
-const LIMIT: u64 = 90_000;
+const DAILY_TOKEN_LIMIT: u64 = 90_000;
 /// Share of the limit during which leaders change.
-const DISTURBED: f64 = 0.7;
+const DISTURBED_SHARE: f64 = 0.7;
 const TOKENS: u32 = 60;
 /// Pause between requests to an endpoint.
-const EVERY: Duration = Duration::from_millis(250);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(250);
 /// Time for which a leader is suspended, and the time between two of them.
-const STANDS: Duration = Duration::from_secs(3);
-const BETWEEN: Duration = Duration::from_secs(4);
+const SUSPEND_DURATION: Duration = Duration::from_secs(3);
+const SUSPEND_INTERVAL: Duration = Duration::from_secs(4);
 /// The limit is reached within this time.
-const ENDS: Duration = Duration::from_secs(300);
+const LIMIT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Tolerated error of the count.
-const SHARE: f64 = 0.05;
+const COUNT_TOLERANCE: f64 = 0.05;
 
 pub(crate) fn run(scale: Scale) -> Outcome {
     if scale == Scale::Short {
@@ -39,7 +39,7 @@ pub(crate) fn run(scale: Scale) -> Outcome {
     node.pull_model();
     join(&coordinators[0], &node, "rack", Some(&coordinators[0].quic()));
     node.start_node("echo:1");
-    let limit = format!("tokens_per_day={LIMIT}");
+    let limit = format!("tokens_per_day={DAILY_TOKEN_LIMIT}");
     let made = coordinators[0].json(&["key", "create", "team", "--limit", &limit]);
     let key = made["key"].as_str().expect("a key").to_owned();
     let entries: Vec<u16> = coordinators
@@ -60,9 +60,11 @@ pub(crate) fn run(scale: Scale) -> Outcome {
             scope.spawn(move || use_up(*entry, key, done, taken, full));
         }
         let changes = disturb(&coordinators, &taken);
-        eventually("all endpoints say that the day's tokens are gone", ENDS, || {
-            *full.lock().expect("nobody panicked") == entries.len()
-        });
+        eventually(
+            "all endpoints say that the day's tokens are gone",
+            LIMIT_TIMEOUT,
+            || *full.lock().expect("nobody panicked") == entries.len(),
+        );
         changes
     });
     let taken = taken.load(Ordering::Relaxed);
@@ -72,16 +74,19 @@ pub(crate) fn run(scale: Scale) -> Outcome {
         std::thread::sleep(Duration::from_secs(2));
         before == counted
     });
-    let over = taken as f64 / LIMIT as f64;
+    let over = taken as f64 / DAILY_TOKEN_LIMIT as f64;
     let figures = json!({
-        "limit": LIMIT, "taken": taken, "counted": counted, "leaders": changes,
+        "limit": DAILY_TOKEN_LIMIT, "taken": taken, "counted": counted, "leaders": changes,
         "taken_of_limit": over, "counted_of_taken": counted as f64 / taken as f64,
     });
     keep("key_limits", &json!({ "figures": figures }));
     assert!(changes >= 5, "{figures}");
-    assert!((1.0 - SHARE..=1.0 + SHARE).contains(&over), "{figures}");
     assert!(
-        counted.abs_diff(taken) as f64 <= SHARE * taken as f64,
+        (1.0 - COUNT_TOLERANCE..=1.0 + COUNT_TOLERANCE).contains(&over),
+        "{figures}"
+    );
+    assert!(
+        counted.abs_diff(taken) as f64 <= COUNT_TOLERANCE * taken as f64,
         "{figures}"
     );
     Outcome::Figures(figures)
@@ -99,7 +104,7 @@ fn today(coordinator: &Machine) -> u64 {
 /// Suspends one leader after the other until another leads; gives the number of changes.
 fn disturb(coordinators: &[Machine], taken: &AtomicU64) -> u32 {
     let mut changes = 0;
-    while (taken.load(Ordering::Relaxed) as f64) < DISTURBED * LIMIT as f64 {
+    while (taken.load(Ordering::Relaxed) as f64) < DISTURBED_SHARE * DAILY_TOKEN_LIMIT as f64 {
         let leads = |machine: &&Machine| status(machine)["raft"]["leads"] == true;
         let Some(leader) = coordinators.iter().find(leads) else {
             std::thread::sleep(Duration::from_millis(100));
@@ -111,11 +116,11 @@ fn disturb(coordinators: &[Machine], taken: &AtomicU64) -> u32 {
         eventually("another one leads", SOON, || {
             others.clone().any(|one| leads(&one))
         });
-        std::thread::sleep(STANDS.saturating_sub(began.elapsed()));
+        std::thread::sleep(SUSPEND_DURATION.saturating_sub(began.elapsed()));
         leader.signal("CONT");
         changes += 1;
         eventually("all are there again", SOON, || is_whole(leader, 3));
-        std::thread::sleep(BETWEEN);
+        std::thread::sleep(SUSPEND_INTERVAL);
     }
     changes
 }
@@ -128,7 +133,7 @@ fn use_up(entry: u16, key: &str, done: &AtomicBool, taken: &AtomicU64, full: &Mu
         if is_refused && !std::mem::replace(&mut is_full, true) {
             *full.lock().expect("nobody panicked") += 1;
         }
-        std::thread::sleep(EVERY);
+        std::thread::sleep(REQUEST_INTERVAL);
     }
 }
 

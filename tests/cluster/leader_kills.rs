@@ -19,7 +19,7 @@ const WRITERS: usize = 3;
 const READERS: usize = 3;
 
 /// Between the return of one leader and the death of the next.
-const BETWEEN: Duration = Duration::from_secs(1);
+const KILL_INTERVAL: Duration = Duration::from_secs(1);
 
 struct Shared {
     began: Instant,
@@ -51,7 +51,7 @@ pub(crate) fn run(scale: Scale) -> Outcome {
             scope.spawn(move || shared.client(i));
         }
         for _ in 0..kills {
-            std::thread::sleep(BETWEEN);
+            std::thread::sleep(KILL_INTERVAL);
             gaps.push(shared.kill_leader());
         }
     });

@@ -18,12 +18,12 @@ const TOKENS: u32 = 1500;
 /// Bytes left while the engine is pushed: more than the node's own process needs to forward the requests.
 /// If that process were the first to find none, the kernel might kill it right after the engine, before the
 /// engine's memory is free.
-const ROOM: u64 = 16_000_000;
+const HEADROOM_BYTES: u64 = 16_000_000;
 /// As good as no limit.
-const PLENTY: u64 = 8_000_000_000;
-const LOADS: Duration = Duration::from_secs(60);
+const UNLIMITED_BYTES: u64 = 8_000_000_000;
+const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time to grow beyond the limit.
-const GROWS: Duration = Duration::from_secs(60);
+const GROWTH_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn run(_scale: Scale) -> Outcome {
     let Some(group) = MemoryGroup::new() else {
@@ -34,9 +34,11 @@ pub(crate) fn run(_scale: Scale) -> Outcome {
     node.pull_model();
     join(&coordinator, &node, "rack", Some(&coordinator.quic()));
     node.start_node_in(&group, "mlx");
-    eventually("the model is there", LOADS, || holders(&coordinator, MODEL) == 1);
+    eventually("the model is there", LOAD_TIMEOUT, || {
+        holders(&coordinator, MODEL) == 1
+    });
     // The tokenizer goes to the coordinator with the first request: not while there is no room for it.
-    eventually("it answers", LOADS, || ask(&coordinator, 2).is_ok());
+    eventually("it answers", LOAD_TIMEOUT, || ask(&coordinator, 2).is_ok());
     let (agent, loaded) = (node.pid(), group.used());
 
     std::thread::scope(|scope| {
@@ -44,14 +46,18 @@ pub(crate) fn run(_scale: Scale) -> Outcome {
         push(&node, &group, more, || ());
         eventually("it is counted", SOON, || kills(&coordinator) == 1);
         // Its clients still wait, and what they asked for is tried again.
-        eventually("it is started again", LOADS, || holders(&coordinator, MODEL) == 1);
+        eventually("it is started again", LOAD_TIMEOUT, || {
+            holders(&coordinator, MODEL) == 1
+        });
         push(&node, &group, more, || ());
         eventually("the second is", SOON, || kills(&coordinator) == 2);
         // Ends what the clients still wait for.
         place(&coordinator, "0");
     });
     place(&coordinator, "everywhere");
-    eventually("its last copy stays", LOADS, || ask(&coordinator, 2).is_ok());
+    eventually("its last copy stays", LOAD_TIMEOUT, || {
+        ask(&coordinator, 2).is_ok()
+    });
     let log = node.log();
     assert_eq!(
         log.matches("in its control group, which may have").count(),
@@ -68,7 +74,7 @@ pub(crate) fn run(_scale: Scale) -> Outcome {
     // The node's process does not see the next kill and does not survive it: the one after finds out.
     let (ok, _, errors) = coordinator.pomona(&["gates", "forgive", &name(&coordinator), MODEL]);
     assert!(ok, "{errors}");
-    eventually("it answers again", LOADS, || ask(&coordinator, 2).is_ok());
+    eventually("it answers again", LOAD_TIMEOUT, || ask(&coordinator, 2).is_ok());
     std::thread::scope(|scope| {
         let more = || overfill(scope, coordinator.coordinator);
         push(&node, &group, more, || node.signal_alone("STOP"));
@@ -92,15 +98,15 @@ fn push(node: &Machine, group: &MemoryGroup, overfill: impl FnOnce(), meanwhile:
     let engine = node.engine_pid();
     // What it has already it keeps: only what is new does not fit.
     send("STOP", engine);
-    group.limit(group.used() + ROOM);
+    group.limit(group.used() + HEADROOM_BYTES);
     overfill();
     std::thread::sleep(Duration::from_millis(500));
     meanwhile();
     if !is_dead(engine) {
         send("CONT", engine);
     }
-    eventually("it is killed", GROWS, || is_dead(engine));
-    group.limit(PLENTY);
+    eventually("it is killed", GROWTH_TIMEOUT, || is_dead(engine));
+    group.limit(UNLIMITED_BYTES);
 }
 
 /// Long answers, more than fit.

@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 use crate::former::{SOON, holders, join, lead};
 use crate::{Outcome, Scale, keep};
 
-const OTHER: &str = "other";
+const OTHER_MODEL: &str = "other";
 const COORDINATOR: &str = "10.77.0.10";
-const FIRST: &str = "10.77.0.11";
+const FIRST_NODE: &str = "10.77.0.11";
 
 pub(crate) fn run(_: Scale) -> Outcome {
     let Some(lan) = Lan::new() else {
@@ -27,28 +27,28 @@ pub(crate) fn run(_: Scale) -> Outcome {
 }
 
 fn apart(mut lan: Lan) -> Value {
-    let hosts = [COORDINATOR, FIRST, "10.77.0.12"].map(|address| lan.host(address));
+    let hosts = [COORDINATOR, FIRST_NODE, "10.77.0.12"].map(|address| lan.host(address));
     let [mut coordinator, mut first, mut second] = hosts.each_ref().map(|host| Machine::on_lan(host));
     lan.isolate(1);
     lan.isolate(2);
     lead(&mut coordinator);
     // Each has what the other one lacks, so both want and give at once.
     first.pull_model();
-    second.pull_model_as(OTHER);
+    second.pull_model_as(OTHER_MODEL);
     for node in [&mut first, &mut second] {
         join(&coordinator, node, "rack", None);
         node.start_node("echo");
     }
     eventually("each has its model", SOON, || {
-        holders(&coordinator, MODEL) == 1 && holders(&coordinator, OTHER) == 1
+        holders(&coordinator, MODEL) == 1 && holders(&coordinator, OTHER_MODEL) == 1
     });
     let began = Instant::now();
-    for model in [MODEL, OTHER] {
+    for model in [MODEL, OTHER_MODEL] {
         let wanted = coordinator.pomona(&["model", "place", model, "--replicas", "2"]);
         assert!(wanted.0, "{}", wanted.2);
     }
     eventually("both have both", SOON, || {
-        holders(&coordinator, MODEL) == 2 && holders(&coordinator, OTHER) == 2
+        holders(&coordinator, MODEL) == 2 && holders(&coordinator, OTHER_MODEL) == 2
     });
     let brought_s = began.elapsed().as_secs_f64();
     assert!(
@@ -58,7 +58,7 @@ fn apart(mut lan: Lan) -> Value {
     );
     let cuts = [
         ("from_the_node", hosts[1].as_str(), COORDINATOR),
-        ("to_the_node", hosts[0].as_str(), FIRST),
+        ("to_the_node", hosts[0].as_str(), FIRST_NODE),
     ]
     .map(|(which, at, to)| (which, cut(&lan, &coordinator, (at, to))));
     json!({ "weights_s": brought_s, "one_way_cuts": serde_json::Map::from_iter(
@@ -69,12 +69,12 @@ fn apart(mut lan: Lan) -> Value {
 /// Two nodes behind the same NAT: the coordinator sees both at one address, where neither is reached.
 /// They have seen each other on their LAN, and connect directly.
 fn neighbours(mut lan: Lan) -> f64 {
-    let hosts = [COORDINATOR, FIRST, "10.77.0.12", "10.77.0.13"].map(|address| lan.host(address));
+    let hosts = [COORDINATOR, FIRST_NODE, "10.77.0.12", "10.77.0.13"].map(|address| lan.host(address));
     let [mut coordinator, mut first, mut second] = [0, 2, 3].map(|host: usize| Machine::on_lan(&hosts[host]));
     for node in &hosts[2..] {
         lan.cut(node, COORDINATOR, true);
     }
-    let nat = format!("{FIRST}:7799");
+    let nat = format!("{FIRST_NODE}:7799");
     let _relay = UdpRelay::start(&hosts[1], &nat, &format!("{COORDINATOR}:7712"));
     lead(&mut coordinator);
     first.pull_model();

@@ -16,9 +16,9 @@ const COORDINATOR: &str = "10.77.0.10";
 const RELAY: &str = "10.77.0.11";
 const NODE: &str = "10.77.0.12";
 /// A line that was lost again and again is tried again within this time.
-const CHANGED: Duration = Duration::from_secs(130);
+const PATH_CHANGE_TIMEOUT: Duration = Duration::from_secs(130);
 /// One way, in milliseconds.
-const DELAY: u32 = 6;
+const DELAY_MS: u32 = 6;
 
 pub(crate) fn run(scale: Scale) -> Outcome {
     let Some(mut lan) = Lan::new() else {
@@ -28,7 +28,7 @@ pub(crate) fn run(scale: Scale) -> Outcome {
     let (mut coordinator, mut node) = (Machine::on_lan(&hosts[0]), Machine::on_lan(&hosts[2]));
     let slow = format!("{RELAY}:7799");
     let mut relay = UdpRelay::start(&hosts[1], &slow, &format!("{COORDINATOR}:7712"));
-    relay.tell(&format!("delay {DELAY}"));
+    relay.control(&format!("delay {DELAY_MS}"));
     lead(&mut coordinator);
     node.pull_model();
     lan.cut(&hosts[2], COORDINATOR, true);
@@ -43,7 +43,7 @@ pub(crate) fn run(scale: Scale) -> Outcome {
     for _ in 0..rounds {
         let began = Instant::now();
         lan.cut(&hosts[2], COORDINATOR, false);
-        eventually("the fast line is taken", CHANGED, || {
+        eventually("the fast line is taken", PATH_CHANGE_TIMEOUT, || {
             seen_at(&coordinator) == NODE
         });
         back.push(began.elapsed().as_secs_f64());
@@ -57,7 +57,7 @@ pub(crate) fn run(scale: Scale) -> Outcome {
         node.log().contains("on a slower line than before")
     });
     lan.cut(&hosts[2], COORDINATOR, false);
-    eventually("the fast line is taken", CHANGED, || {
+    eventually("the fast line is taken", PATH_CHANGE_TIMEOUT, || {
         seen_at(&coordinator) == NODE
     });
 

@@ -33,8 +33,8 @@ pub(crate) fn run(scale: Scale) -> Outcome {
 
     let cuts = ["up", "down"].map(|direction| cut(&mut relay, &coordinator, direction));
     let before = lost(&coordinator);
-    relay.tell("delay 40");
-    relay.tell("loss 3");
+    relay.control("delay 40");
+    relay.control("loss 3");
     eventually("the line is known to be long", SOON, || {
         status(&coordinator)["nodes"][0]["line"] == "wan"
     });
@@ -46,7 +46,7 @@ pub(crate) fn run(scale: Scale) -> Outcome {
                 .as_secs_f64()
         })
         .collect();
-    relay.tell("loss 0");
+    relay.control("loss 0");
 
     // The NAT forgets its mapping in the middle of an answer: the far end sees another address.
     let rebinds = scale.pick(1, 10);
@@ -54,7 +54,7 @@ pub(crate) fn run(scale: Scale) -> Outcome {
         std::thread::scope(|scope| {
             let answer = scope.spawn(|| chat(&coordinator, 100));
             std::thread::sleep(Duration::from_secs(1));
-            relay.tell("rebind");
+            relay.control("rebind");
             answer.join().expect("a client").expect("an answer that goes on");
         });
     }
@@ -81,11 +81,11 @@ pub(crate) fn run(scale: Scale) -> Outcome {
 fn cut(relay: &mut UdpRelay, coordinator: &Machine, direction: &str) -> Value {
     eventually("it reports", SOON, || holders(coordinator, MODEL) == 1);
     let began = Instant::now();
-    relay.tell(&format!("cut {direction}"));
+    relay.control(&format!("cut {direction}"));
     eventually("the node is missed", SOON, || holders(coordinator, MODEL) == 0);
     let missed_s = began.elapsed().as_secs_f64();
     let began = Instant::now();
-    relay.tell("cut none");
+    relay.control("cut none");
     eventually("it answers again", SOON, || chat(coordinator, 4).is_ok());
     json!({ "direction": direction, "missed_s": missed_s, "answers_again_s": began.elapsed().as_secs_f64() })
 }

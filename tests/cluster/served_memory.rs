@@ -15,12 +15,12 @@ use crate::{Outcome, Scale};
 /// What the cluster calls its model.
 const SERVED: &str = "served";
 /// What a process that the server starts holds.
-const HELD: u64 = 150_000_000;
+const CHILD_BYTES: u64 = 150_000_000;
 /// Until the kernel kills one: whichever grows becomes the larger one.
-const ROOM: u64 = 300_000_000;
+const HEADROOM_BYTES: u64 = 300_000_000;
 const SOON: Duration = Duration::from_secs(30);
 /// From when a process is known until it is watched.
-const WATCHED: Duration = Duration::from_secs(3);
+const WATCH_DELAY: Duration = Duration::from_secs(3);
 
 /// The server; it ends with the value.
 struct Server(Child);
@@ -58,7 +58,7 @@ pub(crate) fn run(_scale: Scale) -> Outcome {
     eventually("it is adopted", SOON, || home.pomona(&adopt).0);
     eventually("it answers", SOON, || ask(&home, "Hi").0 == 200);
     let rss = || home.json(&["nodes"])[0]["report"]["machine"]["engine"]["rss"]["Measured"].as_u64();
-    eventually("its memory is known", SOON, || rss() > Some(HELD));
+    eventually("its memory is known", SOON, || rss() > Some(CHILD_BYTES));
     let held = rss().unwrap_or(0);
     // One that ends in another way was not killed for want of memory.
     drop(server);
@@ -67,16 +67,16 @@ pub(crate) fn run(_scale: Scale) -> Outcome {
     eventually("it is back", SOON, || ask(&home, "Hi").0 == 200);
     assert_eq!(kills(&home), 0);
     // Its processes are looked for every ten seconds, and watched from the next second on.
-    eventually("its memory is known again", SOON, || rss() > Some(HELD));
-    std::thread::sleep(WATCHED);
-    group.limit(group.used() + ROOM);
+    eventually("its memory is known again", SOON, || rss() > Some(CHILD_BYTES));
+    std::thread::sleep(WATCH_DELAY);
+    group.limit(group.used() + HEADROOM_BYTES);
     eventually("what it started is killed", SOON, || {
         ask(&home, "Please have it grow").0 == 200
     });
     eventually("that kill is counted", SOON, || kills(&home) == 1);
     assert!(!server.is_dead(), "it goes on without");
     eventually("it has started another", SOON, || ask(&home, "Hi").0 == 200);
-    group.limit(group.used() + ROOM);
+    group.limit(group.used() + HEADROOM_BYTES);
     std::thread::scope(|scope| {
         scope.spawn(|| ask(&home, "Please grow"));
         eventually("the kernel kills it", SOON, || server.is_dead());

@@ -13,13 +13,13 @@ use crate::offload::of_role;
 use crate::{Outcome, Scale, keep, quantile};
 
 /// Words of long prompts, which the laptop computes in some seconds, and of short ones.
-const LONG: usize = 350;
-const SHORT: usize = 40;
+const LONG_PROMPT_WORDS: usize = 350;
+const SHORT_PROMPT_WORDS: usize = 40;
 /// Long prompts that set the baseline, and those in each later part.
-const USUAL: usize = 8;
-const EACH: usize = 4;
+const BASELINE_PROMPTS: usize = 8;
+const PROMPTS_PER_PHASE: usize = 4;
 /// Time to report its readings.
-const TOLD: Duration = Duration::from_secs(3);
+const REPORT_DELAY: Duration = Duration::from_secs(3);
 
 pub(crate) fn run(scale: Scale) -> Outcome {
     if scale == Scale::Short {
@@ -31,7 +31,7 @@ pub(crate) fn run(scale: Scale) -> Outcome {
     let script = folder.path().join("readings.json");
     let builds = |builds: bool| {
         std::fs::write(&script, json!({ "indexing": builds }).to_string()).expect("a script");
-        std::thread::sleep(TOLD);
+        std::thread::sleep(REPORT_DELAY);
     };
     builds(false);
     let (mut coordinator, mut laptop, mut rack) = (Machine::empty(), Machine::empty(), Machine::empty());
@@ -49,23 +49,23 @@ pub(crate) fn run(scale: Scale) -> Outcome {
         };
         (0..count).map(|_| one()).collect()
     };
-    let usual = ask(LONG, USUAL);
+    let usual = ask(LONG_PROMPT_WORDS, BASELINE_PROMPTS);
     let build = Build::on(0);
     builds(true);
-    let first = ask(LONG, 1);
+    let first = ask(LONG_PROMPT_WORDS, 1);
     let left = || laptop.log().matches("answer goes on elsewhere").count();
     let moved = left();
-    let beside = ask(LONG, EACH);
-    let short = ask(SHORT, EACH);
+    let beside = ask(LONG_PROMPT_WORDS, PROMPTS_PER_PHASE);
+    let short = ask(SHORT_PROMPT_WORDS, PROMPTS_PER_PHASE);
     // For comparison, without the rack.
     rack.stop();
     eventually("the rack is gone", SOON, || holders(&coordinator, MODEL) == 1);
-    let alone = ask(LONG, EACH);
+    let alone = ask(LONG_PROMPT_WORDS, PROMPTS_PER_PHASE);
     rack.start_node("mlx");
     eventually("the rack is back", SOON, || holders(&coordinator, MODEL) == 2);
     drop(build);
     builds(false);
-    let after = ask(LONG, EACH);
+    let after = ask(LONG_PROMPT_WORDS, PROMPTS_PER_PHASE);
 
     let p50 = |answers: &[(bool, f64)]| quantile(&answers.iter().map(|(_, s)| *s).collect::<Vec<_>>(), 0.5);
     let here = |answers: &[(bool, f64)]| answers.iter().filter(|(here, _)| *here).count();
@@ -80,8 +80,12 @@ pub(crate) fn run(scale: Scale) -> Outcome {
         &json!({ "figures": figures, "usual": usual, "first": first, "beside": beside, "short": short,
             "alone": alone, "after": after }),
     );
-    assert_eq!((here(&usual), here(&after)), (USUAL, EACH), "{figures}");
-    assert_eq!((here(&beside), here(&short)), (0, EACH), "{figures}");
+    assert_eq!(
+        (here(&usual), here(&after)),
+        (BASELINE_PROMPTS, PROMPTS_PER_PHASE),
+        "{figures}"
+    );
+    assert_eq!((here(&beside), here(&short)), (0, PROMPTS_PER_PHASE), "{figures}");
     assert_eq!(moved, 1, "{figures}");
     assert!(p50(&beside) < p50(&alone), "{figures}");
     Outcome::Figures(figures)

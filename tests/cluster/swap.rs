@@ -11,8 +11,8 @@ use crate::gates::{has_tripped, refuses_more};
 use crate::{Outcome, Scale, keep};
 
 /// The gate's own times, and those of two reports.
-const TRIPS: Duration = Duration::from_secs(96);
-const CLEARS: Duration = Duration::from_secs(66);
+const TRIP_TIMEOUT: Duration = Duration::from_secs(96);
+const CLEAR_TIMEOUT: Duration = Duration::from_secs(66);
 
 pub(crate) fn run(scale: Scale) -> Outcome {
     if scale == Scale::Short {
@@ -35,7 +35,7 @@ pub(crate) fn run(scale: Scale) -> Outcome {
 
     swap(900);
     let began = Instant::now();
-    eventually("it trips", TRIPS, || has_tripped(&coordinator, "swap"));
+    eventually("it trips", TRIP_TIMEOUT, || has_tripped(&coordinator, "swap"));
     let tripped_s = began.elapsed().as_secs_f64();
     let (ok, _, errors) = coordinator.pomona(&["knobs", "set", "batch.max_slots=5"]);
     assert!(ok, "less is no matter: {errors}");
@@ -43,7 +43,7 @@ pub(crate) fn run(scale: Scale) -> Outcome {
 
     swap(100);
     let began = Instant::now();
-    eventually("it clears", CLEARS, || !has_tripped(&coordinator, "swap"));
+    eventually("it clears", CLEAR_TIMEOUT, || !has_tripped(&coordinator, "swap"));
     let cleared_s = began.elapsed().as_secs_f64();
     let (ok, _, errors) = coordinator.pomona(&["knobs", "set", "batch.max_slots=24"]);
     assert!(ok, "{errors}");

@@ -17,15 +17,15 @@ const STREAMS: usize = 4;
 const TOKENS: u32 = 150;
 /// Words of the long prompts, and the pause between two of them.
 const WORDS: usize = 900;
-const BETWEEN: Duration = Duration::from_millis(1_500);
+const PROMPT_INTERVAL: Duration = Duration::from_millis(1_500);
 /// The gate judges answers of five minutes: a baseline comes first.
-const USUAL: Duration = Duration::from_secs(15);
+const BASELINE_DURATION: Duration = Duration::from_secs(15);
 /// Late answers reduce the share of batch after a minute, in two steps. The gate trips half a minute later, and needs
 /// reported answers.
-const TIGHTENS: Duration = Duration::from_secs(180);
-const TRIPS: Duration = Duration::from_secs(120);
+const TIGHTEN_TIMEOUT: Duration = Duration::from_secs(180);
+const TRIP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Two minutes of answers, which have to be reported first.
-const CLEARS: Duration = Duration::from_secs(240);
+const CLEAR_TIMEOUT: Duration = Duration::from_secs(240);
 
 pub(crate) fn run(scale: Scale) -> Outcome {
     if scale == Scale::Short {
@@ -51,16 +51,16 @@ pub(crate) fn run(scale: Scale) -> Outcome {
                 }
             });
         }
-        scope.spawn(|| be_in_the_way(&node, &done, &late));
+        scope.spawn(|| send_long_prompts(&node, &done, &late));
         let person = scope.spawn(|| ask_until(&node, 4, &done));
         let watcher = scope.spawn(|| watch(&coordinator, "rack", &done));
         eventually("batch runs", SOON, || batch(&here(), "running") > 0);
-        std::thread::sleep(USUAL);
+        std::thread::sleep(BASELINE_DURATION);
         assert_eq!(rung(&here()), "normal");
         let (tightened_s, tripped_s) = trip_gate(&coordinator, &late);
         late.store(false, Ordering::Relaxed);
         let began = Instant::now();
-        eventually("it clears", CLEARS, || !has_tripped(&coordinator, "tail"));
+        eventually("it clears", CLEAR_TIMEOUT, || !has_tripped(&coordinator, "tail"));
         let cleared_s = began.elapsed().as_secs_f64();
         let before = made.load(Ordering::Relaxed);
         eventually("batch goes on", Duration::from_secs(120), || {
@@ -100,10 +100,14 @@ fn trip_gate(coordinator: &Machine, late: &AtomicBool) -> (f64, f64) {
     let here = || of_role(coordinator, "rack");
     let began = Instant::now();
     late.store(true, Ordering::Relaxed);
-    eventually("batch is made small", TIGHTENS, || rung(&here()) == "tighten");
+    eventually("batch is made small", TIGHTEN_TIMEOUT, || {
+        rung(&here()) == "tighten"
+    });
     let tightened_s = began.elapsed().as_secs_f64();
     assert!(!has_tripped(coordinator, "tail"), "batch is made small first");
-    eventually("the gate trips", TRIPS, || has_tripped(coordinator, "tail"));
+    eventually("the gate trips", TRIP_TIMEOUT, || {
+        has_tripped(coordinator, "tail")
+    });
     let tripped_s = began.elapsed().as_secs_f64();
     refuses_more(coordinator, "tail");
     let gates = coordinator.json(&["gates", "show"]);
@@ -154,7 +158,7 @@ fn stream_batch(node: &Machine, i: usize) {
 }
 
 /// Sends different long prompts, one after the other, while `wanted` is set.
-fn be_in_the_way(node: &Machine, done: &AtomicBool, wanted: &AtomicBool) {
+fn send_long_prompts(node: &Machine, done: &AtomicBool, wanted: &AtomicBool) {
     let mut count = 0;
     while !done.load(Ordering::Relaxed) {
         if wanted.load(Ordering::Relaxed) {
@@ -164,6 +168,6 @@ fn be_in_the_way(node: &Machine, done: &AtomicBool, wanted: &AtomicBool) {
             body["stream"] = true.into();
             stream_from(node.node, &body);
         }
-        std::thread::sleep(BETWEEN);
+        std::thread::sleep(PROMPT_INTERVAL);
     }
 }

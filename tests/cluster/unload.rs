@@ -11,9 +11,9 @@ use crate::offload::{of_role, rung};
 use crate::{Outcome, Scale, keep};
 
 /// A new leader observes for five minutes what people use before it unloads a model.
-const LEARNS: Duration = Duration::from_secs(420);
+const UNLOAD_TIMEOUT: Duration = Duration::from_secs(420);
 /// Minimum size of the weights, in bytes.
-const WEIGHTS: u64 = 200 << 20;
+const MIN_WEIGHT_BYTES: u64 = 200 << 20;
 
 pub(crate) fn run(scale: Scale) -> Outcome {
     if scale == Scale::Short {
@@ -30,17 +30,21 @@ pub(crate) fn run(scale: Scale) -> Outcome {
         start_engine(&coordinator, node, role, others + 1);
     }
     let here = || of_role(&coordinator, "laptop");
-    eventually("its memory is told", SOON, || rss(&here()) > Some(WEIGHTS));
+    eventually("its memory is told", SOON, || {
+        rss(&here()) > Some(MIN_WEIGHT_BYTES)
+    });
     let before = rss(&here());
 
     pressure(90).expect("a script");
     let began = Instant::now();
     eventually("batch is held off", SOON, || rung(&here()) == "hold");
-    eventually("the model makes room", LEARNS, || rung(&here()) == "unload");
+    eventually("the model makes room", UNLOAD_TIMEOUT, || {
+        rung(&here()) == "unload"
+    });
     let unloaded_s = began.elapsed().as_secs_f64();
     let began = Instant::now();
     eventually("its memory is free", SOON, || {
-        holders(&coordinator, MODEL) == 1 && freed(before, rss(&here())) > Some(WEIGHTS)
+        holders(&coordinator, MODEL) == 1 && freed(before, rss(&here())) > Some(MIN_WEIGHT_BYTES)
     });
     let figures = json!({
         "unloaded_s": unloaded_s, "freed_s": began.elapsed().as_secs_f64(),

@@ -11,7 +11,7 @@ use pomona_tests::{
 use serde_json::{Value, json};
 
 /// Work is shed after a minute of stress.
-const RELIEVED: Duration = Duration::from_secs(120);
+const SHED_TIMEOUT: Duration = Duration::from_secs(120);
 const SOON: Duration = Duration::from_secs(30);
 /// What the cluster calls the server's model.
 const SERVED: &str = "served";
@@ -112,7 +112,7 @@ fn a_hot_machine_is_relieved(home: &Cluster, script: &Path, url: &str, expected:
     let mut waiting = batch.clone();
     (waiting["stream"], waiting["stream_options"]) = (true.into(), json!({ "include_usage": true }));
     let waiting = std::thread::spawn(move || stream_from(entry, &waiting));
-    eventually("it is relieved", RELIEVED, || is_relieved(home));
+    eventually("it is relieved", SHED_TIMEOUT, || is_relieved(home));
     let (status, answer) = post_to(home.coordinator, "/v1/chat/completions", &batch);
     assert!(
         status == 429 && answer.to_string().contains("spared batch work"),
@@ -277,7 +277,7 @@ fn is_adopted(variable: &str, command: impl Fn(&Path, &str, &Path) -> Command) {
     is_served(&home, content(&own), &asking(SERVED, prompt, 24));
     let batch = asking(&format!("{SERVED}:batch"), prompt, 24);
     watts(&script, 70.0);
-    eventually("it is relieved", RELIEVED, || is_relieved(&home));
+    eventually("it is relieved", SHED_TIMEOUT, || is_relieved(&home));
     assert_eq!(post_to(home.coordinator, "/v1/chat/completions", &batch).0, 429);
     let person = asking(SERVED, prompt, 24);
     assert_eq!(post_to(home.node, "/v1/chat/completions", &person).0, 200);

@@ -9,7 +9,7 @@ use pomona_tests::{Cluster, MODEL, Machine, programs, root};
 use serde_json::{Value, json};
 
 /// Seconds for a whole task.
-const PATIENCE: &str = "120";
+const TASK_TIMEOUT_S: &str = "120";
 const BEFORE: &str = "A line with OLDWORD in it.\n";
 const AFTER: &str = "A line with NEWWORD in it.\n";
 
@@ -77,7 +77,7 @@ impl Scripted {
     /// Lets an agent work, and looks at the file.
     fn changes_the_file(&self, program: &Path, arguments: &[&str], variables: &[(&str, &str)]) {
         let output = Command::new("timeout")
-            .arg(PATIENCE)
+            .arg(TASK_TIMEOUT_S)
             .arg(program)
             .args(arguments)
             .current_dir(self.home.path().join("project"))
@@ -86,13 +86,13 @@ impl Scripted {
             .stdin(Stdio::null())
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&output.stdout);
+        let printed = String::from_utf8_lossy(&output.stdout);
         let errors = String::from_utf8_lossy(&output.stderr);
         let file = fs::read_to_string(self.file()).unwrap();
         assert_eq!(
             file,
             AFTER,
-            "{}: {said}{errors}{}",
+            "{}: {printed}{errors}{}",
             program.display(),
             self.machine.log()
         );

@@ -12,14 +12,14 @@ use serde_json::{Value, json};
 
 const SOON: Duration = Duration::from_secs(20);
 
-struct Said {
+struct Reply {
     status: u16,
     cloud: Option<String>,
     node: Option<String>,
     body: String,
 }
 
-impl Said {
+impl Reply {
     fn text(&self) -> String {
         let body: Value = serde_json::from_str(&self.body).unwrap();
         body["choices"][0]["message"]["content"]
@@ -29,7 +29,7 @@ impl Said {
     }
 }
 
-fn post(port: u16, body: &Value, headers: &[(&str, &str)]) -> Said {
+fn post(port: u16, body: &Value, headers: &[(&str, &str)]) -> Reply {
     let mut request = agent().post(format!("http://127.0.0.1:{port}/v1/chat/completions"));
     for (name, value) in headers {
         request = request.header(*name, *value);
@@ -39,7 +39,7 @@ fn post(port: u16, body: &Value, headers: &[(&str, &str)]) -> Said {
         let value = response.headers().get(name)?;
         Some(value.to_str().unwrap().to_owned())
     };
-    Said {
+    Reply {
         status: response.status().as_u16(),
         cloud: header("x-pomona-cloud"),
         node: header("x-pomona-node"),
@@ -47,19 +47,19 @@ fn post(port: u16, body: &Value, headers: &[(&str, &str)]) -> Said {
     }
 }
 
-fn batch(port: u16) -> Said {
+fn batch(port: u16) -> Reply {
     post(port, &greedy("Hi", 6), &[("x-pomona-class", "batch")])
 }
 
 #[track_caller]
-fn refused(said: &Said, why: &str) {
+fn refused(reply: &Reply, why: &str) {
     assert!(
-        said.status == 503 && said.body.contains(why),
+        reply.status == 503 && reply.body.contains(why),
         "{why}: {} {}",
-        said.status,
-        said.body
+        reply.status,
+        reply.body
     );
-    assert_eq!(said.cloud, None);
+    assert_eq!(reply.cloud, None);
 }
 
 #[track_caller]
@@ -197,29 +197,29 @@ fn what_no_machine_answers_goes_to_an_approved_cloud_and_nothing_else_does() {
 fn answers_are_passed_on(home: &Cluster, away: &Cluster) {
     let there = post(away.coordinator, &greedy("Hi", 6), &[]).text();
     for port in [home.coordinator, home.node] {
-        let said = batch(port);
+        let reply = batch(port);
         assert_eq!(
-            (said.status, said.cloud.as_deref(), said.node.as_deref()),
+            (reply.status, reply.cloud.as_deref(), reply.node.as_deref()),
             (200, Some("away"), None),
             "{}",
-            said.body
+            reply.body
         );
-        assert_eq!(said.text(), there);
+        assert_eq!(reply.text(), there);
         let mut streamed = greedy("Hi", 6);
         streamed["stream"] = true.into();
         streamed["stream_options"] = json!({ "include_usage": true });
-        let said = post(port, &streamed, &[("x-pomona-class", "batch")]);
-        let events = said.body.lines().filter_map(|line| line.strip_prefix("data: {"));
+        let reply = post(port, &streamed, &[("x-pomona-class", "batch")]);
+        let events = reply.body.lines().filter_map(|line| line.strip_prefix("data: {"));
         let events: Vec<Value> = events
             .map(|event| serde_json::from_str(&format!("{{{event}")).unwrap())
             .collect();
         let parts = events
             .iter()
             .filter_map(|event| event["choices"][0]["delta"]["content"].as_str());
-        assert_eq!(parts.collect::<String>(), there, "{}", said.body);
+        assert_eq!(parts.collect::<String>(), there, "{}", reply.body);
         let usage = &events.last().unwrap()["usage"];
-        assert_eq!(usage["completion_tokens"], 6, "{}", said.body);
-        assert!(said.body.ends_with("data: [DONE]\n\n"));
+        assert_eq!(usage["completion_tokens"], 6, "{}", reply.body);
+        assert!(reply.body.ends_with("data: [DONE]\n\n"));
     }
 }
 

@@ -132,13 +132,13 @@ fn nothing_goes_to_a_cloud_without_a_majority(one: &mut Machine, other: &mut Mac
     assert!(one.pomona(&["fallback", "set", "batch=rack,cloud:away"]).0);
     let mut batch = greedy("Hi", 3);
     batch["model"] = format!("{MODEL}:batch").into();
-    let says = |what: &str| {
+    let reports = |what: &str| {
         let (status, body) = post_to(one.coordinator, "/v1/chat/completions", &batch);
         status == 503 && body.to_string().contains(what)
     };
-    eventually("it is tried", SOON, || says("cloud:away: it is not reached"));
+    eventually("it is tried", SOON, || reports("cloud:away: it is not reached"));
     other.kill();
-    assert!(says("without a majority of the coordinators nothing goes out"));
+    assert!(reports("without a majority of the coordinators nothing goes out"));
 }
 
 #[test]

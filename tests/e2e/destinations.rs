@@ -8,7 +8,7 @@ use pomona_tests::{MODEL, Machine, agent, eventually, greedy};
 use serde_json::{Value, json};
 
 /// A forged destination would be contacted within this time.
-const COMES: Duration = Duration::from_millis(1_500);
+const CONTACT_WINDOW: Duration = Duration::from_millis(1_500);
 
 /// Names of headers that name a destination somewhere.
 const HEADERS: [&str; 14] = [
@@ -105,7 +105,7 @@ fn a_request_cannot_name_a_destination() {
         answered.iter().all(|answered| *answered > HEADERS.len() * 3),
         "{answered:?}"
     );
-    std::thread::sleep(COMES);
+    std::thread::sleep(CONTACT_WINDOW);
     listener.set_nonblocking(true).unwrap();
     let came = listener.accept();
     assert!(came.is_err(), "somebody was sent to {url}: {came:?}");

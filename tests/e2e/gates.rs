@@ -19,14 +19,14 @@ fn the_last_copy_of_a_model_that_kills_engines_stays_with_a_ticket() {
     let cluster = Cluster::start("echo");
     let mut watch = cluster.command(&["--json", "gates", "watch"]);
     let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
-    let mut told = BufReader::new(watch.stdout.take().unwrap()).lines();
+    let mut watch_lines = BufReader::new(watch.stdout.take().unwrap()).lines();
     let ask = || cluster.post("/v1/chat/completions", &greedy("Hi", 2));
     for times in 1..=2 {
         eventually("it answers", SOON, || ask().0 == 200);
         send("KILL", cluster.engine_pid());
         eventually("the kill is counted", SOON, || kills(&cluster) == times);
     }
-    let event: Value = serde_json::from_str(&told.next().unwrap().unwrap()).unwrap();
+    let event: Value = serde_json::from_str(&watch_lines.next().unwrap().unwrap()).unwrap();
     watch.kill().unwrap();
     watch.wait().unwrap();
     assert_eq!(

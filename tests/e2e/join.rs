@@ -6,7 +6,7 @@ use pomona_tests::{Cluster, Machine, agent, eventually};
 use serde_json::{Value, json};
 
 /// A model that only the second machine has.
-const OTHER: &str = "other-model";
+const OTHER_MODEL: &str = "other-model";
 
 pub(crate) fn token(cluster: &Cluster, more: &[&str]) -> String {
     let made = cluster.json(&[&["token", "create"], more].concat());
@@ -16,7 +16,8 @@ pub(crate) fn token(cluster: &Cluster, more: &[&str]) -> String {
 
 /// Status and node of an answer by the second machine's model.
 fn ask(cluster: &Cluster) -> (u16, String) {
-    let body = json!({ "model": OTHER, "max_tokens": 3, "messages": [{ "role": "user", "content": "Hi" }] });
+    let body =
+        json!({ "model": OTHER_MODEL, "max_tokens": 3, "messages": [{ "role": "user", "content": "Hi" }] });
     let response = agent()
         .post(format!("{}/chat/completions", cluster.base()))
         .send_json(&body)
@@ -32,7 +33,7 @@ fn ask(cluster: &Cluster) -> (u16, String) {
 fn a_machine_joins_serves_survives_a_restart_and_is_revoked() {
     let mut cluster = Cluster::start("echo");
     let mut machine = Machine::empty();
-    machine.pull_model_as(OTHER);
+    machine.pull_model_as(OTHER_MODEL);
     let text = token(&cluster, &["--role", "rack", "--name", "mini-7"]);
     let joined = machine.pomona(&["--json", "join", &text, "--coordinator", &cluster.quic()]);
     assert!(joined.0, "{}", joined.2);
@@ -149,7 +150,7 @@ fn tokens_that_should_not_work_do_not() {
 fn an_operator_approves_by_words_and_a_copied_identity_is_refused() {
     let cluster = Cluster::configured("echo", "[security]\napprove = \"manual\"\n");
     let mut machine = Machine::empty();
-    machine.pull_model_as(OTHER);
+    machine.pull_model_as(OTHER_MODEL);
     let text = token(&cluster, &["--name", "mini"]);
     let (ok, out, errors) = machine.pomona(&["--json", "join", &text, "--coordinator", &cluster.quic()]);
     assert!(ok, "{errors}");

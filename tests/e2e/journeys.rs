@@ -149,8 +149,8 @@ fn an_operator_adds_a_mini_revokes_it_and_has_it_back_as_a_rented_one() {
         "{plan}"
     );
 
-    let said = enter(&coordinator, &documented("pomona node revoke mini-7"));
-    assert!(said.contains("pomona token create"), "{said}");
+    let revocation = enter(&coordinator, &documented("pomona node revoke mini-7"));
+    assert!(revocation.contains("pomona token create"), "{revocation}");
     eventually("mini-7 is out", SOON, || {
         row(&enter(&coordinator, &nodes), "mini-7").is_none()
             && !enter(&coordinator, &ask).starts_with("HTTP/1.1 200")

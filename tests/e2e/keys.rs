@@ -6,13 +6,13 @@ use pomona_tests::lan::Lan;
 use pomona_tests::{Cluster, MODEL, Machine, agent, eventually, get_from, greedy};
 use serde_json::{Value, json};
 
-struct Answered {
+struct Reply {
     status: u16,
     headers: Vec<(String, String)>,
     body: Value,
 }
 
-impl Answered {
+impl Reply {
     fn header(&self, name: &str) -> &str {
         let found = self.headers.iter().find(|(own, _)| own == name);
         found.map_or("", |(_, value)| value)
@@ -23,21 +23,21 @@ impl Answered {
     }
 }
 
-fn answered(mut response: ureq::http::Response<ureq::Body>) -> Answered {
+fn answered(mut response: ureq::http::Response<ureq::Body>) -> Reply {
     let headers = response.headers().iter();
     let text = |value: &ureq::http::HeaderValue| value.to_str().unwrap_or_default().to_owned();
     let headers = headers
         .map(|(name, value)| (name.to_string(), text(value)))
         .collect();
     let body = response.body_mut().read_to_string().unwrap();
-    Answered {
+    Reply {
         status: response.status().as_u16(),
         headers,
         body: serde_json::from_str(&body).unwrap_or(Value::Null),
     }
 }
 
-fn ask(port: u16, key: &str, body: &Value) -> Answered {
+fn ask(port: u16, key: &str, body: &Value) -> Reply {
     let url = format!("http://127.0.0.1:{port}/v1/chat/completions");
     let request = agent()
         .post(url)
@@ -45,7 +45,7 @@ fn ask(port: u16, key: &str, body: &Value) -> Answered {
     answered(request.send_json(body).unwrap())
 }
 
-fn get(port: u16, key: &str, path: &str) -> Answered {
+fn get(port: u16, key: &str, path: &str) -> Reply {
     let url = format!("http://127.0.0.1:{port}{path}");
     answered(agent().get(url).header("x-api-key", key).call().unwrap())
 }
@@ -259,7 +259,7 @@ fn classes_and_scopes(cluster: &Cluster) {
     assert!(!ok && errors.contains("batch is not among"), "{errors}");
 }
 
-fn what_it_took_is_written_down(cluster: &Cluster, answer: &Answered) {
+fn what_it_took_is_written_down(cluster: &Cluster, answer: &Reply) {
     let folder = cluster.state.path().join("coordinator/usage");
     let request = answer.header("x-pomona-request-id");
     let record = || {
@@ -277,7 +277,7 @@ fn what_it_took_is_written_down(cluster: &Cluster, answer: &Answered) {
         record["key"].is_string() && record["took_ms"].as_f64() > Some(0.0),
         "{record}"
     );
-    let (took, told) = (&record["answers"][0], &answer.body["pomona"][0]);
+    let (recorded, returned) = (&record["answers"][0], &answer.body["pomona"][0]);
     for field in [
         "prompt_tokens",
         "completion_tokens",
@@ -286,7 +286,7 @@ fn what_it_took_is_written_down(cluster: &Cluster, answer: &Answered) {
         "decode_ms",
     ] {
         assert!(
-            took[field] == told[field] && !took[field].is_null(),
+            recorded[field] == returned[field] && !recorded[field].is_null(),
             "{field}: {record}"
         );
     }
@@ -323,8 +323,8 @@ fn limits(cluster: &mut Cluster) {
     assert!(waits(&refused, 86_400));
 
     // The minute slides, so that some more may come in.
-    let asked: Vec<Answered> = (0..8).map(|_| ask(port, &hasty, &say(4))).collect();
-    let refused: Vec<&Answered> = asked.iter().filter(|one| one.status == 429).collect();
+    let asked: Vec<Reply> = (0..8).map(|_| ask(port, &hasty, &say(4))).collect();
+    let refused: Vec<&Reply> = asked.iter().filter(|one| one.status == 429).collect();
     assert!((4..=6).contains(&refused.len()), "{}", refused.len());
     assert!(refused.iter().all(|one| waits(one, 120)));
     eventually(
@@ -335,13 +335,13 @@ fn limits(cluster: &mut Cluster) {
 }
 
 /// Whether a refusal says when to come back, and that is within so many seconds.
-fn waits(refused: &Answered, at_most_s: u64) -> bool {
+fn waits(refused: &Reply, at_most_s: u64) -> bool {
     let wait_s = refused.header("retry-after").parse::<u64>();
     wait_s.is_ok_and(|wait_s| (1..=at_most_s).contains(&wait_s))
 }
 
 /// A model that only the rented machine has.
-const OTHER: &str = "other-model";
+const OTHER_MODEL: &str = "other-model";
 
 /// A machine that has joined and runs its node.
 fn joined(cluster: &Cluster, role: &str, model: &str) -> Machine {
@@ -366,7 +366,7 @@ fn nodes_let_in_by_keys_count_for_all_and_rented_machines_hold_none() {
     let private = make(&cluster, "private", &["--private"]);
     let open = make(&cluster, "open", &[]);
     let mut laptop = joined(&cluster, "laptop", MODEL);
-    let rented = joined(&cluster, "rented", OTHER);
+    let rented = joined(&cluster, "rented", OTHER_MODEL);
     eventually("the laptop knows the keys", Duration::from_secs(20), || {
         [&key, &private].iter().all(|key| is_known_at(laptop.node, key))
     });
@@ -416,7 +416,7 @@ fn nodes_let_in_by_keys_count_for_all_and_rented_machines_hold_none() {
 /// Whichever entry is asked, a private key's request is not answered by a rented machine.
 fn private_work_stays(cluster: &Cluster, private: &str, open: &str) {
     let mut body = say(4);
-    body["model"] = OTHER.into();
+    body["model"] = OTHER_MODEL.into();
     for port in [cluster.coordinator, cluster.node] {
         eventually("the rented machine answers", Duration::from_secs(20), || {
             ask(port, open, &body).status == 200
@@ -459,6 +459,9 @@ fn an_endpoint_that_other_machines_reach_lets_nobody_in_without_a_key() {
         models(&client).contains("needs an API key")
     });
     client.set("POMONA_API_KEY", key);
-    let said = models(&client);
-    assert!(said.contains("no model is stored"), "the key opens it: {said}");
+    let models_reply = models(&client);
+    assert!(
+        models_reply.contains("no model is stored"),
+        "the key opens it: {models_reply}"
+    );
 }

@@ -8,9 +8,9 @@ use pomona_tests::{Cluster, MODEL, agent, eventually, free_port, greedy};
 use serde_json::Value;
 
 /// It imports a hundred packages before it listens.
-const START: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// API key of the proxy.
-const MASTER: &str = "sk-litellm-test";
+const MASTER_KEY: &str = "sk-litellm-test";
 
 /// A proxy that ends with the test.
 struct Proxy {
@@ -37,7 +37,7 @@ fn proxy(behind: u16) -> Option<Proxy> {
         "model_list:\n  - model_name: {MODEL}\n    litellm_params:\n      model: openai/{MODEL}\n      \
          api_base: http://127.0.0.1:{behind}/v1\n      api_key: none\n      rpm: 600\n      max_parallel_requests: 4\n    \
          model_info: {{ input_cost_per_token: 0.000001, output_cost_per_token: 0.000002 }}\n\
-         general_settings:\n  master_key: {MASTER}\nlitellm_settings:\n  num_retries: 0\n  drop_params: true\n"
+         general_settings:\n  master_key: {MASTER_KEY}\nlitellm_settings:\n  num_retries: 0\n  drop_params: true\n"
     )
     .unwrap();
     std::fs::write(folder.path().join("config.yaml"), config).unwrap();
@@ -59,7 +59,7 @@ fn proxy(behind: u16) -> Option<Proxy> {
         .spawn()
         .expect("python3");
     let proxy = Proxy { child, port, folder };
-    eventually("LiteLLM answers", START, || {
+    eventually("LiteLLM answers", START_TIMEOUT, || {
         let ready = agent()
             .get(format!("http://127.0.0.1:{port}/health/liveliness"))
             .call();
@@ -71,7 +71,7 @@ fn proxy(behind: u16) -> Option<Proxy> {
 fn chat(port: u16, body: &Value, class: &str) -> (u16, Option<String>, Value) {
     let mut response = agent()
         .post(format!("http://127.0.0.1:{port}/v1/chat/completions"))
-        .header("authorization", &format!("Bearer {MASTER}"))
+        .header("authorization", &format!("Bearer {MASTER_KEY}"))
         .header("x-pomona-class", class)
         .send_json(body)
         .unwrap();
@@ -114,7 +114,7 @@ fn litellm_is_served_in_front_and_asked_behind() {
 
     // Behind: the cloud of another cluster, with its key in a file.
     let key = proxy.folder.path().join("key");
-    std::fs::write(&key, MASTER).unwrap();
+    std::fs::write(&key, MASTER_KEY).unwrap();
     let models = format!("models.{MODEL} = {{ name = \"{MODEL}\", input = 1, output = 2 }}\n");
     let port = proxy.port;
     let cloud =

@@ -11,9 +11,9 @@ use crate::sleep::seen;
 
 const SOON: Duration = Duration::from_secs(15);
 /// From the first reading above what is comfortable to the last answer in the rack.
-const HANDED_OVER: Duration = Duration::from_secs(10);
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// A gate waits for a minute of that.
-const GATED: Duration = Duration::from_secs(120);
+const GATE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Of 20 ms each on the laptop: they run until long after that.
 const TOKENS: u32 = 4500;
 const STREAMS: usize = 6;
@@ -95,7 +95,7 @@ fn a_hot_laptop_hands_its_batch_answers_to_the_rack_and_keeps_its_persons() {
         assert!(ok, "{errors}");
         let hot = Instant::now();
         power(70.0);
-        eventually("its batch is in the rack", HANDED_OVER, || {
+        eventually("its batch is in the rack", MIGRATION_TIMEOUT, || {
             batch_running(&coordinator, "laptop") == 0
                 && batch_running(&coordinator, "rack") == STREAMS as u64
         });
@@ -154,7 +154,7 @@ fn energy_of_moved_answers_is_recorded(coordinator: &Machine, laptop: &Machine) 
 }
 
 fn comfort_gate_opens(coordinator: &Machine) {
-    eventually("the gate is open", GATED, || {
+    eventually("the gate is open", GATE_TIMEOUT, || {
         !coordinator.json(&["gates", "show"])["open"][0].is_null()
     });
     let gates = coordinator.json(&["gates", "show"]);

@@ -8,7 +8,7 @@ use serde_json::Value;
 const SOON: Duration = Duration::from_secs(20);
 /// A node is lost within three seconds; two more for the next plan, and the rest for a busy machine:
 /// the figure is printed.
-const REPLACED: Duration = Duration::from_secs(10);
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn holders(at: &Machine) -> Vec<(String, bool)> {
     let plan = at.json(&["plan", "show"]);
@@ -94,7 +94,7 @@ fn models_go_where_policy_and_machines_allow() {
     let second = format!("rack-{}", 2 - first);
     racks[first].kill();
     let began = Instant::now();
-    eventually("the other rack has it", REPLACED, || {
+    eventually("the other rack has it", REPLACEMENT_TIMEOUT, || {
         loaded(&coordinator).contains(&second)
     });
     println!("a lost holder was replaced after {:?}", began.elapsed());

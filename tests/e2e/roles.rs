@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 const SOON: Duration = Duration::from_secs(20);
 /// A refusal comes at once; a session that lasts this long stays.
-const REFUSED: Duration = Duration::from_millis(700);
+const REFUSAL_WINDOW: Duration = Duration::from_millis(700);
 
 struct Member {
     membership: Membership,
@@ -20,7 +20,7 @@ struct Member {
 }
 
 /// A session whose ends are kept open.
-struct Talk {
+struct OpenSession {
     session: Session,
     send: FrameSender,
     receive: FrameReceiver,
@@ -28,11 +28,11 @@ struct Talk {
 }
 
 impl Member {
-    async fn dial(&self) -> Talk {
+    async fn dial(&self) -> OpenSession {
         let endpoint = Endpoint::client(any_port_toward(self.at), self.membership.identity()).unwrap();
         let session = endpoint.dial(self.at, Purpose::Control).await.unwrap();
         let (send, receive) = session.open().await.unwrap();
-        Talk {
+        OpenSession {
             session,
             send,
             receive,
@@ -41,7 +41,7 @@ impl Member {
     }
 
     /// As [`Member::dial`], with a hello that was answered.
-    async fn taken_in(&self) -> Talk {
+    async fn taken_in(&self) -> OpenSession {
         let mut talk = self.dial().await;
         talk.send.send(&hello()).await.unwrap();
         let welcome: CoordinatorMessage = talk.receive.expect(SOON).await.unwrap();
@@ -50,7 +50,7 @@ impl Member {
     }
 }
 
-impl Talk {
+impl OpenSession {
     async fn say<M: Message>(&mut self, message: &M) {
         // What the peer's version does not know would be left out.
         let frame = pomona_wire::encode(message).unwrap();
@@ -59,7 +59,7 @@ impl Talk {
 
     /// Whether the coordinator ends the session.
     async fn ends(&self) -> bool {
-        timeout(REFUSED, self.session.ended()).await.is_ok()
+        timeout(REFUSAL_WINDOW, self.session.ended()).await.is_ok()
     }
 }
 

@@ -83,8 +83,8 @@ fn verify(folder: &Path, unit: &str) {
     fs::write(&file, unit).unwrap();
     match Command::new("systemd-analyze").arg("verify").arg(&file).output() {
         Ok(output) => {
-            let said = String::from_utf8_lossy(&output.stderr).into_owned();
-            assert!(!said.contains("pomona-node.service:"), "{said}");
+            let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+            assert!(!printed.contains("pomona-node.service:"), "{printed}");
         }
         Err(_) => println!("SKIPPED: systemd-analyze is not here to look at the unit"),
     }
@@ -101,7 +101,7 @@ fn diagnosis(machine: &Machine) -> Vec<(String, String)> {
         .collect()
 }
 
-fn says(machine: &Machine, what: &str, level: &str) -> bool {
+fn doctor_reports(machine: &Machine, what: &str, level: &str) -> bool {
     diagnosis(machine).contains(&(what.to_owned(), level.to_owned()))
 }
 
@@ -113,16 +113,26 @@ fn the_doctor_tells_a_healthy_node_from_a_cut_off_one() {
     eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut node = Machine::empty();
     assert!(
-        says(&node, "place in the cluster", "warning"),
+        doctor_reports(&node, "place in the cluster", "warning"),
         "it has joined nothing"
     );
     node.join(&coordinator, &["token", "create"]);
     node.start_node("echo");
-    eventually("its port answers", SOON, || says(&node, "node's HTTP port", "ok"));
-    assert!(says(&node, "coordinators", "ok"), "{:?}", diagnosis(&node));
-    assert!(says(&node, "place in the cluster", "ok"));
+    eventually("its port answers", SOON, || {
+        doctor_reports(&node, "node's HTTP port", "ok")
+    });
+    assert!(
+        doctor_reports(&node, "coordinators", "ok"),
+        "{:?}",
+        diagnosis(&node)
+    );
+    assert!(doctor_reports(&node, "place in the cluster", "ok"));
     coordinator.kill();
-    assert!(says(&node, "coordinators", "broken"), "{:?}", diagnosis(&node));
+    assert!(
+        doctor_reports(&node, "coordinators", "broken"),
+        "{:?}",
+        diagnosis(&node)
+    );
     let (ok, out, errors) = node.pomona(&["doctor"]);
     assert!(
         !ok && out.contains("is not reached") && errors.contains("broken"),

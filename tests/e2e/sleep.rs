@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 const SOON: Duration = Duration::from_secs(20);
 /// A laptop that wakes is there again within this time.
-const AWAKE: Duration = Duration::from_secs(5);
+const WAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const HOUR: u64 = 3600;
 
 fn coordinator() -> Machine {
@@ -54,7 +54,7 @@ fn steps(at: &Machine, name: &str) -> u64 {
 fn returns(machines: &[&Machine], at: &Machine, name: &str) {
     let began = Instant::now();
     machines.iter().for_each(|machine| machine.signal("CONT"));
-    eventually("it is back, in a new session", AWAKE, || {
+    eventually("it is back, in a new session", WAKE_TIMEOUT, || {
         let node = seen(at, name);
         node["presence"] == "here"
             && node["connected_s"]
@@ -97,7 +97,7 @@ fn a_laptop_that_sleeps_is_away_and_comes_back_and_one_that_stalls_is_not_lost()
 
     laptop.sleep(2 * HOUR);
     returns(&[&laptop], &coordinator, "laptop");
-    eventually("it says how long it slept", AWAKE, || {
+    eventually("it says how long it slept", WAKE_TIMEOUT, || {
         let slept_ms = seen(&coordinator, "laptop")["slept_ms"].as_u64();
         slept_ms.is_some_and(|ms| ms / 1000 >= 2 * HOUR - 1)
     });

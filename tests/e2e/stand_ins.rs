@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 const SOON: Duration = Duration::from_secs(30);
 /// What the servers call their model.
-const THERE: &str = "mlx-community/Qwen3-4B-4bit";
+const UPSTREAM_MODEL: &str = "mlx-community/Qwen3-4B-4bit";
 /// What the cluster calls it.
 const SERVED: &str = "served";
 
@@ -90,7 +90,11 @@ impl StandIn {
                 401,
                 &json!({"error": {"message": "no key", "code": "invalid_api_key"}}),
             ),
-            Some("/v1/models") => document(&socket, 200, &json!({"object": "list", "data": [{"id": THERE}]})),
+            Some("/v1/models") => document(
+                &socket,
+                200,
+                &json!({"object": "list", "data": [{"id": UPSTREAM_MODEL}]}),
+            ),
             Some("/v1/batch/stats") if self.tells => document(&socket, 200, &self.stats()),
             Some("/v1/chat/completions") if !self.is_loaded.load(Ordering::SeqCst) => {
                 let error = json!({"message": "load a model first", "type": "invalid_request_error", "code": "model_not_loaded"});
@@ -122,7 +126,7 @@ impl StandIn {
         json!({
             "enabled": true,
             "settings": {"batch_window_ms": 50, "max_batch_size": 10},
-            "coordinators": {THERE: {"coordinator": counts, "generator": {}}},
+            "coordinators": {UPSTREAM_MODEL: {"coordinator": counts, "generator": {}}},
             "coverage": {},
         })
     }

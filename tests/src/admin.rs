@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 /// Longer than a coordinator waits for a leader.
-const PATIENCE: Duration = Duration::from_secs(10);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One request on a connection of its own, to the admin socket of a coordinator.
 ///
@@ -16,7 +16,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// No coordinator listens, or the connection broke.
 pub fn ask(socket: &Path, method: &str, path: &str, body: &Value) -> io::Result<(u16, Value)> {
     let mut stream = UnixStream::connect(socket)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(ADMIN_TIMEOUT))?;
     let body = if body.is_null() {
         String::new()
     } else {

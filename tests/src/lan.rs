@@ -103,9 +103,9 @@ pub fn command_on(namespace: &str, program: impl AsRef<OsStr>) -> Command {
 
 /// This test program in another role on a host, which its first argument names; it ends with the
 /// value.
-pub struct Errand(Child);
+pub struct HelperProcess(Child);
 
-impl Errand {
+impl HelperProcess {
     /// Starts it; its standard input is a pipe.
     pub fn start(namespace: &str, arguments: &[&str]) -> Self {
         let own = std::env::current_exe().expect("this program");
@@ -119,7 +119,7 @@ impl Errand {
     }
 }
 
-impl Drop for Errand {
+impl Drop for HelperProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();

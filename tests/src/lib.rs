@@ -250,13 +250,13 @@ pub fn try_stream(port: u16, body: &Value) -> Result<Streamed, String> {
         return Err(format!("{}: {text}", response.status()));
     }
     let mut streamed = Streamed::default();
-    let mut heard = Instant::now();
+    let mut last_line_at = Instant::now();
     for line in BufReader::new(response.into_body().into_reader()).lines() {
         let Ok(line) = line else {
             break;
         };
-        streamed.longest_silence = streamed.longest_silence.max(heard.elapsed());
-        heard = Instant::now();
+        streamed.longest_silence = streamed.longest_silence.max(last_line_at.elapsed());
+        last_line_at = Instant::now();
         let Some(data) = line.strip_prefix("data: ") else {
             continue;
         };
@@ -387,8 +387,8 @@ pub fn agent() -> ureq::Agent {
 /// A port that stays free until its server binds it: free for TCP and UDP, below the ephemeral range, and given out
 /// once.
 pub fn free_port() -> u16 {
-    const FIRST: u16 = 20_000;
-    const COUNT: u32 = 12_000;
+    const FIRST_PORT: u16 = 20_000;
+    const PORT_COUNT: u32 = 12_000;
     static NEXT: AtomicU32 = AtomicU32::new(0);
     // Tests of another process begin elsewhere.
     let begin = std::process::id().wrapping_mul(131);
@@ -396,9 +396,9 @@ pub fn free_port() -> u16 {
         let at = ("127.0.0.1", *port);
         TcpListener::bind(at).is_ok() && UdpSocket::bind(at).is_ok()
     };
-    (0..COUNT)
-        .map(|_| begin.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % COUNT)
-        .map(|nth| FIRST + nth as u16)
+    (0..PORT_COUNT)
+        .map(|_| begin.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % PORT_COUNT)
+        .map(|nth| FIRST_PORT + nth as u16)
         .find(is_free)
         .expect("a free port")
 }

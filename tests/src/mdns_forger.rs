@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
 use crate::Random;
-use crate::lan::Errand;
+use crate::lan::HelperProcess;
 
 /// First argument that makes a test program the forger.
 pub const ARGUMENT: &str = "--mdns-forger";
@@ -13,8 +13,8 @@ pub const ARGUMENT: &str = "--mdns-forger";
 const LIFE_S: u32 = 4500;
 
 /// Starts this very program as a forger on a host; it ends with the value.
-pub fn start(host: &str, cluster: &str, services_a_minute: u64) -> Errand {
-    Errand::start(host, &[ARGUMENT, cluster, &services_a_minute.to_string()])
+pub fn start(host: &str, cluster: &str, services_a_minute: u64) -> HelperProcess {
+    HelperProcess::start(host, &[ARGUMENT, cluster, &services_a_minute.to_string()])
 }
 
 /// Runs the forger, until it is ended.

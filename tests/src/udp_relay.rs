@@ -10,14 +10,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::Random;
-use crate::lan::Errand;
+use crate::lan::HelperProcess;
 
 /// First argument that makes a test program the relay.
 pub const ARGUMENT: &str = "--udp-relay";
 /// Datagrams that are under way in one direction; more are lost, as in a router.
-const QUEUE: usize = 4096;
+const QUEUE_CAPACITY: usize = 4096;
 /// Clients whose packets are passed on.
-const CLIENTS: usize = 64;
+const MAX_CLIENTS: usize = 64;
 
 /// What happens to datagrams.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -39,16 +39,16 @@ impl Hop {
 }
 
 /// A relay in another process; it ends with the value.
-pub struct UdpRelay(Errand);
+pub struct UdpRelay(HelperProcess);
 
 impl UdpRelay {
     /// Starts this very program as a relay on a host.
     pub fn start(host: &str, listens: &str, target: &str) -> Self {
-        Self(Errand::start(host, &[ARGUMENT, listens, target]))
+        Self(HelperProcess::start(host, &[ARGUMENT, listens, target]))
     }
 
     /// Sends it `delay MS`, `loss PERCENT`, `cut up|down|none` or `rebind`.
-    pub fn tell(&mut self, command: &str) {
+    pub fn control(&mut self, command: &str) {
         writeln!(self.0.input(), "{command}").expect("the relay runs");
     }
 }
@@ -113,7 +113,7 @@ fn open(
     let upstream = Arc::new(UdpSocket::bind(any).expect("a port"));
     upstream.connect(target).expect("the target");
     let mut open = lock(&shared.upstream);
-    assert!(open.len() < CLIENTS, "more than {CLIENTS} clients");
+    assert!(open.len() < MAX_CLIENTS, "more than {MAX_CLIENTS} clients");
     open.insert(client, upstream.clone());
     let (back, from, shared) = (socket.clone(), upstream.clone(), shared.clone());
     std::thread::spawn(move || {
@@ -139,7 +139,7 @@ fn open(
 fn queue<T: Send + 'static>(
     deliver: impl Fn(&[u8], &T) + Send + 'static,
 ) -> SyncSender<(Instant, Vec<u8>, T)> {
-    let (sender, receiver): (_, Receiver<(Instant, Vec<u8>, T)>) = sync_channel(QUEUE);
+    let (sender, receiver): (_, Receiver<(Instant, Vec<u8>, T)>) = sync_channel(QUEUE_CAPACITY);
     std::thread::spawn(move || {
         for (at, bytes, to) in receiver {
             std::thread::sleep(at.saturating_duration_since(Instant::now()));

@@ -78,7 +78,7 @@ impl<W: Write> Scripted<W> {
             } => self.answer(sequence, &generation),
             EngineCommand::StartText { sequence, .. } | EngineCommand::StartTextWith { sequence, .. } => {
                 let detail = "this engine takes token ids".to_owned();
-                self.tell(sequence, GenerationEvent::Failed(Failure::Internal { detail }))
+                self.send_event(sequence, GenerationEvent::Failed(Failure::Internal { detail }))
             }
             EngineCommand::Report => {
                 self.send(&EngineEvent::Progress(self.steps))?;
@@ -125,7 +125,7 @@ impl<W: Write> Scripted<W> {
         );
         self.before.clone_from(&generation.prompt);
         let tokens = text.encode(say)?;
-        self.tell(sequence, GenerationEvent::Granted)?;
+        self.send_event(sequence, GenerationEvent::Granted)?;
         for (position, token) in tokens.iter().enumerate() {
             self.steps += 1;
             let chunk = Chunk {
@@ -133,7 +133,7 @@ impl<W: Write> Scripted<W> {
                 tokens: vec![*token],
                 logprobs: Vec::new(),
             };
-            self.tell(sequence, GenerationEvent::Chunk(chunk))?;
+            self.send_event(sequence, GenerationEvent::Chunk(chunk))?;
         }
         let accounting = Accounting {
             prompt_tokens: generation.prompt.len() as u32,
@@ -142,10 +142,10 @@ impl<W: Write> Scripted<W> {
             ..Accounting::default()
         };
         let reason = FinishReason::Stop;
-        self.tell(sequence, GenerationEvent::Finished { reason, accounting })
+        self.send_event(sequence, GenerationEvent::Finished { reason, accounting })
     }
 
-    fn tell(&mut self, sequence: u64, event: GenerationEvent) -> Outcome<()> {
+    fn send_event(&mut self, sequence: u64, event: GenerationEvent) -> Outcome<()> {
         self.send(&EngineEvent::Sequence { sequence, event })
     }
 
