@@ -103,6 +103,16 @@ pub(super) enum Case {
     Away,
 }
 
+impl Case {
+    fn allows(self, stage: Stage) -> bool {
+        match self {
+            Self::Escalated => stage == Stage::Escalated,
+            Self::Clear => stage == Stage::Clear,
+            _ => stage != Stage::Clear,
+        }
+    }
+}
+
 /// A run second by second, with its engine kills and the number of judged cases.
 #[derive(Default)]
 pub(super) struct History {
@@ -243,12 +253,7 @@ impl History {
             if line.gate == Gate::Swap && must == Case::Tripped && lasts(trips, &|one| !one.writes) {
                 *self.judged.entry((line.gate, Case::AboveLevel)).or_default() += 1;
             }
-            let is_right = match must {
-                Case::Escalated => is == Stage::Escalated,
-                Case::Clear => is == Stage::Clear,
-                _ => is != Stage::Clear,
-            };
-            if !is_right {
+            if !must.allows(is) {
                 let counts = seconds.last().map_or((0.0, 0.0), |one| one.counts[i]);
                 let is = is.as_str();
                 broken.push(format!(
