@@ -221,13 +221,7 @@ async fn current(admin: &Admin) -> Result<Arc<ClusterState>, AdminError> {
 async fn write(caller: &AdminCaller, command: Command) -> Answer {
     let replica = &caller.backend.replica;
     let deed = audit::record_of(&replica.known(), &command, &caller.by);
-    let mut audited = Command::Audited(Box::new(Audited { deed, command }));
-    // Without an audit record while some coordinator is too old to read one.
-    if replica.too_new(&audited).is_some()
-        && let Command::Audited(inner) = audited
-    {
-        audited = inner.command;
-    }
+    let audited = Command::Audited(Box::new(Audited { deed, command }));
     match replica.write(audited).await {
         Ok(Reply::Done) => Ok(Json(json!({ "changed": true }))),
         Ok(Reply::Unchanged) => Ok(Json(json!({ "changed": false }))),

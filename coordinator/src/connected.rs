@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use pomona_common::control::CoordinatorMessage;
 use pomona_common::plausible::keep_short;
 use pomona_common::report::NodeReport;
 use pomona_common::signs::{Signs, Speeds};
@@ -161,14 +160,9 @@ impl Connected {
         stored.any(|own| own.name == record.name && own.digests == record.digests)
     }
 
-    /// Whether its version can exchange weights through a coordinator.
-    pub(crate) fn relays(&self) -> bool {
-        self.session.version() >= CoordinatorMessage::Give.since()
-    }
-
     /// Whether it serves weights through a coordinator. A node that serves any has reported its port.
     pub(crate) fn gives_through(&self) -> bool {
-        self.relays() && self.soft().serves.is_some()
+        self.soft().serves.is_some()
     }
 
     /// The last report and its age.
@@ -212,11 +206,6 @@ impl Connected {
         let reachable = !ip.is_loopback() || asker.ip().is_loopback();
         let port = self.soft().serves.filter(|_| reachable)?;
         Some(SocketAddr::new(ip, port))
-    }
-
-    /// Whether it serves weights to others, directly or through a coordinator.
-    pub(crate) fn serves(&self) -> bool {
-        self.relays() || self.soft().serves.is_some()
     }
 
     /// Whether its last report is so recent that it is certainly connected.

@@ -91,7 +91,7 @@ async fn exchange_messages(
         updates.extend(report.and_then(|(_, report)| sent.comfort(&seen, id, &report.machine.chip)));
         let fetch_orders = sent.fetch_orders(&seen, id, &connected, &backend.sessions);
         for message in updates.into_iter().chain(fetch_orders) {
-            send.send(&message.known_to(session.version())).await?;
+            send.send(&message).await?;
         }
         tokio::select! {
             // In a loop of its own: streams change nothing that the node has to be sent.

@@ -17,7 +17,7 @@ pub(crate) fn inventory(sessions: &Sessions) -> Inventory {
             let joules = sessions.collector.joules_per_token(*id);
             let store = StoreInventory {
                 stored: connected.stored(),
-                serves: connected.serves(),
+                serves: true,
                 disk_free: connected.disk_free(),
             };
             Some((*id, NodeInventory::of(&report, connected.heard(), store, joules)))

@@ -17,8 +17,6 @@ use crate::sessions::Sessions;
 
 /// Interval between rounds. A change starts one at once.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between warnings that a coordinator cannot read commands of gates or ladder.
-const VERSION_WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs until `stop` is cancelled. On a follower it only waits.
 pub(crate) async fn run(
@@ -59,8 +57,6 @@ struct LeaderState {
     patience: Patience,
     gates: GateWatch,
     ladder: Ladder,
-    /// Time of the last warning that a coordinator cannot read a command.
-    warned_at: Option<Duration>,
 }
 
 impl LeaderState {
@@ -72,18 +68,8 @@ impl LeaderState {
     }
 
     /// Commits the commands of gates or ladder.
-    async fn take(&mut self, replica: &Replica, steps: Vec<Command>, now: Duration) -> Result<(), RaftError> {
+    async fn take(&mut self, replica: &Replica, steps: Vec<Command>) -> Result<(), RaftError> {
         for step in steps {
-            if let Some(why) = replica.too_new(&step) {
-                if self
-                    .warned_at
-                    .is_none_or(|at| now.saturating_sub(at) >= VERSION_WARNING_INTERVAL)
-                {
-                    tracing::warn!(why, "a step of gates or the offload ladder waits");
-                    self.warned_at = Some(now);
-                }
-                continue;
-            }
             log_step(&step);
             // The next round handles a refusal, such as for a node that is gone.
             commit(replica, step).await?;
@@ -180,8 +166,7 @@ async fn charge(replica: &Replica, sessions: &Sessions, now_s: u64) -> Result<()
         charges.push((entry, batch));
     }
     let command = Command::ChargeKeys { charges, now_s };
-    // Waits while some coordinator cannot read the command.
-    if room < limits::BATCH_ENTRIES && replica.too_new(&command).is_none() {
+    if room < limits::BATCH_ENTRIES {
         commit(replica, command).await?;
     }
     Ok(())
@@ -196,14 +181,14 @@ async fn relieve(
 ) -> Result<(), RaftError> {
     let now = pomona_clocks::read().awake;
     let kills = new_kills(&replica.known(), sessions, now_s);
-    leading.take(replica, kills, now).await?;
+    leading.take(replica, kills).await?;
     let mut signals = signals(sessions);
     let passed = leading.gates.steps(&replica.known(), &signals, now, now_s);
-    leading.take(replica, passed, now).await?;
+    leading.take(replica, passed).await?;
     let state = replica.known();
     leading.gates.advise(&state, &mut signals, now, now_s);
     let steps = leading.ladder.steps(&state, &signals, now, now_s);
-    leading.take(replica, steps, now).await
+    leading.take(replica, steps).await
 }
 
 /// Engine kills by model, of nodes that report more than are counted.

@@ -156,7 +156,7 @@ impl SentState {
                 .values()
                 .filter_map(|other| other.gives_at(requester))
                 .collect();
-            let through = connected.relays() && holders.values().any(|other| other.gives_through());
+            let through = holders.values().any(|other| other.gives_through());
             let has = (sources, through);
             let is_nothing = has.0.is_empty() && !through;
             if is_nothing || self.sources.get(&record.name) == Some(&has) {

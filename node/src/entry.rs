@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_api::GenerationStream;
-use pomona_common::control::{TextBundle, knows};
+use pomona_common::control::TextBundle;
 use pomona_common::{
     Accounting, Aliases, Class, Failure, Fallback, Generation, Maker, ModelName, ModelRecord, NodeId, Rung,
     Seek, Slo, SloSet, TextRequest,
@@ -98,7 +98,7 @@ impl Entry {
             reason.get_or_insert(why);
         }
         Err(full.unwrap_or_else(|| Failure::NoCloud {
-            detail: reason.unwrap_or_else(|| "no coordinator that knows of clouds is in reach".to_owned()),
+            detail: reason.unwrap_or_else(|| "no coordinator is in reach".to_owned()),
             asked: false,
         }))
     }
@@ -286,7 +286,6 @@ impl Targets for Entry {
                     answer.map(|answer| GrantedStream::here(self.id, answer.events, answer.stop_handle))
                 }
                 EntryPlace::Coordinator(number) => match self.coordinators.session(number) {
-                    Some(session) if !knows(seek, generation.class, session.version()) => continue,
                     Some(session) => {
                         let generation = Generation {
                             seek,

@@ -12,7 +12,7 @@ use pomona_common::generation::{Chunk, GenerationEvent};
 use pomona_common::{Accounting, Energy, Failure, FinishReason, Generation, NodeId, Seek, limits};
 
 /// Limit on failovers of one answer. More of them mean that something is wrong with the request itself.
-pub const MOVES: u32 = 3;
+pub const MAX_FAILOVERS: u32 = 3;
 
 /// What the caller does next.
 #[derive(Debug, Clone, PartialEq)]
@@ -31,12 +31,12 @@ pub enum Next {
 pub struct Relay<P> {
     generation: Generation,
     /// Target that answers now.
-    place: P,
+    target: P,
     /// Node that generates the answer now.
     node: NodeId,
     /// Targets that failed it; asked again when no others are left.
     failed: Vec<P>,
-    moves: u32,
+    failovers: u32,
     /// Whether the current target has sent a token, known before or not.
     has_begun: bool,
     /// Whether the current target has generated it from its first token on.
@@ -44,7 +44,7 @@ pub struct Relay<P> {
     /// Whether any target has sent text.
     said_text: bool,
     /// Number of migrations from a target that was still generating.
-    shifts: u32,
+    migrations: u32,
     /// Energy that the current target has reported for it.
     energy: Option<Energy>,
     /// Tokens of the prompt whose log-probabilities were passed on; the first has none.
@@ -52,9 +52,9 @@ pub struct Relay<P> {
 }
 
 impl<P: Copy + Eq> Relay<P> {
-    /// An answer that `place` has granted and `node` generates. Tokens that another router has emitted are in
+    /// An answer that `target` has granted and `node` generates. Tokens that another router has emitted are in
     /// `generation.resume` already.
-    pub fn new(generation: Generation, place: P, node: NodeId) -> Self {
+    pub fn new(generation: Generation, target: P, node: NodeId) -> Self {
         Self {
             is_whole: generation.resume.is_empty(),
             generation: Generation {
@@ -62,13 +62,13 @@ impl<P: Copy + Eq> Relay<P> {
                 seek: Seek::Any,
                 ..generation
             },
-            place,
+            target,
             node,
             failed: Vec::new(),
-            moves: 0,
+            failovers: 0,
             has_begun: false,
             said_text: false,
-            shifts: 0,
+            migrations: 0,
             energy: None,
             scored: 1,
         }
@@ -79,8 +79,8 @@ impl<P: Copy + Eq> Relay<P> {
         &self.generation
     }
 
-    pub fn place(&self) -> P {
-        self.place
+    pub fn target(&self) -> P {
+        self.target
     }
 
     pub fn has_begun(&self) -> bool {
@@ -99,13 +99,13 @@ impl<P: Copy + Eq> Relay<P> {
 
     /// Whether it may migrate while the current target still generates. Not after too many migrations, and not once
     /// text was sent, which no other target can continue.
-    pub fn may_shift(&self) -> bool {
-        self.shifts < MOVES && !self.said_text
+    pub fn may_migrate(&self) -> bool {
+        self.migrations < MAX_FAILOVERS && !self.said_text
     }
 
     /// Records such a migration.
-    pub fn shift(&mut self) {
-        self.shifts += 1;
+    pub fn migrate(&mut self) {
+        self.migrations += 1;
     }
 
     /// Targets that failed this answer, the latest last.
@@ -114,8 +114,8 @@ impl<P: Copy + Eq> Relay<P> {
     }
 
     /// Another target has granted the rest.
-    pub fn moved(&mut self, place: P, node: NodeId) {
-        self.place = place;
+    pub fn failed_over(&mut self, target: P, node: NodeId) {
+        self.target = target;
         self.node = node;
         self.has_begun = false;
         self.is_whole = self.generation.resume.is_empty();
@@ -230,12 +230,12 @@ impl<P: Copy + Eq> Relay<P> {
             });
         }
         // Text cannot be continued: other servers, or this one on a retry, would generate something else.
-        if self.moves == MOVES || self.said_text {
+        if self.failovers == MAX_FAILOVERS || self.said_text {
             return Next::Last(GenerationEvent::Failed(failure));
         }
-        self.moves += 1;
-        self.failed.retain(|place| *place != self.place);
-        self.failed.push(self.place);
+        self.failovers += 1;
+        self.failed.retain(|target| *target != self.target);
+        self.failed.push(self.target);
         Next::Move
     }
 }
@@ -296,7 +296,7 @@ mod tests {
             script in prop::collection::vec((0..8u8, 1..5u32, 0..4u32), 1..200),
         ) {
             let mut relay = Relay::new(generation(max_tokens).map_err(|e| TestCaseError::fail(e.to_string()))?, 0, NodeId::from_bits(0));
-            let (mut got, mut ended, mut moves) = (Vec::new(), false, 0u32);
+            let (mut got, mut ended, mut failovers) = (Vec::new(), false, 0u32);
             let (mut at, mut spoke) = (0, false);
             for (what, len, back) in script {
                 let len = len.min(max_tokens - at.min(max_tokens));
@@ -334,15 +334,15 @@ mod tests {
                         ended = true;
                     }
                     Next::Last(_) => {
-                        prop_assert!(moves == MOVES || without_a_token, "given up before its time");
+                        prop_assert!(failovers == MAX_FAILOVERS || without_a_token, "given up before its time");
                         ended = true;
                     }
                     Next::Wait => {}
                     Next::Move => {
-                        moves += 1;
+                        failovers += 1;
                         prop_assert_eq!(relay.rest().resume.len(), got.len());
                         prop_assert!(!without_a_token, "it would kill another engine");
-                        relay.moved(moves, NodeId::from_bits(moves.into()));
+                        relay.failed_over(failovers, NodeId::from_bits(failovers.into()));
                         spoke = false;
                     }
                 }
@@ -351,7 +351,7 @@ mod tests {
                     break;
                 }
             }
-            prop_assert!(moves <= MOVES);
+            prop_assert!(failovers <= MAX_FAILOVERS);
             let undisturbed: Vec<u32> = (0..got.len() as u32).map(token).collect();
             prop_assert_eq!(got, undisturbed);
         }
@@ -388,7 +388,7 @@ mod tests {
         assert_eq!(relay.on_event(scores(1, &[6, 7])), Next::Pass(scores(1, &[6, 7])));
         assert_eq!(relay.on_lost(), Next::Move);
         assert!(relay.rest().scores_prompt);
-        relay.moved(1, NodeId::from_bits(1));
+        relay.failed_over(1, NodeId::from_bits(1));
         assert_eq!(relay.on_event(scores(1, &[6])), Next::Wait);
         assert_eq!(relay.on_event(scores(2, &[7, 8])), Next::Pass(scores(3, &[8])));
         assert!(!relay.rest().scores_prompt, "nobody else is asked again");

@@ -210,7 +210,7 @@ impl<P: Copy + Eq> Answer<P> {
         }
         let is_batch = self.generation.class == Class::Batch;
         let is_due = now >= self.stays_until && (!is_batch || *asking < MAX_MIGRATIONS);
-        let Some(relay) = self.relay.as_ref().filter(|relay| is_due && relay.may_shift()) else {
+        let Some(relay) = self.relay.as_ref().filter(|relay| is_due && relay.may_migrate()) else {
             return Vec::new();
         };
         let leaves = match (self.generation.class, relay.has_begun()) {
@@ -373,7 +373,7 @@ impl<P: Copy + Eq> Answers<P> {
                 answer.stage = Stage::Made(place);
                 answer.refused.clear();
                 match &mut answer.relay {
-                    Some(relay) => relay.moved(place, node),
+                    Some(relay) => relay.failed_over(place, node),
                     none => {
                         *none = Some(Relay::new(answer.generation.clone(), place, node));
                         // Name the granting node at once.
@@ -396,8 +396,8 @@ impl<P: Copy + Eq> Answers<P> {
                     return Vec::new();
                 };
                 // The new target has granted it: now leave the old one.
-                relay.shift();
-                relay.moved(place, node);
+                relay.migrate();
+                relay.failed_over(place, node);
                 answer.stage = Stage::Made(place);
                 return vec![Effect::Cancel(maker, number)];
             }
