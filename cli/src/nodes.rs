@@ -124,15 +124,15 @@ fn row(node: &Value) -> [String; COLUMNS.len()] {
             .filter_map(|(_, class)| class[field].as_u64())
             .sum()
     };
-    let rung = node["relieved"]["relief"]["rung"].as_str().unwrap_or("normal");
-    let spared = format!("spared: {}", rung.replace('_', " "));
+    let shed_level = node["relieved"]["relief"]["rung"].as_str().unwrap_or("normal");
+    let is_shedding = format!("spared: {}", shed_level.replace('_', " "));
     let state = match (&node["approved"], &node["connected"]) {
         (Value::Bool(false), _) => "unapproved",
         (_, Value::Bool(true)) if node["lease"]["evicting"] == true => "leaving",
         (_, Value::Bool(true)) if node["availability"] == "Cordoned" => "cordoned",
         (_, Value::Bool(true)) if node["availability"]["Draining"].is_object() => "draining",
         (_, Value::Bool(true)) if node["presence"] == "suspected" => "suspected",
-        (_, Value::Bool(true)) if rung != "normal" => &spared,
+        (_, Value::Bool(true)) if shed_level != "normal" => &is_shedding,
         (_, Value::Bool(true)) => "up",
         _ => node["presence"].as_str().unwrap_or("away"),
     };

@@ -70,16 +70,16 @@ fn lines(node: &Value, elsewhere: &BTreeMap<String, u64>) -> Vec<String> {
         lines.push(format!("It draws {watts:.0} W; {comfort}."));
     }
     lines.extend(nodes::standing(&json!({ "nodes": [node] })));
-    let relieved = &node["relieved"];
-    let rung = relieved["relief"]["rung"].as_str().unwrap_or("normal");
+    let shed = &node["relieved"];
+    let shed_level = shed["relief"]["rung"].as_str().unwrap_or("normal");
     let is_hot = watts > node["comfort_watts"].as_f64().or(watts);
-    lines.push(match rung {
+    lines.push(match shed_level {
         "normal" if is_hot => "Batch work has no time here now, and goes to other machines.".to_owned(),
         "normal" => "It takes batch work.".to_owned(),
         _ => format!(
             "New batch work goes to other machines since {}: {}.",
-            ago(&relieved["since_s"]),
-            text(&relieved["reason"])
+            ago(&shed["since_s"]),
+            text(&shed["reason"])
         ),
     });
     if !elsewhere.is_empty() {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// Header of every request to a cloud. A Pomona endpoint that receives it does not forward the request to a cloud, so
 /// that two clusters cannot loop.
-pub const SPILLED: &str = "x-pomona-spilled";
+pub const SPILLED_HEADER: &str = "x-pomona-spilled";
 /// Characters of a cloud's name.
 const NAME_CHARS: usize = 40;
 

@@ -10,15 +10,15 @@ use serde::{Deserialize, Serialize};
 use crate::alias::Aliases;
 use crate::catalogue::ModelRecord;
 use crate::fallback::Fallbacks;
+use crate::gate_counters::{GateCounters, Speeds};
 use crate::generation::{Generation, Seek};
 use crate::id::{KeyId, ModelName, NodeId};
 use crate::key::KeyRecord;
 use crate::knobs::KnobSet;
 use crate::machine::{MachineRole, Pools};
 use crate::plan::NodeTarget;
-use crate::relief::Relief;
 use crate::report::NodeReport;
-use crate::signs::{Signs, Speeds};
+use crate::shedding::Shedding;
 use crate::slo::SloSet;
 use crate::spending::{Account, Batch, Charged, Windows};
 use crate::store_key::StoreKey;
@@ -72,14 +72,14 @@ pub enum NodeMessage {
         free_bytes: u64,
     },
     /// Gate counters, after each report.
-    Signs(Box<Signs>),
+    GateCounters(Box<GateCounters>),
     /// API key usage at the node's own endpoint; repeated in later sessions until [`CoordinatorMessage::Spent`]
     /// confirms it.
     Spent(Batch),
     Speeds(Speeds),
     /// The knobs that it was configured with: in force until the cluster agrees on some.
     Configured(Box<KnobSet>),
-    /// System's reason for the latest engine kill, by the responsible model; sent before the [`Signs`] that count it.
+    /// System's reason for the latest engine kill, by the responsible model; sent before the [`GateCounters`] that count it.
     KillCauses(BTreeMap<ModelName, String>),
 }
 
@@ -130,10 +130,10 @@ pub enum CoordinatorMessage {
     /// The key of a rented node's store, after the welcome. It is kept in memory only.
     StoreKey(StoreKey),
     /// How much batch work the node sheds, after the welcome and every change.
-    Relief {
+    Shedding {
         /// Raft log index that the sender has applied: the highest one wins.
         applied: u64,
-        relief: Relief,
+        shedding: Shedding,
     },
     /// Knobs that the cluster agreed on, after the welcome and every change; not sent while there are none.
     Knobs(Box<KnobSet>),

@@ -146,25 +146,25 @@ pub struct Accounting {
 
 /// Source of an answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Maker {
+pub enum AnswerSource {
     Node(NodeId),
     Cloud(CloudName),
 }
 
-impl Maker {
+impl AnswerSource {
     /// The node, if it is one.
     pub const fn node(&self) -> Option<NodeId> {
         match self {
-            Maker::Node(node) => Some(*node),
-            Maker::Cloud(_) => None,
+            AnswerSource::Node(node) => Some(*node),
+            AnswerSource::Cloud(_) => None,
         }
     }
 
     /// The cloud, if it is one.
     pub const fn cloud(&self) -> Option<&CloudName> {
         match self {
-            Maker::Node(_) => None,
-            Maker::Cloud(cloud) => Some(cloud),
+            AnswerSource::Node(_) => None,
+            AnswerSource::Cloud(cloud) => Some(cloud),
         }
     }
 }

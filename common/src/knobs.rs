@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::class::Class;
-use crate::relief::{Relief, Rung};
+use crate::shedding::{ShedLevel, Shedding};
 
-/// What batch keeps at [`Rung::Tighten`]: a quarter of its slots, so that four sequences still share a
+/// What batch keeps at [`ShedLevel::Tighten`]: a quarter of its slots, so that four sequences still share a
 /// step's weights where ten did; a prefill chunk that takes a step about as long as one of decoding; one
 /// turn in ten.
 const TIGHT_SLOTS_DIVISOR: u32 = 4;
@@ -26,7 +26,7 @@ pub struct ClassKnobs {
     /// same class wait for their next token.
     pub prefill_chunk: u32,
     /// While a more urgent class runs too: turns of this class per turn of that one, in percent. A turn is a step, a
-    /// slice of a step, or riding along in the other's step. 0 [pauses](Self::is_paused) the class; only relief sets
+    /// slice of a step, or riding along in the other's step. 0 [pauses](Self::is_paused) the class; only shedding sets
     /// it, no configuration.
     pub step_share: u32,
 }
@@ -224,19 +224,19 @@ impl EngineKnobs {
 
     /// These knobs while the node sheds batch work.
     #[must_use]
-    pub fn relieved(&self, relief: Relief) -> Self {
+    pub fn shed(&self, shedding: Shedding) -> Self {
         let mut knobs = self.clone();
         let batch = &mut knobs.batch;
-        if relief.rung == Rung::Tighten {
+        if shedding.shed_level == ShedLevel::Tighten {
             batch.max_slots = (batch.max_slots / TIGHT_SLOTS_DIVISOR).max(1);
             batch.reserved_slots = batch.reserved_slots.min(batch.max_slots);
             batch.prefill_chunk = batch.prefill_chunk.min(TIGHT_PREFILL_CHUNK);
             batch.step_share = batch.step_share.min(TIGHT_STEP_SHARE);
         }
-        if relief.rung >= Rung::Pause {
+        if shedding.shed_level >= ShedLevel::Pause {
             batch.step_share = 0;
             batch.reserved_slots = 0;
-            if relief.frees_memory {
+            if shedding.frees_memory {
                 batch.max_slots = 0;
             }
         }
@@ -362,19 +362,30 @@ mod tests {
     fn relief_touches_batch_only_and_more_with_every_rung() {
         let knobs = EngineKnobs::default();
         for frees_memory in [false, true] {
-            for rung in Rung::ALL {
-                let relieved = knobs.relieved(Relief { rung, frees_memory });
-                assert_eq!(relieved.interactive, knobs.interactive);
-                assert_eq!(relieved.background, knobs.background);
-                assert_eq!(relieved.batch == knobs.batch, rung < Rung::Tighten, "{rung}");
-                let keeps_slots = relieved.batch.max_slots == knobs.batch.max_slots;
+            for shed_level in ShedLevel::ALL {
+                let shed = knobs.shed(Shedding {
+                    shed_level,
+                    frees_memory,
+                });
+                assert_eq!(shed.interactive, knobs.interactive);
+                assert_eq!(shed.background, knobs.background);
+                assert_eq!(
+                    shed.batch == knobs.batch,
+                    shed_level < ShedLevel::Tighten,
+                    "{shed_level}"
+                );
+                let keeps_slots = shed.batch.max_slots == knobs.batch.max_slots;
                 assert_eq!(
                     keeps_slots,
-                    rung != Rung::Tighten && !(frees_memory && rung > Rung::Tighten)
+                    shed_level != ShedLevel::Tighten && !(frees_memory && shed_level > ShedLevel::Tighten)
                 );
-                assert_eq!(relieved.batch.is_paused(), rung >= Rung::Pause, "{rung}");
-                let gives_back = frees_memory && rung >= Rung::Pause;
-                assert_eq!(relieved.batch.max_slots == 0, gives_back, "{rung}");
+                assert_eq!(
+                    shed.batch.is_paused(),
+                    shed_level >= ShedLevel::Pause,
+                    "{shed_level}"
+                );
+                let gives_back = frees_memory && shed_level >= ShedLevel::Pause;
+                assert_eq!(shed.batch.max_slots == 0, gives_back, "{shed_level}");
             }
         }
     }

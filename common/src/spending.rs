@@ -56,7 +56,7 @@ pub struct Account {
 
 /// Identifies the HTTP endpoint that a client called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum EntryId {
+pub enum IngressId {
     /// The endpoint of the coordinator with this number.
     Coordinator(u64),
     Node(NodeId),

@@ -176,7 +176,7 @@ async fn status(admin: AdminCaller) -> Json {
                 "disk_free_bytes": connected.as_ref().and_then(|connected| connected.disk_free()),
                 "slept_ms": connected.as_ref().and_then(|connected| connected.slept_ms()),
                 "lease": state.leases.of_nodes.get(id),
-                "relieved": state.offload.relieved.get(id),
+                "relieved": state.offload.shed.get(id),
                 "standing": standing(*id, &signals, &state, wall_s()),
                 "standing_s": connected.as_ref().and_then(|connected| Some(connected.stands_for()?.as_secs())),
                 "speeds": connected.as_ref().and_then(|connected| connected.speeds()),

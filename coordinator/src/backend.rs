@@ -135,7 +135,7 @@ impl Backend for CoordinatorBackend {
                     name,
                     age,
                     report,
-                    rung: state.relief(node).rung,
+                    shed_level: state.shedding(node).shed_level,
                     gates: Some(state.gates.stages(node)),
                 })
             })

@@ -12,8 +12,8 @@ use pomona_clocks::wall_s;
 use pomona_cluster_config::{CloudConfig, CloudKey, CloudModel};
 use pomona_common::generation::GenerationEvent;
 use pomona_common::{
-    Accounting, CloudName, Failure, Fallback, FinishReason, Maker, ModelName, Money, Prices, TextRequest,
-    Usage, limits,
+    Accounting, AnswerSource, CloudName, Failure, Fallback, FinishReason, ModelName, Money, Prices,
+    TextRequest, Usage, limits,
 };
 use pomona_decide::clouds::LONGEST_S;
 use pomona_decide::{AuditRecord, CloudUsage, Command, Reply, Reserved, Spill, SpillId};
@@ -141,7 +141,7 @@ impl Clouds {
         // Clouds handle stop strings themselves.
         let (stop_handle, _) = pomona_api::stop_pair();
         Ok(GenerationStream {
-            maker: Maker::Cloud(name.clone()),
+            source: AnswerSource::Cloud(name.clone()),
             events,
             stop_handle,
         })

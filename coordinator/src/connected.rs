@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use pomona_common::gate_counters::{GateCounters, Speeds};
 use pomona_common::plausible::keep_short;
 use pomona_common::report::NodeReport;
-use pomona_common::signs::{Signs, Speeds};
 use pomona_common::spending::Batch;
 use pomona_common::{KnobSet, MachineRole, ModelName, ModelRecord, limits};
 use pomona_decide::{Presence, ReportAge, presence};
@@ -46,7 +46,7 @@ struct SoftState {
     /// Start of the present pause of its batch work.
     stands: Option<Instant>,
     /// `None` if it has not reported any.
-    signs: Option<Arc<Signs>>,
+    gate_counters: Option<Arc<GateCounters>>,
     speeds: Option<Speeds>,
     /// Reported cause of the latest kill of its engine, by model.
     kill_causes: BTreeMap<ModelName, String>,
@@ -104,9 +104,9 @@ impl Connected {
         soft.report.replace((now, Arc::new(report))).is_none()
     }
 
-    pub(crate) fn set_signs(&self, mut signs: Signs) {
-        signs.keep_plausible();
-        self.soft().signs = Some(Arc::new(signs));
+    pub(crate) fn set_signs(&self, mut gate_counters: GateCounters) {
+        gate_counters.keep_plausible();
+        self.soft().gate_counters = Some(Arc::new(gate_counters));
     }
 
     pub(crate) fn set_speeds(&self, speeds: Speeds) {
@@ -145,8 +145,8 @@ impl Connected {
     }
 
     /// Latest counters for the gates.
-    pub(crate) fn signs(&self) -> Option<Arc<Signs>> {
-        self.soft().signs.clone()
+    pub(crate) fn gate_counters(&self) -> Option<Arc<GateCounters>> {
+        self.soft().gate_counters.clone()
     }
 
     pub(crate) fn stored(&self) -> Vec<ModelRecord> {

@@ -118,7 +118,7 @@ async fn exchange_messages(
             },
             // Without a majority, a node is served for no longer than its certificate is valid.
             _ = checks.tick() => {
-                sent.repeat_relief();
+                sent.repeat_shedding();
                 let is_fresh = renewed.is_some_and(|at| at.elapsed() < CERTIFICATE_LIFE);
                 if !is_fresh && !authority.vouches_for(&session) {
                     return Err(LinkError::Refused("its certificate has run out".into()));
@@ -152,7 +152,7 @@ fn on_message(sessions: &Sessions, id: NodeId, connected: &Connected, message: N
             connected.set_disk_free(free_bytes);
             sessions.changed.notify_one();
         }
-        NodeMessage::Signs(signs) => connected.set_signs(*signs),
+        NodeMessage::GateCounters(gate_counters) => connected.set_signs(*gate_counters),
         NodeMessage::Speeds(speeds) => connected.set_speeds(speeds),
         NodeMessage::KillCauses(causes) => connected.set_kill_causes(causes),
         NodeMessage::Configured(knobs) => connected.set_configured(*knobs),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use pomona_api::GenerationStream;
 use pomona_clocks::wall_s;
 use pomona_common::{
-    Accounting, Class, Failure, Generation, ModelName, NodeId, Pools, Rung, Seek, TextRequest, limits,
+    Accounting, Class, Failure, Generation, ModelName, NodeId, Pools, Seek, ShedLevel, TextRequest, limits,
 };
 use pomona_decide::{
     Affinity, Candidate, Command, Prefills, PrefixHashes, PrefixHit, ReportAge, plan, route,
@@ -236,7 +236,7 @@ impl Dispatcher {
                 let class = engine.classes.get(&generation.class);
                 let of_class = class.map_or(0, |class| class.running + class.waiting);
                 let slots = engine.knobs.class(generation.class).max_slots;
-                let rung = state.relief(*id).rung;
+                let shed_level = state.shedding(*id).shed_level;
                 Some(Candidate {
                     node: *id,
                     heard: connected.heard(),
@@ -244,12 +244,18 @@ impl Dispatcher {
                     in_flight,
                     draining: state.availability(*id, now_s).is_draining()
                         || state.gates.relocates(*id, &generation.model, now_s),
-                    spared: rung.spares(generation.class),
+                    is_shedding: shed_level.sheds(generation.class),
                     rank,
                     is_personal: state.is_personal(*id),
                     slots,
                     full: of_class >= slots,
-                    warm: Candidate::warmth(warm.get(id), generation.class, rung, of_class >= slots, slots),
+                    warm: Candidate::warmth(
+                        warm.get(id),
+                        generation.class,
+                        shed_level,
+                        of_class >= slots,
+                        slots,
+                    ),
                     prefill_ms: prefills.ms_per_token(&generation.model, *id, now),
                 })
             })
@@ -274,7 +280,7 @@ impl Dispatcher {
         }
         // Nodes that shed load refuse batch requests; other classes only try them last.
         let is_batch = generation.class == Class::Batch;
-        let is_no_use = |one: &Candidate| avoid.contains(&one.node) || (is_batch && one.spared);
+        let is_no_use = |one: &Candidate| avoid.contains(&one.node) || (is_batch && one.is_shedding);
         if candidates.iter().all(is_no_use) {
             let known: Vec<NodeId> = candidates.iter().map(|one| one.node).collect();
             let planned = self.planned(generation).into_iter();
@@ -300,7 +306,7 @@ impl Dispatcher {
                 queued: 0,
                 in_flight: 0,
                 draining: state.availability(*id, now_s).is_draining(),
-                spared: state.relief(*id).rung.spares(generation.class),
+                is_shedding: state.shedding(*id).shed_level.sheds(generation.class),
                 rank,
                 is_personal: state.is_personal(*id),
                 slots: 0,
@@ -373,10 +379,12 @@ impl Targets for Dispatcher {
         false
     }
 
-    async fn sheds(&self, node: NodeId, from: Rung) {
+    async fn sheds(&self, node: NodeId, from: ShedLevel) {
         let mut state = self.replica.state();
         // Fails only when this coordinator ends.
-        let _ = state.wait_for(|state| state.relief(node).rung >= from).await;
+        let _ = state
+            .wait_for(|state| state.shedding(node).shed_level >= from)
+            .await;
     }
 
     fn ended(&self, generation: &Generation, accounting: &Accounting) {

@@ -31,7 +31,7 @@ pub(crate) fn signals(sessions: &Sessions) -> BTreeMap<NodeId, NodeSignals> {
     nodes
         .filter_map(|(id, connected)| {
             let (_, report) = connected.report()?;
-            let mut signals = NodeSignals::of(&report, connected.signs(), connected.heard());
+            let mut signals = NodeSignals::of(&report, connected.gate_counters(), connected.heard());
             signals.speeds = connected.speeds();
             signals.kill_causes = connected.kill_causes();
             Some((id, signals))

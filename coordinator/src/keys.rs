@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pomona_api::Access;
 use pomona_clocks::wall_s;
-use pomona_common::spending::EntryId;
+use pomona_common::spending::IngressId;
 use pomona_decide::{ClusterState, Command};
 use pomona_raft::Replica;
 use tokio_util::sync::CancellationToken;
@@ -20,7 +20,7 @@ const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Updates the endpoint's keys from the replicated state until `stop` is cancelled.
 pub(crate) async fn follow(replica: Replica, access: Access, stop: CancellationToken) {
     let mut state = replica.state();
-    let entry = EntryId::Coordinator(replica.number());
+    let entry = IngressId::Coordinator(replica.number());
     loop {
         let seen = state.borrow_and_update().clone();
         learn(&access, &seen, entry);
@@ -33,7 +33,7 @@ pub(crate) async fn follow(replica: Replica, access: Access, stop: CancellationT
     }
 }
 
-pub(crate) fn learn(access: &Access, state: &ClusterState, entry: EntryId) {
+pub(crate) fn learn(access: &Access, state: &ClusterState, entry: IngressId) {
     let book = &state.keys;
     access.learn(|ring| {
         if ring.keys != book.keys {
@@ -48,7 +48,7 @@ pub(crate) fn learn(access: &Access, state: &ClusterState, entry: EntryId) {
 
 /// Reports the keys' usage here to the cluster until `stop` is cancelled. Failed reports are repeated.
 pub(crate) async fn report_usage(replica: Replica, access: Access, stop: CancellationToken) {
-    let entry = EntryId::Coordinator(replica.number());
+    let entry = IngressId::Coordinator(replica.number());
     let mut ticks = tokio::time::interval(USAGE_REPORT_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use pomona_clocks::wall_s;
 use pomona_common::limits;
-use pomona_common::spending::{Batch, EntryId};
+use pomona_common::spending::{Batch, IngressId};
 use pomona_decide::gates::{Choices, are_counted};
 use pomona_decide::{ClusterState, Command, GateWatch, Ladder, Patience, Reply, plan};
 use pomona_raft::{RaftError, Replica};
@@ -120,7 +120,7 @@ async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState)
         // Nodes repeat their reports, and what follows is more urgent.
         tracing::debug!(%error, "what keys took is not counted yet");
     }
-    relieve(replica, sessions, leading, now_s).await?;
+    shed_work(replica, sessions, leading, now_s).await?;
     let seen = replica.known();
     let inventory = inventory(sessions);
     if leading
@@ -143,14 +143,14 @@ async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState)
 /// Records API keys' usage at nodes' own endpoints: as much as one command holds, the longest waiting first.
 async fn charge(replica: &Replica, sessions: &Sessions, now_s: u64) -> Result<(), RaftError> {
     let state = replica.known();
-    let mut waiting: Vec<(Instant, EntryId, Batch)> = sessions
+    let mut waiting: Vec<(Instant, IngressId, Batch)> = sessions
         .all()
         .into_iter()
         .filter(|(node, _)| state.keys_for(*node).is_some())
         .filter_map(|(node, connected)| {
             let (since, batch) = connected.spent()?;
             let (age, report) = connected.report()?;
-            let entry = EntryId::Node(node);
+            let entry = IngressId::Node(node);
             let is_new = !state.keys.has_counted(entry, &batch);
             is_new.then(|| (since, entry, batch.dated(report.wall_ms, age, now_s)))
         })
@@ -173,7 +173,7 @@ async fn charge(replica: &Replica, sessions: &Sessions, now_s: u64) -> Result<()
 }
 
 /// Commits the gate transitions that are due, then the ladder's steps.
-async fn relieve(
+async fn shed_work(
     replica: &Replica,
     sessions: &Sessions,
     leading: &mut LeaderState,
@@ -194,13 +194,14 @@ async fn relieve(
 /// Engine kills by model, of nodes that report more than are counted.
 fn new_kills(state: &ClusterState, sessions: &Sessions, now_s: u64) -> Vec<Command> {
     let nodes = sessions.all().into_iter();
-    let reported = nodes.filter_map(|(node, connected)| Some((node, connected.instance, connected.signs()?)));
+    let reported =
+        nodes.filter_map(|(node, connected)| Some((node, connected.instance, connected.gate_counters()?)));
     reported
-        .filter(|(node, instance, signs)| !are_counted(state, *node, *instance, &signs.kills))
-        .map(|(node, instance, signs)| Command::CountKills {
+        .filter(|(node, instance, gate_counters)| !are_counted(state, *node, *instance, &gate_counters.kills))
+        .map(|(node, instance, gate_counters)| Command::CountKills {
             node,
             instance,
-            totals: signs.kills.clone(),
+            totals: gate_counters.kills.clone(),
             now_s,
         })
         .collect()
@@ -208,19 +209,19 @@ fn new_kills(state: &ClusterState, sessions: &Sessions, now_s: u64) -> Vec<Comma
 
 fn log_step(step: &Command) {
     match step {
-        Command::Relieve { node, seen, relieved } => {
-            let to = relieved.relief.rung;
-            tracing::info!(node = %node.short(), from = %seen, %to, why = relieved.reason, "offload");
+        Command::Shed { node, seen, shed } => {
+            let to = shed.shedding.shed_level;
+            tracing::info!(node = %node.short(), from = %seen, %to, why = shed.reason, "offload");
         }
         Command::Unload {
             node,
             model,
             seen,
-            relieved,
+            shed,
             ..
         } => {
-            let to = relieved.relief.rung;
-            tracing::info!(node = %node.short(), from = %seen, %to, %model, why = relieved.reason, "offload");
+            let to = shed.shedding.shed_level;
+            tracing::info!(node = %node.short(), from = %seen, %to, %model, why = shed.reason, "offload");
         }
         Command::PassGate(passed) => {
             let gate = passed.subject.0;

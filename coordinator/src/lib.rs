@@ -41,7 +41,7 @@ use std::time::Duration;
 use pomona_api::{Access, HttpServer, UsageLog};
 use pomona_cluster_config::Config;
 use pomona_common::ClusterId;
-use pomona_common::spending::EntryId;
+use pomona_common::spending::IngressId;
 use pomona_decide::Command;
 use pomona_decide::gates::Choices;
 use pomona_discovery::{Discovery, Sighting, Who};
@@ -214,7 +214,11 @@ impl Coordinator {
         let tasks = &mut self.tasks;
         let access = Access::new(config.needs_keys(config.coordinator_http), random()? as u64);
         let access = access.with_origins(&config.origins);
-        keys::learn(&access, &replica.known(), EntryId::Coordinator(replica.number()));
+        keys::learn(
+            &access,
+            &replica.known(),
+            IngressId::Coordinator(replica.number()),
+        );
         tasks.spawn(keys::follow(replica.clone(), access.clone(), stop.clone()));
         tasks.spawn(keys::report_usage(replica.clone(), access.clone(), stop.clone()));
         let usage = config.state.join("coordinator/usage");

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use pomona_common::control::CoordinatorMessage;
-use pomona_common::{ModelName, ModelRecord, NodeId, Relief, Versioned, Watts};
+use pomona_common::{ModelName, ModelRecord, NodeId, Shedding, Versioned, Watts};
 use pomona_decide::{ClusterState, Lease, Sets};
 
 use crate::connected::Connected;
@@ -31,7 +31,7 @@ pub(crate) struct SentState {
     /// Version of the aliases.
     aliases: Option<u64>,
     /// Sent in every session, like the lease.
-    relief: Option<Relief>,
+    shedding: Option<Shedding>,
     comfort: Option<Option<Watts>>,
     keys: keys::SentKeys,
     /// Sources sent for each model, and whether it is relayed through here.
@@ -82,10 +82,10 @@ impl SentState {
                 .extend(unsent_set(&state.fallbacks, &mut self.fallbacks).map(CoordinatorMessage::Fallbacks));
             updates.extend(unsent_set(&state.slos, &mut self.slos).map(CoordinatorMessage::Slos));
             updates.extend(unsent_set(&state.aliases, &mut self.aliases).map(CoordinatorMessage::Aliases));
-            let relief = state.relief(node);
-            if self.relief != Some(relief) {
-                self.relief = Some(relief);
-                updates.push(CoordinatorMessage::Relief { applied, relief });
+            let shedding = state.shedding(node);
+            if self.shedding != Some(shedding) {
+                self.shedding = Some(shedding);
+                updates.push(CoordinatorMessage::Shedding { applied, shedding });
             }
             updates.extend(self.keys.updates(state, node, applied));
         }
@@ -116,9 +116,9 @@ impl SentState {
         has_changed.then_some(CoordinatorMessage::Comfort { applied, watts })
     }
 
-    /// Has relief and comfort sent again: another coordinator may have sent other values meanwhile, and be gone.
-    pub(crate) fn repeat_relief(&mut self) {
-        self.relief = None;
+    /// Has shedding and comfort sent again: another coordinator may have sent other values meanwhile, and be gone.
+    pub(crate) fn repeat_shedding(&mut self) {
+        self.shedding = None;
         self.comfort = None;
     }
 

@@ -6,17 +6,17 @@ mod frames;
 use std::collections::BTreeMap;
 
 use pomona_common::gate::{Gate, Stage};
+use pomona_common::gate_counters::{FirstToken, GateCounters};
 use pomona_common::key::{KeyHash, KeyLimits, KeyRecord, KeyTerms};
-use pomona_common::signs::{FirstToken, Signs};
-use pomona_common::spending::{Account, Amount, Batch, EntryId, Spent};
+use pomona_common::spending::{Account, Amount, Batch, IngressId, Spent};
 use pomona_common::{
     Class, CloudName, ClusterId, EngineKnobs, KeyId, KeyPrint, KnobSet, MachineRole, ModelDigests,
-    ModelRecord, Money, NodeId, Pools, RequestId, Rung, TextPrompt, TextRequest, TokenId, TokenVerifier,
+    ModelRecord, Money, NodeId, Pools, RequestId, ShedLevel, TextPrompt, TextRequest, TokenId, TokenVerifier,
 };
 use pomona_decide::gates::{Sample, Transition};
 use pomona_decide::{
     Admits, Approval, AuditRecord, Audited, Availability, CloudUsage, ClusterState, Comfort, Command, Keep,
-    Lease, Made, ModelPolicy, Move, PlanStep, Proposal, Relieved, Replicas, Reserved, Spill, SpillId,
+    Lease, Made, ModelPolicy, Move, PlanStep, Proposal, Replicas, Reserved, ShedRecord, Spill, SpillId,
     TokenRecord, apply_proposal,
 };
 use pomona_wire::{Message, stored};
@@ -161,17 +161,17 @@ fn placement_commands(node: NodeId, now_s: u64) -> Vec<Command> {
             },
             now_s,
         },
-        Command::Relieve {
+        Command::Shed {
             node,
-            seen: Rung::Normal,
-            relieved: Relieved::default(),
+            seen: ShedLevel::Normal,
+            shed: ShedRecord::default(),
         },
         Command::Unload {
             node,
             model: model().name,
             until_s: now_s + 3600,
-            seen: Rung::MoveRunning,
-            relieved: Relieved::default(),
+            seen: ShedLevel::MoveRunning,
+            shed: ShedRecord::default(),
         },
     ]
 }
@@ -210,7 +210,7 @@ fn operating_commands(node: NodeId, now_s: u64) -> Vec<Command> {
         Command::CountKills {
             node,
             instance: 1,
-            totals: signs().kills,
+            totals: gate_counters().kills,
             now_s,
         },
         Command::PassGate(Box::new(transition(node, now_s))),
@@ -260,7 +260,7 @@ fn key_commands(now_s: u64) -> Vec<Command> {
             now_s,
         },
         Command::ChargeKeys {
-            charges: vec![(EntryId::Coordinator(1), batch())],
+            charges: vec![(IngressId::Coordinator(1), batch())],
             now_s,
         },
     ]
@@ -403,8 +403,8 @@ fn batch() -> Batch {
     }
 }
 
-fn signs() -> Signs {
-    Signs {
+fn gate_counters() -> GateCounters {
+    GateCounters {
         kills: [(model().name, 2)].into(),
         answers: 9,
         first_tokens: vec![FirstToken {
@@ -414,7 +414,7 @@ fn signs() -> Signs {
             took_ms: 900,
             given_up: false,
         }],
-        ..Signs::default()
+        ..GateCounters::default()
     }
 }
 

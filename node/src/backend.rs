@@ -109,7 +109,7 @@ impl Backend for NodeBackend {
             // A clock that was set back makes it new.
             age: made.elapsed().unwrap_or_default(),
             report,
-            rung: self.entry.rung(),
+            shed_level: self.entry.shed_level(),
             gates: None,
         }]
     }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use pomona_api::GenerationStream;
 use pomona_common::control::TextBundle;
 use pomona_common::{
-    Accounting, Aliases, Class, Failure, Fallback, Generation, Maker, ModelName, ModelRecord, NodeId, Rung,
-    Seek, Slo, SloSet, TextRequest,
+    Accounting, Aliases, AnswerSource, Class, Failure, Fallback, Generation, ModelName, ModelRecord, NodeId,
+    Seek, ShedLevel, Slo, SloSet, TextRequest,
 };
 use pomona_decide::{Ask, EntryPlace, Here, entry};
 use pomona_dispatch::{GrantedStream, Targets, Waiting, fails_everywhere, soonest_retry};
@@ -108,7 +108,7 @@ impl Entry {
         self.check_digests(&generation)?;
         let (events, stop_handle) = self.supervisor.generate(generation).await?;
         Ok(GenerationStream {
-            maker: Maker::Node(self.id),
+            source: AnswerSource::Node(self.id),
             events,
             stop_handle,
         })
@@ -152,8 +152,8 @@ impl Entry {
     }
 
     /// How much batch work this node sheds.
-    pub(crate) fn rung(&self) -> Rung {
-        self.instructions.borrow().relief.rung
+    pub(crate) fn shed_level(&self) -> ShedLevel {
+        self.instructions.borrow().shedding.shed_level
     }
 
     /// Fetches the tokenizer and chat template of a model that is not in this store.
@@ -174,7 +174,7 @@ impl Entry {
     }
 
     fn places(&self, class: Class, here: Here, avoid: &[EntryPlace]) -> Vec<Ask> {
-        let state = (here, self.rung());
+        let state = (here, self.shed_level());
         entry(
             class,
             state,
@@ -325,12 +325,12 @@ impl Targets for Entry {
         matches!(place, EntryPlace::Coordinator(_))
     }
 
-    async fn sheds(&self, place: EntryPlace, from: Rung) {
+    async fn sheds(&self, place: EntryPlace, from: ShedLevel) {
         match place {
             EntryPlace::Here => {
                 let mut instructions = self.instructions.clone();
                 // Fails only when this node ends.
-                let _ = instructions.wait_for(|now| now.relief.rung >= from).await;
+                let _ = instructions.wait_for(|now| now.shedding.shed_level >= from).await;
             }
             // The coordinator migrates its streams itself.
             EntryPlace::Coordinator(_) => std::future::pending().await,

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pomona_common::{Aliases, Fallbacks, KnobSet, Relief, SloSet, Versioned, Watts};
+use pomona_common::{Aliases, Fallbacks, KnobSet, Shedding, SloSet, Versioned, Watts};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -16,7 +16,7 @@ const CONTACT_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Instructions {
-    pub(crate) relief: Relief,
+    pub(crate) shedding: Shedding,
     /// Power up to which the machine is comfortable for its user, if that matters.
     pub(crate) comfort: Option<Watts>,
     pub(crate) agreed: Agreed,
@@ -65,7 +65,7 @@ impl Instructed {
     }
 
     /// Applies the shed level, as said by a coordinator that knows the log up to `applied`.
-    pub(crate) fn relieve(&self, applied: u64, relief: Relief) {
+    pub(crate) fn shed_work(&self, applied: u64, shedding: Shedding) {
         let mut received = self.received();
         // Ignores coordinators that lag behind.
         if applied < received.applied {
@@ -75,9 +75,9 @@ impl Instructed {
         received.reached = Instant::now();
         let changed = self
             .now
-            .send_if_modified(|now| std::mem::replace(&mut now.relief, relief) != relief);
+            .send_if_modified(|now| std::mem::replace(&mut now.shedding, shedding) != shedding);
         if changed {
-            tracing::info!(rung = %relief.rung, "relieved of batch work");
+            tracing::info!(shed_level = %shedding.shed_level, "relieved of batch work");
         }
     }
 
@@ -132,7 +132,7 @@ impl Instructed {
                 received.reached = Instant::now();
             } else if received.reached.elapsed() > SHEDDING_EXPIRY {
                 self.now
-                    .send_if_modified(|now| std::mem::take(&mut now.relief) != Relief::default());
+                    .send_if_modified(|now| std::mem::take(&mut now.shedding) != Shedding::default());
             }
         }
     }
@@ -151,13 +151,13 @@ fn learn<T: Versioned>(known: &mut Option<T>, set: T, is_first: bool) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::{EngineKnobs, Rung};
+    use pomona_common::{EngineKnobs, ShedLevel};
 
     use super::*;
 
-    fn to(rung: Rung) -> Relief {
-        Relief {
-            rung,
+    fn to(shed_level: ShedLevel) -> Shedding {
+        Shedding {
+            shed_level,
             frees_memory: false,
         }
     }
@@ -203,20 +203,20 @@ mod tests {
     async fn the_newest_word_counts_until_nobody_is_there() {
         let instructed = Instructed::new();
         let now = instructed.watch();
-        instructed.relieve(7, to(Rung::Pause));
-        instructed.relieve(5, to(Rung::Normal));
+        instructed.shed_work(7, to(ShedLevel::Pause));
+        instructed.shed_work(5, to(ShedLevel::Normal));
         assert_eq!(
-            now.borrow().relief.rung,
-            Rung::Pause,
+            now.borrow().shedding.shed_level,
+            ShedLevel::Pause,
             "one that lags behind knows no better"
         );
         let stop = CancellationToken::new();
         let polling = instructed.clone().run(|| false, stop.clone());
         let ends = async {
             tokio::time::sleep(SHEDDING_EXPIRY - CONTACT_POLL_INTERVAL).await;
-            assert_eq!(now.borrow().relief.rung, Rung::Pause);
+            assert_eq!(now.borrow().shedding.shed_level, ShedLevel::Pause);
             tokio::time::sleep(3 * CONTACT_POLL_INTERVAL).await;
-            assert_eq!(now.borrow().relief.rung, Rung::Normal);
+            assert_eq!(now.borrow().shedding.shed_level, ShedLevel::Normal);
             stop.cancel();
         };
         tokio::join!(polling, ends);

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use pomona_api::EntryStats;
 use pomona_cluster_config::Config;
 use pomona_common::ModelName;
+use pomona_common::gate_counters::{GateCounters, Speeds};
 use pomona_common::plausible::keep_plausible_readings;
 use pomona_common::report::{MachineReport, NodeReport, REPORT_VERSION};
-use pomona_common::signs::{Signs, Speeds};
 use pomona_common::unit::{Bytes, Reading};
 use pomona_probe::{Probe, Watched};
 use tokio::sync::watch;
@@ -27,7 +27,7 @@ pub(crate) struct Reporter {
 #[derive(Debug, Default)]
 pub(crate) struct Reported {
     pub(crate) report: Arc<NodeReport>,
-    pub(crate) signs: Signs,
+    pub(crate) gate_counters: GateCounters,
     pub(crate) speeds: Speeds,
     pub(crate) kill_causes: BTreeMap<ModelName, String>,
 }
@@ -78,14 +78,18 @@ impl Reporter {
                 }
                 // Read before, not while the engine's state is borrowed.
                 let swapped_out = probe.swapped_out();
-                let (signs, speeds, kill_causes) = {
+                let (gate_counters, speeds, kill_causes) = {
                     let view = engine.borrow();
-                    (signs(&view, swapped_out), view.speeds, view.kill_causes.clone())
+                    (
+                        gate_counters(&view, swapped_out),
+                        view.speeds,
+                        view.kill_causes.clone(),
+                    )
                 };
                 let report = Arc::new(report);
                 publish.send_replace(Arc::new(Reported {
                     report,
-                    signs,
+                    gate_counters,
                     speeds,
                     kill_causes,
                 }));
@@ -129,8 +133,8 @@ fn report(
     }
 }
 
-fn signs(view: &EngineView, swapped_out: Reading<Bytes>) -> Signs {
-    Signs {
+fn gate_counters(view: &EngineView, swapped_out: Reading<Bytes>) -> GateCounters {
+    GateCounters {
         swapped_out,
         kills: view.kills_of.clone(),
         answers: view.answers,

@@ -331,7 +331,9 @@ impl SessionContext {
             CoordinatorMessage::Give => self.pusher.push_through(session.remote_address()),
             CoordinatorMessage::Lease { applied, ends_s } => self.lease.learn(applied, ends_s),
             CoordinatorMessage::Evict => self.lease.end(),
-            CoordinatorMessage::Relief { applied, relief } => self.instructed.relieve(applied, relief),
+            CoordinatorMessage::Shedding { applied, shedding } => {
+                self.instructed.shed_work(applied, shedding)
+            }
             CoordinatorMessage::Comfort { applied, watts } => self.instructed.set_comfort(applied, watts),
             CoordinatorMessage::Knobs(set) => self.instructed.agree(|agreed| &mut agreed.knobs, *set),
             CoordinatorMessage::Fallbacks(set) => self.instructed.agree(|agreed| &mut agreed.fallbacks, *set),
@@ -359,8 +361,10 @@ async fn send_report(send: &mut FrameSender, reported: &Reported) -> Result<(), 
         send.send(&NodeMessage::KillCauses(reported.kill_causes.clone()))
             .await?;
     }
-    send.send(&NodeMessage::Signs(Box::new(reported.signs.clone())))
-        .await?;
+    send.send(&NodeMessage::GateCounters(Box::new(
+        reported.gate_counters.clone(),
+    )))
+    .await?;
     send.send(&NodeMessage::Speeds(reported.speeds)).await?;
     Ok(())
 }

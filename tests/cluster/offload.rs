@@ -14,7 +14,7 @@ use crate::{Outcome, Scale, keep, quantile};
 const STREAMS: usize = 6;
 /// Of which so many run on the laptop; the others wait there.
 const SLOTS: u64 = 4;
-/// Long enough to run until the last rung.
+/// Long enough to run until the last level.
 const TOKENS: u64 = 500;
 /// A person asks this often.
 const EVERY: Duration = Duration::from_millis(400);
@@ -55,7 +55,11 @@ pub(crate) fn run(scale: Scale) -> Outcome {
             rack.pin_engine(1);
             let at = |role| {
                 let node = of_role(&coordinator, role);
-                (rung(&node), batch(&node, "running"), batch(&node, "waiting"))
+                (
+                    shed_level(&node),
+                    batch(&node, "running"),
+                    batch(&node, "waiting"),
+                )
             };
             let is_at =
                 |role, wanted: &str, running, waiting| at(role) == (wanted.to_owned(), running, waiting);
@@ -142,9 +146,9 @@ pub(crate) fn of_role(coordinator: &Machine, role: &str) -> Value {
         .unwrap_or_default()
 }
 
-pub(crate) fn rung(node: &Value) -> String {
-    let rung = &node["relieved"]["relief"]["rung"];
-    rung.as_str().unwrap_or("normal").to_owned()
+pub(crate) fn shed_level(node: &Value) -> String {
+    let shed_level = &node["relieved"]["relief"]["rung"];
+    shed_level.as_str().unwrap_or("normal").to_owned()
 }
 
 pub(crate) fn batch(node: &Value, field: &str) -> u64 {
@@ -153,32 +157,34 @@ pub(crate) fn batch(node: &Value, field: &str) -> u64 {
         .unwrap_or(0)
 }
 
-/// Samples, four a second: the time, a machine's rung, and its batch tokens so far.
+/// Samples, four a second: the time, a machine's level, and its batch tokens so far.
 pub(crate) fn watch(coordinator: &Machine, role: &str, done: &AtomicBool) -> Vec<(Instant, String, u64)> {
     let mut samples = Vec::new();
     while !done.load(Ordering::Relaxed) {
         let node = of_role(coordinator, role);
         if node["report"].is_object() {
-            samples.push((Instant::now(), rung(&node), batch(&node, "tokens")));
+            samples.push((Instant::now(), shed_level(&node), batch(&node, "tokens")));
         }
         std::thread::sleep(Duration::from_millis(250));
     }
     samples
 }
 
-/// Each rung with its start, its duration in seconds, and the batch tokens made meanwhile.
-pub(crate) fn by_rung(samples: &[(Instant, String, u64)]) -> Vec<(String, Instant, f64, u64)> {
-    let mut rungs: Vec<(String, Instant, Instant, u64, u64)> = Vec::new();
-    for (at, rung, tokens) in samples {
-        match rungs.last_mut() {
-            Some(last) if last.0 == *rung => (last.2, last.4) = (*at, *tokens),
-            _ => rungs.push((rung.clone(), *at, *at, *tokens, *tokens)),
+/// Each level with its start, its duration in seconds, and the batch tokens made meanwhile.
+pub(crate) fn by_level(samples: &[(Instant, String, u64)]) -> Vec<(String, Instant, f64, u64)> {
+    let mut shed_levels: Vec<(String, Instant, Instant, u64, u64)> = Vec::new();
+    for (at, shed_level, tokens) in samples {
+        match shed_levels.last_mut() {
+            Some(last) if last.0 == *shed_level => (last.2, last.4) = (*at, *tokens),
+            _ => shed_levels.push((shed_level.clone(), *at, *at, *tokens, *tokens)),
         }
     }
     let seconds = |from: Instant, to: Instant| to.duration_since(from).as_secs_f64();
-    rungs
+    shed_levels
         .into_iter()
-        .map(|(rung, from, to, before, after)| (rung, from, seconds(from, to), after.saturating_sub(before)))
+        .map(|(shed_level, from, to, before, after)| {
+            (shed_level, from, seconds(from, to), after.saturating_sub(before))
+        })
         .collect()
 }
 
@@ -196,41 +202,43 @@ fn figures(
         lost += TOKENS.abs_diff(got.usage["completion_tokens"].as_u64().unwrap_or(0));
         different += usize::from(got.text != expected.text);
     }
-    let is_relieved = |at: &Instant| {
+    let is_shedding = |at: &Instant| {
         let known = samples.iter().take_while(|(sampled, ..)| sampled <= at);
-        known.last().is_some_and(|(_, rung, _)| rung != "normal")
+        known
+            .last()
+            .is_some_and(|(_, shed_level, _)| shed_level != "normal")
     };
     let times = |wanted: bool| -> Vec<f64> {
-        let asked = asked.iter().filter(|(at, _)| is_relieved(at) == wanted);
+        let asked = asked.iter().filter(|(at, _)| is_shedding(at) == wanted);
         asked.map(|(_, first)| *first).collect()
     };
     let alone: Vec<f64> = unloaded.iter().map(|(_, first)| *first).collect();
-    let (loaded, relieved) = (times(false), times(true));
-    let rungs: Vec<Value> = by_rung(samples)
+    let (loaded, shed) = (times(false), times(true));
+    let shed_levels: Vec<Value> = by_level(samples)
         .into_iter()
-        .map(|(rung, _, seconds, tokens)| {
-            json!({ "rung": rung, "seconds": seconds, "batch_tok_s": tokens as f64 / seconds.max(1e-9) })
+        .map(|(shed_level, _, seconds, tokens)| {
+            json!({ "rung": shed_level, "seconds": seconds, "batch_tok_s": tokens as f64 / seconds.max(1e-9) })
         })
         .collect();
-    let ratio = quantile(&relieved, 0.95) / quantile(&alone, 0.95);
+    let ratio = quantile(&shed, 0.95) / quantile(&alone, 0.95);
     let moved = coordinator.log().matches("answer goes on elsewhere").count();
     let figures = json!({
         "streams": STREAMS, "tokens_each": TOKENS, "moved": moved,
         "tokens_lost_or_repeated": lost, "different": different,
         "ttft_unloaded_p50_s": quantile(&alone, 0.5), "ttft_unloaded_p95_s": quantile(&alone, 0.95),
         "ttft_beside_batch_p95_s": quantile(&loaded, 0.95),
-        "ttft_while_relieved_p50_s": quantile(&relieved, 0.5),
-        "ttft_while_relieved_p95_s": quantile(&relieved, 0.95),
-        "p95_while_relieved_over_unloaded": ratio, "rungs": rungs,
+        "ttft_while_relieved_p50_s": quantile(&shed, 0.5),
+        "ttft_while_relieved_p95_s": quantile(&shed, 0.95),
+        "p95_while_relieved_over_unloaded": ratio, "rungs": shed_levels,
     });
     let raw =
-        json!({ "figures": figures, "unloaded_s": alone, "beside_batch_s": loaded, "relieved_s": relieved });
+        json!({ "figures": figures, "unloaded_s": alone, "beside_batch_s": loaded, "relieved_s": shed });
     keep("offload", &raw);
     // What stands still makes nothing, and what the laptop cannot keep cool is not made there.
-    for (rung, _, seconds, tokens) in by_rung(samples) {
+    for (shed_level, _, seconds, tokens) in by_level(samples) {
         assert!(
-            rung == "normal" || tokens as f64 <= seconds.max(5.0),
-            "{rung}: {figures}"
+            shed_level == "normal" || tokens as f64 <= seconds.max(5.0),
+            "{shed_level}: {figures}"
         );
     }
     assert_eq!(moved, STREAMS, "{figures}");

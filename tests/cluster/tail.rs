@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::former::{SOON, lead, start_engine};
 use crate::gates::{has_tripped, refuses_more};
-use crate::offload::{ask_until, batch, by_rung, of_role, rung, watch};
+use crate::offload::{ask_until, batch, by_level, of_role, shed_level, watch};
 use crate::{Outcome, Scale, keep, quantile};
 
 const STREAMS: usize = 4;
@@ -56,7 +56,7 @@ pub(crate) fn run(scale: Scale) -> Outcome {
         let watcher = scope.spawn(|| watch(&coordinator, "rack", &done));
         eventually("batch runs", SOON, || batch(&here(), "running") > 0);
         std::thread::sleep(BASELINE_DURATION);
-        assert_eq!(rung(&here()), "normal");
+        assert_eq!(shed_level(&here()), "normal");
         let (tightened_s, tripped_s) = trip_gate(&coordinator, &late);
         late.store(false, Ordering::Relaxed);
         let began = Instant::now();
@@ -75,18 +75,18 @@ pub(crate) fn run(scale: Scale) -> Outcome {
         )
     });
     let (tightened_s, tripped_s, cleared_s) = times;
-    let rungs = figures_by_rung(&samples, &asked);
+    let shed_levels = figures_by_level(&samples, &asked);
     let figures = json!({
         "streams": STREAMS, "batch_answers": made.load(Ordering::Relaxed),
-        "tightened_s": tightened_s, "tripped_s": tripped_s, "cleared_s": cleared_s, "rungs": rungs,
+        "tightened_s": tightened_s, "tripped_s": tripped_s, "cleared_s": cleared_s, "rungs": shed_levels,
     });
     keep(
         "tail",
         &json!({ "figures": figures, "asked": asked.iter().map(|(_, first)| first).collect::<Vec<_>>() }),
     );
-    let of_rung = |wanted: &str| rungs_made(&samples, wanted);
-    assert!(of_rung("tighten") * 2.0 < of_rung("normal"), "{figures}");
-    assert!(of_rung("pause") < 0.1, "{figures}");
+    let of_level = |wanted: &str| levels_made(&samples, wanted);
+    assert!(of_level("tighten") * 2.0 < of_level("normal"), "{figures}");
+    assert!(of_level("pause") < 0.1, "{figures}");
     // The gate's own times, and those of the reports.
     assert!(
         tightened_s > 55.0 && tripped_s > tightened_s + 25.0 && cleared_s > 115.0,
@@ -101,7 +101,7 @@ fn trip_gate(coordinator: &Machine, late: &AtomicBool) -> (f64, f64) {
     let began = Instant::now();
     late.store(true, Ordering::Relaxed);
     eventually("batch is made small", TIGHTEN_TIMEOUT, || {
-        rung(&here()) == "tighten"
+        shed_level(&here()) == "tighten"
     });
     let tightened_s = began.elapsed().as_secs_f64();
     assert!(!has_tripped(coordinator, "tail"), "batch is made small first");
@@ -121,26 +121,28 @@ fn trip_gate(coordinator: &Machine, late: &AtomicBool) -> (f64, f64) {
     (tightened_s, tripped_s)
 }
 
-/// Batch throughput and interactive latency at each rung.
-fn figures_by_rung(samples: &[(Instant, String, u64)], asked: &[(Instant, f64)]) -> Vec<Value> {
-    by_rung(samples)
+/// Batch throughput and interactive latency at each level.
+fn figures_by_level(samples: &[(Instant, String, u64)], asked: &[(Instant, f64)]) -> Vec<Value> {
+    by_level(samples)
         .into_iter()
-        .map(|(rung, from, seconds, tokens)| {
+        .map(|(shed_level, from, seconds, tokens)| {
             let until = from + Duration::from_secs_f64(seconds);
-            let of_rung = asked.iter().filter(|(at, _)| (from..until).contains(at));
-            let firsts: Vec<f64> = of_rung.map(|(_, first)| *first).collect();
+            let of_level = asked.iter().filter(|(at, _)| (from..until).contains(at));
+            let firsts: Vec<f64> = of_level.map(|(_, first)| *first).collect();
             json!({
-                "rung": rung, "seconds": seconds, "batch_tok_s": tokens as f64 / seconds.max(1e-9),
+                "rung": shed_level, "seconds": seconds, "batch_tok_s": tokens as f64 / seconds.max(1e-9),
                 "ttft_p50_s": quantile(&firsts, 0.5), "ttft_p95_s": quantile(&firsts, 0.95),
             })
         })
         .collect()
 }
 
-/// Batch tokens a second while it was at a rung.
-fn rungs_made(samples: &[(Instant, String, u64)], wanted: &str) -> f64 {
-    let of_rung = by_rung(samples).into_iter().filter(|(rung, ..)| rung == wanted);
-    let (seconds, tokens) = of_rung.fold((0.0, 0), |(seconds, all), (_, _, more, tokens)| {
+/// Batch tokens a second while it was at a level.
+fn levels_made(samples: &[(Instant, String, u64)], wanted: &str) -> f64 {
+    let of_level = by_level(samples)
+        .into_iter()
+        .filter(|(shed_level, ..)| shed_level == wanted);
+    let (seconds, tokens) = of_level.fold((0.0, 0), |(seconds, all), (_, _, more, tokens)| {
         (seconds + more, all + tokens)
     });
     tokens as f64 / f64::max(seconds, 1e-9)

@@ -7,7 +7,7 @@ use pomona_tests::{MODEL, Machine, eventually, greedy, stream_from};
 use serde_json::{Value, json};
 
 use crate::former::{SOON, holders, lead, start_engine};
-use crate::offload::{of_role, rung};
+use crate::offload::{of_role, shed_level};
 use crate::{Outcome, Scale, keep};
 
 /// A new leader observes for five minutes what people use before it unloads a model.
@@ -37,9 +37,9 @@ pub(crate) fn run(scale: Scale) -> Outcome {
 
     pressure(90).expect("a script");
     let began = Instant::now();
-    eventually("batch is held off", SOON, || rung(&here()) == "hold");
+    eventually("batch is held off", SOON, || shed_level(&here()) == "hold");
     eventually("the model makes room", UNLOAD_TIMEOUT, || {
-        rung(&here()) == "unload"
+        shed_level(&here()) == "unload"
     });
     let unloaded_s = began.elapsed().as_secs_f64();
     let began = Instant::now();

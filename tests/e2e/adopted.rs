@@ -75,11 +75,11 @@ fn node(home: &Cluster) -> Value {
 }
 
 /// Whether the node knows that it takes no new batch work. Earlier requests wait.
-fn is_relieved(home: &Cluster) -> bool {
+fn is_shedding(home: &Cluster) -> bool {
     let (_, metrics) = get_from(home.node, "/metrics");
     let mut lines = metrics.lines();
-    let rung = lines.find(|line| line.starts_with("pomona_node_relief_rung{"));
-    rung.is_some_and(|line| !line.ends_with(" 0"))
+    let shed_level = lines.find(|line| line.starts_with("pomona_node_relief_rung{"));
+    shed_level.is_some_and(|line| !line.ends_with(" 0"))
 }
 
 /// A machine of the rack that fronts the same server.
@@ -112,7 +112,7 @@ fn a_hot_machine_is_relieved(home: &Cluster, script: &Path, url: &str, expected:
     let mut waiting = batch.clone();
     (waiting["stream"], waiting["stream_options"]) = (true.into(), json!({ "include_usage": true }));
     let waiting = std::thread::spawn(move || stream_from(entry, &waiting));
-    eventually("it is relieved", SHED_TIMEOUT, || is_relieved(home));
+    eventually("it is relieved", SHED_TIMEOUT, || is_shedding(home));
     let (status, answer) = post_to(home.coordinator, "/v1/chat/completions", &batch);
     assert!(
         status == 429 && answer.to_string().contains("spared batch work"),
@@ -252,7 +252,7 @@ fn serve(mut command: Command, folder: &Path) -> Server {
     server
 }
 
-/// Adopted, it answers as it does by itself, and is relieved; `variable` names the folder of its packages, or the program.
+/// Adopted, it answers as it does by itself, and sheds work; `variable` names the folder of its packages, or the program.
 /// The command is made of that, of a model's folder, and of one for the server's own files.
 fn is_adopted(variable: &str, command: impl Fn(&Path, &str, &Path) -> Command) {
     let _one = crate::engine_lock();
@@ -277,7 +277,7 @@ fn is_adopted(variable: &str, command: impl Fn(&Path, &str, &Path) -> Command) {
     is_served(&home, content(&own), &asking(SERVED, prompt, 24));
     let batch = asking(&format!("{SERVED}:batch"), prompt, 24);
     watts(&script, 70.0);
-    eventually("it is relieved", SHED_TIMEOUT, || is_relieved(&home));
+    eventually("it is relieved", SHED_TIMEOUT, || is_shedding(&home));
     assert_eq!(post_to(home.coordinator, "/v1/chat/completions", &batch).0, 429);
     let person = asking(SERVED, prompt, 24);
     assert_eq!(post_to(home.node, "/v1/chat/completions", &person).0, 200);

@@ -1,4 +1,4 @@
-//! A laptop under load is relieved: its batch answers go on in the rack, its person's stay.
+//! A laptop under load sheds work: its batch answers go on in the rack, its person's stay.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -18,9 +18,9 @@ const GATE_TIMEOUT: Duration = Duration::from_secs(120);
 const TOKENS: u32 = 4500;
 const STREAMS: usize = 6;
 
-fn rung(at: &Machine, name: &str) -> String {
-    let rung = &seen(at, name)["relieved"]["relief"]["rung"];
-    rung.as_str().unwrap_or("normal").to_owned()
+fn shed_level(at: &Machine, name: &str) -> String {
+    let shed_level = &seen(at, name)["relieved"]["relief"]["rung"];
+    shed_level.as_str().unwrap_or("normal").to_owned()
 }
 
 pub(crate) fn node(at: &Machine, name: &str, role: &str, engine: &str, script: Option<&Path>) -> Machine {
@@ -90,7 +90,7 @@ fn a_hot_laptop_hands_its_batch_answers_to_the_rack_and_keeps_its_persons() {
         });
         rack = Some(node(&coordinator, "rack", "rack", "echo:5", Some(&racks)));
         eventually("the rack is there", SOON, || is_loaded(&coordinator, "rack"));
-        before = rung(&coordinator, "laptop");
+        before = shed_level(&coordinator, "laptop");
         let (ok, _, errors) = coordinator.pomona(&["node", "comfort", "laptop", "--watts", "20"]);
         assert!(ok, "{errors}");
         let hot = Instant::now();
@@ -100,7 +100,7 @@ fn a_hot_laptop_hands_its_batch_answers_to_the_rack_and_keeps_its_persons() {
                 && batch_running(&coordinator, "rack") == STREAMS as u64
         });
         println!("{STREAMS} answers were handed over in {:?}", hot.elapsed());
-        assert_eq!(rung(&coordinator, "laptop"), "move_running");
+        assert_eq!(shed_level(&coordinator, "laptop"), "move_running");
         // A person at the laptop goes on there, and more batch work goes to the rack at once.
         let mut more = greedy("Complete this", 5);
         assert_eq!(answered_by(&laptop, &more), seen(&coordinator, "laptop")["id"]);
@@ -116,10 +116,10 @@ fn a_hot_laptop_hands_its_batch_answers_to_the_rack_and_keeps_its_persons() {
     let log = coordinator.log();
     assert_eq!(log.matches("answer goes on elsewhere").count(), STREAMS, "{log}");
     comfort_gate_opens(&coordinator);
-    let rung = metrics
+    let shed_level = metrics
         .lines()
         .find(|line| line.starts_with("pomona_node_relief_rung{"));
-    assert!(rung.is_some_and(|line| line.ends_with(" 5")), "{metrics}");
+    assert!(shed_level.is_some_and(|line| line.ends_with(" 5")), "{metrics}");
 
     batch_for_laptops_is_held_and_refused(&coordinator, &laptop);
 

@@ -9,7 +9,8 @@ use pomona_common::gate::{Gate, Stage};
 use pomona_common::generation::GenerationEvent;
 use pomona_common::report::NodeReport;
 use pomona_common::{
-    Aliases, Class, Failure, Generation, Maker, ModelName, ModelRecord, NodeId, Rung, Slo, TextRequest,
+    Aliases, AnswerSource, Class, Failure, Generation, ModelName, ModelRecord, NodeId, ShedLevel, Slo,
+    TextRequest,
 };
 use pomona_text::ModelText;
 use tokio::sync::mpsc;
@@ -22,7 +23,7 @@ use crate::usage::UsageLog;
 /// An answer being made. Dropping it cancels it, wherever it is.
 #[derive(Debug)]
 pub struct GenerationStream {
-    pub maker: Maker,
+    pub source: AnswerSource,
     /// Events after the grant. The end of the channel without `Finished` or `Failed` means that
     /// the node went away.
     pub events: mpsc::Receiver<GenerationEvent>,
@@ -38,7 +39,7 @@ pub struct Reported {
     pub age: Duration,
     pub report: Arc<NodeReport>,
     /// How much batch work the node sheds.
-    pub rung: Rung,
+    pub shed_level: ShedLevel,
     /// Stages of its gates that are not clear, where known.
     pub gates: Option<BTreeMap<Gate, Stage>>,
 }

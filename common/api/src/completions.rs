@@ -7,12 +7,12 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode};
 use bytes::Bytes;
 use pomona_common::class::{Hints, classify};
-use pomona_common::cloud::SPILLED;
+use pomona_common::cloud::SPILLED_HEADER;
 use pomona_common::failure::InvalidCode;
 use pomona_common::key::KeyLimits;
 use pomona_common::{
-    Accounting, Class, ClassReason, Energy, Failure, Generation, Maker, ModelRecord, NodeId, RequestId,
-    Sampling, Seek, TextRequest, limits,
+    Accounting, AnswerSource, Class, ClassReason, Energy, Failure, Generation, ModelRecord, NodeId,
+    RequestId, Sampling, Seek, TextRequest, limits,
 };
 use pomona_keys::Denied;
 use pomona_text::{AnswerParser, AnswerText, ModelText};
@@ -44,7 +44,7 @@ pub(crate) struct Running {
     pub(crate) created_s: u64,
     pub(crate) class: Class,
     /// Source of the first answer.
-    pub(crate) maker: Maker,
+    pub(crate) source: AnswerSource,
     pub(crate) model: ModelRecord,
     /// None of a model that takes text.
     pub(crate) text: Option<Arc<ModelText>>,
@@ -131,7 +131,7 @@ impl Running {
     pub(crate) fn cut(&self, choice: usize, heard: Option<Accounting>, completion_tokens: u32) -> Accounting {
         let known = || Accounting {
             prompt_tokens: self.prompt(choice).tokens,
-            node: self.maker.node(),
+            node: self.source.node(),
             ..Accounting::default()
         };
         Accounting {
@@ -168,9 +168,9 @@ pub(crate) async fn complete<B: Backend>(
     }
     let mut response = match begun {
         Ok((running, format)) => {
-            said.push(match &running.maker {
-                Maker::Node(node) => ("x-pomona-node", node.to_string()),
-                Maker::Cloud(cloud) => ("x-pomona-cloud", cloud.to_string()),
+            said.push(match &running.source {
+                AnswerSource::Node(node) => ("x-pomona-node", node.to_string()),
+                AnswerSource::Cloud(cloud) => ("x-pomona-cloud", cloud.to_string()),
             });
             respond(running, format, dialect).await
         }
@@ -258,15 +258,15 @@ async fn begin<B: Backend>(
         model: &model,
         class: (class, class_reason),
         caller,
-        is_spilled: headers.contains_key(SPILLED),
+        is_spilled: headers.contains_key(SPILLED_HEADER),
         longest: u32::MAX,
     };
     let streams = start.generate(&**backend, ticket.as_ref()).await?;
-    let maker = streams.first().map(|stream| stream.maker.clone());
-    let maker = maker.unwrap_or(Maker::Node(NodeId::from_bits(0)));
+    let source = streams.first().map(|stream| stream.source.clone());
+    let source = source.unwrap_or(AnswerSource::Node(NodeId::from_bits(0)));
     let asked = Asked {
         request: id,
-        cloud: maker.cloud().cloned(),
+        cloud: source.cloud().cloned(),
         key: caller.key(),
         model: model.name.clone(),
         class,
@@ -278,7 +278,7 @@ async fn begin<B: Backend>(
     };
     let entry_stats = backend.entry_stats();
     let tally = Tally::new(asked, ticket, entry_stats.clone(), backend.usage().clone());
-    let (of_node, reporter) = (maker.node(), backend.clone());
+    let (of_node, reporter) = (source.node(), backend.clone());
     let why_silent = move || {
         let mut reports = reporter.reports().into_iter();
         let report = reports.find(|report| Some(report.node) == of_node)?.report;
@@ -300,7 +300,7 @@ async fn begin<B: Backend>(
             .duration_since(UNIX_EPOCH)
             .map_or(0, |since| since.as_secs()),
         class,
-        maker,
+        source,
         model,
         text: resolved.text,
         streams,

@@ -42,8 +42,8 @@ pub(crate) fn render(reports: &[Reported], entry: &EntryStats, usage_lost: u64) 
         let node = format!("node=\"{id}\",name=\"{}\"", escape(&reported.name));
         let age = reported.age.as_secs_f64();
         out.value("pomona_node_report_age_seconds", "gauge", &node, age);
-        let rung = reported.rung as u8;
-        out.value("pomona_node_relief_rung", "gauge", &node, f64::from(rung));
+        let shed_level = reported.shed_level as u8;
+        out.value("pomona_node_relief_rung", "gauge", &node, f64::from(shed_level));
         if let Some(gates) = &reported.gates {
             for gate in Gate::ALL {
                 let stage = gates.get(&gate).copied().unwrap_or_default() as u8;

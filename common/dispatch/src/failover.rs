@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pomona_api::{GenerationStream, StopSignal, stop_pair};
 use pomona_common::generation::GenerationEvent;
-use pomona_common::{Class, Failure, Generation, Maker, Rung, Seek, limits};
+use pomona_common::{AnswerSource, Class, Failure, Generation, Seek, ShedLevel, limits};
 use pomona_decide::{Next, Relay};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -72,7 +72,7 @@ pub(crate) async fn start<T: Targets>(
     #[expect(clippy::disallowed_methods, reason = "ends with either end of the stream")]
     tokio::spawn(forwarder.run(targets.clone(), stop_signal));
     Ok(GenerationStream {
-        maker: Maker::Node(node),
+        source: AnswerSource::Node(node),
         events,
         stop_handle,
     })
@@ -204,8 +204,8 @@ async fn should_migrate<T: Targets>(
     }
     tokio::time::sleep_until(not_before).await;
     match (failover.rest().class, failover.has_begun()) {
-        (Class::Batch, true) => targets.sheds(failover.target(), Rung::MoveRunning).await,
-        (Class::Batch, false) => targets.sheds(failover.target(), Rung::MoveQueued).await,
+        (Class::Batch, true) => targets.sheds(failover.target(), ShedLevel::MoveRunning).await,
+        (Class::Batch, false) => targets.sheds(failover.target(), ShedLevel::MoveQueued).await,
         (Class::Interactive | Class::Background, _) if failover.is_silent() => {
             targets
                 .comes_late(failover.target(), failover.rest(), asked)

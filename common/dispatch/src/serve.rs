@@ -2,7 +2,7 @@
 
 use pomona_api::GenerationStream;
 use pomona_common::generation::GenerationEvent;
-use pomona_common::{Failure, Maker};
+use pomona_common::{AnswerSource, Failure};
 use pomona_link::{FrameReceiver, FrameSender, LinkError};
 use pomona_wire::Message;
 
@@ -22,9 +22,9 @@ pub async fn serve(
         Ok(stream) => stream,
         Err(failure) => return send_last(send, &GenerationEvent::Failed(failure)).await,
     };
-    let granted = match &stream.maker {
-        Maker::Node(node) => GenerationEvent::GrantedBy(*node),
-        Maker::Cloud(cloud) => GenerationEvent::GrantedByCloud(cloud.clone()),
+    let granted = match &stream.source {
+        AnswerSource::Node(node) => GenerationEvent::GrantedBy(*node),
+        AnswerSource::Cloud(cloud) => GenerationEvent::GrantedByCloud(cloud.clone()),
     };
     let mut frames = pomona_wire::encode(&granted)?;
     // A short answer may be there already: then it goes out in one packet.

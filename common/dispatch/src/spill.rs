@@ -5,7 +5,7 @@ use std::time::Duration;
 use pomona_api::{GenerationStream, stop_pair};
 use pomona_common::control::StreamRequest;
 use pomona_common::generation::GenerationEvent;
-use pomona_common::{Failure, Maker, TextRequest, limits};
+use pomona_common::{AnswerSource, Failure, TextRequest, limits};
 use pomona_link::{LinkError, Session};
 use tokio::sync::mpsc;
 
@@ -43,7 +43,7 @@ pub async fn ask_cloud(session: &Session, text: &TextRequest) -> Result<Generati
         _ => return Err(Failure::NodeLost),
     };
     let (sender, events) = mpsc::channel(limits::STREAM_EVENTS);
-    let maker = Maker::Cloud(cloud.clone());
+    let source = AnswerSource::Cloud(cloud.clone());
     #[expect(clippy::disallowed_methods, reason = "ends with either end of the stream")]
     tokio::spawn(async move {
         loop {
@@ -75,7 +75,7 @@ pub async fn ask_cloud(session: &Session, text: &TextRequest) -> Result<Generati
     // Clouds apply stop strings themselves.
     let (stop_handle, _) = stop_pair();
     Ok(GenerationStream {
-        maker,
+        source,
         events,
         stop_handle,
     })

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use pomona_common::{Accounting, Failure, Generation, Rung};
+use pomona_common::{Accounting, Failure, Generation, ShedLevel};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -31,7 +31,7 @@ pub trait Targets: Clone + Send + Sync + 'static {
     fn tries_others(target: Self::Target) -> bool;
 
     /// Waits until a target sheds batch work at this level or above. Cancel-safe.
-    fn sheds(&self, target: Self::Target, from: Rung) -> impl Future<Output = ()> + Send;
+    fn sheds(&self, target: Self::Target, from: ShedLevel) -> impl Future<Output = ()> + Send;
 
     /// Waits until the first token of an interactive or background answer is late at its target, and would come sooner
     /// at another one. Cancel-safe.

@@ -12,7 +12,7 @@ use hyper::http::request::Builder;
 use hyper::{Method, Request, Response};
 
 use hyper_util::rt::TokioIo;
-use pomona_common::cloud::SPILLED;
+use pomona_common::cloud::SPILLED_HEADER;
 use pomona_common::{ServerAddress, TextRequest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
@@ -186,7 +186,7 @@ impl Shared {
             .uri(path)
             .header(HOST, self.address.authority())
             .header(USER_AGENT, concat!("pomona/", env!("CARGO_PKG_VERSION")))
-            .header(SPILLED, "1");
+            .header(SPILLED_HEADER, "1");
         match &self.authorization {
             Some(authorization) => request.header(AUTHORIZATION, authorization.clone()),
             None => request,

@@ -32,9 +32,9 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
         Command::SetLease { node, lease, now_s } => lease::set(state, *node, *lease, *now_s),
         Command::DoubtNode(id) => membership::doubt_node(state, *id),
         Command::TrustNode(id) => membership::trust_node(state, *id),
-        Command::Relieve { node, seen, relieved } => offload::relieve(state, *node, *seen, relieved),
-        Command::Unload { node, model, until_s, seen, relieved } => {
-            offload::unload(state, (*node, model), *until_s, *seen, relieved)
+        Command::Shed { node, seen, shed } => offload::shed_work(state, *node, *seen, shed),
+        Command::Unload { node, model, until_s, seen, shed } => {
+            offload::unload(state, (*node, model), *until_s, *seen, shed)
         }
         Command::SetKnobs(made) => state.knobs.add(made),
         Command::SetFallbacks(made) => state.fallbacks.add(made),

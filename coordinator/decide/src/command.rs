@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 
 use pomona_common::key::{KeyHash, KeyRecord, KeyTerms};
 use pomona_common::plan::Plan;
-use pomona_common::spending::{Batch, EntryId};
+use pomona_common::spending::{Batch, IngressId};
 use pomona_common::{
     Aliases, CloudName, ClusterId, Fallbacks, KeyId, KeyPrint, KnobSet, MachineRole, ModelName, ModelRecord,
-    Money, NodeId, Rung, SloSet, TokenId,
+    Money, NodeId, ShedLevel, SloSet, TokenId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +16,7 @@ use crate::records::audit::AuditRecord;
 use crate::records::clouds::{Approval, CloudUsage, Spill, SpillId};
 use crate::records::gates::Transition;
 use crate::records::lease::Lease;
-use crate::records::offload::{Comfort, Relieved};
+use crate::records::offload::{Comfort, ShedRecord};
 use crate::records::placement::{Availability, ModelPolicy, PlanStep};
 use crate::records::sets::Made;
 use crate::state::TokenRecord;
@@ -151,13 +151,13 @@ pub enum Command {
     DoubtNode(NodeId),
     /// It was approved, and gets its certificate.
     TrustNode(NodeId),
-    /// A node comes to another rung of the offload ladder.
-    Relieve {
+    /// A node comes to another level of the offload ladder.
+    Shed {
         node: NodeId,
-        /// The rung that it is on.
-        seen: Rung,
-        /// The rung that it comes to, and why.
-        relieved: Relieved,
+        /// The level that it is on.
+        seen: ShedLevel,
+        /// The level that it comes to, and why.
+        shed: ShedRecord,
     },
     /// Sets the power budget of a node.
     SetComfort { node: NodeId, comfort: Comfort },
@@ -197,7 +197,7 @@ pub enum Command {
     RevokeKey(KeyId),
     /// Usage of keys at endpoints. A batch that was counted before is not counted again.
     ChargeKeys {
-        charges: Vec<(EntryId, Batch)>,
+        charges: Vec<(IngressId, Batch)>,
         /// Now, in seconds since 1970.
         now_s: u64,
     },
@@ -227,17 +227,17 @@ pub enum Command {
     SettleSpill { id: SpillId, took: CloudUsage },
     /// Makes a set of service levels.
     SetSlos(Made<SloSet>),
-    /// As `Relieve`, to the highest rung, or one more model on it: where memory is short, unloads one that no person
+    /// As `Shed`, to the highest level, or one more model on it: where memory is short, unloads one that no person
     /// uses there.
     Unload {
         node: NodeId,
         model: ModelName,
         /// It does not come back before, in seconds since 1970.
         until_s: u64,
-        /// The rung that the node is on.
-        seen: Rung,
+        /// The level that the node is on.
+        seen: ShedLevel,
         /// The highest, and why.
-        relieved: Relieved,
+        shed: ShedRecord,
     },
     /// Makes a set of aliases of models.
     SetAliases(Made<Aliases>),

@@ -19,7 +19,7 @@
 //! background; without `local`, this engine never gets batch. With no coordinator in reach there is no *cluster*, and
 //! if this engine may not be asked either, the request is refused with the reason.
 
-use pomona_common::{Class, Fallback, Rung, Seek};
+use pomona_common::{Class, Fallback, Seek, ShedLevel};
 
 /// A target to ask.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,7 +72,7 @@ enum Turn {
 /// goes first, ties by number.
 pub fn entry(
     class: Class,
-    (here, rung): (Here, Rung),
+    (here, shed_level): (Here, ShedLevel),
     list: &Fallback,
     coordinators: &[Reachable],
     avoid: &[EntryPlace],
@@ -94,7 +94,7 @@ pub fn entry(
         why,
     };
     let elsewhere = through(Seek::Any, "elsewhere in the cluster");
-    let mut order: Vec<Ask> = match turn(class, (here, rung), list.local()) {
+    let mut order: Vec<Ask> = match turn(class, (here, shed_level), list.local()) {
         Turn::First(why) => [here_for(why)].into_iter().chain(elsewhere).collect(),
         Turn::Second(why) => {
             let sooner = through(Seek::Better, "sooner than on this node, which is slowed down");
@@ -109,13 +109,13 @@ pub fn entry(
 }
 
 /// Implements the table in the module's documentation.
-fn turn(class: Class, (here, rung): (Here, Rung), local: Option<bool>) -> Turn {
-    let is_spared = rung.spares(class);
+fn turn(class: Class, (here, shed_level): (Here, ShedLevel), local: Option<bool>) -> Turn {
+    let is_shedding = shed_level.sheds(class);
     match (here, local) {
         (Here::Absent, _) | (_, None) => Turn::Never,
         // While it loads, a replica elsewhere is sooner.
         (Here::Expected, Some(_)) => Turn::Last("about to be loaded on this node"),
-        (_, Some(_)) if is_spared => Turn::Last("loaded on this node, which is spared"),
+        (_, Some(_)) if is_shedding => Turn::Last("loaded on this node, which is spared"),
         (Here::Late, Some(true)) => Turn::Second("late on this node, and nobody else begins at once"),
         (Here::Loaded, Some(true)) => Turn::First("loaded on this node"),
         // Not urgent: a coordinator, which sees all machines, decides.
@@ -127,19 +127,25 @@ fn turn(class: Class, (here, rung): (Here, Rung), local: Option<bool>) -> Turn {
 mod tests {
     use super::*;
 
-    fn asks(class: Class, here: Here, rung: Rung, avoid: &[EntryPlace]) -> Vec<Ask> {
+    fn asks(class: Class, here: Here, shed_level: ShedLevel, avoid: &[EntryPlace]) -> Vec<Ask> {
         let at = |number, rtt_us| Reachable { number, rtt_us };
         let three = [at(1, 9_000), at(2, 300), at(3, 100)];
-        entry(class, (here, rung), &Fallback::of(class), &three, avoid)
+        entry(class, (here, shed_level), &Fallback::of(class), &three, avoid)
     }
 
-    fn places(class: Class, here: Here, rung: Rung, avoid: &[EntryPlace]) -> Vec<EntryPlace> {
-        let order = asks(class, here, rung, avoid).into_iter();
+    fn places(class: Class, here: Here, shed_level: ShedLevel, avoid: &[EntryPlace]) -> Vec<EntryPlace> {
+        let order = asks(class, here, shed_level, avoid).into_iter();
         order.map(|ask| ask.place).collect()
     }
 
-    /// Its name, the model, rungs, targets that refused, and the order for each class.
-    type Row<'a> = (&'a str, Here, &'a [Rung], &'a [EntryPlace], [&'a [EntryPlace]; 3]);
+    /// Its name, the model, levels, targets that refused, and the order for each class.
+    type Row<'a> = (
+        &'a str,
+        Here,
+        &'a [ShedLevel],
+        &'a [EntryPlace],
+        [&'a [EntryPlace]; 3],
+    );
 
     #[test]
     fn every_cell_of_the_table() {
@@ -148,8 +154,8 @@ mod tests {
         let here_first = [&[Engine], &cluster[..]].concat();
         let here_last = [&cluster[..], &[Engine]].concat();
         let here_second = [&here_last[..], &cluster[..]].concat();
-        let (well, spared) = (&Rung::ALL[..1], &Rung::ALL[1..]);
-        // What a machine goes through reaches this decision as a rung, a refusal, or a model that is gone.
+        let (well, is_shedding) = (&ShedLevel::ALL[..1], &ShedLevel::ALL[1..]);
+        // What a machine goes through reaches this decision as a level, a refusal, or a model that is gone.
         let rows: [Row<'_>; 10] = [
             (
                 "well",
@@ -158,7 +164,7 @@ mod tests {
                 &[],
                 [&here_first, &here_first, &here_last],
             ),
-            ("full", Here::Loaded, &Rung::ALL, &[Engine], [&here_last; 3]),
+            ("full", Here::Loaded, &ShedLevel::ALL, &[Engine], [&here_last; 3]),
             (
                 "slowed down",
                 Here::Late,
@@ -169,21 +175,21 @@ mod tests {
             (
                 "slowed down and pressured",
                 Here::Late,
-                spared,
+                is_shedding,
                 &[],
                 [&here_second, &here_last, &here_last],
             ),
             (
                 "pressured",
                 Here::Loaded,
-                spared,
+                is_shedding,
                 &[],
                 [&here_first, &here_last, &here_last],
             ),
             (
                 "asleep soon",
                 Here::Loaded,
-                spared,
+                is_shedding,
                 &[],
                 [&here_first, &here_last, &here_last],
             ),
@@ -195,17 +201,17 @@ mod tests {
                 [&here_first, &here_first, &here_last],
             ),
             ("drained, and gone", Here::Absent, well, &[], [&cluster; 3]),
-            ("loads", Here::Expected, &Rung::ALL, &[], [&here_last; 3]),
-            ("without", Here::Absent, &Rung::ALL, &[], [&cluster; 3]),
+            ("loads", Here::Expected, &ShedLevel::ALL, &[], [&here_last; 3]),
+            ("without", Here::Absent, &ShedLevel::ALL, &[], [&cluster; 3]),
         ];
-        for (row, here, rungs, refused, wanted) in rows {
-            for (rung, (class, wanted)) in rungs.iter().flat_map(|rung| {
+        for (row, here, shed_levels, refused, wanted) in rows {
+            for (shed_level, (class, wanted)) in shed_levels.iter().flat_map(|shed_level| {
                 let cells = Class::ALL.into_iter().zip(wanted);
-                cells.map(move |cell| (*rung, cell))
+                cells.map(move |cell| (*shed_level, cell))
             }) {
-                let found = places(class, here, rung, refused);
-                assert_eq!(found, *wanted, "{row}: {class}, {rung}");
-                let alone = entry(class, (here, rung), &Fallback::of(class), &[], refused);
+                let found = places(class, here, shed_level, refused);
+                assert_eq!(found, *wanted, "{row}: {class}, {shed_level}");
+                let alone = entry(class, (here, shed_level), &Fallback::of(class), &[], refused);
                 let is_there = usize::from(here != Here::Absent);
                 assert_eq!(alone.len(), is_there, "{row}: {class}");
             }
@@ -214,12 +220,12 @@ mod tests {
 
     #[test]
     fn nobody_else_is_asked_to_keep_waiting_what_is_late_here() {
-        let order = asks(Class::Interactive, Here::Late, Rung::Normal, &[]);
+        let order = asks(Class::Interactive, Here::Late, ShedLevel::Normal, &[]);
         let seeks: Vec<Seek> = order.iter().map(|ask| ask.seek).collect();
         assert_eq!(seeks, [&[Seek::Better; 3][..], &[Seek::Any; 4]].concat());
         for here in [Here::Loaded, Here::Expected, Here::Absent] {
-            for rung in Rung::ALL {
-                let order = asks(Class::Interactive, here, rung, &[]);
+            for shed_level in ShedLevel::ALL {
+                let order = asks(Class::Interactive, here, shed_level, &[]);
                 assert!(order.iter().all(|ask| ask.seek == Seek::Any), "{order:?}");
             }
         }
@@ -230,10 +236,10 @@ mod tests {
         use EntryPlace::{Coordinator, Here as Engine};
         let failed = [Engine, Coordinator(2)];
         assert_eq!(
-            places(Class::Interactive, Here::Loaded, Rung::Normal, &failed),
+            places(Class::Interactive, Here::Loaded, ShedLevel::Normal, &failed),
             [Coordinator(3), Coordinator(1), Engine, Coordinator(2)]
         );
-        let well = (Here::Loaded, Rung::Normal);
+        let well = (Here::Loaded, ShedLevel::Normal);
         let alone = entry(
             Class::Interactive,
             well,
@@ -248,15 +254,15 @@ mod tests {
     fn batch_goes_where_its_list_says() -> Result<(), String> {
         let at = [Reachable { number: 1, rtt_us: 0 }];
         let (here, cluster) = (EntryPlace::Here, EntryPlace::Coordinator(1));
-        for (list, rung, wanted) in [
-            ("local, rack", Rung::Normal, vec![here, cluster]),
-            ("local, rack", Rung::Hold, vec![cluster, here]),
-            ("rack, local", Rung::Normal, vec![cluster, here]),
-            ("rack, pause", Rung::Normal, vec![cluster]),
+        for (list, shed_level, wanted) in [
+            ("local, rack", ShedLevel::Normal, vec![here, cluster]),
+            ("local, rack", ShedLevel::Hold, vec![cluster, here]),
+            ("rack, local", ShedLevel::Normal, vec![cluster, here]),
+            ("rack, pause", ShedLevel::Normal, vec![cluster]),
         ] {
-            let order = entry(Class::Batch, (Here::Loaded, rung), &list.parse()?, &at, &[]);
+            let order = entry(Class::Batch, (Here::Loaded, shed_level), &list.parse()?, &at, &[]);
             let order: Vec<EntryPlace> = order.into_iter().map(|ask| ask.place).collect();
-            assert_eq!(order, wanted, "{list}, {rung}");
+            assert_eq!(order, wanted, "{list}, {shed_level}");
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The offload ladder: decides from a node's reports how much batch work it sheds. It climbs step by step, each with a
 //! reason, and comes back down once the node has been calm for long enough. Interactive work is not affected.
 //!
-//! The leader keeps in a [`Ladder`] since when nodes are stressed or calm. Their rungs are replicated
+//! The leader keeps in a [`Ladder`] since when nodes are stressed or calm. Their levels are replicated
 //! ([`Offload`](crate::Offload)), so the next leader continues from there and restarts the timers.
 //!
 //! - Every half second the leader gives each node at most one step, with its reason.
@@ -19,14 +19,14 @@ mod stress;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pomona_common::{Class, ModelName, NodeId, Pools, Relief, Rung};
+use pomona_common::{Class, ModelName, NodeId, Pools, ShedLevel, Shedding};
 
 pub use signals::{NodeSignals, is_alone};
 pub use standing::{Standing, standing};
 
 use crate::command::Command;
 use crate::ewma::Ewma;
-use crate::records::offload::Relieved;
+use crate::records::offload::ShedRecord;
 use crate::state::ClusterState;
 use crate::sustained::Sustained;
 use stress::{LITTLE_COMFORT, Limits, PreviousVerdict, Stress, stress};
@@ -85,9 +85,9 @@ struct Watched {
     calm: Sustained,
     /// Since when there is stress that counts only if it lasts.
     sustained: Sustained,
-    /// The current rung and since when, as far as this leader knows.
-    rung_since: Option<(Rung, Duration)>,
-    /// Since when its rung pauses batch, likewise.
+    /// The current level and since when, as far as this leader knows.
+    level_since: Option<(ShedLevel, Duration)>,
+    /// Since when its level pauses batch, likewise.
     stands: Sustained,
     /// Since when the node itself gives batch no time.
     still: Sustained,
@@ -109,11 +109,11 @@ impl Ladder {
     ) -> Vec<Command> {
         self.nodes.retain(|id, _| signals.contains_key(id));
         let is_moving = |(id, node): &(&NodeId, &NodeSignals)| {
-            let rung = state.relief(**id).rung;
-            let moves = rung >= Rung::MoveQueued && node.batch() > 0;
+            let shed_level = state.shedding(**id).shed_level;
+            let moves = shed_level >= ShedLevel::MoveQueued && node.batch() > 0;
             // Work that no node has taken by then does not block other moves.
             let watched = self.nodes.get(id);
-            let is_young = watched.is_none_or(|watched| watched.at_rung_for(rung, now) < MOVE_WINDOW);
+            let is_young = watched.is_none_or(|watched| watched.at_level_for(shed_level, now) < MOVE_WINDOW);
             moves && is_young && room(**id, node, state, signals, now_s) > 0
         };
         let mut moving = signals.iter().filter(is_moving).count();
@@ -126,7 +126,7 @@ impl Ladder {
                 continue;
             };
             let watched = self.nodes.entry(*id).or_default();
-            let before = state.offload.relieved.get(id).cloned().unwrap_or_default();
+            let before = state.offload.shed.get(id).cloned().unwrap_or_default();
             let room = room(*id, node, state, signals, now_s);
             let can_go = room > 0;
             let limits = Limits {
@@ -136,10 +136,10 @@ impl Ladder {
                 watts: watched.smooth(node, now),
                 is_needless: is_cramped(*id, node, state) && has_substitutes(node, state, signals, now_s),
                 can_go,
-                gates: state.gates.rungs(*id).collect(),
+                gates: state.gates.shed_levels(*id).collect(),
             };
-            let stress = watched.observe(node, limits, before.relief.rung, now);
-            let may_move = before.relief.rung >= Rung::MoveQueued || moving < at_once;
+            let stress = watched.observe(node, limits, before.shedding.shed_level, now);
+            let may_move = before.shedding.shed_level >= ShedLevel::MoveQueued || moving < at_once;
             let has_room = can_go && may_move;
             let has_room_for_all = may_move && room >= node.batch();
             let step = watched
@@ -151,16 +151,16 @@ impl Ladder {
                     now,
                     now_s,
                 )
-                .map(|rung| climbed(&before, rung, stress.as_ref(), node.occupied, now_s))
+                .map(|shed_level| climbed(&before, shed_level, stress.as_ref(), node.occupied, now_s))
                 .or_else(|| {
-                    let rung = watched.down(node, &before, stress.as_ref(), now)?;
-                    Some(descended(&before, rung, now_s))
+                    let shed_level = watched.down(node, &before, stress.as_ref(), now)?;
+                    Some(descended(&before, shed_level, now_s))
                 });
-            let unloads = |relieved: &Relieved| relieved.relief.rung == Rung::Unload;
-            let is_taken = |relieved: &Relieved| !unloads(relieved) || leaving.insert(node.spare.clone());
-            if let Some(relieved) = step.filter(is_taken) {
-                moving += usize::from(relieved.relief.rung >= Rung::MoveQueued);
-                steps.push(command(*id, node, before.relief.rung, relieved, now_s));
+            let unloads = |shed: &ShedRecord| shed.shedding.shed_level == ShedLevel::Unload;
+            let is_taken = |shed: &ShedRecord| !unloads(shed) || leaving.insert(node.spare.clone());
+            if let Some(shed) = step.filter(is_taken) {
+                moving += usize::from(shed.shedding.shed_level >= ShedLevel::MoveQueued);
+                steps.push(command(*id, node, before.shedding.shed_level, shed, now_s));
             }
         }
         steps
@@ -173,11 +173,17 @@ impl Watched {
     }
 
     /// Updates the timers for stress and calm. A node without recent reports is neither.
-    fn observe(&mut self, node: &NodeSignals, limits: Limits, rung: Rung, now: Duration) -> Option<Stress> {
-        if self.rung_since.is_none_or(|(known, _)| known != rung) {
-            self.rung_since = Some((rung, now));
+    fn observe(
+        &mut self,
+        node: &NodeSignals,
+        limits: Limits,
+        shed_level: ShedLevel,
+        now: Duration,
+    ) -> Option<Stress> {
+        if self.level_since.is_none_or(|(known, _)| known != shed_level) {
+            self.level_since = Some((shed_level, now));
         }
-        self.stands.note(rung >= Rung::Pause, now);
+        self.stands.note(shed_level >= ShedLevel::Pause, now);
         let passed = now.saturating_sub(std::mem::replace(&mut self.looked, now));
         if node.heard.is_late() {
             let is_gone = Duration::from_millis(node.heard.age_ms) > SILENCE_TIMEOUT;
@@ -189,71 +195,73 @@ impl Watched {
             return None;
         }
         let before = PreviousVerdict {
-            stressed: self.stressed.is_so() || rung > Rung::Normal,
+            stressed: self.stressed.is_so() || shed_level > ShedLevel::Normal,
             short: self.short.is_so(),
         };
         let stress = stress(node, limits, before);
         let is_short = stress.as_ref().is_some_and(|stress| stress.frees_memory);
         self.short.note(is_short, now);
         self.still.note(node.stands, now);
-        // Stress that justifies only a lower rung counts as calm, so that the node can step down. Rungs above a pause
+        // Stress that justifies only a lower level counts as calm, so that the node can step down. Levels above a pause
         // are treated as a pause, because the way down skips it.
-        let justified = rung.min(Rung::Pause);
+        let justified = shed_level.min(ShedLevel::Pause);
         let is_stressed = stress.as_ref().is_some_and(|stress| stress.up_to >= justified);
         self.stressed.note(is_stressed, now);
         self.calm.note(!is_stressed, now);
-        let waits = |stress: &Stress| stress.up_to > stress.sudden_to.max(rung);
+        let waits = |stress: &Stress| stress.up_to > stress.sudden_to.max(shed_level);
         self.sustained
             .note(is_stressed && stress.as_ref().is_some_and(waits), now);
         stress
     }
 
-    /// How long it has been on this rung, as far as it was looked at since.
-    fn at_rung_for(&self, rung: Rung, now: Duration) -> Duration {
-        let since = self.rung_since.filter(|(known, _)| *known == rung);
+    /// How long it has been on this level, as far as it was looked at since.
+    fn at_level_for(&self, shed_level: ShedLevel, now: Duration) -> Duration {
+        let since = self.level_since.filter(|(known, _)| *known == shed_level);
         since.map_or(Duration::ZERO, |(_, since)| now.saturating_sub(since))
     }
 
-    /// The next rung up, if it is due and would have an effect. The same rung again means to free memory as well, or to
+    /// The next level up, if it is due and would have an effect. The same level again means to free memory as well, or to
     /// unload one more model.
     fn up(
         &self,
         node: &NodeSignals,
-        before: &Relieved,
+        before: &ShedRecord,
         stress: Option<&Stress>,
         (has_room, has_room_for_all): (bool, bool),
         now: Duration,
         now_s: u64,
-    ) -> Option<Rung> {
-        let rung = before.relief.rung;
-        let is_sudden = stress.is_some_and(|stress| stress.sudden_to > rung);
+    ) -> Option<ShedLevel> {
+        let shed_level = before.shedding.shed_level;
+        let is_sudden = stress.is_some_and(|stress| stress.sudden_to > shed_level);
         let lasts = stress.is_some_and(|stress| stress.lasts);
         let frees_memory = stress.is_some_and(|stress| stress.frees_memory);
-        if rung >= Rung::Pause && frees_memory && !before.relief.frees_memory {
-            return Some(rung);
+        if shed_level >= ShedLevel::Pause && frees_memory && !before.shedding.frees_memory {
+            return Some(shed_level);
         }
         let has_lasted = |since: &Sustained, wanted| since.lasted(now).is_some_and(|lasted| lasted >= wanted);
-        let has_settled = self.at_rung_for(rung, now) >= STALLED_MOVE_DELAY;
+        let has_settled = self.at_level_for(shed_level, now) >= STALLED_MOVE_DELAY;
         let gets_none = node.stands && has_lasted(&self.still, STALLED_MOVE_DELAY) && has_settled;
-        if gets_none && has_room_for_all && rung < Rung::MoveRunning {
-            return Some(Rung::MoveRunning);
+        if gets_none && has_room_for_all && shed_level < ShedLevel::MoveRunning {
+            return Some(ShedLevel::MoveRunning);
         }
         let unloads = unloads(node) && has_lasted(&self.short, STRESS_DELAY);
         let since_last = Duration::from_secs(now_s.saturating_sub(before.since_s));
-        if rung == Rung::Unload && unloads && since_last >= UNLOAD_INTERVAL {
-            return Some(rung);
+        if shed_level == ShedLevel::Unload && unloads && since_last >= UNLOAD_INTERVAL {
+            return Some(shed_level);
         }
         // Paused work moves where it can, whether or not the pause has helped.
-        let is_stranded = rung >= Rung::Pause && node.batch() > 0 && !node.heard.is_late();
+        let is_stranded = shed_level >= ShedLevel::Pause && node.batch() > 0 && !node.heard.is_late();
         let sustained = if lasts { LASTING_STRESS_DELAY } else { STRESS_DELAY };
-        let begins = rung == Rung::Normal || before.fell;
+        let begins = shed_level == ShedLevel::Normal || before.fell;
         let up_to = match stress {
-            Some(stress) if stress.up_to > rung && has_lasted(&self.sustained, sustained) => stress.up_to,
-            // Harmful stress acts early, but only up to its own rung.
+            Some(stress) if stress.up_to > shed_level && has_lasted(&self.sustained, sustained) => {
+                stress.up_to
+            }
+            // Harmful stress acts early, but only up to its own level.
             Some(stress) if is_sudden && (!begins || has_lasted(&self.stressed, URGENT_STRESS_DELAY)) => {
                 stress.sudden_to
             }
-            _ if is_stranded => Rung::MoveRunning,
+            _ if is_stranded => ShedLevel::MoveRunning,
             _ => return None,
         };
         let step = if is_sudden {
@@ -261,7 +269,7 @@ impl Watched {
         } else {
             STEP_UP_INTERVAL
         };
-        if rung > Rung::Normal && self.at_rung_for(rung, now) < step {
+        if shed_level > ShedLevel::Normal && self.at_level_for(shed_level, now) < step {
             return None;
         }
         // After a relapse, another pause would not help either, so work may move at once. Not so while a person's own
@@ -269,63 +277,72 @@ impl Watched {
         let relapses = before.relapses > 0 && stress.is_some() && !node.occupied;
         let stood_for = self.stands.lasted(now).unwrap_or_default();
         let stood = is_sudden || lasts || relapses || stood_for >= PAUSED_MOVE_DELAY;
-        let mut above = Rung::ALL
+        let mut above = ShedLevel::ALL
             .into_iter()
-            .filter(|next| *next > rung && *next <= up_to);
+            .filter(|next| *next > shed_level && *next <= up_to);
         above.find(|next| match next {
-            Rung::Normal => false,
-            Rung::Hold => true,
+            ShedLevel::Normal => false,
+            ShedLevel::Hold => true,
             // It speeds up interactive work but does not cool: a machine is as warm with a quarter of the slots.
-            Rung::Tighten => node.running > 0 && up_to == Rung::Tighten,
-            Rung::Pause => node.running > 0,
-            Rung::MoveQueued => node.waiting > 0 && has_room && (stood || node.running == 0),
-            Rung::MoveRunning => node.batch() > 0 && has_room && stood,
-            Rung::Unload => unloads,
+            ShedLevel::Tighten => node.running > 0 && up_to == ShedLevel::Tighten,
+            ShedLevel::Pause => node.running > 0,
+            ShedLevel::MoveQueued => node.waiting > 0 && has_room && (stood || node.running == 0),
+            ShedLevel::MoveRunning => node.batch() > 0 && has_room && stood,
+            ShedLevel::Unload => unloads,
         })
     }
 
-    /// The rung below, when the node has been calm for long enough.
+    /// The level below, when the node has been calm for long enough.
     fn down(
         &self,
         node: &NodeSignals,
-        before: &Relieved,
+        before: &ShedRecord,
         stress: Option<&Stress>,
         now: Duration,
-    ) -> Option<Rung> {
-        let rung = before.relief.rung;
+    ) -> Option<ShedLevel> {
+        let shed_level = before.shedding.shed_level;
         let calm_for = self.calm.lasted(now)?;
-        if rung > Rung::Normal && before.reason.starts_with(NO_TIME) {
+        if shed_level > ShedLevel::Normal && before.reason.starts_with(NO_TIME) {
             let is_over = !node.stands
                 && calm_for >= QUICK_RECOVERY_DELAY
-                && self.at_rung_for(rung, now) >= QUICK_RECOVERY_DELAY;
-            return is_over.then_some(Rung::Normal);
+                && self.at_level_for(shed_level, now) >= QUICK_RECOVERY_DELAY;
+            return is_over.then_some(ShedLevel::Normal);
         }
         let asked = RECOVERY_DELAY * (1 << before.relapses.min(MAX_RELAPSES));
-        if rung == Rung::Normal || calm_for < asked || self.at_rung_for(rung, now) < STEP_DOWN_INTERVAL {
+        if shed_level == ShedLevel::Normal
+            || calm_for < asked
+            || self.at_level_for(shed_level, now) < STEP_DOWN_INTERVAL
+        {
             return None;
         }
-        Some(match rung {
-            _ if rung <= Rung::Hold => Rung::Normal,
+        Some(match shed_level {
+            _ if shed_level <= ShedLevel::Hold => ShedLevel::Normal,
             // No batch work is left to throttle.
-            _ if node.batch() == 0 => Rung::Hold,
-            Rung::Tighten => Rung::Hold,
+            _ if node.batch() == 0 => ShedLevel::Hold,
+            ShedLevel::Tighten => ShedLevel::Hold,
             // Above, work is paused. It resumes in all slots, or in few while there is still some stress.
-            _ if stress.is_none() => Rung::Hold,
-            _ => Rung::Tighten,
+            _ if stress.is_none() => ShedLevel::Hold,
+            _ => ShedLevel::Tighten,
         })
     }
 }
 
-fn climbed(before: &Relieved, rung: Rung, stress: Option<&Stress>, occupied: bool, now_s: u64) -> Relieved {
+fn climbed(
+    before: &ShedRecord,
+    shed_level: ShedLevel,
+    stress: Option<&Stress>,
+    occupied: bool,
+    now_s: u64,
+) -> ShedRecord {
     let relapsed = before.fell && now_s.saturating_sub(before.since_s) < RELAPSE_S;
-    let relapses = match before.relief.rung {
+    let relapses = match before.shedding.shed_level {
         // Stress from a person's own work is no relapse.
         _ if relapsed && occupied => before.relapses,
         _ if relapsed => before.relapses.saturating_add(1).min(MAX_RELAPSES),
-        Rung::Normal => 0,
+        ShedLevel::Normal => 0,
         _ => before.relapses,
     };
-    let is_at_once = rung == Rung::MoveRunning && before.relief.rung < Rung::Pause;
+    let is_at_once = shed_level == ShedLevel::MoveRunning && before.shedding.shed_level < ShedLevel::Pause;
     let reason = match (stress, is_at_once) {
         (Some(stress), true) => format!("{NO_TIME}: {}", stress.reason),
         (Some(stress), false) => stress.reason.clone(),
@@ -333,10 +350,10 @@ fn climbed(before: &Relieved, rung: Rung, stress: Option<&Stress>, occupied: boo
         (None, false) => "what stands still goes on elsewhere".to_owned(),
     };
     // Memory that was freed below a pause does not count for the next one.
-    let freed = before.relief.frees_memory && before.relief.rung >= Rung::Pause;
-    Relieved {
-        relief: Relief {
-            rung,
+    let freed = before.shedding.frees_memory && before.shedding.shed_level >= ShedLevel::Pause;
+    ShedRecord {
+        shedding: Shedding {
+            shed_level,
             frees_memory: freed || stress.is_some_and(|stress| stress.frees_memory),
         },
         since_s: now_s,
@@ -346,11 +363,11 @@ fn climbed(before: &Relieved, rung: Rung, stress: Option<&Stress>, occupied: boo
     }
 }
 
-fn descended(before: &Relieved, rung: Rung, now_s: u64) -> Relieved {
-    Relieved {
-        relief: Relief {
-            rung,
-            frees_memory: before.relief.frees_memory && rung >= Rung::Pause,
+fn descended(before: &ShedRecord, shed_level: ShedLevel, now_s: u64) -> ShedRecord {
+    ShedRecord {
+        shedding: Shedding {
+            shed_level,
+            frees_memory: before.shedding.frees_memory && shed_level >= ShedLevel::Pause,
         },
         since_s: now_s,
         reason: "it has been calm".to_owned(),
@@ -364,21 +381,17 @@ fn unloads(node: &NodeSignals) -> bool {
     node.batch() == 0 && node.spare.is_some()
 }
 
-/// The step to a rung.
-fn command(id: NodeId, node: &NodeSignals, seen: Rung, relieved: Relieved, now_s: u64) -> Command {
+/// The step to a level.
+fn command(id: NodeId, node: &NodeSignals, seen: ShedLevel, shed: ShedRecord, now_s: u64) -> Command {
     match &node.spare {
-        Some(model) if relieved.relief.rung == Rung::Unload => Command::Unload {
+        Some(model) if shed.shedding.shed_level == ShedLevel::Unload => Command::Unload {
             node: id,
             model: model.clone(),
             until_s: now_s + UNLOADED_S,
             seen,
-            relieved,
+            shed,
         },
-        _ => Command::Relieve {
-            node: id,
-            seen,
-            relieved,
-        },
+        _ => Command::Shed { node: id, seen, shed },
     }
 }
 
@@ -415,7 +428,7 @@ fn may_have(id: NodeId, node: &NodeSignals, model: &ModelName, state: &ClusterSt
 
 /// Whether a node takes batch work, as far as its slots allow.
 fn is_at_ease(id: NodeId, node: &NodeSignals, state: &ClusterState, now_s: u64) -> bool {
-    !node.heard.is_late() && !state.spares(id) && !state.availability(id, now_s).is_draining()
+    !node.heard.is_late() && !state.sheds(id) && !state.availability(id, now_s).is_draining()
 }
 
 /// Whether a person is known to be at a machine with a small power budget.

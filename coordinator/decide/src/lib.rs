@@ -58,7 +58,7 @@ pub use records::audit::{AuditBook, AuditEntry, AuditHash, AuditRecord};
 pub use records::clouds::{Approval, CloudBook, CloudUsage, Month, Reserved, Spill, SpillId};
 pub use records::coordinators::CoordinatorRecord;
 pub use records::keys::{Counted, KeyBook};
-pub use records::offload::{Comfort, Offload, Relieved};
+pub use records::offload::{Comfort, Offload, ShedRecord};
 pub use records::placement::{
     Availability, Keep, ModelPolicy, Move, Placement, PlanMoves, PlanStep, Replicas,
 };

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use pomona_common::{Class, NodeId, Rung};
+use pomona_common::{Class, NodeId, ShedLevel};
 
 use crate::affinity::PrefixHit;
 use crate::report_age::ReportAge;
@@ -19,7 +19,7 @@ pub struct Candidate {
     /// Draining nodes get new work only where no other node can take it.
     pub draining: bool,
     /// Likewise for nodes that shed work of this class.
-    pub spared: bool,
+    pub is_shedding: bool,
     /// Index of its kind of machine in the class's fallback list.
     pub rank: usize,
     /// Whether a person sits at it.
@@ -56,16 +56,22 @@ impl Candidate {
     /// Whether another target may hand over a request that it could serve itself: this node has to start at once. Only
     /// batch goes to other people's machines: what slows down one person would slow down the next.
     pub fn is_better(&self, class: Class) -> bool {
-        let begins_at_once = !self.spared && !self.draining && !self.full;
+        let begins_at_once = !self.is_shedding && !self.draining && !self.full;
         begins_at_once && (class == Class::Batch || !self.is_personal)
     }
 
     /// The cached prefix that counts for routing: none if the node sheds this class or pauses batch, or if it is full
     /// and has fewer than two slots, so that none comes free soon.
     #[must_use]
-    pub fn warmth(known: Option<&PrefixHit>, class: Class, rung: Rung, full: bool, slots: u32) -> PrefixHit {
+    pub fn warmth(
+        known: Option<&PrefixHit>,
+        class: Class,
+        shed_level: ShedLevel,
+        full: bool,
+        slots: u32,
+    ) -> PrefixHit {
         let rests = full && slots < 2;
-        let counts = !rung.spares(class) && rung < Rung::Pause && !rests;
+        let counts = !shed_level.sheds(class) && shed_level < ShedLevel::Pause && !rests;
         known.filter(|_| counts).copied().unwrap_or_default()
     }
 
@@ -75,7 +81,7 @@ impl Candidate {
 
     /// Reasons to ask it last.
     fn unfit(&self) -> [bool; 3] {
-        [self.draining, self.spared, self.heard.is_late()]
+        [self.draining, self.is_shedding, self.heard.is_late()]
     }
 
     /// Part of the sort key that precedes load.
@@ -163,7 +169,7 @@ pub fn route(candidates: &[Candidate], class: Class) -> Vec<Route> {
             node: candidate.node,
             reason: match (alone, candidate.heard.is_late()) {
                 (true, _) => "the only replica",
-                _ if candidate.spared => "others refused, and this one is spared",
+                _ if candidate.is_shedding => "others refused, and this one is spared",
                 _ if candidate.draining => "others refused, and this one is drained",
                 (false, true) => "its last report is stale",
                 (false, false) if warm(candidate) > 0 => "it has the beginning of the prompt",
@@ -184,7 +190,7 @@ mod tests {
             queued: 0,
             in_flight: 0,
             draining: false,
-            spared: false,
+            is_shedding: false,
             rank: 0,
             is_personal: false,
             slots: 4,
@@ -248,7 +254,8 @@ mod tests {
             assert!(idle(1).is_better(class));
             assert_eq!(personal.is_better(class), class == Class::Batch, "{class}");
         }
-        let unfit: [fn(&mut Candidate); 3] = [|c| c.full = true, |c| c.spared = true, |c| c.draining = true];
+        let unfit: [fn(&mut Candidate); 3] =
+            [|c| c.full = true, |c| c.is_shedding = true, |c| c.draining = true];
         for change in unfit {
             let mut one = idle(1);
             change(&mut one);
@@ -300,15 +307,16 @@ mod tests {
         assert_eq!(order_of(batch, &[laptop(9000), at(2, 8000, true, 4)]), [2, 1]);
         // A resting node has no slot soon.
         let known = own(7);
-        let warmth =
-            |class, rung, full, slots| Candidate::warmth(Some(&known), class, rung, full, slots).tokens;
+        let warmth = |class, shed_level, full, slots| {
+            Candidate::warmth(Some(&known), class, shed_level, full, slots).tokens
+        };
         let of_one = [
-            warmth(batch, Rung::Normal, true, 1),
-            warmth(batch, Rung::Hold, false, 4),
-            warmth(Class::Interactive, Rung::Pause, false, 4),
-            warmth(Class::Interactive, Rung::Hold, false, 4),
-            warmth(batch, Rung::Normal, true, 4),
-            warmth(batch, Rung::Normal, false, 1),
+            warmth(batch, ShedLevel::Normal, true, 1),
+            warmth(batch, ShedLevel::Hold, false, 4),
+            warmth(Class::Interactive, ShedLevel::Pause, false, 4),
+            warmth(Class::Interactive, ShedLevel::Hold, false, 4),
+            warmth(batch, ShedLevel::Normal, true, 4),
+            warmth(batch, ShedLevel::Normal, false, 1),
         ];
         assert_eq!(of_one, [0, 0, 0, 7, 7, 7]);
     }
@@ -361,7 +369,7 @@ mod tests {
             queued,
             in_flight,
             draining: id == 5,
-            spared: id == 6,
+            is_shedding: id == 6,
             rank: if id == 7 || id == 8 { 1 } else { 0 },
             full: id == 8 || id == 9,
             ..idle(id)

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use pomona_common::plan::Plan;
 use pomona_common::{
     Aliases, Class, ClusterId, Fallbacks, KeyPrint, KnobSet, MachineRole, ModelName, ModelRecord, NodeId,
-    REVOKED, Relief, Rung, Slo, SloSet, TokenId, TokenVerifier, Watts,
+    REVOKED, ShedLevel, Shedding, Slo, SloSet, TokenId, TokenVerifier, Watts,
 };
 use serde::{Deserialize, Serialize};
 
@@ -212,14 +212,14 @@ impl ClusterState {
     }
 
     /// How much batch work a node sheds.
-    pub fn relief(&self, node: NodeId) -> Relief {
-        let relieved = self.offload.relieved.get(&node);
-        relieved.map_or_else(Relief::default, |relieved| relieved.relief)
+    pub fn shedding(&self, node: NodeId) -> Shedding {
+        let shed = self.offload.shed.get(&node);
+        shed.map_or_else(Shedding::default, |shed| shed.shedding)
     }
 
     /// Whether a node takes no new batch work.
-    pub fn spares(&self, node: NodeId) -> bool {
-        self.relief(node).rung > Rung::Normal
+    pub fn sheds(&self, node: NodeId) -> bool {
+        self.shedding(node).shed_level > ShedLevel::Normal
     }
 
     /// The power budget of a node, if it has one.

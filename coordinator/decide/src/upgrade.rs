@@ -37,7 +37,7 @@ impl Command {
             | Command::EndLease { .. }
             | Command::DoubtNode(_)
             | Command::TrustNode(_)
-            | Command::Relieve { .. }
+            | Command::Shed { .. }
             | Command::SetComfort { .. }
             | Command::SetKnobs(_)
             | Command::PassGate(_)

@@ -6,7 +6,7 @@
 //! when it has had nothing to do for long, whether it still makes a token (a *canary*; the resource
 //! limit of mlx-lm #1672 wedges a thread that otherwise lives).
 
-use pomona_common::{Class, Rung};
+use pomona_common::{Class, ShedLevel};
 
 /// Ticks without a message. Commands are taken between two steps or slices of one. A slice takes some ten milliseconds;
 /// an interactive step is not sliced, and takes seconds for a long prompt and a large model on a CPU, or on a machine
@@ -23,11 +23,11 @@ const CANARY_WITHIN: u32 = 45;
 
 /// Whether work of a class may stall in a healthy engine: batch that is paused or rests, and where memory is short
 /// background work as well.
-pub fn may_stand(class: Class, rung: Rung, pace: u32, is_short: bool) -> bool {
+pub fn may_stand(class: Class, shed_level: ShedLevel, pace: u32, is_short: bool) -> bool {
     match class {
         Class::Interactive => false,
         Class::Background => is_short,
-        Class::Batch => is_short || rung >= Rung::Pause || pace == 0,
+        Class::Batch => is_short || shed_level >= ShedLevel::Pause || pace == 0,
     }
 }
 

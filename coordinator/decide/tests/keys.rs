@@ -9,7 +9,7 @@
 )]
 
 use pomona_common::key::{KeyHash, KeyLimits, KeyRecord};
-use pomona_common::spending::{Account, Batch, EntryId, Windows};
+use pomona_common::spending::{Account, Batch, IngressId, Windows};
 use pomona_common::{ClusterId, KeyId, ModelName, NodeId};
 use pomona_decide::{ClusterState, Command, apply};
 use pomona_keys::{Denied, KeyRing, Meter};
@@ -64,7 +64,7 @@ fn event() -> impl Strategy<Value = Event> {
 }
 
 struct Entry {
-    id: EntryId,
+    id: IngressId,
     meter: Meter,
     ring: KeyRing,
     /// Batches of this process and the one before, the latest last.
@@ -93,7 +93,7 @@ impl World {
             let name = format!("n{index}");
             apply(&mut state, &Command::AdmitNode { id, name, now_s });
             Entry {
-                id: EntryId::Node(node),
+                id: IngressId::Node(node),
                 meter: Meter::new(1),
                 ring: KeyRing::default(),
                 told: Vec::new(),

@@ -105,7 +105,7 @@ fn describe(state: &ClusterState, command: &Command) -> (&'static str, String, S
         | Command::EndLease { .. }
         | Command::DoubtNode(_)
         | Command::TrustNode(_)
-        | Command::Relieve { .. }
+        | Command::Shed { .. }
         | Command::Unload { .. }
         | Command::PassGate(_)
         | Command::CountKills { .. }

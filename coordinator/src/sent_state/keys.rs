@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use pomona_common::control::CoordinatorMessage;
-use pomona_common::spending::{Account, Charged, EntryId, Windows};
+use pomona_common::spending::{Account, Charged, IngressId, Windows};
 use pomona_common::{KeyId, MachineRole, NodeId, limits};
 use pomona_decide::{ClusterState, KeyBook};
 
@@ -58,7 +58,7 @@ fn keys_and_role(state: &ClusterState, node: NodeId) -> (Vec<KeyId>, Option<Mach
 /// Changed usage, in batches. Only the last one says which of the node's own usage is included: until then the node
 /// adds all of that itself, as counting twice for a moment is better than not at all.
 fn spent(known: Option<&KeyBook>, book: &KeyBook, node: NodeId, applied: u64) -> Vec<CoordinatorMessage> {
-    let entry = EntryId::Node(node);
+    let entry = IngressId::Node(node);
     let charged_in = |book: &KeyBook| book.charged.get(&entry).map(|counted| counted.latest);
     let is_new = |account: &Account, windows: &Windows| {
         known.and_then(|known| known.spent.get(account)) != Some(windows)
@@ -123,9 +123,9 @@ mod tests {
 
     fn charge(key: KeyId, number: u64) -> Command {
         let entry = if number.is_multiple_of(2) {
-            EntryId::Node(NODE)
+            IngressId::Node(NODE)
         } else {
-            EntryId::Coordinator(1)
+            IngressId::Coordinator(1)
         };
         let spent = Spent {
             account: Account { key, model: None },
@@ -212,7 +212,7 @@ mod tests {
             prop_assert_eq!(&ring.keys, &expected.keys);
             prop_assert_eq!(&ring.spent, &expected.spent);
             if let Some(book) = state.keys_for(NODE) {
-                let charged = book.charged.get(&EntryId::Node(NODE)).map(|counted| counted.latest);
+                let charged = book.charged.get(&IngressId::Node(NODE)).map(|counted| counted.latest);
                 prop_assert_eq!(ring.charged, charged);
             }
             prop_assert_eq!(learned.role, state.nodes.get(&NODE).map(|node| node.role));

@@ -2,20 +2,20 @@
 
 use pomona_common::control::{CoordinatorMessage, NodeMessage, PROTOCOL, StreamRequest, TextBundle};
 use pomona_common::engine::{EngineCommand, EngineEvent};
+use pomona_common::gate_counters::Speeds;
 use pomona_common::generation::{Chunk, TokenLogprob};
 use pomona_common::join::{JoinAnswer, JoinRequest};
 use pomona_common::plan::NodeTarget;
 use pomona_common::renew::{RenewAnswer, RenewRequest};
 use pomona_common::report::{EngineReport, NodeReport};
-use pomona_common::signs::Speeds;
 use pomona_common::spending::Windows;
 use pomona_common::weights::{Manifest, ManifestFile, WeightsRequest};
 use pomona_common::{
-    Class, Energy, Failure, Generation, GenerationEvent, KeyId, MachineRole, NodeId, Pools, Relief, TokenId,
-    Watts,
+    Class, Energy, Failure, Generation, GenerationEvent, KeyId, MachineRole, NodeId, Pools, Shedding,
+    TokenId, Watts,
 };
 
-use super::{batch, cloud, framed, key, knob_set, model, signs, text_request};
+use super::{batch, cloud, framed, gate_counters, key, knob_set, model, text_request};
 use crate::targets::TOKENIZER;
 
 /// The corpus numbers the frames in this order, so new ones go last.
@@ -54,7 +54,7 @@ fn node_messages() -> Vec<Vec<u8>> {
             0,
             &NodeMessage::KillCauses([(model().name, "jetsam ended it: per-process-limit".into())].into()),
         ),
-        framed(0, &NodeMessage::Signs(Box::new(signs()))),
+        framed(0, &NodeMessage::GateCounters(Box::new(gate_counters()))),
         framed(
             0,
             &NodeMessage::Speeds(Speeds {
@@ -88,9 +88,9 @@ fn coordinator_messages() -> Vec<Vec<u8>> {
         framed(1, &CoordinatorMessage::StoreKey(pomona_common::StoreKey([7; 32]))),
         framed(
             1,
-            &CoordinatorMessage::Relief {
+            &CoordinatorMessage::Shedding {
                 applied: 9,
-                relief: Relief::default(),
+                shedding: Shedding::default(),
             },
         ),
         framed(1, &CoordinatorMessage::Knobs(Box::new(knob_set()))),

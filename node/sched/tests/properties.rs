@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pomona_common::{Class, EngineKnobs, ModelName, Relief, Rung, SloSet};
+use pomona_common::{Class, EngineKnobs, ModelName, ShedLevel, Shedding, SloSet};
 use pomona_sched::{Decision, KvOp, NewSequence, Refusal, Scheduler, SequenceId, Step};
 use proptest::prelude::*;
 
@@ -19,7 +19,7 @@ enum Event {
     Cancel(u8),
     Advance(u16),
     Steps(u8),
-    Relieve(Relief),
+    Shed(Shedding),
     /// The system is short of memory, or no more.
     Short(bool),
 }
@@ -40,8 +40,8 @@ fn event() -> impl Strategy<Value = Event> {
         1 => (1..200u16).prop_map(Event::Advance),
         3 => (1..20u8).prop_map(Event::Steps),
         1 => any::<bool>().prop_map(Event::Short),
-        1 => (0..Rung::ALL.len(), any::<bool>())
-            .prop_map(|(rung, frees_memory)| Event::Relieve(Relief { rung: Rung::ALL[rung], frees_memory })),
+        1 => (0..ShedLevel::ALL.len(), any::<bool>())
+            .prop_map(|(shed_level, frees_memory)| Event::Shed(Shedding { shed_level: ShedLevel::ALL[shed_level], frees_memory })),
     ]
 }
 
@@ -161,7 +161,7 @@ impl World {
                     );
                 }
             }
-            Event::Relieve(relief) => self.relieve(*relief),
+            Event::Shed(shedding) => self.shed_work(*shedding),
             Event::Short(is_short) => self.be_short(*is_short),
             Event::Advance(ms) => self.now += Duration::from_millis(u64::from(*ms)),
             Event::Steps(n) => {
@@ -180,8 +180,8 @@ impl World {
         self.scheduler.set_short(is_short);
     }
 
-    fn relieve(&mut self, relief: Relief) {
-        let knobs = self.knobs.relieved(relief);
+    fn shed_work(&mut self, shedding: Shedding) {
+        let knobs = self.knobs.shed(shedding);
         let keeps_none = knobs.batch.is_paused() && knobs.batch.max_slots == 0;
         self.scheduler.set_knobs(knobs);
         let batch = self.scheduler.population(Some(Class::Batch), None).1;
@@ -383,7 +383,7 @@ proptest! {
         for event in &events {
             world.apply(event);
         }
-        world.relieve(Relief::default());
+        world.shed_work(Shedding::default());
         world.be_short(false);
         let mut steps = 0;
         while !world.engine.budget_left.is_empty() {

@@ -245,7 +245,7 @@ impl Actor {
             why => why.cloned(),
         };
         let refused = match why_not {
-            None if let Some(spared) = self.spared(&generation) => spared,
+            None if let Some(refusal) = self.shedding_refusal(&generation) => refusal,
             Some(detail) => Failure::ModelNotLoaded {
                 model: model.to_string(),
                 detail,

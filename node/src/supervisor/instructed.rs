@@ -2,7 +2,7 @@
 //! refuses.
 
 use pomona_common::engine::EngineCommand;
-use pomona_common::{Class, EngineKnobs, Failure, Generation, Rung, SloSet};
+use pomona_common::{Class, EngineKnobs, Failure, Generation, ShedLevel, SloSet};
 
 use crate::supervisor::actor::Actor;
 
@@ -17,7 +17,7 @@ impl Actor {
     pub(super) fn knobs_now(&mut self) -> EngineKnobs {
         let now = self.instructions.borrow_and_update();
         let agreed = now.agreed.knobs.as_ref().map(|set| self.knobs.with(set));
-        agreed.as_ref().unwrap_or(&self.knobs).relieved(now.relief)
+        agreed.as_ref().unwrap_or(&self.knobs).shed(now.shedding)
     }
 
     /// The service levels of the cluster, or of the configuration.
@@ -42,11 +42,11 @@ impl Actor {
             .report
             .as_ref()
             .and_then(|report| report.classes.get(&Class::Batch));
-        let (comfort, rung) = {
+        let (comfort, shed_level) = {
             let now = self.instructions.borrow();
-            (now.comfort, now.relief.rung)
+            (now.comfort, now.shedding.shed_level)
         };
-        let works = batch.is_some_and(|batch| batch.running > 0) && rung < Rung::Pause;
+        let works = batch.is_some_and(|batch| batch.running > 0) && shed_level < ShedLevel::Pause;
         let machine = &self.machine;
         let pace = self
             .pacer
@@ -73,15 +73,16 @@ impl Actor {
 
     /// Why background or batch work is refused now. Batch work that was begun elsewhere is accepted unless it would be
     /// paused. While the system is short of memory, none is.
-    pub(super) fn spared(&self, generation: &Generation) -> Option<Failure> {
+    pub(super) fn shedding_refusal(&self, generation: &Generation) -> Option<Failure> {
         if generation.class != Class::Interactive && self.machine.is_short_of_memory() {
             return Some(Failure::Overloaded {
                 detail: "this machine is short of memory, whoever takes it".into(),
                 retry_after_s: SHORT_RETRY_S,
             });
         }
-        let rung = self.instructions.borrow().relief.rung;
-        let is_held = rung > Rung::Normal && (generation.resume.is_empty() || rung >= Rung::Pause);
+        let shed_level = self.instructions.borrow().shedding.shed_level;
+        let is_held = shed_level > ShedLevel::Normal
+            && (generation.resume.is_empty() || shed_level >= ShedLevel::Pause);
         (generation.class == Class::Batch && is_held).then(|| Failure::Overloaded {
             detail: "this machine is spared batch work for now".into(),
             retry_after_s: SPARED_RETRY_S,

@@ -10,11 +10,11 @@ use crate::supervisor::actor::Actor;
 impl Actor {
     /// Kills the engine if it is wedged. The end of its pipe tells when it has exited.
     pub(super) fn watch(&mut self) {
-        let rung = self.instructions.borrow().relief.rung;
+        let shed_level = self.instructions.borrow().shedding.shed_level;
         let seen = Seen {
             works: self
                 .sequences
-                .are_with_engine(|class| !may_stand(class, rung, self.pace, self.is_short)),
+                .are_with_engine(|class| !may_stand(class, shed_level, self.pace, self.is_short)),
             loads: !self.view.loading.is_empty(),
             can_sing: !self.view.loaded.is_empty(),
         };

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use pomona_common::generation::GenerationEvent;
-use pomona_common::{Accounting, Class, Failure, Generation, NodeId, Rung, Seek, limits};
+use pomona_common::{Accounting, Class, Failure, Generation, NodeId, Seek, ShedLevel, limits};
 use pomona_decide::{Next, Relay};
 
 /// Time limit for finding another target, in milliseconds, as in the product.
@@ -63,7 +63,7 @@ pub trait Places<P> {
     /// Targets to ask, the best first. Those in `avoid` have failed this answer.
     fn order(&self, generation: &Generation, avoid: &[P]) -> Vec<(P, Seek)>;
     /// Load-shedding level of a target.
-    fn rung(&self, place: P) -> Rung;
+    fn shed_level(&self, place: P) -> ShedLevel;
     /// Whether an answer's first token will be late at its current target.
     fn comes_late(&self, _number: u64) -> bool {
         false
@@ -194,7 +194,7 @@ impl<P: Copy + Eq> Answer<P> {
     fn look_for_better(
         &mut self,
         number: u64,
-        maker: P,
+        source: P,
         places: &impl Places<P>,
         asking: &mut usize,
         now: u64,
@@ -214,14 +214,14 @@ impl<P: Copy + Eq> Answer<P> {
             return Vec::new();
         };
         let leaves = match (self.generation.class, relay.has_begun()) {
-            (Class::Batch, true) => places.rung(maker) >= Rung::MoveRunning,
-            (Class::Batch, false) => places.rung(maker) >= Rung::MoveQueued,
+            (Class::Batch, true) => places.shed_level(source) >= ShedLevel::MoveRunning,
+            (Class::Batch, false) => places.shed_level(source) >= ShedLevel::MoveQueued,
             _ => relay.is_silent() && places.comes_late(number),
         };
         if !leaves {
             return Vec::new();
         }
-        let Some(best) = places.better(relay.rest(), maker) else {
+        let Some(best) = places.better(relay.rest(), source) else {
             return Vec::new();
         };
         let mut rest = Box::new(relay.rest().clone());
@@ -381,8 +381,8 @@ impl<P: Copy + Eq> Answers<P> {
                     }
                 }
             }
-            Stage::Made(maker) if maker == place => {}
-            Stage::Made(maker) if answer.better.is_some_and(|(better, _)| better == place) => {
+            Stage::Made(source) if source == place => {}
+            Stage::Made(source) if answer.better.is_some_and(|(better, _)| better == place) => {
                 answer.better = None;
                 answer.stays_until = now + MIGRATION_INTERVAL_MS;
                 let has_begun = answer.relay.as_ref().is_some_and(Relay::has_begun);
@@ -399,7 +399,7 @@ impl<P: Copy + Eq> Answers<P> {
                 relay.migrate();
                 relay.failed_over(place, node);
                 answer.stage = Stage::Made(place);
-                return vec![Effect::Cancel(maker, number)];
+                return vec![Effect::Cancel(source, number)];
             }
             _ => return vec![Effect::Cancel(place, number)],
         }

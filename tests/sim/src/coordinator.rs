@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use pomona_clocks::SleepWatch;
 use pomona_common::control::{CoordinatorMessage, NodeMessage};
+use pomona_common::gate_counters::{GateCounters, Speeds};
 use pomona_common::generation::GenerationEvent;
 use pomona_common::plausible::keep_plausible;
 use pomona_common::report::NodeReport;
-use pomona_common::signs::{Signs, Speeds};
-use pomona_common::spending::{Batch, Charged, EntryId};
-use pomona_common::{Generation, ModelRecord, NodeId, Relief};
+use pomona_common::spending::{Batch, Charged, IngressId};
+use pomona_common::{Generation, ModelRecord, NodeId, Shedding};
 use pomona_decide::gates::are_counted;
 use pomona_decide::{
     Affinity, ClusterState, Command, GateWatch, Inventory, Ladder, NodeInventory, NodeSignals, Patience,
@@ -38,7 +38,7 @@ pub struct Connected {
     end: End,
     stored: Vec<ModelRecord>,
     report: Option<(u64, NodeReport)>,
-    signs: Option<Arc<Signs>>,
+    gate_counters: Option<Arc<GateCounters>>,
     speeds: Option<Speeds>,
     /// Key usage at its endpoint, and the counted part that it was told.
     spent: Option<Batch>,
@@ -48,7 +48,7 @@ pub struct Connected {
     since: u64,
     sent_generation: Option<u64>,
     sent_evict: bool,
-    sent_relief: Option<Relief>,
+    sent_shedding: Option<Shedding>,
 }
 
 pub enum Effect {
@@ -262,13 +262,13 @@ impl Coordinator {
                 connected.sent_generation = Some(target.generation);
                 send(CoordinatorMessage::Target(target.clone()));
             }
-            let relief = self.state.relief(*id);
-            if connected.sent_relief != Some(relief) {
-                connected.sent_relief = Some(relief);
+            let shedding = self.state.shedding(*id);
+            if connected.sent_shedding != Some(shedding) {
+                connected.sent_shedding = Some(shedding);
                 let applied = self.applied as u64;
-                send(CoordinatorMessage::Relief { applied, relief });
+                send(CoordinatorMessage::Shedding { applied, shedding });
             }
-            let charged = self.state.keys.charged.get(&EntryId::Node(*id));
+            let charged = self.state.keys.charged.get(&IngressId::Node(*id));
             let charged = charged.map(|counted| counted.latest);
             if let Some(charged) = charged.filter(|_| connected.sent_spent != charged) {
                 connected.sent_spent = Some(charged);
@@ -295,7 +295,7 @@ impl Coordinator {
         let mut known = RoundState::of(&self.state, &due);
         if self.router.is_none() {
             let killed = self.sessions.iter().filter_map(|(node, connected)| {
-                let (instance, totals) = (connected.instance, &connected.signs.as_ref()?.kills);
+                let (instance, totals) = (connected.instance, &connected.gate_counters.as_ref()?.kills);
                 let is_new = !are_counted(&known.state, *node, instance, totals);
                 is_new.then(|| Command::CountKills {
                     node: *node,
@@ -309,8 +309,8 @@ impl Coordinator {
             let passed = self.gates.steps(&known.state, &signals, awake, now_s);
             known.take(passed, &mut due);
             self.gates.advise(&known.state, &mut signals, awake, now_s);
-            let relieved = self.ladder.steps(&known.state, &signals, awake, now_s);
-            known.take(relieved, &mut due);
+            let shed = self.ladder.steps(&known.state, &signals, awake, now_s);
+            known.take(shed, &mut due);
         }
         if !self.patience.waits(&known.state, &inventory, awake)
             && let Some(step) = plan(&known.state, &inventory, now_s).step
@@ -324,14 +324,14 @@ impl Coordinator {
     fn charges(&self, now: u64, now_s: u64) -> Option<Command> {
         let awake = self.machine.awake(now);
         let of_node = |(node, connected): (&NodeId, &Connected)| {
-            let (entry, batch) = (EntryId::Node(*node), connected.spent.clone()?);
+            let (entry, batch) = (IngressId::Node(*node), connected.spent.clone()?);
             let (at, report) = connected.report.as_ref()?;
             let ago = Duration::from_millis(awake - at);
             let is_new = !self.state.keys.has_counted(entry, &batch);
             (is_new && self.state.keys_for(*node).is_some())
                 .then(|| (entry, batch.dated(report.wall_ms, ago, now_s)))
         };
-        let charges: Vec<(EntryId, Batch)> = self.sessions.iter().filter_map(of_node).collect();
+        let charges: Vec<(IngressId, Batch)> = self.sessions.iter().filter_map(of_node).collect();
         (!charges.is_empty()).then_some(Command::ChargeKeys { charges, now_s })
     }
 
@@ -347,7 +347,7 @@ impl Coordinator {
         let seen = self.sessions.iter().filter_map(|(id, connected)| {
             let (at, report) = connected.report.as_ref()?;
             let age = report_age(awake - at);
-            let mut signals = NodeSignals::of(report, connected.signs.clone(), age);
+            let mut signals = NodeSignals::of(report, connected.gate_counters.clone(), age);
             signals.speeds = connected.speeds;
             Some((*id, signals))
         });
@@ -364,7 +364,7 @@ impl Coordinator {
             },
             stored: Vec::new(),
             report: None,
-            signs: None,
+            gate_counters: None,
             speeds: None,
             spent: None,
             sent_spent: None,
@@ -372,7 +372,7 @@ impl Coordinator {
             since,
             sent_generation: None,
             sent_evict: false,
-            sent_relief: None,
+            sent_shedding: None,
         };
         self.sessions.insert(node, connected);
     }
@@ -451,7 +451,9 @@ impl Coordinator {
                 keep_plausible(&mut report);
                 connected.report = Some((awake, *report));
             }
-            NodeMessage::Signs(signs) => connected.signs = Some(Arc::new(*signs)),
+            NodeMessage::GateCounters(gate_counters) => {
+                connected.gate_counters = Some(Arc::new(*gate_counters))
+            }
             NodeMessage::Spent(batch) => connected.spent = Some(batch),
             NodeMessage::Speeds(speeds) => connected.speeds = Some(speeds),
             NodeMessage::Evicted => return vec![Effect::Commit(Command::RevokeNode { node, now_s })],

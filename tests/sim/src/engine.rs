@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pomona_common::engine::PromptStep;
+use pomona_common::gate_counters::FirstToken;
 use pomona_common::generation::GenerationEvent;
-use pomona_common::signs::FirstToken;
 use pomona_common::{
     Accounting, Class, EngineKnobs, Failure, FinishReason, Generation, ModelName, ModelRecord, limits,
 };

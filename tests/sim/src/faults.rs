@@ -28,7 +28,8 @@ pub struct Faults {
     /// Wedged engines that were detected.
     pub wedged: u64,
     /// Steps of the offload ladder.
-    pub rungs: usize,
+    #[serde(rename = "rungs")]
+    pub shed_levels: usize,
     /// Number of gate transitions.
     pub gates: u64,
     /// Cloud requests that the log allowed, and those that it refused.
@@ -136,7 +137,7 @@ impl Faults {
             left: ends(End::WithEntry) + ends(End::GivenUp),
             unlucky: ends(End::Failed { moves: 3 }),
             wedged: world.nodes.iter().map(|node| node.wedged).sum(),
-            rungs: world.rungs.len(),
+            shed_levels: world.shed_levels.len(),
             gates: world.gates_passed(),
             spills: (world.book.let_out, world.book.refused),
             broken: broken.into_iter().map(|text| (seed, text)).collect(),
@@ -165,7 +166,7 @@ impl Faults {
         self.left += other.left;
         self.unlucky += other.unlucky;
         self.wedged += other.wedged;
-        self.rungs += other.rungs;
+        self.shed_levels += other.shed_levels;
         self.gates += other.gates;
         self.spills.0 += other.spills.0;
         self.spills.1 += other.spills.1;

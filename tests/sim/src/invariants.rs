@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use pomona_common::{Class, ModelName, NodeId, Rung};
-use pomona_decide::{ClusterState, Command, NO_TIME, PlanStep, Relieved};
+use pomona_common::{Class, ModelName, NodeId, ShedLevel};
+use pomona_decide::{ClusterState, Command, NO_TIME, PlanStep, ShedRecord};
 
 use crate::node::Node;
 use crate::world::World;
@@ -22,12 +22,11 @@ const STALLED_STEP_UP_DELAY_MS: u64 = 3_000;
 const MAX_WATTS: f64 = 500.0;
 
 /// A step of the ladder: the node, where it was, and where it comes to.
-pub(crate) fn step_of(command: &Command) -> Option<(NodeId, Rung, &Relieved)> {
+pub(crate) fn step_of(command: &Command) -> Option<(NodeId, ShedLevel, &ShedRecord)> {
     match command {
-        Command::Relieve { node, seen, relieved }
-        | Command::Unload {
-            node, seen, relieved, ..
-        } => Some((*node, *seen, relieved)),
+        Command::Shed { node, seen, shed } | Command::Unload { node, seen, shed, .. } => {
+            Some((*node, *seen, shed))
+        }
         _ => None,
     }
 }
@@ -52,27 +51,33 @@ impl World {
                 its.map(|node| format!("{} loses {model}, which a person waits for", node.id.short())),
             );
         }
-        if let Some((node, seen, relieved)) = step_of(command) {
-            let last = self.rungs.iter().rev().find(|(_, id, ..)| *id == node);
+        if let Some((node, seen, shed)) = step_of(command) {
+            let last = self.shed_levels.iter().rev().find(|(_, id, ..)| *id == node);
             let fell = last.filter(|(_, _, from, to)| to < from);
-            let mentions = |why: &str| relieved.reason.contains(why);
+            let mentions = |why: &str| shed.reason.contains(why);
             let may_after = match () {
                 () if mentions(NO_TIME) => STALLED_STEP_UP_DELAY_MS,
                 () if mentions("memory") || mentions("thermal") => URGENT_STEP_UP_DELAY_MS,
                 () if mentions("battery") => BATTERY_STEP_UP_DELAY_MS,
                 () => STEP_UP_DELAY_MS,
             };
-            let rung = relieved.relief.rung;
-            let swings = fell.is_some_and(|(at, ..)| rung > seen && self.now < at + may_after);
+            let shed_level = shed.shedding.shed_level;
+            let swings = fell.is_some_and(|(at, ..)| shed_level > seen && self.now < at + may_after);
             // A gate that has just tripped is in the log already.
-            if swings && !self.agreed().gates.rungs(node).any(|(wanted, _)| wanted >= rung) {
-                broken.push(format!("{} swings: {}", node.short(), relieved.reason));
+            if swings
+                && !self
+                    .agreed()
+                    .gates
+                    .shed_levels(node)
+                    .any(|(wanted, _)| wanted >= shed_level)
+            {
+                broken.push(format!("{} swings: {}", node.short(), shed.reason));
             }
             // `70 W, comfortable are 45 W`: no reason may cite an implausible reading.
-            let watts = relieved.reason.split(" W, comfortable").next();
+            let watts = shed.reason.split(" W, comfortable").next();
             let watts = watts.and_then(|text| text.parse::<f64>().ok());
             if watts.is_some_and(|watts| !(0.0..MAX_WATTS).contains(&watts)) {
-                broken.push(format!("{} is relieved for {}", node.short(), relieved.reason));
+                broken.push(format!("{} is relieved for {}", node.short(), shed.reason));
             }
         }
         let now = self.now;

@@ -11,12 +11,14 @@ use std::time::Duration;
 
 use pomona_clocks::SleepWatch;
 use pomona_common::control::{CoordinatorMessage, NodeMessage};
+use pomona_common::gate_counters::GateCounters;
 use pomona_common::generation::GenerationEvent;
 use pomona_common::plan::NodeTarget;
 use pomona_common::report::{NodeReport, REPORT_VERSION};
-use pomona_common::signs::Signs;
 use pomona_common::unit::{Bytes, Reading};
-use pomona_common::{Class, EngineKnobs, Fallback, Generation, ModelName, ModelRecord, NodeId, Relief, Rung};
+use pomona_common::{
+    Class, EngineKnobs, Fallback, Generation, ModelName, ModelRecord, NodeId, ShedLevel, Shedding,
+};
 use pomona_decide::{EntryPlace, Pacer, Promptness, Scarcity, Watchdog};
 use pomona_link::{Contacts, Source};
 
@@ -52,7 +54,7 @@ pub struct Node {
     /// Answers of its own endpoint.
     pub answers: Answers<EntryPlace>,
     /// Current shedding level and its log index.
-    relief: (u64, Relief),
+    shedding: (u64, Shedding),
     pacer: Pacer,
     passed: u64,
     reported: u64,
@@ -132,7 +134,7 @@ impl Node {
             engine: Engine::new(knobs.clone(), 0),
             answers: Answers::default(),
             knobs,
-            relief: Default::default(),
+            shedding: Default::default(),
             pacer: Pacer::default(),
             passed: 0,
             reported: 0,
@@ -288,7 +290,7 @@ impl Node {
     /// Routing input of its endpoint; `asked` is the new request, if any.
     fn view(&self, asked: Option<&Generation>, now: u64) -> View {
         View {
-            rung: self.relief.1.rung,
+            shed_level: self.shedding.1.shed_level,
             loaded: self.engine.models().map(|record| record.name.clone()).collect(),
             expected: self.loading.keys().cloned().collect(),
             reachable: self.sessions.keys().copied().collect(),
@@ -353,7 +355,7 @@ impl Node {
     fn reports(&mut self, now: u64) -> Vec<Effect> {
         let report = NodeMessage::Report(Box::new(self.report(now)));
         let (answers, first_tokens) = self.engine.first_tokens();
-        let signs = NodeMessage::Signs(Box::new(Signs {
+        let gate_counters = NodeMessage::GateCounters(Box::new(GateCounters {
             swapped_out: Reading::Measured(Bytes(self.mac.swapped_out as u64)),
             kills: self.kills.clone(),
             answers,
@@ -363,7 +365,7 @@ impl Node {
         let mut effects = Vec::new();
         for to in self.sessions.keys() {
             let spent = self.quota.unsent_batch(*to).map(NodeMessage::Spent);
-            let messages = [report.clone(), signs.clone(), speeds.clone()]
+            let messages = [report.clone(), gate_counters.clone(), speeds.clone()]
                 .into_iter()
                 .chain(spent);
             effects.extend(messages.map(|message| Effect::Send(*to, Wire::FromNode(Box::new(message)))));
@@ -473,8 +475,9 @@ impl Node {
                 retry_after_s: 10,
             }));
         }
-        let rung = self.relief.1.rung;
-        let is_held = rung > Rung::Normal && (generation.resume.is_empty() || rung >= Rung::Pause);
+        let shed_level = self.shedding.1.shed_level;
+        let is_held = shed_level > ShedLevel::Normal
+            && (generation.resume.is_empty() || shed_level >= ShedLevel::Pause);
         if generation.class == Class::Batch && is_held {
             return Some(GenerationEvent::Failed(pomona_common::Failure::Overloaded {
                 detail: "this node is relieved of batch work".into(),
@@ -494,9 +497,9 @@ impl Node {
                 self.target = target.models.into_keys().collect();
                 self.follow_target(now)
             }
-            CoordinatorMessage::Relief { applied, relief } if applied >= self.relief.0 => {
-                self.relief = (applied, relief);
-                self.engine.set_knobs(self.knobs.relieved(relief));
+            CoordinatorMessage::Shedding { applied, shedding } if applied >= self.shedding.0 => {
+                self.shedding = (applied, shedding);
+                self.engine.set_knobs(self.knobs.shed(shedding));
                 Vec::new()
             }
             CoordinatorMessage::Spent {
@@ -525,10 +528,7 @@ impl Node {
     /// Restarts the engine: started answers continue elsewhere, others are requested again, models are reloaded.
     pub fn crash(&mut self, now: u64) -> Vec<Effect> {
         let mut effects = self.catch_up(now);
-        let fresh = Engine::new(
-            self.knobs.relieved(self.relief.1),
-            self.machine.running(now) * 1000,
-        );
+        let fresh = Engine::new(self.knobs.shed(self.shedding.1), self.machine.running(now) * 1000);
         let mut old = std::mem::replace(&mut self.engine, fresh);
         (self.engine.tokens, self.engine.prefilled) = (old.tokens, old.prefilled);
         self.engine.cached = old.cached;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use pomona_common::control::CoordinatorMessage;
 use pomona_common::key::{KeyHash, KeyRecord};
-use pomona_common::spending::{Account, Batch, Charged, EntryId, Windows};
+use pomona_common::spending::{Account, Batch, Charged, IngressId, Windows};
 use pomona_common::{KeyId, MachineRole, ModelName, NodeId};
 use pomona_decide::{ClusterState, Command, apply_proposal};
 use pomona_keys::{KeyRing, Learned, Meter};
@@ -194,7 +194,7 @@ impl World {
             } = *quota;
             let its = reported
                 .iter()
-                .filter(|((entry, ..), _)| *entry == EntryId::Node(node));
+                .filter(|((entry, ..), _)| *entry == IngressId::Node(node));
             let (reported, is) = (its.map(|(_, tokens)| tokens).sum(), counted(&state, node, now_s));
             let by_their_clocks = counted(agreed, node, now_s);
             let holds = (taken - lost..=taken).contains(&is) && is.max(by_their_clocks) <= reported;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
-use pomona_common::{Class, NodeId, Rung};
+use pomona_common::{Class, NodeId, ShedLevel};
 use pomona_decide::{ClusterState, Command, apply_proposal};
 
 use crate::actions::Action;
@@ -67,7 +67,7 @@ pub struct World {
     /// Record of cloud approvals and use.
     pub book: Book,
     /// Steps of the offload ladder: when, which node, from where and to where.
-    pub rungs: Vec<(u64, NodeId, Rung, Rung)>,
+    pub shed_levels: Vec<(u64, NodeId, ShedLevel, ShedLevel)>,
 }
 
 pub fn address(coordinator: u64) -> SocketAddr {
@@ -100,7 +100,7 @@ impl World {
             has_refuge: true,
             broken: Vec::new(),
             book: Book::default(),
-            rungs: Vec::new(),
+            shed_levels: Vec::new(),
         };
         for node in &mut world.nodes {
             node.engine.seed_noise(Random::new(seed ^ node.id.bits() as u64));
@@ -442,9 +442,9 @@ impl World {
                     self.log_event(format_args!("{what} {model} on {node}: {why}"));
                 }
             }
-            if let Some((node, seen, relieved)) = step_of(&command) {
-                let (to, why) = (relieved.relief.rung, &relieved.reason);
-                self.rungs.push((self.now, node, seen, to));
+            if let Some((node, seen, shed)) = step_of(&command) {
+                let (to, why) = (shed.shedding.shed_level, &shed.reason);
+                self.shed_levels.push((self.now, node, seen, to));
                 self.log_event(format_args!("{} {seen} to {to}: {why}", node.short()));
             }
             // After a timeout it is sent again, as a new proposal.

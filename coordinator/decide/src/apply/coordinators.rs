@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use pomona_common::spending::EntryId;
+use pomona_common::spending::IngressId;
 use pomona_common::{KeyPrint, NodeId, limits};
 
 use super::keys;
@@ -83,6 +83,6 @@ pub(super) fn remove(state: &mut ClusterState, number: u64) -> Reply {
         );
     }
     state.coordinators.remove(&number);
-    keys::forget_entry(state, EntryId::Coordinator(number));
+    keys::forget_entry(state, IngressId::Coordinator(number));
     Reply::Done
 }

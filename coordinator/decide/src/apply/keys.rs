@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use pomona_common::key::{KeyHash, KeyRecord, KeyTerms};
-use pomona_common::spending::{Account, Batch, EntryId};
+use pomona_common::spending::{Account, Batch, IngressId};
 use pomona_common::{KeyId, limits};
 
 use super::clouds;
@@ -86,12 +86,12 @@ pub(super) fn revoke(state: &mut ClusterState, id: KeyId) -> Reply {
 }
 
 /// Counts the usage that endpoints report, each batch once. Ignores revoked keys, and endpoints that know no keys.
-pub(super) fn charge(state: &mut ClusterState, charges: &[(EntryId, Batch)], now_s: u64) -> Reply {
+pub(super) fn charge(state: &mut ClusterState, charges: &[(IngressId, Batch)], now_s: u64) -> Reply {
     let mut reply = Reply::Unchanged;
     for (entry, batch) in charges {
         let has_keys = match entry {
-            EntryId::Coordinator(number) => state.coordinators.contains_key(number),
-            EntryId::Node(node) => state.keys_for(*node).is_some(),
+            IngressId::Coordinator(number) => state.coordinators.contains_key(number),
+            IngressId::Node(node) => state.keys_for(*node).is_some(),
         };
         let book = &mut state.keys;
         if !has_keys || book.has_counted(*entry, batch) {
@@ -126,7 +126,7 @@ fn is_account(keys: &BTreeMap<KeyId, KeyRecord>, account: &Account) -> bool {
     })
 }
 
-pub(super) fn forget_entry(state: &mut ClusterState, entry: EntryId) {
+pub(super) fn forget_entry(state: &mut ClusterState, entry: IngressId) {
     state.keys.charged.remove(&entry);
 }
 
@@ -229,12 +229,12 @@ mod tests {
             number: 1,
             spent: spent.into(),
         };
-        let charges = [(EntryId::Node(NODE), batch)];
+        let charges = [(IngressId::Node(NODE), batch)];
         assert_eq!(charge(&mut state, &charges, 60), Reply::Done);
         assert_eq!(charge(&mut state, &charges, 61), Reply::Unchanged);
         assert_eq!(state.keys.spent.len(), 1);
         assert_eq!(state.keys.spent[&of(KEY, None)].day(61), amount);
-        let stranger = [(EntryId::Node(NodeId::from_bits(99)), charges[0].1.clone())];
+        let stranger = [(IngressId::Node(NodeId::from_bits(99)), charges[0].1.clone())];
         assert_eq!(charge(&mut state, &stranger, 61), Reply::Unchanged);
         // After the next process has told something, nothing more of this one counts.
         let of_instance = |instance, number| {
@@ -243,7 +243,7 @@ mod tests {
                 number,
                 spent: Vec::new(),
             };
-            [(EntryId::Node(NODE), batch)]
+            [(IngressId::Node(NODE), batch)]
         };
         assert_eq!(charge(&mut state, &of_instance(4, 1), 61), Reply::Done);
         for old in [of_instance(3, 2), of_instance(4, 1)] {

@@ -1,6 +1,6 @@
 //! Membership of the cluster: tokens, joins, names, revocation.
 
-use pomona_common::spending::EntryId;
+use pomona_common::spending::IngressId;
 use pomona_common::{KeyPrint, MachineRole, NodeId, REVOKED, TokenId, limits};
 
 use super::{coordinators, gates, keys, lease, offload, placement};
@@ -206,7 +206,7 @@ pub(super) fn revoke_node(state: &mut ClusterState, id: NodeId, now_s: u64) -> R
     placement::forget_node(state, id);
     offload::forget_node(state, id);
     gates::forget_node(state, id);
-    keys::forget_entry(state, EntryId::Node(id));
+    keys::forget_entry(state, IngressId::Node(id));
     // Tokens that it used would let it ask again, in vain: forget them.
     state
         .tokens

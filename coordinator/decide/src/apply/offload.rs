@@ -1,38 +1,38 @@
 //! Commands on the shedding of batch work and on power budgets.
 
-use pomona_common::{ModelName, NodeId, Rung};
+use pomona_common::{ModelName, NodeId, ShedLevel};
 
-use crate::records::offload::{Comfort, Relieved};
+use crate::records::offload::{Comfort, ShedRecord};
 use crate::records::reply::Reply;
 use crate::state::ClusterState;
 
-/// A step from one rung to another; `seen` is where the node was when that was decided.
-pub(super) fn relieve(state: &mut ClusterState, node: NodeId, seen: Rung, relieved: &Relieved) -> Reply {
+/// A step from one level to another; `seen` is where the node was when that was decided.
+pub(super) fn shed_work(state: &mut ClusterState, node: NodeId, seen: ShedLevel, shed: &ShedRecord) -> Reply {
     if !state.nodes.contains_key(&node) {
         return Reply::Refused(format!("no node {node}"));
     }
-    let now = state.relief(node).rung;
+    let now = state.shedding(node).shed_level;
     if now != seen {
         return Reply::Refused(format!("node {node} is at {now}, not at {seen}"));
     }
-    if state.offload.relieved.get(&node) == Some(relieved) {
+    if state.offload.shed.get(&node) == Some(shed) {
         return Reply::Unchanged;
     }
-    state.offload.relieved.insert(node, relieved.clone());
+    state.offload.shed.insert(node, shed.clone());
     Reply::Done
 }
 
-/// The same to the highest rung, which unloads a model.
+/// The same to the highest level, which unloads a model.
 pub(super) fn unload(
     state: &mut ClusterState,
     (node, model): (NodeId, &ModelName),
     until_s: u64,
-    seen: Rung,
-    relieved: &Relieved,
+    seen: ShedLevel,
+    shed: &ShedRecord,
 ) -> Reply {
-    let reply = relieve(state, node, seen, relieved);
+    let reply = shed_work(state, node, seen, shed);
     if reply == Reply::Done {
-        state.gates.relocate(node, model, until_s, relieved.since_s);
+        state.gates.relocate(node, model, until_s, shed.since_s);
     }
     reply
 }
@@ -55,13 +55,13 @@ pub(super) fn set_comfort(state: &mut ClusterState, node: NodeId, comfort: Comfo
 
 /// Forgets what concerns a node that is gone.
 pub(super) fn forget_node(state: &mut ClusterState, node: NodeId) {
-    state.offload.relieved.remove(&node);
+    state.offload.shed.remove(&node);
     state.offload.comfort.remove(&node);
 }
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::{MachineRole, Relief, Watts};
+    use pomona_common::{MachineRole, Shedding, Watts};
 
     use super::*;
     use crate::records::offload::{Offload, usual_comfort};
@@ -76,25 +76,25 @@ mod tests {
     #[test]
     fn only_a_step_from_the_rung_in_force_is_taken() {
         let (mut state, node) = cluster();
-        let to = |rung| Relieved {
-            relief: Relief {
-                rung,
+        let to = |shed_level| ShedRecord {
+            shedding: Shedding {
+                shed_level,
                 frees_memory: false,
             },
-            ..Relieved::default()
+            ..ShedRecord::default()
         };
         assert_eq!(
-            relieve(&mut state, node, Rung::Normal, &to(Rung::Hold)),
+            shed_work(&mut state, node, ShedLevel::Normal, &to(ShedLevel::Hold)),
             Reply::Done
         );
-        let late = relieve(&mut state, node, Rung::Normal, &to(Rung::Tighten));
+        let late = shed_work(&mut state, node, ShedLevel::Normal, &to(ShedLevel::Tighten));
         assert!(matches!(late, Reply::Refused(_)), "two leaders decided at once");
-        assert!(state.spares(node));
+        assert!(state.sheds(node));
         assert_eq!(
-            relieve(&mut state, node, Rung::Hold, &to(Rung::Normal)),
+            shed_work(&mut state, node, ShedLevel::Hold, &to(ShedLevel::Normal)),
             Reply::Done
         );
-        assert!(!state.spares(node));
+        assert!(!state.sheds(node));
         forget_node(&mut state, node);
         assert_eq!(state.offload, Offload::default());
     }

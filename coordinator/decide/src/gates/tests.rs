@@ -1,8 +1,8 @@
 use std::sync::Arc;
 
-use pomona_common::signs::{FirstToken, Signs, Speeds};
+use pomona_common::gate_counters::{FirstToken, GateCounters, Speeds};
 use pomona_common::unit::Reading;
-use pomona_common::{MachineRole, ModelDigests, ModelRecord, Rung, Watts};
+use pomona_common::{MachineRole, ModelDigests, ModelRecord, ShedLevel, Watts};
 use proptest::prelude::*;
 
 use super::rules::Remedy;
@@ -100,7 +100,12 @@ impl World {
     }
 
     fn answers(&mut self, count: u64, ttft_ms: f32) {
-        let answers = self.node.signs.as_ref().map_or(0, |signs| signs.answers) + count;
+        let answers = self
+            .node
+            .gate_counters
+            .as_ref()
+            .map_or(0, |gate_counters| gate_counters.answers)
+            + count;
         let one = FirstToken {
             model: model("small"),
             uncached: 20,
@@ -108,15 +113,15 @@ impl World {
             took_ms: 0,
             given_up: false,
         };
-        self.node.signs = Some(Arc::new(Signs {
+        self.node.gate_counters = Some(Arc::new(GateCounters {
             answers,
             first_tokens: vec![one; count as usize],
-            ..Signs::default()
+            ..GateCounters::default()
         }));
     }
 
-    fn rung(&self) -> Rung {
-        self.state.relief(NODE).rung
+    fn shed_level(&self) -> ShedLevel {
+        self.state.shedding(NODE).shed_level
     }
 
     fn stage(&self, gate: Gate) -> Stage {
@@ -136,8 +141,12 @@ fn swap_of_before_does_not_count_and_that_of_batch_halts_it() {
     assert_eq!(world.passed, []);
     world.run(10);
     assert_eq!(world.passed, [(491, Gate::Swap, Stage::Tripped)]);
-    assert_eq!(world.rung(), Rung::Hold, "no new batch, and nothing more");
-    let reason = &world.state.offload.relieved[&NODE].reason;
+    assert_eq!(
+        world.shed_level(),
+        ShedLevel::Hold,
+        "no new batch, and nothing more"
+    );
+    let reason = &world.state.offload.shed[&NODE].reason;
     assert!(
         reason.contains("swap gate has tripped: 800.0 MB for 90 s"),
         "{reason}"
@@ -150,7 +159,7 @@ fn swap_of_before_does_not_count_and_that_of_batch_halts_it() {
     world.run(70);
     assert_eq!(world.stage(Gate::Swap), Stage::Clear);
     world.run(70);
-    assert_eq!(world.rung(), Rung::Normal);
+    assert_eq!(world.shed_level(), ShedLevel::Normal);
     let transitions = &world.state.gates.transitions;
     assert_eq!(
         transitions.iter().map(|one| one.number).collect::<Vec<_>>(),
@@ -189,21 +198,21 @@ fn swap_that_is_being_written_counts_whole() {
 fn a_tail_trips_when_batch_is_tightened_already_and_then_interactive_work_is_alone() {
     let mut world = World::new();
     world.node.running = 4;
-    let mut rungs = Vec::new();
+    let mut shed_levels = Vec::new();
     for second in 0..400 {
         world.answers(1, if second % 10 == 0 { 3000.0 } else { 300.0 });
         world.run(1);
-        rungs.push((world.rung(), world.stage(Gate::Tail)));
+        shed_levels.push((world.shed_level(), world.stage(Gate::Tail)));
     }
-    rungs.dedup();
+    shed_levels.dedup();
     assert_eq!(
-        rungs,
+        shed_levels,
         [
-            (Rung::Normal, Stage::Clear),
-            (Rung::Hold, Stage::Clear),
-            (Rung::Tighten, Stage::Clear),
-            (Rung::Pause, Stage::Tripped),
-            (Rung::Pause, Stage::Escalated),
+            (ShedLevel::Normal, Stage::Clear),
+            (ShedLevel::Hold, Stage::Clear),
+            (ShedLevel::Tighten, Stage::Clear),
+            (ShedLevel::Pause, Stage::Tripped),
+            (ShedLevel::Pause, Stage::Escalated),
         ],
         "nobody else is there to take the batch"
     );
@@ -271,10 +280,14 @@ fn a_large_engine_is_throttled_and_then_gives_up_what_no_person_uses() {
     world.answers(1, 10.0);
     world.run(576);
     assert_eq!(world.stage(Gate::Residency), Stage::Tripped);
-    assert_eq!(world.rung(), Rung::Hold, "there is no batch to tighten");
+    assert_eq!(
+        world.shed_level(),
+        ShedLevel::Hold,
+        "there is no batch to tighten"
+    );
     world.node.running = 4;
     world.run(20);
-    assert_eq!(world.rung(), Rung::Tighten);
+    assert_eq!(world.shed_level(), ShedLevel::Tighten);
     world.node.running = 0;
     world.run(300);
     assert_eq!(world.stage(Gate::Residency), Stage::Escalated);
@@ -450,7 +463,7 @@ fn answers_that_are_late_without_batch_are_no_reason_to_hold_it() {
     for second in 0..400 {
         world.answers(1, if second % 10 == 0 { 3000.0 } else { 300.0 });
         world.run(1);
-        assert_eq!(world.rung(), Rung::Normal);
+        assert_eq!(world.shed_level(), ShedLevel::Normal);
     }
     assert_eq!(world.passed, []);
 }
@@ -541,31 +554,31 @@ fn slow_answers_tighten_batch_and_no_more() {
         world.node.speeds = Some(speeds);
         world.run(1);
     };
-    let mut highest = Rung::Normal;
+    let mut highest = ShedLevel::Normal;
     for second in 0..400 {
         run(&mut world, second % 10 == 0);
-        highest = highest.max(world.rung());
-        assert!(second > 30 || world.rung() == Rung::Normal);
+        highest = highest.max(world.shed_level());
+        assert!(second > 30 || world.shed_level() == ShedLevel::Normal);
     }
-    assert_eq!(highest, Rung::Tighten);
+    assert_eq!(highest, ShedLevel::Tighten);
     // A session that is dialled anew says nothing at first.
     world.node.speeds = None;
     world.run(2);
     for _ in 0..600 {
         run(&mut world, false);
     }
-    assert_eq!(world.rung(), Rung::Normal);
+    assert_eq!(world.shed_level(), ShedLevel::Normal);
     // Where it does not help for ten minutes, it has another reason.
     for second in 0..1200 {
         run(&mut world, true);
-        assert!(second < 1000 || world.rung() == Rung::Normal);
+        assert!(second < 1000 || world.shed_level() == ShedLevel::Normal);
     }
     // Without batch work it has one anyway.
     world.node.running = 0;
     world.run(100);
     for _ in 0..300 {
         run(&mut world, true);
-        assert_eq!(world.rung(), Rung::Normal);
+        assert_eq!(world.shed_level(), ShedLevel::Normal);
     }
     assert!(world.passed.is_empty(), "{:?}", world.passed);
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pomona_common::gate::{Gate, Stage};
-use pomona_common::{Class, ModelName, NodeId, Rung, Slo};
+use pomona_common::{Class, ModelName, NodeId, ShedLevel, Slo};
 
 use super::Choices;
 use super::rules::{self, RULES, Remedy, Rule, rule};
@@ -46,8 +46,8 @@ pub(super) struct Watched {
     began: Option<Duration>,
     /// When it last had batch work.
     batch_at: Option<Duration>,
-    /// The rung at the last look: when batch is tightened, tails are measured anew.
-    rung: Rung,
+    /// The level at the last look: when batch is tightened, tails are measured anew.
+    shed_level: ShedLevel,
     times: BTreeMap<Gate, Times>,
     /// Until then, late answers have a known cause other than batch.
     excused_until: Duration,
@@ -89,7 +89,7 @@ impl Observation<'_> {
         others.any(|(id, other)| {
             other.loaded.contains(model)
                 && !other.heard.is_late()
-                && self.state.relief(*id).rung < Rung::Unload
+                && self.state.shedding(*id).shed_level < ShedLevel::Unload
                 && !self.state.gates.relocates(*id, model, self.now_s)
                 && !self.state.availability(*id, self.now_s).is_draining()
         })
@@ -124,9 +124,12 @@ impl Watched {
         }
         let stage = observation.state.gates.stage(observation.id, &(Gate::Swap, None));
         self.swap.take(node, stage, self.batch_at, now);
-        if let Some(signs) = &node.signs {
+        if let Some(gate_counters) = &node.gate_counters {
             let slo = observation.slo();
-            for one in self.tail.take(signs.answers, &signs.first_tokens, &slo, now) {
+            for one in self
+                .tail
+                .take(gate_counters.answers, &gate_counters.first_tokens, &slo, now)
+            {
                 if observation.state.catalogue.contains_key(&one.model) {
                     self.personal.insert(one.model.clone(), now);
                 }
@@ -137,17 +140,17 @@ impl Watched {
         }
         self.personal
             .retain(|_, at| now.saturating_sub(*at) < PERSONAL_USE_WINDOW);
-        let rung = observation.state.relief(observation.id).rung;
-        if self.rung < Rung::Tighten && rung >= Rung::Tighten {
+        let shed_level = observation.state.shedding(observation.id).shed_level;
+        if self.shed_level < ShedLevel::Tighten && shed_level >= ShedLevel::Tighten {
             self.tail.begin_anew(now);
         }
-        self.rung = rung;
+        self.shed_level = shed_level;
         self.excuse_slowness(now);
     }
 
     /// Slow answers that stay so while batch is small have another reason: a model that is too large, most likely.
     fn excuse_slowness(&mut self, now: Duration) {
-        if self.rung < Rung::Tighten || !self.speed.is_slow() {
+        if self.shed_level < ShedLevel::Tighten || !self.speed.is_slow() {
             self.slow_since = None;
             return;
         }
@@ -169,7 +172,8 @@ impl Watched {
         let subject = (rule.gate, None);
         let stage = observation.state.gates.stage_since(observation.id, &subject);
         // A tail counts only if batch may be the cause and is throttled already.
-        let counts = rule.gate != Gate::Tail || (self.rung >= Rung::Tighten && self.may_blame_batch());
+        let counts =
+            rule.gate != Gate::Tail || (self.shed_level >= ShedLevel::Tighten && self.may_blame_batch());
         let times = self.times.entry(rule.gate).or_default();
         times.note(rule, stage, value, counts, now);
         if value.is_none() {

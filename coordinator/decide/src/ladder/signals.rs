@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use pomona_common::conditions::{Activity, Supply};
+use pomona_common::gate_counters::{GateCounters, Speeds};
 use pomona_common::report::{NodeReport, Thermal};
-use pomona_common::signs::{Signs, Speeds};
 use pomona_common::unit::Reading;
 use pomona_common::{Bytes, Class, ModelName, Watts};
 
@@ -59,7 +59,7 @@ pub struct NodeSignals {
     /// The engine's share of the memory, percent.
     pub resident: Option<f32>,
     /// Reported kills and answers, if any yet.
-    pub signs: Option<Arc<Signs>>,
+    pub gate_counters: Option<Arc<GateCounters>>,
     /// Cause of the latest kill of its engine, by the model to blame.
     pub kill_causes: BTreeMap<ModelName, String>,
     /// Speed of answers, once reported.
@@ -73,7 +73,7 @@ pub struct NodeSignals {
 
 impl NodeSignals {
     /// What the last report says.
-    pub fn of(report: &NodeReport, signs: Option<Arc<Signs>>, heard: ReportAge) -> Self {
+    pub fn of(report: &NodeReport, gate_counters: Option<Arc<GateCounters>>, heard: ReportAge) -> Self {
         let machine = &report.machine;
         let conditions = &machine.conditions;
         let activity = &conditions.activity;
@@ -89,12 +89,12 @@ impl NodeSignals {
             is_alone,
             is_attended: !is_alone && activity.idle_s.value().is_some(),
             swap_used: machine.swap_used.value().map(Bytes::get),
-            swapped_out: signs
+            swapped_out: gate_counters
                 .as_ref()
-                .and_then(|signs| signs.swapped_out.value())
+                .and_then(|gate_counters| gate_counters.swapped_out.value())
                 .map(Bytes::get),
             resident: resident(report),
-            signs,
+            gate_counters,
             heard,
             ..Self::default()
         };

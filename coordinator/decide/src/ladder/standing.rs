@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use pomona_common::unit::Reading;
-use pomona_common::{NodeId, Rung};
+use pomona_common::{NodeId, ShedLevel};
 use serde::Serialize;
 
 use super::{NodeSignals, room};
@@ -26,14 +26,14 @@ pub fn standing(
     state: &ClusterState,
     now_s: u64,
 ) -> Option<Standing> {
-    let is_paused = state.relief(id).rung >= Rung::Pause;
+    let is_paused = state.shedding(id).shed_level >= ShedLevel::Pause;
     let gets_none = |node: &&NodeSignals| node.batch() > 0 && (node.stands || is_paused);
     let node = signals.get(&id).filter(gets_none)?;
-    let relieved = state.offload.relieved.get(&id);
-    let relieved = relieved.filter(|relieved| relieved.relief.rung > Rung::Normal);
+    let shed = state.offload.shed.get(&id);
+    let shed = shed.filter(|shed| shed.shedding.shed_level > ShedLevel::Normal);
     let watts = |reading: &Reading<pomona_common::Watts>| reading.value().map(|watts| watts.get());
-    let reason = match (relieved, watts(&node.power), state.comfort(id, &node.chip)) {
-        (Some(relieved), ..) => relieved.reason.clone(),
+    let reason = match (shed, watts(&node.power), state.comfort(id, &node.chip)) {
+        (Some(shed), ..) => shed.reason.clone(),
         (None, Some(watts), Some(comfort)) if watts > comfort.get() => {
             format!(
                 "it draws {watts:.0} W, and {:.0} W are comfortable",

@@ -3,7 +3,7 @@
 use pomona_common::conditions::Supply;
 use pomona_common::report::Thermal;
 use pomona_common::unit::Reading;
-use pomona_common::{MachineRole, Rung, Watts};
+use pomona_common::{MachineRole, ShedLevel, Watts};
 
 use super::NodeSignals;
 use crate::planner::PRESSURE_MAX;
@@ -25,13 +25,13 @@ pub(super) const LITTLE_COMFORT: Watts = Watts(10.0);
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Stress {
-    /// Highest rung that it justifies.
-    pub(super) up_to: Rung,
+    /// Highest level that it justifies.
+    pub(super) up_to: ShedLevel,
     /// Whether it will hardly be over in a minute, as heat often is.
     pub(super) lasts: bool,
     pub(super) frees_memory: bool,
-    /// Highest rung that it justifies at once.
-    pub(super) sudden_to: Rung,
+    /// Highest level that it justifies at once.
+    pub(super) sudden_to: ShedLevel,
     /// Everything that stresses it.
     pub(super) reason: String,
 }
@@ -47,8 +47,8 @@ pub(super) struct Limits {
     pub(super) is_needless: bool,
     /// Whether another node takes its batch work.
     pub(super) can_go: bool,
-    /// Rungs that its gates ask for, and why.
-    pub(super) gates: Vec<(Rung, String)>,
+    /// Levels that its gates ask for, and why.
+    pub(super) gates: Vec<(ShedLevel, String)>,
 }
 
 /// The previous verdict, for hysteresis.
@@ -60,8 +60,8 @@ pub(super) struct PreviousVerdict {
 }
 
 pub(super) fn stress(signals: &NodeSignals, limits: Limits, before: PreviousVerdict) -> Option<Stress> {
-    let mut reasons: Vec<(Rung, String)> = Vec::new();
-    let (mut frees_memory, mut sudden_to, mut lasts) = (false, Rung::Normal, false);
+    let mut reasons: Vec<(ShedLevel, String)> = Vec::new();
+    let (mut frees_memory, mut sudden_to, mut lasts) = (false, ShedLevel::Normal, false);
     if let (Some(watts), Some(comfort)) = (limits.watts, limits.comfort.map(Watts::get)) {
         let limit = if before.stressed {
             comfort * COMFORT_CLEAR_SHARE
@@ -74,7 +74,7 @@ pub(super) fn stress(signals: &NodeSignals, limits: Limits, before: PreviousVerd
                 _ => "",
             };
             let text = format!("{watts:.0} W{how}, comfortable are {comfort:.0} W");
-            reasons.push((Rung::MoveRunning, text));
+            reasons.push((ShedLevel::MoveRunning, text));
         }
     }
     if let Some(comfort) = limits.comfort.filter(|_| limits.is_needless) {
@@ -85,45 +85,45 @@ pub(super) fn stress(signals: &NodeSignals, limits: Limits, before: PreviousVerd
         );
         // Work that no other node takes goes on at its pace.
         let up_to = if limits.can_go {
-            Rung::MoveRunning
+            ShedLevel::MoveRunning
         } else {
-            Rung::Hold
+            ShedLevel::Hold
         };
         reasons.push((up_to, text));
     }
     if let Some(thermal) = signals.thermal.filter(|thermal| *thermal >= Thermal::Serious) {
-        sudden_to = Rung::MoveRunning;
-        reasons.push((Rung::MoveRunning, format!("its thermal state is {thermal}")));
+        sudden_to = ShedLevel::MoveRunning;
+        reasons.push((ShedLevel::MoveRunning, format!("its thermal state is {thermal}")));
     }
     let limit = PRESSURE_MAX - if before.short { PRESSURE_HYSTERESIS } else { 0.0 };
     if let Some(pressure) = signals.pressure.filter(|pressure| *pressure > limit) {
-        (frees_memory, sudden_to) = (true, Rung::MoveRunning);
-        reasons.push((Rung::Unload, format!("memory pressure is {pressure:.0} %")));
+        (frees_memory, sudden_to) = (true, ShedLevel::MoveRunning);
+        reasons.push((ShedLevel::Unload, format!("memory pressure is {pressure:.0} %")));
     }
     if limits.role == MachineRole::Laptop && signals.supply == Some(Supply::Battery) {
         lasts = true;
-        reasons.push((Rung::MoveRunning, "it runs on its battery".into()));
+        reasons.push((ShedLevel::MoveRunning, "it runs on its battery".into()));
     }
     if signals.low_power == Some(true) {
         lasts = true;
-        reasons.push((Rung::MoveRunning, "it saves power".into()));
+        reasons.push((ShedLevel::MoveRunning, "it saves power".into()));
     }
     if let Some(percent) = slowed(signals, &limits, before) {
         let text = format!("its steps have slowed down to {percent} %, whatever its thermal state says");
-        reasons.push((Rung::MoveRunning, text));
+        reasons.push((ShedLevel::MoveRunning, text));
     }
     if signals.occupied {
         // Batch next to a build is kept small; whether it is too much, watts say.
-        reasons.push((Rung::Tighten, "a person's own work keeps it busy".into()));
+        reasons.push((ShedLevel::Tighten, "a person's own work keeps it busy".into()));
     }
     if let Some(late) = &signals.late {
-        reasons.push((Rung::Tighten, late.clone()));
+        reasons.push((ShedLevel::Tighten, late.clone()));
     }
     // Gates have waited already.
-    let gates = limits.gates.iter().map(|(rung, _)| *rung).max();
+    let gates = limits.gates.iter().map(|(shed_level, _)| *shed_level).max();
     sudden_to = sudden_to.max(gates.unwrap_or_default());
     reasons.extend(limits.gates);
-    let up_to = reasons.iter().map(|(rung, _)| *rung).max()?;
+    let up_to = reasons.iter().map(|(shed_level, _)| *shed_level).max()?;
     let texts: Vec<String> = reasons.into_iter().map(|(_, text)| text).collect();
     Some(Stress {
         up_to,

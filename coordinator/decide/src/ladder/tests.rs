@@ -1,8 +1,8 @@
 mod limits;
 
 use pomona_common::conditions::Supply;
+use pomona_common::gate_counters::Speeds;
 use pomona_common::report::Thermal;
-use pomona_common::signs::Speeds;
 use pomona_common::unit::Reading;
 use pomona_common::{MachineRole, ModelName, Watts};
 use proptest::prelude::*;
@@ -21,8 +21,8 @@ struct World {
     state: ClusterState,
     signals: BTreeMap<NodeId, NodeSignals>,
     now_ms: u64,
-    /// When which node came to which rung, and why.
-    steps: Vec<(u64, NodeId, Rung, String)>,
+    /// When which node came to which level, and why.
+    steps: Vec<(u64, NodeId, ShedLevel, String)>,
 }
 
 fn model() -> ModelName {
@@ -88,8 +88,8 @@ impl World {
         };
     }
 
-    fn rung(&self, i: usize) -> Rung {
-        self.state.relief(NodeId::from_bits(i as u128)).rung
+    fn shed_level(&self, i: usize) -> ShedLevel {
+        self.state.shedding(NodeId::from_bits(i as u128)).shed_level
     }
 
     fn run(&mut self, seconds: u64) {
@@ -101,17 +101,19 @@ impl World {
                 .steps(&self.state, &self.signals, now, self.now_ms / 1000);
             for step in steps {
                 assert_eq!(apply(&mut self.state, &step), Reply::Done, "{step:?}");
-                if let Command::Relieve { node, relieved, .. } | Command::Unload { node, relieved, .. } = step
-                {
-                    let (rung, why) = (relieved.relief.rung, relieved.reason);
-                    self.steps.push((self.now_ms, node, rung, why));
+                if let Command::Shed { node, shed, .. } | Command::Unload { node, shed, .. } = step {
+                    let (shed_level, why) = (shed.shedding.shed_level, shed.reason);
+                    self.steps.push((self.now_ms, node, shed_level, why));
                 }
             }
         }
     }
 
-    fn rungs(&self) -> Vec<Rung> {
-        self.steps.iter().map(|(_, _, rung, _)| *rung).collect()
+    fn shed_levels(&self) -> Vec<ShedLevel> {
+        self.steps
+            .iter()
+            .map(|(_, _, shed_level, _)| *shed_level)
+            .collect()
     }
 }
 
@@ -123,8 +125,13 @@ fn a_hot_laptop_hands_its_batch_over_rung_by_rung_and_comes_back() {
     assert!(world.steps.is_empty());
     world.node(0).power = Reading::Scripted(Watts(70.0));
     world.run(200);
-    let up = [Rung::Hold, Rung::Pause, Rung::MoveQueued, Rung::MoveRunning];
-    assert_eq!(world.rungs(), up);
+    let up = [
+        ShedLevel::Hold,
+        ShedLevel::Pause,
+        ShedLevel::MoveQueued,
+        ShedLevel::MoveRunning,
+    ];
+    assert_eq!(world.shed_levels(), up);
     let times: Vec<u64> = world
         .steps
         .iter()
@@ -143,7 +150,7 @@ fn a_hot_laptop_hands_its_batch_over_rung_by_rung_and_comes_back() {
     world.run(20);
     assert!(world.steps.is_empty(), "it is not calm for long enough");
     world.run(40);
-    assert_eq!(world.rungs(), [Rung::Hold, Rung::Normal]);
+    assert_eq!(world.shed_levels(), [ShedLevel::Hold, ShedLevel::Normal]);
     // Stressed again soon: it has to be calm for twice as long.
     world.works(0, 2, 0);
     world.node(0).power = Reading::Measured(Watts(70.0));
@@ -154,7 +161,7 @@ fn a_hot_laptop_hands_its_batch_over_rung_by_rung_and_comes_back() {
     world.run(40);
     assert!(world.steps.is_empty());
     world.run(40);
-    assert_eq!(world.rung(0), Rung::Normal);
+    assert_eq!(world.shed_level(0), ShedLevel::Normal);
 }
 
 #[test]
@@ -168,7 +175,7 @@ fn batch_that_gets_no_time_goes_at_once_where_it_gets_some() {
     assert!(world.steps.is_empty(), "nobody takes it");
     world.node(1).free_slots = 6;
     world.run(1);
-    assert_eq!(world.rungs(), [Rung::MoveRunning]);
+    assert_eq!(world.shed_levels(), [ShedLevel::MoveRunning]);
     assert!(world.steps[0].3.contains("comfortable are 45 W"));
 
     // What a moment of a build takes is no reason.
@@ -190,7 +197,7 @@ fn without_a_place_to_go_work_stands_still_and_goes_on_here_later() {
     world.node(1).free_slots = 0;
     world.node(0).thermal = Some(Thermal::Serious);
     world.run(60);
-    assert_eq!(world.rungs(), [Rung::Hold, Rung::Pause]);
+    assert_eq!(world.shed_levels(), [ShedLevel::Hold, ShedLevel::Pause]);
     assert!(
         world.steps[0].0 <= 1_004_000,
         "a chip that throttles does not wait"
@@ -198,23 +205,23 @@ fn without_a_place_to_go_work_stands_still_and_goes_on_here_later() {
     world.node(0).thermal = Some(Thermal::Nominal);
     world.steps.clear();
     world.run(100);
-    assert_eq!(world.rungs(), [Rung::Hold, Rung::Normal]);
+    assert_eq!(world.shed_levels(), [ShedLevel::Hold, ShedLevel::Normal]);
     // And when there is a place after all, it may soon go on here: what has begun, and what is being prefilled.
     world.node(0).thermal = Some(Thermal::Serious);
     world.run(40);
-    assert_eq!(world.rung(0), Rung::Pause);
+    assert_eq!(world.shed_level(0), ShedLevel::Pause);
     world.node(0).thermal = None;
     world.node(1).free_slots = 1;
     world.run(10);
-    assert_eq!(world.rung(0), Rung::Pause);
+    assert_eq!(world.shed_level(0), ShedLevel::Pause);
     // Nothing is lost with what only waits: it goes without being stressed.
     world.works(0, 0, 3);
     world.run(1);
-    assert_eq!(world.rung(0), Rung::MoveQueued);
+    assert_eq!(world.shed_level(0), ShedLevel::MoveQueued);
     world.works(0, 3, 0);
     world.node(0).thermal = Some(Thermal::Serious);
     world.run(10);
-    assert_eq!(world.rung(0), Rung::MoveRunning);
+    assert_eq!(world.shed_level(0), ShedLevel::MoveRunning);
 }
 
 #[test]
@@ -223,16 +230,22 @@ fn what_a_person_does_keeps_batch_small_and_memory_is_given_back_when_it_is_shor
     world.works(0, 1, 0);
     world.node(0).occupied = true;
     world.run(300);
-    assert_eq!(world.rungs(), [Rung::Hold, Rung::Tighten]);
+    assert_eq!(world.shed_levels(), [ShedLevel::Hold, ShedLevel::Tighten]);
     world.node(0).pressure = Some(95.0);
     world.run(30);
-    let relief = world.state.relief(NodeId::from_bits(0));
-    assert_eq!((relief.rung, relief.frees_memory), (Rung::MoveRunning, true));
+    let shedding = world.state.shedding(NodeId::from_bits(0));
+    assert_eq!(
+        (shedding.shed_level, shedding.frees_memory),
+        (ShedLevel::MoveRunning, true)
+    );
     // The build goes on when the memory is there again: as far down as that allows.
     world.node(0).pressure = Some(10.0);
     world.run(300);
-    let relief = world.state.relief(NodeId::from_bits(0));
-    assert_eq!((relief.rung, relief.frees_memory), (Rung::Tighten, false));
+    let shedding = world.state.shedding(NodeId::from_bits(0));
+    assert_eq!(
+        (shedding.shed_level, shedding.frees_memory),
+        (ShedLevel::Tighten, false)
+    );
 }
 
 /// Memory that is in use all the time is none that is short, whatever else stresses the node; and watts that have just
@@ -244,13 +257,13 @@ fn one_stress_takes_no_other_along() {
     world.node(0).pressure = Some(75.0);
     world.node(0).occupied = true;
     world.run(300);
-    assert_eq!(world.rungs(), [Rung::Hold, Rung::Tighten]);
-    assert!(!world.state.relief(NodeId::from_bits(0)).frees_memory);
+    assert_eq!(world.shed_levels(), [ShedLevel::Hold, ShedLevel::Tighten]);
+    assert!(!world.state.shedding(NodeId::from_bits(0)).frees_memory);
     world.node(0).power = Reading::Measured(Watts(70.0));
     world.run(50);
-    assert_eq!(world.rung(0), Rung::Tighten);
+    assert_eq!(world.shed_level(0), ShedLevel::Tighten);
     world.run(30);
-    assert_eq!(world.rung(0), Rung::Pause);
+    assert_eq!(world.shed_level(0), ShedLevel::Pause);
 }
 
 #[test]
@@ -260,7 +273,10 @@ fn batteries_count_on_laptops_and_watts_not_in_racks() {
     world.node(1).supply = Some(Supply::Battery);
     world.node(1).power = Reading::Measured(Watts(150.0));
     world.run(60);
-    assert_eq!((world.rung(0), world.rung(1)), (Rung::Hold, Rung::Normal));
+    assert_eq!(
+        (world.shed_level(0), world.shed_level(1)),
+        (ShedLevel::Hold, ShedLevel::Normal)
+    );
 }
 
 #[test]
@@ -282,7 +298,7 @@ fn reports_that_are_late_now_and_then_do_not_keep_a_node_relieved() {
     let mut world = World::new(1, 1);
     world.node(0).power = Reading::Measured(Watts(70.0));
     world.run(80);
-    assert_eq!(world.rung(0), Rung::Hold);
+    assert_eq!(world.shed_level(0), ShedLevel::Hold);
     world.node(0).power = Reading::Measured(Watts(10.0));
     for _ in 0..60 {
         world.node(0).heard.age_ms = 1600;
@@ -290,7 +306,7 @@ fn reports_that_are_late_now_and_then_do_not_keep_a_node_relieved() {
         world.node(0).heard.age_ms = 0;
         world.run(2);
     }
-    assert_eq!(world.rung(0), Rung::Normal);
+    assert_eq!(world.shed_level(0), ShedLevel::Normal);
 }
 
 #[test]
@@ -301,11 +317,11 @@ fn watts_that_nobody_minds_stop_no_work_that_has_nowhere_to_go() {
     world.node(0).is_alone = true;
     world.node(1).free_slots = 0;
     world.run(120);
-    assert_eq!(world.rung(0), Rung::Normal);
+    assert_eq!(world.shed_level(0), ShedLevel::Normal);
     // A person comes back.
     world.node(0).is_alone = false;
     world.run(120);
-    assert_eq!(world.rung(0), Rung::Pause);
+    assert_eq!(world.shed_level(0), ShedLevel::Pause);
 }
 
 #[test]
@@ -318,14 +334,15 @@ fn few_nodes_hand_over_at_a_time() {
     for _ in 0..600 {
         world.run(1);
         let hands_over = |i: &usize| {
-            world.rung(*i) >= Rung::MoveQueued && world.signals[&NodeId::from_bits(*i as u128)].batch() > 0
+            world.shed_level(*i) >= ShedLevel::MoveQueued
+                && world.signals[&NodeId::from_bits(*i as u128)].batch() > 0
         };
         let handing: Vec<usize> = (0..8).filter(hands_over).collect();
         assert!(handing.len() <= 3, "{handing:?}");
         // One that hands over is empty a moment later.
         for i in handing {
-            if world.steps.iter().any(|(at, node, rung, _)| {
-                node.bits() == i as u128 && *rung == Rung::MoveRunning && at + 3000 < world.now_ms
+            if world.steps.iter().any(|(at, node, shed_level, _)| {
+                node.bits() == i as u128 && *shed_level == ShedLevel::MoveRunning && at + 3000 < world.now_ms
             }) {
                 world.works(i, 0, 0);
             }
@@ -398,21 +415,21 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 100, failure_persistence: None, ..ProptestConfig::default() })]
 
     /// Whatever is reported: no node steps down without a time of calm or climbs again at once, and when nothing
-    /// changes any more the ladder comes to rest within its rungs.
+    /// changes any more the ladder comes to rest within its levels.
     #[test]
     fn it_neither_oscillates_nor_runs_on(script in prop::collection::vec(reported(), 1..12)) {
         let mut world = World::new(1, 1);
         for reported in &script {
             world.report(reported);
         }
-        let mut last: Option<(u64, Rung, bool)> = None;
-        for (at, _, rung, why) in &world.steps {
+        let mut last: Option<(u64, ShedLevel, bool)> = None;
+        for (at, _, shed_level, why) in &world.steps {
             if let Some((before_at, before, rose)) = last {
-                if *rung == before {
+                if *shed_level == before {
                     prop_assert!(why.contains("memory"), "{:?}", world.steps);
                     continue;
                 }
-                let rises = *rung > before;
+                let rises = *shed_level > before;
                 let passed = at - before_at;
                 prop_assert!(passed >= URGENT_STEP_UP_INTERVAL.as_millis() as u64, "{:?}", world.steps);
                 if rose && !rises {
@@ -423,12 +440,12 @@ proptest! {
                 }
                 prop_assert_eq!(rises || why.contains("calm"), true);
             }
-            let rose = last.is_none_or(|(_, before, _)| *rung > before);
-            last = Some((*at, *rung, rose));
+            let rose = last.is_none_or(|(_, before, _)| *shed_level > before);
+            last = Some((*at, *shed_level, rose));
         }
         world.steps.clear();
         world.run(3 * 3600);
-        prop_assert!(world.steps.len() <= Rung::ALL.len() + 2, "{:?}", world.steps);
+        prop_assert!(world.steps.len() <= ShedLevel::ALL.len() + 2, "{:?}", world.steps);
         let rest = world.steps.len();
         world.run(3600);
         prop_assert_eq!(world.steps.len(), rest, "it runs on: {:?}", &world.steps[rest..]);
@@ -448,14 +465,14 @@ fn a_model_that_nobody_uses_makes_room_where_memory_stays_short() {
     world.run(30);
     world.node(0).pressure = Some(50.0);
     world.run(10);
-    assert_eq!(world.rungs(), [Rung::Hold]);
+    assert_eq!(world.shed_levels(), [ShedLevel::Hold]);
     world.node(0).spare = None;
     world.node(0).pressure = Some(90.0);
     world.run(120);
-    assert_eq!(world.rungs(), [Rung::Hold], "there is none");
+    assert_eq!(world.shed_levels(), [ShedLevel::Hold], "there is none");
     world.node(0).spare = Some(model.clone());
     world.run(1);
-    assert_eq!(world.rungs(), [Rung::Hold, Rung::Unload]);
+    assert_eq!(world.shed_levels(), [ShedLevel::Hold, ShedLevel::Unload]);
     let leaves = |world: &World, after_s| {
         let now_s = world.now_ms / 1000 + after_s;
         world.state.gates.relocates(node, &model, now_s)
@@ -469,14 +486,14 @@ fn a_model_that_nobody_uses_makes_room_where_memory_stays_short() {
     world.node(0).pressure = Some(50.0);
     world.node(0).supply = None;
     world.run(120);
-    assert_eq!(world.rung(0), Rung::Normal);
+    assert_eq!(world.shed_level(0), ShedLevel::Normal);
     assert!(leaves(&world, 0), "it does not fill the memory at once again");
     // What works there goes first.
     world.works(0, 2, 0);
     world.node(0).pressure = Some(90.0);
     world.node(1).free_slots = 0;
     world.run(200);
-    assert_eq!(world.rung(0), Rung::Pause);
+    assert_eq!(world.shed_level(0), ShedLevel::Pause);
 }
 
 #[test]
@@ -491,24 +508,24 @@ fn a_chip_that_throttles_is_relieved_whatever_it_says() {
     world.node(1).occupied = true;
     world.node(2).free_slots = 8;
     world.run(55);
-    assert_eq!(world.rungs(), []);
+    assert_eq!(world.shed_levels(), []);
     world.run(30);
-    assert_eq!(world.rung(0), Rung::Pause);
-    let reasons = &world.state.offload.relieved;
+    assert_eq!(world.shed_level(0), ShedLevel::Pause);
+    let reasons = &world.state.offload.shed;
     let why = reasons
         .get(&NodeId::from_bits(0))
-        .map(|relieved| relieved.reason.as_str());
+        .map(|shed| shed.reason.as_str());
     assert!(
         why.is_some_and(|why| why.contains("slowed down to 70 %")),
         "{why:?}"
     );
     // Machines in a rack have no power budget.
-    assert_eq!(world.rung(2), Rung::Normal);
-    assert!(world.rung(1) <= Rung::Tighten);
+    assert_eq!(world.shed_level(2), ShedLevel::Normal);
+    assert!(world.shed_level(1) <= ShedLevel::Tighten);
     // Without work its speed is unknown.
     world.node(0).speeds = Some(steps(None));
     world.run(60);
-    assert_eq!(world.rung(0), Rung::Normal);
+    assert_eq!(world.shed_level(0), ShedLevel::Normal);
 }
 
 #[test]
@@ -522,9 +539,9 @@ fn a_machine_without_a_fan_leaves_batch_to_others_while_its_person_is_there() {
     cramp(&mut world, 0);
     world.works(0, 2, 0);
     world.run(19);
-    assert_eq!(world.rungs(), []);
+    assert_eq!(world.shed_levels(), []);
     world.run(61);
-    assert_eq!(world.rung(0), Rung::MoveRunning);
+    assert_eq!(world.shed_level(0), ShedLevel::MoveRunning);
     let why = world.steps.first().map(|(.., why)| why.as_str());
     assert!(why.is_some_and(|why| why.contains("8 W of comfort")), "{why:?}");
     // Work that no other node takes goes on at its own pace.
@@ -532,46 +549,49 @@ fn a_machine_without_a_fan_leaves_batch_to_others_while_its_person_is_there() {
         world.node(i).free_slots = 0;
     }
     world.run(120);
-    assert_eq!(world.rung(0), Rung::Hold);
+    assert_eq!(world.shed_level(0), ShedLevel::Hold);
     world.works(0, 0, 0);
     world.node(0).is_attended = false;
     world.run(120);
     assert_eq!(
-        world.rung(0),
-        Rung::Normal,
+        world.shed_level(0),
+        ShedLevel::Normal,
         "nobody knows whether somebody is there"
     );
     // A substitute has to have its models, be connected, and take batch itself.
     type Change = fn(&mut World);
-    let cases: [(Change, Rung); 6] = [
-        (|_| {}, Rung::Hold),
-        (|world| world.node(1).supply = Some(Supply::Battery), Rung::Normal),
-        (|world| world.node(1).loaded.clear(), Rung::Normal),
-        (|world| world.node(0).loaded.clear(), Rung::Normal),
-        (|world| world.node(1).heard.age_ms = 9_000, Rung::Normal),
+    let cases: [(Change, ShedLevel); 6] = [
+        (|_| {}, ShedLevel::Hold),
+        (
+            |world| world.node(1).supply = Some(Supply::Battery),
+            ShedLevel::Normal,
+        ),
+        (|world| world.node(1).loaded.clear(), ShedLevel::Normal),
+        (|world| world.node(0).loaded.clear(), ShedLevel::Normal),
+        (|world| world.node(1).heard.age_ms = 9_000, ShedLevel::Normal),
         (
             |world| (world.node(1).chip, world.node(1).is_attended) = ("Apple M4".into(), true),
-            Rung::Normal,
+            ShedLevel::Normal,
         ),
     ];
-    for (number, (change, rung)) in cases.into_iter().enumerate() {
+    for (number, (change, shed_level)) in cases.into_iter().enumerate() {
         let mut world = World::new(2, 0);
         change(&mut world);
         world.run(60);
         cramp(&mut world, 0);
         world.run(60);
-        assert_eq!(world.rung(0), rung, "case {number}");
+        assert_eq!(world.shed_level(0), shed_level, "case {number}");
     }
     // Of three such machines beside two others none is held.
     let mut world = World::new(5, 0);
     (0..3).for_each(|i| cramp(&mut world, i));
     world.run(60);
-    assert_eq!(world.rungs(), []);
+    assert_eq!(world.shed_levels(), []);
     cramp(&mut world, 0);
     world.node(2).is_attended = false;
     world.run(60);
     assert_eq!(
-        [0, 1, 2].map(|i| world.rung(i)),
-        [Rung::Hold, Rung::Hold, Rung::Normal]
+        [0, 1, 2].map(|i| world.shed_level(i)),
+        [ShedLevel::Hold, ShedLevel::Hold, ShedLevel::Normal]
     );
 }

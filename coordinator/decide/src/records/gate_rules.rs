@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use pomona_common::gate::Gate;
-use pomona_common::{Rung, Watts};
+use pomona_common::{ShedLevel, Watts};
 use serde::Serialize;
 
 #[derive(Debug, Clone, Copy)]
@@ -49,13 +49,13 @@ pub enum Remedy {
 }
 
 impl Remedy {
-    /// Highest rung of the offload ladder for it; `None` when the planner applies it.
-    pub fn rung(self) -> Option<Rung> {
+    /// Highest level of the offload ladder for it; `None` when the planner applies it.
+    pub fn shed_level(self) -> Option<ShedLevel> {
         match self {
-            Remedy::HoldBatch => Some(Rung::Hold),
-            Remedy::Throttle => Some(Rung::Tighten),
-            Remedy::ReserveLane => Some(Rung::Pause),
-            Remedy::MoveBatch => Some(Rung::MoveRunning),
+            Remedy::HoldBatch => Some(ShedLevel::Hold),
+            Remedy::Throttle => Some(ShedLevel::Tighten),
+            Remedy::ReserveLane => Some(ShedLevel::Pause),
+            Remedy::MoveBatch => Some(ShedLevel::MoveRunning),
             Remedy::Relocate | Remedy::Quarantine | Remedy::EnlargeBatch | Remedy::RerouteOnly => None,
         }
     }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use pomona_common::gate::{Gate, Stage};
-use pomona_common::{ModelName, NodeId, Rung};
+use pomona_common::{ModelName, NodeId, ShedLevel};
 use serde::{Deserialize, Serialize};
 
 use crate::records::gate_rules::{Remedy, WEEK_S, rule};
@@ -156,17 +156,17 @@ impl GateBook {
         self.open.get(&node).into_iter().flatten()
     }
 
-    /// How far the offload ladder may relieve a node for its gates, and why. Comfort is not among them: the
+    /// How far a node may shed work for its gates, and why. Comfort is not among them: the
     /// ladder reads the watts themselves.
-    pub fn rungs(&self, node: NodeId) -> impl Iterator<Item = (Rung, String)> {
+    pub fn shed_levels(&self, node: NodeId) -> impl Iterator<Item = (ShedLevel, String)> {
         let open = self.of(node).filter(|((gate, _), _)| *gate != Gate::Comfort);
         open.filter_map(|((gate, _), open)| {
             let rule = rule(*gate);
             let second = rule.secondary.filter(|_| open.stage == Stage::Escalated);
-            let second = second.and_then(|(_, remedy)| remedy.rung());
-            let rung = second.max(rule.remedy.rung())?;
+            let second = second.and_then(|(_, remedy)| remedy.shed_level());
+            let shed_level = second.max(rule.remedy.shed_level())?;
             Some((
-                rung,
+                shed_level,
                 format!("its {gate} gate has {}: {}", open.stage, open.reason),
             ))
         })

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use pomona_common::KeyId;
 use pomona_common::key::KeyRecord;
-use pomona_common::spending::{Account, Batch, Charged, EntryId, Windows};
+use pomona_common::spending::{Account, Batch, Charged, IngressId, Windows};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,7 +13,7 @@ pub struct KeyBook {
     /// What was spent lately.
     pub spent: BTreeMap<Account, Windows>,
     /// Batches of each endpoint that are in `spent`.
-    pub charged: BTreeMap<EntryId, Counted>,
+    pub charged: BTreeMap<IngressId, Counted>,
 }
 
 /// Batches of an endpoint that were counted: they may come again, from the same leader or the next.
@@ -32,7 +32,7 @@ impl Counted {
 
 impl KeyBook {
     /// Whether a batch of an entry was counted.
-    pub fn has_counted(&self, entry: EntryId, batch: &Batch) -> bool {
+    pub fn has_counted(&self, entry: IngressId, batch: &Batch) -> bool {
         self.charged.get(&entry).is_some_and(|counted| counted.has(batch))
     }
 

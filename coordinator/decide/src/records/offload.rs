@@ -3,25 +3,27 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::{MachineRole, NodeId, Relief, Watts};
+use pomona_common::{MachineRole, NodeId, Shedding, Watts};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offload {
     /// Nodes that shed batch work, and those that did.
-    pub relieved: BTreeMap<NodeId, Relieved>,
+    #[serde(rename = "relieved")]
+    pub shed: BTreeMap<NodeId, ShedRecord>,
     /// Set for single nodes; [`Comfort::Usual`] for the others.
     pub comfort: BTreeMap<NodeId, Comfort>,
 }
 
 /// How much batch work one node sheds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Relieved {
-    pub relief: Relief,
+pub struct ShedRecord {
+    #[serde(rename = "relief")]
+    pub shedding: Shedding,
     /// Since when, in seconds since 1970.
     pub since_s: u64,
     pub reason: String,
-    /// Whether it came here from a higher rung.
+    /// Whether it came here from a higher level.
     pub fell: bool,
     /// Number of times in a row that stress came back soon after a step down; it delays the next one.
     pub relapses: u8,

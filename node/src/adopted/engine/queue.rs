@@ -96,7 +96,7 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::{Relief, Rung, TextPrompt};
+    use pomona_common::{ShedLevel, Shedding, TextPrompt};
     use proptest::prelude::*;
 
     use super::*;
@@ -125,12 +125,12 @@ mod tests {
         fn slots_are_kept_and_used(
             jobs in prop::collection::vec((0..2usize, 0..3usize), 0..30),
             slots in prop::collection::vec((0..5u32, 0..3u32), 2),
-            rung in 0..4usize,
+            shed_level in 0..4usize,
         ) {
             let names = ["org/a", "org/b"];
-            let rung = [Rung::Normal, Rung::Hold, Rung::Tighten, Rung::Pause][rung];
-            let relief = Relief { rung, ..Relief::default() };
-            let knobs = EngineKnobs::default().relieved(relief);
+            let shed_level = [ShedLevel::Normal, ShedLevel::Hold, ShedLevel::Tighten, ShedLevel::Pause][shed_level];
+            let shedding = Shedding { shed_level, ..Shedding::default() };
+            let knobs = EngineKnobs::default().shed(shedding);
             let of = |model: &ModelName| {
                 let (all, others) = slots[usize::from(model.as_str() == "org/b")];
                 Slots { all, others }
@@ -158,7 +158,7 @@ mod tests {
                     prop_assert!(batch <= all.saturating_sub(kept));
                 }
             }
-            if rung == Rung::Pause {
+            if shed_level == ShedLevel::Pause {
                 prop_assert!(running.iter().all(|(_, class)| *class != Class::Batch));
             }
             let idle = |name: &str| {

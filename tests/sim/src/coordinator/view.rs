@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pomona_common::{Generation, NodeId, Rung, Seek};
+use pomona_common::{Generation, NodeId, Seek, ShedLevel};
 use pomona_decide::{Candidate, PrefixHashes, PrefixHit, route};
 
 use super::{Connected, Coordinator, report_age};
@@ -45,7 +45,7 @@ impl View<'_> {
             let loaded = engine.models.get(&generation.model)?;
             let of_class = engine.classes.get(&generation.class);
             let of_class = of_class.map_or(0, |class| class.running + class.waiting);
-            let rung = state.relief(*id).rung;
+            let shed_level = state.shedding(*id).shed_level;
             let slots = engine.knobs.class(generation.class).max_slots;
             Some(Candidate {
                 node: *id,
@@ -54,12 +54,18 @@ impl View<'_> {
                 in_flight: self.in_flight.borrow().iter().filter(|at| *at == id).count() as u32,
                 draining: state.availability(*id, self.now_s).is_draining()
                     || state.gates.relocates(*id, &generation.model, self.now_s),
-                spared: rung.spares(generation.class),
+                is_shedding: shed_level.sheds(generation.class),
                 rank: state.rank(&list, (&generation.model, &generation.pools), *id)?,
                 is_personal: state.is_personal(*id),
                 slots,
                 full: of_class >= slots,
-                warm: Candidate::warmth(warm.get(id), generation.class, rung, of_class >= slots, slots),
+                warm: Candidate::warmth(
+                    warm.get(id),
+                    generation.class,
+                    shed_level,
+                    of_class >= slots,
+                    slots,
+                ),
                 prefill_ms: prefills.ms_per_token(&generation.model, *id, Duration::from_millis(self.now)),
             })
         };
@@ -105,8 +111,8 @@ impl Places<NodeId> for View<'_> {
         order.map(|route| (route.node, Seek::Any)).collect()
     }
 
-    fn rung(&self, place: NodeId) -> Rung {
-        self.coordinator.state.relief(place).rung
+    fn shed_level(&self, place: NodeId) -> ShedLevel {
+        self.coordinator.state.shedding(place).shed_level
     }
 
     fn better(&self, generation: &Generation, than: NodeId) -> Option<NodeId> {

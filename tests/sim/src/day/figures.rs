@@ -119,7 +119,8 @@ pub struct Figures {
     pub unfinished: usize,
     pub machines: Vec<Share>,
     /// Steps of the ladder.
-    pub rungs: usize,
+    #[serde(rename = "rungs")]
+    pub shed_levels: usize,
     /// Invariants that were broken.
     pub broken: usize,
     /// The first of them.

@@ -326,7 +326,7 @@ impl Running<'_> {
             refused: self.refused,
             unfinished: aggregate - self.finished,
             machines: machines.collect(),
-            rungs: self.world.rungs.len(),
+            shed_levels: self.world.shed_levels.len(),
             broken: self.world.broken.len(),
             first_broken: self.world.broken.first().cloned(),
             speed,

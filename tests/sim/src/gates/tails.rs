@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use pomona_common::gate::{Gate, Stage};
-use pomona_common::signs::FirstToken;
-use pomona_common::{Class, Rung};
+use pomona_common::gate_counters::FirstToken;
+use pomona_common::{Class, ShedLevel};
 use pomona_decide::Command;
 
 use super::reference::{REACTION_DELAY_S, RESET_AFTER_S, SESSION_TIMEOUT_S, TRANSITION_MARGIN_S};
@@ -109,7 +109,7 @@ struct Second {
     /// The leader and its election, and whether it hears the node.
     leader: Option<(u64, u64)>,
     is_reporting: bool,
-    rung: Rung,
+    shed_level: ShedLevel,
 }
 
 /// Number of judged seconds, by expected stage.
@@ -196,7 +196,7 @@ impl History {
             running: one.engine.running_of(Class::Batch),
             leader,
             is_reporting,
-            rung: known.map_or(Rung::Normal, |state| state.relief(id).rung),
+            shed_level: known.map_or(ShedLevel::Normal, |state| state.shedding(id).shed_level),
         });
         let stage = known?.gates.stage(id, &(Gate::Tail, None));
         let before = std::mem::replace(&mut self.stages[node], stage);
@@ -315,7 +315,7 @@ impl History {
         let is_small = self
             .before(node, at, 1 + TRANSITION_MARGIN_S)
             .iter()
-            .any(|one| one.rung >= Rung::Tighten);
+            .any(|one| one.shed_level >= ShedLevel::Tighten);
         lasted && had_batch && is_small
     }
 
@@ -347,7 +347,7 @@ impl History {
     /// node, and the tightening of batch work.
     fn anew_since(&self, node: usize, at: usize) -> usize {
         let is_anew = |pair: &[Second]| {
-            let is_small = |one: &Second| one.rung >= Rung::Tighten;
+            let is_small = |one: &Second| one.shed_level >= ShedLevel::Tighten;
             let is_new = pair[0].leader != pair[1].leader || !pair[0].is_reporting;
             is_new || is_small(&pair[1]) && !is_small(&pair[0])
         };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pomona_common::{Fallback, Generation, ModelName, Rung, Seek};
+use pomona_common::{Fallback, Generation, ModelName, Seek, ShedLevel};
 use pomona_decide::{Ask, EntryPlace, Here, Reachable, entry};
 
 use crate::answers::Places;
@@ -15,7 +15,7 @@ const MIGRATION_GRANT_TIMEOUT_MS: u64 = 300;
 
 /// Input for its routing.
 pub(super) struct View {
-    pub(super) rung: Rung,
+    pub(super) shed_level: ShedLevel,
     pub(super) loaded: BTreeSet<ModelName>,
     pub(super) expected: BTreeSet<ModelName>,
     pub(super) reachable: Vec<u64>,
@@ -42,7 +42,13 @@ impl View {
             })
             .collect();
         let list = Fallback::of(generation.class);
-        entry(generation.class, (here, self.rung), &list, &reachable, avoid)
+        entry(
+            generation.class,
+            (here, self.shed_level),
+            &list,
+            &reachable,
+            avoid,
+        )
     }
 }
 
@@ -52,11 +58,11 @@ impl Places<EntryPlace> for View {
         asks.map(|ask| (ask.place, ask.seek)).collect()
     }
 
-    fn rung(&self, place: EntryPlace) -> Rung {
+    fn shed_level(&self, place: EntryPlace) -> ShedLevel {
         match place {
-            EntryPlace::Here => self.rung,
+            EntryPlace::Here => self.shed_level,
             // It moves its answers itself.
-            EntryPlace::Coordinator(_) => Rung::Normal,
+            EntryPlace::Coordinator(_) => ShedLevel::Normal,
         }
     }
 

@@ -18,10 +18,10 @@ impl Node {
         if !self.engine.is_wedged() && self.watchdog.is_canary(CANARY) {
             self.watchdog.answered();
         }
-        let (rung, is_short) = (self.relief.1.rung, self.is_short_of_memory());
+        let (shed_level, is_short) = (self.shedding.1.shed_level, self.is_short_of_memory());
         let mut asked = self.engine.asked();
         let seen = Seen {
-            works: asked.any(|(_, one)| !may_stand(one.class, rung, self.pace, is_short)),
+            works: asked.any(|(_, one)| !may_stand(one.class, shed_level, self.pace, is_short)),
             loads: !self.loading.is_empty(),
             can_sing: self.engine.models().next().is_some(),
         };
@@ -49,7 +49,7 @@ impl Node {
         let out = self.engine.unwedge(self.machine.running(now) * 1000);
         effects.extend(self.pass_on(out, now));
         // Apply what it missed.
-        self.engine.set_knobs(self.knobs.relieved(self.relief.1));
+        self.engine.set_knobs(self.knobs.shed(self.shedding.1));
         effects.extend(self.follow_target(now));
         effects
     }

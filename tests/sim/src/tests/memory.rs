@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::{Class, Rung};
+use pomona_common::{Class, ShedLevel};
 use pomona_decide::{Command, ModelPolicy, Replicas};
 
 use super::{all_finished, seeds, settled};
@@ -47,7 +47,11 @@ fn where_memory_stays_short_what_no_person_uses_makes_room_for_an_hour() {
         world.run_until(440_000);
         assert_eq!(holds(&world), [true, false], "seed {seed}");
         let agreed = world.agreed();
-        assert_eq!(agreed.relief(node_id(LAPTOP)).rung, Rung::Unload, "seed {seed}");
+        assert_eq!(
+            agreed.shedding(node_id(LAPTOP)).shed_level,
+            ShedLevel::Unload,
+            "seed {seed}"
+        );
         world.run_until(900_000);
         settled(&world, seed);
         all_finished(&world, seed);
@@ -57,11 +61,14 @@ fn where_memory_stays_short_what_no_person_uses_makes_room_for_an_hour() {
             "seed {seed}: it would be short again"
         );
         assert_eq!(
-            world.agreed().relief(node_id(LAPTOP)).rung,
-            Rung::Normal,
+            world.agreed().shedding(node_id(LAPTOP)).shed_level,
+            ShedLevel::Normal,
             "seed {seed}"
         );
-        let unloads = world.rungs.iter().filter(|(.., to)| *to == Rung::Unload);
+        let unloads = world
+            .shed_levels
+            .iter()
+            .filter(|(.., to)| *to == ShedLevel::Unload);
         let of_nodes: BTreeMap<_, usize> = unloads.fold(BTreeMap::new(), |mut all, (_, node, ..)| {
             *all.entry(*node).or_default() += 1;
             all

@@ -1,7 +1,7 @@
 //! A laptop that gets hot under batch work, in the simulator: the ladder, the leader's round and the moves of
 //! answers together, with leaders that change and networks that break.
 
-use pomona_common::{Class, NodeId, Rung};
+use pomona_common::{Class, NodeId, ShedLevel};
 use pomona_decide::{Command, ModelPolicy, Replicas};
 
 use super::{all_finished, seeds, settled};
@@ -91,7 +91,11 @@ fn trouble(world: &mut World) {
 
 /// Steps up and down do not follow each other closer than the ladder promises.
 fn does_not_oscillate(world: &World, node: NodeId, seed: u64) {
-    let steps: Vec<_> = world.rungs.iter().filter(|(_, id, ..)| *id == node).collect();
+    let steps: Vec<_> = world
+        .shed_levels
+        .iter()
+        .filter(|(_, id, ..)| *id == node)
+        .collect();
     for pair in steps.windows(2) {
         let ((fell_at, _, from, to), (rose_at, _, _, up)) = (pair[0], pair[1]);
         let reversal = to < from && up > to;
@@ -114,19 +118,23 @@ fn a_hot_laptop_cools_down_by_itself_and_loses_nothing() {
         let before = world.nodes[LAPTOP].mac.watts;
         assert!(before > COMFORT_WATTS, "seed {seed}: {before} W");
         world.run_until(280_000);
-        let relieved = world.nodes[LAPTOP].mac.watts;
-        assert!(relieved < COMFORT_WATTS, "seed {seed}: {relieved} W");
-        let highest = world.rungs.iter().map(|(.., to)| *to).max();
+        let shed = world.nodes[LAPTOP].mac.watts;
+        assert!(shed < COMFORT_WATTS, "seed {seed}: {shed} W");
+        let highest = world.shed_levels.iter().map(|(.., to)| *to).max();
         // A lost session may have moved its answers already.
-        let moves = highest == Some(Rung::MoveRunning);
-        let by_itself = seed % 2 == 1 && highest == Some(Rung::Pause);
+        let moves = highest == Some(ShedLevel::MoveRunning);
+        let by_itself = seed % 2 == 1 && highest == Some(ShedLevel::Pause);
         assert!(moves || by_itself, "seed {seed}: {highest:?}");
         // It comes to rest, and is let go.
         world.run_until(600_000);
         settled(&world, seed);
         does_not_oscillate(&world, node_id(LAPTOP), seed);
         let agreed = world.agreed();
-        assert_eq!(agreed.relief(node_id(LAPTOP)).rung, Rung::Normal, "seed {seed}");
+        assert_eq!(
+            agreed.shedding(node_id(LAPTOP)).shed_level,
+            ShedLevel::Normal,
+            "seed {seed}"
+        );
         if seed % 2 == 0 {
             all_finished(&world, seed);
         }
@@ -148,8 +156,8 @@ fn a_hot_laptop_with_nobody_to_help_it_does_not_oscillate() {
             trouble(&mut world);
         }
         world.run_until(600_000);
-        let highest = world.rungs.iter().map(|(.., to)| *to).max();
-        assert_eq!(highest, Some(Rung::Pause), "seed {seed}");
+        let highest = world.shed_levels.iter().map(|(.., to)| *to).max();
+        assert_eq!(highest, Some(ShedLevel::Pause), "seed {seed}");
         does_not_oscillate(&world, node_id(LAPTOP), seed);
         let batch = world
             .clients

@@ -9,7 +9,10 @@ use crate::records::sets::Made;
 /// Batch goes where the list of its class has it, and stands still rather than anywhere else.
 #[test]
 fn batch_moves_only_where_its_list_allows() -> Result<(), String> {
-    for (list, up_to) in [("local", Rung::Pause), ("local, rack", Rung::MoveRunning)] {
+    for (list, up_to) in [
+        ("local", ShedLevel::Pause),
+        ("local, rack", ShedLevel::MoveRunning),
+    ] {
         let mut world = World::new(1, 1);
         let mut set = Fallbacks {
             version: 1,
@@ -25,7 +28,7 @@ fn batch_moves_only_where_its_list_allows() -> Result<(), String> {
         world.works(0, 2, 1);
         world.node(0).thermal = Some(Thermal::Serious);
         world.run(120);
-        assert_eq!(world.rung(0), up_to);
+        assert_eq!(world.shed_level(0), up_to);
     }
     Ok(())
 }
@@ -36,11 +39,11 @@ fn a_mac_that_saves_power_hands_its_batch_over_soon() {
     world.works(0, 2, 0);
     world.node(0).low_power = Some(true);
     world.run(50);
-    assert_eq!(world.rung(0), Rung::MoveRunning);
+    assert_eq!(world.shed_level(0), ShedLevel::MoveRunning);
     world.node(0).low_power = Some(false);
     world.works(0, 0, 0);
     world.run(60);
-    assert_eq!(world.rung(0), Rung::Normal);
+    assert_eq!(world.shed_level(0), ShedLevel::Normal);
 }
 
 /// Each limit is a band: what is between its ends changes nothing.
@@ -51,16 +54,16 @@ fn what_is_just_below_a_limit_ends_no_stress_and_begins_none() {
         world.works(0, 2, 0);
         set(world.node(0), false);
         world.run(200);
-        assert_eq!(world.rung(0), Rung::Normal, "in the band, from below");
+        assert_eq!(world.shed_level(0), ShedLevel::Normal, "in the band, from below");
         world.works(1, 0, 0);
         world.node(1).free_slots = 0;
         set(world.node(0), true);
         world.run(100);
-        let rung = world.rung(0);
-        assert!(rung > Rung::Normal);
+        let shed_level = world.shed_level(0);
+        assert!(shed_level > ShedLevel::Normal);
         set(world.node(0), false);
         world.run(300);
-        assert_eq!(world.rung(0), rung, "in the band, from above");
+        assert_eq!(world.shed_level(0), shed_level, "in the band, from above");
     };
     with(|node, above| node.power = Reading::Measured(Watts(if above { 50.0 } else { 44.0 })));
     with(|node, above| {
@@ -78,24 +81,20 @@ fn where_a_rest_was_in_vain_the_next_one_is_short_but_for_a_build() {
     for (relapses, occupied, moves) in [(0, false, false), (1, false, true), (1, true, false)] {
         let mut world = World::new(1, 1);
         world.works(0, 2, 0);
-        let relieved = Relieved {
-            relief: Relief {
-                rung: Rung::Hold,
-                ..Relief::default()
+        let shed = ShedRecord {
+            shedding: Shedding {
+                shed_level: ShedLevel::Hold,
+                ..Shedding::default()
             },
             since_s: world.now_ms / 1000,
             relapses,
-            ..Relieved::default()
+            ..ShedRecord::default()
         };
-        world
-            .state
-            .offload
-            .relieved
-            .insert(NodeId::from_bits(0), relieved);
+        world.state.offload.shed.insert(NodeId::from_bits(0), shed);
         world.node(0).occupied = occupied;
         world.node(0).power = Reading::Measured(Watts(70.0));
         world.run(100);
-        let moved = world.rung(0) == Rung::MoveRunning;
+        let moved = world.shed_level(0) == ShedLevel::MoveRunning;
         assert_eq!(moved, moves, "{relapses} {occupied}: {:?}", world.steps);
     }
 }

@@ -11,7 +11,7 @@ use crate::class::Class;
 /// unless it is short.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Rung {
+pub enum ShedLevel {
     /// Nothing is held back.
     #[default]
     Normal,
@@ -30,47 +30,48 @@ pub enum Rung {
     Unload,
 }
 
-impl Rung {
+impl ShedLevel {
     /// All of them, the lowest first.
-    pub const ALL: [Rung; 7] = [
-        Rung::Normal,
-        Rung::Hold,
-        Rung::Tighten,
-        Rung::Pause,
-        Rung::MoveQueued,
-        Rung::MoveRunning,
-        Rung::Unload,
+    pub const ALL: [ShedLevel; 7] = [
+        ShedLevel::Normal,
+        ShedLevel::Hold,
+        ShedLevel::Tighten,
+        ShedLevel::Pause,
+        ShedLevel::MoveQueued,
+        ShedLevel::MoveRunning,
+        ShedLevel::Unload,
     ];
 
     /// Whether a node on this level gets new work of a class only when no other node takes it. Interactive work is
     /// always accepted.
-    pub fn spares(self, class: Class) -> bool {
-        self > Rung::Normal && class != Class::Interactive
+    pub fn sheds(self, class: Class) -> bool {
+        self > ShedLevel::Normal && class != Class::Interactive
     }
 
     /// Name in tables, metrics and JSON.
     pub const fn as_str(self) -> &'static str {
         match self {
-            Rung::Normal => "normal",
-            Rung::Hold => "hold",
-            Rung::Tighten => "tighten",
-            Rung::Pause => "pause",
-            Rung::MoveQueued => "move_queued",
-            Rung::MoveRunning => "move_running",
-            Rung::Unload => "unload",
+            ShedLevel::Normal => "normal",
+            ShedLevel::Hold => "hold",
+            ShedLevel::Tighten => "tighten",
+            ShedLevel::Pause => "pause",
+            ShedLevel::MoveQueued => "move_queued",
+            ShedLevel::MoveRunning => "move_running",
+            ShedLevel::Unload => "unload",
         }
     }
 }
 
-impl fmt::Display for Rung {
+impl fmt::Display for ShedLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
     }
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Relief {
-    pub rung: Rung,
+pub struct Shedding {
+    #[serde(rename = "rung")]
+    pub shed_level: ShedLevel,
     /// Whether paused sequences free their KV cache, and are prefilled again when they resume.
     pub frees_memory: bool,
 }

@@ -9,7 +9,7 @@ use crate::limits;
 use crate::unit::{Bytes, Reading};
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Signs {
+pub struct GateCounters {
     /// Bytes that the system has written to swap since it started.
     pub swapped_out: Reading<Bytes>,
     /// Engine kills by the system since the node's process started, by the responsible model as far as the node can
@@ -47,7 +47,7 @@ pub struct Speeds {
     pub steps_percent: Option<u32>,
 }
 
-impl Signs {
+impl GateCounters {
     /// Drops impossible and surplus values.
     pub fn keep_plausible(&mut self) {
         while self.kills.len() > limits::MODELS {
@@ -73,16 +73,16 @@ mod tests {
             took_ms: 0,
             given_up: false,
         };
-        let mut signs = Signs {
+        let mut gate_counters = GateCounters {
             first_tokens: vec![one(1.0); 1000],
-            ..Signs::default()
+            ..GateCounters::default()
         };
-        signs
+        gate_counters
             .first_tokens
             .extend([one(f32::NAN), one(-1.0), one(f32::INFINITY), one(8.0)]);
-        signs.keep_plausible();
-        assert!(signs.first_tokens.len() <= limits::FIRST_TOKENS);
-        assert_eq!(signs.first_tokens.last(), Some(&one(8.0)));
-        assert!(signs.first_tokens.iter().all(|one| one.ttft_ms >= 0.0));
+        gate_counters.keep_plausible();
+        assert!(gate_counters.first_tokens.len() <= limits::FIRST_TOKENS);
+        assert_eq!(gate_counters.first_tokens.last(), Some(&one(8.0)));
+        assert!(gate_counters.first_tokens.iter().all(|one| one.ttft_ms >= 0.0));
     }
 }
