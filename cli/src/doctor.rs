@@ -16,7 +16,7 @@ use pomona_cluster_config::{Config, EngineKind};
 use pomona_common::{ClusterId, limits};
 use pomona_discovery::Discovery;
 use pomona_link::Authority;
-use pomona_node::reach::Belonging;
+use pomona_node::reach::ClusterMembership;
 use serde_json::json;
 
 use crate::admin::ask;
@@ -90,7 +90,7 @@ fn facts(config: &Config) -> Facts {
         sleep_minutes: pomona_node::sleep_minutes(),
         listens_on_loopback: config.quic.ip().is_loopback(),
         node: joined.map(|joined| joined.node),
-        expired: joined.is_some_and(Belonging::has_expired),
+        expired: joined.is_some_and(ClusterMembership::has_expired),
         damaged,
         coordinators: joined.map(reach).unwrap_or_default(),
         sightings: cluster_of(config, joined)
@@ -102,7 +102,7 @@ fn facts(config: &Config) -> Facts {
     }
 }
 
-fn reach(belonging: &Belonging) -> Vec<(SocketAddr, Result<Duration, String>)> {
+fn reach(belonging: &ClusterMembership) -> Vec<(SocketAddr, Result<Duration, String>)> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let Ok(runtime) = runtime else {
         return Vec::new();
@@ -171,7 +171,7 @@ fn port(address: SocketAddr) -> Port {
 }
 
 /// The cluster that this machine joined, or founded.
-fn cluster_of(config: &Config, joined: Option<&Belonging>) -> Option<ClusterId> {
+fn cluster_of(config: &Config, joined: Option<&ClusterMembership>) -> Option<ClusterId> {
     let founded = || Authority::open(&pomona_coordinator::authority_folder(config)).ok();
     joined
         .map(|joined| joined.cluster)

@@ -6,6 +6,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::unit::{Bytes, Percent, Reading, Watts};
 
+/// Memory pressure in percent above which a node loads no models and starts only interactive work.
+pub const PRESSURE_MAX: f32 = 80.0;
+/// Percentage points below the limit that end a shortage: work that starts then takes memory.
+pub const PRESSURE_HYSTERESIS: f32 = 10.0;
+/// Seconds after the last input for which a person is present.
+pub const PRESENT_S: u64 = 300;
+
 /// See the module's documentation. What a machine cannot tell is unavailable.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Conditions {
@@ -59,4 +66,12 @@ pub struct Activity {
     pub locked: Reading<bool>,
     /// Seconds since the last keyboard, pointer or touch input.
     pub idle_s: Reading<u64>,
+}
+
+impl Activity {
+    /// Whether a machine is known to be unattended.
+    pub fn is_unattended(&self) -> bool {
+        let is_idle = |idle_s: u64| idle_s > PRESENT_S;
+        self.locked.value() == Some(true) || self.idle_s.value().is_some_and(is_idle)
+    }
 }

@@ -208,7 +208,7 @@ pub enum StreamRequest {
     /// As `Spill`, with [`TextRequest::body`].
     SpillWith(Box<TextRequest>, String),
     /// Show what is at this path of the admin API: a status of two bytes and the body follow.
-    Look(String),
+    AdminQuery(String),
 }
 
 /// An optional part of a generation request. Peers that do not know it are not sent the request.
@@ -334,7 +334,7 @@ impl StreamRequest {
                 PROMPT_SCORES_SINCE
             }
             StreamRequest::GenerateWith(..) | StreamRequest::SpillWith(..) => EXTENSIONS_SINCE,
-            StreamRequest::Look(_) => 15,
+            StreamRequest::AdminQuery(_) => 15,
         }
     }
 }

@@ -34,7 +34,7 @@ use hyper_util::service::TowerToHyperService;
 use pomona_api::Backend;
 use pomona_clocks::wall_s;
 use pomona_common::{ModelName, limits};
-use pomona_decide::gates::Choices;
+use pomona_decide::gates::GateOptions;
 use pomona_decide::{Audited, ClusterState, Command, Reply, presence, standing};
 use pomona_link::Authority;
 use serde_json::{Value, json};
@@ -59,7 +59,7 @@ pub(crate) struct Admin {
     pub(crate) authority: Arc<Authority>,
     pub(crate) peers: Peers,
     /// Operator's settings for gates.
-    pub(crate) choices: Choices,
+    pub(crate) choices: GateOptions,
     /// Log of operators' changes.
     pub(crate) audit: Chain,
     /// Log of requests sent to clouds.

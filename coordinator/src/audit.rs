@@ -151,7 +151,7 @@ mod tests {
                 ..pomona_common::Fallbacks::default()
             };
             let (by, at_s) = ("ann".into(), at_s(version));
-            let command = Command::SetFallbacks(pomona_decide::Made { set, by, at_s });
+            let command = Command::SetFallbacks(pomona_decide::Revision { set, by, at_s });
             let deed = deed(at_s);
             apply(&mut state, &Command::Audited(Box::new(Audited { deed, command })));
         }

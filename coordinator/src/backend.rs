@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use pomona_api::{Access, Backend, EntryStats, GenerationStream, Reported, TextCache, UsageLog};
+use pomona_api::{Access, Backend, GenerationStream, IngressStats, Reported, TextCache, UsageLog};
 use pomona_common::control::TextBundle;
 use pomona_common::{Aliases, Class, Failure, Generation, ModelName, ModelRecord, NodeId, Slo, TextRequest};
 use pomona_raft::Replica;
@@ -23,7 +23,7 @@ pub(crate) struct CoordinatorBackend {
     pub(crate) clouds: Arc<Clouds>,
     dispatcher: Dispatcher,
     texts: TextCache,
-    entry_stats: Arc<EntryStats>,
+    ingress_stats: Arc<IngressStats>,
     access: Access,
     usage: UsageLog,
 }
@@ -43,7 +43,7 @@ impl CoordinatorBackend {
             replica,
             sessions,
             texts: TextCache::default(),
-            entry_stats: Arc::default(),
+            ingress_stats: Arc::default(),
             access,
             usage,
         }
@@ -142,8 +142,8 @@ impl Backend for CoordinatorBackend {
             .collect()
     }
 
-    fn entry_stats(&self) -> &Arc<EntryStats> {
-        &self.entry_stats
+    fn ingress_stats(&self) -> &Arc<IngressStats> {
+        &self.ingress_stats
     }
 
     fn not_ready(&self) -> Vec<String> {

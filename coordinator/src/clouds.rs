@@ -15,9 +15,9 @@ use pomona_common::{
     Accounting, AnswerSource, CloudName, Failure, Fallback, FinishReason, ModelName, Money, Prices,
     TextRequest, Usage, limits,
 };
-use pomona_decide::clouds::LONGEST_S;
+use pomona_decide::clouds::MAX_SPILL_S;
 use pomona_decide::{AuditRecord, CloudUsage, Command, Reply, Reserved, Spill, SpillId};
-use pomona_dispatch::SPILL;
+use pomona_dispatch::SPILL_TIMEOUT;
 use pomona_raft::Replica;
 use pomona_upstream::{Answer, Client, Piece, Rate, Settings, Turn, UpstreamError};
 use serde_json::json;
@@ -80,7 +80,7 @@ impl Clouds {
         list: &Fallback,
         ask: &TextRequest,
     ) -> Result<GenerationStream, Failure> {
-        let (deadline, mut reasons, mut asked) = (Instant::now() + SPILL, Vec::new(), false);
+        let (deadline, mut reasons, mut asked) = (Instant::now() + SPILL_TIMEOUT, Vec::new(), false);
         let mut soonest: Option<Duration> = None;
         for name in list.clouds() {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -358,8 +358,8 @@ impl CloudRequest {
         began: Instant,
     ) -> Option<CloudUsage> {
         let first = began.elapsed();
-        // The reservation ends after `LONGEST_S`, whatever the class allows.
-        let limit = limits::wall_clock(self.ask.class).min(Duration::from_secs(LONGEST_S) - SETTLE_TIMEOUT);
+        // The reservation ends after `MAX_SPILL_S`, whatever the class allows.
+        let limit = limits::wall_clock(self.ask.class).min(Duration::from_secs(MAX_SPILL_S) - SETTLE_TIMEOUT);
         let mut tokens = 0u64;
         loop {
             let (event, took) = match piece {

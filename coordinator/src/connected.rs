@@ -11,8 +11,9 @@ use pomona_common::plausible::keep_short;
 use pomona_common::report::NodeReport;
 use pomona_common::spending::Batch;
 use pomona_common::{KnobSet, MachineRole, ModelName, ModelRecord, limits};
-use pomona_decide::{Presence, ReportAge, presence};
+use pomona_decide::{Presence, presence};
 use pomona_link::Session;
+use pomona_routing::ReportAge;
 
 /// Longest silence of a live node: two reports, and some slack.
 const LIVENESS_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -183,11 +184,11 @@ impl Connected {
     }
 
     pub(crate) fn presence(&self, role: MachineRole) -> Presence {
-        presence(role, Some(self.heard()))
+        presence(role, Some(self.report_age()))
     }
 
     /// Age of its last report, and the line of its session.
-    pub(crate) fn heard(&self) -> ReportAge {
+    pub(crate) fn report_age(&self) -> ReportAge {
         ReportAge {
             age_ms: self.heard_ago().as_millis() as u64,
             line: self.session.line(),

@@ -98,7 +98,7 @@ async fn exchange_messages(
             ended = serve_streams(&session, &handler, &mut requests) => return Err(ended),
             message = receive.next::<NodeMessage>() => match message? {
                 Some(NodeMessage::Renew { public_key }) => {
-                    if join::print_of(&public_key) != key {
+                    if join::fingerprint_of(&public_key) != key {
                         return Err(LinkError::Refused("a certificate is renewed for the same key".into()));
                     }
                     // Without a majority it is unknown whether the node was revoked.

@@ -1,4 +1,4 @@
-//! Dispatch of requests: the shell around `pomona_decide`'s router.
+//! Dispatch of requests: the shell around `pomona_routing`'s router.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -10,11 +10,10 @@ use pomona_clocks::wall_s;
 use pomona_common::{
     Accounting, Class, Failure, Generation, ModelName, NodeId, Pools, Seek, ShedLevel, TextRequest, limits,
 };
-use pomona_decide::{
-    Affinity, Candidate, Command, Prefills, PrefixHashes, PrefixHit, ReportAge, plan, route,
-};
+use pomona_decide::{Command, plan};
 use pomona_dispatch::{GrantedStream, Targets, Waiting, fails_everywhere, soonest_retry};
 use pomona_raft::Replica;
+use pomona_routing::{Affinity, Candidate, Prefills, PrefixHashes, PrefixHit, ReportAge, route};
 use tokio::sync::Semaphore;
 
 use crate::clouds::Clouds;
@@ -239,7 +238,7 @@ impl Dispatcher {
                 let shed_level = state.shedding(*id).shed_level;
                 Some(Candidate {
                     node: *id,
-                    heard: connected.heard(),
+                    report_age: connected.report_age(),
                     queued: loaded.running + loaded.waiting,
                     in_flight,
                     draining: state.availability(*id, now_s).is_draining()
@@ -302,7 +301,7 @@ impl Dispatcher {
             .filter_map(|(id, _)| Some((id, state.rank(&list, (model, &generation.pools), *id)?)))
             .map(|(id, rank)| Candidate {
                 node: *id,
-                heard: ReportAge::NOW,
+                report_age: ReportAge::NOW,
                 queued: 0,
                 in_flight: 0,
                 draining: state.availability(*id, now_s).is_draining(),
@@ -348,8 +347,13 @@ impl Targets for Dispatcher {
             tracing::debug!(node = %route.node, reason = route.reason, request = %generation.request, "routed");
             // Counted before the node is asked, so that simultaneous requests spread.
             let in_flight = InFlight::new(connected.clone());
-            match pomona_dispatch::ask_node(&connected.session, route.node, chosen.clone(), GRANT_TIMEOUT)
-                .await
+            match pomona_dispatch::request_from_node(
+                &connected.session,
+                route.node,
+                chosen.clone(),
+                GRANT_TIMEOUT,
+            )
+            .await
             {
                 Ok(granted) => {
                     self.affinity().note(&hashes, route.node, self.began.elapsed());

@@ -20,7 +20,10 @@ pub(crate) fn inventory(sessions: &Sessions) -> Inventory {
                 serves: true,
                 disk_free: connected.disk_free(),
             };
-            Some((*id, NodeInventory::of(&report, connected.heard(), store, joules)))
+            Some((
+                *id,
+                NodeInventory::of(&report, connected.report_age(), store, joules),
+            ))
         })
         .collect()
 }
@@ -31,7 +34,7 @@ pub(crate) fn signals(sessions: &Sessions) -> BTreeMap<NodeId, NodeSignals> {
     nodes
         .filter_map(|(id, connected)| {
             let (_, report) = connected.report()?;
-            let mut signals = NodeSignals::of(&report, connected.gate_counters(), connected.heard());
+            let mut signals = NodeSignals::of(&report, connected.gate_counters(), connected.report_age());
             signals.speeds = connected.speeds();
             signals.kill_causes = connected.kill_causes();
             Some((id, signals))

@@ -53,7 +53,7 @@ async fn answer(request: &JoinRequest, proofs: &Proofs, admission: &Admission) -
     let Some(token) = token.filter(|token| proofs.hold(request, token.verifier)) else {
         return refused("this token is not open here: it was used, revoked, has expired, or is damaged");
     };
-    let key = join::print_of(&request.public_key);
+    let key = join::fingerprint_of(&request.public_key);
     let command = Command::ConsumeToken {
         token: request.token,
         node: request.node,

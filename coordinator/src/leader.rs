@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use pomona_clocks::wall_s;
 use pomona_common::limits;
 use pomona_common::spending::{Batch, IngressId};
-use pomona_decide::gates::{Choices, are_counted};
-use pomona_decide::{ClusterState, Command, GateWatch, Ladder, Patience, Reply, plan};
+use pomona_decide::gates::{GateOptions, are_counted};
+use pomona_decide::{ClusterState, Command, GateWatch, Ladder, PlanningDelay, Reply, plan};
 use pomona_raft::{RaftError, Replica};
 use tokio_util::sync::CancellationToken;
 
@@ -22,7 +22,7 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) async fn run(
     replica: Replica,
     sessions: Arc<Sessions>,
-    choices: Choices,
+    choices: GateOptions,
     stop: CancellationToken,
 ) {
     let mut leading = LeaderState::new(choices);
@@ -54,13 +54,13 @@ pub(crate) async fn run(
 #[derive(Default)]
 struct LeaderState {
     usage: Usage,
-    patience: Patience,
+    patience: PlanningDelay,
     gates: GateWatch,
     ladder: Ladder,
 }
 
 impl LeaderState {
-    fn new(choices: Choices) -> Self {
+    fn new(choices: GateOptions) -> Self {
         Self {
             gates: GateWatch::new(choices),
             ..Self::default()

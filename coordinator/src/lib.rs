@@ -43,8 +43,8 @@ use pomona_cluster_config::Config;
 use pomona_common::ClusterId;
 use pomona_common::spending::IngressId;
 use pomona_decide::Command;
-use pomona_decide::gates::Choices;
-use pomona_discovery::{Discovery, Sighting, Who};
+use pomona_decide::gates::GateOptions;
+use pomona_discovery::{Discovery, PeerId, Sighting};
 use pomona_link::{Authority, Endpoint, Role, coordinator_credentials};
 use pomona_raft::{RaftError, Replica, ReplicaConfig};
 use tokio::net::TcpListener;
@@ -98,7 +98,7 @@ fn discover(
     let port = listens.port();
     let own = pomona_discovery::Announcement {
         cluster,
-        who: Who::Coordinator(number),
+        peer: PeerId::Coordinator(number),
         port,
     };
     let peers = peers.clone();
@@ -113,7 +113,7 @@ fn discover(
 }
 
 /// Lets a coordinator that was restored from a copy take part again once it has caught up.
-async fn recall(replica: Replica, stop: CancellationToken) {
+async fn catch_up(replica: Replica, stop: CancellationToken) {
     tracing::warn!(
         "this coordinator was put back from a copy: it neither votes nor leads before it knows what the others know"
     );
@@ -126,7 +126,7 @@ async fn recall(replica: Replica, stop: CancellationToken) {
         }
     };
     tokio::select! {
-        recalled = replica.recall() => match recalled {
+        recalled = replica.catch_up() => match recalled {
             Ok(()) => tracing::info!("it knows what the others know, and takes part again"),
             Err(error) => tracing::error!(%error, "it takes no part"),
         },
@@ -183,7 +183,7 @@ impl Coordinator {
             laptop,
             listens,
         };
-        if replica.is_alone().await? && !replica.forgets() {
+        if replica.is_alone().await? && !replica.is_catching_up() {
             lead_alone(&replica, &authority).await?;
             members::announce_once(&replica, &announcement, &peers).await;
         }
@@ -264,8 +264,8 @@ impl Coordinator {
         };
         tasks.spawn(reception.run(stop.clone()));
         tasks.spawn(peers.clone().run(replica.clone(), stop.clone()));
-        if replica.forgets() {
-            tasks.spawn(recall(replica.clone(), stop.clone()));
+        if replica.is_catching_up() {
+            tasks.spawn(catch_up(replica.clone(), stop.clone()));
         }
         self.discovery = discover(
             config,
@@ -291,7 +291,7 @@ impl Coordinator {
         ));
         let all = (sessions.clone(), peers.clone());
         tasks.spawn(wake::watch(endpoint, authority.clone(), all, stop.clone()));
-        let choices = Choices {
+        let choices = GateOptions {
             literal_swap: config.literal_swap,
         };
         tasks.spawn(leader::run(replica.clone(), sessions, choices, stop.clone()));

@@ -65,8 +65,8 @@ async fn answer(
         RpcKind::Snapshot,
         RpcKind::Write,
         RpcKind::ReadIndex,
-        RpcKind::Standing,
-        RpcKind::Share,
+        RpcKind::LogStatus,
+        RpcKind::FullState,
     ]
     .into_iter()
     .find(|kind| code(*kind) == *first)
@@ -87,7 +87,7 @@ const fn code(kind: RpcKind) -> u8 {
         RpcKind::Snapshot => 3,
         RpcKind::Write => 4,
         RpcKind::ReadIndex => 5,
-        RpcKind::Standing => 6,
-        RpcKind::Share => 7,
+        RpcKind::LogStatus => 6,
+        RpcKind::FullState => 7,
     }
 }

@@ -30,7 +30,7 @@ fn class_of(request: &StreamRequest) -> Class {
         | StreamRequest::GenerateBetter(generation, ..)
         | StreamRequest::GenerateWith(generation, _) => generation.class,
         StreamRequest::Spill(ask) | StreamRequest::SpillWith(ask, _) => ask.class,
-        StreamRequest::FetchText(_) | StreamRequest::Look(_) => Class::Interactive,
+        StreamRequest::FetchText(_) | StreamRequest::AdminQuery(_) => Class::Interactive,
     }
 }
 
@@ -110,7 +110,7 @@ impl Requests {
                 };
                 pomona_dispatch::serve(answer, (send, receive)).await
             }
-            StreamRequest::Look(path) => {
+            StreamRequest::AdminQuery(path) => {
                 let _permit = self.texts.acquire().await;
                 let state = self.backend.replica.known();
                 let (status, body) = forward(&self.backend.admin, &state, self.node, &path).await;

@@ -16,7 +16,7 @@ use pomona_common::{
 use pomona_decide::gates::{Sample, Transition};
 use pomona_decide::{
     Admits, Approval, AuditRecord, Audited, Availability, CloudUsage, ClusterState, Comfort, Command, Keep,
-    Lease, Made, ModelPolicy, Move, PlanStep, Proposal, Replicas, Reserved, ShedRecord, Spill, SpillId,
+    Lease, ModelPolicy, Move, PlanStep, Proposal, Replicas, Reserved, Revision, ShedRecord, Spill, SpillId,
     TokenRecord, apply_proposal,
 };
 use pomona_wire::{Message, stored};
@@ -182,22 +182,22 @@ fn setting_commands(node: NodeId) -> Vec<Command> {
             node,
             comfort: Comfort::Watts(30),
         },
-        Command::SetKnobs(Made {
+        Command::SetKnobs(Revision {
             set: knob_set(),
             by: "anna".into(),
             at_s: 9,
         }),
-        Command::SetFallbacks(Made {
+        Command::SetFallbacks(Revision {
             set: pomona_common::Fallbacks::default(),
             by: "anna".into(),
             at_s: 9,
         }),
-        Command::SetSlos(Made {
+        Command::SetSlos(Revision {
             set: pomona_common::SloSet::default(),
             by: "anna".into(),
             at_s: 9,
         }),
-        Command::SetAliases(Made {
+        Command::SetAliases(Revision {
             set: pomona_common::Aliases::default(),
             by: "anna".into(),
             at_s: 9,

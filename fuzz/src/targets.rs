@@ -11,7 +11,7 @@ use pomona_common::renew::{RenewAnswer, RenewRequest};
 use pomona_common::weights::{Manifest, WeightsRequest};
 use pomona_decide::{ClusterState, Command, Proposal, apply_proposal};
 use pomona_link::JoinToken;
-use pomona_store::config::LlamaConfig;
+use pomona_store::config::DecoderConfig;
 use pomona_text::{Conversation, Message as ChatMessage, ModelText};
 use pomona_upstream::Events;
 use pomona_wire::{Message, WireError, stored};
@@ -175,7 +175,7 @@ pub(crate) fn template(data: &[u8]) {
 
 /// `config.json` of a model folder.
 pub(crate) fn model_config(data: &[u8]) {
-    if let Ok(config) = LlamaConfig::parse(data) {
+    if let Ok(config) = DecoderConfig::parse(data) {
         // What sizes are computed from must not overflow.
         let _ = config.kv_numbers_per_token();
     }

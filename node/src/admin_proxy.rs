@@ -84,7 +84,7 @@ fn refused(status: u16, why: &str) -> (u16, Vec<u8>) {
 
 /// The nearest coordinator that answers.
 async fn forward(coordinators: &Coordinators, path: &str) -> (u16, Vec<u8>) {
-    let request = StreamRequest::Look(path.to_owned());
+    let request = StreamRequest::AdminQuery(path.to_owned());
     let mut reachable = coordinators.reachable();
     reachable.sort_by_key(|coordinator| coordinator.rtt_us);
     let sessions = reachable.iter();

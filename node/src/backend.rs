@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use pomona_api::{Access, Backend, EntryStats, GenerationStream, Reported, TextCache, UsageLog};
+use pomona_api::{Access, Backend, GenerationStream, IngressStats, Reported, TextCache, UsageLog};
 use pomona_common::{Aliases, Class, Failure, Generation, ModelName, ModelRecord, NodeId, Slo, TextRequest};
 use pomona_text::ModelText;
 
-use crate::entry::Entry;
+use crate::ingress::Ingress;
 use crate::reporter::Reporter;
 use crate::store::Store;
 use crate::supervisor::Supervisor;
@@ -18,10 +18,10 @@ pub(crate) struct NodeBackend {
     name: String,
     store: Store,
     supervisor: Supervisor,
-    entry: Entry,
+    ingress: Ingress,
     reporter: Reporter,
     texts: TextCache,
-    entry_stats: Arc<EntryStats>,
+    ingress_stats: Arc<IngressStats>,
     access: Access,
     usage: UsageLog,
 }
@@ -32,19 +32,19 @@ impl NodeBackend {
         name: String,
         store: Store,
         supervisor: Supervisor,
-        entry: Entry,
+        ingress: Ingress,
         reporter: Reporter,
-        (entry_stats, access, usage): (Arc<EntryStats>, Access, UsageLog),
+        (ingress_stats, access, usage): (Arc<IngressStats>, Access, UsageLog),
     ) -> Self {
         Self {
             id,
             name,
             store,
             supervisor,
-            entry,
+            ingress,
             reporter,
             texts: TextCache::default(),
-            entry_stats,
+            ingress_stats,
             access,
             usage,
         }
@@ -61,27 +61,27 @@ impl Backend for NodeBackend {
     }
 
     fn slo(&self, class: Class) -> Slo {
-        self.entry.slo(class)
+        self.ingress.slo(class)
     }
 
     fn models(&self) -> Vec<ModelRecord> {
-        self.entry.models()
+        self.ingress.models()
     }
 
     fn model(&self, name: &str) -> Option<ModelRecord> {
-        self.entry.model(name)
+        self.ingress.model(name)
     }
 
     fn aliases(&self) -> Aliases {
-        self.entry.aliases()
+        self.ingress.aliases()
     }
 
     async fn text(&self, model: &ModelRecord) -> Result<Arc<ModelText>, Failure> {
-        let (store, entry, name) = (self.store.clone(), self.entry.clone(), model.name.clone());
+        let (store, ingress, name) = (self.store.clone(), self.ingress.clone(), model.name.clone());
         let here = store.models().borrow().iter().any(|own| own == model);
         let load = || async move {
             if !here {
-                return entry.fetch_text(&name).await;
+                return ingress.fetch_text(&name).await;
             }
             let internal = |detail: String| Failure::Internal { detail };
             tokio::task::spawn_blocking(move || store.text(&name))
@@ -97,7 +97,7 @@ impl Backend for NodeBackend {
         generation: Generation,
         text: Result<&TextRequest, &'static str>,
     ) -> Result<GenerationStream, Failure> {
-        self.entry.generate(generation, text).await
+        self.ingress.generate(generation, text).await
     }
 
     fn reports(&self) -> Vec<Reported> {
@@ -109,17 +109,17 @@ impl Backend for NodeBackend {
             // A clock that was set back makes it new.
             age: made.elapsed().unwrap_or_default(),
             report,
-            shed_level: self.entry.shed_level(),
+            shed_level: self.ingress.shed_level(),
             gates: None,
         }]
     }
 
-    fn entry_stats(&self) -> &Arc<EntryStats> {
-        &self.entry_stats
+    fn ingress_stats(&self) -> &Arc<IngressStats> {
+        &self.ingress_stats
     }
 
     fn not_ready(&self) -> Vec<String> {
-        if self.entry.has_elsewhere() {
+        if self.ingress.has_elsewhere() {
             return Vec::new();
         }
         let view = self.supervisor.view();

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use pomona_common::ModelRecord;
-use pomona_decide::Reachable;
-use pomona_link::{Contacts, Faster, Paths, Role, Session, Source};
+use pomona_link::{Contacts, FasterPath, Paths, Role, Session, Source};
+use pomona_node_decide::Reachable;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -145,7 +145,7 @@ impl Coordinators {
         &self,
         peer: u64,
         round_trips: BTreeMap<SocketAddr, Duration>,
-    ) -> Option<Faster> {
+    ) -> Option<FasterPath> {
         lock(&self.0.paths).measured(peer, round_trips)
     }
 

@@ -10,7 +10,7 @@ use pomona_api::Access;
 use pomona_clocks::wall_s;
 use pomona_common::control::CoordinatorMessage;
 use pomona_common::{ClusterId, MachineRole, Pools};
-use pomona_keys::Learned;
+use pomona_keys::KeyCache;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
@@ -29,13 +29,13 @@ pub(crate) struct Keys {
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct OnDisk {
     cluster: Option<ClusterId>,
-    learned: Learned,
+    learned: KeyCache,
 }
 
 #[derive(Debug)]
 struct KeyState {
     cluster: Option<ClusterId>,
-    learned: Learned,
+    learned: KeyCache,
     path: PathBuf,
     is_written: bool,
 }
@@ -52,7 +52,7 @@ impl Keys {
         let learned = if on_disk.cluster == cluster {
             on_disk.learned
         } else {
-            Learned::default()
+            KeyCache::default()
         };
         access.learn(|ring| learned.fill(ring));
         let kept = KeyState {

@@ -14,7 +14,7 @@ use crate::credentials::membership_folder;
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// This machine's membership in a cluster, read without starting a node.
-pub struct Belonging {
+pub struct ClusterMembership {
     pub cluster: ClusterId,
     pub node: NodeId,
     /// Where coordinators may be.
@@ -26,12 +26,12 @@ pub struct Belonging {
 ///
 /// # Errors
 /// The stored membership is damaged.
-pub fn belonging(config: &Config) -> Result<Option<Belonging>, LinkError> {
+pub fn belonging(config: &Config) -> Result<Option<ClusterMembership>, LinkError> {
     let Some(membership) = Membership::open(&membership_folder(&config.state.join("node")))? else {
         return Ok(None);
     };
     let named = config.coordinators.iter().chain(membership.coordinators());
-    Ok(Some(Belonging {
+    Ok(Some(ClusterMembership {
         cluster: membership.cluster(),
         node: membership.node(),
         coordinators: named.copied().collect(),
@@ -39,7 +39,7 @@ pub fn belonging(config: &Config) -> Result<Option<Belonging>, LinkError> {
     }))
 }
 
-impl Belonging {
+impl ClusterMembership {
     /// Whether its certificate has run out.
     pub fn has_expired(&self) -> bool {
         !self.identity.is_current()

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use pomona_api::EntryStats;
+use pomona_api::IngressStats;
 use pomona_cluster_config::Config;
 use pomona_common::ModelName;
 use pomona_common::gate_counters::{GateCounters, Speeds};
@@ -37,14 +37,14 @@ impl Reporter {
         config: &Config,
         supervisor: &Supervisor,
         failed_fetches: Option<watch::Receiver<BTreeSet<ModelName>>>,
-        entry_stats: Arc<EntryStats>,
+        ingress_stats: Arc<IngressStats>,
         tasks: &mut JoinSet<()>,
         stopped: CancellationToken,
     ) -> Self {
         let mut probe = Probe::new(config.probe_power, config.probe_script.clone());
         let interval = config.probe_interval;
         let (supervisor, engine) = (supervisor.clone(), supervisor.view());
-        let first = report(0, MachineReport::default(), &engine, &entry_stats);
+        let first = report(0, MachineReport::default(), &engine, &ingress_stats);
         let (publish, latest) = watch::channel(Arc::new(Reported {
             report: Arc::new(first),
             ..Reported::default()
@@ -72,7 +72,7 @@ impl Reporter {
                     started: probe.started(),
                 });
                 supervisor.note_machine(&machine, family.unwrap_or_default());
-                let mut report = report(sequence, machine, &engine, &entry_stats);
+                let mut report = report(sequence, machine, &engine, &ingress_stats);
                 if let Some(failed_fetches) = &failed_fetches {
                     report.failed.extend(failed_fetches.borrow().iter().cloned());
                 }
@@ -112,7 +112,7 @@ fn report(
     sequence: u64,
     machine: MachineReport,
     engine: &watch::Receiver<EngineView>,
-    entry_stats: &EntryStats,
+    ingress_stats: &IngressStats,
 ) -> NodeReport {
     let view = engine.borrow();
     let backend = view.report.as_ref().map(|report| report.build.backend.as_str());
@@ -123,7 +123,7 @@ fn report(
         sequence,
         machine,
         engine: view.report.as_deref().cloned(),
-        first_byte_ms: entry_stats.first_bytes(),
+        first_byte_ms: ingress_stats.first_bytes(),
         dequantizes: !has_gpu,
         kv_budget_bytes: view.kv_budget_bytes,
         engine_kills: view.kills,

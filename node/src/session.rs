@@ -17,8 +17,8 @@ use tokio_util::task::TaskTracker;
 
 use crate::coordinators::Coordinators;
 use crate::credentials::Credentials;
-use crate::entry::Entry;
 use crate::fetcher::{FetchOrder, Fetcher};
+use crate::ingress::Ingress;
 use crate::instructions::Instructed;
 use crate::keys::Keys;
 use crate::lease::Lease;
@@ -47,7 +47,7 @@ pub(crate) struct SessionContext {
     pub(crate) credentials: Arc<Credentials>,
     /// Held while an expired certificate is renewed.
     pub(crate) renewing: tokio::sync::Mutex<()>,
-    pub(crate) entry: Entry,
+    pub(crate) ingress: Ingress,
     pub(crate) store: Store,
     pub(crate) supervisor: Supervisor,
     pub(crate) fetcher: Fetcher,
@@ -226,7 +226,7 @@ impl SessionContext {
                 },
                 stream = session.accept() => {
                     let (send, receive) = stream?;
-                    streams.spawn(serve_stream(self.entry.clone(), self.store.clone(), self.drain.clone(), send, receive));
+                    streams.spawn(serve_stream(self.ingress.clone(), self.store.clone(), self.drain.clone(), send, receive));
                 }
                 _ = streams.join_next(), if !streams.is_empty() => {}
                 Ok(()) = gone.changed() => {
@@ -377,7 +377,7 @@ fn is_due(renewed: Option<SystemTime>) -> bool {
 }
 
 async fn serve_stream(
-    entry: Entry,
+    ingress: Ingress,
     store: Store,
     drain: Drain,
     send: FrameSender,
@@ -398,7 +398,7 @@ async fn serve_stream(
                 // The coordinator tries elsewhere.
                 Err(Failure::NodeLost)
             } else {
-                entry.generate_here(*generation).await
+                ingress.generate_here(*generation).await
             };
             pomona_dispatch::serve(answer, (send, receive)).await
         }
@@ -411,7 +411,7 @@ async fn serve_stream(
             }
         }
         // Clouds are asked by coordinators.
-        Ok(StreamRequest::Spill(_) | StreamRequest::SpillWith(..) | StreamRequest::Look(_)) => Ok(()),
+        Ok(StreamRequest::Spill(_) | StreamRequest::SpillWith(..) | StreamRequest::AdminQuery(_)) => Ok(()),
         Err(error) => Err(error),
     };
     if let Err(error) = outcome {

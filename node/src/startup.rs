@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use pomona_api::{Access, EntryStats, UsageLog};
+use pomona_api::{Access, IngressStats, UsageLog};
 use pomona_clocks::SleepWatch;
 use pomona_cluster_config::{Config, EngineKind};
 use pomona_common::{ClusterId, KnobSet, MachineRole, NodeId};
-use pomona_discovery::{Announcement, Discovery, Sighting, Who};
+use pomona_discovery::{Announcement, Discovery, PeerId, Sighting};
 use pomona_link::{Authority, Dialler, LinkError};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::backend::NodeBackend;
 use crate::coordinators::Coordinators;
 use crate::credentials::Credentials;
-use crate::entry::Entry;
+use crate::ingress::Ingress;
 use crate::instructions::Instructed;
 use crate::keys::Keys;
 use crate::lease::{self, Lease};
@@ -101,8 +101,8 @@ pub(crate) struct Services {
     sharing: Option<Sharing>,
     reporter: Reporter,
     coordinators: Coordinators,
-    entry: Entry,
-    entry_stats: Arc<EntryStats>,
+    ingress: Ingress,
+    ingress_stats: Arc<IngressStats>,
     /// Ends the tasks that write to the state folder, before the end of a lease deletes it.
     stop_writers: CancellationToken,
 }
@@ -145,19 +145,19 @@ impl Services {
         };
         let sharing = state.credentials.as_ref().map(share).transpose()?;
 
-        let entry_stats = Arc::new(EntryStats::default());
+        let ingress_stats = Arc::new(IngressStats::default());
         let failed_fetches = sharing.as_ref().map(|sharing| sharing.fetcher.failed());
         let reporter = Reporter::start(
             config,
             &supervisor,
             failed_fetches,
-            entry_stats.clone(),
+            ingress_stats.clone(),
             tasks,
             stop.clone(),
         );
         let coordinators = Coordinators::new(&state.coordinator_addresses(config)?);
         let engine = (supervisor.clone(), instructed.watch());
-        let entry = Entry::new(id, store.clone(), engine, coordinators.clone(), keys.clone());
+        let ingress = Ingress::new(id, store.clone(), engine, coordinators.clone(), keys.clone());
         Ok(Self {
             supervisor,
             lease,
@@ -170,8 +170,8 @@ impl Services {
             sharing,
             reporter,
             coordinators,
-            entry,
-            entry_stats,
+            ingress,
+            ingress_stats,
             stop_writers,
         })
     }
@@ -183,9 +183,9 @@ impl Services {
             self.name.clone(),
             self.store.clone(),
             self.supervisor.clone(),
-            self.entry.clone(),
+            self.ingress.clone(),
             self.reporter.clone(),
-            (self.entry_stats.clone(), self.keys.access().clone(), usage),
+            (self.ingress_stats.clone(), self.keys.access().clone(), usage),
         )
     }
 
@@ -216,7 +216,7 @@ impl Services {
             instance: self.state.instance,
             credentials,
             renewing: tokio::sync::Mutex::default(),
-            entry: self.entry,
+            ingress: self.ingress,
             store: self.store,
             supervisor: self.supervisor,
             fetcher: sharing.fetcher,
@@ -291,14 +291,14 @@ fn discover(
     }
     let own = Announcement {
         cluster,
-        who: Who::Node(id),
+        peer: PeerId::Node(id),
         port,
     };
     let own = Some(own).filter(|_| !config.node_quic.ip().is_loopback());
     let (coordinators, neighbours) = (coordinators.clone(), neighbours.clone());
-    let found = move |sighting: Sighting| match sighting.who {
-        Who::Coordinator(number) => coordinators.hint(number, sighting.address),
-        Who::Node(node) => neighbours.hint(node, sighting.address),
+    let found = move |sighting: Sighting| match sighting.peer {
+        PeerId::Coordinator(number) => coordinators.hint(number, sighting.address),
+        PeerId::Node(node) => neighbours.hint(node, sighting.address),
     };
     Discovery::start(cluster, own, found)
         .inspect_err(|error| tracing::warn!(%error, "no discovery"))

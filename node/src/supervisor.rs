@@ -24,7 +24,7 @@ use pomona_common::report::{EngineReport, MachineReport};
 use pomona_common::{
     Accounting, Class, EngineKnobs, Failure, Generation, ModelName, NodeId, Slo, SloSet, limits,
 };
-use pomona_decide::Strain;
+use pomona_node_decide::Strain;
 use pomona_probe::KillCause;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;

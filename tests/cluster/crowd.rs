@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use pomona_tests::{Machine, Stops, eventually, get_from, greedy};
+use pomona_tests::{Machine, StopOnDrop, eventually, get_from, greedy};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -70,7 +70,7 @@ fn wait_until_idle(coordinator: &Machine) {
 fn measure(nodes: &[Machine], clients: usize, stay: Duration) -> Value {
     let done = AtomicBool::new(false);
     let (responses, asked, health) = std::thread::scope(|scope| {
-        let stops = Stops(&done);
+        let stops = StopOnDrop(&done);
         let person = scope.spawn(|| ask_until(&nodes[0], 8, &done));
         let health = scope.spawn(|| check_health(nodes[0].node, &done));
         let responses = crowd(nodes, clients, stay);

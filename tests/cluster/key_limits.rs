@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use pomona_tests::{Machine, Stops, agent, eventually, greedy};
+use pomona_tests::{Machine, StopOnDrop, agent, eventually, greedy};
 use serde_json::{Value, json};
 
 use crate::former::{SOON, found, is_whole, join, status};
@@ -54,7 +54,7 @@ pub(crate) fn run(scale: Scale) -> Outcome {
         });
     }
     let changes = std::thread::scope(|scope| {
-        let _stops = Stops(&done);
+        let _stops = StopOnDrop(&done);
         for entry in &entries {
             let (key, done, taken, full) = (&key, &done, &taken, &full);
             scope.spawn(move || use_up(*entry, key, done, taken, full));

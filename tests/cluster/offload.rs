@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use pomona_tests::{MODEL, Machine, Stops, Streamed, eventually, greedy, stream_from};
+use pomona_tests::{MODEL, Machine, StopOnDrop, Streamed, eventually, greedy, stream_from};
 use serde_json::{Value, json};
 
 use crate::former::{SOON, holders, pin_pair, status};
@@ -45,7 +45,7 @@ pub(crate) fn run(scale: Scale) -> Outcome {
     let done = AtomicBool::new(false);
     let mut handover = Duration::ZERO;
     let (streams, (asked, samples)) = std::thread::scope(|scope| {
-        let _stops = Stops(&done);
+        let _stops = StopOnDrop(&done);
         let person = scope.spawn(|| ask_until(&laptop, 8, &done));
         let watcher = scope.spawn(|| watch(&coordinator, "laptop", &done));
         let streams = batch_at(&laptop, || {
@@ -85,9 +85,9 @@ pub(crate) fn run(scale: Scale) -> Outcome {
 }
 
 /// When a person asked, and how many seconds passed until the first content.
-pub(crate) type Asked = Vec<(Instant, f64)>;
+pub(crate) type TtftSamples = Vec<(Instant, f64)>;
 
-pub(crate) fn ask_for(laptop: &Machine, time: Duration) -> Asked {
+pub(crate) fn ask_for(laptop: &Machine, time: Duration) -> TtftSamples {
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let person = scope.spawn(|| ask_until(laptop, 8, &done));
@@ -98,7 +98,7 @@ pub(crate) fn ask_for(laptop: &Machine, time: Duration) -> Asked {
 }
 
 /// A person asks for answers of so many tokens until it is done.
-pub(crate) fn ask_until(laptop: &Machine, tokens: u32, done: &AtomicBool) -> Asked {
+pub(crate) fn ask_until(laptop: &Machine, tokens: u32, done: &AtomicBool) -> TtftSamples {
     let mut asked = Vec::new();
     while !done.load(Ordering::Relaxed) {
         let began = Instant::now();
@@ -190,9 +190,9 @@ pub(crate) fn by_level(samples: &[(Instant, String, u64)]) -> Vec<(String, Insta
 
 fn figures(
     undisturbed: &[Streamed],
-    unloaded: &Asked,
+    unloaded: &TtftSamples,
     streams: &[Streamed],
-    asked: &Asked,
+    asked: &TtftSamples,
     samples: &[(Instant, String, u64)],
     coordinator: &Machine,
 ) -> Value {

@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use pomona_tests::{Machine, Stops, eventually, greedy, stream_from};
+use pomona_tests::{Machine, StopOnDrop, eventually, greedy, stream_from};
 use serde_json::{Value, json};
 
 use crate::former::{SOON, lead, start_engine};
@@ -41,7 +41,7 @@ pub(crate) fn run(scale: Scale) -> Outcome {
     let made = AtomicUsize::new(0);
     let here = || of_role(&coordinator, "rack");
     let (asked, samples, times) = std::thread::scope(|scope| {
-        let _stops = Stops(&done);
+        let _stops = StopOnDrop(&done);
         for i in 0..STREAMS {
             let (done, made, node) = (&done, &made, &node);
             scope.spawn(move || {

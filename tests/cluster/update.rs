@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use pomona_tests::{MODEL, Machine, Stops, Streamed, eventually, greedy, programs, try_stream};
+use pomona_tests::{MODEL, Machine, StopOnDrop, Streamed, eventually, greedy, programs, try_stream};
 use serde_json::{Value, json};
 
 use crate::former::{SOON, found, holders, is_whole, join};
@@ -28,7 +28,7 @@ pub(crate) fn run(_: Scale) -> Outcome {
     let (stop, answers) = (AtomicBool::new(false), Mutex::new(Vec::new()));
     let mut pauses = Vec::new();
     std::thread::scope(|scope| {
-        let _stops = Stops(&stop);
+        let _stops = StopOnDrop(&stop);
         for client in 0..CLIENTS {
             let (stop, answers) = (&stop, &answers);
             scope.spawn(move || {

@@ -320,9 +320,9 @@ fn end(child: &mut Child) {
 /// Sets the flag when dropped, also in a panic: threads of a scope that never stop would keep it open
 /// forever.
 #[derive(Debug)]
-pub struct Stops<'a>(pub &'a AtomicBool);
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
 
-impl Drop for Stops<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }

@@ -7,7 +7,13 @@ use std::path::Path;
 
 use pomona_tests::root;
 
-const FOLDERS: [&str; 3] = ["common/link/src", "coordinator/src", "coordinator/decide/src"];
+const FOLDERS: [&str; 5] = [
+    "common/link/src",
+    "common/routing/src",
+    "node/decide/src",
+    "coordinator/src",
+    "coordinator/decide/src",
+];
 
 /// The modules that each module imports.
 type Graph = BTreeMap<String, BTreeSet<String>>;

@@ -113,6 +113,7 @@ fn pure_crates_link_no_runtime_socket_mlx_or_randomness() {
         "pomona-common",
         "pomona-wire",
         "pomona-decide",
+        "pomona-node-decide",
         "pomona-sched",
         "pomona-cluster-config",
         "pomona-store",
@@ -126,7 +127,13 @@ fn pure_crates_link_no_runtime_socket_mlx_or_randomness() {
             assert!(!linked.contains(banned), "{name} links {banned}");
         }
     }
-    for name in ["pomona-common", "pomona-decide", "pomona-sched", "pomona-keys"] {
+    for name in [
+        "pomona-common",
+        "pomona-decide",
+        "pomona-node-decide",
+        "pomona-sched",
+        "pomona-keys",
+    ] {
         let linked = transitive(name);
         for banned in ["rand", "getrandom", "fastrand"] {
             assert!(!linked.contains(banned), "{name} links {banned}");
@@ -178,7 +185,7 @@ fn dependencies_point_one_way() {
     );
     for name in [
         "pomona-wire",
-        "pomona-decide",
+        "pomona-routing",
         "pomona-sched",
         "pomona-cluster-config",
     ] {
@@ -188,10 +195,31 @@ fn dependencies_point_one_way() {
             .collect();
         assert_eq!(ours, ["pomona-common"], "{name}");
     }
+    for name in ["pomona-decide", "pomona-node-decide"] {
+        let ours = direct[name].iter().filter(|dep| dep.starts_with("pomona"));
+        assert!(ours.eq(["pomona-common", "pomona-routing"]), "{name}");
+    }
+    assert!(!transitive("pomona-node").contains("pomona-decide"));
     assert!(
         !transitive("pomona").contains("mlx-rs"),
         "only the engine links MLX"
     );
+}
+
+#[test]
+fn common_crates_depend_only_on_each_other() {
+    let is_common = |path: &str| Path::new(path).starts_with(root().join("common"));
+    for package in metadata()["packages"].as_array().unwrap() {
+        if package["manifest_path"].as_str().is_some_and(is_common) {
+            let dependencies = package["dependencies"].as_array().unwrap().iter();
+            let mut linked = dependencies.filter(|dependency| dependency["kind"].is_null());
+            assert!(
+                linked.all(|dependency| dependency["path"].as_str().is_none_or(is_common)),
+                "{}",
+                package["name"]
+            );
+        }
+    }
 }
 
 #[test]

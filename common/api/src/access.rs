@@ -42,11 +42,11 @@ struct Held {
     /// Until the drop.
     reserved: Option<Reserved>,
     /// Tokens that the meter does not know yet.
-    untold: u64,
+    unmetered: u64,
 }
 
 /// Tokens between updates of the meter: long answers count at all endpoints while they run.
-const TOLD_TOKENS: u64 = 64;
+const METER_BATCH_TOKENS: u64 = 64;
 
 impl Access {
     /// `instance` is the random id of the process.
@@ -128,7 +128,7 @@ impl Access {
             record: record.clone(),
             held: Mutex::new(Held {
                 reserved: Some(reserved),
-                untold: 0,
+                unmetered: 0,
             }),
         }))
     }
@@ -205,13 +205,13 @@ impl Ticket {
     /// Counts tokens that were read or made.
     pub(crate) fn took(&self, tokens: u64) {
         let mut held = self.held();
-        held.untold += tokens;
-        if held.untold < TOLD_TOKENS {
+        held.unmetered += tokens;
+        if held.unmetered < METER_BATCH_TOKENS {
             return;
         }
-        let untold = std::mem::take(&mut held.untold);
+        let unmetered = std::mem::take(&mut held.unmetered);
         if let Some(reserved) = &mut held.reserved {
-            self.access.inner().meter.take(reserved, untold, wall_s());
+            self.access.inner().meter.take(reserved, unmetered, wall_s());
         }
     }
 
@@ -223,9 +223,9 @@ impl Ticket {
 impl Drop for Ticket {
     fn drop(&mut self) {
         let mut held = self.held();
-        let untold = held.untold;
+        let unmetered = held.unmetered;
         if let Some(reserved) = held.reserved.take() {
-            self.access.inner().meter.end(reserved, untold, wall_s());
+            self.access.inner().meter.end(reserved, unmetered, wall_s());
         }
     }
 }
@@ -363,7 +363,7 @@ mod tests {
         ticket.reserve(1000)?;
         (0..100).for_each(|_| ticket.took(1));
         let spent = access.batch().map(|batch| batch.spent[0].amount.tokens);
-        assert_eq!(spent, Some(TOLD_TOKENS));
+        assert_eq!(spent, Some(METER_BATCH_TOKENS));
         Ok(())
     }
 

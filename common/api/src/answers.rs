@@ -17,7 +17,7 @@ use crate::error;
 use crate::stop_handle::StopHandle;
 
 /// Time to wait for the accounting after a stop string: an engine notices the stop after its current step.
-const LAST_WORD: Duration = Duration::from_millis(500);
+const ACCOUNTING_TIMEOUT: Duration = Duration::from_millis(500);
 
 type Events = BoxStream<'static, (usize, Option<GenerationEvent>)>;
 
@@ -170,7 +170,7 @@ impl Answers {
                 let (_, until) = choice.cut.as_ref()?;
                 Some((*until, index))
             });
-            let last_word = cut.min();
+            let accounting_deadline = cut.min();
             tokio::select! {
                 // Received events go before late ones.
                 biased;
@@ -182,8 +182,8 @@ impl Answers {
                     Some((index, event)) => self.on_event(index, event),
                     None => self.fail(Failure::NodeLost),
                 },
-                () = until(last_word) => {
-                    if let Some((_, index)) = last_word {
+                () = until(accounting_deadline) => {
+                    if let Some((_, index)) = accounting_deadline {
                         self.end_cut(index, None);
                     }
                 }
@@ -279,20 +279,20 @@ impl Answers {
         }
         if let Some(stop) = stop {
             choice.stop_handle.stop();
-            choice.cut = Some((stop, Instant::now() + LAST_WORD));
+            choice.cut = Some((stop, Instant::now() + ACCOUNTING_TIMEOUT));
         }
         let parts = choice.parser.push(&text);
         self.tell(index, parts, logprobs);
     }
 
     /// Ends an answer that a stop string cut.
-    fn end_cut(&mut self, index: usize, heard: Option<Accounting>) {
+    fn end_cut(&mut self, index: usize, reported: Option<Accounting>) {
         let choice = &mut self.choices[index];
         let Some((stop, _)) = choice.cut.take() else {
             return;
         };
         choice.cancel.abort();
-        let accounting = self.running.cut(index, heard, choice.tokens);
+        let accounting = self.running.cut(index, reported, choice.tokens);
         self.account(index, accounting);
         self.end(index, "", Ending::StopString(stop));
     }
@@ -368,8 +368,8 @@ fn scored(tokens: &[u32], logprobs: Vec<TokenLogprob>) -> impl Iterator<Item = S
     tokens.iter().copied().zip(logprobs.into_iter().map(Some))
 }
 
-async fn until(last_word: Option<(Instant, usize)>) {
-    match last_word {
+async fn until(accounting_deadline: Option<(Instant, usize)>) {
+    match accounting_deadline {
         Some((until, _)) => tokio::time::sleep_until(until).await,
         None => std::future::pending().await,
     }

@@ -16,7 +16,7 @@ use pomona_text::ModelText;
 use tokio::sync::mpsc;
 
 use crate::access::Access;
-use crate::entry_stats::EntryStats;
+use crate::ingress_stats::IngressStats;
 use crate::stop_handle::StopHandle;
 use crate::usage::UsageLog;
 
@@ -74,7 +74,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Service level of a class.
     fn slo(&self, class: Class) -> Slo;
 
-    fn entry_stats(&self) -> &Arc<EntryStats>;
+    fn ingress_stats(&self) -> &Arc<IngressStats>;
 
     /// Reasons why this endpoint is not ready, if any.
     fn not_ready(&self) -> Vec<String>;

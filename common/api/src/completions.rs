@@ -23,14 +23,14 @@ use crate::as_text::{Context, as_text};
 use crate::backend::{Backend, GenerationStream};
 use crate::chat::{ChatFormat, parse_chat, parse_text};
 use crate::embeddings::{self, EmbeddingsFormat};
-use crate::entry_stats::{EntryStats, Place};
 use crate::error::{Dialect, ErrorReply, Refusal};
+use crate::ingress_stats::{IngressStats, RequestPermit};
 use crate::messages::{self, MessagesFormat};
 use crate::naming::find_model;
 use crate::request::{CompletionRequest, Endpoint, Prompt, Protocol};
 use crate::resolve::{Resolved, ResolvedPrompt, resolve};
 use crate::respond::{Format, respond};
-use crate::usage::{Asked, Tally};
+use crate::usage::{RequestInfo, Tally};
 use crate::{error, responses};
 
 /// A request whose answers are being made.
@@ -40,7 +40,7 @@ pub(crate) struct Running {
     pub(crate) prompts: Vec<ResolvedPrompt>,
     /// When the request was read.
     pub(crate) began: Instant,
-    pub(crate) entry_stats: Arc<EntryStats>,
+    pub(crate) ingress_stats: Arc<IngressStats>,
     pub(crate) created_s: u64,
     pub(crate) class: Class,
     /// Source of the first answer.
@@ -53,7 +53,7 @@ pub(crate) struct Running {
     /// Time limit for getting a slot.
     pub(crate) waits: Duration,
     /// Its place among the concurrent requests.
-    _place: Place,
+    _permit: RequestPermit,
     /// Why nothing comes, where that is known.
     why_silent: Box<dyn Fn() -> Option<String> + Send + Sync>,
 }
@@ -93,16 +93,16 @@ impl Running {
     /// Records the wait for the first byte.
     pub(crate) fn has_first_text(&self) {
         if self.request.stream {
-            self.entry_stats
+            self.ingress_stats
                 .record_first_byte(self.class, self.began.elapsed());
         }
     }
 
-    /// Accounts a finished answer, of which `told` tokens are counted. Text answers count the rest now.
-    pub(crate) fn finished(&self, accounting: &Accounting, energy: Option<Energy>, told: u32) {
+    /// Accounts a finished answer, of which `counted` tokens are counted. Text answers count the rest now.
+    pub(crate) fn finished(&self, accounting: &Accounting, energy: Option<Energy>, counted: u32) {
         if self.text.is_none() || accounting.node.is_none() {
             self.tally
-                .took(accounting.completion_tokens.saturating_sub(told) as usize);
+                .took(accounting.completion_tokens.saturating_sub(counted) as usize);
         }
         self.tally.finished(accounting, energy);
     }
@@ -128,7 +128,12 @@ impl Running {
 
     /// Accounting of an answer that a stop string ended after so many tokens, as the engine reports it or as known
     /// here. Tokens after the stop string are not counted.
-    pub(crate) fn cut(&self, choice: usize, heard: Option<Accounting>, completion_tokens: u32) -> Accounting {
+    pub(crate) fn cut(
+        &self,
+        choice: usize,
+        reported: Option<Accounting>,
+        completion_tokens: u32,
+    ) -> Accounting {
         let known = || Accounting {
             prompt_tokens: self.prompt(choice).tokens,
             node: self.source.node(),
@@ -136,7 +141,7 @@ impl Running {
         };
         Accounting {
             completion_tokens,
-            ..heard.unwrap_or_else(known)
+            ..reported.unwrap_or_else(known)
         }
     }
 }
@@ -151,7 +156,7 @@ pub(crate) async fn complete<B: Backend>(
 ) -> Response<Body> {
     let id = RequestId::from_bits(random());
     let dialect = endpoint.protocol.dialect();
-    let mut said = vec![("x-pomona-request-id", id.to_string())];
+    let mut response_headers = vec![("x-pomona-request-id", id.to_string())];
     let mut classified = None;
     let begun = match parse(endpoint.protocol, &body) {
         Ok((request, format)) => {
@@ -163,12 +168,12 @@ pub(crate) async fn complete<B: Backend>(
     };
     // Refused clients need the class too: batch has less room.
     if let Some((class, reason)) = classified {
-        said.push(("x-pomona-class", class.to_string()));
-        said.push(("x-pomona-class-reason", reason.as_str().to_owned()));
+        response_headers.push(("x-pomona-class", class.to_string()));
+        response_headers.push(("x-pomona-class-reason", reason.as_str().to_owned()));
     }
     let mut response = match begun {
         Ok((running, format)) => {
-            said.push(match &running.source {
+            response_headers.push(match &running.source {
                 AnswerSource::Node(node) => ("x-pomona-node", node.to_string()),
                 AnswerSource::Cloud(cloud) => ("x-pomona-cloud", cloud.to_string()),
             });
@@ -181,7 +186,7 @@ pub(crate) async fn complete<B: Backend>(
             ErrorReply::from(&refusal).respond(dialect)
         }
     };
-    for (name, value) in said {
+    for (name, value) in response_headers {
         if let Ok(value) = HeaderValue::from_str(&value) {
             response.headers_mut().insert(name, value);
         }
@@ -247,8 +252,8 @@ async fn begin<B: Backend>(
     *classified = Some((class, class_reason));
     caller.may_be(class)?;
     let ticket = backend.access().begin(caller, &model.name)?;
-    let place = backend.entry_stats().place(class)?;
-    backend.entry_stats().count(class, class_reason);
+    let permit = backend.ingress_stats().permit(class)?;
+    backend.ingress_stats().count(class, class_reason);
     tracing::debug!(%id, %class, reason = class_reason.as_str(), model = %model.name, "request");
     let (request, resolved) = resolve(&**backend, request, &model).await?;
     let start = Start {
@@ -264,7 +269,7 @@ async fn begin<B: Backend>(
     let streams = start.generate(&**backend, ticket.as_ref()).await?;
     let source = streams.first().map(|stream| stream.source.clone());
     let source = source.unwrap_or(AnswerSource::Node(NodeId::from_bits(0)));
-    let asked = Asked {
+    let asked = RequestInfo {
         request: id,
         cloud: source.cloud().cloned(),
         key: caller.key(),
@@ -276,8 +281,8 @@ async fn begin<B: Backend>(
         choices: streams.len() as u32,
         slo: backend.slo(class),
     };
-    let entry_stats = backend.entry_stats();
-    let tally = Tally::new(asked, ticket, entry_stats.clone(), backend.usage().clone());
+    let ingress_stats = backend.ingress_stats();
+    let tally = Tally::new(asked, ticket, ingress_stats.clone(), backend.usage().clone());
     let (of_node, reporter) = (source.node(), backend.clone());
     let why_silent = move || {
         let mut reports = reporter.reports().into_iter();
@@ -289,13 +294,13 @@ async fn begin<B: Backend>(
     };
     Ok(Running {
         waits: backend.slo(class).queue_bound().wait,
-        _place: place,
+        _permit: permit,
         why_silent: Box::new(why_silent),
         id,
         request,
         prompts: resolved.prompts,
         began,
-        entry_stats: entry_stats.clone(),
+        ingress_stats: ingress_stats.clone(),
         created_s: SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .map_or(0, |since| since.as_secs()),

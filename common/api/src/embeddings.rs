@@ -10,7 +10,7 @@ use crate::request::{CompletionRequest, Prompt};
 use crate::respond::{Format, WholeAnswer};
 
 /// Fields that control the embeddings.
-const SAID: [&str; 3] = ["dimensions", "encoding_format", "input_type"];
+const FORWARDED_FIELDS: [&str; 3] = ["dimensions", "encoding_format", "input_type"];
 
 /// Reads a request.
 pub(crate) fn parse(body: &[u8]) -> Result<CompletionRequest, Failure> {
@@ -32,7 +32,7 @@ pub(crate) fn parse(body: &[u8]) -> Result<CompletionRequest, Failure> {
     let mut request = CompletionRequest::new(model, vec![Prompt::Input(input.clone())]);
     let said = fields
         .iter()
-        .filter(|(name, value)| SAID.contains(&name.as_str()) && !value.is_null());
+        .filter(|(name, value)| FORWARDED_FIELDS.contains(&name.as_str()) && !value.is_null());
     request.said = said.map(|(name, value)| (name.clone(), value.clone())).collect();
     request.service_tier = text(&fields, "service_tier")?;
     Ok(request)

@@ -22,9 +22,9 @@ mod chat;
 mod completions;
 mod conversation;
 mod embeddings;
-mod entry_stats;
 mod error;
 mod fields;
+mod ingress_stats;
 mod messages;
 mod metrics;
 mod naming;
@@ -58,7 +58,7 @@ pub fn check_body(path: &str, body: &[u8]) -> Result<(), pomona_common::Failure>
 
 pub use access::Access;
 pub use backend::{Backend, GenerationStream, Reported};
-pub use entry_stats::{Budget, EntryStats};
+pub use ingress_stats::{Budget, IngressStats};
 pub use router::{ROUTES, RouteRow, router};
 pub use serve::HttpServer;
 pub use stop_handle::{StopHandle, StopSignal, stop_pair};

@@ -10,9 +10,9 @@ use pomona_common::gate::Gate;
 use pomona_common::report::{EngineReport, MachineReport};
 
 use crate::backend::Reported;
-use crate::entry_stats::EntryStats;
+use crate::ingress_stats::IngressStats;
 
-pub(crate) fn render(reports: &[Reported], entry: &EntryStats, usage_lost: u64) -> String {
+pub(crate) fn render(reports: &[Reported], entry: &IngressStats, usage_lost: u64) -> String {
     let mut out = Text::default();
     out.value(
         "pomona_usage_records_lost_total",

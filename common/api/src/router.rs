@@ -402,7 +402,7 @@ async fn batch_stats<B: Backend>(State(backend): State<Arc<B>>) -> Response<Body
 async fn metrics_text<B: Backend>(State(backend): State<Arc<B>>) -> Response<Body> {
     let mut response = Response::new(Body::from(metrics::render(
         &backend.reports(),
-        backend.entry_stats(),
+        backend.ingress_stats(),
         backend.usage().lost(),
     )));
     let kind = HeaderValue::from_static("text/plain; version=0.0.4");

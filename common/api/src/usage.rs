@@ -16,7 +16,7 @@ use pomona_journal::{Bounds, Journal};
 use serde::Serialize;
 
 use crate::access::Ticket;
-use crate::entry_stats::{Budget, EntryStats};
+use crate::ingress_stats::{Budget, IngressStats};
 
 /// 256 MiB: half a million requests and more.
 const BOUNDS: Bounds = Bounds {
@@ -135,7 +135,7 @@ pub(crate) fn total(choices: u32, accountings: &[&Accounting]) -> Usage {
 
 /// Data of the request.
 #[derive(Debug, Clone)]
-pub(crate) struct Asked {
+pub(crate) struct RequestInfo {
     pub(crate) request: RequestId,
     pub(crate) key: Option<KeyId>,
     pub(crate) model: ModelName,
@@ -151,10 +151,10 @@ pub(crate) struct Asked {
 
 /// Counts the usage of a request for its key and for the log; dropping it writes the record.
 pub(crate) struct Tally {
-    asked: Asked,
+    asked: RequestInfo,
     at_ms: u64,
     ticket: Option<Ticket>,
-    stats: Arc<EntryStats>,
+    stats: Arc<IngressStats>,
     log: UsageLog,
     so_far: Mutex<SoFar>,
 }
@@ -171,7 +171,12 @@ struct SoFar {
 }
 
 impl Tally {
-    pub(crate) fn new(asked: Asked, ticket: Option<Ticket>, stats: Arc<EntryStats>, log: UsageLog) -> Self {
+    pub(crate) fn new(
+        asked: RequestInfo,
+        ticket: Option<Ticket>,
+        stats: Arc<IngressStats>,
+        log: UsageLog,
+    ) -> Self {
         Self {
             at_ms: wall_ms(),
             asked,
@@ -296,8 +301,8 @@ mod tests {
 
     use super::*;
 
-    fn tally(log: &UsageLog, stats: &Arc<EntryStats>, choices: u32) -> Option<Tally> {
-        let asked = Asked {
+    fn tally(log: &UsageLog, stats: &Arc<IngressStats>, choices: u32) -> Option<Tally> {
+        let asked = RequestInfo {
             request: RequestId::from_bits(1),
             key: Some(KeyId::from_bits(2)),
             model: "org/a".parse().ok()?,
@@ -334,7 +339,7 @@ mod tests {
         let folder = tempfile::tempdir()?;
         let log = UsageLog::start(folder.path())?;
         let node = Some(NodeId::from_bits(9));
-        let stats = Arc::new(EntryStats::default());
+        let stats = Arc::new(IngressStats::default());
         for (finished, failed) in [(2, None), (1, None), (0, Some("node_lost"))] {
             let tally = tally(&log, &stats, 2).ok_or(io::ErrorKind::Other)?;
             tally.took(27);

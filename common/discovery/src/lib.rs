@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use mdns_sd::{IfKind, Receiver, RecvTimeoutError, ServiceDaemon, ServiceEvent, ServiceInfo};
 use pomona_common::ClusterId;
 
-pub use sighting::{Sighting, Who};
+pub use sighting::{PeerId, Sighting};
 
 const SERVICE: &str = "_pomona._udp.local.";
 /// Interval at which the thread checks for its end.
@@ -29,7 +29,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Announcement {
     pub cluster: ClusterId,
-    pub who: Who,
+    pub peer: PeerId,
     /// Its QUIC port, on every interface.
     pub port: u16,
 }
@@ -166,9 +166,9 @@ fn records(metrics: &Receiver<mdns_sd::Metrics>) -> i64 {
 
 fn service(own: Announcement) -> Result<ServiceInfo, mdns_sd::Error> {
     let short = &own.cluster.to_string()[..8];
-    let (kind, key, id) = match own.who {
-        Who::Coordinator(number) => ("coordinator", "n", number.to_string()),
-        Who::Node(node) => ("node", "node", node.to_string()),
+    let (kind, key, id) = match own.peer {
+        PeerId::Coordinator(number) => ("coordinator", "n", number.to_string()),
+        PeerId::Node(node) => ("node", "node", node.to_string()),
     };
     let name = format!("{kind}-{id}-{short}");
     let host = format!("pomona-{id}-{short}.local.");

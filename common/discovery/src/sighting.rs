@@ -9,7 +9,7 @@ use pomona_common::{ClusterId, NodeId};
 const MAX_ADDRESSES: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Who {
+pub enum PeerId {
     /// The coordinator with this number.
     Coordinator(u64),
     /// The node with this id, which serves weights there.
@@ -20,16 +20,16 @@ pub enum Who {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sighting {
     pub cluster: ClusterId,
-    pub who: Who,
+    pub peer: PeerId,
     pub address: SocketAddr,
 }
 
 impl Sighting {
     /// The number of a coordinator.
     pub fn coordinator(&self) -> Option<u64> {
-        match self.who {
-            Who::Coordinator(number) => Some(number),
-            Who::Node(_) => None,
+        match self.peer {
+            PeerId::Coordinator(number) => Some(number),
+            PeerId::Node(_) => None,
         }
     }
 }
@@ -56,16 +56,16 @@ fn read(
 ) -> Vec<Sighting> {
     let sound = version == Some("1") && port != 0;
     let cluster = cluster.and_then(|text| text.parse().ok());
-    let number = number.map(|text| text.parse().ok().map(Who::Coordinator));
-    let node = node.map(|text| text.parse().ok().map(Who::Node));
+    let number = number.map(|text| text.parse().ok().map(PeerId::Coordinator));
+    let node = node.map(|text| text.parse().ok().map(PeerId::Node));
     // One of the two.
-    let who = number.xor(node).flatten();
-    let (true, Some(cluster), Some(who)) = (sound, cluster, who) else {
+    let peer = number.xor(node).flatten();
+    let (true, Some(cluster), Some(peer)) = (sound, cluster, peer) else {
         return Vec::new();
     };
     let sighting = |ip| Sighting {
         cluster,
-        who,
+        peer,
         address: SocketAddr::new(ip, port),
     };
     addresses
@@ -161,7 +161,7 @@ mod tests {
             )
         };
         let seen = read(None, Some(CLUSTER));
-        assert_eq!(seen[0].who, Who::Node(NodeId::from_bits(42)));
+        assert_eq!(seen[0].peer, PeerId::Node(NodeId::from_bits(42)));
         assert_eq!(seen[0].coordinator(), None);
         assert_eq!(read(Some("3"), Some(CLUSTER)), []);
         assert_eq!(read(None, Some("mini")), []);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use pomona_api::{GenerationStream, StopSignal, stop_pair};
 use pomona_common::generation::GenerationEvent;
 use pomona_common::{AnswerSource, Class, Failure, Generation, Seek, ShedLevel, limits};
-use pomona_decide::{Next, Relay};
+use pomona_routing::{FailoverStream, Next};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -65,7 +65,7 @@ pub(crate) async fn start<T: Targets>(
     let (client, events) = mpsc::channel(limits::STREAM_EVENTS);
     let (stop_handle, stop_signal) = stop_pair();
     let forwarder = Forwarder {
-        failover: Relay::new(generation.clone(), target, node),
+        failover: FailoverStream::new(generation.clone(), target, node),
         stream,
         client,
     };
@@ -80,7 +80,7 @@ pub(crate) async fn start<T: Targets>(
 
 /// Forwards the events of one answer. Dropping it cancels the answer at its target.
 struct Forwarder<T: Targets> {
-    failover: Relay<T::Target>,
+    failover: FailoverStream<T::Target>,
     stream: GrantedStream,
     client: mpsc::Sender<GenerationEvent>,
 }
@@ -195,7 +195,7 @@ impl<T: Targets> Forwarder<T> {
 /// Waits until an answer should leave its current target.
 async fn should_migrate<T: Targets>(
     targets: &T,
-    failover: &Relay<T::Target>,
+    failover: &FailoverStream<T::Target>,
     asked: Instant,
     not_before: Instant,
 ) {
@@ -235,7 +235,10 @@ async fn outcome<T: Targets>(search: &mut Option<Search<'_, T>>) -> Option<Grant
 }
 
 /// Finds another target for an answer, or the same one again when no other accepts and it is back in time.
-async fn find_replacement<T: Targets>(targets: &T, failover: &Relay<T::Target>) -> Result<Grant<T>, Failure> {
+async fn find_replacement<T: Targets>(
+    targets: &T,
+    failover: &FailoverStream<T::Target>,
+) -> Result<Grant<T>, Failure> {
     let (timeout, backoff) = match failover.rest().class {
         Class::Batch => (BATCH_FAILOVER_TIMEOUT, max_backoff(Class::Batch)),
         Class::Interactive | Class::Background => (FAILOVER_TIMEOUT, FAILOVER_BACKOFF),

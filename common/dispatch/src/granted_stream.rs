@@ -102,7 +102,7 @@ pub async fn ask(
 ///
 /// # Errors
 /// The node's refusal, [`Failure::Overloaded`] when it is silent, or [`Failure::NodeLost`].
-pub async fn ask_node(
+pub async fn request_from_node(
     session: &Session,
     node: NodeId,
     generation: Generation,

@@ -1,7 +1,7 @@
 //! Requests answers from peers, keeps them going when a peer is lost, and serves answers to peers. The shell around
-//! `pomona_decide`'s `Relay` that coordinators and nodes share; each decides the order of its targets ([`Targets`]).
+//! `pomona_routing`'s `FailoverStream` that coordinators and nodes share; each decides the order of its targets ([`Targets`]).
 //!
-//! `Relay` decides how an answer survives the loss of a target. It keeps what was emitted; another target continues
+//! `FailoverStream` decides how an answer survives the loss of a target. It keeps what was emitted; another target continues
 //! at the next position, or the same one when it is back within twelve seconds. Repeated tokens are dropped, and a
 //! gap counts as a loss. An answer moves three times at most, and not at all when it kills engines before its first
 //! token.
@@ -21,9 +21,9 @@ mod spill;
 mod targets;
 
 pub use failover::generate;
-pub use granted_stream::{GrantedStream, ask, ask_node, fetch_text};
+pub use granted_stream::{GrantedStream, ask, fetch_text, request_from_node};
 pub use hold::{Waiting, soonest_retry};
 pub use retry::fails_everywhere;
 pub use serve::{send_last, serve};
-pub use spill::{SPILL, ask_cloud};
+pub use spill::{SPILL_TIMEOUT, request_from_cloud};
 pub use targets::{Targets, migration_permits};

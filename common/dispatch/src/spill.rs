@@ -10,7 +10,7 @@ use pomona_link::{LinkError, Session};
 use tokio::sync::mpsc;
 
 /// Longest time for which a coordinator asks clouds in turn: slightly more than one may take to begin.
-pub const SPILL: Duration = Duration::from_secs(330);
+pub const SPILL_TIMEOUT: Duration = Duration::from_secs(330);
 /// Allowance for the way to the coordinator.
 const NETWORK_ALLOWANCE: Duration = Duration::from_secs(5);
 
@@ -19,7 +19,7 @@ const NETWORK_ALLOWANCE: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// [`Failure::NoCloud`], what is wrong with the request, or [`Failure::NodeLost`] when the coordinator is gone.
-pub async fn ask_cloud(session: &Session, text: &TextRequest) -> Result<GenerationStream, Failure> {
+pub async fn request_from_cloud(session: &Session, text: &TextRequest) -> Result<GenerationStream, Failure> {
     let lost = |error: LinkError| {
         tracing::debug!(%error, "stream to coordinator failed");
         Failure::NodeLost
@@ -36,7 +36,9 @@ pub async fn ask_cloud(session: &Session, text: &TextRequest) -> Result<Generati
         asked: false,
     })?;
     send.send(&request).await.map_err(lost)?;
-    let first = receive.expect::<GenerationEvent>(SPILL + NETWORK_ALLOWANCE).await;
+    let first = receive
+        .expect::<GenerationEvent>(SPILL_TIMEOUT + NETWORK_ALLOWANCE)
+        .await;
     let cloud = match first.map_err(lost)? {
         GenerationEvent::GrantedByCloud(cloud) => cloud,
         GenerationEvent::Failed(failure) => return Err(failure),

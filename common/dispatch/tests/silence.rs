@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use pomona_common::{ClusterId, Failure, Generation, NodeId};
-use pomona_dispatch::{ask, ask_node};
+use pomona_dispatch::{ask, request_from_node};
 use pomona_link::{Accepted, Authority, Endpoint, Purpose, Role};
 
 #[tokio::test]
@@ -27,7 +27,9 @@ async fn a_node_that_is_connected_and_silent_is_busy_and_not_lost() {
         let generation = Generation::canary("m".parse().unwrap());
         let patience = Duration::from_millis(100);
         let lost = ask(&session, node, generation.clone(), patience).await.err();
-        let busy = ask_node(&session, node, generation, patience).await.err();
+        let busy = request_from_node(&session, node, generation, patience)
+            .await
+            .err();
         session.close("done");
         (lost, busy)
     };

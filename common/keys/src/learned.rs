@@ -12,7 +12,7 @@ use crate::ring::KeyRing;
 
 /// Saved to disk, except for usage.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Learned {
+pub struct KeyCache {
     /// Log index of the latest list of keys.
     applied: u64,
     /// The node's role, once a coordinator sent it.
@@ -30,7 +30,7 @@ struct Spending {
     charged: Option<Charged>,
 }
 
-impl Learned {
+impl KeyCache {
     /// Updates the list of keys and the node's role; returns whether anything changed.
     pub fn learn_keys(&mut self, applied: u64, ids: &[KeyId], role: MachineRole) -> bool {
         if applied < self.applied {
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn whoever_lags_behind_brings_nothing_back() {
-        let mut learned = Learned::default();
+        let mut learned = KeyCache::default();
         assert!(learned.learn_keys(5, &[KEY], MachineRole::Laptop));
         assert!(!learned.has_keys(), "not told yet what it is good for");
         assert!(learned.learn_key(5, KEY, record("new")));
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn a_node_that_is_rented_from_now_on_forgets_them() {
-        let mut learned = Learned::default();
+        let mut learned = KeyCache::default();
         learned.learn_keys(5, &[KEY], MachineRole::Rack);
         learned.learn_key(5, KEY, record("ci"));
         assert!(learned.learn_keys(6, &[], MachineRole::Rented));

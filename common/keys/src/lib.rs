@@ -12,7 +12,7 @@ mod ring;
 mod secret;
 
 pub use denied::{Bound, Denied};
-pub use learned::Learned;
+pub use learned::KeyCache;
 pub use meter::{Meter, Reserved};
 pub use ring::KeyRing;
 pub use secret::{KeySecret, PREFIX};

@@ -21,8 +21,8 @@ use crate::coordinator_credentials::CoordinatorCredentials;
 use crate::error::{LinkError, certificate_error};
 use crate::files::{file_error, write_private};
 use crate::membership::Membership;
+pub use crate::public_key::fingerprint_of;
 use crate::public_key::key_print;
-pub use crate::public_key::print_of;
 use crate::purpose::Purpose;
 use crate::token::JoinToken;
 use crate::unauthenticated::{EXCHANGE_TIMEOUT, IncomingExchange, UnauthenticatedExchange, exporter};
@@ -133,7 +133,7 @@ async fn exchange(
             };
             Ok(Joined::Node {
                 membership,
-                key: print_of(key.der_bytes()),
+                key: fingerprint_of(key.der_bytes()),
                 approved,
             })
         }

@@ -57,7 +57,7 @@ pub use identity::{Identity, Peer, Role};
 pub use join::{Joining, Proofs};
 pub use membership::Membership;
 pub use pace::Pace;
-pub use paths::{Faster, Paths};
+pub use paths::{FasterPath, Paths};
 pub use purpose::Purpose;
 pub use renew::Renewing;
 pub use session::{FrameReceiver, FrameSender, Session};

@@ -22,7 +22,7 @@ const MIN_RTT_IMPROVEMENT: Duration = Duration::from_micros(500);
 const CONFIRMING_PROBES: u32 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Faster {
+pub struct FasterPath {
     pub address: SocketAddr,
     pub round_trip: Duration,
     /// The round trip of the line in use.
@@ -56,7 +56,7 @@ impl Paths {
         address: SocketAddr,
         round_trip: Duration,
         now: Duration,
-    ) -> Option<Faster> {
+    ) -> Option<FasterPath> {
         let peer = self.peers.entry(peer).or_insert_with(|| Peer {
             in_use: None,
             round_trips: BTreeMap::new(),
@@ -110,7 +110,7 @@ impl Paths {
 
     /// Takes the round trips of all lines that answered, among them the one in use. Returns the line to change to, if
     /// any.
-    pub fn measured(&mut self, peer: u64, round_trips: BTreeMap<SocketAddr, Duration>) -> Option<Faster> {
+    pub fn measured(&mut self, peer: u64, round_trips: BTreeMap<SocketAddr, Duration>) -> Option<FasterPath> {
         let peer = self.peers.get_mut(&peer)?;
         peer.round_trips = round_trips;
         let faster = peer.faster();
@@ -120,14 +120,14 @@ impl Paths {
 }
 
 impl Peer {
-    fn faster(&self) -> Option<Faster> {
+    fn faster(&self) -> Option<FasterPath> {
         let in_use = *self.round_trips.get(&self.in_use?)?;
         let (address, round_trip) = self
             .round_trips
             .iter()
             .min_by_key(|(_, round_trip)| **round_trip)?;
         let is_faster = *round_trip < in_use / 2 && *round_trip + MIN_RTT_IMPROVEMENT < in_use;
-        is_faster.then_some(Faster {
+        is_faster.then_some(FasterPath {
             address: *address,
             round_trip: *round_trip,
             in_use,
@@ -147,7 +147,7 @@ mod tests {
     }
 
     /// Measures both lines whenever they are due until `until`; when a change was asked for.
-    fn follow(paths: &mut Paths, slow: u32, fast: u32, until: Duration) -> Option<(Duration, Faster)> {
+    fn follow(paths: &mut Paths, slow: u32, fast: u32, until: Duration) -> Option<(Duration, FasterPath)> {
         (0..until.as_millis() as u64)
             .map(Duration::from_millis)
             .find_map(|now| {

@@ -26,6 +26,6 @@ impl PublicKeyData for Point<'_> {
 }
 
 /// The fingerprint of a key that is given as an uncompressed point of P-256.
-pub fn print_of(public_key: &[u8]) -> KeyPrint {
+pub fn fingerprint_of(public_key: &[u8]) -> KeyPrint {
     KeyPrint(sha256(&Point(public_key).subject_public_key_info()))
 }

@@ -11,7 +11,7 @@ use ring::signature;
 
 use crate::error::{LinkError, certificate_error};
 use crate::identity::{Identity, Role};
-use crate::public_key::print_of;
+use crate::public_key::fingerprint_of;
 use crate::purpose::Purpose;
 use crate::tls;
 use crate::unauthenticated::{EXCHANGE_TIMEOUT, IncomingExchange, UnauthenticatedExchange, exporter};
@@ -100,7 +100,7 @@ fn check(request: RenewRequest, own: &Identity, exporter: &[u8; 32]) -> Result<R
     let Role::Node(node) = peer.role else {
         return Err(wrong("only nodes renew"));
     };
-    if print_of(&request.public_key) != peer.key {
+    if fingerprint_of(&request.public_key) != peer.key {
         return Err(wrong("the certificate is for another key"));
     }
     let key = signature::UnparsedPublicKey::new(&signature::ECDSA_P256_SHA256_ASN1, &request.public_key);

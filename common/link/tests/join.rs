@@ -99,7 +99,7 @@ async fn a_machine_with_a_token_becomes_a_member_and_opens_sessions() {
     assert_eq!(session.peer().role, Role::Node(NODE));
     assert_eq!(
         session.peer().key,
-        join::print_of(&membership.public_key().unwrap())
+        join::fingerprint_of(&membership.public_key().unwrap())
     );
 }
 

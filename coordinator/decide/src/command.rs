@@ -18,7 +18,7 @@ use crate::records::gates::Transition;
 use crate::records::lease::Lease;
 use crate::records::offload::{Comfort, ShedRecord};
 use crate::records::placement::{Availability, ModelPolicy, PlanStep};
-use crate::records::sets::Made;
+use crate::records::sets::Revision;
 use crate::state::TokenRecord;
 
 /// A change of the replicated state. Times come with the command: `apply` has no clock.
@@ -162,7 +162,7 @@ pub enum Command {
     /// Sets the power budget of a node.
     SetComfort { node: NodeId, comfort: Comfort },
     /// Makes a set of knobs.
-    SetKnobs(Made<KnobSet>),
+    SetKnobs(Revision<KnobSet>),
     /// Changes the stage of a node's gate.
     PassGate(Box<Transition>),
     /// Engines were killed on a node, by model; counted as in `RecordKills`.
@@ -204,7 +204,7 @@ pub enum Command {
     /// A change by an operator, with its audit record.
     Audited(Box<Audited>),
     /// Sets the fallback lists of the classes.
-    SetFallbacks(Made<Fallbacks>),
+    SetFallbacks(Revision<Fallbacks>),
     /// Approves a cloud, or changes its approval.
     ApproveCloud {
         cloud: CloudName,
@@ -226,7 +226,7 @@ pub enum Command {
     /// Settles what it used in the end.
     SettleSpill { id: SpillId, took: CloudUsage },
     /// Makes a set of service levels.
-    SetSlos(Made<SloSet>),
+    SetSlos(Revision<SloSet>),
     /// As `Shed`, to the highest level, or one more model on it: where memory is short, unloads one that no person
     /// uses there.
     Unload {
@@ -240,7 +240,7 @@ pub enum Command {
         shed: ShedRecord,
     },
     /// Makes a set of aliases of models.
-    SetAliases(Made<Aliases>),
+    SetAliases(Revision<Aliases>),
     /// Corrects the kind of machine of a node.
     SetRole {
         node: NodeId,

@@ -41,7 +41,7 @@ mod tests {
     use pomona_common::Fallbacks;
 
     use super::*;
-    use crate::records::sets::Made;
+    use crate::records::sets::Revision;
     use crate::state::NodeRecord;
 
     #[test]
@@ -74,7 +74,7 @@ mod tests {
             ..Fallbacks::default()
         };
         set.set(Class::Batch, "rented, rack".parse()?);
-        let made = Made {
+        let made = Revision {
             set,
             by: String::new(),
             at_s: 1,

@@ -36,7 +36,7 @@ const ABSENCE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// What an operator chooses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Choices {
+pub struct GateOptions {
     /// All swap in use counts, whenever and by whatever it came.
     pub literal_swap: bool,
 }
@@ -44,7 +44,7 @@ pub struct Choices {
 /// What the leader remembers.
 #[derive(Debug, Clone, Default)]
 pub struct GateWatch {
-    choices: Choices,
+    choices: GateOptions,
     nodes: BTreeMap<NodeId, Watched>,
     /// Since when nodes with gates that are not clear are away.
     away: BTreeMap<NodeId, Duration>,
@@ -52,7 +52,7 @@ pub struct GateWatch {
 
 impl GateWatch {
     /// One that has seen nothing yet.
-    pub fn new(choices: Choices) -> Self {
+    pub fn new(choices: GateOptions) -> Self {
         Self {
             choices,
             ..Self::default()

@@ -21,8 +21,8 @@ use std::time::Duration;
 
 use pomona_common::{Class, ModelName, NodeId, Pools, ShedLevel, Shedding};
 
-pub use signals::{NodeSignals, is_alone};
-pub use standing::{Standing, standing};
+pub use signals::NodeSignals;
+pub use standing::{StalledBatch, standing};
 
 use crate::command::Command;
 use crate::ewma::Ewma;
@@ -32,7 +32,7 @@ use crate::sustained::Sustained;
 use stress::{LITTLE_COMFORT, Limits, PreviousVerdict, Stress, stress};
 
 /// Time for which a node is stressed before the ladder acts. It pauses batch by itself within seconds
-/// ([`Pacer`](crate::Pacer)), and most builds are over before then.
+/// (`Pacer` in `pomona_node_decide`), and most builds are over before then.
 const STRESS_DELAY: Duration = Duration::from_secs(60);
 /// The same for stress that hardly ends sooner, such as running on battery.
 const LASTING_STRESS_DELAY: Duration = Duration::from_secs(20);
@@ -48,7 +48,7 @@ const STALLED_MOVE_DELAY: Duration = Duration::from_secs(3);
 /// Time of calm after which such a node takes batch again: most builds are over within a minute.
 const QUICK_RECOVERY_DELAY: Duration = Duration::from_secs(5);
 /// Beginning of the reason for such a move.
-pub const NO_TIME: &str = "batch gets no time";
+pub const STALLED_REASON: &str = "batch gets no time";
 /// Time for which paused work stays when the stress may soon be over, as with a build. Its new node has to prefill it
 /// again, which costs more than a minute's pause. Outside the engine it is unknown whether a request without a token is
 /// still queued or mostly prefilled: moving these at once lost 1 % of all prefilling in the simulated day (`sim day`,
@@ -185,8 +185,8 @@ impl Watched {
         }
         self.stands.note(shed_level >= ShedLevel::Pause, now);
         let passed = now.saturating_sub(std::mem::replace(&mut self.looked, now));
-        if node.heard.is_late() {
-            let is_gone = Duration::from_millis(node.heard.age_ms) > SILENCE_TIMEOUT;
+        if node.report_age.is_late() {
+            let is_gone = Duration::from_millis(node.report_age.age_ms) > SILENCE_TIMEOUT;
             self.stressed.pause(passed, is_gone);
             self.calm.pause(passed, is_gone);
             self.sustained.pause(passed, is_gone);
@@ -250,7 +250,7 @@ impl Watched {
             return Some(shed_level);
         }
         // Paused work moves where it can, whether or not the pause has helped.
-        let is_stranded = shed_level >= ShedLevel::Pause && node.batch() > 0 && !node.heard.is_late();
+        let is_stranded = shed_level >= ShedLevel::Pause && node.batch() > 0 && !node.report_age.is_late();
         let sustained = if lasts { LASTING_STRESS_DELAY } else { STRESS_DELAY };
         let begins = shed_level == ShedLevel::Normal || before.fell;
         let up_to = match stress {
@@ -302,7 +302,7 @@ impl Watched {
     ) -> Option<ShedLevel> {
         let shed_level = before.shedding.shed_level;
         let calm_for = self.calm.lasted(now)?;
-        if shed_level > ShedLevel::Normal && before.reason.starts_with(NO_TIME) {
+        if shed_level > ShedLevel::Normal && before.reason.starts_with(STALLED_REASON) {
             let is_over = !node.stands
                 && calm_for >= QUICK_RECOVERY_DELAY
                 && self.at_level_for(shed_level, now) >= QUICK_RECOVERY_DELAY;
@@ -344,9 +344,9 @@ fn climbed(
     };
     let is_at_once = shed_level == ShedLevel::MoveRunning && before.shedding.shed_level < ShedLevel::Pause;
     let reason = match (stress, is_at_once) {
-        (Some(stress), true) => format!("{NO_TIME}: {}", stress.reason),
+        (Some(stress), true) => format!("{STALLED_REASON}: {}", stress.reason),
         (Some(stress), false) => stress.reason.clone(),
-        (None, true) => format!("{NO_TIME}, and goes on elsewhere"),
+        (None, true) => format!("{STALLED_REASON}, and goes on elsewhere"),
         (None, false) => "what stands still goes on elsewhere".to_owned(),
     };
     // Memory that was freed below a pause does not count for the next one.
@@ -428,7 +428,7 @@ fn may_have(id: NodeId, node: &NodeSignals, model: &ModelName, state: &ClusterSt
 
 /// Whether a node takes batch work, as far as its slots allow.
 fn is_at_ease(id: NodeId, node: &NodeSignals, state: &ClusterState, now_s: u64) -> bool {
-    !node.heard.is_late() && !state.sheds(id) && !state.availability(id, now_s).is_draining()
+    !node.report_age.is_late() && !state.sheds(id) && !state.availability(id, now_s).is_draining()
 }
 
 /// Whether a person is known to be at a machine with a small power budget.

@@ -19,14 +19,14 @@ const MAX_PLANNING_DELAY: Duration = Duration::from_secs(3);
 
 /// Of one time of leading.
 #[derive(Debug, Default)]
-pub struct Patience {
+pub struct PlanningDelay {
     began: Option<Duration>,
     /// Planned nodes that are not there, since when.
     missing: BTreeMap<NodeId, Duration>,
     waits_since: Option<Duration>,
 }
 
-impl Patience {
+impl PlanningDelay {
     /// Whether the plan is left as it is for now.
     pub fn waits(&mut self, state: &ClusterState, inventory: &Inventory, now: Duration) -> bool {
         let began = *self.began.get_or_insert(now);
@@ -73,7 +73,7 @@ mod tests {
         let there: Inventory = [(node, NodeInventory::default())].into();
         let gone = Inventory::new();
         let at = |ms: u64| Duration::from_millis(5_000 + ms);
-        let mut patience = Patience::default();
+        let mut patience = PlanningDelay::default();
         assert!(patience.waits(&state, &gone, at(0)), "nodes are dialling");
         assert!(!patience.waits(&state, &there, at(500)));
         assert!(patience.waits(&state, &gone, at(10_000)));

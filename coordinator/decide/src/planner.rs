@@ -19,7 +19,7 @@ use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 use crate::records::placement::{Availability, Keep, ModelPolicy, Move, PlanStep, Replicas};
 use crate::state::ClusterState;
 pub use explain::{Explanation, Verdict, explain};
-pub use fit::{PRESSURE_MAX, RESERVE_BYTES, RESERVE_NOW_BYTES, Rejected};
+pub use fit::{RESERVE_BYTES, RESERVE_NOW_BYTES, Rejected};
 use fit::{Site, is_in_pool, sites};
 pub use inventory::{Inventory, NodeInventory, StoreInventory};
 pub use score::Score;
@@ -27,7 +27,7 @@ use score::score;
 
 /// Limit on moves of one plan: the next one, half a second later, makes more. It is low, so that a mistake is seen
 /// before it is everywhere.
-pub const MOVES: usize = 16;
+pub const MAX_MOVES_PER_PLAN: usize = 16;
 
 /// The result of planning.
 #[derive(Debug, Clone, PartialEq)]
@@ -378,7 +378,7 @@ impl<'a> Planning<'a> {
     }
 
     fn change(&mut self, node: NodeId, model: &ModelName, load: bool, reason: String) -> bool {
-        if self.moves.len() >= MOVES {
+        if self.moves.len() >= MAX_MOVES_PER_PLAN {
             return false;
         }
         self.moves.push(Move {

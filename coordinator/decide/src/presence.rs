@@ -4,7 +4,7 @@
 use pomona_common::MachineRole;
 use serde::Serialize;
 
-use crate::report_age::ReportAge;
+use pomona_routing::ReportAge;
 
 /// What a node is to this coordinator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -24,7 +24,7 @@ pub enum Presence {
 /// yet is as old as it is.
 pub fn presence(role: MachineRole, session: Option<ReportAge>) -> Presence {
     match session {
-        Some(heard) if !heard.is_late() => Presence::Here,
+        Some(report_age) if !report_age.is_late() => Presence::Here,
         Some(_) => Presence::Suspected,
         None if role == MachineRole::Laptop => Presence::Away,
         None => Presence::Lost,

@@ -104,11 +104,11 @@ mod tests {
     use pomona_common::{Aliases, NodeId};
 
     use super::*;
-    use crate::sets::Made;
+    use crate::sets::Revision;
 
     #[test]
     fn a_new_command_waits_for_the_last_coordinator() {
-        let aliases = Made {
+        let aliases = Revision {
             set: Aliases::default(),
             by: "admin".into(),
             at_s: 1,

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use pomona_common::conditions::Supply;
 use pomona_common::gate::{Gate, Stage};
 use pomona_common::{MachineRole, ModelDigests, ModelName, ModelRecord, NodeId};
-use pomona_decide::planner::{MOVES, RESERVE_BYTES};
+use pomona_decide::planner::{MAX_MOVES_PER_PLAN, RESERVE_BYTES};
 use pomona_decide::{
     Availability, ClusterState, Command, Inventory, Keep, ModelPolicy, Move, NodeInventory, PlanOutcome,
     Replicas, Reply, Transition, Verdict, apply, explain, plan,
@@ -118,7 +118,7 @@ impl World {
         let Some(step) = outcome.step else {
             return false;
         };
-        assert!(step.moves.len() <= MOVES);
+        assert!(step.moves.len() <= MAX_MOVES_PER_PLAN);
         let before = self.state.plan.clone();
         let command = Command::Replan {
             step: step.clone(),

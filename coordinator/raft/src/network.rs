@@ -34,9 +34,9 @@ pub enum RpcKind {
     /// The index up to which the leader's state is current.
     ReadIndex,
     /// The end of a coordinator's log, and the cluster's members by that log.
-    Standing,
+    LogStatus,
     /// The whole state of a coordinator, for one that was restored from a copy.
-    Share,
+    FullState,
 }
 
 /// Why a call has no answer.

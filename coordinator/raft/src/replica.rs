@@ -101,7 +101,7 @@ pub struct Replica {
     state: watch::Sender<Arc<ClusterState>>,
     pub(crate) log: LogStore,
     machine: Arc<Database>,
-    pub(crate) forgets: watch::Sender<bool>,
+    pub(crate) is_catching_up: watch::Sender<bool>,
 }
 
 impl Replica {
@@ -153,8 +153,8 @@ impl Replica {
             folder: config.folder.clone(),
             source: Box::new(source),
         };
-        let forgets = log.is_copy().map_err(failed)?;
-        if forgets {
+        let is_catching_up = log.is_copy().map_err(failed)?;
+        if is_catching_up {
             log.step_down().map_err(failed)?;
         }
         let (applying, state) = StateMachine::open(machine.clone()).map_err(failed)?;
@@ -167,7 +167,7 @@ impl Replica {
             install_snapshot_timeout: 5000,
             snapshot_max_chunk_size: limits::RAFT_SNAPSHOT_CHUNK_BYTES,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(limits::RAFT_LOG_ENTRIES),
-            enable_elect: !forgets,
+            enable_elect: !is_catching_up,
             ..Config::default()
         };
         let raft_config = raft_config
@@ -192,7 +192,7 @@ impl Replica {
             state,
             log,
             machine,
-            forgets: watch::Sender::new(forgets),
+            is_catching_up: watch::Sender::new(is_catching_up),
         })
     }
 
@@ -305,8 +305,8 @@ impl Replica {
             ),
             RpcKind::Write => self.serve_write(body).await,
             RpcKind::ReadIndex => self.serve_read_index().await,
-            RpcKind::Standing => self.serve_log_status(),
-            RpcKind::Share => self.serve_full_state().await,
+            RpcKind::LogStatus => self.serve_log_status(),
+            RpcKind::FullState => self.serve_full_state().await,
         };
         answer.map_err(RaftError::Message)
     }

@@ -67,23 +67,23 @@ struct FullState {
 
 impl Replica {
     /// Whether this coordinator was restored from a copy and has not caught up yet.
-    pub fn forgets(&self) -> bool {
-        *self.forgets.borrow()
+    pub fn is_catching_up(&self) -> bool {
+        *self.is_catching_up.borrow()
     }
 
     /// Waits until this coordinator has caught up. Returns at once if it was not restored from a copy.
     ///
     /// # Errors
     /// Its disk fails.
-    pub async fn recall(&self) -> Result<(), RaftError> {
+    pub async fn catch_up(&self) -> Result<(), RaftError> {
         let began = Instant::now();
-        while self.forgets() {
+        while self.is_catching_up() {
             if self.has_caught_up(began.elapsed()).await {
                 self.log.settle().map_err(|source| RaftError::Open {
                     folder: self.config.folder.clone(),
                     source: Box::new(source),
                 })?;
-                self.forgets.send_replace(false);
+                self.is_catching_up.send_replace(false);
                 self.raft.runtime_config().elect(true);
                 return Ok(());
             }
@@ -123,7 +123,7 @@ impl Replica {
 
     /// Installs the whole state of one of this coordinator's followers.
     async fn take_over(&self, follower: u64) -> Result<(), RaftError> {
-        let answer = self.caller.call(follower, RpcKind::Share, Vec::new()).await;
+        let answer = self.caller.call(follower, RpcKind::FullState, Vec::new()).await;
         let answer = answer.map_err(|error| RaftError::Stopped(error.to_string()))?;
         let full_state: FullState = decode(&answer).map_err(RaftError::Message)?;
         let stopped = |error: &dyn std::fmt::Display| RaftError::Stopped(error.to_string());
@@ -155,7 +155,7 @@ impl Replica {
     async fn log_statuses(&self) -> BTreeMap<u64, LogStatus> {
         let mut log_statuses = BTreeMap::new();
         for peer in self.caller.peers() {
-            let answer = self.caller.call(peer, RpcKind::Standing, Vec::new()).await;
+            let answer = self.caller.call(peer, RpcKind::LogStatus, Vec::new()).await;
             if let Some(log_status) = answer.ok().and_then(|answer| decode(&answer).ok()) {
                 log_statuses.insert(peer, log_status);
             }
@@ -166,7 +166,7 @@ impl Replica {
     /// Answers a vote request. Until it has caught up, a restored coordinator votes only if it reaches all other voters
     /// and none has a newer log than the candidate.
     pub(crate) async fn serve_vote(&self, request: VoteRequest<u64>) -> io::Result<Vec<u8>> {
-        if self.forgets() && !self.is_ahead_of_all(&request).await {
+        if self.is_catching_up() && !self.is_ahead_of_all(&request).await {
             let refused = VoteResponse {
                 vote: self.metrics().vote,
                 vote_granted: false,

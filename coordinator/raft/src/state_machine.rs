@@ -248,13 +248,13 @@ mod tests {
             state.clouds.private.insert(model);
             assert_eq!(encode_state(&state)?[0], 12);
             let (by, at_s) = ("admin".to_owned(), 1);
-            state.slos.0.push_back(pomona_decide::Made {
+            state.slos.0.push_back(pomona_decide::Revision {
                 set: pomona_common::SloSet::default(),
                 by: by.clone(),
                 at_s,
             });
             assert_eq!(encode_state(&state)?[0], 12);
-            state.aliases.0.push_back(pomona_decide::Made {
+            state.aliases.0.push_back(pomona_decide::Revision {
                 set: pomona_common::Aliases::default(),
                 by,
                 at_s,

@@ -139,8 +139,8 @@ impl Cluster {
         self.folders.insert(number, restored);
         self.start(number).await;
         let replica = self.replica(number);
-        assert!(replica.forgets());
-        tokio::time::timeout(PATIENCE, replica.recall())
+        assert!(replica.is_catching_up());
+        tokio::time::timeout(PATIENCE, replica.catch_up())
             .await
             .expect("it learns what the others know")
             .unwrap();
@@ -251,7 +251,7 @@ async fn a_survivor_goes_on_without_the_others() {
     cluster.admitted.push(node);
     cluster.start(3).await;
     let survivor = cluster.replica(3);
-    assert!(!survivor.forgets() && survivor.wait_for_leader(PATIENCE).await);
+    assert!(!survivor.is_catching_up() && survivor.wait_for_leader(PATIENCE).await);
     cluster.agrees().await;
     assert_eq!(survivor.write(command("after")).await.unwrap(), Reply::Done);
     // Other coordinators can still join it.
@@ -270,7 +270,7 @@ async fn an_ordinary_restart_forgets_nothing() {
     cluster.admit(2).await;
     cluster.stop(1).await;
     cluster.start(1).await;
-    assert!(!cluster.replica(1).forgets());
+    assert!(!cluster.replica(1).is_catching_up());
     cluster.admit(1).await;
     cluster.agrees().await;
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use openraft::{EmptyNode, SnapshotMeta, Vote};
 use pomona_common::{Aliases, ClusterId, NodeId};
-use pomona_decide::{Command, Made, MemberChange, Reply};
+use pomona_decide::{Command, MemberChange, Reply, Revision};
 use pomona_raft::{CallError, Replica, ReplicaConfig, RpcKind, Transport};
 
 /// Version of the older program.
@@ -126,7 +126,7 @@ async fn an_older_coordinator_is_sent_nothing_that_it_cannot_read() {
         .expect("it catches up")
         .unwrap();
 
-    let set_aliases = Command::SetAliases(Made {
+    let set_aliases = Command::SetAliases(Revision {
         set: Aliases {
             version: 1,
             ..Aliases::default()

@@ -5,7 +5,7 @@ use axum::body::Bytes;
 use axum::routing::get;
 use pomona_clocks::wall_s;
 use pomona_common::{AliasPattern, ModelName};
-use pomona_decide::{Command, Made};
+use pomona_decide::{Command, Revision};
 use serde_json::json;
 
 use super::versioned::{Change, base_set, history, reject_problems};
@@ -48,5 +48,5 @@ async fn change(admin: AdminCaller, body: Bytes) -> Answer {
     reject_problems(&set.problems())?;
     set.version = state.aliases.next();
     let (by, at_s) = (change.by, wall_s());
-    write(&admin, Command::SetAliases(Made { set, by, at_s })).await
+    write(&admin, Command::SetAliases(Revision { set, by, at_s })).await
 }

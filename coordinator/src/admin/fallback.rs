@@ -5,7 +5,7 @@ use axum::body::Bytes;
 use axum::routing::get;
 use pomona_clocks::wall_s;
 use pomona_common::{Class, Fallbacks};
-use pomona_decide::{Command, Made};
+use pomona_decide::{Command, Revision};
 use serde_json::{Value, json};
 
 use super::versioned::{Change, base_set, reject_problems};
@@ -54,5 +54,5 @@ async fn change(admin: AdminCaller, body: Bytes) -> Answer {
     reject_problems(&set.problems())?;
     set.version = state.fallbacks.next();
     let (by, at_s) = (change.by, wall_s());
-    write(&admin, Command::SetFallbacks(Made { set, by, at_s })).await
+    write(&admin, Command::SetFallbacks(Revision { set, by, at_s })).await
 }

@@ -13,7 +13,7 @@ use pomona_clocks::wall_s;
 use pomona_common::ModelName;
 use pomona_common::gate::Gate;
 use pomona_common::unit::exact;
-use pomona_decide::gates::Choices;
+use pomona_decide::gates::GateOptions;
 use pomona_decide::gates::rules::{RULES, Rule};
 use pomona_decide::{ClusterState, Command, Transition};
 use serde_json::{Value, json};
@@ -44,7 +44,7 @@ fn event(state: &ClusterState, passed: &Transition) -> Value {
     })
 }
 
-fn rule(rule: &Rule, choices: Choices) -> Value {
+fn rule(rule: &Rule, choices: GateOptions) -> Value {
     let measures = match rule.gate {
         Gate::Swap if choices.literal_swap => "all swap in use",
         _ => rule.measures,

@@ -8,7 +8,7 @@ use axum::routing::get;
 use pomona_clocks::wall_s;
 use pomona_common::KnobSet;
 use pomona_decide::knob_sets::forbidden;
-use pomona_decide::{ClusterState, Command, Made};
+use pomona_decide::{ClusterState, Command, Revision};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -70,7 +70,7 @@ async fn change(admin: AdminCaller, body: Bytes) -> Answer {
     }
     set.version = state.knobs.next();
     let at_s = wall_s();
-    write(&admin, Command::SetKnobs(Made { set, by, at_s })).await
+    write(&admin, Command::SetKnobs(Revision { set, by, at_s })).await
 }
 
 /// Knobs in force before a change: the agreed set, or else those that nodes report from their configuration.

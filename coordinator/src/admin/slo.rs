@@ -4,7 +4,7 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::routing::get;
 use pomona_clocks::wall_s;
-use pomona_decide::{Command, Made};
+use pomona_decide::{Command, Revision};
 use serde_json::json;
 
 use super::versioned::{Change, base_set, history, reject_problems};
@@ -31,5 +31,5 @@ async fn change(admin: AdminCaller, body: Bytes) -> Answer {
     reject_problems(&set.problems())?;
     set.version = state.slos.next();
     let (by, at_s) = (change.by, wall_s());
-    write(&admin, Command::SetSlos(Made { set, by, at_s })).await
+    write(&admin, Command::SetSlos(Revision { set, by, at_s })).await
 }

@@ -92,7 +92,7 @@ mod tests {
     use pomona_common::key::{KeyHash, KeyRecord};
     use pomona_common::spending::{Amount, Batch, Spent};
     use pomona_decide::{Command, NodeRecord, apply};
-    use pomona_keys::{KeyRing, Learned};
+    use pomona_keys::{KeyCache, KeyRing};
     use proptest::prelude::*;
 
     use super::*;
@@ -146,7 +146,7 @@ mod tests {
         }
     }
 
-    fn hear(learned: &mut Learned, message: CoordinatorMessage) {
+    fn hear(learned: &mut KeyCache, message: CoordinatorMessage) {
         match message {
             CoordinatorMessage::Keys { applied, ids, role } => {
                 learned.learn_keys(applied, &ids, role);
@@ -193,7 +193,7 @@ mod tests {
                 states.push(Arc::new(state.clone()));
             }
             let last = states.len() - 1;
-            let mut learned = Learned::default();
+            let mut learned = KeyCache::default();
             let mut senders = [(0, SentKeys::default()), (0, SentKeys::default())];
             let ends = [(0, last, false), (1, last, false)];
             for (sender, steps, is_new) in looks.into_iter().chain(ends) {

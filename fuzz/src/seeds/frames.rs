@@ -213,7 +213,7 @@ fn messages_since_first_release() -> Vec<Vec<u8>> {
     };
     vec![
         framed(1, &CoordinatorMessage::Aliases(Box::default())),
-        framed(2, &StreamRequest::Look("/admin/status".into())),
+        framed(2, &StreamRequest::AdminQuery("/admin/status".into())),
         framed(2, &StreamRequest::generate(scoring.clone(), PROTOCOL)),
         framed(3, &GenerationEvent::Prompt(scores)),
         framed(5, &EngineCommand::start(1, &scoring)),

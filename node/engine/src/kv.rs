@@ -9,7 +9,7 @@ use mlx_rs::ops::zeros_dtype;
 use mlx_rs::transforms::eval;
 use mlx_rs::{Array, Dtype};
 use pomona_sched::{RowCost, WindowCost};
-use pomona_store::LlamaConfig;
+use pomona_store::DecoderConfig;
 
 use crate::ops;
 
@@ -68,7 +68,7 @@ impl Part {
 pub struct SavedKv(Vec<Vec<Array>>);
 
 impl KvSlabs {
-    pub fn new(config: &LlamaConfig, dtype: Dtype) -> Self {
+    pub fn new(config: &DecoderConfig, dtype: Dtype) -> Self {
         let part = |shape: &[u32], dtype| Part {
             shape: shape.iter().map(|dim| *dim as i32).collect(),
             dtype,
@@ -102,7 +102,7 @@ impl KvSlabs {
     }
 
     /// KV cache cost of a sequence.
-    pub fn cost(&self, config: &LlamaConfig) -> RowCost {
+    pub fn cost(&self, config: &DecoderConfig) -> RowCost {
         let bytes = |part: &Part| {
             let numbers = part.shape(1, 1).iter().map(|dim| *dim as u64).product::<u64>();
             numbers * if part.dtype == Dtype::Float32 { 4 } else { 2 }

@@ -8,13 +8,13 @@ use pomona_common::{Accounting, ClassReason, Failure, Generation};
 use pomona_grammar::{Constraint, GrammarError, Vocabulary};
 use pomona_sched::RowCost;
 
+use crate::decoder::Decoder;
 use crate::kv::KvSlabs;
-use crate::llama::Llama;
 
 /// A loaded model with its KV cache.
 #[derive(Debug)]
 pub(crate) struct Lane {
-    pub(crate) llama: Llama,
+    pub(crate) decoder: Decoder,
     pub(crate) kv: KvSlabs,
     pub(crate) cost: RowCost,
     pub(crate) weight_bytes: u64,

@@ -40,7 +40,7 @@
 //!
 //! # Models
 //!
-//! `config.json` becomes a checked `LlamaConfig`, and one decoder follows it layer by layer. `tests/make_tiny.py`
+//! `config.json` becomes a checked `DecoderConfig`, and one decoder follows it layer by layer. `tests/make_tiny.py`
 //! makes a model of each kind with mlx-lm's logits. Rotary pairs are permuted at load, so that one code path rotates
 //! by halves.
 //!
@@ -51,11 +51,11 @@
 pub mod backend;
 pub mod blocks;
 mod conv;
+pub mod decoder;
 mod delta;
 mod device;
 pub mod kv;
 mod lane;
-pub mod llama;
 pub mod loader;
 mod memory;
 mod ops;

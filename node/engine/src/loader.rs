@@ -9,13 +9,13 @@ use mlx_rs::error::Exception;
 use mlx_rs::transforms::eval;
 use mlx_rs::{Array, Dtype};
 use pomona_store::quantization::Mode;
-use pomona_store::{LlamaConfig, ModelFolder, Packing, names};
+use pomona_store::{DecoderConfig, ModelFolder, Packing, names};
 
 use crate::backend::Backend;
 use crate::blocks::linear::{Joined, Weight};
 use crate::blocks::quantized::Quantized;
 use crate::blocks::{Embedding, Linear, Rope};
-use crate::llama::{Layer, Llama, Mixer, Mlp, PerLayerEmbeddings, PerLayerInput};
+use crate::decoder::{Decoder, Layer, Mixer, Mlp, PerLayerEmbeddings, PerLayerInput};
 
 /// Why a folder does not become a model.
 #[derive(Debug, thiserror::Error)]
@@ -42,11 +42,11 @@ pub enum LoadError {
 ///
 /// # Errors
 /// What is missing or does not fit.
-pub fn load(folder: &ModelFolder, backend: &Backend) -> Result<Llama, LoadError> {
+pub fn load(folder: &ModelFolder, backend: &Backend) -> Result<Decoder, LoadError> {
     let mut loading = Loading::open(folder, backend)?;
     loop {
-        if let Some(llama) = loading.advance()? {
-            return Ok(llama);
+        if let Some(decoder) = loading.advance()? {
+            return Ok(decoder);
         }
     }
 }
@@ -119,7 +119,7 @@ impl Loading {
     ///
     /// # Errors
     /// What is missing or does not fit.
-    pub fn advance(&mut self) -> Result<Option<Llama>, LoadError> {
+    pub fn advance(&mut self) -> Result<Option<Decoder>, LoadError> {
         let config = &self.source.config;
         if (self.layers.len() as u32) < config.num_hidden_layers {
             match &self.embedding {
@@ -141,7 +141,7 @@ impl Loading {
 #[derive(Debug)]
 struct Source {
     tensors: HashMap<String, Array>,
-    config: LlamaConfig,
+    config: DecoderConfig,
     is_tied: bool,
     backend: Backend,
     /// Whether weights of norms are stored less one.
@@ -163,7 +163,7 @@ impl Source {
         Ok(embedding)
     }
 
-    fn finish(&mut self, embedding: Embedding, layers: Vec<Layer>) -> Result<Llama, LoadError> {
+    fn finish(&mut self, embedding: Embedding, layers: Vec<Layer>) -> Result<Decoder, LoadError> {
         let config = self.config.clone();
         let head = if self.is_tied {
             None
@@ -188,7 +188,7 @@ impl Source {
                 &[config.head_dim as i32 / 2],
             )?;
         }
-        Ok(Llama {
+        Ok(Decoder {
             per_layer_embeddings: self.per_layer_embeddings()?,
             ropes: Rope::of_model(&config, factors.as_deref(), &self.backend),
             norm: self.norm("model.norm.weight", config.hidden_size)?,

@@ -172,15 +172,16 @@ impl Pass {
     /// MLX fails.
     pub fn relocate(&mut self, places: &[Option<(u32, u32)>], backend: &Backend) -> Result<(), Exception> {
         assert_eq!(places.len(), self.spans.len(), "one place a feed");
-        let unmoved = |(span, place): (&Span, &Option<(u32, u32)>)| *place == Some((span.capacity, span.row));
+        let unmoved =
+            |(span, kv_slot): (&Span, &Option<(u32, u32)>)| *kv_slot == Some((span.capacity, span.row));
         if self.spans.iter().zip(places).all(unmoved) {
             return Ok(());
         }
         let mut kept = Vec::new();
         let mut spans = Vec::new();
         let mut first = 0;
-        for (mut span, place) in std::mem::take(&mut self.spans).into_iter().zip(places) {
-            if let Some((capacity, row)) = *place {
+        for (mut span, kv_slot) in std::mem::take(&mut self.spans).into_iter().zip(places) {
+            if let Some((capacity, row)) = *kv_slot {
                 (span.capacity, span.row) = (capacity, row);
                 kept.extend(first..first + span.padded_len);
                 spans.push(span);
@@ -213,12 +214,12 @@ impl Pass {
     /// Where the tokens of each feed are, in the flat order of the pass, without padding.
     pub(crate) fn places(&self) -> Vec<Range<i32>> {
         let mut first = 0;
-        let place = |span: &Span| {
-            let place = first..first + span.len as i32;
+        let kv_slot = |span: &Span| {
+            let kv_slot = first..first + span.len as i32;
             first += span.padded_len as i32;
-            place
+            kv_slot
         };
-        self.spans.iter().map(place).collect()
+        self.spans.iter().map(kv_slot).collect()
     }
 
     /// Where the last token of each feed that wants logits is, in the flat order of the pass.
@@ -226,7 +227,7 @@ impl Pass {
         let spans = self.spans.iter().zip(self.places());
         spans
             .filter(|(span, _)| span.wants_logits)
-            .map(|(_, place)| place.end - 1)
+            .map(|(_, kv_slot)| kv_slot.end - 1)
             .collect()
     }
 }
@@ -362,11 +363,11 @@ impl Group {
             None => (self.start, self.len),
         };
         let split = until_end.min(self.len);
-        for (from, to, place) in [(0, split, first), (split, self.len, 0)] {
+        for (from, to, kv_slot) in [(0, split, first), (split, self.len, 0)] {
             if from < to {
                 let part = ops::slice(&new, &[0, 0, from, 0], &[1, heads, to, dim])?;
-                let start = [self.row, 0, place, 0];
-                let stop = [self.row + 1, heads, place + to - from, dim];
+                let start = [self.row, 0, kv_slot, 0];
+                let stop = [self.row + 1, heads, kv_slot + to - from, dim];
                 *slab = ops::slice_update(slab, &part, &start, &stop)?;
             }
         }

@@ -173,7 +173,7 @@ impl Worker {
                 Ok(())
             }
             EngineCommand::Short(is_short) => {
-                self.scheduler.set_short(is_short);
+                self.scheduler.set_memory_pressure(is_short);
                 Ok(())
             }
             EngineCommand::Slos(slos) => {
@@ -250,13 +250,13 @@ impl Worker {
         {
             return Err(invalid("prompt", "the prompt has a token beyond the vocabulary"));
         }
-        if known as u64 >= u64::from(lane.llama.config.context) {
+        if known as u64 >= u64::from(lane.decoder.config.context) {
             return Err(Failure::invalid(
                 "prompt",
                 InvalidCode::ContextLengthExceeded,
                 format!(
                     "the prompt has {known} tokens, the context {}",
-                    lane.llama.config.context
+                    lane.decoder.config.context
                 ),
             ));
         }

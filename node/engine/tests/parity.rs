@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use mlx_rs::transforms::eval;
 use pomona_engine::backend::Backend;
+use pomona_engine::decoder::Decoder;
 use pomona_engine::kv::KvSlabs;
-use pomona_engine::llama::Llama;
 use pomona_engine::loader;
 use pomona_engine::pass::Feed;
 use pomona_store::ModelFolder;
@@ -18,7 +18,7 @@ const CAPACITY: u32 = 256;
 
 struct Tiny {
     name: String,
-    model: Llama,
+    model: Decoder,
     folder: ModelFolder,
     prompt: Vec<u32>,
     logits: Vec<f32>,

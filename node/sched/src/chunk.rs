@@ -56,7 +56,7 @@ fn cost(context: u32) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::RowPlace;
+    use crate::KvSlot;
 
     #[test]
     fn chunks_shrink_as_the_context_grows() -> Result<(), pomona_common::id::IdError> {
@@ -65,7 +65,7 @@ mod tests {
         assert_eq!(sizes.fitting(&model, 0, slice), u32::MAX);
         let row = |start, len| RowWork {
             id: 1,
-            place: RowPlace {
+            kv_slot: KvSlot {
                 model: model.clone(),
                 capacity: 8192,
                 row: 0,

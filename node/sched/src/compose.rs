@@ -80,7 +80,7 @@ fn begin(scheduler: &Scheduler, tier: Tier, model: ModelName, rides: [bool; 4]) 
             None => paused.push(id),
         }
     }
-    rows.sort_by(|a, b| a.place.cmp(&b.place));
+    rows.sort_by(|a, b| a.kv_slot.cmp(&b.kv_slot));
     Step {
         class: tier.class(),
         tier,
@@ -137,10 +137,10 @@ fn in_order_of_admission<'a>(scheduler: &'a Scheduler, model: &ModelName) -> Vec
 }
 
 fn row(scheduler: &Scheduler, id: SequenceId, start: u32, len: u32, emits: bool) -> Option<RowWork> {
-    let place = scheduler.pool.place(id)?;
+    let kv_slot = scheduler.pool.kv_slot(id)?;
     Some(RowWork {
         id,
-        place,
+        kv_slot,
         start,
         len,
         emits,

@@ -81,7 +81,7 @@ impl WindowCost {
 
 /// A row of a slab.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RowPlace {
+pub struct KvSlot {
     pub model: ModelName,
     /// Tokens a row of this slab holds.
     pub capacity: u32,
@@ -238,8 +238,8 @@ impl KvPool {
     }
 
     /// The row of a sequence.
-    pub fn place(&self, id: SequenceId) -> Option<RowPlace> {
-        self.places.get(&id).map(|(model, capacity, row)| RowPlace {
+    pub fn kv_slot(&self, id: SequenceId) -> Option<KvSlot> {
+        self.places.get(&id).map(|(model, capacity, row)| KvSlot {
             model: model.clone(),
             capacity: *capacity,
             row: *row,
@@ -392,7 +392,7 @@ mod tests {
             to: 0,
         };
         assert_eq!(pool.drain_ops(), [expected]);
-        assert_eq!(pool.place(2).map(|place| place.row), Some(0));
+        assert_eq!(pool.kv_slot(2).map(|kv_slot| kv_slot.row), Some(0));
         Ok(())
     }
 

@@ -43,7 +43,7 @@ mod steadiness;
 mod tier;
 mod turns;
 
-pub use kv_pool::{KvOp, KvPool, RowCost, RowPlace, WindowCost};
+pub use kv_pool::{KvOp, KvPool, KvSlot, RowCost, WindowCost};
 pub use prefixes::{PrefixScope, Prefixes, goes_on, with_prefix_share};
 pub use scheduler::{Decision, Refusal, RowWork, Scheduler, Step};
 pub use sequence::{NewSequence, SequenceId};

@@ -8,7 +8,7 @@ use pomona_common::limits::{self, QueueBound};
 use pomona_common::{Class, EngineKnobs, ModelName, Slo, SloSet, Turnover};
 
 use crate::chunk::ChunkSizes;
-use crate::kv_pool::{KvOp, KvPool, RowCost, RowPlace};
+use crate::kv_pool::{KvOp, KvPool, KvSlot, RowCost};
 use crate::pace::Pace;
 use crate::sequence::{NewSequence, Phase, Sequence, SequenceId};
 use crate::tier::Tier;
@@ -93,7 +93,7 @@ impl Step {
 #[derive(Debug, Clone, PartialEq)]
 pub struct RowWork {
     pub id: SequenceId,
-    pub place: RowPlace,
+    pub kv_slot: KvSlot,
     /// Position of the first token that is fed.
     pub start: u32,
     /// Tokens that are fed.
@@ -105,7 +105,7 @@ pub struct RowWork {
 impl RowWork {
     /// Whether its KV row has no room for another token after it.
     pub fn fills_place(&self) -> bool {
-        self.start + self.len >= self.place.capacity
+        self.start + self.len >= self.kv_slot.capacity
     }
 }
 
@@ -188,7 +188,7 @@ impl Scheduler {
     }
 
     /// While the system is short of memory, only interactive sequences are admitted.
-    pub fn set_short(&mut self, is_short: bool) {
+    pub fn set_memory_pressure(&mut self, is_short: bool) {
         self.is_short = is_short;
     }
 
@@ -399,7 +399,7 @@ impl Scheduler {
     }
 
     /// Whether more urgent work than this step is in a slot or waits for one.
-    pub fn is_urged(&self, step: &Step) -> bool {
+    pub fn should_yield(&self, step: &Step) -> bool {
         let mut sequences = self.sequences.values();
         sequences.any(|sequence| self.tier(sequence) < step.tier)
     }
@@ -433,8 +433,8 @@ impl Scheduler {
     pub(crate) fn unpark(&mut self, tier: Tier) -> Option<Step> {
         let mut step = self.parked.remove(&tier)?;
         for row in &mut step.rows {
-            if let Some(place) = self.pool.place(row.id) {
-                row.place = place;
+            if let Some(kv_slot) = self.pool.kv_slot(row.id) {
+                row.kv_slot = kv_slot;
             }
         }
         let sits_out = |id: &SequenceId, sequence: &Sequence| {
@@ -476,8 +476,8 @@ impl Scheduler {
     }
 
     /// The KV row of a running sequence.
-    pub fn place(&self, id: SequenceId) -> Option<RowPlace> {
-        self.pool.place(id)
+    pub fn kv_slot(&self, id: SequenceId) -> Option<KvSlot> {
+        self.pool.kv_slot(id)
     }
 
     /// Budget of cached prefixes in bytes: their own share, and what KV slabs leave of the rest. Their share alone

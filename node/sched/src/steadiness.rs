@@ -183,13 +183,13 @@ impl Steadiness {
 mod tests {
     use super::*;
     use crate::tier::Tier;
-    use crate::{RowPlace, RowWork};
+    use crate::{KvSlot, RowWork};
 
     fn step(rows: u32, start: u32, len: u32) -> Option<Step> {
         let model: ModelName = "m".parse().ok()?;
         let row = |i| RowWork {
             id: i,
-            place: RowPlace {
+            kv_slot: KvSlot {
                 model: model.clone(),
                 capacity: 4096,
                 row: i as u32,

@@ -156,7 +156,7 @@ impl World {
                     self.scheduler.end(id);
                     self.forget(id);
                     assert!(
-                        self.scheduler.place(id).is_none(),
+                        self.scheduler.kv_slot(id).is_none(),
                         "a cancelled sequence keeps its row"
                     );
                 }
@@ -177,7 +177,7 @@ impl World {
 
     fn be_short(&mut self, is_short: bool) {
         self.is_short = is_short;
-        self.scheduler.set_short(is_short);
+        self.scheduler.set_memory_pressure(is_short);
     }
 
     fn shed_work(&mut self, shedding: Shedding) {
@@ -198,7 +198,7 @@ impl World {
             let batch = self.log.iter().filter(|(_, class)| *class == Class::Batch);
             for (id, _) in batch {
                 assert!(
-                    self.scheduler.place(*id).is_none(),
+                    self.scheduler.kv_slot(*id).is_none(),
                     "its KV cache is not given back"
                 );
             }
@@ -231,7 +231,7 @@ impl World {
             Decision::Resume(step) => {
                 let ids: Vec<SequenceId> = step.rows.iter().map(|row| row.id).collect();
                 let had = self.interrupted.remove(&step.class).unwrap();
-                let left = had.into_iter().filter(|id| self.scheduler.place(*id).is_some());
+                let left = had.into_iter().filter(|id| self.scheduler.kv_slot(*id).is_some());
                 assert_eq!(left.filter(|id| ids.contains(id)).collect::<Vec<_>>(), ids);
                 step
             }
@@ -259,8 +259,8 @@ impl World {
         self.check_waits(&step);
         for row in &step.rows {
             assert_eq!(
-                self.scheduler.place(row.id).as_ref(),
-                Some(&row.place),
+                self.scheduler.kv_slot(row.id).as_ref(),
+                Some(&row.kv_slot),
                 "rows are where they are"
             );
         }
@@ -283,15 +283,15 @@ impl World {
         for row in &step.rows {
             let taken = self.interrupted.values().any(|ids| ids.contains(&row.id));
             assert!(!taken, "a row is in two steps at once");
-            let slab = &self.engine.slabs[&(row.place.model.clone(), row.place.capacity)];
-            let occupied = slab[row.place.row as usize] == Some(row.id);
+            let slab = &self.engine.slabs[&(row.kv_slot.model.clone(), row.kv_slot.capacity)];
+            let occupied = slab[row.kv_slot.row as usize] == Some(row.id);
             let have = if occupied {
                 self.engine.in_cache[&row.id]
             } else {
                 0
             };
             assert_eq!(row.start, have, "fed tokens do not follow what is in the cache");
-            assert!(row.start + row.len <= row.place.capacity, "row overflows");
+            assert!(row.start + row.len <= row.kv_slot.capacity, "row overflows");
             let (class, known, _) = self.engine.budget_left[&row.id];
             assert!(!knobs.class(class).is_paused(), "a paused row runs");
             let is_answer = class == Class::Interactive && row.start + 1 == known;
@@ -324,8 +324,8 @@ impl World {
 
     fn complete(&mut self, step: &Step) {
         for row in &step.rows {
-            let slab = (row.place.model.clone(), row.place.capacity);
-            self.engine.slabs.get_mut(&slab).unwrap()[row.place.row as usize] = Some(row.id);
+            let slab = (row.kv_slot.model.clone(), row.kv_slot.capacity);
+            self.engine.slabs.get_mut(&slab).unwrap()[row.kv_slot.row as usize] = Some(row.id);
             self.engine.in_cache.insert(row.id, row.start + row.len);
         }
         self.scheduler.complete(step);
@@ -333,7 +333,7 @@ impl World {
             let (class, known, left) = self.engine.budget_left.get_mut(&row.id).unwrap();
             *known += 1;
             *left -= 1;
-            if self.scheduler.place(row.id).is_none() {
+            if self.scheduler.kv_slot(row.id).is_none() {
                 // It waits for a larger row.
                 self.unserved.remove(&row.id);
             } else if *class == Class::Interactive {
@@ -665,7 +665,7 @@ fn batch_makes_way_when_all_slots_are_taken() {
         scheduler.submit(new, Duration::ZERO).unwrap();
         scheduler.admit(Duration::ZERO);
     }
-    assert!(scheduler.place(3).is_some());
+    assert!(scheduler.kv_slot(3).is_some());
     assert_eq!(scheduler.population(Some(Class::Batch), None), (1, 1));
 }
 

@@ -12,7 +12,7 @@ use pomona_common::engine::{EngineCommand, EngineEvent};
 use pomona_common::generation::GenerationEvent;
 use pomona_common::plan::NodeTarget;
 use pomona_common::{Class, EngineKnobs, Failure, Generation, ModelName, NodeId, SloSet, limits};
-use pomona_decide::{Pacer, Watchdog};
+use pomona_node_decide::{Pacer, Watchdog};
 use pomona_probe::KillTally;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;

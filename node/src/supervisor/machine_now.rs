@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use pomona_common::Energy;
 use pomona_common::report::MachineReport;
 use pomona_common::unit::Percent;
-use pomona_decide::{Scarcity, Warmth};
+use pomona_node_decide::{Scarcity, Warmth};
 
 #[derive(Debug)]
 pub(crate) struct MachineNow {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use pomona_common::engine::PromptStep;
 use pomona_common::{Accounting, Generation, ModelName, NodeId, Slo};
-use pomona_decide::{Promptness, Strain};
+use pomona_node_decide::{Promptness, Strain};
 use tokio::sync::watch;
 
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 use pomona_common::engine::EngineCommand;
 use pomona_common::generation::GenerationEvent;
 use pomona_common::{Failure, Generation};
-use pomona_decide::watchdog::{Seen, Verdict, may_stand};
+use pomona_node_decide::watchdog::{EngineObservation, Verdict, may_stand};
 
 use crate::supervisor::actor::Actor;
 
@@ -11,7 +11,7 @@ impl Actor {
     /// Kills the engine if it is wedged. The end of its pipe tells when it has exited.
     pub(super) fn watch(&mut self) {
         let shed_level = self.instructions.borrow().shedding.shed_level;
-        let seen = Seen {
+        let seen = EngineObservation {
             works: self
                 .sequences
                 .are_with_engine(|class| !may_stand(class, shed_level, self.pace, self.is_short)),

@@ -9,7 +9,7 @@ use crate::quantization::Quantization;
 
 /// Shape of a decoder; field names as in `config.json` of Hugging Face transformers.
 #[derive(Debug, Clone, PartialEq)]
-pub struct LlamaConfig {
+pub struct DecoderConfig {
     /// Width of the residual stream.
     pub hidden_size: u32,
     /// Width inside the MLP.
@@ -106,7 +106,7 @@ pub enum RopeScaling {
     },
 }
 
-impl LlamaConfig {
+impl DecoderConfig {
     /// Parses and validates `config.json`.
     ///
     /// # Errors
@@ -225,8 +225,8 @@ impl LlamaConfig {
 mod tests {
     use super::*;
 
-    fn with(extra: &str) -> Result<LlamaConfig, String> {
-        LlamaConfig::parse(
+    fn with(extra: &str) -> Result<DecoderConfig, String> {
+        DecoderConfig::parse(
             format!(
                 r#"{{"hidden_size":64,"intermediate_size":128,"num_hidden_layers":2,
                 "num_attention_heads":4,"vocab_size":100,"rms_norm_eps":1e-5{extra}}}"#
@@ -267,7 +267,7 @@ mod tests {
         let json = r#"{"model_type":"gemma3","eos_token_id":[1,106],"text_config":{"model_type":"gemma3_text",
             "eos_token_id":1,"hidden_size":2560,"intermediate_size":10240,"num_hidden_layers":34,"sliding_window":1024,
             "rope_scaling":{"factor":8.0,"rope_type":"linear"}}}"#;
-        let config = LlamaConfig::parse(json.as_bytes())?;
+        let config = DecoderConfig::parse(json.as_bytes())?;
         assert_eq!(
             (config.num_attention_heads, config.head_dim, config.context),
             (8, 256, 131_072)

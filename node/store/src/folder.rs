@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use pomona_common::{ModelDigests, ModelName, ModelRecord};
 
-use crate::config::LlamaConfig;
+use crate::config::DecoderConfig;
 use crate::header::{self, TensorInfo};
 use crate::{StoreError, digest, names, text};
 
@@ -25,7 +25,7 @@ pub struct TensorFile {
 #[derive(Debug, Clone)]
 pub struct ModelFolder {
     pub path: PathBuf,
-    pub config: LlamaConfig,
+    pub config: DecoderConfig,
     /// The files that hold the weights.
     pub files: Vec<TensorFile>,
 }
@@ -39,7 +39,7 @@ impl ModelFolder {
         let config_path = path.join("config.json");
         let json = read_limited(&config_path, JSON_LIMIT)?;
         let config =
-            LlamaConfig::parse(&json).map_err(|problem| StoreError::invalid(&config_path, problem))?;
+            DecoderConfig::parse(&json).map_err(|problem| StoreError::invalid(&config_path, problem))?;
         let files = shard_paths(path)?
             .into_iter()
             .map(|path| {

@@ -19,7 +19,7 @@ pub mod text;
 mod tokenizer_gguf;
 mod vet;
 
-pub use config::{LlamaConfig, RopeScaling};
+pub use config::{DecoderConfig, RopeScaling};
 pub use error::StoreError;
 pub use folder::{ModelFolder, TensorFile};
 pub use quantization::{Packing, Quantization};

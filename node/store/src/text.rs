@@ -7,7 +7,7 @@ use pomona_common::limits;
 use serde_json::Value;
 
 use crate::StoreError;
-use crate::config::LlamaConfig;
+use crate::config::DecoderConfig;
 use crate::folder::read_limited;
 
 /// Longest configuration or template file.
@@ -17,7 +17,7 @@ const SMALL_LIMIT: u64 = 4 * 1024 * 1024;
 ///
 /// # Errors
 /// `tokenizer.json` is missing or a file is not JSON.
-pub fn text_bundle(folder: &Path, config: &LlamaConfig) -> Result<TextBundle, StoreError> {
+pub fn text_bundle(folder: &Path, config: &DecoderConfig) -> Result<TextBundle, StoreError> {
     let tokenizer_json = tokenizer_json(folder)?;
     let tokenizer_config = optional_json(&folder.join("tokenizer_config.json"))?;
     let generation_config = optional_json(&folder.join("generation_config.json"))?;

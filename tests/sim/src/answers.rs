@@ -1,11 +1,11 @@
-//! Answers of one endpoint and their targets: drives the product's `Relay`, as `common/dispatch` does in the product. A
+//! Answers of one endpoint and their targets: drives the product's `FailoverStream`, as `common/dispatch` does in the product. A
 //! coordinator's targets are nodes; those of a node's endpoint are its engine and the coordinators.
 
 use std::collections::BTreeMap;
 
 use pomona_common::generation::GenerationEvent;
 use pomona_common::{Accounting, Class, Failure, Generation, NodeId, Seek, ShedLevel, limits};
-use pomona_decide::{Next, Relay};
+use pomona_routing::{FailoverStream, Next};
 
 /// Time limit for finding another target, in milliseconds, as in the product.
 const FAILOVER_TIMEOUT_MS: u64 = 12_000;
@@ -23,7 +23,7 @@ enum Stage<P> {
     /// Requested from a target, at this time.
     Asked((P, Seek), u64),
     /// A target generates it.
-    Made(P),
+    Revision(P),
     /// Has no target; the next search is due at this time.
     Homeless(u64),
 }
@@ -31,7 +31,7 @@ enum Stage<P> {
 /// One answer for a client.
 struct Answer<P> {
     generation: Generation,
-    relay: Option<Relay<P>>,
+    relay: Option<FailoverStream<P>>,
     asked: u64,
     stage: Stage<P>,
     /// When the target search began.
@@ -59,7 +59,7 @@ pub enum Effect<P> {
 }
 
 /// An endpoint's view of its targets.
-pub trait Places<P> {
+pub trait Targets<P> {
     /// Targets to ask, the best first. Those in `avoid` have failed this answer.
     fn order(&self, generation: &Generation, avoid: &[P]) -> Vec<(P, Seek)>;
     /// Load-shedding level of a target.
@@ -92,13 +92,13 @@ impl<P> Default for Answers<P> {
 impl<P: Copy + Eq> Answer<P> {
     /// Remaining part of the request.
     fn rest(&self) -> &Generation {
-        self.relay.as_ref().map_or(&self.generation, Relay::rest)
+        self.relay.as_ref().map_or(&self.generation, FailoverStream::rest)
     }
 
     /// Current target, granted or not.
     fn place(&self) -> Option<P> {
         match self.stage {
-            Stage::Asked((at, _), _) | Stage::Made(at) => Some(at),
+            Stage::Asked((at, _), _) | Stage::Revision(at) => Some(at),
             Stage::Homeless(_) => None,
         }
     }
@@ -124,7 +124,7 @@ impl<P: Copy + Eq> Answer<P> {
     fn advance(
         &mut self,
         number: u64,
-        places: &impl Places<P>,
+        places: &impl Targets<P>,
         asking: &mut usize,
         now: u64,
     ) -> Vec<Effect<P>> {
@@ -141,13 +141,13 @@ impl<P: Copy + Eq> Answer<P> {
             Stage::Asked((place, seek), at) if now >= at + places.grant(seek) => {
                 return self.leave(number, place, now);
             }
-            Stage::Made(place) => return self.look_for_better(number, place, places, asking, now),
+            Stage::Revision(place) => return self.look_for_better(number, place, places, asking, now),
             Stage::Asked(..) => return Vec::new(),
         };
         if now < again {
             return Vec::new();
         }
-        let avoid = self.relay.as_ref().map_or(&[][..], Relay::failed);
+        let avoid = self.relay.as_ref().map_or(&[][..], FailoverStream::failed);
         let generation = self.rest();
         let order = places.order(generation, avoid);
         let best = order.into_iter().find(|ask| !self.refused.contains(ask));
@@ -195,7 +195,7 @@ impl<P: Copy + Eq> Answer<P> {
         &mut self,
         number: u64,
         source: P,
-        places: &impl Places<P>,
+        places: &impl Targets<P>,
         asking: &mut usize,
         now: u64,
     ) -> Vec<Effect<P>> {
@@ -272,8 +272,8 @@ impl<P: Copy + Eq> Answers<P> {
     /// Answers that this target has granted but not started, with their request times.
     pub fn not_begun(&self, of: P) -> impl Iterator<Item = (u64, &Generation, u64)> {
         let its = move |(_, one): &(&u64, &Answer<P>)| {
-            one.relay.as_ref().is_some_and(Relay::is_silent)
-                && matches!(one.stage, Stage::Made(at) if at == of)
+            one.relay.as_ref().is_some_and(FailoverStream::is_silent)
+                && matches!(one.stage, Stage::Revision(at) if at == of)
         };
         let answers = self.answers.iter().filter(its);
         answers.map(|(number, one)| (*number, one.rest(), one.asked))
@@ -295,7 +295,7 @@ impl<P: Copy + Eq> Answers<P> {
         answer.map_or_else(Vec::new, |answer| answer.cancel(number))
     }
 
-    pub fn tick(&mut self, places: &impl Places<P>, now: u64) -> Vec<Effect<P>> {
+    pub fn tick(&mut self, places: &impl Targets<P>, now: u64) -> Vec<Effect<P>> {
         let mut effects = Vec::new();
         let mut asking = self
             .answers
@@ -312,7 +312,7 @@ impl<P: Copy + Eq> Answers<P> {
     }
 
     /// Advances one answer, for example a new one.
-    pub fn advance_one(&mut self, number: u64, places: &impl Places<P>, now: u64) -> Vec<Effect<P>> {
+    pub fn advance_one(&mut self, number: u64, places: &impl Targets<P>, now: u64) -> Vec<Effect<P>> {
         let Some(answer) = self.answers.get_mut(&number) else {
             return Vec::new();
         };
@@ -328,7 +328,7 @@ impl<P: Copy + Eq> Answers<P> {
         for answer in self.answers.values_mut() {
             answer.better = answer.better.filter(|(better, _)| *better != place);
         }
-        let of_it = |answer: &Answer<P>| matches!(answer.stage, Stage::Asked((at, _), _) | Stage::Made(at) if at == place);
+        let of_it = |answer: &Answer<P>| matches!(answer.stage, Stage::Asked((at, _), _) | Stage::Revision(at) if at == place);
         let lost = self.answers.iter().filter(|(_, answer)| of_it(answer));
         let lost: Vec<u64> = lost.map(|(number, _)| *number).collect();
         lost.into_iter()
@@ -341,7 +341,7 @@ impl<P: Copy + Eq> Answers<P> {
             return Vec::new();
         };
         match (&answer.stage, &mut answer.relay) {
-            (Stage::Made(_), Some(relay)) => {
+            (Stage::Revision(_), Some(relay)) => {
                 let next = relay.on_lost();
                 self.follow(number, next, now)
             }
@@ -370,22 +370,22 @@ impl<P: Copy + Eq> Answers<P> {
                     answer.stage = Stage::Homeless(now);
                     return Vec::new();
                 }
-                answer.stage = Stage::Made(place);
+                answer.stage = Stage::Revision(place);
                 answer.refused.clear();
                 match &mut answer.relay {
                     Some(relay) => relay.failed_over(place, node),
                     none => {
-                        *none = Some(Relay::new(answer.generation.clone(), place, node));
+                        *none = Some(FailoverStream::new(answer.generation.clone(), place, node));
                         // Name the granting node at once.
                         effects.push(Effect::Deliver(number, GenerationEvent::GrantedBy(node)));
                     }
                 }
             }
-            Stage::Made(source) if source == place => {}
-            Stage::Made(source) if answer.better.is_some_and(|(better, _)| better == place) => {
+            Stage::Revision(source) if source == place => {}
+            Stage::Revision(source) if answer.better.is_some_and(|(better, _)| better == place) => {
                 answer.better = None;
                 answer.stays_until = now + MIGRATION_INTERVAL_MS;
-                let has_begun = answer.relay.as_ref().is_some_and(Relay::has_begun);
+                let has_begun = answer.relay.as_ref().is_some_and(FailoverStream::has_begun);
                 if has_begun && answer.generation.class != Class::Batch {
                     return vec![Effect::Cancel(place, number)];
                 }
@@ -398,7 +398,7 @@ impl<P: Copy + Eq> Answers<P> {
                 // The new target has granted it: now leave the old one.
                 relay.migrate();
                 relay.failed_over(place, node);
-                answer.stage = Stage::Made(place);
+                answer.stage = Stage::Revision(place);
                 return vec![Effect::Cancel(source, number)];
             }
             _ => return vec![Effect::Cancel(place, number)],
@@ -426,7 +426,7 @@ impl<P: Copy + Eq> Answers<P> {
             }
             Next::Move => {
                 let from = match answer.stage {
-                    Stage::Made(place) => Some(place),
+                    Stage::Revision(place) => Some(place),
                     _ => None,
                 };
                 answer.stage = Stage::Homeless(now);

@@ -18,9 +18,10 @@ use pomona_common::spending::{Batch, Charged, IngressId};
 use pomona_common::{Generation, ModelRecord, NodeId, Shedding};
 use pomona_decide::gates::are_counted;
 use pomona_decide::{
-    Affinity, ClusterState, Command, GateWatch, Inventory, Ladder, NodeInventory, NodeSignals, Patience,
-    Prefills, PrefixHashes, Presence, ReportAge, StoreInventory, apply, lease, plan, presence,
+    ClusterState, Command, GateWatch, Inventory, Ladder, NodeInventory, NodeSignals, PlanningDelay, Presence,
+    StoreInventory, apply, lease, plan, presence,
 };
+use pomona_routing::{Affinity, Prefills, PrefixHashes, ReportAge};
 
 use crate::answers::{self, Answers};
 use crate::machine::Machine;
@@ -74,7 +75,7 @@ pub struct Coordinator {
     /// Router that replaces the product's.
     pub router: Option<Router>,
     watch: SleepWatch,
-    patience: Patience,
+    patience: PlanningDelay,
     gates: GateWatch,
     ladder: Ladder,
     planned: u64,
@@ -97,7 +98,7 @@ impl Coordinator {
             prefills: Prefills::default(),
             router: None,
             watch: SleepWatch::default(),
-            patience: Patience::default(),
+            patience: PlanningDelay::default(),
             gates: GateWatch::default(),
             ladder: Ladder::default(),
             planned: 0,
@@ -185,7 +186,7 @@ impl Coordinator {
         }
         effects.extend(self.updates());
         if !leads {
-            self.patience = Patience::default();
+            self.patience = PlanningDelay::default();
             (self.gates, self.ladder) = Default::default();
         } else if awake >= self.planned + ROUND_INTERVAL_MS {
             self.planned = awake;

@@ -209,8 +209,8 @@ impl Engine {
         }
     }
 
-    pub fn set_short(&mut self, is_short: bool) {
-        self.scheduler.set_short(is_short);
+    pub fn set_memory_pressure(&mut self, is_short: bool) {
+        self.scheduler.set_memory_pressure(is_short);
         if !self.sequences.is_empty() && !self.is_wedged() {
             self.reschedule();
         }
@@ -294,7 +294,7 @@ impl Engine {
     /// A step stops at the end of its slice if more urgent work has come.
     fn interrupt(&mut self) {
         let running = self.running.as_ref();
-        if running.is_some_and(|running| self.scheduler.is_urged(&running.step)) {
+        if running.is_some_and(|running| self.scheduler.should_yield(&running.step)) {
             self.stop_at_slice();
         }
     }
@@ -471,7 +471,7 @@ impl Engine {
 
     fn begin(&mut self, step: Step, takes: u64, whole: u64, watts: f64) {
         let slice = self.slice();
-        let stops = takes > slice && step.is_interruptible() && self.scheduler.is_urged(&step);
+        let stops = takes > slice && step.is_interruptible() && self.scheduler.should_yield(&step);
         self.running = Some(Running {
             step,
             began: self.now,
@@ -556,7 +556,7 @@ impl Engine {
             self.prompts.extend(step.prompt(took));
         }
         // Rows may have been cancelled.
-        let is_there = |row: &pomona_sched::RowWork| self.scheduler.place(row.id).is_some();
+        let is_there = |row: &pomona_sched::RowWork| self.scheduler.kv_slot(row.id).is_some();
         step.rows.retain(is_there);
         if let Some(left) = left {
             if !step.rows.is_empty() {

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use pomona_common::{Class, ModelName, NodeId, ShedLevel};
-use pomona_decide::{ClusterState, Command, NO_TIME, PlanStep, ShedRecord};
+use pomona_decide::{ClusterState, Command, PlanStep, STALLED_REASON, ShedRecord};
 
 use crate::node::Node;
 use crate::world::World;
@@ -56,7 +56,7 @@ impl World {
             let fell = last.filter(|(_, _, from, to)| to < from);
             let mentions = |why: &str| shed.reason.contains(why);
             let may_after = match () {
-                () if mentions(NO_TIME) => STALLED_STEP_UP_DELAY_MS,
+                () if mentions(STALLED_REASON) => STALLED_STEP_UP_DELAY_MS,
                 () if mentions("memory") || mentions("thermal") => URGENT_STEP_UP_DELAY_MS,
                 () if mentions("battery") => BATTERY_STEP_UP_DELAY_MS,
                 () => STEP_UP_DELAY_MS,

@@ -1,6 +1,6 @@
 //! A node: contacts, sessions, the target it follows, its engine, its reports, and its own endpoint.
 
-mod entry;
+mod ingress;
 mod power;
 mod prompts;
 mod watched;
@@ -19,8 +19,8 @@ use pomona_common::unit::{Bytes, Reading};
 use pomona_common::{
     Class, EngineKnobs, Fallback, Generation, ModelName, ModelRecord, NodeId, ShedLevel, Shedding,
 };
-use pomona_decide::{EntryPlace, Pacer, Promptness, Scarcity, Watchdog};
 use pomona_link::{Contacts, Source};
+use pomona_node_decide::{IngressTarget, Pacer, Promptness, Scarcity, Watchdog};
 
 use crate::answers::{self, Answers};
 use crate::cluster::BEGAN_S;
@@ -29,7 +29,7 @@ use crate::mac::Mac;
 use crate::machine::Machine;
 use crate::quotas::Quota;
 use crate::wire::{End, IDLE_TIMEOUT_MS, Wire};
-use entry::View;
+use ingress::View;
 
 /// Milliseconds that a load takes.
 const LOAD_MS: u64 = 400;
@@ -52,7 +52,7 @@ pub struct Node {
     loading: BTreeMap<ModelName, u64>,
     pub engine: Engine,
     /// Answers of its own endpoint.
-    pub answers: Answers<EntryPlace>,
+    pub answers: Answers<IngressTarget>,
     /// Current shedding level and its log index.
     shedding: (u64, Shedding),
     pacer: Pacer,
@@ -209,7 +209,7 @@ impl Node {
             match requester {
                 Requester::Coordinator(to) => effects.push(Effect::Send(to, Wire::Event(number, event))),
                 Requester::Here => {
-                    let place = EntryPlace::Here;
+                    let place = IngressTarget::Here;
                     self.note_end(number, &event, now);
                     let next = self.answers.on_event(place, self.id, number, event, now);
                     effects.extend(self.follow(next, now));
@@ -220,18 +220,18 @@ impl Node {
     }
 
     /// Carries out its answers' actions.
-    fn follow(&mut self, next: Vec<answers::Effect<EntryPlace>>, now: u64) -> Vec<Effect> {
+    fn follow(&mut self, next: Vec<answers::Effect<IngressTarget>>, now: u64) -> Vec<Effect> {
         let mut effects = Vec::new();
         for one in next {
             match one {
-                answers::Effect::Open(EntryPlace::Here, number, generation) => {
+                answers::Effect::Open(IngressTarget::Here, number, generation) => {
                     if let Some(event) = self.start((Requester::Here, number), *generation) {
-                        let place = EntryPlace::Here;
+                        let place = IngressTarget::Here;
                         let next = self.answers.on_event(place, self.id, number, event, now);
                         effects.extend(self.follow(next, now));
                     }
                 }
-                answers::Effect::Open(EntryPlace::Coordinator(to), number, generation) => {
+                answers::Effect::Open(IngressTarget::Coordinator(to), number, generation) => {
                     let is_made_here = self.engine.makes((Requester::Here, number)).is_some();
                     if generation.class == Class::Interactive
                         && is_made_here
@@ -241,10 +241,10 @@ impl Node {
                     }
                     effects.push(Effect::Send(to, Wire::Open(number, generation)));
                 }
-                answers::Effect::Cancel(EntryPlace::Here, number) => {
+                answers::Effect::Cancel(IngressTarget::Here, number) => {
                     self.engine.cancel((Requester::Here, number));
                 }
-                answers::Effect::Cancel(EntryPlace::Coordinator(to), number) => {
+                answers::Effect::Cancel(IngressTarget::Coordinator(to), number) => {
                     effects.push(Effect::Send(to, Wire::Cancel(number)));
                 }
                 answers::Effect::Deliver(number, event) => effects.push(Effect::Deliver(number, event, None)),
@@ -271,7 +271,7 @@ impl Node {
             && !self.engine.is_wedged()
             && next
                 .iter()
-                .any(|effect| matches!(effect, answers::Effect::Open(EntryPlace::Coordinator(_), ..)));
+                .any(|effect| matches!(effect, answers::Effect::Open(IngressTarget::Coordinator(_), ..)));
         if strays {
             effects.push(Effect::Strays(number));
         }
@@ -425,7 +425,7 @@ impl Node {
             self.contacts.ended(coordinator);
         }
         self.engine.cancel_all_of(Requester::Coordinator(coordinator));
-        let next = self.answers.lose(EntryPlace::Coordinator(coordinator), now);
+        let next = self.answers.lose(IngressTarget::Coordinator(coordinator), now);
         self.follow(next, now)
     }
 
@@ -449,7 +449,7 @@ impl Node {
             Wire::Cancel(answer) => self.engine.cancel((Requester::Coordinator(coordinator), answer)),
             Wire::FromCoordinator(message) => effects.extend(self.obey(coordinator, *message, now)),
             Wire::Event(answer, event) => {
-                let place = EntryPlace::Coordinator(coordinator);
+                let place = IngressTarget::Coordinator(coordinator);
                 self.note_end(answer, &event, now);
                 let node = match event {
                     GenerationEvent::GrantedBy(node) => node,

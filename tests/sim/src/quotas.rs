@@ -8,7 +8,7 @@ use pomona_common::key::{KeyHash, KeyRecord};
 use pomona_common::spending::{Account, Batch, Charged, IngressId, Windows};
 use pomona_common::{KeyId, MachineRole, ModelName, NodeId};
 use pomona_decide::{ClusterState, Command, apply_proposal};
-use pomona_keys::{KeyRing, Learned, Meter};
+use pomona_keys::{KeyCache, KeyRing, Meter};
 
 use crate::world::World;
 
@@ -30,7 +30,7 @@ pub fn make_key(node: NodeId) -> Command {
 /// One node's endpoint. The key is on its disk; uncounted usage is lost with its process.
 pub struct Quota {
     node: NodeId,
-    learned: Learned,
+    learned: KeyCache,
     ring: KeyRing,
     meter: Meter,
     instance: u64,
@@ -52,7 +52,7 @@ impl Quota {
     }
 
     fn of_process(node: NodeId, instance: u64) -> Self {
-        let mut learned = Learned::default();
+        let mut learned = KeyCache::default();
         learned.learn_keys(0, &[key_of(node)], MachineRole::Laptop);
         learned.learn_key(0, key_of(node), record(node));
         let mut ring = KeyRing::default();

@@ -11,8 +11,8 @@ use crate::apply::apply;
 use crate::ladder::Ladder;
 use crate::records::gates::MAX_SAMPLES;
 use crate::records::reply::Reply;
-use crate::report_age::ReportAge;
 use crate::state::NodeRecord;
+use pomona_routing::ReportAge;
 
 /// A node with its gates and its ladder, looked at once a second.
 struct World {
@@ -70,7 +70,7 @@ impl World {
                 swap_used: Some(2_000_000_000),
                 resident: Some(40.0),
                 weights: [(model("large"), 9), (model("small"), 2)].into(),
-                heard: ReportAge::NOW,
+                report_age: ReportAge::NOW,
                 ..NodeSignals::default()
             },
             now_s: 1_000_000,
@@ -173,7 +173,7 @@ fn swap_of_before_does_not_count_and_that_of_batch_halts_it() {
 #[test]
 fn literally_all_swap_counts() {
     let mut world = World::new();
-    world.watch = GateWatch::new(Choices { literal_swap: true });
+    world.watch = GateWatch::new(GateOptions { literal_swap: true });
     world.run(85);
     assert_eq!(world.stage(Gate::Swap), Stage::Clear);
     world.run(10);
@@ -381,25 +381,25 @@ fn a_node_that_is_not_heard_of_neither_trips_nor_clears() {
     let mut world = World::new();
     world.node.resident = Some(90.0);
     world.run(599);
-    world.node.heard = ReportAge {
+    world.node.report_age = ReportAge {
         age_ms: 9000,
         ..ReportAge::NOW
     };
     world.run(8);
     assert_eq!(world.passed, []);
-    world.node.heard = ReportAge::NOW;
+    world.node.report_age = ReportAge::NOW;
     world.run(10);
     assert_eq!(world.passed.len(), 1);
     // After longer it is measured anew.
     let mut world = World::new();
     world.node.resident = Some(90.0);
     world.run(599);
-    world.node.heard = ReportAge {
+    world.node.report_age = ReportAge {
         age_ms: 60_000,
         ..ReportAge::NOW
     };
     world.run(60);
-    world.node.heard = ReportAge::NOW;
+    world.node.report_age = ReportAge::NOW;
     world.run(590);
     assert_eq!(world.passed, []);
 }

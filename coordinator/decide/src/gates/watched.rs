@@ -6,7 +6,7 @@ use std::time::Duration;
 use pomona_common::gate::{Gate, Stage};
 use pomona_common::{Class, ModelName, NodeId, ShedLevel, Slo};
 
-use super::Choices;
+use super::GateOptions;
 use super::rules::{self, RULES, Remedy, Rule, rule};
 use super::speed::Speed;
 use super::swap::Swap;
@@ -65,7 +65,7 @@ pub(super) struct Observation<'a> {
     pub(super) state: &'a ClusterState,
     pub(super) id: NodeId,
     pub(super) name: &'a str,
-    pub(super) choices: Choices,
+    pub(super) choices: GateOptions,
     pub(super) node: &'a NodeSignals,
     /// Of all connected nodes.
     pub(super) signals: &'a BTreeMap<NodeId, NodeSignals>,
@@ -88,7 +88,7 @@ impl Observation<'_> {
         let mut others = self.signals.iter().filter(|(id, _)| **id != self.id);
         others.any(|(id, other)| {
             other.loaded.contains(model)
-                && !other.heard.is_late()
+                && !other.report_age.is_late()
                 && self.state.shedding(*id).shed_level < ShedLevel::Unload
                 && !self.state.gates.relocates(*id, model, self.now_s)
                 && !self.state.availability(*id, self.now_s).is_draining()
@@ -103,12 +103,12 @@ impl Watched {
             .now
             .saturating_sub(std::mem::replace(&mut self.looked, observation.now));
         // A node that reconnected was not watched meanwhile.
-        if observation.node.heard.is_late() || passed > MAX_OBSERVATION_GAP {
+        if observation.node.report_age.is_late() || passed > MAX_OBSERVATION_GAP {
             self.times
                 .values_mut()
                 .for_each(|times| times.pause(passed, observation.now));
         }
-        if observation.node.heard.is_late() {
+        if observation.node.report_age.is_late() {
             return;
         }
         self.take(observation);

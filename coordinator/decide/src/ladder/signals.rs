@@ -3,22 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use pomona_common::conditions::{Activity, Supply};
+use pomona_common::conditions::Supply;
 use pomona_common::gate_counters::{GateCounters, Speeds};
 use pomona_common::report::{NodeReport, Thermal};
 use pomona_common::unit::Reading;
 use pomona_common::{Bytes, Class, ModelName, Watts};
 
-use crate::report_age::ReportAge;
-
-/// Seconds after the last input for which a person is present.
-const PRESENT_S: u64 = 300;
-
-/// Whether a machine is known to be unattended.
-pub fn is_alone(activity: &Activity) -> bool {
-    let is_idle = |idle_s: u64| idle_s > PRESENT_S;
-    activity.locked.value() == Some(true) || activity.idle_s.value().is_some_and(is_idle)
-}
+use pomona_routing::ReportAge;
 
 /// What a node's last report says about its stress and its work.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -43,7 +34,7 @@ pub struct NodeSignals {
     pub running: u32,
     /// Batch sequences that wait for one.
     pub waiting: u32,
-    /// Whether the node gives batch no time by itself ([`Pacer`](crate::Pacer)).
+    /// Whether the node gives batch no time by itself (`Pacer` in `pomona_node_decide`).
     pub stands: bool,
     /// Slots for batch that are neither taken nor waited for.
     pub free_slots: u32,
@@ -68,16 +59,16 @@ pub struct NodeSignals {
     pub late: Option<String>,
     /// The model to unload first when memory is short, if any.
     pub spare: Option<ModelName>,
-    pub heard: ReportAge,
+    pub report_age: ReportAge,
 }
 
 impl NodeSignals {
     /// What the last report says.
-    pub fn of(report: &NodeReport, gate_counters: Option<Arc<GateCounters>>, heard: ReportAge) -> Self {
+    pub fn of(report: &NodeReport, gate_counters: Option<Arc<GateCounters>>, report_age: ReportAge) -> Self {
         let machine = &report.machine;
         let conditions = &machine.conditions;
         let activity = &conditions.activity;
-        let is_alone = is_alone(activity);
+        let is_alone = activity.is_unattended();
         let mut signals = Self {
             power: machine.power,
             chip: machine.chip.clone(),
@@ -95,7 +86,7 @@ impl NodeSignals {
                 .map(Bytes::get),
             resident: resident(report),
             gate_counters,
-            heard,
+            report_age,
             ..Self::default()
         };
         if let Some(engine) = &report.engine {
@@ -147,6 +138,7 @@ fn resident(report: &NodeReport) -> Option<f32> {
 #[cfg(test)]
 mod tests {
     use pomona_common::Percent;
+    use pomona_common::conditions::PRESENT_S;
     use pomona_common::report::EngineReport;
 
     use super::*;

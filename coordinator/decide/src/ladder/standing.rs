@@ -11,7 +11,7 @@ use crate::state::ClusterState;
 
 /// Stalled batch work of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Standing {
+pub struct StalledBatch {
     /// Number of batch requests.
     pub requests: u32,
     /// Why they get no time.
@@ -25,7 +25,7 @@ pub fn standing(
     signals: &BTreeMap<NodeId, NodeSignals>,
     state: &ClusterState,
     now_s: u64,
-) -> Option<Standing> {
+) -> Option<StalledBatch> {
     let is_paused = state.shedding(id).shed_level >= ShedLevel::Pause;
     let gets_none = |node: &&NodeSignals| node.batch() > 0 && (node.stands || is_paused);
     let node = signals.get(&id).filter(gets_none)?;
@@ -43,7 +43,7 @@ pub fn standing(
         (None, Some(_), Some(comfort)) => format!("it cools down to its {:.0} W of comfort", comfort.get()),
         (None, ..) => "its memory is short".to_owned(),
     };
-    Some(Standing {
+    Some(StalledBatch {
         requests: node.batch(),
         reason,
         next: if room(id, node, state, signals, now_s) >= node.batch() {

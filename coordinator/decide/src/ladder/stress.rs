@@ -6,8 +6,8 @@ use pomona_common::unit::Reading;
 use pomona_common::{MachineRole, ShedLevel, Watts};
 
 use super::NodeSignals;
-use crate::planner::PRESSURE_MAX;
-use crate::scarcity::PRESSURE_HYSTERESIS;
+use pomona_common::conditions::PRESSURE_HYSTERESIS;
+use pomona_common::conditions::PRESSURE_MAX;
 
 /// A stressed node stays so until its power is below this share of its budget (hysteresis).
 const COMFORT_CLEAR_SHARE: f32 = 0.95;

@@ -10,8 +10,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::apply::apply;
 use crate::records::reply::Reply;
-use crate::report_age::ReportAge;
 use crate::state::NodeRecord;
+use pomona_routing::ReportAge;
 
 /// The leader looks twice a second.
 const LOOK_MS: u64 = 500;
@@ -66,7 +66,7 @@ impl World {
                 chip: "Apple M4 Max".into(),
                 free_slots: 8,
                 loaded: [model()].into(),
-                heard: ReportAge::NOW,
+                report_age: ReportAge::NOW,
                 ..NodeSignals::default()
             };
             world.signals.insert(id, signals);
@@ -287,7 +287,7 @@ fn a_node_that_is_not_heard_of_stays_where_it_is() {
     world.run(80);
     let before = world.steps.len();
     assert!(before > 0);
-    world.node(0).heard.age_ms = 10_000;
+    world.node(0).report_age.age_ms = 10_000;
     world.node(0).power = Reading::Measured(Watts(5.0));
     world.run(600);
     assert_eq!(world.steps.len(), before);
@@ -301,9 +301,9 @@ fn reports_that_are_late_now_and_then_do_not_keep_a_node_relieved() {
     assert_eq!(world.shed_level(0), ShedLevel::Hold);
     world.node(0).power = Reading::Measured(Watts(10.0));
     for _ in 0..60 {
-        world.node(0).heard.age_ms = 1600;
+        world.node(0).report_age.age_ms = 1600;
         world.run(1);
-        world.node(0).heard.age_ms = 0;
+        world.node(0).report_age.age_ms = 0;
         world.run(2);
     }
     assert_eq!(world.shed_level(0), ShedLevel::Normal);
@@ -404,7 +404,7 @@ impl World {
             Thermal::Nominal
         });
         node.occupied = reported.occupied;
-        node.heard.age_ms = if reported.late { 10_000 } else { 0 };
+        node.report_age.age_ms = if reported.late { 10_000 } else { 0 };
         self.node(1).free_slots = u32::from(reported.room);
         self.works(0, reported.running, reported.waiting);
         self.run(reported.seconds);
@@ -568,7 +568,7 @@ fn a_machine_without_a_fan_leaves_batch_to_others_while_its_person_is_there() {
         ),
         (|world| world.node(1).loaded.clear(), ShedLevel::Normal),
         (|world| world.node(0).loaded.clear(), ShedLevel::Normal),
-        (|world| world.node(1).heard.age_ms = 9_000, ShedLevel::Normal),
+        (|world| world.node(1).report_age.age_ms = 9_000, ShedLevel::Normal),
         (
             |world| (world.node(1).chip, world.node(1).is_attended) = ("Apple M4".into(), true),
             ShedLevel::Normal,

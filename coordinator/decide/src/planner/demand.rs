@@ -3,7 +3,7 @@
 use pomona_common::{ModelName, ModelRecord};
 
 use crate::planner::fit::Site;
-use crate::planner::{MOVES, Planning};
+use crate::planner::{MAX_MOVES_PER_PLAN, Planning};
 use crate::records::placement::{Keep, ModelPolicy, Replicas, USE_STEP_S};
 
 /// A model that was asked for so lately, in seconds, may push out others.
@@ -34,7 +34,7 @@ impl<'a> Planning<'a> {
         let Some((_, _, id, victims)) = best else {
             return;
         };
-        if self.moves.len() + victims.len() >= MOVES {
+        if self.moves.len() + victims.len() >= MAX_MOVES_PER_PLAN {
             return;
         }
         for name in victims {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
 
+use pomona_common::conditions::PRESSURE_MAX;
 use pomona_common::gate::{Gate, Stage};
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
@@ -21,8 +22,6 @@ pub const RESERVE_BYTES: u64 = 2 * 1024 * 1024 * 1024;
 pub const RESERVE_NOW_BYTES: u64 = RESERVE_BYTES / 4;
 /// Room that stays on a disk: the system swaps there, and a Mac whose disk is full stops.
 const RESERVE_DISK_BYTES: u64 = 4 * 1024 * 1024 * 1024;
-/// Nothing more is loaded on a node whose memory pressure is higher, in percent.
-pub const PRESSURE_MAX: f32 = 80.0;
 
 /// Why a node does not take a model.
 #[derive(Debug, Clone, PartialEq)]
@@ -316,7 +315,7 @@ impl<'a> Site<'a> {
         if !is_in_pool(policy, self.record.role) && !pinned {
             return Err(Rejected::OtherPool(self.record.role));
         }
-        if self.node.heard.is_late() {
+        if self.node.report_age.is_late() {
             return Err(Rejected::Suspected);
         }
         self.fits_on_disk(model)

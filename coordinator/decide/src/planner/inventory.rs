@@ -6,7 +6,7 @@ use pomona_common::conditions::Supply;
 use pomona_common::report::{ADOPTED_BACKEND, NodeReport, Thermal};
 use pomona_common::{ModelName, ModelRecord, NodeId};
 
-use crate::report_age::ReportAge;
+use pomona_routing::ReportAge;
 
 pub type Inventory = BTreeMap<NodeId, NodeInventory>;
 
@@ -45,7 +45,7 @@ pub struct NodeInventory {
     pub low_power: Option<bool>,
     /// Whether a person's own work keeps it busy: a build, video, a call.
     pub occupied: bool,
-    pub heard: ReportAge,
+    pub report_age: ReportAge,
 }
 
 /// What a connected node says about its store.
@@ -60,7 +60,7 @@ impl NodeInventory {
     /// What the last report says, with what is in the node's store.
     pub fn of(
         report: &NodeReport,
-        heard: ReportAge,
+        report_age: ReportAge,
         store: StoreInventory,
         joules_per_token: Option<f32>,
     ) -> Self {
@@ -97,7 +97,7 @@ impl NodeInventory {
             supply: conditions.supply.value(),
             low_power: conditions.low_power.value(),
             occupied: works.iter().any(|reading| reading.value() == Some(true)),
-            heard,
+            report_age,
         }
     }
 }

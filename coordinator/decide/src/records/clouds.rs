@@ -13,7 +13,7 @@ use crate::records::audit::{AuditBook, AuditRecord};
 pub(crate) const MAX_OPEN_SPILLS: usize = 512;
 /// Seconds after which a request is over. Unless settled, it counts with all that was reserved. Coordinators of all
 /// versions apply this value, so it does not change with other limits.
-pub const LONGEST_S: u64 = 1200;
+pub const MAX_SPILL_S: u64 = 1200;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CloudBook {
@@ -94,7 +94,7 @@ pub struct Open {
 
 impl Open {
     pub(crate) fn is_over(&self, now_s: u64) -> bool {
-        self.reserved.at_s.saturating_add(LONGEST_S) <= now_s
+        self.reserved.at_s.saturating_add(MAX_SPILL_S) <= now_s
     }
 }
 

@@ -14,10 +14,10 @@ const MAX_AUTHOR_CHARS: usize = 64;
 
 /// See the module's documentation; the newest last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sets<T>(pub VecDeque<Made<T>>);
+pub struct Sets<T>(pub VecDeque<Revision<T>>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Made<T> {
+pub struct Revision<T> {
     pub set: T,
     /// Name that its author gave.
     pub by: String,
@@ -58,7 +58,7 @@ impl<T: Versioned> Sets<T> {
 
     /// The proposer has validated it. `apply` does not: checks may change with versions, and a log must always mean the
     /// same.
-    pub(crate) fn add(&mut self, made: &Made<T>) -> Reply {
+    pub(crate) fn add(&mut self, made: &Revision<T>) -> Reply {
         if self.0.back() == Some(made) {
             return Reply::Unchanged;
         }
@@ -70,7 +70,7 @@ impl<T: Versioned> Sets<T> {
                 T::SHOWN_BY
             ));
         }
-        self.0.push_back(Made {
+        self.0.push_back(Revision {
             by: made
                 .by
                 .chars()
@@ -91,8 +91,8 @@ mod tests {
 
     use super::*;
 
-    fn made(version: u64) -> Made<Fallbacks> {
-        Made {
+    fn made(version: u64) -> Revision<Fallbacks> {
+        Revision {
             set: Fallbacks {
                 version,
                 ..Fallbacks::default()
@@ -107,7 +107,7 @@ mod tests {
         let mut sets = Sets::default();
         assert_eq!(sets.add(&made(1)), Reply::Done);
         assert_eq!(sets.add(&made(1)), Reply::Unchanged);
-        let other = Made { at_s: 7, ..made(1) };
+        let other = Revision { at_s: 7, ..made(1) };
         for bad in [other, made(3)] {
             assert!(matches!(sets.add(&bad), Reply::Refused(why) if why.contains("version 1")));
         }

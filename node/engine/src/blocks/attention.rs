@@ -158,9 +158,9 @@ pub fn ring_mask(
     window: i32,
     backend: &Backend,
 ) -> Result<Mask, Exception> {
-    let sees = |start: i32, token: i32, place: i32| {
+    let sees = |start: i32, token: i32, kv_slot: i32| {
         let last = start + len - 1;
-        let key = last - (last - place).rem_euclid(places);
+        let key = last - (last - kv_slot).rem_euclid(places);
         (0..=token).contains(&key) && key > token - window
     };
     scores(starts, len, 0..places, sees, backend)

@@ -6,7 +6,7 @@ use mlx_rs::error::Exception;
 use mlx_rs::fast::rope_dynamic;
 use mlx_rs::ops::concatenate;
 use mlx_rs::{Array, Dtype};
-use pomona_store::{LlamaConfig, RopeScaling};
+use pomona_store::{DecoderConfig, RopeScaling};
 
 use crate::backend::Backend;
 use crate::ops;
@@ -71,7 +71,7 @@ impl Rotation {
 impl Rope {
     /// The ropes of a model: that of most layers, and one of layers with windows where they have their own. `factors`
     /// divide the frequencies one by one, where a file brings such a table.
-    pub fn of_model(config: &LlamaConfig, factors: Option<&[f32]>, backend: &Backend) -> Vec<Self> {
+    pub fn of_model(config: &DecoderConfig, factors: Option<&[f32]>, backend: &Backend) -> Vec<Self> {
         let of_heads = |kv_heads: u32, dim: u32| Heads {
             turning: (config.num_attention_heads + kv_heads) as usize,
             all: (config.num_attention_heads + 2 * kv_heads) as usize,

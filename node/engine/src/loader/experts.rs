@@ -8,7 +8,7 @@ use super::{LoadError, Source, check_shape, shape_error};
 use crate::blocks::experts::{RouterScales, SharedExpert};
 use crate::blocks::linear::Weight;
 use crate::blocks::{Experts, Linear};
-use crate::llama::Mlp;
+use crate::decoder::Mlp;
 
 impl Source {
     /// An MLP and experts side by side.

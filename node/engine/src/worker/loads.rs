@@ -11,8 +11,8 @@ use pomona_common::{Failure, ModelName};
 use pomona_grammar::{GrammarError, Vocabulary};
 use pomona_store::ModelFolder;
 
+use crate::decoder::Decoder;
 use crate::lane::Lane;
-use crate::llama::Llama;
 use crate::loader::Loading;
 use crate::worker::{Disconnected, Worker};
 
@@ -71,14 +71,14 @@ impl Worker {
             return Ok(());
         };
         match self.advance_load(&mut load) {
-            Ok(Some((llama, weight_bytes))) => {
+            Ok(Some((decoder, weight_bytes))) => {
                 let Load {
                     model, vocabulary, ..
                 } = load;
                 let unread = || Err(GrammarError::Tokenizer("it was not read".to_owned()));
                 self.open_lane(
                     model.clone(),
-                    llama,
+                    decoder,
                     weight_bytes,
                     vocabulary.unwrap_or_else(unread),
                 );
@@ -97,7 +97,7 @@ impl Worker {
     }
 
     /// Gives the model with the bytes it takes when this was its last part.
-    fn advance_load(&mut self, load: &mut Load) -> anyhow::Result<Option<(Llama, u64)>> {
+    fn advance_load(&mut self, load: &mut Load) -> anyhow::Result<Option<(Decoder, u64)>> {
         // So that the memory of queued steps is not counted.
         self.wait_for_queued()?;
         self.start_queued(None);
@@ -121,8 +121,8 @@ impl Worker {
         };
         let done = begun.loading.advance()?;
         begun.memory += memory() - before;
-        if let Some(llama) = done {
-            return Ok(Some((llama, begun.memory.max(0) as u64)));
+        if let Some(decoder) = done {
+            return Ok(Some((decoder, begun.memory.max(0) as u64)));
         }
         let (done, total) = begun.loading.progress();
         // Progress is a courtesy: dropped when the node is busy.
@@ -137,12 +137,12 @@ impl Worker {
     fn open_lane(
         &mut self,
         model: ModelName,
-        llama: Llama,
+        decoder: Decoder,
         weight_bytes: u64,
         vocabulary: Result<Vocabulary, GrammarError>,
     ) {
-        let config = &llama.config;
-        let kv = llama.new_slabs();
+        let config = &decoder.config;
+        let kv = decoder.new_slabs();
         let cost = kv.cost(config);
         self.scheduler.add_model(model.clone(), cost, config.context);
         self.prefixes.add_model(model.clone(), cost);
@@ -152,7 +152,7 @@ impl Worker {
             weight_bytes,
             vocab: config.vocab_size,
             vocabulary,
-            llama,
+            decoder,
         };
         self.lanes.insert(model, lane);
         self.wire_weights();

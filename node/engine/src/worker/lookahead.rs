@@ -108,7 +108,7 @@ impl Worker {
         let Some(lane) = self.lanes.get(&step.model).filter(|lane| lane.cost.state == 0) else {
             return false;
         };
-        let slabs: BTreeSet<u32> = step.rows.iter().map(|row| row.place.capacity).collect();
+        let slabs: BTreeSet<u32> = step.rows.iter().map(|row| row.kv_slot.capacity).collect();
         let copied: usize = slabs
             .iter()
             .flat_map(|slab| lane.kv.arrays_of(*slab))
@@ -116,7 +116,7 @@ impl Worker {
             .sum();
         // More urgent work waits for the whole queued step, and a throttled machine rests after each.
         let is_short = !step.is_interruptible()
-            || self.layers_of_slice(&step.model, step.rows.len()) >= lane.llama.layer_count();
+            || self.layers_of_slice(&step.model, step.rows.len()) >= lane.decoder.layer_count();
         let rests = step.class == Class::Batch && self.scheduler.is_throttled();
         copied as u64 <= limit && is_short && !rests
     }
@@ -130,17 +130,19 @@ impl Worker {
         };
         let tokens = select(tokens, &rows.iter().map(|(i, _)| *i).collect::<Vec<_>>())?;
         let span = |(_, row): &(usize, &RowWork)| Span {
-            capacity: row.place.capacity,
-            row: row.place.row,
+            capacity: row.kv_slot.capacity,
+            row: row.kv_slot.row,
             start: row.start + 1,
             len: 1,
             padded_len: 1,
             wants_logits: true,
         };
-        let mut pass = lane.llama.begin_with(rows.iter().map(span).collect(), &tokens)?;
-        let layers = lane.llama.layers_left(&pass);
-        lane.llama.advance(&mut pass, &mut lane.kv, layers)?;
-        let Some(logits) = lane.llama.logits(&pass)? else {
+        let mut pass = lane
+            .decoder
+            .begin_with(rows.iter().map(span).collect(), &tokens)?;
+        let layers = lane.decoder.layers_left(&pass);
+        lane.decoder.advance(&mut pass, &mut lane.kv, layers)?;
+        let Some(logits) = lane.decoder.logits(&pass)? else {
             return Ok(());
         };
         let tokens = likeliest(&logits)?;

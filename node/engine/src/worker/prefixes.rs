@@ -24,15 +24,15 @@ impl Worker {
         let now = self.now();
         let budget = self.scheduler.prefix_budget();
         for id in admitted {
-            let (Some(sequence), Some(place)) = (self.sequences.get_mut(id), self.scheduler.place(*id))
+            let (Some(sequence), Some(kv_slot)) = (self.sequences.get_mut(id), self.scheduler.kv_slot(*id))
             else {
                 continue;
             };
-            let Some(lane) = self.lanes.get_mut(&place.model) else {
+            let Some(lane) = self.lanes.get_mut(&kv_slot.model) else {
                 continue;
             };
             sequence.prefill_started.get_or_insert(now);
-            lane.kv.clear(place.capacity, place.row)?;
+            lane.kv.clear(kv_slot.capacity, kv_slot.row)?;
             if sequence.is_scored() {
                 sequence.admitted_before = true;
                 continue;
@@ -42,7 +42,7 @@ impl Worker {
                 .prefixes
                 .find(PrefixScope::of(&sequence.generation), &sequence.known(), now);
             if let Some((len, saved)) = kept {
-                lane.kv.restore(place.capacity, place.row, saved, len)?;
+                lane.kv.restore(kv_slot.capacity, kv_slot.row, saved, len)?;
                 self.scheduler.skip_prefix(*id, len);
                 // More than the prompt, where an answer goes on that was begun here.
                 found = len.min(sequence.generation.prompt.len() as u32);
@@ -74,7 +74,7 @@ impl Worker {
         };
         let end = row.start + row.len;
         let read: Vec<u32> = sequence.keep.extract_if(.., |keep| *keep <= end).collect();
-        let is_exact = self.is_of_one_length(&row.place.model);
+        let is_exact = self.is_of_one_length(&row.kv_slot.model);
         let mut kept = read.into_iter().filter(|keep| !is_exact || *keep == end);
         kept.try_for_each(|keep| self.keep(row.id, keep))
     }
@@ -121,11 +121,11 @@ impl Worker {
             let _ = mlx_rs::memory::clear_cache();
         }
         let budget = self.scheduler.prefix_budget();
-        let (Some(sequence), Some(place)) = (self.sequences.get(&id), self.scheduler.place(id)) else {
+        let (Some(sequence), Some(kv_slot)) = (self.sequences.get(&id), self.scheduler.kv_slot(id)) else {
             return Ok(());
         };
-        if let Some(lane) = self.lanes.get_mut(&place.model) {
-            let save = || lane.kv.save(place.capacity, place.row, len).ok();
+        if let Some(lane) = self.lanes.get_mut(&kv_slot.model) {
+            let save = || lane.kv.save(kv_slot.capacity, kv_slot.row, len).ok();
             self.prefixes
                 .keep(PrefixScope::of(&sequence.generation), &tokens, budget, now, save);
             self.scheduler.set_prefix_bytes(self.prefixes.bytes());

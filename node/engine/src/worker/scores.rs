@@ -25,7 +25,7 @@ impl Worker {
         let (Some(pass), Some(lane)) = (&running.pass, self.lanes.get(&step.model)) else {
             return Ok(());
         };
-        for (id, place) in running.ids.iter().zip(pass.places()) {
+        for (id, kv_slot) in running.ids.iter().zip(pass.places()) {
             let row = step.rows.iter().find(|row| row.id == *id);
             let (Some(row), Some(sequence)) = (row, self.sequences.get_mut(id)) else {
                 continue;
@@ -37,14 +37,14 @@ impl Worker {
             let prompt = &sequence.generation.prompt;
             let next = prompt.get(row.start as usize + 1..).unwrap_or_default();
             let next = &next[..next.len().min(row.len as usize)];
-            let after: Vec<i32> = place.take(next.len()).collect();
+            let after: Vec<i32> = kv_slot.take(next.len()).collect();
             let top = sequence.generation.sampling.top_logprobs.unwrap_or_default();
             let mut position = row.start + 1;
             for (after, next) in after
                 .chunks(SCORE_BATCH_TOKENS)
                 .zip(next.chunks(SCORE_BATCH_TOKENS))
             {
-                let logits = lane.llama.logits_after(pass, after)?;
+                let logits = lane.decoder.logits_after(pass, after)?;
                 sequence.scores.push(Chunk {
                     position,
                     tokens: next.to_vec(),

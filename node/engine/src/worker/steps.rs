@@ -209,8 +209,8 @@ impl Worker {
         let lane = self.lanes.get(&step.model);
         let lane = lane.ok_or_else(|| Exception::custom("step of a model that is not loaded"))?;
         let feed = |row: &&RowWork| Feed {
-            capacity: row.place.capacity,
-            row: row.place.row,
+            capacity: row.kv_slot.capacity,
+            row: row.kv_slot.row,
             start: row.start,
             tokens: self.sequences[&row.id].span(row.start, row.len),
             wants_logits: row.emits,
@@ -218,7 +218,9 @@ impl Worker {
         let feeds: Vec<Feed> = fed.iter().map(feed).collect();
         Ok(Running {
             ids: fed.iter().map(|row| row.id).collect(),
-            pass: (!feeds.is_empty()).then(|| lane.llama.begin(feeds)).transpose()?,
+            pass: (!feeds.is_empty())
+                .then(|| lane.decoder.begin(feeds))
+                .transpose()?,
             queued,
             spent: Duration::ZERO,
             computed: Duration::ZERO,
@@ -231,7 +233,7 @@ impl Worker {
         let places: BTreeMap<SequenceId, (u32, u32)> = step
             .rows
             .iter()
-            .map(|row| (row.id, (row.place.capacity, row.place.row)))
+            .map(|row| (row.id, (row.kv_slot.capacity, row.kv_slot.row)))
             .collect();
         let of_feeds: Vec<_> = running.ids.iter().map(|id| places.get(id).copied()).collect();
         let lane = self.lanes.get(&step.model);
@@ -243,7 +245,7 @@ impl Worker {
             queued.interrupt();
         }
         if let Some(pass) = &mut running.pass {
-            pass.relocate(&of_feeds, &lane.llama.backend)?;
+            pass.relocate(&of_feeds, &lane.decoder.backend)?;
         }
         running.ids.retain(|id| places.contains_key(id));
         Ok(running)
@@ -272,18 +274,18 @@ impl Worker {
         let Some(lane) = self.lanes.get_mut(&step.model) else {
             return Err(Exception::custom("step of a model that is not loaded"));
         };
-        let left = lane.llama.layers_left(pass);
+        let left = lane.decoder.layers_left(pass);
         let layers = if step.is_interruptible() {
             slice.min(left)
         } else {
             left
         };
         let is_first_slice = pass.is_fresh();
-        lane.llama.advance(pass, &mut lane.kv, layers)?;
+        lane.decoder.advance(pass, &mut lane.kv, layers)?;
         // The head takes as long as several layers: after more than one slice it gets its own.
         let head_is_next = layers > 0 && !is_first_slice && pass.wants_logits();
         let rests = layers < left || (step.is_interruptible() && head_is_next);
-        let logits = if rests { None } else { lane.llama.logits(pass)? };
+        let logits = if rests { None } else { lane.decoder.logits(pass)? };
         let greedy = logits.as_ref().map(likeliest).transpose()?;
         // Where all take the likeliest token, the logits stay on the device.
         let is_drawn = |row: &RowWork| !self.sequences[&row.id].is_plain_greedy();

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{LlamaConfig, RopeScaling};
+use super::{DecoderConfig, RopeScaling};
 use crate::SUPPORTED_MODELS_HINT;
 use crate::layers::{self, Activation, ExpertsConfig, Raw, Windows};
 use crate::quantization::Quantization;
@@ -27,7 +27,7 @@ const SUPPORTED_MODEL_TYPES: [&str; 15] = [
 ];
 
 /// Parses `config.json`. The caller checks the ranges of the result.
-pub(super) fn config(json: &[u8]) -> Result<LlamaConfig, String> {
+pub(super) fn config(json: &[u8]) -> Result<DecoderConfig, String> {
     let json = serde_json::from_slice(json).map_err(|error| error.to_string())?;
     let raw: Raw = serde_json::from_value(text_config(json)).map_err(|error| error.to_string())?;
     let model_type = canonical_model_type(&raw)?;
@@ -64,14 +64,14 @@ struct Resolver<'a> {
 }
 
 impl Resolver<'_> {
-    fn resolve(&self) -> Result<LlamaConfig, String> {
+    fn resolve(&self) -> Result<DecoderConfig, String> {
         let (raw, model_type) = (self.raw, self.model_type);
         let activation = self.activation()?;
         let windows = self.windows()?;
         let rope_scaling = self.rope().map_or(Ok(RopeScaling::None), rope_scaling)?;
         let foreign_quantization = raw.quantization_config.as_ref();
         let quant_method = foreign_quantization.and_then(|value| value.get("quant_method")?.as_str());
-        Ok(LlamaConfig {
+        Ok(DecoderConfig {
             hidden_size: raw.hidden_size,
             intermediate_size: layers::mlp_width(raw, model_type)?,
             num_hidden_layers: raw.num_hidden_layers,

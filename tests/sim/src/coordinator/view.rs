@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pomona_common::{Generation, NodeId, Seek, ShedLevel};
-use pomona_decide::{Candidate, PrefixHashes, PrefixHit, route};
+use pomona_routing::{Candidate, PrefixHashes, PrefixHit, route};
 
 use super::{Connected, Coordinator, report_age};
-use crate::answers::Places;
+use crate::answers::Targets;
 use crate::policy::Seen;
 
 /// Grant timeout of a node, in milliseconds.
@@ -49,7 +49,7 @@ impl View<'_> {
             let slots = engine.knobs.class(generation.class).max_slots;
             Some(Candidate {
                 node: *id,
-                heard: report_age(awake - at),
+                report_age: report_age(awake - at),
                 queued: loaded.running + loaded.waiting,
                 in_flight: self.in_flight.borrow().iter().filter(|at| *at == id).count() as u32,
                 draining: state.availability(*id, self.now_s).is_draining()
@@ -92,7 +92,7 @@ impl View<'_> {
     }
 }
 
-impl Places<NodeId> for View<'_> {
+impl Targets<NodeId> for View<'_> {
     fn order(&self, generation: &Generation, avoid: &[NodeId]) -> Vec<(NodeId, Seek)> {
         if let Some(router) = &self.coordinator.router {
             let order = router.order(generation, &self.seen(generation)).into_iter();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pomona_common::plausible::keep_plausible_readings;
 use pomona_common::{Class, ShedLevel, Watts};
-use pomona_decide::{Strain, Warmth};
+use pomona_node_decide::{Strain, Warmth};
 
 use super::Node;
 
@@ -52,7 +52,7 @@ impl Node {
         self.promptness.note_strain(Strain::of(&report), at);
         let pace = self.pacer.look(warmth, comfort, works, at);
         self.scarcity.look(Some(self.mac.pressure()), at);
-        self.engine.set_short(self.is_short_of_memory());
+        self.engine.set_memory_pressure(self.is_short_of_memory());
         self.pace = pace;
         self.engine.set_pace(pace);
     }

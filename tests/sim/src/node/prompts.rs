@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pomona_common::generation::GenerationEvent;
 use pomona_common::{Generation, Slo};
-use pomona_decide::{EntryPlace, Strain};
+use pomona_node_decide::{IngressTarget, Strain};
 
 use super::Node;
 
@@ -57,7 +57,7 @@ impl Node {
 
     /// Answers granted here that will be late.
     pub(super) fn late(&self, now: u64) -> BTreeSet<u64> {
-        let asked = self.answers.not_begun(EntryPlace::Here);
+        let asked = self.answers.not_begun(IngressTarget::Here);
         let late = asked.filter(|(_, asked, at)| self.is_late(asked, now - at, now));
         late.map(|(number, ..)| number).collect()
     }

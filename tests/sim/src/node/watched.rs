@@ -1,6 +1,6 @@
 //! A node's watch over its engine, as `node/src/supervisor/watched.rs`.
 
-use pomona_decide::watchdog::{Seen, Verdict, may_stand};
+use pomona_node_decide::watchdog::{EngineObservation, Verdict, may_stand};
 
 use super::{Effect, Node};
 use crate::engine::Wedged;
@@ -20,7 +20,7 @@ impl Node {
         }
         let (shed_level, is_short) = (self.shedding.1.shed_level, self.is_short_of_memory());
         let mut asked = self.engine.asked();
-        let seen = Seen {
+        let seen = EngineObservation {
             works: asked.any(|(_, one)| !may_stand(one.class, shed_level, self.pace, is_short)),
             loads: !self.loading.is_empty(),
             can_sing: self.engine.models().next().is_some(),

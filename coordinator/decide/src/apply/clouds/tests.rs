@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::records::audit::{AuditRecord, verify};
-use crate::records::clouds::{LONGEST_S, MAX_OPEN_SPILLS, Month, Reserved};
+use crate::records::clouds::{MAX_OPEN_SPILLS, MAX_SPILL_S, Month, Reserved};
 
 const KEY: KeyId = KeyId::from_bits(1);
 /// The middle of June 2026.
@@ -173,7 +173,7 @@ fn what_nobody_settles_keeps_nobody_out_for_good() -> Result<(), String> {
     }
     refused(&mut state, &spill(9999, NOW_S, 1, 1)?, "are under way");
     assert_eq!(
-        reserve(&mut state, &spill(9999, NOW_S + LONGEST_S, 1, 1)?),
+        reserve(&mut state, &spill(9999, NOW_S + MAX_SPILL_S, 1, 1)?),
         Reply::Done
     );
     assert_eq!(state.clouds.open.len(), 1);

@@ -3,8 +3,8 @@
 use pomona_common::Fallbacks;
 
 use super::*;
-use crate::planner::PRESSURE_MAX;
-use crate::records::sets::Made;
+use crate::records::sets::Revision;
+use pomona_common::conditions::PRESSURE_MAX;
 
 /// Batch goes where the list of its class has it, and stands still rather than anywhere else.
 #[test]
@@ -19,7 +19,7 @@ fn batch_moves_only_where_its_list_allows() -> Result<(), String> {
             ..Fallbacks::default()
         };
         set.set(Class::Batch, list.parse()?);
-        let made = Made {
+        let made = Revision {
             set,
             by: String::new(),
             at_s: 1,

@@ -3,10 +3,8 @@
 
 use std::time::Duration;
 
-use crate::planner::PRESSURE_MAX;
+use pomona_common::conditions::{PRESSURE_HYSTERESIS, PRESSURE_MAX};
 
-/// Percentage points below the limit that end a shortage: work that starts then takes memory.
-pub(crate) const PRESSURE_HYSTERESIS: f32 = 10.0;
 /// Time after which failing readings hold back no more work.
 const READING_TIMEOUT: Duration = Duration::from_secs(10);
 

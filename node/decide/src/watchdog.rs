@@ -33,7 +33,7 @@ pub fn may_stand(class: Class, shed_level: ShedLevel, pace: u32, is_short: bool)
 
 /// What the supervisor knows at a tick.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Seen {
+pub struct EngineObservation {
     /// Sequences are with the engine.
     pub works: bool,
     /// A model is being loaded.
@@ -94,7 +94,7 @@ impl Watchdog {
     }
 
     /// One second of the node's own time went by.
-    pub fn tick(&mut self, seen: Seen) -> Verdict {
+    pub fn tick(&mut self, seen: EngineObservation) -> Verdict {
         self.silent += 1;
         // Not taken back when there is nothing to do: an engine that fails at every step ends its work.
         self.stuck += u32::from(seen.works && !seen.loads && self.progress.is_some());
@@ -138,12 +138,12 @@ mod tests {
 
     use super::*;
 
-    const IDLE: Seen = Seen {
+    const IDLE: EngineObservation = EngineObservation {
         works: false,
         loads: false,
         can_sing: true,
     };
-    const WORKING: Seen = Seen {
+    const WORKING: EngineObservation = EngineObservation {
         works: true,
         loads: false,
         can_sing: true,
@@ -152,7 +152,7 @@ mod tests {
     /// Ticks until the verdict is not fine any more.
     fn ticks(
         watchdog: &mut Watchdog,
-        seen: Seen,
+        seen: EngineObservation,
         mut before: impl FnMut(&mut Watchdog, u32),
     ) -> (u32, Verdict) {
         for tick in 1..10_000 {
@@ -172,7 +172,7 @@ mod tests {
             (tick, matches!(verdict, Verdict::Wedged(_))),
             (MAX_SILENT_TICKS + 1, true)
         );
-        let loading = Seen {
+        let loading = EngineObservation {
             loads: true,
             ..WORKING
         };
@@ -225,7 +225,7 @@ mod tests {
                     watchdog.progress(u64::from(tick));
                     watchdog.answered();
                 }
-                match watchdog.tick(Seen { works, loads: false, can_sing: true }) {
+                match watchdog.tick(EngineObservation { works, loads: false, can_sing: true }) {
                     Verdict::Wedged(why) => prop_assert!(false, "{why} at {tick}"),
                     Verdict::SendCanary => watchdog.sent(u64::from(tick)),
                     Verdict::Fine => {}

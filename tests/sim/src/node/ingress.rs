@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use pomona_common::{Fallback, Generation, ModelName, Seek, ShedLevel};
-use pomona_decide::{Ask, EntryPlace, Here, Reachable, entry};
+use pomona_node_decide::{Attempt, IngressTarget, LocalModel, Reachable, attempts};
 
-use crate::answers::Places;
+use crate::answers::Targets;
 
 /// Grant timeout in milliseconds: enough for a coordinator to ask three nodes. The local engine grants at once.
 const GRANT_TIMEOUT_MS: u64 = 16_000;
@@ -26,12 +26,12 @@ pub(super) struct View {
 }
 
 impl View {
-    fn places(&self, generation: &Generation, avoid: &[EntryPlace]) -> Vec<Ask> {
+    fn places(&self, generation: &Generation, avoid: &[IngressTarget]) -> Vec<Attempt> {
         let here = match &generation.model {
-            model if self.loaded.contains(model) && self.is_late => Here::Late,
-            model if self.loaded.contains(model) => Here::Loaded,
-            model if self.expected.contains(model) => Here::Expected,
-            _ => Here::Absent,
+            model if self.loaded.contains(model) && self.is_late => LocalModel::Late,
+            model if self.loaded.contains(model) => LocalModel::Loaded,
+            model if self.expected.contains(model) => LocalModel::Expected,
+            _ => LocalModel::Absent,
         };
         let reachable: Vec<Reachable> = self
             .reachable
@@ -42,7 +42,7 @@ impl View {
             })
             .collect();
         let list = Fallback::of(generation.class);
-        entry(
+        attempts(
             generation.class,
             (here, self.shed_level),
             &list,
@@ -52,17 +52,17 @@ impl View {
     }
 }
 
-impl Places<EntryPlace> for View {
-    fn order(&self, generation: &Generation, avoid: &[EntryPlace]) -> Vec<(EntryPlace, Seek)> {
+impl Targets<IngressTarget> for View {
+    fn order(&self, generation: &Generation, avoid: &[IngressTarget]) -> Vec<(IngressTarget, Seek)> {
         let asks = self.places(generation, avoid).into_iter();
-        asks.map(|ask| (ask.place, ask.seek)).collect()
+        asks.map(|ask| (ask.target, ask.seek)).collect()
     }
 
-    fn shed_level(&self, place: EntryPlace) -> ShedLevel {
+    fn shed_level(&self, place: IngressTarget) -> ShedLevel {
         match place {
-            EntryPlace::Here => self.shed_level,
+            IngressTarget::Here => self.shed_level,
             // It moves its answers itself.
-            EntryPlace::Coordinator(_) => ShedLevel::Normal,
+            IngressTarget::Coordinator(_) => ShedLevel::Normal,
         }
     }
 
@@ -70,11 +70,11 @@ impl Places<EntryPlace> for View {
         self.late.contains(&number)
     }
 
-    fn better(&self, generation: &Generation, than: EntryPlace) -> Option<EntryPlace> {
+    fn better(&self, generation: &Generation, than: IngressTarget) -> Option<IngressTarget> {
         let others = self.places(generation, &[than]);
         others
             .into_iter()
-            .map(|ask| ask.place)
+            .map(|ask| ask.target)
             .find(|place| *place != than)
     }
 

@@ -23,7 +23,7 @@ use pomona_common::{Class, Fallback, Seek, ShedLevel};
 
 /// A target to ask.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EntryPlace {
+pub enum IngressTarget {
     /// This node's engine: no network, no coordinator.
     Here,
     /// Any node that the coordinator with this number finds.
@@ -32,7 +32,7 @@ pub enum EntryPlace {
 
 /// What this node has of the model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Here {
+pub enum LocalModel {
     /// The engine answers for it.
     Loaded,
     /// Loaded, but this machine is slowed down so that the prompt comes late (see [`Promptness`](crate::Promptness)).
@@ -52,8 +52,8 @@ pub struct Reachable {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ask {
-    pub place: EntryPlace,
+pub struct Attempt {
+    pub target: IngressTarget,
     /// Which machines will do.
     pub seek: Seek,
     pub why: &'static str,
@@ -70,31 +70,31 @@ enum Turn {
 
 /// Orders the targets, best first; those in `avoid`, which failed this answer, come last. Of coordinators the nearest
 /// goes first, ties by number.
-pub fn entry(
+pub fn attempts(
     class: Class,
-    (here, shed_level): (Here, ShedLevel),
+    (here, shed_level): (LocalModel, ShedLevel),
     list: &Fallback,
     coordinators: &[Reachable],
-    avoid: &[EntryPlace],
-) -> Vec<Ask> {
+    avoid: &[IngressTarget],
+) -> Vec<Attempt> {
     let mut nearest: Vec<&Reachable> = coordinators.iter().collect();
     // Half a millisecond is noise.
     nearest.sort_by_key(|reachable| (reachable.rtt_us / 500, reachable.number));
     let through = |seek, why| {
-        let ask = move |reachable: &&Reachable| Ask {
-            place: EntryPlace::Coordinator(reachable.number),
+        let ask = move |reachable: &&Reachable| Attempt {
+            target: IngressTarget::Coordinator(reachable.number),
             seek,
             why,
         };
         nearest.iter().map(ask)
     };
-    let here_for = |why| Ask {
-        place: EntryPlace::Here,
+    let here_for = |why| Attempt {
+        target: IngressTarget::Here,
         seek: Seek::Any,
         why,
     };
     let elsewhere = through(Seek::Any, "elsewhere in the cluster");
-    let mut order: Vec<Ask> = match turn(class, (here, shed_level), list.local()) {
+    let mut order: Vec<Attempt> = match turn(class, (here, shed_level), list.local()) {
         Turn::First(why) => [here_for(why)].into_iter().chain(elsewhere).collect(),
         Turn::Second(why) => {
             let sooner = through(Seek::Better, "sooner than on this node, which is slowed down");
@@ -104,20 +104,20 @@ pub fn entry(
         Turn::Never => elsewhere.collect(),
     };
     // Stable: the order within both parts stays.
-    order.sort_by_key(|ask| avoid.contains(&ask.place));
+    order.sort_by_key(|ask| avoid.contains(&ask.target));
     order
 }
 
 /// Implements the table in the module's documentation.
-fn turn(class: Class, (here, shed_level): (Here, ShedLevel), local: Option<bool>) -> Turn {
+fn turn(class: Class, (here, shed_level): (LocalModel, ShedLevel), local: Option<bool>) -> Turn {
     let is_shedding = shed_level.sheds(class);
     match (here, local) {
-        (Here::Absent, _) | (_, None) => Turn::Never,
+        (LocalModel::Absent, _) | (_, None) => Turn::Never,
         // While it loads, a replica elsewhere is sooner.
-        (Here::Expected, Some(_)) => Turn::Last("about to be loaded on this node"),
+        (LocalModel::Expected, Some(_)) => Turn::Last("about to be loaded on this node"),
         (_, Some(_)) if is_shedding => Turn::Last("loaded on this node, which is spared"),
-        (Here::Late, Some(true)) => Turn::Second("late on this node, and nobody else begins at once"),
-        (Here::Loaded, Some(true)) => Turn::First("loaded on this node"),
+        (LocalModel::Late, Some(true)) => Turn::Second("late on this node, and nobody else begins at once"),
+        (LocalModel::Loaded, Some(true)) => Turn::First("loaded on this node"),
         // Not urgent: a coordinator, which sees all machines, decides.
         (_, Some(false)) => Turn::Last("loaded on this node, and no coordinator has a place"),
     }
@@ -127,29 +127,34 @@ fn turn(class: Class, (here, shed_level): (Here, ShedLevel), local: Option<bool>
 mod tests {
     use super::*;
 
-    fn asks(class: Class, here: Here, shed_level: ShedLevel, avoid: &[EntryPlace]) -> Vec<Ask> {
+    fn asks(class: Class, here: LocalModel, shed_level: ShedLevel, avoid: &[IngressTarget]) -> Vec<Attempt> {
         let at = |number, rtt_us| Reachable { number, rtt_us };
         let three = [at(1, 9_000), at(2, 300), at(3, 100)];
-        entry(class, (here, shed_level), &Fallback::of(class), &three, avoid)
+        attempts(class, (here, shed_level), &Fallback::of(class), &three, avoid)
     }
 
-    fn places(class: Class, here: Here, shed_level: ShedLevel, avoid: &[EntryPlace]) -> Vec<EntryPlace> {
+    fn places(
+        class: Class,
+        here: LocalModel,
+        shed_level: ShedLevel,
+        avoid: &[IngressTarget],
+    ) -> Vec<IngressTarget> {
         let order = asks(class, here, shed_level, avoid).into_iter();
-        order.map(|ask| ask.place).collect()
+        order.map(|ask| ask.target).collect()
     }
 
     /// Its name, the model, levels, targets that refused, and the order for each class.
     type Row<'a> = (
         &'a str,
-        Here,
+        LocalModel,
         &'a [ShedLevel],
-        &'a [EntryPlace],
-        [&'a [EntryPlace]; 3],
+        &'a [IngressTarget],
+        [&'a [IngressTarget]; 3],
     );
 
     #[test]
     fn every_cell_of_the_table() {
-        use EntryPlace::{Coordinator, Here as Engine};
+        use IngressTarget::{Coordinator, Here as Engine};
         let cluster = vec![Coordinator(2), Coordinator(3), Coordinator(1)];
         let here_first = [&[Engine], &cluster[..]].concat();
         let here_last = [&cluster[..], &[Engine]].concat();
@@ -159,50 +164,62 @@ mod tests {
         let rows: [Row<'_>; 10] = [
             (
                 "well",
-                Here::Loaded,
+                LocalModel::Loaded,
                 well,
                 &[],
                 [&here_first, &here_first, &here_last],
             ),
-            ("full", Here::Loaded, &ShedLevel::ALL, &[Engine], [&here_last; 3]),
+            (
+                "full",
+                LocalModel::Loaded,
+                &ShedLevel::ALL,
+                &[Engine],
+                [&here_last; 3],
+            ),
             (
                 "slowed down",
-                Here::Late,
+                LocalModel::Late,
                 well,
                 &[],
                 [&here_second, &here_second, &here_last],
             ),
             (
                 "slowed down and pressured",
-                Here::Late,
+                LocalModel::Late,
                 is_shedding,
                 &[],
                 [&here_second, &here_last, &here_last],
             ),
             (
                 "pressured",
-                Here::Loaded,
+                LocalModel::Loaded,
                 is_shedding,
                 &[],
                 [&here_first, &here_last, &here_last],
             ),
             (
                 "asleep soon",
-                Here::Loaded,
+                LocalModel::Loaded,
                 is_shedding,
                 &[],
                 [&here_first, &here_last, &here_last],
             ),
             (
                 "drained",
-                Here::Loaded,
+                LocalModel::Loaded,
                 well,
                 &[],
                 [&here_first, &here_first, &here_last],
             ),
-            ("drained, and gone", Here::Absent, well, &[], [&cluster; 3]),
-            ("loads", Here::Expected, &ShedLevel::ALL, &[], [&here_last; 3]),
-            ("without", Here::Absent, &ShedLevel::ALL, &[], [&cluster; 3]),
+            ("drained, and gone", LocalModel::Absent, well, &[], [&cluster; 3]),
+            (
+                "loads",
+                LocalModel::Expected,
+                &ShedLevel::ALL,
+                &[],
+                [&here_last; 3],
+            ),
+            ("without", LocalModel::Absent, &ShedLevel::ALL, &[], [&cluster; 3]),
         ];
         for (row, here, shed_levels, refused, wanted) in rows {
             for (shed_level, (class, wanted)) in shed_levels.iter().flat_map(|shed_level| {
@@ -211,8 +228,8 @@ mod tests {
             }) {
                 let found = places(class, here, shed_level, refused);
                 assert_eq!(found, *wanted, "{row}: {class}, {shed_level}");
-                let alone = entry(class, (here, shed_level), &Fallback::of(class), &[], refused);
-                let is_there = usize::from(here != Here::Absent);
+                let alone = attempts(class, (here, shed_level), &Fallback::of(class), &[], refused);
+                let is_there = usize::from(here != LocalModel::Absent);
                 assert_eq!(alone.len(), is_there, "{row}: {class}");
             }
         }
@@ -220,10 +237,10 @@ mod tests {
 
     #[test]
     fn nobody_else_is_asked_to_keep_waiting_what_is_late_here() {
-        let order = asks(Class::Interactive, Here::Late, ShedLevel::Normal, &[]);
+        let order = asks(Class::Interactive, LocalModel::Late, ShedLevel::Normal, &[]);
         let seeks: Vec<Seek> = order.iter().map(|ask| ask.seek).collect();
         assert_eq!(seeks, [&[Seek::Better; 3][..], &[Seek::Any; 4]].concat());
-        for here in [Here::Loaded, Here::Expected, Here::Absent] {
+        for here in [LocalModel::Loaded, LocalModel::Expected, LocalModel::Absent] {
             for shed_level in ShedLevel::ALL {
                 let order = asks(Class::Interactive, here, shed_level, &[]);
                 assert!(order.iter().all(|ask| ask.seek == Seek::Any), "{order:?}");
@@ -233,14 +250,14 @@ mod tests {
 
     #[test]
     fn what_failed_comes_last_and_nobody_is_left_out() {
-        use EntryPlace::{Coordinator, Here as Engine};
+        use IngressTarget::{Coordinator, Here as Engine};
         let failed = [Engine, Coordinator(2)];
         assert_eq!(
-            places(Class::Interactive, Here::Loaded, ShedLevel::Normal, &failed),
+            places(Class::Interactive, LocalModel::Loaded, ShedLevel::Normal, &failed),
             [Coordinator(3), Coordinator(1), Engine, Coordinator(2)]
         );
-        let well = (Here::Loaded, ShedLevel::Normal);
-        let alone = entry(
+        let well = (LocalModel::Loaded, ShedLevel::Normal);
+        let alone = attempts(
             Class::Interactive,
             well,
             &Fallback::of(Class::Interactive),
@@ -253,15 +270,21 @@ mod tests {
     #[test]
     fn batch_goes_where_its_list_says() -> Result<(), String> {
         let at = [Reachable { number: 1, rtt_us: 0 }];
-        let (here, cluster) = (EntryPlace::Here, EntryPlace::Coordinator(1));
+        let (here, cluster) = (IngressTarget::Here, IngressTarget::Coordinator(1));
         for (list, shed_level, wanted) in [
             ("local, rack", ShedLevel::Normal, vec![here, cluster]),
             ("local, rack", ShedLevel::Hold, vec![cluster, here]),
             ("rack, local", ShedLevel::Normal, vec![cluster, here]),
             ("rack, pause", ShedLevel::Normal, vec![cluster]),
         ] {
-            let order = entry(Class::Batch, (Here::Loaded, shed_level), &list.parse()?, &at, &[]);
-            let order: Vec<EntryPlace> = order.into_iter().map(|ask| ask.place).collect();
+            let order = attempts(
+                Class::Batch,
+                (LocalModel::Loaded, shed_level),
+                &list.parse()?,
+                &at,
+                &[],
+            );
+            let order: Vec<IngressTarget> = order.into_iter().map(|ask| ask.target).collect();
             assert_eq!(order, wanted, "{list}, {shed_level}");
         }
         Ok(())

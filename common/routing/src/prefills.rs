@@ -11,7 +11,7 @@ use crate::recent_samples::RecentSamples;
 /// Shorter prompts mostly show fixed costs and the wait for a running step, not the time per token.
 const LONG_PROMPT_TOKENS: u32 = 512;
 /// Time for which samples count; then a machine is tried again.
-pub(crate) const PREFILL_SAMPLE_TTL: Duration = Duration::from_secs(4 * 3600);
+pub const PREFILL_SAMPLE_TTL: Duration = Duration::from_secs(4 * 3600);
 /// Pairs of models and machines that are remembered, more than a cluster has.
 const MAX_TRACKED_PAIRS: usize = 4096;
 
@@ -48,7 +48,7 @@ impl Prefills {
 }
 
 /// Computed prompt tokens of an interactive request, if there are enough for a sample.
-pub(crate) fn long_prompt(generation: &Generation, accounting: &Accounting) -> Option<u32> {
+pub fn long_prompt(generation: &Generation, accounting: &Accounting) -> Option<u32> {
     let uncached = accounting.prompt_tokens.saturating_sub(accounting.cached_tokens);
     (generation.class == Class::Interactive && uncached >= LONG_PROMPT_TOKENS).then_some(uncached)
 }

@@ -10,8 +10,8 @@ use pomona_common::{
     Accounting, Aliases, AnswerSource, Class, Failure, Fallback, Generation, ModelName, ModelRecord, NodeId,
     Seek, ShedLevel, Slo, SloSet, TextRequest,
 };
-use pomona_decide::{Ask, EntryPlace, Here, entry};
 use pomona_dispatch::{GrantedStream, Targets, Waiting, fails_everywhere, soonest_retry};
+use pomona_node_decide::{Attempt, IngressTarget, LocalModel, attempts};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
@@ -30,7 +30,7 @@ const FASTER_NODE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// See the module's documentation. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Entry {
+pub(crate) struct Ingress {
     id: NodeId,
     store: Store,
     supervisor: Supervisor,
@@ -41,7 +41,7 @@ pub(crate) struct Entry {
     waiting: Arc<Waiting>,
 }
 
-impl Entry {
+impl Ingress {
     pub(crate) fn new(
         id: NodeId,
         store: Store,
@@ -79,7 +79,7 @@ impl Entry {
             let Some(session) = self.coordinators.session(coordinator.number) else {
                 continue;
             };
-            let why = match pomona_dispatch::ask_cloud(&session, ask).await {
+            let why = match pomona_dispatch::request_from_cloud(&session, ask).await {
                 Err(Failure::NoCloud { detail, asked: false }) => detail,
                 // The coordinator may have asked a cloud before it was lost or timed out.
                 Err(Failure::NodeLost) => {
@@ -158,8 +158,8 @@ impl Entry {
 
     /// Fetches the tokenizer and chat template of a model that is not in this store.
     pub(crate) async fn fetch_text(&self, model: &ModelName) -> Result<TextBundle, Failure> {
-        for ask in self.places(Class::Interactive, Here::Absent, &[]) {
-            let EntryPlace::Coordinator(number) = ask.place else {
+        for ask in self.attempts(Class::Interactive, LocalModel::Absent, &[]) {
+            let IngressTarget::Coordinator(number) = ask.target else {
                 continue;
             };
             let Some(session) = self.coordinators.session(number) else {
@@ -173,9 +173,9 @@ impl Entry {
         Err(self.not_in_reach(model))
     }
 
-    fn places(&self, class: Class, here: Here, avoid: &[EntryPlace]) -> Vec<Ask> {
+    fn attempts(&self, class: Class, here: LocalModel, avoid: &[IngressTarget]) -> Vec<Attempt> {
         let state = (here, self.shed_level());
-        entry(
+        attempts(
             class,
             state,
             &self.list(class),
@@ -194,9 +194,9 @@ impl Entry {
         SloSet::in_force(self.instructions.borrow().agreed.slos.as_ref(), class)
     }
 
-    fn here(&self, generation: &Generation) -> Here {
+    fn here(&self, generation: &Generation) -> LocalModel {
         if self.check_digests(generation).is_err() || !self.keys.is_in(&generation.pools) {
-            return Here::Absent;
+            return LocalModel::Absent;
         }
         let view = self.supervisor.view();
         let view = view.borrow();
@@ -206,13 +206,13 @@ impl Entry {
             // A resumed answer continues wherever that is soonest, so only new ones count as late.
             let is_new = generation.resume.is_empty();
             match is_new && self.supervisor.is_late(generation, Duration::ZERO, &slo) {
-                true => Here::Late,
-                false => Here::Loaded,
+                true => LocalModel::Late,
+                false => LocalModel::Loaded,
             }
         } else if view.wanted.contains(&generation.model) {
-            Here::Expected
+            LocalModel::Expected
         } else {
-            Here::Absent
+            LocalModel::Absent
         }
     }
 
@@ -238,7 +238,7 @@ impl Entry {
             return self.not_in_reach(model);
         } else if !self.keys.is_in(pools) {
             "this API key does not reach this machine, and no coordinator is in reach".to_owned()
-        } else if self.here(generation) != Here::Absent && list.local().is_none() {
+        } else if self.here(generation) != LocalModel::Absent && list.local().is_none() {
             format!("{class} requests do not come here ({list}), and no coordinator is in reach")
         } else if self.check_digests(generation).is_ok() {
             "it is not among this node's models now, and no coordinator is in reach".to_owned()
@@ -257,35 +257,35 @@ impl Entry {
     }
 }
 
-impl Targets for Entry {
-    type Target = EntryPlace;
+impl Targets for Ingress {
+    type Target = IngressTarget;
 
     async fn select(
         &self,
         generation: &Generation,
-        avoid: &[EntryPlace],
-    ) -> Result<(EntryPlace, GrantedStream), Failure> {
+        avoid: &[IngressTarget],
+    ) -> Result<(IngressTarget, GrantedStream), Failure> {
         let mut refusal: Option<Failure> = None;
         // Searches that a coordinator made in vain: another one would ask the same machines.
         let mut refused: Vec<Seek> = Vec::new();
-        let asks = self.places(generation.class, self.here(generation), avoid);
-        let is_wanted = |ask: &Ask| generation.seek == Seek::Any || !avoid.contains(&ask.place);
-        for Ask { place, seek, why } in asks.into_iter().filter(is_wanted) {
+        let attempts = self.attempts(generation.class, self.here(generation), avoid);
+        let is_wanted = |ask: &Attempt| generation.seek == Seek::Any || !avoid.contains(&ask.target);
+        for Attempt { target, seek, why } in attempts.into_iter().filter(is_wanted) {
             // While the current target keeps generating, only look for a better one.
             let (seek, is_try) = match generation.seek {
                 Seek::Any => (seek, seek == Seek::Better),
                 Seek::Better => (Seek::Better, false),
             };
-            if refused.contains(&seek) && place != EntryPlace::Here {
+            if refused.contains(&seek) && target != IngressTarget::Here {
                 continue;
             }
-            tracing::debug!(?place, why, request = %generation.request, "asked");
-            let asked = match place {
-                EntryPlace::Here => {
+            tracing::debug!(?target, why, request = %generation.request, "asked");
+            let asked = match target {
+                IngressTarget::Here => {
                     let answer = self.generate_here(generation.clone()).await;
                     answer.map(|answer| GrantedStream::here(self.id, answer.events, answer.stop_handle))
                 }
-                EntryPlace::Coordinator(number) => match self.coordinators.session(number) {
+                IngressTarget::Coordinator(number) => match self.coordinators.session(number) {
                     Some(session) => {
                         let generation = Generation {
                             seek,
@@ -304,14 +304,14 @@ impl Targets for Entry {
             match asked {
                 // No node is better than this one, which generates it or will.
                 Ok(granted) if seek == Seek::Better && granted.node == self.id => refused.push(seek),
-                Ok(granted) => return Ok((place, granted)),
+                Ok(granted) => return Ok((target, granted)),
                 Err(failure) if fails_everywhere(&failure) => return Err(failure),
                 Err(_) if is_try => refused.push(seek),
                 // Another target's refusal says more than the loss of a coordinator.
                 Err(Failure::NodeLost) => {}
                 Err(failure) => {
                     let is_full = matches!(failure, Failure::Overloaded { .. });
-                    if (is_full || seek == Seek::Better) && place != EntryPlace::Here {
+                    if (is_full || seek == Seek::Better) && target != IngressTarget::Here {
                         refused.push(seek);
                     }
                     refusal = Some(refusal.map_or(failure.clone(), |before| soonest_retry(before, failure)));
@@ -321,30 +321,30 @@ impl Targets for Entry {
         Err(refusal.unwrap_or_else(|| self.not_answered(generation)))
     }
 
-    fn tries_others(place: EntryPlace) -> bool {
-        matches!(place, EntryPlace::Coordinator(_))
+    fn tries_others(target: IngressTarget) -> bool {
+        matches!(target, IngressTarget::Coordinator(_))
     }
 
-    async fn sheds(&self, place: EntryPlace, from: ShedLevel) {
-        match place {
-            EntryPlace::Here => {
+    async fn sheds(&self, target: IngressTarget, from: ShedLevel) {
+        match target {
+            IngressTarget::Here => {
                 let mut instructions = self.instructions.clone();
                 // Fails only when this node ends.
                 let _ = instructions.wait_for(|now| now.shedding.shed_level >= from).await;
             }
             // The coordinator migrates its streams itself.
-            EntryPlace::Coordinator(_) => std::future::pending().await,
+            IngressTarget::Coordinator(_) => std::future::pending().await,
         }
     }
 
-    async fn comes_late(&self, place: EntryPlace, generation: &Generation, asked: Instant) {
-        match place {
-            EntryPlace::Here => {
+    async fn comes_late(&self, target: IngressTarget, generation: &Generation, asked: Instant) {
+        match target {
+            IngressTarget::Here => {
                 let slo = self.slo(generation.class);
                 self.supervisor.comes_late(generation, asked, &slo).await;
             }
             // Only the local engine's delays are known here.
-            EntryPlace::Coordinator(_) => std::future::pending().await,
+            IngressTarget::Coordinator(_) => std::future::pending().await,
         }
     }
 

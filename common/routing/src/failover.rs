@@ -23,12 +23,12 @@ pub enum Next {
     Last(GenerationEvent),
     /// Nothing to pass on.
     Wait,
-    /// Ask another target to continue with [`Relay::rest`].
+    /// Ask another target to continue with [`FailoverStream::rest`].
     Move,
 }
 
 #[derive(Debug, Clone)]
-pub struct Relay<P> {
+pub struct FailoverStream<P> {
     generation: Generation,
     /// Target that answers now.
     target: P,
@@ -51,7 +51,7 @@ pub struct Relay<P> {
     scored: u32,
 }
 
-impl<P: Copy + Eq> Relay<P> {
+impl<P: Copy + Eq> FailoverStream<P> {
     /// An answer that `target` has granted and `node` generates. Tokens that another router has emitted are in
     /// `generation.resume` already.
     pub fn new(generation: Generation, target: P, node: NodeId) -> Self {
@@ -295,7 +295,7 @@ mod tests {
             max_tokens in 1..60u32,
             script in prop::collection::vec((0..8u8, 1..5u32, 0..4u32), 1..200),
         ) {
-            let mut relay = Relay::new(generation(max_tokens).map_err(|e| TestCaseError::fail(e.to_string()))?, 0, NodeId::from_bits(0));
+            let mut relay = FailoverStream::new(generation(max_tokens).map_err(|e| TestCaseError::fail(e.to_string()))?, 0, NodeId::from_bits(0));
             let (mut got, mut ended, mut failovers) = (Vec::new(), false, 0u32);
             let (mut at, mut spoke) = (0, false);
             for (what, len, back) in script {
@@ -359,7 +359,7 @@ mod tests {
 
     #[test]
     fn an_answer_that_goes_on_too_long_is_left() -> Result<(), pomona_common::id::IdError> {
-        let mut relay = Relay::new(generation(3)?, 0, NodeId::from_bits(0));
+        let mut relay = FailoverStream::new(generation(3)?, 0, NodeId::from_bits(0));
         assert!(matches!(relay.on_event(chunk(0, 2)), Next::Pass(_)));
         assert_eq!(relay.on_event(chunk(2, 2)), Next::Move);
         assert_eq!(relay.rest().resume.len(), 2);
@@ -384,7 +384,7 @@ mod tests {
                 logprobs: tokens.iter().map(logprob).collect(),
             })
         };
-        let mut relay = Relay::new(asked, 0, NodeId::from_bits(0));
+        let mut relay = FailoverStream::new(asked, 0, NodeId::from_bits(0));
         assert_eq!(relay.on_event(scores(1, &[6, 7])), Next::Pass(scores(1, &[6, 7])));
         assert_eq!(relay.on_lost(), Next::Move);
         assert!(relay.rest().scores_prompt);
@@ -392,14 +392,14 @@ mod tests {
         assert_eq!(relay.on_event(scores(1, &[6])), Next::Wait);
         assert_eq!(relay.on_event(scores(2, &[7, 8])), Next::Pass(scores(3, &[8])));
         assert!(!relay.rest().scores_prompt, "nobody else is asked again");
-        let mut relay = Relay::new(relay.rest().clone(), 0, NodeId::from_bits(0));
+        let mut relay = FailoverStream::new(relay.rest().clone(), 0, NodeId::from_bits(0));
         assert_eq!(relay.on_event(scores(1, &[6])), Next::Wait, "nobody asked");
         Ok(())
     }
 
     #[test]
     fn a_refusal_for_the_client_is_passed_on() -> Result<(), pomona_common::id::IdError> {
-        let mut relay = Relay::new(generation(5)?, 0, NodeId::from_bits(0));
+        let mut relay = FailoverStream::new(generation(5)?, 0, NodeId::from_bits(0));
         let failed = GenerationEvent::Failed(Failure::TooLarge { needed: 2, budget: 1 });
         assert_eq!(relay.on_event(failed.clone()), Next::Last(failed));
         Ok(())

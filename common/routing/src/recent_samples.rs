@@ -4,14 +4,14 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 /// Number of samples that are kept.
-pub(crate) const MAX_RECENT_SAMPLES: usize = 4;
+pub const MAX_RECENT_SAMPLES: usize = 4;
 
 /// Samples with their times, the newest last.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct RecentSamples(VecDeque<(Duration, f64)>);
+pub struct RecentSamples(VecDeque<(Duration, f64)>);
 
 impl RecentSamples {
-    pub(crate) fn note(&mut self, value: f64, now: Duration) {
+    pub fn note(&mut self, value: f64, now: Duration) {
         if self.0.len() == MAX_RECENT_SAMPLES {
             self.0.pop_front();
         }
@@ -19,18 +19,18 @@ impl RecentSamples {
     }
 
     /// The smallest fresh sample; larger ones may have shared the machine with other work.
-    pub(crate) fn least(&self, lasts: Duration, now: Duration) -> Option<f64> {
+    pub fn least(&self, lasts: Duration, now: Duration) -> Option<f64> {
         let fresh = self.0.iter().filter(|(at, _)| now.saturating_sub(*at) < lasts);
         fresh.map(|(_, value)| *value).min_by(f64::total_cmp)
     }
 
     /// Forgets samples from this time on.
-    pub(crate) fn forget_since(&mut self, since: Duration) {
+    pub fn forget_since(&mut self, since: Duration) {
         self.0.retain(|(at, _)| *at < since);
     }
 
     /// The lower median of the fresh samples, if there are at least `least`. Single samples may be outliers.
-    pub(crate) fn middle(&self, least: usize, lasts: Duration, now: Duration) -> Option<f64> {
+    pub fn middle(&self, least: usize, lasts: Duration, now: Duration) -> Option<f64> {
         let fresh = self.0.iter().filter(|(at, _)| now.saturating_sub(*at) < lasts);
         let mut fresh: Vec<f64> = fresh.map(|(_, value)| *value).collect();
         fresh.sort_by(f64::total_cmp);

@@ -7,8 +7,6 @@ use std::time::Duration;
 use pomona_common::Watts;
 use pomona_common::report::{MachineReport, Thermal};
 
-use crate::ladder::is_alone;
-
 /// Target share of the power budget. It is below what the ladder calls calm (`COMFORT_LEFT`), so that a node can step
 /// down while it works on batch, and leaves room for its person's own requests.
 const POWER_SETPOINT: f32 = 0.82;
@@ -48,7 +46,7 @@ impl Warmth {
         let thermal = machine.thermal.value();
         Self {
             watts: machine.power.value(),
-            is_alone: is_alone(activity),
+            is_alone: activity.is_unattended(),
             is_delicate: in_call || thermal.is_some_and(|thermal| thermal >= Thermal::Fair),
         }
     }

@@ -11,7 +11,7 @@ use crate::report_age::ReportAge;
 #[derive(Debug, Clone, PartialEq)]
 pub struct Candidate {
     pub node: NodeId,
-    pub heard: ReportAge,
+    pub report_age: ReportAge,
     /// Sequences waiting and running there, by the last report.
     pub queued: u32,
     /// Sequences this router has sent there and not seen end.
@@ -81,7 +81,7 @@ impl Candidate {
 
     /// Reasons to ask it last.
     fn unfit(&self) -> [bool; 3] {
-        [self.draining, self.is_shedding, self.heard.is_late()]
+        [self.draining, self.is_shedding, self.report_age.is_late()]
     }
 
     /// Part of the sort key that precedes load.
@@ -167,7 +167,7 @@ pub fn route(candidates: &[Candidate], class: Class) -> Vec<Route> {
         .into_iter()
         .map(|candidate| Route {
             node: candidate.node,
-            reason: match (alone, candidate.heard.is_late()) {
+            reason: match (alone, candidate.report_age.is_late()) {
                 (true, _) => "the only replica",
                 _ if candidate.is_shedding => "others refused, and this one is spared",
                 _ if candidate.draining => "others refused, and this one is drained",
@@ -186,7 +186,7 @@ mod tests {
     fn idle(id: u128) -> Candidate {
         Candidate {
             node: NodeId::from_bits(id),
-            heard: ReportAge::NOW,
+            report_age: ReportAge::NOW,
             queued: 0,
             in_flight: 0,
             draining: false,
@@ -362,7 +362,7 @@ mod tests {
     #[test]
     fn fresh_and_idle_nodes_come_first() {
         let node = |id, age_ms, queued, in_flight| Candidate {
-            heard: ReportAge {
+            report_age: ReportAge {
                 age_ms,
                 ..ReportAge::NOW
             },

@@ -5,7 +5,7 @@ use mlx_rs::fast::rms_norm;
 use mlx_rs::ops::tanh;
 use mlx_rs::transforms::async_eval;
 use mlx_rs::{Array, Dtype};
-use pomona_store::LlamaConfig;
+use pomona_store::DecoderConfig;
 
 use crate::backend::Backend;
 use crate::blocks::activation::gated;
@@ -22,8 +22,8 @@ const LAYERS_PER_EVAL: usize = 4;
 
 /// Weights of a model, ready to run.
 #[derive(Debug)]
-pub struct Llama {
-    pub(crate) config: LlamaConfig,
+pub struct Decoder {
+    pub(crate) config: DecoderConfig,
     pub(crate) backend: Backend,
     pub(crate) embedding: Embedding,
     pub(crate) layers: Vec<Layer>,
@@ -114,7 +114,7 @@ impl Layer {
     }
 }
 
-impl Llama {
+impl Decoder {
     /// Memory for keys and values of this model, without rows yet.
     pub fn new_slabs(&self) -> KvSlabs {
         KvSlabs::new(&self.config, self.backend.dtype)
@@ -138,7 +138,7 @@ impl Llama {
         self.begin_with(spans, &tokens)
     }
 
-    /// As [`Llama::begin`], with tokens that the device may still be computing: `[tokens]`, in the order of the spans.
+    /// As [`Decoder::begin`], with tokens that the device may still be computing: `[tokens]`, in the order of the spans.
     pub(crate) fn begin_with(&self, spans: Vec<Span>, tokens: &Array) -> Result<Pass, Exception> {
         let mut x = self.embedding.lookup(tokens)?;
         if self.config.is_gemma {

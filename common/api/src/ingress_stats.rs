@@ -12,7 +12,7 @@ use serde::Serialize;
 const FULL_RETRY_S: u32 = 5;
 
 #[derive(Debug, Default)]
-pub struct EntryStats {
+pub struct IngressStats {
     counted: Mutex<Counted>,
     /// Requests under way, by class.
     under_way: [AtomicUsize; Class::ALL.len()],
@@ -20,9 +20,9 @@ pub struct EntryStats {
 
 /// A place among the requests that an endpoint answers at once.
 #[derive(Debug)]
-pub(crate) struct Place(Arc<EntryStats>, Class);
+pub(crate) struct RequestPermit(Arc<IngressStats>, Class);
 
-impl Drop for Place {
+impl Drop for RequestPermit {
     fn drop(&mut self) {
         self.0.under_way[self.1.index()].fetch_sub(1, Ordering::Relaxed);
     }
@@ -58,13 +58,13 @@ impl Budget {
     }
 }
 
-impl EntryStats {
+impl IngressStats {
     /// Admits one more request of a class, independent of others.
-    pub(crate) fn place(self: &Arc<Self>, class: Class) -> Result<Place, Failure> {
+    pub(crate) fn permit(self: &Arc<Self>, class: Class) -> Result<RequestPermit, Failure> {
         let before = self.under_way[class.index()].fetch_add(1, Ordering::Relaxed);
-        let place = Place(self.clone(), class);
+        let permit = RequestPermit(self.clone(), class);
         if before < limits::REQUESTS_OF_CLASS {
-            return Ok(place);
+            return Ok(permit);
         }
         Err(Failure::Overloaded {
             detail: format!("this endpoint has {before} {class} requests under way"),

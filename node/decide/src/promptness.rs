@@ -9,9 +9,9 @@ use pomona_common::engine::PromptStep;
 use pomona_common::report::{MachineReport, Thermal};
 use pomona_common::{Accounting, Generation, ModelName, NodeId, Slo, limits};
 
-use crate::affinity::{Affinity, PrefixHashes};
-use crate::prefills::{self, long_prompt};
-use crate::recent_samples::{MAX_RECENT_SAMPLES, RecentSamples};
+use pomona_routing::affinity::{Affinity, PrefixHashes};
+use pomona_routing::prefills::{self, long_prompt};
+use pomona_routing::recent_samples::{MAX_RECENT_SAMPLES, RecentSamples};
 
 /// Steps of a kind that are remembered, and how many of them are needed to tell the usual time.
 const MAX_STEP_SAMPLES: usize = 32;

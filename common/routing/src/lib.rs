@@ -1,0 +1,15 @@
+//! Decides where a request goes, and how its answer survives a lost target. Time and observations are parameters.
+#![forbid(unsafe_code)]
+
+pub mod affinity;
+pub mod failover;
+pub mod prefills;
+pub mod recent_samples;
+mod report_age;
+pub mod router;
+
+pub use affinity::{Affinity, PrefixHashes, PrefixHit};
+pub use failover::{FailoverStream, Next};
+pub use prefills::Prefills;
+pub use report_age::ReportAge;
+pub use router::{Candidate, Route, route};

@@ -1,0 +1,15 @@
+//! The pure decisions of a node: which targets its ingress asks, how much time batch work gets, and whether its engine
+//! is wedged. Time and readings are parameters.
+#![forbid(unsafe_code)]
+
+pub mod ingress;
+pub mod pace;
+pub mod promptness;
+pub mod scarcity;
+pub mod watchdog;
+
+pub use ingress::{Attempt, IngressTarget, LocalModel, Reachable, attempts};
+pub use pace::{Pacer, Warmth};
+pub use promptness::{Promptness, Strain};
+pub use scarcity::Scarcity;
+pub use watchdog::Watchdog;
