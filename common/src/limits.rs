@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::class::Class;
+use crate::policy::class::Class;
 
 /// Body of a chat or completion request. Long agent prompts stay below 1 MiB.
 pub const CHAT_BODY_BYTES: usize = 2 * 1024 * 1024;

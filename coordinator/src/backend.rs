@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use pomona_api::{Access, Backend, GenerationStream, IngressStats, Reported, TextCache, UsageLog};
-use pomona_common::control::TextBundle;
+use pomona_common::protocol::control::TextBundle;
 use pomona_common::{Aliases, Class, Failure, Generation, ModelName, ModelRecord, NodeId, Slo, TextRequest};
 use pomona_raft::Replica;
 use pomona_text::ModelText;

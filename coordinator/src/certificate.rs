@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use pomona_common::NodeId;
-use pomona_common::renew::RenewAnswer;
+use pomona_common::protocol::renew::RenewAnswer;
 use pomona_decide::{ClusterState, Command, Reply};
 use pomona_link::renew::Renewal;
 use pomona_link::{Authority, Endpoint, Renewing, Role};

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use pomona_api::GenerationStream;
 use pomona_clocks::wall_s;
 use pomona_cluster_config::{CloudConfig, CloudKey, CloudModel};
-use pomona_common::generation::GenerationEvent;
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
     Accounting, AnswerSource, CloudName, Failure, Fallback, FinishReason, ModelName, Money, Prices,
     TextRequest, Usage, limits,

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use pomona_common::gate_counters::{GateCounters, Speeds};
-use pomona_common::plausible::keep_short;
-use pomona_common::report::NodeReport;
-use pomona_common::spending::Batch;
+use pomona_common::machine::gate_counters::{GateCounters, Speeds};
+use pomona_common::machine::plausible::keep_short;
+use pomona_common::machine::report::NodeReport;
+use pomona_common::policy::spending::Batch;
 use pomona_common::{KnobSet, MachineRole, ModelName, ModelRecord, limits};
 use pomona_decide::{Presence, presence};
 use pomona_link::Session;

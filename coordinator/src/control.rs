@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use pomona_common::control::{CoordinatorMessage, NodeMessage};
+use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::{MachineRole, NodeId};
 use pomona_decide::Command;
 use pomona_link::{Authority, CERTIFICATE_LIFE, FrameReceiver, FrameSender, LinkError, Role, Session, join};

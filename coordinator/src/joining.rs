@@ -2,8 +2,8 @@
 //! only the committed winner gets a certificate.
 
 use pomona_clocks::wall_s;
-use pomona_common::join::{JoinAnswer, JoinRequest};
 use pomona_common::limits;
+use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
 use pomona_decide::{Admits, Command, Reply};
 use pomona_link::{Joining, Proofs, join};
 use tokio::sync::Semaphore;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pomona_api::Access;
 use pomona_clocks::wall_s;
-use pomona_common::spending::IngressId;
+use pomona_common::policy::spending::IngressId;
 use pomona_decide::{ClusterState, Command};
 use pomona_raft::Replica;
 use tokio_util::sync::CancellationToken;

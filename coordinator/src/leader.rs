@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use pomona_clocks::wall_s;
 use pomona_common::limits;
-use pomona_common::spending::{Batch, IngressId};
+use pomona_common::policy::spending::{Batch, IngressId};
 use pomona_decide::gates::{GateOptions, are_counted};
 use pomona_decide::{ClusterState, Command, GateWatch, Ladder, PlanningDelay, Reply, plan};
 use pomona_raft::{RaftError, Replica};

@@ -41,7 +41,7 @@ use std::time::Duration;
 use pomona_api::{Access, HttpServer, UsageLog};
 use pomona_cluster_config::Config;
 use pomona_common::ClusterId;
-use pomona_common::spending::IngressId;
+use pomona_common::policy::spending::IngressId;
 use pomona_decide::Command;
 use pomona_decide::gates::GateOptions;
 use pomona_discovery::{Discovery, PeerId, Sighting};

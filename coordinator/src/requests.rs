@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_api::Backend;
-use pomona_common::control::StreamRequest;
-use pomona_common::failure::InvalidCode;
+use pomona_common::protocol::control::StreamRequest;
+use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::{Class, Failure, Generation, NodeId, Sampling, TextPrompt, TextRequest, limits};
 use pomona_link::{FrameReceiver, FrameSender, LinkError};
 use tokio::sync::Semaphore;

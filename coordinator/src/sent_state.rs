@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use pomona_common::control::CoordinatorMessage;
+use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::{ModelName, ModelRecord, NodeId, Shedding, Versioned, Watts};
 use pomona_decide::{ClusterState, Lease, Sets};
 

@@ -3,7 +3,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-use pomona_common::report::NodeReport;
+use pomona_common::machine::report::NodeReport;
 use pomona_common::{NodeId, limits};
 use pomona_decide::{Point, Series, Telemetry};
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use pomona_common::weights::{CHUNK_BYTES, WeightsRequest};
+use pomona_common::protocol::weights::{CHUNK_BYTES, WeightsRequest};
 use pomona_common::{ModelName, NodeId, limits};
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Pace, Session};
 use pomona_raft::Replica;

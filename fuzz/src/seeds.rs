@@ -5,10 +5,10 @@ mod frames;
 
 use std::collections::BTreeMap;
 
-use pomona_common::gate::{Gate, Stage};
-use pomona_common::gate_counters::{FirstToken, GateCounters};
-use pomona_common::key::{KeyHash, KeyLimits, KeyRecord, KeyTerms};
-use pomona_common::spending::{Account, Amount, Batch, IngressId, Spent};
+use pomona_common::machine::gate_counters::{FirstToken, GateCounters};
+use pomona_common::policy::gate::{Gate, Stage};
+use pomona_common::policy::key::{KeyHash, KeyLimits, KeyRecord, KeyTerms};
+use pomona_common::policy::spending::{Account, Amount, Batch, IngressId, Spent};
 use pomona_common::{
     Class, CloudName, ClusterId, EngineKnobs, KeyId, KeyPrint, KnobSet, MachineRole, ModelDigests,
     ModelRecord, Money, NodeId, Pools, RequestId, ShedLevel, TextPrompt, TextRequest, TokenId, TokenVerifier,

@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pomona_common::control::StreamRequest;
 use pomona_common::limits;
+use pomona_common::protocol::control::StreamRequest;
 use pomona_link::{LinkError, Session};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

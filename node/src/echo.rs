@@ -7,9 +7,9 @@ use std::io::{self, BufReader, BufWriter};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use pomona_common::engine::{EngineCommand, EngineEvent};
-use pomona_common::generation::{Chunk, GenerationEvent};
-use pomona_common::report::{ClassReport, EngineBuild, EngineReport, LoadedModel};
+use pomona_common::machine::report::{ClassReport, EngineBuild, EngineReport, LoadedModel};
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::generation::{Chunk, GenerationEvent};
 use pomona_common::{Accounting, Class, EngineKnobs, Failure, FinishReason, Generation, ModelName};
 use pomona_wire::WireError;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_api::GenerationStream;
-use pomona_common::control::TextBundle;
+use pomona_common::protocol::control::TextBundle;
 use pomona_common::{
     Accounting, Aliases, AnswerSource, Class, Failure, Fallback, Generation, ModelName, ModelRecord, NodeId,
     Seek, ShedLevel, Slo, SloSet, TextRequest,

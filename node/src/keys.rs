@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pomona_api::Access;
 use pomona_clocks::wall_s;
-use pomona_common::control::CoordinatorMessage;
+use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::{ClusterId, MachineRole, Pools};
 use pomona_keys::KeyCache;
 use serde::{Deserialize, Serialize};
@@ -161,7 +161,7 @@ impl Keys {
 #[cfg(test)]
 mod tests {
     use pomona_common::KeyId;
-    use pomona_common::key::{KeyHash, KeyRecord};
+    use pomona_common::policy::key::{KeyHash, KeyRecord};
 
     use super::*;
 

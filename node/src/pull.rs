@@ -11,7 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use pomona_common::engine::CANNOT_LOAD;
+use pomona_common::protocol::engine::CANNOT_LOAD;
 use pomona_common::{ModelName, ModelRecord};
 use pomona_store::gguf::Gguf;
 use pomona_store::{StoreError, import};

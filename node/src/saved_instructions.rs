@@ -4,7 +4,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use pomona_common::plan::NodeTarget;
+use pomona_common::policy::plan::NodeTarget;
 use pomona_common::{ClusterId, ModelName};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;

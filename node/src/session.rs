@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use pomona_common::control::{CoordinatorMessage, NodeMessage, StreamRequest};
+use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, StreamRequest};
 use pomona_common::{Failure, KnobSet, ModelRecord, NodeId, REVOKED, StoreKey};
 use pomona_link::{
     CERTIFICATE_LIFE, Dialler, FrameReceiver, FrameSender, Identity, LinkError, Purpose, Session, renew,

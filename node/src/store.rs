@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use pomona_common::control::TextBundle;
-use pomona_common::weights::Manifest;
+use pomona_common::protocol::control::TextBundle;
+use pomona_common::protocol::weights::Manifest;
 use pomona_common::{ModelName, ModelRecord};
 use pomona_store::manifest::manifest_of;
 use pomona_store::{ModelFolder, StoreError};

@@ -17,10 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_api::{StopHandle, StopSignal, stop_pair};
-use pomona_common::gate_counters::{FirstToken, Speeds};
-use pomona_common::generation::GenerationEvent;
-use pomona_common::plan::NodeTarget;
-use pomona_common::report::{EngineReport, MachineReport};
+use pomona_common::machine::gate_counters::{FirstToken, Speeds};
+use pomona_common::machine::report::{EngineReport, MachineReport};
+use pomona_common::policy::plan::NodeTarget;
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
     Accounting, Class, EngineKnobs, Failure, Generation, ModelName, NodeId, Slo, SloSet, limits,
 };

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pomona_common::control::{CoordinatorMessage, NodeMessage, StreamRequest};
+use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, StreamRequest};
 use pomona_common::{Generation, GenerationEvent, NodeId};
 use pomona_link::{Endpoint, FrameReceiver, FrameSender, Membership, Purpose, Session, any_port_toward};
 use pomona_tests::{Machine, eventually};
@@ -194,7 +194,9 @@ async fn request_streams(member: &Member) {
     assert!(matches!(event, GenerationEvent::Failed(_)), "{event:?}");
     let (mut send, mut receive) = talk.session.open().await.unwrap();
     send.send(&StreamRequest::FetchText(model)).await.unwrap();
-    let bundle = receive.expect::<pomona_common::control::TextBundle>(SOON).await;
+    let bundle = receive
+        .expect::<pomona_common::protocol::control::TextBundle>(SOON)
+        .await;
     assert!(bundle.is_err(), "{bundle:?}");
     for message in of_coordinators() {
         let (mut send, mut receive) = talk.session.open().await.unwrap();

@@ -4,8 +4,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::http::HeaderMap;
 use pomona_clocks::wall_s;
-use pomona_common::key::{KeyRecord, KeyTerms};
-use pomona_common::spending::Batch;
+use pomona_common::policy::key::{KeyRecord, KeyTerms};
+use pomona_common::policy::spending::Batch;
 use pomona_common::{Class, KeyId, ModelName, Pools};
 use pomona_keys::{Denied, KeyRing, KeySecret, Meter, PREFIX, Reserved};
 
@@ -233,7 +233,7 @@ impl Drop for Ticket {
 #[cfg(test)]
 mod tests {
     use axum::http::HeaderValue;
-    use pomona_common::key::{KeyHash, KeyLimits};
+    use pomona_common::policy::key::{KeyHash, KeyLimits};
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, AbortHandle, Abortable, BoxStream, SelectAll};
-use pomona_common::generation::{Chunk, GenerationEvent, TokenLogprob};
+use pomona_common::protocol::generation::{Chunk, GenerationEvent, TokenLogprob};
 use pomona_common::{Accounting, Energy, Failure, FinishReason, TextPart, limits};
 use pomona_text::{AnswerParser, AnswerText, Call, Part};
 use tokio::sync::mpsc;

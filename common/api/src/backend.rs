@@ -5,9 +5,9 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pomona_common::gate::{Gate, Stage};
-use pomona_common::generation::GenerationEvent;
-use pomona_common::report::NodeReport;
+use pomona_common::machine::report::NodeReport;
+use pomona_common::policy::gate::{Gate, Stage};
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
     Aliases, AnswerSource, Class, Failure, Generation, ModelName, ModelRecord, NodeId, ShedLevel, Slo,
     TextRequest,

@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, header};
 use bytes::Bytes;
 use flate2::read::{MultiGzDecoder, ZlibDecoder};
 use futures_util::StreamExt;
-use pomona_common::failure::InvalidCode;
+use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::{Failure, limits};
 
 /// Reads a body within its limits of size and time. What is over the size is read and dropped,

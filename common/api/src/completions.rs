@@ -6,10 +6,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode};
 use bytes::Bytes;
-use pomona_common::class::{Hints, classify};
-use pomona_common::cloud::SPILLED_HEADER;
-use pomona_common::failure::InvalidCode;
-use pomona_common::key::KeyLimits;
+use pomona_common::policy::class::{Hints, classify};
+use pomona_common::policy::cloud::SPILLED_HEADER;
+use pomona_common::policy::key::KeyLimits;
+use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::{
     Accounting, AnswerSource, Class, ClassReason, Energy, Failure, Generation, ModelRecord, NodeId,
     RequestId, Sampling, Seek, TextRequest, limits,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::failure::InvalidCode;
+use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::{Failure, limits};
 use pomona_text::{Call, Image, Message, ToolCall};
 use serde_json::{Value, json};

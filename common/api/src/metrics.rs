@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use pomona_common::Histogram;
-use pomona_common::conditions::{Conditions, Supply};
-use pomona_common::gate::Gate;
-use pomona_common::report::{EngineReport, MachineReport};
+use pomona_common::machine::conditions::{Conditions, Supply};
+use pomona_common::machine::report::{EngineReport, MachineReport};
+use pomona_common::policy::gate::Gate;
 
 use crate::backend::Reported;
 use crate::ingress_stats::IngressStats;

@@ -1,6 +1,6 @@
 //! Resolves the model names that clients send.
 
-use pomona_common::class::split_alias;
+use pomona_common::policy::class::split_alias;
 use pomona_common::{Aliases, Class, Failure, ModelRecord};
 
 use crate::backend::Backend;

@@ -1,6 +1,6 @@
 //! `GET /v1/batch/stats`: the keys of mlx-batch-server, filled from the engines' reports.
 
-use pomona_common::report::EngineReport;
+use pomona_common::machine::report::EngineReport;
 use pomona_common::{Class, NodeId};
 use serde_json::{Map, Value, json};
 

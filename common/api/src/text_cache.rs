@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use pomona_common::control::TextBundle;
+use pomona_common::protocol::control::TextBundle;
 use pomona_common::{Failure, ModelDigests, ModelName, ModelRecord};
 use pomona_text::ModelText;
 use sha2::{Digest, Sha256};

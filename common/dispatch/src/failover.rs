@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use pomona_api::{GenerationStream, StopSignal, stop_pair};
-use pomona_common::generation::GenerationEvent;
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{AnswerSource, Class, Failure, Generation, Seek, ShedLevel, limits};
 use pomona_routing::{FailoverStream, Next};
 use tokio::sync::mpsc;

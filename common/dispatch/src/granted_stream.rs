@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use pomona_api::StopHandle;
-use pomona_common::control::{StreamRequest, TextBundle};
-use pomona_common::generation::GenerationEvent;
+use pomona_common::protocol::control::{StreamRequest, TextBundle};
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Failure, Generation, ModelName, NodeId};
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
 use tokio::sync::mpsc;

@@ -1,7 +1,7 @@
 //! The serving side of [`ask`](crate::ask).
 
 use pomona_api::GenerationStream;
-use pomona_common::generation::GenerationEvent;
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{AnswerSource, Failure};
 use pomona_link::{FrameReceiver, FrameSender, LinkError};
 use pomona_wire::Message;

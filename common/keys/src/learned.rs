@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::key::KeyRecord;
-use pomona_common::spending::{Account, Charged, Windows};
+use pomona_common::policy::key::KeyRecord;
+use pomona_common::policy::spending::{Account, Charged, Windows};
 use pomona_common::{KeyId, MachineRole};
 use serde::{Deserialize, Serialize};
 
@@ -115,7 +115,7 @@ impl KeyCache {
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::key::KeyHash;
+    use pomona_common::policy::key::KeyHash;
 
     use super::*;
 

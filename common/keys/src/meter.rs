@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
-use pomona_common::key::{KeyLimits, KeyRecord};
-use pomona_common::spending::{Account, Amount, Batch, Charged, MINUTE_S, Spent, Windows, until_midnight_s};
+use pomona_common::policy::key::{KeyLimits, KeyRecord};
+use pomona_common::policy::spending::{
+    Account, Amount, Batch, Charged, MINUTE_S, Spent, Windows, until_midnight_s,
+};
 use pomona_common::{KeyId, ModelName, limits};
 
 use crate::denied::{Bound, Denied};

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use pomona_common::KeyId;
-use pomona_common::key::KeyRecord;
-use pomona_common::spending::{Account, Charged, Windows};
+use pomona_common::policy::key::KeyRecord;
+use pomona_common::policy::spending::{Account, Charged, Windows};
 
 use crate::denied::Denied;
 use crate::secret::{KeySecret, is_same};

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use pomona_common::KeyId;
-use pomona_common::key::KeyHash;
+use pomona_common::policy::key::KeyHash;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use pomona_common::join::{JoinAnswer, JoinRequest};
+use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
 use pomona_common::{ClusterId, KeyPrint, NodeId, TokenVerifier};
 use rcgen::{KeyPair, PublicKeyData, SigningKey};
 use ring::{hmac, signature};

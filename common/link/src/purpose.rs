@@ -1,6 +1,6 @@
 //! Kinds of connections, and their protocol names and versions in the handshake.
 
-use pomona_common::control;
+use pomona_common::protocol::control;
 
 use crate::identity::Role;
 

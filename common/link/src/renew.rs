@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use pomona_common::renew::{RenewAnswer, RenewRequest};
+use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
 use pomona_common::{KeyPrint, NodeId};
 use rcgen::{KeyPair, PublicKeyData, SigningKey};
 use ring::signature;

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use pomona_common::join::JoinAnswer;
+use pomona_common::protocol::join::JoinAnswer;
 use pomona_common::{ClusterId, NodeId, TokenVerifier};
 use pomona_link::join::{Applicant, Joined};
 use pomona_link::{Accepted, Authority, Endpoint, JoinToken, LinkError, Membership, Purpose, Role, join};

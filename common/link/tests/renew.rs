@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use pomona_common::renew::RenewAnswer;
+use pomona_common::protocol::renew::RenewAnswer;
 use pomona_common::{ClusterId, NodeId};
 use pomona_link::{Accepted, Authority, Endpoint, Identity, LinkError, Purpose, Role, renew};
 

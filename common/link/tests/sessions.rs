@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pomona_common::control::{self, CoordinatorMessage, NodeMessage};
+use pomona_common::protocol::control::{self, CoordinatorMessage, NodeMessage};
 use pomona_common::{ClusterId, NodeId};
 use pomona_link::{Accepted, Authority, Endpoint, Purpose, Role};
 

@@ -8,7 +8,7 @@
 //! it prefills the prompt and the emitted tokens, and its first token has the next position. No token is lost or
 //! repeated. The tokens are those of an undisturbed run as far as design and rounding allow (docs/routing.md).
 
-use pomona_common::generation::{Chunk, GenerationEvent};
+use pomona_common::protocol::generation::{Chunk, GenerationEvent};
 use pomona_common::{Accounting, Energy, Failure, FinishReason, Generation, NodeId, Seek, limits};
 
 /// Limit on failovers of one answer. More of them mean that something is wrong with the request itself.
@@ -242,7 +242,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::generation::TokenLogprob;
+    use pomona_common::protocol::generation::TokenLogprob;
     use pomona_common::{Class, ClassReason, ModelDigests, RequestId, Sampling};
     use proptest::prelude::*;
 

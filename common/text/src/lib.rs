@@ -18,7 +18,7 @@ mod turns;
 use std::sync::Arc;
 
 use aho_corasick::AhoCorasick;
-use pomona_common::control::TextBundle;
+use pomona_common::protocol::control::TextBundle;
 use serde_json::Value;
 use tokenizers::Tokenizer;
 

@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::{Kwargs, Serde};
 use minijinja::{AutoEscape, Environment, Error, ErrorKind, Value};
-use pomona_common::control::TextBundle;
+use pomona_common::protocol::control::TextBundle;
 use pomona_grammar::{after_reasoning, after_text, either};
 use serde::Serialize;
 use serde_json::Map;

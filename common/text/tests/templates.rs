@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use pomona_common::control::TextBundle;
+use pomona_common::protocol::control::TextBundle;
 use pomona_text::{Call, Conversation, Message, ModelText, ToolCall};
 use serde_json::{Map, json};
 

@@ -12,7 +12,7 @@ use hyper::http::request::Builder;
 use hyper::{Method, Request, Response};
 
 use hyper_util::rt::TokioIo;
-use pomona_common::cloud::SPILLED_HEADER;
+use pomona_common::policy::cloud::SPILLED_HEADER;
 use pomona_common::{ServerAddress, TextRequest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;

@@ -12,13 +12,13 @@ pub mod stored;
 
 use std::io::{Read, Write};
 
-use pomona_common::control::{CoordinatorMessage, NodeMessage, StreamRequest, TextBundle};
-use pomona_common::engine::{EngineCommand, EngineEvent};
-use pomona_common::generation::GenerationEvent;
-use pomona_common::join::{JoinAnswer, JoinRequest};
 use pomona_common::limits;
-use pomona_common::renew::{RenewAnswer, RenewRequest};
-use pomona_common::weights::{Manifest, WeightsRequest};
+use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, StreamRequest, TextBundle};
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
+use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
+use pomona_common::protocol::weights::{Manifest, WeightsRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -239,7 +239,7 @@ pub fn write_to<M: Message>(writer: &mut impl Write, message: &M) -> Result<(), 
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::generation::{Accounting, Chunk, FinishReason};
+    use pomona_common::protocol::generation::{Accounting, Chunk, FinishReason};
     use pomona_common::{Failure, Generation, ModelDigests, NodeId, Sampling, TokenId};
 
     use super::*;

@@ -11,11 +11,11 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use pomona_common::conditions::{Conditions, Rail, Supply};
-use pomona_common::control::NodeMessage;
-use pomona_common::report::{
+use pomona_common::machine::conditions::{Conditions, Rail, Supply};
+use pomona_common::machine::report::{
     ClassReport, EngineReport, LoadedModel, MachineReport, NodeReport, ProcessReport, REPORT_VERSION,
 };
+use pomona_common::protocol::control::NodeMessage;
 use pomona_common::unit::{Bytes, Percent, Reading, Watts};
 use pomona_common::{Class, Histogram, NodeId};
 use pomona_decide::Telemetry;

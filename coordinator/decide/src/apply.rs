@@ -9,7 +9,7 @@ mod membership;
 mod offload;
 mod placement;
 
-use pomona_common::plan::Plan;
+use pomona_common::policy::plan::Plan;
 use pomona_common::{ClusterId, ModelName, ModelRecord, NodeId, limits};
 
 use crate::command::{Audited, Command};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use pomona_common::key::{KeyHash, KeyRecord, KeyTerms};
-use pomona_common::plan::Plan;
-use pomona_common::spending::{Batch, IngressId};
+use pomona_common::policy::key::{KeyHash, KeyRecord, KeyTerms};
+use pomona_common::policy::plan::Plan;
+use pomona_common::policy::spending::{Batch, IngressId};
 use pomona_common::{
     Aliases, CloudName, ClusterId, Fallbacks, KeyId, KeyPrint, KnobSet, MachineRole, ModelName, ModelRecord,
     Money, NodeId, ShedLevel, SloSet, TokenId,

@@ -19,7 +19,7 @@ mod watched;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pomona_common::gate::{Gate, Stage};
+use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::{ModelName, NodeId};
 
 use rules::rule;

@@ -44,7 +44,7 @@ fn enlarges_batch(before: &KnobSet, after: &KnobSet) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use pomona_common::EngineKnobs;
-    use pomona_common::gate::{Gate, Stage};
+    use pomona_common::policy::gate::{Gate, Stage};
 
     use super::*;
     use crate::gates::Open;

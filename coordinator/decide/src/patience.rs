@@ -58,7 +58,7 @@ impl PlanningDelay {
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::plan::NodeTarget;
+    use pomona_common::policy::plan::NodeTarget;
 
     use super::*;
     use crate::planner::NodeInventory;

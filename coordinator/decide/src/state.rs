@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 
-use pomona_common::plan::Plan;
+use pomona_common::policy::plan::Plan;
 use pomona_common::{
     Aliases, Class, ClusterId, Fallbacks, KeyPrint, KnobSet, MachineRole, ModelName, ModelRecord, NodeId,
     REVOKED, ShedLevel, Shedding, Slo, SloSet, TokenId, TokenVerifier, Watts,

@@ -7,8 +7,8 @@ mod sample;
 use std::collections::BTreeMap;
 
 use pomona_common::NodeId;
-use pomona_common::plausible::keep_plausible;
-use pomona_common::report::NodeReport;
+use pomona_common::machine::plausible::keep_plausible;
+use pomona_common::machine::report::NodeReport;
 
 pub use history::{History, Point};
 pub use sample::{Sample, Series};
@@ -106,7 +106,7 @@ impl Telemetry {
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::report::MachineReport;
+    use pomona_common::machine::report::MachineReport;
     use pomona_common::unit::{Reading, Watts};
 
     use super::*;
@@ -126,12 +126,12 @@ mod tests {
         let mut telemetry = Telemetry::new(4);
         let node = NodeId::from_bits(1);
         let busy = |tokens| {
-            let class = pomona_common::report::ClassReport {
+            let class = pomona_common::machine::report::ClassReport {
                 tokens,
                 ..Default::default()
             };
             NodeReport {
-                engine: Some(pomona_common::report::EngineReport {
+                engine: Some(pomona_common::machine::report::EngineReport {
                     classes: [(pomona_common::Class::Batch, class)].into(),
                     ..Default::default()
                 }),

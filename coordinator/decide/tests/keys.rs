@@ -8,8 +8,8 @@
     reason = "a test"
 )]
 
-use pomona_common::key::{KeyHash, KeyLimits, KeyRecord};
-use pomona_common::spending::{Account, Batch, IngressId, Windows};
+use pomona_common::policy::key::{KeyHash, KeyLimits, KeyRecord};
+use pomona_common::policy::spending::{Account, Batch, IngressId, Windows};
 use pomona_common::{ClusterId, KeyId, ModelName, NodeId};
 use pomona_decide::{ClusterState, Command, apply};
 use pomona_keys::{Denied, KeyRing, Meter};

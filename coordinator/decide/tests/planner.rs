@@ -9,8 +9,8 @@
 
 use std::collections::BTreeSet;
 
-use pomona_common::conditions::Supply;
-use pomona_common::gate::{Gate, Stage};
+use pomona_common::machine::conditions::Supply;
+use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::{MachineRole, ModelDigests, ModelName, ModelRecord, NodeId};
 use pomona_decide::planner::{MAX_MOVES_PER_PLAN, RESERVE_BYTES};
 use pomona_decide::{
@@ -134,8 +134,8 @@ impl World {
     }
 
     /// The moves are the difference between the plans, no more and no less.
-    fn check_moves(&self, before: &pomona_common::plan::Plan, moves: &[Move]) {
-        let holds = |plan: &pomona_common::plan::Plan| -> BTreeSet<(NodeId, ModelName)> {
+    fn check_moves(&self, before: &pomona_common::policy::plan::Plan, moves: &[Move]) {
+        let holds = |plan: &pomona_common::policy::plan::Plan| -> BTreeSet<(NodeId, ModelName)> {
             let targets = plan.nodes.iter();
             targets
                 .flat_map(|(id, target)| target.models.keys().map(|name| (*id, name.clone())))
@@ -460,7 +460,8 @@ fn points_prefer_racks_mains_cool_and_other_pools() {
         world.add(i, MachineRole::Laptop, 32, [0]);
     }
     world.inventory.get_mut(&node(1)).unwrap().supply = Some(Supply::Battery);
-    world.inventory.get_mut(&node(2)).unwrap().thermal = Some(pomona_common::report::Thermal::Serious);
+    world.inventory.get_mut(&node(2)).unwrap().thermal =
+        Some(pomona_common::machine::report::Thermal::Serious);
     world.policy(
         0,
         ModelPolicy {

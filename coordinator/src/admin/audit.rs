@@ -150,7 +150,7 @@ fn without_empty_fields(value: Value) -> Option<Value> {
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::key::{KeyHash, KeyRecord};
+    use pomona_common::policy::key::{KeyHash, KeyRecord};
 
     use super::*;
 

@@ -11,7 +11,7 @@ use axum::routing::{delete, get};
 use futures_util::stream;
 use pomona_clocks::wall_s;
 use pomona_common::ModelName;
-use pomona_common::gate::Gate;
+use pomona_common::policy::gate::Gate;
 use pomona_common::unit::exact;
 use pomona_decide::gates::GateOptions;
 use pomona_decide::gates::rules::{RULES, Rule};

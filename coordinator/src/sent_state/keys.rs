@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use pomona_common::control::CoordinatorMessage;
-use pomona_common::spending::{Account, Charged, IngressId, Windows};
+use pomona_common::policy::spending::{Account, Charged, IngressId, Windows};
+use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::{KeyId, MachineRole, NodeId, limits};
 use pomona_decide::{ClusterState, KeyBook};
 
@@ -89,8 +89,8 @@ mod tests {
     use std::collections::BTreeSet;
 
     use pomona_common::ClusterId;
-    use pomona_common::key::{KeyHash, KeyRecord};
-    use pomona_common::spending::{Amount, Batch, Spent};
+    use pomona_common::policy::key::{KeyHash, KeyRecord};
+    use pomona_common::policy::spending::{Amount, Batch, Spent};
     use pomona_decide::{Command, NodeRecord, apply};
     use pomona_keys::{KeyCache, KeyRing};
     use proptest::prelude::*;

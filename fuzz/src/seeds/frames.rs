@@ -1,15 +1,17 @@
 //! One frame of every message.
 
-use pomona_common::control::{CoordinatorMessage, NodeMessage, PROTOCOL, StreamRequest, TextBundle};
-use pomona_common::engine::{EngineCommand, EngineEvent};
-use pomona_common::gate_counters::Speeds;
-use pomona_common::generation::{Chunk, TokenLogprob};
-use pomona_common::join::{JoinAnswer, JoinRequest};
-use pomona_common::plan::NodeTarget;
-use pomona_common::renew::{RenewAnswer, RenewRequest};
-use pomona_common::report::{EngineReport, NodeReport};
-use pomona_common::spending::Windows;
-use pomona_common::weights::{Manifest, ManifestFile, WeightsRequest};
+use pomona_common::machine::gate_counters::Speeds;
+use pomona_common::machine::report::{EngineReport, NodeReport};
+use pomona_common::policy::plan::NodeTarget;
+use pomona_common::policy::spending::Windows;
+use pomona_common::protocol::control::{
+    CoordinatorMessage, NodeMessage, PROTOCOL, StreamRequest, TextBundle,
+};
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::generation::{Chunk, TokenLogprob};
+use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
+use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
+use pomona_common::protocol::weights::{Manifest, ManifestFile, WeightsRequest};
 use pomona_common::{
     Class, Energy, Failure, Generation, GenerationEvent, KeyId, MachineRole, NodeId, Pools, Shedding,
     TokenId, Watts,

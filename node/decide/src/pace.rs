@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use pomona_common::Watts;
-use pomona_common::report::{MachineReport, Thermal};
+use pomona_common::machine::report::{MachineReport, Thermal};
 
 /// Target share of the power budget. It is below what the ladder calls calm (`COMFORT_LEFT`), so that a node can step
 /// down while it works on batch, and leaves room for its person's own requests.

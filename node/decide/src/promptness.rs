@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use pomona_common::engine::PromptStep;
-use pomona_common::report::{MachineReport, Thermal};
+use pomona_common::machine::report::{MachineReport, Thermal};
+use pomona_common::protocol::engine::PromptStep;
 use pomona_common::{Accounting, Generation, ModelName, NodeId, Slo, limits};
 
 use pomona_routing::affinity::{Affinity, PrefixHashes};

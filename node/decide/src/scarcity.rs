@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pomona_common::conditions::{PRESSURE_HYSTERESIS, PRESSURE_MAX};
+use pomona_common::machine::conditions::{PRESSURE_HYSTERESIS, PRESSURE_MAX};
 
 /// Time after which failing readings hold back no more work.
 const READING_TIMEOUT: Duration = Duration::from_secs(10);

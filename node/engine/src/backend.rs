@@ -2,7 +2,7 @@
 
 use mlx_rs::Dtype;
 use pomona_common::EngineKnobs;
-use pomona_common::report::EngineBuild;
+use pomona_common::machine::report::EngineBuild;
 use pomona_store::ModelFolder;
 
 use crate::device::DeviceKind;

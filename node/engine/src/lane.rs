@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pomona_common::generation::Chunk;
+use pomona_common::protocol::generation::Chunk;
 use pomona_common::{Accounting, ClassReason, Failure, Generation};
 
 use pomona_grammar::{Constraint, GrammarError, Vocabulary};

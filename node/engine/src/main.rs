@@ -8,7 +8,7 @@ use std::sync::mpsc;
 
 use anyhow::Context;
 use clap::{Parser, Subcommand};
-use pomona_common::engine::{CANNOT_LOAD, EngineCommand, EngineEvent};
+use pomona_common::protocol::engine::{CANNOT_LOAD, EngineCommand, EngineEvent};
 use pomona_engine::backend::Backend;
 use pomona_engine::loader::{self, LoadError};
 use pomona_engine::pass::Feed;

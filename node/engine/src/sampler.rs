@@ -5,7 +5,7 @@ mod draw;
 use std::collections::{BTreeMap, BTreeSet};
 
 use pomona_common::Sampling;
-use pomona_common::generation::TokenLogprob;
+use pomona_common::protocol::generation::TokenLogprob;
 
 /// Chooses the token at `position` of the answer. `logits` are changed in place.
 ///

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pomona_common::report::{ClassReport, EngineBuild, EngineReport, LoadedModel};
+use pomona_common::machine::report::{ClassReport, EngineBuild, EngineReport, LoadedModel};
 use pomona_common::{Accounting, Class, Histogram, ModelName};
 use pomona_sched::Scheduler;
 

@@ -4,8 +4,8 @@
 #[path = "harness/engine.rs"]
 mod harness;
 
-use pomona_common::engine::{EngineCommand, EngineEvent};
-use pomona_common::generation::GenerationEvent;
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Accounting, EngineKnobs, FinishReason, Generation, Sampling};
 
 use harness::{EVENT_TIMEOUT, Engine};

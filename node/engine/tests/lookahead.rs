@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-use pomona_common::engine::{EngineCommand, EngineEvent};
-use pomona_common::generation::GenerationEvent;
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Class, EngineKnobs, FinishReason, Generation, ModelName, Sampling};
 use pomona_engine::backend::Backend;
 use pomona_engine::worker::Worker;

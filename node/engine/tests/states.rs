@@ -7,8 +7,8 @@ mod harness;
 
 use std::collections::BTreeMap;
 
-use pomona_common::engine::{EngineCommand, EngineEvent};
-use pomona_common::generation::GenerationEvent;
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Accounting, Class, EngineKnobs, Generation, Sampling};
 
 use harness::{EVENT_TIMEOUT, Engine};

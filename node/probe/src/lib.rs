@@ -22,7 +22,7 @@ pub use kills::{KillCause, KillTally};
 pub use open_files::allow_open_files;
 pub use processes::Watched;
 
-use pomona_common::report::MachineReport;
+use pomona_common::machine::report::MachineReport;
 use pomona_common::unit::{Bytes, Reading};
 use processes::Processes;
 use sysinfo::{CpuRefreshKind, MemoryRefreshKind, RefreshKind, System};
@@ -160,7 +160,7 @@ pub fn process_memory(pid: u32) -> (Reading<Bytes>, Reading<Bytes>) {
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::conditions::Supply;
+    use pomona_common::machine::conditions::Supply;
 
     use super::*;
 

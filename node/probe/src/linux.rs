@@ -5,9 +5,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use pomona_common::conditions::{Conditions, Rail, Supply};
 use pomona_common::limits;
-use pomona_common::report::Thermal;
+use pomona_common::machine::conditions::{Conditions, Rail, Supply};
+use pomona_common::machine::report::Thermal;
 use pomona_common::unit::{Bytes, Percent, Reading, Watts};
 
 /// Energy counters of the processor packages and their parts (`/sys/class/powercap`).

@@ -7,8 +7,8 @@ use std::ffi::{CStr, CString};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use pomona_common::conditions::{Activity, Conditions, Rail};
-use pomona_common::report::Thermal;
+use pomona_common::machine::conditions::{Activity, Conditions, Rail};
+use pomona_common::machine::report::Thermal;
 use pomona_common::unit::{Bytes, Percent, Reading, Watts};
 use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System};
 

@@ -1,7 +1,7 @@
 //! What `pmset` and `ioreg` of macOS print, read without a Mac at hand: the forms are those of
 //! `man pmset` and of macOS 13 to 26.
 
-use pomona_common::conditions::Supply;
+use pomona_common::machine::conditions::Supply;
 
 /// `pmset -g batt`: what feeds the machine, and the charge of its battery in percent.
 pub(crate) fn battery(text: &str) -> (Option<Supply>, Option<f32>) {

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use pomona_common::conditions::Supply;
-use pomona_common::report::MachineReport;
+use pomona_common::machine::conditions::Supply;
+use pomona_common::machine::report::MachineReport;
 use pomona_common::unit::{Bytes, Percent, Reading, Watts};
 use serde::Deserialize;
 

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pomona_common::engine::PromptStep;
 use pomona_common::limits::{self, QueueBound};
+use pomona_common::protocol::engine::PromptStep;
 use pomona_common::{Class, EngineKnobs, ModelName, Slo, SloSet, Turnover};
 
 use crate::chunk::ChunkSizes;

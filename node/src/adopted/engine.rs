@@ -10,9 +10,9 @@ mod server;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use pomona_common::engine::{EngineCommand, EngineEvent};
-use pomona_common::generation::GenerationEvent;
-use pomona_common::report::ClassReport;
+use pomona_common::machine::report::ClassReport;
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
     Class, EngineKnobs, Failure, FinishReason, Generation, ModelName, SloSet, TextRequest, Turnover,
 };

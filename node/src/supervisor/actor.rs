@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_api::StopSignal;
-use pomona_common::engine::{EngineCommand, EngineEvent};
-use pomona_common::generation::GenerationEvent;
-use pomona_common::plan::NodeTarget;
+use pomona_common::policy::plan::NodeTarget;
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Class, EngineKnobs, Failure, Generation, ModelName, NodeId, SloSet, limits};
 use pomona_node_decide::{Pacer, Watchdog};
 use pomona_probe::KillTally;

@@ -1,7 +1,7 @@
 //! Applies the coordinators' instructions to the engine: the knobs, the service levels, and the batch work that it
 //! refuses.
 
-use pomona_common::engine::EngineCommand;
+use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::{Class, EngineKnobs, Failure, Generation, ShedLevel, SloSet};
 
 use crate::supervisor::actor::Actor;

@@ -4,7 +4,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use pomona_common::Energy;
-use pomona_common::report::MachineReport;
+use pomona_common::machine::report::MachineReport;
 use pomona_common::unit::Percent;
 use pomona_node_decide::{Scarcity, Warmth};
 

@@ -2,7 +2,7 @@
 
 use std::process::{ExitStatus, Stdio};
 
-use pomona_common::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::sync::mpsc;

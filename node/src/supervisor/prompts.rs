@@ -3,7 +3,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use pomona_common::engine::PromptStep;
+use pomona_common::protocol::engine::PromptStep;
 use pomona_common::{Accounting, Generation, ModelName, NodeId, Slo};
 use pomona_node_decide::{Promptness, Strain};
 use tokio::sync::watch;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pomona_api::StopSignal;
-use pomona_common::generation::GenerationEvent;
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Class, ClassReason, Failure, Generation, ModelName, limits};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};

@@ -1,7 +1,7 @@
 //! The actor's watchdog over its engine: canaries, and the end of a wedged engine.
 
-use pomona_common::engine::EngineCommand;
-use pomona_common::generation::GenerationEvent;
+use pomona_common::protocol::engine::EngineCommand;
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Failure, Generation};
 use pomona_node_decide::watchdog::{EngineObservation, Verdict, may_stand};
 

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use pomona_common::ModelRecord;
-use pomona_common::weights::{Manifest, WeightsRequest};
+use pomona_common::protocol::weights::{Manifest, WeightsRequest};
 use pomona_link::{Endpoint, Identity, LinkError, Pace, Purpose, Session, any_port_toward};
 use tokio::task::JoinSet;
 

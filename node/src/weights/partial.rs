@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use pomona_common::weights::Manifest;
+use pomona_common::protocol::weights::Manifest;
 use pomona_store::manifest::chunk_digest;
 
 use super::work::Piece;

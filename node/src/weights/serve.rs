@@ -6,7 +6,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pomona_common::weights::{Manifest, WeightsRequest};
+use pomona_common::protocol::weights::{Manifest, WeightsRequest};
 use pomona_common::{ModelName, NodeId};
 use pomona_link::{Accepted, Endpoint, FrameReceiver, FrameSender, LinkError, Pace, Session};
 use tokio::sync::{Semaphore, watch};

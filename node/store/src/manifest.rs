@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::Path;
 
-use pomona_common::weights::{CHUNK_BYTES, Manifest, ManifestFile, is_file_name};
+use pomona_common::protocol::weights::{CHUNK_BYTES, Manifest, ManifestFile, is_file_name};
 use sha2::{Digest, Sha256};
 
 use crate::StoreError;

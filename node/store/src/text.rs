@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use pomona_common::control::TextBundle;
 use pomona_common::limits;
+use pomona_common::protocol::control::TextBundle;
 use serde_json::Value;
 
 use crate::StoreError;

@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use pomona_common::control::TextBundle;
+use pomona_common::protocol::control::TextBundle;
 use pomona_store::gguf::{Gguf, MetaValue};
 use pomona_store::import::import_tokenizer;
 use pomona_text::ModelText;

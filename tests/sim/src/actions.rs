@@ -1,6 +1,6 @@
 //! What happens to the world from outside.
 
-use pomona_common::gate_counters::FirstToken;
+use pomona_common::machine::gate_counters::FirstToken;
 use pomona_decide::{Command, SpillId};
 
 use crate::client::{End, Request};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::generation::GenerationEvent;
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Accounting, Class, Failure, Generation, NodeId, Seek, ShedLevel, limits};
 use pomona_routing::{FailoverStream, Next};
 

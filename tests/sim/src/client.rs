@@ -1,6 +1,6 @@
 //! Clients' requests, and checks of their answers.
 
-use pomona_common::generation::GenerationEvent;
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
     Class, ClassReason, Failure, Generation, ModelDigests, ModelName, NodeId, RequestId, Sampling, Seek,
 };

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_clocks::SleepWatch;
-use pomona_common::control::{CoordinatorMessage, NodeMessage};
-use pomona_common::gate_counters::{GateCounters, Speeds};
-use pomona_common::generation::GenerationEvent;
-use pomona_common::plausible::keep_plausible;
-use pomona_common::report::NodeReport;
-use pomona_common::spending::{Batch, Charged, IngressId};
+use pomona_common::machine::gate_counters::{GateCounters, Speeds};
+use pomona_common::machine::plausible::keep_plausible;
+use pomona_common::machine::report::NodeReport;
+use pomona_common::policy::spending::{Batch, Charged, IngressId};
+use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Generation, ModelRecord, NodeId, Shedding};
 use pomona_decide::gates::are_counted;
 use pomona_decide::{

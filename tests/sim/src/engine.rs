@@ -12,9 +12,9 @@ mod wedged;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pomona_common::engine::PromptStep;
-use pomona_common::gate_counters::FirstToken;
-use pomona_common::generation::GenerationEvent;
+use pomona_common::machine::gate_counters::FirstToken;
+use pomona_common::protocol::engine::PromptStep;
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
     Accounting, Class, EngineKnobs, Failure, FinishReason, Generation, ModelName, ModelRecord, limits,
 };

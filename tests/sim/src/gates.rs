@@ -189,7 +189,7 @@ impl World {
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::gate::Gate;
+    use pomona_common::policy::gate::Gate;
 
     use super::reference::Case;
     use super::*;

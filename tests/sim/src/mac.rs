@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::conditions::{Activity, Conditions, Supply};
-use pomona_common::report::{MachineReport, ProcessReport, Thermal};
+use pomona_common::machine::conditions::{Activity, Conditions, Supply};
+use pomona_common::machine::report::{MachineReport, ProcessReport, Thermal};
 use pomona_common::unit::{Bytes, Percent, Reading};
 use pomona_common::{MachineRole, Watts};
 use pomona_tests::Random;

@@ -10,11 +10,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use pomona_clocks::SleepWatch;
-use pomona_common::control::{CoordinatorMessage, NodeMessage};
-use pomona_common::gate_counters::GateCounters;
-use pomona_common::generation::GenerationEvent;
-use pomona_common::plan::NodeTarget;
-use pomona_common::report::{NodeReport, REPORT_VERSION};
+use pomona_common::machine::gate_counters::GateCounters;
+use pomona_common::machine::report::{NodeReport, REPORT_VERSION};
+use pomona_common::policy::plan::NodeTarget;
+use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::unit::{Bytes, Reading};
 use pomona_common::{
     Class, EngineKnobs, Fallback, Generation, ModelName, ModelRecord, NodeId, ShedLevel, Shedding,

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
-use pomona_common::generation::GenerationEvent;
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Class, Generation, MachineRole, NodeId};
 use pomona_tests::Random;
 use serde::{Deserialize, Serialize};

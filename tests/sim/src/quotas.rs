@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::control::CoordinatorMessage;
-use pomona_common::key::{KeyHash, KeyRecord};
-use pomona_common::spending::{Account, Batch, Charged, IngressId, Windows};
+use pomona_common::policy::key::{KeyHash, KeyRecord};
+use pomona_common::policy::spending::{Account, Batch, Charged, IngressId, Windows};
+use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::{KeyId, MachineRole, ModelName, NodeId};
 use pomona_decide::{ClusterState, Command, apply_proposal};
 use pomona_keys::{KeyCache, KeyRing, Meter};

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use pomona_common::control::{CoordinatorMessage, NodeMessage};
+use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::{Generation, GenerationEvent};
 
 /// Identifies a simulated machine.

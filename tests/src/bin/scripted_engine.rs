@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::io::{self, BufReader, BufWriter, Write};
 use std::path::Path;
 
-use pomona_common::engine::{EngineCommand, EngineEvent};
-use pomona_common::generation::{Chunk, GenerationEvent};
-use pomona_common::report::{EngineBuild, EngineReport, LoadedModel};
+use pomona_common::machine::report::{EngineBuild, EngineReport, LoadedModel};
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::generation::{Chunk, GenerationEvent};
 use pomona_common::{Accounting, Failure, FinishReason, Generation, ModelName};
 use pomona_text::ModelText;
 use serde::Deserialize;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use pomona_common::id::IdError;
-use pomona_common::key::KeyHash;
+use pomona_common::policy::key::KeyHash;
 
 use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use pomona_common::spending::IngressId;
+use pomona_common::policy::spending::IngressId;
 use pomona_common::{KeyPrint, NodeId, limits};
 
 use super::keys;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::gate::Stage;
+use pomona_common::policy::gate::Stage;
 use pomona_common::{ModelName, NodeId};
 
 use crate::records::gate_rules::WEEK_S;

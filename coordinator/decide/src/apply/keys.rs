@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::key::{KeyHash, KeyRecord, KeyTerms};
-use pomona_common::spending::{Account, Batch, IngressId};
+use pomona_common::policy::key::{KeyHash, KeyRecord, KeyTerms};
+use pomona_common::policy::spending::{Account, Batch, IngressId};
 use pomona_common::{KeyId, limits};
 
 use super::clouds;
@@ -132,7 +132,7 @@ pub(super) fn forget_entry(state: &mut ClusterState, entry: IngressId) {
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::spending::{Amount, Spent};
+    use pomona_common::policy::spending::{Amount, Spent};
     use pomona_common::{ClusterId, MachineRole, NodeId};
 
     use super::*;

@@ -1,6 +1,6 @@
 //! Membership of the cluster: tokens, joins, names, revocation.
 
-use pomona_common::spending::IngressId;
+use pomona_common::policy::spending::IngressId;
 use pomona_common::{KeyPrint, MachineRole, NodeId, REVOKED, TokenId, limits};
 
 use super::{coordinators, gates, keys, lease, offload, placement};

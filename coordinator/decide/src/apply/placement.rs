@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pomona_common::plan::NodeTarget;
+use pomona_common::policy::plan::NodeTarget;
 use pomona_common::{ModelName, NodeId, limits};
 
 use crate::records::placement::{Availability, Keep, ModelPolicy, PlanMoves, PlanStep};

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use pomona_common::gate_counters::Speeds;
+use pomona_common::machine::gate_counters::Speeds;
 
 use super::tail::{ANSWER_WINDOW, MIN_ANSWERS};
 

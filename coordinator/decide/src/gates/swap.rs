@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pomona_common::gate::Stage;
+use pomona_common::policy::gate::Stage;
 
 use crate::ladder::NodeSignals;
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use pomona_common::gate_counters::FirstToken;
+use pomona_common::machine::gate_counters::FirstToken;
 use pomona_common::{ModelName, Slo};
 
 /// Time for which answers count.

@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use pomona_common::gate_counters::{FirstToken, GateCounters, Speeds};
+use pomona_common::machine::gate_counters::{FirstToken, GateCounters, Speeds};
 use pomona_common::unit::Reading;
 use pomona_common::{MachineRole, ModelDigests, ModelRecord, ShedLevel, Watts};
 use proptest::prelude::*;

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use pomona_common::gate::Stage;
+use pomona_common::policy::gate::Stage;
 
 use super::rules::{Remedy, Rule};
 use super::watched::SILENCE_TIMEOUT;

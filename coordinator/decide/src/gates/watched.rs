@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pomona_common::gate::{Gate, Stage};
+use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::{Class, ModelName, NodeId, ShedLevel, Slo};
 
 use super::GateOptions;

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use pomona_common::conditions::Supply;
-use pomona_common::gate_counters::{GateCounters, Speeds};
-use pomona_common::report::{NodeReport, Thermal};
+use pomona_common::machine::conditions::Supply;
+use pomona_common::machine::gate_counters::{GateCounters, Speeds};
+use pomona_common::machine::report::{NodeReport, Thermal};
 use pomona_common::unit::Reading;
 use pomona_common::{Bytes, Class, ModelName, Watts};
 
@@ -138,8 +138,8 @@ fn resident(report: &NodeReport) -> Option<f32> {
 #[cfg(test)]
 mod tests {
     use pomona_common::Percent;
-    use pomona_common::conditions::PRESENT_S;
-    use pomona_common::report::EngineReport;
+    use pomona_common::machine::conditions::PRESENT_S;
+    use pomona_common::machine::report::EngineReport;
 
     use super::*;
 

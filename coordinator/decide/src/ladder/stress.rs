@@ -1,13 +1,13 @@
 //! Whether a node has too much to do, by what it reports.
 
-use pomona_common::conditions::Supply;
-use pomona_common::report::Thermal;
+use pomona_common::machine::conditions::Supply;
+use pomona_common::machine::report::Thermal;
 use pomona_common::unit::Reading;
 use pomona_common::{MachineRole, ShedLevel, Watts};
 
 use super::NodeSignals;
-use pomona_common::conditions::PRESSURE_HYSTERESIS;
-use pomona_common::conditions::PRESSURE_MAX;
+use pomona_common::machine::conditions::PRESSURE_HYSTERESIS;
+use pomona_common::machine::conditions::PRESSURE_MAX;
 
 /// A stressed node stays so until its power is below this share of its budget (hysteresis).
 const COMFORT_CLEAR_SHARE: f32 = 0.95;

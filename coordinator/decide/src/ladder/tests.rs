@@ -1,8 +1,8 @@
 mod limits;
 
-use pomona_common::conditions::Supply;
-use pomona_common::gate_counters::Speeds;
-use pomona_common::report::Thermal;
+use pomona_common::machine::conditions::Supply;
+use pomona_common::machine::gate_counters::Speeds;
+use pomona_common::machine::report::Thermal;
 use pomona_common::unit::Reading;
 use pomona_common::{MachineRole, ModelName, Watts};
 use proptest::prelude::*;

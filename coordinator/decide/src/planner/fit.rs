@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
 
-use pomona_common::conditions::PRESSURE_MAX;
-use pomona_common::gate::{Gate, Stage};
+use pomona_common::machine::conditions::PRESSURE_MAX;
+use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
 use crate::planner::inventory::NodeInventory;

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pomona_common::conditions::Supply;
-use pomona_common::report::{ADOPTED_BACKEND, NodeReport, Thermal};
+use pomona_common::machine::conditions::Supply;
+use pomona_common::machine::report::{ADOPTED_BACKEND, NodeReport, Thermal};
 use pomona_common::{ModelName, ModelRecord, NodeId};
 
 use pomona_routing::ReportAge;
@@ -68,13 +68,14 @@ impl NodeInventory {
         let conditions = &machine.conditions;
         let activity = &conditions.activity;
         let models = report.engine.as_ref().map(|engine| &engine.models);
-        let names = |wanted: fn(&pomona_common::report::LoadedModel) -> bool| -> BTreeSet<ModelName> {
-            let models = models.into_iter().flatten();
-            models
-                .filter(|(_, loaded)| wanted(loaded))
-                .map(|(name, _)| name.clone())
-                .collect()
-        };
+        let names =
+            |wanted: fn(&pomona_common::machine::report::LoadedModel) -> bool| -> BTreeSet<ModelName> {
+                let models = models.into_iter().flatten();
+                models
+                    .filter(|(_, loaded)| wanted(loaded))
+                    .map(|(name, _)| name.clone())
+                    .collect()
+            };
         let works = [activity.indexing, activity.video, activity.capture];
         Self {
             stored: store.stored,

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use pomona_common::conditions::Supply;
-use pomona_common::report::Thermal;
+use pomona_common::machine::conditions::Supply;
+use pomona_common::machine::report::Thermal;
 use pomona_common::{MachineRole, ModelRecord};
 
 use crate::planner::fit::Site;

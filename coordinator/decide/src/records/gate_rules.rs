@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pomona_common::gate::Gate;
+use pomona_common::policy::gate::Gate;
 use pomona_common::{ShedLevel, Watts};
 use serde::Serialize;
 

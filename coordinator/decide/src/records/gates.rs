@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use pomona_common::gate::{Gate, Stage};
+use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::{ModelName, NodeId, ShedLevel};
 use serde::{Deserialize, Serialize};
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use pomona_common::KeyId;
-use pomona_common::key::KeyRecord;
-use pomona_common::spending::{Account, Batch, Charged, IngressId, Windows};
+use pomona_common::policy::key::KeyRecord;
+use pomona_common::policy::spending::{Account, Batch, Charged, IngressId, Windows};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

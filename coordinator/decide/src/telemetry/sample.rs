@@ -3,8 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-use pomona_common::conditions::Supply;
-use pomona_common::report::{NodeReport, Thermal};
+use pomona_common::machine::conditions::Supply;
+use pomona_common::machine::report::{NodeReport, Thermal};
 use pomona_common::unit::{Bytes, Reading};
 
 macro_rules! series {
@@ -98,7 +98,7 @@ impl Sample {
         let machine = &report.machine;
         let conditions = &machine.conditions;
         let engine = report.engine.as_ref();
-        let sequences = |count: fn(&pomona_common::report::ClassReport) -> u32| {
+        let sequences = |count: fn(&pomona_common::machine::report::ClassReport) -> u32| {
             engine.map(|engine| engine.classes.values().map(count).sum::<u32>() as f32)
         };
         let value = |series: Series| match series {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mlx_rs::error::Exception;
-use pomona_common::generation::{Chunk, GenerationEvent};
+use pomona_common::protocol::generation::{Chunk, GenerationEvent};
 use pomona_common::{Failure, FinishReason};
 use pomona_grammar::Constraint;
 use pomona_sched::{SequenceId, Step};

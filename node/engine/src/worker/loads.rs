@@ -5,8 +5,8 @@
 use std::collections::VecDeque;
 use std::path::Path;
 
-use pomona_common::engine::EngineEvent;
-use pomona_common::generation::GenerationEvent;
+use pomona_common::protocol::engine::EngineEvent;
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Failure, ModelName};
 use pomona_grammar::{GrammarError, Vocabulary};
 use pomona_store::ModelFolder;

@@ -4,7 +4,7 @@ use mlx_rs::error::Exception;
 use mlx_rs::ops::argpartition_axis;
 use mlx_rs::transforms::eval;
 use mlx_rs::{Array, Dtype};
-use pomona_common::generation::{Chunk, TokenLogprob};
+use pomona_common::protocol::generation::{Chunk, TokenLogprob};
 use pomona_sched::Step;
 
 use crate::lane::Sequence;

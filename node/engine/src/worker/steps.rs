@@ -7,8 +7,8 @@ use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use mlx_rs::ops::indexing::argmax_axis;
 use mlx_rs::transforms::{async_eval, eval};
-use pomona_common::engine::{EngineEvent, PromptStep};
-use pomona_common::generation::{GenerationEvent, TokenLogprob};
+use pomona_common::protocol::engine::{EngineEvent, PromptStep};
+use pomona_common::protocol::generation::{GenerationEvent, TokenLogprob};
 use pomona_common::{Class, Failure, ModelName};
 use pomona_sched::{Decision, KvOp, RowWork, SequenceId, Step};
 

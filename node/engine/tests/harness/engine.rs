@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use pomona_common::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::{EngineKnobs, ModelName};
 use pomona_engine::backend::Backend;
 use pomona_engine::worker::Worker;

@@ -1,6 +1,6 @@
 //! What the go-between reports of its servers.
 
-use pomona_common::report::{ADOPTED_BACKEND, ClassReport, EngineBuild, EngineReport, LoadedModel};
+use pomona_common::machine::report::{ADOPTED_BACKEND, ClassReport, EngineBuild, EngineReport, LoadedModel};
 use pomona_common::{Class, Generation, ModelName};
 
 use super::Adapter;

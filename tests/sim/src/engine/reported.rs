@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use pomona_common::Class;
-use pomona_common::gate_counters::{FirstToken, Speeds};
-use pomona_common::report::{ClassReport, EngineReport, LoadedModel};
+use pomona_common::machine::gate_counters::{FirstToken, Speeds};
+use pomona_common::machine::report::{ClassReport, EngineReport, LoadedModel};
 
 use super::Engine;
 

@@ -1,7 +1,7 @@
 //! State of one request in an engine.
 
-use pomona_common::gate_counters::FirstToken;
-use pomona_common::generation::{Chunk, GenerationEvent};
+use pomona_common::machine::gate_counters::FirstToken;
+use pomona_common::protocol::generation::{Chunk, GenerationEvent};
 use pomona_common::{Class, Generation};
 
 use super::{EngineEvent, Requester};

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pomona_common::gate::{Gate, Stage};
+use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::{Class, ModelName, NodeId};
 use pomona_decide::{Command, Transition};
 

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::gate::{Gate, Stage};
-use pomona_common::gate_counters::FirstToken;
+use pomona_common::machine::gate_counters::FirstToken;
+use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::{Class, ShedLevel};
 use pomona_decide::Command;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pomona_common::plausible::keep_plausible_readings;
+use pomona_common::machine::plausible::keep_plausible_readings;
 use pomona_common::{Class, ShedLevel, Watts};
 use pomona_node_decide::{Strain, Warmth};
 

@@ -1,4 +1,4 @@
-use pomona_common::key::{KeyHash, KeyRecord, KeyTerms};
+use pomona_common::policy::key::{KeyHash, KeyRecord, KeyTerms};
 use pomona_common::{Class, ClusterId, MachineRole, Pools, RequestId};
 use proptest::prelude::*;
 

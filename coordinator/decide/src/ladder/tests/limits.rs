@@ -4,7 +4,7 @@ use pomona_common::Fallbacks;
 
 use super::*;
 use crate::records::sets::Revision;
-use pomona_common::conditions::PRESSURE_MAX;
+use pomona_common::machine::conditions::PRESSURE_MAX;
 
 /// Batch goes where the list of its class has it, and stands still rather than anywhere else.
 #[test]

@@ -2,12 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::generation::{Generation, GenerationEvent};
 use crate::id::ModelName;
-use crate::knobs::EngineKnobs;
-use crate::report::{EngineBuild, EngineReport};
-use crate::slo::SloSet;
-use crate::text_request::TextRequest;
+use crate::machine::report::{EngineBuild, EngineReport};
+use crate::policy::knobs::EngineKnobs;
+use crate::policy::slo::SloSet;
+use crate::protocol::generation::{Generation, GenerationEvent};
+use crate::protocol::text_request::TextRequest;
 
 /// Exit status of the engine for a model that it cannot load (`EX_DATAERR` of sysexits.h).
 pub const CANNOT_LOAD: u8 = 65;

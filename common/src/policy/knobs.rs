@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::class::Class;
-use crate::shedding::{ShedLevel, Shedding};
+use crate::policy::class::Class;
+use crate::policy::shedding::{ShedLevel, Shedding};
 
 /// What batch keeps at [`ShedLevel::Tighten`]: a quarter of its slots, so that four sequences still share a
 /// step's weights where ten did; a prefill chunk that takes a step about as long as one of decoding; one

@@ -1,9 +1,9 @@
 //! Versioned settings of a cluster, of which the newest is in force.
 
-use crate::alias::Aliases;
-use crate::fallback::Fallbacks;
-use crate::knobs::KnobSet;
-use crate::slo::SloSet;
+use crate::policy::alias::Aliases;
+use crate::policy::fallback::Fallbacks;
+use crate::policy::knobs::KnobSet;
+use crate::policy::slo::SloSet;
 
 pub trait Versioned: Clone + PartialEq {
     const NAME: &'static str;

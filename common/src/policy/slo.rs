@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::class::Class;
 use crate::limits::{self, QueueBound};
+use crate::policy::class::Class;
 
 /// Minimum tokens after the first one to measure a speed.
 const SPEED_TOKENS: u32 = 8;

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::class::Class;
-use crate::conditions::Conditions;
 use crate::histogram::Histogram;
 use crate::id::ModelName;
-use crate::knobs::EngineKnobs;
+use crate::machine::conditions::Conditions;
+use crate::policy::class::Class;
+use crate::policy::knobs::EngineKnobs;
 use crate::unit::{Bytes, Percent, Reading, Watts};
 
 /// Version of the report's meaning, apart from the frame's.

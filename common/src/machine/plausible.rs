@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::id::ModelName;
 use crate::limits;
-use crate::report::{ClassReport, EngineReport, MachineReport, NodeReport};
+use crate::machine::report::{ClassReport, EngineReport, MachineReport, NodeReport};
 use crate::unit::{Bytes, Percent, Reading, Watts};
 
 /// Highest plausible power in watts: a Mac Pro may draw 1,280 W continuously, from a 1.4 kW supply.
@@ -166,8 +166,8 @@ fn text(text: &mut String, dropped: &mut usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conditions::Rail;
-    use crate::report::{MachineReport, ProcessReport};
+    use crate::machine::conditions::Rail;
+    use crate::machine::report::{MachineReport, ProcessReport};
 
     #[test]
     fn absurd_numbers_are_dropped_and_others_kept() {

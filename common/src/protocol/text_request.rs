@@ -5,10 +5,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::catalogue::ModelDigests;
-use crate::class::Class;
 use crate::id::{KeyId, ModelName, RequestId};
-use crate::machine::Pools;
-use crate::sampling::Sampling;
+use crate::machine::role::Pools;
+use crate::policy::class::Class;
+use crate::protocol::sampling::Sampling;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum TextPrompt {

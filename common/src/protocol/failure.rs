@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::cloud::CloudName;
 use crate::limits;
+use crate::policy::cloud::CloudName;
 
 /// A failure in the user's terms.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]

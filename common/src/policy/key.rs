@@ -5,10 +5,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::class::Class;
 use crate::id::ModelName;
 use crate::limits;
-use crate::machine::{MachineRole, Pools};
+use crate::machine::role::{MachineRole, Pools};
+use crate::policy::class::Class;
 
 /// SHA-256 of a key's secret, which is 128 random bits: nothing to guess, so nothing to stretch. It is
 /// compared in constant time by `pomona-keys`; equality here is for states, which are no secrets to each other.

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::catalogue::ModelDigests;
-use crate::class::{Class, ClassReason};
-use crate::cloud::CloudName;
-use crate::failure::Failure;
 use crate::id::{ModelName, NodeId, RequestId};
-use crate::machine::Pools;
-use crate::sampling::Sampling;
-use crate::text_request::{TextPart, TextRequest};
+use crate::machine::role::Pools;
+use crate::policy::class::{Class, ClassReason};
+use crate::policy::cloud::CloudName;
+use crate::protocol::failure::Failure;
+use crate::protocol::sampling::Sampling;
+use crate::protocol::text_request::{TextPart, TextRequest};
 
 /// A request as it travels: resolved to token ids, so that any node with the same digests
 /// gives the same answer, and a stream can be continued elsewhere.
@@ -36,7 +36,7 @@ pub struct Generation {
     /// Only prompts with the same salt share a KV prefix, so that timing reveals no other caller's prompts.
     pub cache_salt: u64,
     /// Kinds of machine that may answer. Sent beside the generation, see
-    /// [`StreamRequest::GenerateIn`](crate::control::StreamRequest::GenerateIn).
+    /// [`StreamRequest::GenerateIn`](crate::protocol::control::StreamRequest::GenerateIn).
     #[serde(skip)]
     pub pools: Pools,
     /// The request as text instead of token ids, for a model of another program's server. Sent beside the generation as

@@ -7,22 +7,22 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::alias::Aliases;
 use crate::catalogue::ModelRecord;
-use crate::fallback::Fallbacks;
-use crate::gate_counters::{GateCounters, Speeds};
-use crate::generation::{Generation, Seek};
 use crate::id::{KeyId, ModelName, NodeId};
-use crate::key::KeyRecord;
-use crate::knobs::KnobSet;
-use crate::machine::{MachineRole, Pools};
-use crate::plan::NodeTarget;
-use crate::report::NodeReport;
-use crate::shedding::Shedding;
-use crate::slo::SloSet;
-use crate::spending::{Account, Batch, Charged, Windows};
+use crate::machine::gate_counters::{GateCounters, Speeds};
+use crate::machine::report::NodeReport;
+use crate::machine::role::{MachineRole, Pools};
+use crate::policy::alias::Aliases;
+use crate::policy::fallback::Fallbacks;
+use crate::policy::key::KeyRecord;
+use crate::policy::knobs::KnobSet;
+use crate::policy::plan::NodeTarget;
+use crate::policy::shedding::Shedding;
+use crate::policy::slo::SloSet;
+use crate::policy::spending::{Account, Batch, Charged, Windows};
+use crate::protocol::generation::{Generation, Seek};
+use crate::protocol::text_request::TextRequest;
 use crate::store_key::StoreKey;
-use crate::text_request::TextRequest;
 use crate::unit::Watts;
 
 /// Version of the protocol between nodes and coordinators. Version 14 added grammars, 15 aliases of models and admin
@@ -123,7 +123,7 @@ pub enum CoordinatorMessage {
     /// Ends the lease: the node destroys all data of the cluster and confirms it.
     Evict,
     /// A model as in [`CoordinatorMessage::Fetch`], which this coordinator relays because the node may not reach its
-    /// sources: on a session for [relayed weights](crate::weights).
+    /// sources: on a session for [relayed weights](crate::protocol::weights).
     Through(ModelRecord),
     /// Asks the node to open a session for weights that this coordinator relays.
     Give,
@@ -190,7 +190,7 @@ impl CoordinatorMessage {
 /// coordinators for the rest of the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum StreamRequest {
-    /// Answer a prompt: [`GenerationEvent`](crate::generation::GenerationEvent)s follow.
+    /// Answer a prompt: [`GenerationEvent`](crate::protocol::generation::GenerationEvent)s follow.
     Generate(Box<Generation>),
     /// Send what tokenising for this model needs: one [`TextBundle`] follows.
     FetchText(ModelName),
@@ -360,7 +360,7 @@ pub struct TextBundle {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::class::Class;
+    use crate::policy::class::Class;
 
     #[test]
     fn nothing_beside_a_generation_is_lost() -> Result<(), crate::id::IdError> {

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::class::Class;
-use crate::cloud::CloudName;
 use crate::limits;
-use crate::machine::MachineRole;
+use crate::machine::role::MachineRole;
+use crate::policy::class::Class;
+use crate::policy::cloud::CloudName;
 
 /// Seconds that a `pause` without a time holds a request.
 const DEFAULT_PAUSE_S: u32 = 10;

@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::class::Class;
+use crate::policy::class::Class;
 
 /// Each level includes the lower ones, except the slot limit: paused sequences keep their slots, and their memory
 /// unless it is short.

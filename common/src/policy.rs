@@ -1,0 +1,14 @@
+//! What a cluster agrees on: classes, knobs, service levels, keys, clouds and plans.
+
+pub mod alias;
+pub mod class;
+pub mod cloud;
+pub mod fallback;
+pub mod gate;
+pub mod key;
+pub mod knobs;
+pub mod plan;
+pub mod shedding;
+pub mod slo;
+pub mod spending;
+pub mod versioned;

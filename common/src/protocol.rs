@@ -1,0 +1,11 @@
+//! Messages between clients, nodes, coordinators and engines.
+
+pub mod control;
+pub mod engine;
+pub mod failure;
+pub mod generation;
+pub mod join;
+pub mod renew;
+pub mod sampling;
+pub mod text_request;
+pub mod weights;
