@@ -19,7 +19,7 @@ pub use id::{ClusterId, KeyId, ModelName, NodeId, RequestId, TokenId};
 pub use machine::line::Line;
 pub use machine::role::{MachineRole, Pools};
 pub use policy::alias::{AliasPattern, Aliases};
-pub use policy::class::{Class, ClassReason};
+pub use policy::class::{Class, ClassReason, PerClass};
 pub use policy::cloud::{CloudName, Money, Prices, ServerAddress};
 pub use policy::fallback::{Fallback, Fallbacks};
 pub use policy::knobs::{ClassKnobs, EngineKnobs, KnobSet};

@@ -14,7 +14,6 @@ pub const ADMIN_BODY_BYTES: usize = 64 * 1024;
 pub const HEADER_BYTES: usize = 16 * 1024;
 /// Number of request headers.
 pub const HEADER_COUNT: usize = 64;
-/// Request target.
 pub const URI_BYTES: usize = 4 * 1024;
 /// Nesting of a request body; `serde_json` stops at 128 by itself.
 pub const JSON_DEPTH: usize = 32;

@@ -7,7 +7,9 @@ use std::time::Duration;
 use pomona_api::Backend;
 use pomona_common::protocol::control::StreamRequest;
 use pomona_common::protocol::failure::InvalidCode;
-use pomona_common::{Class, Failure, Generation, NodeId, Sampling, TextPrompt, TextRequest, limits};
+use pomona_common::{
+    Class, Failure, Generation, NodeId, PerClass, Sampling, TextPrompt, TextRequest, limits,
+};
 use pomona_link::{FrameReceiver, FrameSender, LinkError};
 use tokio::sync::Semaphore;
 
@@ -39,7 +41,7 @@ pub(crate) struct Requests {
     node: NodeId,
     backend: Arc<CoordinatorBackend>,
     /// By class, so that batch requests, which wait for long, do not block others.
-    answers: [Semaphore; 3],
+    answers: PerClass<Semaphore>,
     texts: Semaphore,
 }
 
@@ -48,7 +50,7 @@ impl Requests {
         Self {
             node,
             backend,
-            answers: Class::ALL.map(|_| Semaphore::new(MAX_ANSWERS)),
+            answers: PerClass::from_fn(|_| Semaphore::new(MAX_ANSWERS)),
             texts: Semaphore::new(MAX_TOKENIZER_FETCHES),
         }
     }
@@ -72,7 +74,7 @@ impl Requests {
         request: StreamRequest,
         (send, receive): (FrameSender, FrameReceiver),
     ) -> Result<(), LinkError> {
-        let answers = &self.answers[class_of(&request).index()];
+        let answers = &self.answers[class_of(&request)];
         match request {
             StreamRequest::Generate(generation)
             | StreamRequest::GenerateIn(generation, _)

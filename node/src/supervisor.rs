@@ -46,12 +46,10 @@ pub(crate) enum EngineProgram {
     Mlx(PathBuf),
     /// This program's own echo engine.
     Echo {
-        /// Milliseconds per step.
         step_ms: u64,
     },
     /// A proxy to a server of another program.
     Adopted,
-    /// Nothing.
     None,
 }
 
@@ -73,11 +71,9 @@ pub(crate) struct EngineView {
     pub(crate) pid: Option<u32>,
     /// The process that does the work, where that is a server of another program.
     pub(crate) serves: Option<u32>,
-    /// Its last report.
     pub(crate) report: Option<Arc<EngineReport>>,
     /// Models of the target.
     pub(crate) wanted: BTreeSet<ModelName>,
-    /// Models that answer.
     pub(crate) loaded: BTreeSet<ModelName>,
     /// Models being loaded: bytes of weights read, and in all (0 when not known yet).
     pub(crate) loading: BTreeMap<ModelName, (u64, u64)>,
@@ -85,7 +81,7 @@ pub(crate) struct EngineView {
     pub(crate) failed: BTreeMap<ModelName, String>,
     /// KV budget that the engine runs or will run with.
     pub(crate) kv_budget_bytes: u64,
-    /// Exits by signal.
+    /// Times that a signal has ended the engine.
     pub(crate) kills: u64,
     /// Kills by the system, by the model that is to blame.
     pub(crate) kills_of: BTreeMap<ModelName, u64>,

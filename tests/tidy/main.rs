@@ -296,6 +296,24 @@ fn comments_are_not_riddles_about_persons() {
     assert!(riddles * 200 <= comments, "{riddles} of {comments} comment lines");
 }
 
+/// Such comments mostly repeat the name.
+#[test]
+fn few_doc_comments_have_three_words_or_fewer() {
+    let mut terse = Vec::new();
+    for path in sources() {
+        let text = fs::read_to_string(&path).unwrap();
+        let docs: Vec<Option<&str>> = text.lines().map(|line| line.trim().strip_prefix("///")).collect();
+        for lines in docs.windows(3) {
+            if let [None, Some(doc), None] = lines
+                && doc.split_whitespace().count() <= 3
+            {
+                terse.push(format!("{}:{doc}", path.display()));
+            }
+        }
+    }
+    assert!(terse.len() <= 20, "{terse:#?}");
+}
+
 /// Pages of the manual with their text, without fenced blocks.
 fn manual() -> Vec<(PathBuf, String)> {
     let pages = fs::read_dir(root().join("docs")).unwrap();

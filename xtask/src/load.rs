@@ -36,16 +36,13 @@ pub(crate) struct Mixed {
     pub(crate) aggregate_tok_s: f64,
 }
 
-/// One streamed chat.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Answer {
     /// Seconds to the first content.
     pub(crate) first_s: f64,
     /// Seconds to the end.
     pub(crate) whole_s: f64,
-    /// By `usage`.
     pub(crate) prompt_tokens: u64,
-    /// By `usage`.
     pub(crate) tokens: u64,
 }
 

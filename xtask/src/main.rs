@@ -48,19 +48,19 @@ enum Command {
     Build,
     /// Set everything up and run the tests.
     Test {
-        /// Longer tests.
+        /// One of the longer tests, instead of the usual ones.
         kind: Option<test::Kind>,
     },
     /// Check format, lints, dependencies, documentation and tidiness; writes nothing.
     Verify,
     /// Type-check and lint for macOS on Apple silicon.
     CheckDarwin,
-    /// Format the sources.
+    /// Format the sources with rustfmt.
     Fix,
     /// Measure: engine (against mlx_lm.server), gateway, telemetry, planner,
     /// weights or idle.
     Bench {
-        /// Benchmark.
+        /// The benchmark to run.
         kind: bench::Kind,
         /// Rounds; each measures both sides.
         #[arg(long, default_value_t = 5)]
@@ -70,7 +70,7 @@ enum Command {
     Fuzz {
         /// Fuzz target, a folder of `fuzz/corpus`; all by default.
         target: Option<String>,
-        /// Seconds per target.
+        /// Seconds to spend on each target.
         #[arg(long, default_value_t = 60)]
         seconds: u32,
     },
@@ -111,7 +111,6 @@ fn main() -> ExitCode {
     }
 }
 
-/// The workspace's folder.
 fn root() -> PathBuf {
     let manifest = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     manifest.parent().map_or(manifest.clone(), PathBuf::from)

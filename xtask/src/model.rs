@@ -39,13 +39,18 @@ pub(crate) fn ensure(state: &Path, pomona: &Path) -> anyhow::Result<&'static str
         return Ok(HUB_NAME);
     }
     if !state.join("node/models").join(NAME).exists() {
-        let file = gguf()?;
-        run(
-            "model pull",
-            command.args(["model", "pull", "--name", NAME]).arg(file),
-        )?;
+        import(pomona, state, NAME, &gguf()?)?;
     }
     Ok(NAME)
+}
+
+/// Pulls a file or folder into the store below `state`, and returns the stored folder.
+pub(crate) fn import(pomona: &Path, state: &Path, name: &str, source: &Path) -> anyhow::Result<PathBuf> {
+    let mut pull = Command::new(pomona);
+    pull.env("POMONA_STATE", state)
+        .args(["model", "pull", "--name", name]);
+    run("model pull", pull.arg(source))?;
+    Ok(state.join("node/models").join(name))
 }
 
 /// The checked GGUF file.

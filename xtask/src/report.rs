@@ -34,7 +34,6 @@ impl Report {
         self.ran.clear();
     }
 
-    /// Prints the summary.
     pub(crate) fn print(&self) {
         if self.ran.is_empty() && self.skipped.is_empty() {
             return;

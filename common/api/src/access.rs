@@ -39,7 +39,7 @@ pub(crate) struct Ticket {
 
 #[derive(Debug)]
 struct Held {
-    /// Until the drop.
+    /// `None` only while the ticket is dropped.
     reserved: Option<Reserved>,
     /// Tokens that the meter does not know yet.
     unmetered: u64,
@@ -237,7 +237,6 @@ mod tests {
 
     use super::*;
 
-    /// Headers by name.
     type Shown<'a> = &'a [(&'static str, &'a str)];
 
     fn key() -> KeySecret {

@@ -12,7 +12,6 @@ use crate::respond::{Format, WholeAnswer};
 /// Fields that control the embeddings.
 const FORWARDED_FIELDS: [&str; 3] = ["dimensions", "encoding_format", "input_type"];
 
-/// Reads a request.
 pub(crate) fn parse(body: &[u8]) -> Result<CompletionRequest, Failure> {
     let fields = object(body)?;
     let model = text(&fields, "model")?.ok_or_else(|| missing("model"))?;

@@ -78,7 +78,6 @@ impl ErrorReply {
         }
     }
 
-    /// The envelope.
     pub(crate) fn body(&self, dialect: Dialect) -> Value {
         let Self { kind, code, .. } = self;
         match dialect {
@@ -106,7 +105,6 @@ impl ErrorReply {
         }
     }
 
-    /// A whole response.
     pub(crate) fn respond(&self, dialect: Dialect) -> Response<Body> {
         let mut response = json_response(self.status, &self.body(dialect));
         let headers = response.headers_mut();

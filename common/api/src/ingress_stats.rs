@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pomona_common::{Class, ClassReason, Failure, Histogram, limits};
+use pomona_common::{Class, ClassReason, Failure, Histogram, PerClass, limits};
 use serde::Serialize;
 
 /// Among so many requests, one ends within seconds.
@@ -15,7 +15,7 @@ const FULL_RETRY_S: u32 = 5;
 pub struct IngressStats {
     counted: Mutex<Counted>,
     /// Requests under way, by class.
-    under_way: [AtomicUsize; Class::ALL.len()],
+    under_way: PerClass<AtomicUsize>,
 }
 
 /// A place among the requests that an endpoint answers at once.
@@ -24,7 +24,7 @@ pub(crate) struct RequestPermit(Arc<IngressStats>, Class);
 
 impl Drop for RequestPermit {
     fn drop(&mut self) {
-        self.0.under_way[self.1.index()].fetch_sub(1, Ordering::Relaxed);
+        self.0.under_way[self.1].fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -32,7 +32,7 @@ impl Drop for RequestPermit {
 struct Counted {
     /// By class, and where that came from.
     requests: BTreeMap<(Class, ClassReason), u64>,
-    /// Milliseconds.
+    /// Times to the first byte, in milliseconds.
     first_bytes: BTreeMap<Class, Histogram>,
     /// By class and budget: requests with that budget, and those that missed it.
     missed: BTreeMap<(Class, Budget), (u64, u64)>,
@@ -61,7 +61,7 @@ impl Budget {
 impl IngressStats {
     /// Admits one more request of a class, independent of others.
     pub(crate) fn permit(self: &Arc<Self>, class: Class) -> Result<RequestPermit, Failure> {
-        let before = self.under_way[class.index()].fetch_add(1, Ordering::Relaxed);
+        let before = self.under_way[class].fetch_add(1, Ordering::Relaxed);
         let permit = RequestPermit(self.clone(), class);
         if before < limits::REQUESTS_OF_CLASS {
             return Ok(permit);
@@ -72,7 +72,6 @@ impl IngressStats {
         })
     }
 
-    /// Counts a request.
     pub(crate) fn count(&self, class: Class, reason: ClassReason) {
         *self.counted().requests.entry((class, reason)).or_default() += 1;
     }
@@ -100,7 +99,6 @@ impl IngressStats {
         self.counted().missed.clone()
     }
 
-    /// Requests so far.
     pub fn requests(&self) -> BTreeMap<(Class, ClassReason), u64> {
         self.counted().requests.clone()
     }

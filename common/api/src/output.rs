@@ -9,7 +9,7 @@ use crate::fields::{asks, missing, out_of_range, shown, unsupported, wrong_type}
 /// Required format of the answers.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Output {
-    /// See `pomona_grammar`.
+    /// In the syntax of `pomona_grammar`.
     pub(crate) grammar: String,
     /// The same as `response_format` of a chat, where that can say it.
     pub(crate) format: Option<Value>,

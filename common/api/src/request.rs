@@ -11,11 +11,8 @@ use crate::tools::Tools;
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Prompt {
-    /// A conversation.
     Chat(Vec<Message>),
-    /// Plain text.
     Text(String),
-    /// Token ids.
     Tokens(Vec<u32>),
     /// Input for embeddings, as the client wrote it.
     Input(Value),
@@ -32,7 +29,6 @@ impl Prompt {
     }
 }
 
-/// A validated request.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct CompletionRequest {
     pub(crate) model: String,
@@ -103,15 +99,10 @@ pub(crate) struct Endpoint {
 /// Format of a request and its answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Protocol {
-    /// `/v1/chat/completions`
     Chat,
-    /// `/v1/completions`
     Text,
-    /// `/v1/responses`
     Responses,
-    /// `/v1/messages`
     Messages,
-    /// `/v1/embeddings`
     Embeddings,
 }
 

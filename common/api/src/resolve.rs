@@ -24,7 +24,7 @@ pub(crate) struct Resolved {
 #[derive(Debug, Default)]
 pub(crate) struct ResolvedPrompt {
     /// Token ids; none of a model that takes text.
-    pub(crate) ids: Vec<u32>,
+    pub(crate) ids: Arc<[u32]>,
     /// Number of tokens, or an estimate.
     pub(crate) tokens: u32,
     /// The prompt's text, where it is to be echoed.
@@ -147,7 +147,7 @@ fn resolve_one(
     check_grammar(request, prompt, grammar.as_deref())?;
     Ok(ResolvedPrompt {
         tokens: ids.len() as u32,
-        ids,
+        ids: ids.into(),
         echo,
         start,
         grammar: grammar.map(Arc::from),

@@ -15,7 +15,6 @@ use crate::answers::{Answers, Ending, Event, Piece, Scored};
 use crate::completions::Running;
 use crate::error::{Dialect, ErrorReply, json_response};
 
-/// One answer, complete.
 #[derive(Debug)]
 pub(crate) struct WholeAnswer {
     /// Neighbours are of different kinds, calls excepted.

@@ -32,7 +32,6 @@ pub struct RouteRow {
     pub effect: &'static str,
 }
 
-/// See [`RouteRow::open_to`].
 const EVERYBODY: &str = "everybody";
 
 const METRICS: &str = "/metrics";

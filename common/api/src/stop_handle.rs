@@ -2,7 +2,6 @@
 
 use tokio::sync::oneshot;
 
-/// Stops an answer.
 #[derive(Debug)]
 pub struct StopHandle(Option<oneshot::Sender<()>>);
 

@@ -33,7 +33,6 @@ pub struct UsageLog {
     lost: Arc<AtomicU64>,
 }
 
-/// One line.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 struct Record {
     /// Arrival, in milliseconds since 1970.
@@ -207,7 +206,6 @@ impl Tally {
         self.so_far().finished.push((accounting.clone(), energy));
     }
 
-    /// Records a failure.
     pub(crate) fn failed(&self, code: &'static str) {
         self.so_far().failed = Some(code);
     }

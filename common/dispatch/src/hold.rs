@@ -5,7 +5,7 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use pomona_api::GenerationStream;
-use pomona_common::{Class, Failure, Fallback, Generation, limits};
+use pomona_common::{Class, Failure, Fallback, Generation, PerClass, limits};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
@@ -15,11 +15,11 @@ use crate::targets::Targets;
 
 /// Slots for requests held at one endpoint, by class: batch must not crowd out the rest.
 #[derive(Debug)]
-pub struct Waiting([Semaphore; Class::ALL.len()]);
+pub struct Waiting(PerClass<Semaphore>);
 
 impl Default for Waiting {
     fn default() -> Self {
-        Self(Class::ALL.map(|_| Semaphore::new(limits::QUEUE.capacity)))
+        Self(PerClass::from_fn(|_| Semaphore::new(limits::QUEUE.capacity)))
     }
 }
 
@@ -99,7 +99,7 @@ impl Waiting {
         F: Future<Output = Result<GenerationStream, Refused>>,
     {
         let held = Mutex::new(Held {
-            slots: &self.0[class.index()],
+            slots: &self.0[class],
             deadline: Instant::now() + hold,
             permit: None,
             overloaded: None,
@@ -284,7 +284,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn no_more_are_held_than_there_is_room_for() {
         let waiting = Waiting::default();
-        let all = waiting.0[Class::Batch.index()].try_acquire_many(limits::QUEUE.capacity as u32);
+        let all = waiting.0[Class::Batch].try_acquire_many(limits::QUEUE.capacity as u32);
         assert!(all.is_ok());
         let (began, hold) = (Instant::now(), Duration::from_secs(3));
         for (class, held) in [(Class::Batch, Duration::ZERO), (Class::Interactive, hold)] {

@@ -260,7 +260,7 @@ mod tests {
             },
             class: Class::Interactive,
             class_reason: ClassReason::Default,
-            prompt: vec![1, 2, 3],
+            prompt: [1, 2, 3].into(),
             resume: Vec::new(),
             max_tokens,
             stop_tokens: Vec::new(),
@@ -369,7 +369,7 @@ mod tests {
     #[test]
     fn a_prompt_is_scored_once_wherever_it_is_read() -> Result<(), pomona_common::id::IdError> {
         let asked = Generation {
-            prompt: vec![5, 6, 7, 8],
+            prompt: [5, 6, 7, 8].into(),
             scores_prompt: true,
             ..generation(3)?
         };

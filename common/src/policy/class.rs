@@ -1,6 +1,7 @@
 //! The three classes of load, and how a request gets its class.
 
 use std::fmt;
+use std::ops::{Index, IndexMut};
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -20,11 +21,6 @@ impl Class {
     /// All classes, the most urgent first.
     pub const ALL: [Class; 3] = [Class::Interactive, Class::Background, Class::Batch];
 
-    /// Returns its position in [`Class::ALL`].
-    pub const fn index(self) -> usize {
-        self as usize
-    }
-
     /// Lower-case name, as in headers, metrics and configuration.
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -32,6 +28,40 @@ impl Class {
             Class::Background => "background",
             Class::Batch => "batch",
         }
+    }
+}
+
+/// One value for each class.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PerClass<T>([T; Class::ALL.len()]);
+
+impl<T> PerClass<T> {
+    pub fn from_fn(value: impl FnMut(Class) -> T) -> Self {
+        Self(Class::ALL.map(value))
+    }
+
+    /// Values of all classes, the most urgent first.
+    pub fn iter(&self) -> impl Iterator<Item = &T> {
+        self.0.iter()
+    }
+
+    /// Values of a class and of the more urgent ones.
+    pub fn up_to(&self, class: Class) -> &[T] {
+        &self.0[..=class as usize]
+    }
+}
+
+impl<T> Index<Class> for PerClass<T> {
+    type Output = T;
+
+    fn index(&self, class: Class) -> &T {
+        &self.0[class as usize]
+    }
+}
+
+impl<T> IndexMut<Class> for PerClass<T> {
+    fn index_mut(&mut self, class: Class) -> &mut T {
+        &mut self.0[class as usize]
     }
 }
 

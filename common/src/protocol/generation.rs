@@ -25,7 +25,8 @@ pub struct Generation {
     pub digests: ModelDigests,
     pub class: Class,
     pub class_reason: ClassReason,
-    pub prompt: Vec<u32>,
+    /// Shared, because every attempt and every hop clones the request.
+    pub prompt: Arc<[u32]>,
     /// Tokens already emitted by another node: prefilled with the prompt, counted as answer.
     pub resume: Vec<u32>,
     /// Longest answer, `resume` included.
@@ -75,7 +76,7 @@ impl Generation {
             digests: ModelDigests::default(),
             class: Class::Interactive,
             class_reason: ClassReason::Canary,
-            prompt: vec![0],
+            prompt: Arc::new([0]),
             resume: Vec::new(),
             max_tokens: 1,
             stop_tokens: Vec::new(),

@@ -256,7 +256,7 @@ mod tests {
             },
             class: pomona_common::Class::Batch,
             class_reason: pomona_common::ClassReason::Header,
-            prompt: vec![1, 300, 70_000],
+            prompt: [1, 300, 70_000].into(),
             resume: vec![],
             max_tokens: 9,
             stop_tokens: vec![2],

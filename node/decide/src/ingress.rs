@@ -155,71 +155,54 @@ mod tests {
     #[test]
     fn every_cell_of_the_table() {
         use IngressTarget::{Coordinator, Here as Engine};
+        use LocalModel::{Absent, Expected, Late, Loaded};
         let cluster = vec![Coordinator(2), Coordinator(3), Coordinator(1)];
         let here_first = [&[Engine], &cluster[..]].concat();
         let here_last = [&cluster[..], &[Engine]].concat();
         let here_second = [&here_last[..], &cluster[..]].concat();
-        let (well, is_shedding) = (&ShedLevel::ALL[..1], &ShedLevel::ALL[1..]);
+        let (well, shedding) = (&ShedLevel::ALL[..1], &ShedLevel::ALL[1..]);
         // What a machine goes through reaches this decision as a level, a refusal, or a model that is gone.
         let rows: [Row<'_>; 10] = [
-            (
-                "well",
-                LocalModel::Loaded,
-                well,
-                &[],
-                [&here_first, &here_first, &here_last],
-            ),
-            (
-                "full",
-                LocalModel::Loaded,
-                &ShedLevel::ALL,
-                &[Engine],
-                [&here_last; 3],
-            ),
+            ("well", Loaded, well, &[], [&here_first, &here_first, &here_last]),
+            ("full", Loaded, &ShedLevel::ALL, &[Engine], [&here_last; 3]),
             (
                 "slowed down",
-                LocalModel::Late,
+                Late,
                 well,
                 &[],
                 [&here_second, &here_second, &here_last],
             ),
             (
                 "slowed down and pressured",
-                LocalModel::Late,
-                is_shedding,
+                Late,
+                shedding,
                 &[],
                 [&here_second, &here_last, &here_last],
             ),
             (
                 "pressured",
-                LocalModel::Loaded,
-                is_shedding,
+                Loaded,
+                shedding,
                 &[],
                 [&here_first, &here_last, &here_last],
             ),
             (
                 "asleep soon",
-                LocalModel::Loaded,
-                is_shedding,
+                Loaded,
+                shedding,
                 &[],
                 [&here_first, &here_last, &here_last],
             ),
             (
                 "drained",
-                LocalModel::Loaded,
+                Loaded,
                 well,
                 &[],
                 [&here_first, &here_first, &here_last],
             ),
-            ("drained, and gone", LocalModel::Absent, well, &[], [&cluster; 3]),
-            (
-                "loads",
-                LocalModel::Expected,
-                &ShedLevel::ALL,
-                &[],
-                [&here_last; 3],
-            ),
-            ("without", LocalModel::Absent, &ShedLevel::ALL, &[], [&cluster; 3]),
+            ("drained, and gone", Absent, well, &[], [&cluster; 3]),
+            ("loads", Expected, &ShedLevel::ALL, &[], [&here_last; 3]),
+            ("without", Absent, &ShedLevel::ALL, &[], [&cluster; 3]),
         ];
         for (row, here, shed_levels, refused, wanted) in rows {
             for (shed_level, (class, wanted)) in shed_levels.iter().flat_map(|shed_level| {
@@ -229,7 +212,7 @@ mod tests {
                 let found = places(class, here, shed_level, refused);
                 assert_eq!(found, *wanted, "{row}: {class}, {shed_level}");
                 let alone = attempts(class, (here, shed_level), &Fallback::of(class), &[], refused);
-                let is_there = usize::from(here != LocalModel::Absent);
+                let is_there = usize::from(here != Absent);
                 assert_eq!(alone.len(), is_there, "{row}: {class}");
             }
         }

@@ -16,7 +16,7 @@ const TOKENS: u32 = 4200;
 /// What follows these tokens of an answer.
 fn answer(engine: &Engine, resume: &[u32]) -> (Vec<u32>, Accounting) {
     let generation = Box::new(Generation {
-        prompt: vec![5, 6, 7],
+        prompt: [5, 6, 7].into(),
         resume: resume.to_vec(),
         max_tokens: TOKENS,
         sampling: Sampling {

@@ -37,7 +37,7 @@ fn generation(model: &ModelName, prompt: &[u32], nth: u64, stop: Option<u32>) ->
         } else {
             Class::Interactive
         },
-        prompt: prompt[from..from + 5 + (nth * 11 % 40) as usize].to_vec(),
+        prompt: prompt[from..from + 5 + (nth * 11 % 40) as usize].into(),
         max_tokens: 1 + (nth * 13 % 48) as u32,
         stop_tokens: stop.into_iter().collect(),
         sampling,

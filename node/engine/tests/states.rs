@@ -34,7 +34,7 @@ fn generation(engine: &Engine, id: u64, cache_salt: u64, longer: u64) -> Generat
         } else {
             Class::Batch
         },
-        prompt,
+        prompt: prompt.into(),
         max_tokens: TOKENS,
         sampling: Sampling {
             seed: id,

@@ -16,7 +16,7 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<SequenceId>
             continue;
         }
         let before = admitted.len();
-        let queue: Vec<(Duration, SequenceId)> = scheduler.waiting[class.index()].iter().copied().collect();
+        let queue: Vec<(Duration, SequenceId)> = scheduler.waiting[class].iter().copied().collect();
         let idle = scheduler.population(Some(class), None).1 == 0;
         for (queue_key, id) in queue {
             if scheduler.population(Some(class), None).1 >= paced.class(class).max_slots {
@@ -34,7 +34,7 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<SequenceId>
         if admitted.len() > before && idle {
             let arrived = |id: &SequenceId| scheduler.sequences[id].arrived;
             let held = admitted[before..].iter().map(arrived).min().unwrap_or(now);
-            let stats = &mut scheduler.stats[class.index()];
+            let stats = &mut scheduler.stats[class];
             stats.batches += 1;
             if scheduler.knobs.class(class).window_ms > 0 && stats.windows.len() < 1024 {
                 stats.windows.push(now.saturating_sub(held));
@@ -48,7 +48,7 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<SequenceId>
 pub(crate) fn window_left(scheduler: &Scheduler, class: Class, now: Duration) -> Option<Duration> {
     let paced = scheduler.paced_knobs();
     let knobs = paced.class(class);
-    let queue = &scheduler.waiting[class.index()];
+    let queue = &scheduler.waiting[class];
     let (queue_key, id) = queue.first()?;
     if *queue_key == RESUMED_QUEUE_KEY {
         // It continues an answer.
@@ -159,7 +159,7 @@ fn preempt(scheduler: &mut Scheduler, id: SequenceId) {
     scheduler.vacate(id);
     if let Some(sequence) = scheduler.sequences.get_mut(&id) {
         sequence.requeue();
-        scheduler.waiting[sequence.class.index()].insert((sequence.queue_key, id));
+        scheduler.waiting[sequence.class].insert((sequence.queue_key, id));
     }
 }
 
@@ -168,13 +168,13 @@ pub(crate) fn outgrow(scheduler: &mut Scheduler, id: SequenceId) {
     scheduler.vacate(id);
     if let Some(sequence) = scheduler.sequences.get_mut(&id) {
         sequence.outgrows_row();
-        scheduler.waiting[sequence.class.index()].insert((sequence.queue_key, id));
+        scheduler.waiting[sequence.class].insert((sequence.queue_key, id));
     }
 }
 
 fn enter(scheduler: &mut Scheduler, class: Class, id: SequenceId, queue_key: Duration, now: Duration) {
-    scheduler.waiting[class.index()].remove(&(queue_key, id));
-    scheduler.turnover[class.index()].left(now);
+    scheduler.waiting[class].remove(&(queue_key, id));
+    scheduler.turnover[class].left(now);
     scheduler.admissions += 1;
     let order = scheduler.admissions;
     let Some(sequence) = scheduler.sequences.get_mut(&id) else {

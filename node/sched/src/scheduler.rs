@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pomona_common::limits::{self, QueueBound};
 use pomona_common::protocol::engine::PromptStep;
-use pomona_common::{Class, EngineKnobs, ModelName, Slo, SloSet, Turnover};
+use pomona_common::{Class, EngineKnobs, ModelName, PerClass, Slo, SloSet, Turnover};
 
 use crate::chunk::ChunkSizes;
 use crate::kv_pool::{KvOp, KvPool, KvSlot, RowCost};
@@ -114,15 +114,15 @@ impl RowWork {
 pub struct Scheduler {
     pub(crate) knobs: EngineKnobs,
     /// Limits for new sequences, by class.
-    queues: [QueueBound; 3],
+    queues: PerClass<QueueBound>,
     pub(crate) pool: KvPool,
     pub(crate) contexts: BTreeMap<ModelName, u32>,
     pub(crate) sequences: BTreeMap<SequenceId, Sequence>,
     /// Waiting sequences by class, with their queue keys.
-    pub(crate) waiting: [BTreeSet<(Duration, SequenceId)>; 3],
+    pub(crate) waiting: PerClass<BTreeSet<(Duration, SequenceId)>>,
     pub(crate) admissions: u64,
     /// Turnover of each class's queue.
-    pub(crate) turnover: [Turnover; 3],
+    pub(crate) turnover: PerClass<Turnover>,
     pub(crate) turns: Turns,
     pub(crate) pace: Pace,
     chunks: ChunkSizes,
@@ -130,7 +130,7 @@ pub struct Scheduler {
     is_short: bool,
     /// Interrupted steps, at most one a tier; steps of the most urgent one are never interrupted.
     pub(crate) parked: BTreeMap<Tier, Step>,
-    pub(crate) stats: [ClassStats; 3],
+    pub(crate) stats: PerClass<ClassStats>,
 }
 
 /// Counters of one class.
@@ -148,7 +148,7 @@ impl Scheduler {
         Self {
             pool: KvPool::new(knobs.kv_budget_bytes),
             knobs,
-            queues: Class::ALL.map(|class| Slo::of(class).queue_bound()),
+            queues: PerClass::from_fn(|class| Slo::of(class).queue_bound()),
             contexts: BTreeMap::new(),
             sequences: BTreeMap::new(),
             waiting: Default::default(),
@@ -173,7 +173,7 @@ impl Scheduler {
     /// Sets how many sequences of each class may wait, and for how long. Those that wait already keep their old
     /// deadline.
     pub fn set_slos(&mut self, slos: &SloSet) {
-        self.queues = Class::ALL.map(|class| slos.class(class).queue_bound());
+        self.queues = PerClass::from_fn(|class| slos.class(class).queue_bound());
     }
 
     /// Sets the percentage of time for batch's own turns: the machine rests meanwhile, unless other classes have work.
@@ -236,7 +236,7 @@ impl Scheduler {
             return Err(Refusal::UnknownModel);
         };
         // Less urgent sequences do not count: they may stand still for long.
-        let ahead = &self.waiting[..=new.class.index()];
+        let ahead = self.waiting.up_to(new.class);
         let waiting: usize = ahead.iter().map(BTreeSet::len).sum();
         // A sequence that was started elsewhere has waited there.
         let queue = match new.begun {
@@ -244,14 +244,14 @@ impl Scheduler {
                 capacity: limits::QUEUE.capacity,
                 wait: limits::wall_clock(new.class),
             },
-            false => self.queues[new.class.index()],
+            false => self.queues[new.class],
         };
         // Sequences that find a free slot do not wait.
         let slots = crate::admission::slots_left(self, new.class) as usize;
         if waiting >= queue.capacity + slots {
             return Err(Refusal::QueueFull {
                 capacity: queue.capacity,
-                retry_after_s: self.turnover[new.class.index()].seconds_for(1, now),
+                retry_after_s: self.turnover[new.class].seconds_for(1, now),
             });
         }
         let left = new.max_new.min(context.saturating_sub(new.prompt));
@@ -262,10 +262,10 @@ impl Scheduler {
         }
         let longest = self.pool.longest_row(&new.model);
         let left = left.min(longest.saturating_sub(new.prompt));
-        let queue_key = new.queue_key(now, self.queues[new.class.index()].wait);
-        let waiting = &mut self.waiting[new.class.index()];
+        let queue_key = new.queue_key(now, self.queues[new.class].wait);
+        let waiting = &mut self.waiting[new.class];
         if waiting.is_empty() {
-            self.turnover[new.class.index()].begins();
+            self.turnover[new.class].begins();
         }
         waiting.insert((queue_key, new.id));
         let sequence = Sequence {
@@ -287,8 +287,8 @@ impl Scheduler {
 
     /// Seconds until a new sequence of a class gets a slot, estimated from recent turnover.
     pub fn slot_comes_in(&self, class: Class, now: Duration) -> u32 {
-        let waiting = self.waiting[class.index()].len();
-        self.turnover[class.index()].seconds_for(waiting + 1, now)
+        let waiting = self.waiting[class].len();
+        self.turnover[class].seconds_for(waiting + 1, now)
     }
 
     /// Ends a sequence, wherever it is, and frees its slot and KV row at once.
@@ -296,7 +296,7 @@ impl Scheduler {
         let Some(sequence) = self.sequences.remove(&id) else {
             return;
         };
-        self.waiting[sequence.class.index()].remove(&(sequence.queue_key, id));
+        self.waiting[sequence.class].remove(&(sequence.queue_key, id));
         self.vacate(id);
     }
 
@@ -529,7 +529,7 @@ impl Scheduler {
 
     /// Takes the counters of a class; windows are handed out once.
     pub fn take_stats(&mut self, class: Class) -> ClassStats {
-        let stats = &mut self.stats[class.index()];
+        let stats = &mut self.stats[class];
         ClassStats {
             batches: stats.batches,
             windows: std::mem::take(&mut stats.windows),

@@ -45,7 +45,6 @@ pub(super) struct Shared {
 pub(super) struct Actor {
     node: NodeId,
     program: EngineProgram,
-    /// The node's folder.
     folder: PathBuf,
     /// The server that the GPU is lent to.
     lent: Option<GpuLease>,

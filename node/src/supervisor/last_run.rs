@@ -39,7 +39,6 @@ pub(super) enum Left {
     Unknown(Running),
 }
 
-/// The file.
 #[derive(Debug)]
 pub(super) struct LastRun {
     path: PathBuf,

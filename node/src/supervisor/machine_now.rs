@@ -29,7 +29,7 @@ struct Read {
 pub(crate) struct ProcessTree {
     /// The server's process; 0 for none.
     pub(crate) server: u32,
-    /// The others.
+    /// Processes other than the engine.
     pub(crate) started: Vec<u32>,
 }
 

@@ -18,7 +18,7 @@ pub(super) struct Active {
     /// Only the last event is still needed.
     pub(super) is_stopped: bool,
     restarts: u32,
-    /// Parked since then.
+    /// When it was parked, while it is.
     parked: Option<Instant>,
     /// With the engine, since then.
     submitted: Option<Instant>,

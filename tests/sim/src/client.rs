@@ -65,7 +65,7 @@ impl Request {
             digests: ModelDigests::default(),
             class: self.class,
             class_reason: ClassReason::Default,
-            prompt: self.prompt,
+            prompt: self.prompt.into(),
             resume: Vec::new(),
             max_tokens: self.tokens,
             stop_tokens: Vec::new(),

@@ -16,7 +16,8 @@ use pomona_common::machine::gate_counters::FirstToken;
 use pomona_common::protocol::engine::PromptStep;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
-    Accounting, Class, EngineKnobs, Failure, FinishReason, Generation, ModelName, ModelRecord, limits,
+    Accounting, Class, EngineKnobs, Failure, FinishReason, Generation, ModelName, ModelRecord, PerClass,
+    limits,
 };
 use pomona_sched::{
     Decision, NewSequence, PrefixScope, Prefixes, Refusal, Scheduler, SequenceId, Steadiness, Step,
@@ -81,11 +82,11 @@ pub struct Engine {
     /// Seconds with batch rows since it was last read.
     batch_s: f64,
     /// Tokens made, by class.
-    pub tokens: [u64; 3],
+    pub tokens: PerClass<u64>,
     /// Prompt tokens worked on, by class.
-    pub prefilled: [u64; 3],
+    pub prefilled: PerClass<u64>,
     /// Prompt tokens from the prefix cache, by class.
-    pub cached: [u64; 3],
+    pub cached: PerClass<u64>,
     answers: u64,
     first_tokens: Vec<FirstToken>,
     prompts: Vec<PromptStep>,
@@ -121,9 +122,9 @@ impl Engine {
             joules: 0.0,
             next_knobs: None,
             batch_s: 0.0,
-            tokens: [0; 3],
-            prefilled: [0; 3],
-            cached: [0; 3],
+            tokens: PerClass::default(),
+            prefilled: PerClass::default(),
+            cached: PerClass::default(),
             answers: 0,
             first_tokens: Vec::new(),
             prompts: Vec::new(),
@@ -571,7 +572,7 @@ impl Engine {
             .filter(|row| row.emits)
             .map(|row| row.id)
             .collect();
-        self.prefilled[step.class.index()] += u64::from(step.prefill());
+        self.prefilled[step.class] += u64::from(step.prefill());
         self.scheduler.complete(&step);
         self.steps += 1;
         for row in &step.rows {
@@ -592,7 +593,7 @@ impl Engine {
             .unsent
             .push(tokens::token(sequence.seed, sequence.emitted));
         sequence.emitted += 1;
-        self.tokens[class.index()] += 1;
+        self.tokens[class] += 1;
         let is_done = sequence.emitted >= sequence.generation.max_tokens;
         if sequence.began.is_none() {
             sequence.began = Some(now);

@@ -123,7 +123,7 @@ impl<W: Write> Scripted<W> {
             "prompt of {} tokens, {new} new, after `{after}`",
             generation.prompt.len()
         );
-        self.before.clone_from(&generation.prompt);
+        self.before = generation.prompt.to_vec();
         let tokens = text.encode(say)?;
         self.send_event(sequence, GenerationEvent::Granted)?;
         for (position, token) in tokens.iter().enumerate() {

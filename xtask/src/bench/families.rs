@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::Context;
 use serde_json::{Value, json};
@@ -74,11 +73,8 @@ fn import_real(programs: &Path) -> anyhow::Result<Vec<(String, PathBuf)>> {
     let state = work_folder("families-store")?;
     let import = |file: PathBuf| {
         let name = file.file_stem().unwrap_or_default().to_string_lossy();
-        let mut pull = Command::new(programs.join("pomona"));
-        pull.env("POMONA_STATE", &state)
-            .args(["model", "pull", "--name", &name]);
-        run("model pull", pull.arg(&file))?;
-        Ok((format!("real {name}"), state.join("node/models").join(&*name)))
+        let folder = model::import(&programs.join("pomona"), &state, &name, &file)?;
+        Ok((format!("real {name}"), folder))
     };
     model::other_families()?.into_iter().map(import).collect()
 }

@@ -115,28 +115,13 @@ fn measure(here: &Path, rounds: usize) -> anyhow::Result<()> {
             .envs(environment.clone());
         run(name, &mut python)
     };
-    let small = work.join("smollm2");
-    let file = fs::read_dir(here)?
-        .filter_map(|entry| Some(entry.ok()?.path()))
-        .find(|path| path.extension().is_some_and(|extension| extension == "gguf"))
-        .context("the folder has no GGUF file")?;
-    let mut pull = Command::new(here.join("pomona"));
-    pull.env("POMONA_STATE", &small)
-        .args(["model", "pull", "--name", "smollm2"]);
-    run("model pull", pull.arg(file))?;
-    let small = small.join("node/models/smollm2");
+    let small = import_small_model(here, &work)?;
     // A machine that was taken away goes on where it stopped.
     let kept = fs::read(here.join("gpu.json")).ok();
     let kept: Value = kept
         .and_then(|kept| serde_json::from_slice(&kept).ok())
         .unwrap_or_default();
-    let object = |value: &Value| {
-        if value.is_object() {
-            value.clone()
-        } else {
-            json!({})
-        }
-    };
+    let object = |value: &Value| Value::Object(value.as_object().cloned().unwrap_or_default());
     let (mut results, mut raw) = (object(&kept["figures"]), object(&kept["raw"]));
     for name in MODELS {
         let weights = work.join(name);
@@ -182,6 +167,15 @@ fn measure(here: &Path, rounds: usize) -> anyhow::Result<()> {
         println!("{}", json!({ name: results[name] }));
     }
     Ok(())
+}
+
+/// Converts the packed GGUF file, and returns the model's folder.
+fn import_small_model(here: &Path, work: &Path) -> anyhow::Result<PathBuf> {
+    let file = fs::read_dir(here)?
+        .filter_map(|entry| Some(entry.ok()?.path()))
+        .find(|path| path.extension().is_some_and(|extension| extension == "gguf"))
+        .context("the folder has no GGUF file")?;
+    model::import(&here.join("pomona"), &work.join("smollm2"), "smollm2", &file)
 }
 
 /// What both sides run with: MLX's CUDA library and NVIDIA's, which Python packages bring, come first.

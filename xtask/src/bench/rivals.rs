@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::path::Path;
-use std::process::Command;
 
 use serde_json::json;
 
@@ -11,7 +10,6 @@ use crate::commands::run;
 use crate::load::Server;
 use crate::{model, python};
 
-/// Both, running.
 pub(super) struct Rivals {
     pub(super) ours: Server,
     pub(super) theirs: Server,
@@ -20,14 +18,13 @@ pub(super) struct Rivals {
 
 /// What both are started with.
 pub(super) struct Terms<'a> {
-    /// Pomona's.
     pub(super) programs: &'a Path,
     /// For Pomona's state and the logs.
     pub(super) work: &'a Path,
     pub(super) weights: &'a Path,
     /// Pomona has the weights under each of these names; the first is asked.
     pub(super) names: &'a [&'a str],
-    /// With mlx-lm.
+    /// Folder of the Python packages with mlx-lm.
     pub(super) packages: &'a Path,
     pub(super) environment: &'a [(&'a str, OsString)],
 }
@@ -55,18 +52,11 @@ pub(super) fn in_f32(programs: &Path, work: &Path, names: &[&str]) -> anyhow::Re
     })
 }
 
-/// Starts both.
 pub(super) fn start(terms: &Terms<'_>) -> anyhow::Result<Rivals> {
     let state = terms.work.join("state");
     let environment = || terms.environment.iter().map(|(name, value)| (*name, value));
     for name in terms.names {
-        let mut pull = Command::new(terms.programs.join("pomona"));
-        run(
-            "model pull",
-            pull.env("POMONA_STATE", &state)
-                .args(["model", "pull", "--name", name])
-                .arg(terms.weights),
-        )?;
+        model::import(&terms.programs.join("pomona"), &state, name, terms.weights)?;
     }
     let mut peer = python::python(terms.packages);
     peer.args(["-m", "mlx_lm", "server", "--port", "18080"])

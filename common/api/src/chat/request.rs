@@ -31,7 +31,6 @@ const REFUSED: [&str; 13] = [
     "web_search_options",
 ];
 
-/// Reads a chat.
 pub(crate) fn parse_chat(body: &[u8]) -> Result<CompletionRequest, Failure> {
     let fields = object(body)?;
     let messages = messages(&fields)?;

@@ -18,7 +18,7 @@ const INPUT: &str = "input";
 pub(crate) struct ClientTool {
     pub(crate) name: String,
     pub(crate) namespace: Option<String>,
-    /// Takes plain text.
+    /// Whether it takes plain text instead of JSON.
     pub(crate) is_custom: bool,
 }
 

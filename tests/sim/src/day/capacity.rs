@@ -57,13 +57,13 @@ pub fn of_machine(machine: &Machine, talks: &[Vec<&Recorded>], random: &mut Rand
         let (spent, _) = engine.take_spent();
         mac.pass(TICK, spent);
         if now < WARM_UP_MS {
-            before = engine.tokens[Class::Batch.index()];
+            before = engine.tokens[Class::Batch];
         } else {
             joules += spent;
         }
     }
     let seconds = BUSY_MS as f64 / 1000.0;
-    let tokens = (engine.tokens[Class::Batch.index()] - before) as f64 / seconds;
+    let tokens = (engine.tokens[Class::Batch] - before) as f64 / seconds;
     let share = machine.comfort.map_or(1.0, |comfort| {
         let room = f64::from(comfort.get()) - mac.kind.idle_w.value;
         (room / (joules / seconds)).clamp(0.0, 1.0)

@@ -289,7 +289,7 @@ impl Running<'_> {
         let joules: f64 = nodes.iter().map(|node| node.joules).sum();
         let delivered = self.delivered[0] + self.delivered[1];
         let aggregate = self.load.due.iter().filter(|due| !due.interactive).count();
-        let of_batch = Class::Batch.index();
+        let of_batch = Class::Batch;
         let machines = nodes.iter().zip(capacities).map(|(node, capacity)| Share {
             chip: node.mac.kind.chip.clone(),
             capacity_tok_s: *capacity,

@@ -23,7 +23,7 @@ impl Engine {
             self.scheduler.skip_prefix(*id, found);
             self.copies
                 .restore(found, token_bytes(&self.models, &sequence.generation.model));
-            self.cached[sequence.generation.class.index()] += u64::from(found);
+            self.cached[sequence.generation.class] += u64::from(found);
             sequence.started.get_or_insert(self.now);
             if sequence.cached.is_none() {
                 let budget = self.scheduler.prefix_budget();

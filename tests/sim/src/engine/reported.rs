@@ -26,7 +26,7 @@ impl Engine {
             let report = ClassReport {
                 waiting,
                 running,
-                tokens: self.tokens[class.index()],
+                tokens: self.tokens[class],
                 ..ClassReport::default()
             };
             (class, report)
