@@ -216,3 +216,28 @@ fn unpack(archive: &mut ZipArchive<File>, to: &Path) -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    #[test]
+    fn a_backup_of_a_newer_version_is_refused_by_name() -> anyhow::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let file = folder.path().join("next.backup");
+        let mut archive = ZipWriter::new(File::create(&file)?);
+        archive.start_file(MANIFEST, SimpleFileOptions::default())?;
+        let manifest =
+            json!({ "format": FORMAT, "stored": pomona_coordinator::STORED + 1, "version": "9.0.0" });
+        archive.write_all(manifest.to_string().as_bytes())?;
+        archive.finish()?;
+        let mut config = Config::load("", &BTreeMap::new())?;
+        config.state = folder.path().join("state");
+        let refusal = restore(&config, &file, false).unwrap_err().to_string();
+        assert!(refusal.contains("Pomona 9.0.0, which is newer"), "{refusal}");
+        assert!(!config.state.exists());
+        Ok(())
+    }
+}

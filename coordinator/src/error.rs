@@ -29,6 +29,10 @@ pub enum CoordinatorError {
         "http.coordinator is {address}, which other machines reach, and there is no API key: start it on loopback first, and make a key with `pomona key create NAME`"
     )]
     NoKeys { address: SocketAddr },
+    #[error(
+        "this folder is a copy of coordinator {number}, which runs at {address} already: stop that one first, or add this machine with `pomona coordinator add`"
+    )]
+    Duplicate { number: u64, address: SocketAddr },
     /// Keys or sockets of the cluster.
     #[error("cluster link")]
     Link(#[from] LinkError),

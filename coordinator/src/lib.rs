@@ -14,6 +14,7 @@ mod clouds;
 mod connected;
 mod control;
 mod dispatch;
+mod duplicate;
 mod error;
 mod inventory;
 mod joining;
@@ -114,9 +115,11 @@ fn discover(
 
 /// Lets a coordinator that was restored from a copy take part again once it has caught up.
 async fn catch_up(replica: Replica, stop: CancellationToken) {
-    tracing::warn!(
-        "this coordinator was put back from a copy: it neither votes nor leads before it knows what the others know"
-    );
+    if replica.is_restored() {
+        tracing::warn!(
+            "this coordinator was put back from a copy: it neither votes nor leads before it knows what the others know"
+        );
+    }
     let waits = async {
         loop {
             tokio::time::sleep(RESTORE_WARNING_INTERVAL).await;
@@ -126,7 +129,7 @@ async fn catch_up(replica: Replica, stop: CancellationToken) {
         }
     };
     tokio::select! {
-        recalled = replica.catch_up() => match recalled {
+        outcome = replica.catch_up() => match outcome {
             Ok(()) => tracing::info!("it knows what the others know, and takes part again"),
             Err(error) => tracing::error!(%error, "it takes no part"),
         },
@@ -172,6 +175,12 @@ impl Coordinator {
         known.extend(coordinator_credentials::read_coordinators(&cluster_folder)?);
         let peers = Peers::new(id, endpoint.clone(), &known);
         let replica = Replica::start(ReplicaConfig { id, folder }, peers.clone()).await?;
+        if replica.is_restored()
+            && let Some(address) = duplicate::find_original(&endpoint, &replica).await
+        {
+            replica.stop().await;
+            return Err(CoordinatorError::Duplicate { number: id, address });
+        }
         if number.is_none() {
             replica.found().await?;
             coordinator_credentials::write_number(&cluster_folder, FOUNDER)?;

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::raft_link;
+use crate::{duplicate, raft_link};
 
 /// Interval at which sessions are checked for removed coordinators: a removal takes two commits.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -145,6 +145,15 @@ impl Peers {
             session.close("this coordinator was removed from the cluster");
             return;
         }
+        if let Some(current) = self.session(peer)
+            && duplicate::are_different_processes(&current, &session).await
+        {
+            let (refusal, address) = (duplicate::REFUSAL, current.remote_address());
+            session.close(&format!(
+                "{refusal}: coordinator {peer} runs at {address} already; stop one of the two"
+            ));
+            return;
+        }
         let first = {
             let mut table = self.table();
             table.sessions.entry(peer).or_default().push(session.clone());
@@ -159,6 +168,10 @@ impl Peers {
             () = removed(replica, peer) => {
                 session.close("this coordinator was removed from the cluster");
             }
+        }
+        let reason = session.ended().await;
+        if reason.contains(duplicate::REFUSAL) {
+            tracing::error!(peer, reason, "this coordinator is refused");
         }
         let last = {
             let mut table = self.table();

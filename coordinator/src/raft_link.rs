@@ -67,6 +67,7 @@ async fn answer(
         RpcKind::ReadIndex,
         RpcKind::LogStatus,
         RpcKind::FullState,
+        RpcKind::Instance,
     ]
     .into_iter()
     .find(|kind| code(*kind) == *first)
@@ -89,5 +90,6 @@ const fn code(kind: RpcKind) -> u8 {
         RpcKind::ReadIndex => 5,
         RpcKind::LogStatus => 6,
         RpcKind::FullState => 7,
+        RpcKind::Instance => 8,
     }
 }

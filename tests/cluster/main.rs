@@ -23,6 +23,7 @@ mod node_loss;
 mod nodes_apart;
 mod offload;
 mod paths;
+mod restore;
 mod rough_links;
 mod served_memory;
 mod slowed;
@@ -77,6 +78,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("slowed", slowed::run),
     ("unload", unload::run),
     ("offload", offload::run),
+    ("restore", restore::run),
     ("crowd", crowd::run),
     ("update", update::run),
 ];

@@ -4,25 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use pomona_tests::{Machine, eventually};
-use serde_json::Value;
 
 use crate::coordinators::{add_coordinator, founder, leads, three, voters};
 
 const SOON: Duration = Duration::from_secs(20);
-
-/// Names of the keys that open, as this coordinator has them applied.
-fn keys(at: &Machine) -> Vec<String> {
-    let (_, out, _) = at.pomona(&["--json", "key", "list"]);
-    let listed: Value = serde_json::from_str(&out).unwrap_or_default();
-    let keys = listed.as_array().cloned().unwrap_or_default();
-    let mut names: Vec<String> = keys
-        .iter()
-        .filter(|key| key["revoked_s"].is_null())
-        .filter_map(|key| Some(key["name"].as_str()?.to_owned()))
-        .collect();
-    names.sort();
-    names
-}
 
 fn forget_cluster(machine: &Machine) {
     for folder in ["cluster", "coordinator"] {
@@ -46,7 +31,7 @@ fn a_restored_coordinator_has_what_the_other_one_knows() {
     assert!(!first.pomona(&["backup", file]).0, "nothing is overwritten");
     assert!(first.pomona(&["key", "revoke", "old"]).0);
     key("new");
-    eventually("the other one knows", SOON, || keys(&second) == ["new"]);
+    eventually("the other one knows", SOON, || second.keys() == ["new"]);
 
     let (ok, _, errors) = first.pomona(&["restore", file]);
     assert!(!ok && errors.contains("has cluster"), "{errors}");
@@ -57,10 +42,10 @@ fn a_restored_coordinator_has_what_the_other_one_knows() {
     assert!(ok, "{errors}");
     first.start_coordinator();
     eventually("it leads again", SOON, || leads(&first));
-    assert_eq!(keys(&first), ["new"], "what was revoked stays so");
+    assert_eq!(first.keys(), ["new"], "what was revoked stays so");
     assert!(first.pomona(&["key", "create", "later"]).0);
     for machine in [&first, &second] {
-        eventually("both know the same", SOON, || keys(machine) == ["later", "new"]);
+        eventually("both know the same", SOON, || machine.keys() == ["later", "new"]);
     }
 }
 
@@ -82,11 +67,54 @@ fn refuses_what_is_no_backup(machine: &Machine, file: &Path) {
 }
 
 #[test]
+fn a_backup_does_not_run_twice_nor_replace_another_cluster() {
+    let _one = crate::engine_lock();
+    let [first, second, mut third] = three();
+    let file = first.path("third.backup");
+    let file = file.to_str().unwrap();
+    let cluster = third.json(&["backup", file])["cluster"].clone();
+    let other = founder();
+    let (ok, _, errors) = other.pomona(&["restore", file]);
+    assert!(
+        !ok && errors.contains(cluster.as_str().unwrap()) && leads(&other),
+        "{errors}"
+    );
+
+    let [mut successor, mut duplicate] = [(); 2].map(|()| Machine::empty());
+    for machine in [&successor, &duplicate] {
+        machine.json(&["restore", file]);
+    }
+    successor.start_coordinator();
+    let refusal = format!("coordinator 3, which runs at {} already", third.quic());
+    eventually("it does not start beside the original", SOON, || {
+        successor.log().contains(&refusal)
+    });
+    successor.stop();
+    third.stop();
+    successor.start_coordinator();
+    eventually("it takes part", SOON, || {
+        successor.log().contains("takes part again")
+    });
+    duplicate.start_coordinator();
+    let refusal = format!("coordinator 3 runs at {} already", successor.quic());
+    eventually("the others refuse a second one", SOON, || {
+        duplicate.log().contains(&refusal)
+    });
+    first.json(&["key", "create", "later"]);
+    eventually("the cluster goes on", SOON, || {
+        [&second, &successor]
+            .iter()
+            .all(|machine| machine.keys() == ["later"])
+    });
+    assert!(!duplicate.log().contains("takes part again"));
+}
+
+#[test]
 fn the_last_of_three_coordinators_goes_on_alone() {
     let _one = crate::engine_lock();
     let [mut first, mut second, mut third] = three();
     assert!(first.pomona(&["key", "create", "kept"]).0);
-    eventually("the third knows", SOON, || keys(&third) == ["kept"]);
+    eventually("the third knows", SOON, || third.keys() == ["kept"]);
     first.kill();
     second.kill();
     eventually("it says that it decides nothing", Duration::from_secs(5), || {
@@ -99,11 +127,13 @@ fn the_last_of_three_coordinators_goes_on_alone() {
         "{errors}"
     );
     third.stop();
+    let (ok, _, errors) = third.pomona(&recover[..2]);
+    assert!(!ok && errors.contains("--yes"), "{errors}");
     let (ok, out, errors) = third.pomona(&recover);
     assert!(ok && out.contains("without 1, 2"), "{out}{errors}");
     third.start_coordinator();
     eventually("it leads", SOON, || leads(&third));
-    assert_eq!((voters(&third), keys(&third)), (vec![3], vec!["kept".to_owned()]));
+    assert_eq!((voters(&third), third.keys()), (vec![3], vec!["kept".to_owned()]));
     assert!(third.pomona(&["key", "create", "after"]).0);
     let audit = third.json(&["audit"]).to_string();
     assert!(audit.contains("coordinator.remove"), "{audit}");

@@ -238,6 +238,20 @@ impl Machine {
         self.state.path().join(name)
     }
 
+    /// Names of the keys that open, as its coordinator has them applied.
+    pub fn keys(&self) -> Vec<String> {
+        let (_, out, _) = self.pomona(&["--json", "key", "list"]);
+        let listed: Value = serde_json::from_str(&out).unwrap_or_default();
+        let keys = listed.as_array().cloned().unwrap_or_default();
+        let mut names: Vec<String> = keys
+            .iter()
+            .filter(|key| key["revoked_s"].is_null())
+            .filter_map(|key| Some(key["name"].as_str()?.to_owned()))
+            .collect();
+        names.sort();
+        names
+    }
+
     /// The id of its node.
     pub fn node_id(&self) -> String {
         std::fs::read_to_string(self.path("node/id")).unwrap_or_default()

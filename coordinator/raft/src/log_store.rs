@@ -58,10 +58,10 @@ impl LogStore {
         })
     }
 
-    /// Marks the vote as not committed: a restored leader would otherwise go on leading, and write conflicting entries.
-    pub(crate) fn step_down(&self) -> DbResult<()> {
+    /// Ends the term of coordinator `id` if it led: with a log that was rolled back it would write conflicting entries.
+    pub(crate) fn step_down(&self, id: u64) -> DbResult<()> {
         let vote: Option<Vote<u64>> = get(&self.db, META, "vote")?;
-        let Some(vote) = vote.filter(|vote| vote.committed) else {
+        let Some(vote) = vote.filter(|vote| vote.committed && vote.leader_id.voted_for() == Some(id)) else {
             return Ok(());
         };
         let vote = Vote {

@@ -37,6 +37,8 @@ pub enum RpcKind {
     LogStatus,
     /// The whole state of a coordinator, for one that was restored from a copy.
     FullState,
+    /// The random id of the process that answers.
+    Instance,
 }
 
 /// Why a call has no answer.

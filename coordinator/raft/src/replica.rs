@@ -101,6 +101,8 @@ pub struct Replica {
     state: watch::Sender<Arc<ClusterState>>,
     pub(crate) log: LogStore,
     machine: Arc<Database>,
+    /// Distinguishes this process from another one with the same number.
+    instance: u128,
     pub(crate) is_catching_up: watch::Sender<bool>,
 }
 
@@ -153,11 +155,14 @@ impl Replica {
             folder: config.folder.clone(),
             source: Box::new(source),
         };
-        let is_catching_up = log.is_copy().map_err(failed)?;
-        if is_catching_up {
-            log.step_down().map_err(failed)?;
-        }
         let (applying, state) = StateMachine::open(machine.clone()).map_err(failed)?;
+        let members = state_machine::read(&machine).map_err(failed)?.membership;
+        let has_peers = members.nodes().count() > 1;
+        let is_only_voter = members.voter_ids().eq([config.id]);
+        let is_catching_up = log.is_copy().map_err(failed)? || (has_peers && is_only_voter);
+        if is_catching_up || has_peers {
+            log.step_down(config.id).map_err(failed)?;
+        }
         let election = election_ms(config.id);
         let raft_config = Config {
             cluster_name: "pomona".into(),
@@ -192,6 +197,7 @@ impl Replica {
             state,
             log,
             machine,
+            instance: crate::writing::random_id()?,
             is_catching_up: watch::Sender::new(is_catching_up),
         })
     }
@@ -305,6 +311,7 @@ impl Replica {
             ),
             RpcKind::Write => self.serve_write(body).await,
             RpcKind::ReadIndex => self.serve_read_index().await,
+            RpcKind::Instance => encode(&self.instance),
             RpcKind::LogStatus => self.serve_log_status(),
             RpcKind::FullState => self.serve_full_state().await,
         };

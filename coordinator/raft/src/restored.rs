@@ -1,6 +1,9 @@
 //! Recovery of a coordinator that was restored from a copy of its folder. It has forgotten what it acknowledged since
 //! then, its votes included. If it voted or led, its state and the others' could diverge for good, so it does neither
 //! until it has caught up.
+//!
+//! Its files show that they are a copy, except after a rollback of the whole disk. So no restarted leader resumes its
+//! term: other voters refuse a short log in the election, and a single voter compares its log with its learners' first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Cursor};
@@ -25,23 +28,35 @@ const PEER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time limit for a snapshot, which takes milliseconds.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time that a single voter waits for its learners after an ordinary restart. The cluster has to work without them.
+const LEARNER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Identity of the file that a log was written to. A copy of the file has another one.
+/// An empty file beside the log that is never written again. A copy over the folder keeps inodes, but changes its ctime.
+const MARKER_FILE: &str = "marker";
+
+/// Identity of the files that a log was written to. A copy has another one, also when it replaces them in place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FileIdentity {
     inode: u64,
-    /// Creation time in nanoseconds since 1970; 0 where the file system does not record it.
-    made_ns: u64,
+    /// The later of the log's creation and the marker's last change, in nanoseconds since 1970.
+    changed_ns: u64,
 }
 
 impl FileIdentity {
-    pub(crate) fn of(path: &Path) -> io::Result<Self> {
-        let metadata = std::fs::metadata(path)?;
-        let made = metadata.created().ok();
-        let made = made.and_then(|made| made.duration_since(SystemTime::UNIX_EPOCH).ok());
+    pub(crate) fn of(log: &Path) -> io::Result<Self> {
+        let marker = log.with_file_name(MARKER_FILE);
+        if !marker.exists() {
+            std::fs::File::create(&marker)?.sync_all()?;
+        }
+        let (log, marker) = (std::fs::metadata(log)?, std::fs::metadata(marker)?);
+        let created = log
+            .created()
+            .ok()
+            .and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok());
+        let changed = Duration::new(marker.ctime() as u64, marker.ctime_nsec() as u32);
         Ok(Self {
-            inode: metadata.ino(),
-            made_ns: made.map_or(0, |made| made.as_nanos() as u64),
+            inode: log.ino(),
+            changed_ns: changed.max(created.unwrap_or_default()).as_nanos() as u64,
         })
     }
 }
@@ -66,12 +81,17 @@ struct FullState {
 }
 
 impl Replica {
-    /// Whether this coordinator was restored from a copy and has not caught up yet.
+    /// Whether this coordinator runs on a copy of its files, and has not caught up yet.
+    pub fn is_restored(&self) -> bool {
+        self.log.is_copy().unwrap_or(true)
+    }
+
+    /// Whether this coordinator waits for [`Replica::catch_up`] before it votes or leads.
     pub fn is_catching_up(&self) -> bool {
         *self.is_catching_up.borrow()
     }
 
-    /// Waits until this coordinator has caught up. Returns at once if it was not restored from a copy.
+    /// Waits until this coordinator has caught up.
     ///
     /// # Errors
     /// Its disk fails.
@@ -110,12 +130,20 @@ impl Replica {
         // The newest log has the latest membership.
         let newest = best.map_or(&own, |(_, best)| if best.last >= own.last { best } else { &own });
         let is_there = |number: &u64| *number == id || others.contains_key(number);
+        let is_newest = own.last >= newest.last;
+        if is_newest && waited >= LEARNER_TIMEOUT && !self.is_restored() {
+            return true;
+        }
         if !newest.members.iter().all(is_there) {
             return false;
         }
         let Some((best, log_status)) = best else {
             return waited >= PEER_DISCOVERY_TIMEOUT;
         };
+        // No member has more, as when all were restored.
+        if is_newest {
+            return true;
+        }
         // If others vote, they elect a leader, which is queried above.
         let waits_for_this = log_status.voters.len() == 1 && log_status.voters.contains(&id);
         waits_for_this && self.take_over(*best).await.is_ok()

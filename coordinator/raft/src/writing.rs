@@ -234,7 +234,7 @@ impl Replica {
     }
 }
 
-fn random_id() -> Result<u128, RaftError> {
+pub(crate) fn random_id() -> Result<u128, RaftError> {
     let mut bits = [0; 16];
     getrandom::fill(&mut bits).map_err(|error| RaftError::Message(io::Error::other(error.to_string())))?;
     Ok(u128::from_le_bytes(bits))

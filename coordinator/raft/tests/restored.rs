@@ -13,7 +13,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pomona_common::{ClusterId, NodeId};
+use pomona_common::policy::key::{KeyHash, KeyRecord};
+use pomona_common::{ClusterId, KeyId, NodeId};
 use pomona_decide::{Command, MemberChange, Reply};
 use pomona_raft::{CallError, Replica, ReplicaConfig, RpcKind, Transport};
 use tempfile::TempDir;
@@ -44,6 +45,15 @@ impl Transport for Lines {
         let answer = replica.serve(kind, &body).await;
         answer.map_err(|error| CallError::Unanswered(std::io::Error::other(error)))
     }
+}
+
+/// How a copy comes back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Restore {
+    NewFolder,
+    InPlace,
+    /// As after a rollback of the whole disk, nothing in the folder shows it.
+    Unmarked,
 }
 
 struct Cluster {
@@ -99,21 +109,22 @@ impl Cluster {
             from: number,
             up: self.up.clone(),
         };
-        let began = Instant::now();
-        let replica = loop {
-            // The previous replica may still be closing its files.
-            match Replica::start(config.clone(), lines.clone()).await {
-                Ok(replica) => break replica,
-                Err(error) if began.elapsed() > PATIENCE => panic!("{error:?}"),
-                Err(_) => sleep(Duration::from_millis(20)).await,
-            }
-        };
+        let replica = Replica::start(config, lines).await.unwrap();
         self.up.lock().unwrap().insert(number, replica);
     }
 
     async fn stop(&mut self, number: u64) {
         let replica = self.up.lock().unwrap().remove(&number).unwrap();
         replica.stop().await;
+        drop(replica);
+        let began = Instant::now();
+        // A database that is still open would write over a restored file.
+        for name in ["log.redb", "state.redb"] {
+            while let Err(error) = redb::Database::open(self.folders[&number].path().join(name)) {
+                assert!(began.elapsed() < PATIENCE, "{error}");
+                sleep(Duration::from_millis(20)).await;
+            }
+        }
     }
 
     async fn admit(&mut self, count: u64) {
@@ -124,22 +135,30 @@ impl Cluster {
                 name: format!("node {node}"),
                 now_s: 1,
             };
-            let through = self.replica(*self.folders.keys().next().unwrap());
-            assert_eq!(through.write(command).await.unwrap(), Reply::Done);
+            self.write(command).await;
             self.admitted.push(node);
         }
     }
 
-    /// Stops a replica, restores its folder from `copy`, and starts it again.
-    async fn restore(&mut self, number: u64, copy: &Path, away: Duration) {
-        self.stop(number).await;
-        sleep(away).await;
-        let restored = tempfile::tempdir().unwrap();
-        copy_files(copy, restored.path());
-        self.folders.insert(number, restored);
+    async fn write(&self, command: Command) {
+        let through = self.replica(*self.folders.keys().next().unwrap());
+        assert_eq!(through.write(command).await.unwrap(), Reply::Done);
+    }
+
+    /// Restores the folder of a stopped replica from `copy`, and starts it again.
+    async fn restore(&mut self, number: u64, copy: &Path, how: Restore) {
+        match how {
+            Restore::NewFolder => drop(self.folders.insert(number, tempfile::tempdir().unwrap())),
+            Restore::InPlace => {}
+            Restore::Unmarked => std::fs::remove_file(copy.join("marker")).unwrap(),
+        }
+        copy_files(copy, self.folders[&number].path());
         self.start(number).await;
+        assert_eq!(self.replica(number).is_restored(), how != Restore::Unmarked);
+    }
+
+    async fn catch_up(&self, number: u64) {
         let replica = self.replica(number);
-        assert!(replica.is_catching_up());
         tokio::time::timeout(PATIENCE, replica.catch_up())
             .await
             .expect("it learns what the others know")
@@ -187,33 +206,89 @@ fn random(state: &mut u64) -> u64 {
 /// `POMONA_TEST_RESTORES` sets the number of restores.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whoever_is_put_back_from_a_copy_splits_nothing() {
-    let restores = std::env::var("POMONA_TEST_RESTORES").map_or(6, |count| count.parse().unwrap());
+    let restores = std::env::var("POMONA_TEST_RESTORES").map_or(9, |count| count.parse().unwrap());
     let mut state = 0x9e37_79b9_7f4a_7c15;
     for round in 0..restores {
         let size = 1 + round % 3;
-        let mut cluster = Cluster::new(size).await;
         let number = 1 + random(&mut state) % size;
-        cluster.admit(1 + random(&mut state) % 5).await;
-        cluster.agrees().await;
-        let copy = tempfile::tempdir().unwrap();
-        cluster.stop(number).await;
-        copy_files(cluster.folders[&number].path(), copy.path());
-        cluster.start(number).await;
-        if size > 1 {
-            cluster.admit(1 + random(&mut state) % 20).await;
-        }
-        let away = [0, 100, 1500][(random(&mut state) % 3) as usize];
-        println!("{round}: {number} of {size}, {away} ms away");
-        cluster
-            .restore(number, copy.path(), Duration::from_millis(away))
-            .await;
-        cluster.agrees().await;
-        cluster.admit(3).await;
-        cluster.agrees().await;
-        for number in 1..=size {
-            cluster.stop(number).await;
-        }
+        let how = [Restore::NewFolder, Restore::InPlace, Restore::Unmarked][(round / 3 % 3) as usize];
+        restore_once(size, number, how, &mut state).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_disk_was_rolled_back_splits_nothing() {
+    for size in [2, 3] {
+        restore_once(size, 1, Restore::Unmarked, &mut 7).await;
+    }
+}
+
+/// Copies a replica, revokes a key and writes on, then restores the copy.
+async fn restore_once(size: u64, number: u64, how: Restore, state: &mut u64) {
+    let mut cluster = Cluster::new(size).await;
+    let (id, record) = (
+        KeyId::from_bits(1),
+        Box::new(KeyRecord::new("old", KeyHash([1; 32]), 1)),
+    );
+    cluster.write(Command::MakeKey { id, record }).await;
+    cluster.agrees().await;
+    cluster.admit(1 + random(state) % 5).await;
+    let copy = tempfile::tempdir().unwrap();
+    cluster.stop(number).await;
+    copy_files(cluster.folders[&number].path(), copy.path());
+    cluster.start(number).await;
+    cluster.catch_up(number).await;
+    // A single coordinator has no peer that remembers later changes.
+    if size > 1 {
+        cluster.write(Command::RevokeKey(id)).await;
+        cluster.admit(1 + random(state) % 20).await;
+    }
+    // A write is acknowledged before a learner or the third voter has it.
+    if size == 2 || how == Restore::Unmarked {
+        cluster.agrees().await;
+    }
+    let away_ms = [0, 100, 1500][(random(state) % 3) as usize];
+    println!("{number} of {size}, {how:?}, {away_ms} ms away");
+    cluster.stop(number).await;
+    sleep(Duration::from_millis(away_ms)).await;
+    cluster.restore(number, copy.path(), how).await;
+    cluster.catch_up(number).await;
+    cluster.agrees().await;
+    cluster.admit(3).await;
+    cluster.agrees().await;
+    assert_eq!(
+        cluster.replica(number).known().keys.keys.contains_key(&id),
+        size == 1
+    );
+    for number in 1..=size {
+        cluster.stop(number).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_whose_coordinators_were_all_restored_elects_a_leader() {
+    let mut cluster = Cluster::new(3).await;
+    cluster.admit(3).await;
+    for number in 1..=3 {
+        cluster.stop(number).await;
+    }
+    for number in 1..=3 {
+        let copy = cluster.folders.remove(&number).unwrap();
+        cluster.restore(number, copy.path(), Restore::NewFolder).await;
+    }
+    tokio::join!(cluster.catch_up(1), cluster.catch_up(2), cluster.catch_up(3));
+    cluster.admit(1).await;
+    cluster.agrees().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_of_two_restarts_without_the_second() {
+    let mut cluster = Cluster::new(2).await;
+    cluster.stop(2).await;
+    cluster.stop(1).await;
+    cluster.start(1).await;
+    cluster.catch_up(1).await;
+    cluster.admit(1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

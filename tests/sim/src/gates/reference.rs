@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pomona_common::policy::gate::{Gate, Stage};
-use pomona_common::{Class, ModelName, NodeId, PerClass};
+use pomona_common::{Class, ModelName, NodeId};
 use pomona_decide::{Command, Transition};
 
 use super::led_by;
@@ -80,7 +80,7 @@ const TABLE: [Line; 3] = [
 #[derive(Debug, Clone, Copy)]
 struct Second {
     /// Lower and upper bound for each line of the table: MB, percent of memory, percent of comfort.
-    counts: PerClass<(f64, f64)>,
+    counts: [(f64, f64); 3],
     watts: f64,
     /// Whether more is being written to swap.
     writes: bool,
@@ -173,7 +173,7 @@ impl History {
             let book = &world.coordinators[leader as usize - 1].state.gates;
             book.stage(one.id, &(Gate::Swap, None)) != Stage::Clear
         });
-        let made = one.engine.tokens[Class::Batch];
+        let made = one.engine.tokens[Class::Batch as usize];
         let wrote = before
             .iter()
             .rev()
