@@ -162,9 +162,8 @@ impl Coordinator {
         let number = coordinator_credentials::read_number(&cluster_folder)?;
         let folder = config.state.join("coordinator");
         fs::create_dir_all(&folder).map_err(state_error(&folder))?;
-        let listener = TcpListener::bind(config.coordinator_http)
-            .await
-            .map_err(|source| CoordinatorError::Listen {
+        let listener =
+            pomona_api::listen(config.coordinator_http).map_err(|source| CoordinatorError::Listen {
                 address: config.coordinator_http,
                 source,
             })?;

@@ -45,7 +45,6 @@ use pomona_cluster_config::Config;
 use pomona_common::{ModelName, NodeId};
 use pomona_discovery::Discovery;
 use pomona_link::{Authority, LinkError};
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -124,9 +123,7 @@ impl Node {
         let state = LocalState::open(config, authority)?;
         let (id, vault) = (state.id, state.vault.clone());
         let address = config.node_http;
-        let listener = TcpListener::bind(address)
-            .await
-            .map_err(|source| NodeError::Listen { address, source })?;
+        let listener = pomona_api::listen(address).map_err(|source| NodeError::Listen { address, source })?;
         let usage = state.start_usage_log()?;
 
         let stop = CancellationToken::new();

@@ -18,6 +18,8 @@ use crate::stop_handle::StopHandle;
 
 /// Time to wait for the accounting after a stop string: an engine notices the stop after its current step.
 const ACCOUNTING_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time for a queue timeout to arrive here: engines look at their queues between steps.
+const REFUSAL_DELAY: Duration = Duration::from_secs(5);
 
 type Events = BoxStream<'static, (usize, Option<GenerationEvent>)>;
 
@@ -141,7 +143,7 @@ impl Answers {
     /// Returns when an answer has begun, or when no slot refusal can come any more. Until then, a refusal still gets
     /// its own HTTP status, which tells clients when to retry.
     pub(crate) async fn admitted(&mut self) -> Result<(), Failure> {
-        let until = Instant::now() + self.running.waits;
+        let until = Instant::now() + self.running.waits + REFUSAL_DELAY;
         while let Ok(Some(event)) = tokio::time::timeout_at(until, self.next()).await {
             match event {
                 Event::KeepAlive => {}

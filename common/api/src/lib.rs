@@ -60,7 +60,7 @@ pub use access::Access;
 pub use backend::{Backend, GenerationStream, Reported};
 pub use ingress_stats::{Budget, IngressStats};
 pub use router::{ROUTES, RouteRow, router};
-pub use serve::HttpServer;
+pub use serve::{HttpServer, listen};
 pub use stop_handle::{StopHandle, StopSignal, stop_pair};
 pub use text_cache::TextCache;
 pub use usage::UsageLog;

@@ -1,6 +1,7 @@
 //! The HTTP server: limits on connections, headers and time.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use hyper::{Request, Uri};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use pomona_common::limits;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_io_timeout::TimeoutStream;
@@ -46,14 +47,28 @@ impl HttpServer {
     }
 }
 
+/// Binds a port with a backlog for a crowd: a connection that finds the backlog full waits a second for its next try.
+///
+/// # Errors
+/// The address is taken, or not this machine's.
+pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(limits::HTTP_CONNECTIONS as u32)
+}
+
 /// `localhost` is `::1` to many programs. It is no fault if that port is taken, or there is no IPv6.
 fn same_in_ipv6(listener: &TcpListener) -> Option<TcpListener> {
     let address = listener.local_addr().ok()?;
     let is_loopback = address.ip() == Ipv4Addr::LOCALHOST;
-    let listener = is_loopback.then(|| std::net::TcpListener::bind((Ipv6Addr::LOCALHOST, address.port())));
-    let listener = listener?.ok()?;
-    listener.set_nonblocking(true).ok()?;
-    TcpListener::from_std(listener).ok()
+    is_loopback
+        .then(|| listen((Ipv6Addr::LOCALHOST, address.port()).into()))?
+        .ok()
 }
 
 /// The address that was meant by one with doubled slashes, a doubled or missing `/v1`, or a slash at its end.
