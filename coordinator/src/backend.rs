@@ -136,6 +136,7 @@ impl Backend for CoordinatorBackend {
                     age,
                     report,
                     shed_level: state.shedding(node).shed_level,
+                    stalled_for: connected.stands_for(),
                     gates: Some(state.gates.stages(node)),
                 })
             })

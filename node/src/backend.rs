@@ -110,6 +110,12 @@ impl Backend for NodeBackend {
             age: made.elapsed().unwrap_or_default(),
             report,
             shed_level: self.ingress.shed_level(),
+            stalled_for: self
+                .supervisor
+                .view()
+                .borrow()
+                .stalled_since
+                .map(|since| since.elapsed()),
             gates: None,
         }]
     }

@@ -72,6 +72,8 @@ pub(crate) struct EngineView {
     /// The process that does the work, where that is a server of another program.
     pub(crate) serves: Option<u32>,
     pub(crate) report: Option<Arc<EngineReport>>,
+    /// Since when its batch work has had no time.
+    pub(crate) stalled_since: Option<tokio::time::Instant>,
     /// Models of the target.
     pub(crate) wanted: BTreeSet<ModelName>,
     pub(crate) loaded: BTreeSet<ModelName>,

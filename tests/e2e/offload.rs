@@ -1,5 +1,6 @@
 //! A laptop under load sheds work: its batch answers go on in the rack, its person's stay.
 
+use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -236,4 +237,39 @@ fn knobs_of_the_cluster_reach_every_node_and_bad_ones_none() {
 
 fn is_loaded(at: &Machine, name: &str) -> bool {
     !seen(at, name)["report"]["engine"]["models"][MODEL].is_null()
+}
+
+#[test]
+fn stalled_batch_work_shows_in_commands_metrics_and_its_stream() {
+    let _one = crate::engine_lock();
+    let coordinator = crate::coordinators::founder();
+    let script = coordinator.path("readings.json");
+    std::fs::write(&script, r#"{"power_watts": 12}"#).unwrap();
+    let laptop = node(&coordinator, "laptop-4", "laptop", "echo:20", Some(&script));
+    let url = format!("http://127.0.0.1:{}/v1/chat/completions", laptop.node);
+    eventually("it answers", SOON, || is_loaded(&coordinator, "laptop-4"));
+    let response = agent().post(url).send_json(batch(0)).unwrap();
+    std::fs::write(&script, r#"{"power_watts": 60}"#).unwrap();
+    let mut lines = BufReader::new(response.into_body().into_reader())
+        .lines()
+        .map(Result::unwrap);
+    let comment = lines.find(|line| line.starts_with(": keep-alive")).unwrap();
+    for part in ["1 batch request", "on laptop-4 for ", "60 W", "elsewhere"] {
+        assert!(comment.contains(part), "{comment}");
+    }
+    for command in ["nodes", "gates", "status"] {
+        let (_, shown, _) = laptop.pomona(&[command]);
+        assert!(
+            shown.contains("laptop-4: 1 batch request has had no time for") && shown.contains("60 W"),
+            "{shown}"
+        );
+    }
+    for port in [laptop.node, coordinator.coordinator] {
+        let metrics = get_from(port, "/metrics").1;
+        let line = metrics
+            .lines()
+            .find(|line| line.starts_with("pomona_standing_seconds{"));
+        let seconds = line.and_then(|line| line.split_once("reason=\"power\"} ")?.1.parse::<f64>().ok());
+        assert!(seconds >= Some(2.0), "{line:?}");
+    }
 }

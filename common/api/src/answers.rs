@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::{self, AbortHandle, Abortable, BoxStream, SelectAll};
 use pomona_common::protocol::generation::{Chunk, GenerationEvent, TokenLogprob};
-use pomona_common::{Accounting, Energy, Failure, FinishReason, TextPart, limits};
+use pomona_common::{Accounting, AnswerSource, Energy, Failure, FinishReason, TextPart, limits};
 use pomona_text::{AnswerParser, AnswerText, Call, Part};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -208,9 +208,8 @@ impl Answers {
             }
             Some(GenerationEvent::Failed(_)) | None if is_cut => self.end_cut(index, None),
             _ if is_cut => {}
-            Some(
-                GenerationEvent::Granted | GenerationEvent::GrantedBy(_) | GenerationEvent::GrantedByCloud(_),
-            ) => {}
+            Some(GenerationEvent::GrantedBy(node)) => self.running.source = AnswerSource::Node(node),
+            Some(GenerationEvent::Granted | GenerationEvent::GrantedByCloud(_)) => {}
             Some(GenerationEvent::Text(text)) => {
                 // Few servers send more than one token at a time; their final count replaces this.
                 self.running.tally.took(1);

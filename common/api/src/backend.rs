@@ -40,6 +40,8 @@ pub struct Reported {
     pub report: Arc<NodeReport>,
     /// How much batch work the node sheds.
     pub shed_level: ShedLevel,
+    /// For how long its batch work has had no time.
+    pub stalled_for: Option<Duration>,
     /// Stages of its gates that are not clear, where known.
     pub gates: Option<BTreeMap<Gate, Stage>>,
 }

@@ -20,7 +20,7 @@ use serde_json::json;
 
 use crate::access::{Caller, Ticket};
 use crate::as_text::{Context, as_text};
-use crate::backend::{Backend, GenerationStream};
+use crate::backend::{Backend, GenerationStream, Reported};
 use crate::chat::{ChatFormat, parse_chat, parse_text};
 use crate::embeddings::{self, EmbeddingsFormat};
 use crate::error::{Dialect, ErrorReply, Refusal};
@@ -30,6 +30,7 @@ use crate::naming::find_model;
 use crate::request::{CompletionRequest, Endpoint, Prompt, Protocol};
 use crate::resolve::{Resolved, ResolvedPrompt, resolve};
 use crate::respond::{Format, respond};
+use crate::stall::Stall;
 use crate::usage::{RequestInfo, Tally};
 use crate::{error, responses};
 
@@ -43,7 +44,7 @@ pub(crate) struct Running {
     pub(crate) ingress_stats: Arc<IngressStats>,
     pub(crate) created_s: u64,
     pub(crate) class: Class,
-    /// Source of the first answer.
+    /// Source of the first answer, or of the one that moved last.
     pub(crate) source: AnswerSource,
     pub(crate) model: ModelRecord,
     /// None of a model that takes text.
@@ -54,15 +55,24 @@ pub(crate) struct Running {
     pub(crate) waits: Duration,
     /// Its place among the concurrent requests.
     _permit: RequestPermit,
-    /// Why nothing comes, where that is known.
-    why_silent: Box<dyn Fn() -> Option<String> + Send + Sync>,
+    reports: Box<dyn Fn() -> Vec<Reported> + Send + Sync>,
 }
 
 impl Running {
     /// The comment that keeps a silent stream open.
     pub(crate) fn keep_alive(&self) -> String {
-        let why = (self.why_silent)().map_or_else(String::new, |why| format!(": {why}"));
-        format!(": keep-alive{why}\n\n")
+        let reports = if self.class == Class::Batch {
+            (self.reports)()
+        } else {
+            Vec::new()
+        };
+        let reported = reports
+            .iter()
+            .find(|reported| Some(reported.node) == self.source.node());
+        match reported.and_then(Stall::of) {
+            Some(stall) => format!(": keep-alive: {stall}\n\n"),
+            None => ": keep-alive\n\n".to_owned(),
+        }
     }
 
     pub(crate) fn prompt_tokens(&self) -> u32 {
@@ -283,19 +293,11 @@ async fn begin<B: Backend>(
     };
     let ingress_stats = backend.ingress_stats();
     let tally = Tally::new(asked, ticket, ingress_stats.clone(), backend.usage().clone());
-    let (of_node, reporter) = (source.node(), backend.clone());
-    let why_silent = move || {
-        let mut reports = reporter.reports().into_iter();
-        let report = reports.find(|report| Some(report.node) == of_node)?.report;
-        let standing = report.engine.as_ref()?.standing();
-        (class == Class::Batch && standing > 0).then(|| {
-            format!("{standing} batch requests get no time at their node, which is too warm or short of memory: they go on there later, or elsewhere as soon as there is room")
-        })
-    };
+    let reporter = backend.clone();
     Ok(Running {
         waits: backend.slo(class).queue_bound().wait,
         _permit: permit,
-        why_silent: Box::new(why_silent),
+        reports: Box::new(move || reporter.reports()),
         id,
         request,
         prompts: resolved.prompts,

@@ -35,6 +35,7 @@ mod respond;
 mod responses;
 mod router;
 mod serve;
+mod stall;
 mod stats;
 mod stop_handle;
 mod text_cache;

@@ -11,8 +11,9 @@ use pomona_common::policy::gate::Gate;
 
 use crate::backend::Reported;
 use crate::ingress_stats::IngressStats;
+use crate::stall::Stall;
 
-pub(crate) fn render(reports: &[Reported], entry: &IngressStats, usage_lost: u64) -> String {
+pub(crate) fn render(reports: &[Reported], ingress: &IngressStats, usage_lost: u64) -> String {
     let mut out = Text::default();
     out.value(
         "pomona_usage_records_lost_total",
@@ -20,11 +21,11 @@ pub(crate) fn render(reports: &[Reported], entry: &IngressStats, usage_lost: u64
         "",
         usage_lost as f64,
     );
-    for ((class, reason), count) in entry.requests() {
+    for ((class, reason), count) in ingress.requests() {
         let labels = format!("class=\"{class}\",reason=\"{}\"", reason.as_str());
         out.value("pomona_requests_total", "counter", &labels, count as f64);
     }
-    for (class, waits) in &entry.first_bytes() {
+    for (class, waits) in &ingress.first_bytes() {
         out.histogram(
             "pomona_first_byte_seconds",
             &format!("class=\"{class}\""),
@@ -32,7 +33,7 @@ pub(crate) fn render(reports: &[Reported], entry: &IngressStats, usage_lost: u64
             1e-3,
         );
     }
-    for ((class, budget), (promised, missed)) in entry.missed() {
+    for ((class, budget), (promised, missed)) in ingress.missed() {
         let labels = format!("class=\"{class}\",budget=\"{}\"", budget.as_str());
         out.value("pomona_slo_judged_total", "counter", &labels, promised as f64);
         out.value("pomona_slo_missed_total", "counter", &labels, missed as f64);
@@ -44,6 +45,10 @@ pub(crate) fn render(reports: &[Reported], entry: &IngressStats, usage_lost: u64
         out.value("pomona_node_report_age_seconds", "gauge", &node, age);
         let shed_level = reported.shed_level as u8;
         out.value("pomona_node_relief_rung", "gauge", &node, f64::from(shed_level));
+        if let Some(stall) = Stall::of(reported) {
+            let labels = format!("{node},reason=\"{}\"", stall.reason);
+            out.value("pomona_standing_seconds", "gauge", &labels, stall.seconds as f64);
+        }
         if let Some(gates) = &reported.gates {
             for gate in Gate::ALL {
                 let stage = gates.get(&gate).copied().unwrap_or_default() as u8;

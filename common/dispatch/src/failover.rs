@@ -173,6 +173,8 @@ impl<T: Targets> Forwarder<T> {
             tokens = rest.resume.len(), "answer goes on elsewhere"
         );
         self.failover.failed_over(target, stream.node);
+        // A full buffer is noticed at the next token.
+        let _ = self.client.try_send(GenerationEvent::GrantedBy(stream.node));
         self.stream = stream;
     }
 

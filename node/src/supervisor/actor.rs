@@ -430,6 +430,8 @@ impl Actor {
             EngineEvent::Serves(pid) => self.on_serves(pid),
             EngineEvent::Sequence { sequence, event } => self.on_sequence_event(sequence, event),
             EngineEvent::Report(report) => {
+                let since = self.view.stalled_since.unwrap_or_else(Instant::now);
+                self.view.stalled_since = (report.standing() > 0).then_some(since);
                 self.view.report = Some(Arc::new(*report));
                 self.publish();
             }

@@ -1,0 +1,64 @@
+//! Describes batch work that gets no time on a node, for metrics and keep-alive comments.
+
+use std::fmt;
+
+use pomona_common::ShedLevel;
+use pomona_common::machine::conditions::PRESSURE_MAX;
+
+use crate::backend::Reported;
+
+pub(crate) struct Stall<'a> {
+    node: &'a str,
+    requests: u32,
+    pub(crate) seconds: u64,
+    /// One of few words, since it is a metric's label.
+    pub(crate) reason: &'static str,
+    detail: String,
+}
+
+impl<'a> Stall<'a> {
+    pub(crate) fn of(reported: &'a Reported) -> Option<Self> {
+        let requests = reported.report.engine.as_ref()?.standing();
+        let seconds = reported.stalled_for.filter(|_| requests > 0)?.as_secs();
+        let machine = &reported.report.machine;
+        let has_memory = machine
+            .pressure
+            .value()
+            .is_none_or(|percent| percent.get() <= PRESSURE_MAX);
+        let (reason, detail) = match machine.power.value() {
+            _ if has_memory && reported.shed_level >= ShedLevel::Pause => {
+                ("shedding", "it sheds batch work".to_owned())
+            }
+            Some(watts) if has_memory => (
+                "power",
+                format!("at {:.0} W its power budget is used up", watts.get()),
+            ),
+            _ => ("memory", "its memory is short".to_owned()),
+        };
+        Some(Self {
+            node: &reported.name,
+            requests,
+            seconds,
+            reason,
+            detail,
+        })
+    }
+}
+
+impl fmt::Display for Stall<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            node,
+            requests,
+            seconds,
+            detail,
+            ..
+        } = self;
+        // A line break in the name would end the comment.
+        let node = node.escape_debug();
+        write!(
+            f,
+            "{requests} batch requests have had no time on {node} for {seconds} s: {detail}; they go on there later, or elsewhere as soon as there is room"
+        )
+    }
+}
