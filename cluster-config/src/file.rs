@@ -25,6 +25,7 @@ fn default() -> Config {
         mdns: true,
         approve_manually: false,
         require_keys: false,
+        metrics_keys: None,
         origins: Vec::new(),
         literal_swap: false,
         clouds: BTreeMap::new(),
@@ -111,6 +112,12 @@ fn security(reader: &mut Reader<'_>, value: &Value, config: &mut Config) {
                         .problems
                         .push(format!("{name}: `{other}` is neither `token` nor `manual`")),
                 }
+            }
+            "security.metrics_keys" => {
+                let text = |item: &Value| item.as_str().map(str::to_owned);
+                let names = value.as_array().and_then(|list| list.iter().map(text).collect());
+                let expected = "a list of key names like [\"prometheus\"]";
+                reader.expect(name, names.map(Some), expected, &mut config.metrics_keys);
             }
             "security.require_keys" => reader.boolean(name, value, &mut config.require_keys),
             _ => return false,

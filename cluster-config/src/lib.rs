@@ -39,6 +39,8 @@ pub struct Config {
     pub approve_manually: bool,
     /// Whether endpoints require API keys on loopback as well, for use behind a proxy.
     pub require_keys: bool,
+    /// Names of the API keys that open `/metrics`; without a list, keys without any limit or scope do.
+    pub metrics_keys: Option<Vec<String>>,
     /// Web pages and browser extensions that may use the endpoints, by their origins.
     pub origins: Vec<String>,
     /// Whether the swap gate counts all swap in use, whenever it came.

@@ -221,7 +221,9 @@ impl Coordinator {
         let (replica, stop) = (&self.replica, &self.stop);
         let tasks = &mut self.tasks;
         let access = Access::new(config.needs_keys(config.coordinator_http), random()? as u64);
-        let access = access.with_origins(&config.origins);
+        let access = access
+            .with_origins(&config.origins)
+            .with_metrics_keys(config.metrics_keys.as_deref());
         keys::learn(
             &access,
             &replica.known(),

@@ -323,7 +323,9 @@ fn open_keys(
     instance: u64,
 ) -> Result<Keys, NodeError> {
     let address = config.node_http;
-    let access = Access::new(config.needs_keys(address), instance).with_origins(&config.origins);
+    let access = Access::new(config.needs_keys(address), instance)
+        .with_origins(&config.origins)
+        .with_metrics_keys(config.metrics_keys.as_deref());
     let keys = Keys::open(folder, access, cluster).map_err(state_error(folder))?;
     if !address.ip().is_loopback() && keys.is_empty() {
         return Err(NodeError::NoKeys { address });

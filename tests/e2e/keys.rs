@@ -465,3 +465,22 @@ fn an_endpoint_that_other_machines_reach_lets_nobody_in_without_a_key() {
         "the key opens it: {models_reply}"
     );
 }
+
+#[test]
+fn an_ordinary_key_opens_no_metrics() {
+    for (configuration, statuses) in [
+        ("", [403, 200]),
+        ("[security]\nmetrics_keys = [\"limited\"]", [200, 403]),
+    ] {
+        let cluster = Cluster::configured("echo", configuration);
+        let keys = [
+            make(&cluster, "limited", &["--limit", "rpm=3"]),
+            make(&cluster, "plain", &[]),
+        ];
+        known(&cluster, &keys[1], true);
+        assert_eq!(
+            keys.map(|key| get(cluster.coordinator, &key, "/metrics").status),
+            statuses
+        );
+    }
+}

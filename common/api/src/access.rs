@@ -16,6 +16,7 @@ pub struct Access {
     required: bool,
     /// Web pages that may ask.
     origins: Arc<[String]>,
+    metrics_keys: Option<Arc<[String]>>,
     inner: Arc<Mutex<Inner>>,
 }
 
@@ -58,6 +59,7 @@ impl Access {
         Self {
             required,
             origins: Arc::new([]),
+            metrics_keys: None,
             inner: Arc::new(Mutex::new(inner)),
         }
     }
@@ -67,6 +69,24 @@ impl Access {
     pub fn with_origins(mut self, origins: &[String]) -> Self {
         self.origins = origins.into();
         self
+    }
+
+    /// Opens `/metrics` to the keys with these names alone.
+    #[must_use]
+    pub fn with_metrics_keys(mut self, names: Option<&[String]>) -> Self {
+        self.metrics_keys = names.map(Into::into);
+        self
+    }
+
+    /// Checks that metrics may be read: they name all machines.
+    pub(crate) fn may_see_metrics(&self, caller: &Caller) -> Result<(), Denied> {
+        let is_allowed = match (&caller.0, &self.metrics_keys) {
+            (None, _) => true,
+            (Some((_, key)), Some(names)) => names.contains(&key.name),
+            // Scrapers that were set up for version 0.1.0 have such a key.
+            (Some((_, key)), None) => key.terms == KeyTerms::default(),
+        };
+        is_allowed.then_some(()).ok_or(Denied::Metrics)
     }
 
     pub(crate) fn origins(&self) -> &[String] {
@@ -150,19 +170,6 @@ impl Caller {
 
     pub(crate) fn key(&self) -> Option<KeyId> {
         self.0.as_ref().map(|(id, _)| *id)
-    }
-
-    /// Checks that metrics may be read: they name all machines.
-    pub(crate) fn may_see_metrics(&self) -> Result<(), Denied> {
-        match self.terms() {
-            Some(KeyTerms {
-                models,
-                classes,
-                pools,
-                ..
-            }) if !models.is_empty() || !classes.is_empty() || !pools.is_any() => Err(Denied::Metrics),
-            _ => Ok(()),
-        }
     }
 
     /// Checks that a model may be asked for.

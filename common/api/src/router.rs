@@ -280,7 +280,7 @@ async fn identify<B: Backend>(
     };
     let caller = caller.and_then(|caller| {
         if path == METRICS {
-            caller.may_see_metrics()?;
+            access.may_see_metrics(&caller)?;
         }
         Ok(caller)
     });

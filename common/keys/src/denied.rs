@@ -23,7 +23,7 @@ pub enum Denied {
     Class(Class),
     /// The key is for some requests, and metrics tell of all machines.
     #[error(
-        "this API key is for certain models, classes or machines, and `/metrics` tells of all: use another key"
+        "this API key does not open `/metrics`, which names all machines: add its name to `security.metrics_keys`"
     )]
     Metrics,
     /// A limit of the key is reached.
