@@ -325,6 +325,9 @@ pub(crate) enum NodeCommand {
     Revoke {
         /// Its name or id, as `pomona nodes` shows it.
         node: String,
+        /// Do not ask for confirmation on a terminal.
+        #[arg(long)]
+        yes: bool,
     },
     /// Set when the lease of a rented node ends. By then it is drained, deletes its cluster data, and is
     /// revoked.

@@ -20,6 +20,7 @@ use pomona_node::reach::ClusterMembership;
 use serde_json::json;
 
 use crate::admin::ask;
+use crate::settings::running_config;
 use crate::{service, tables};
 use facts::{Facts, Port};
 use findings::{Level, findings};
@@ -31,7 +32,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Looks, prints what was found, and fails when something is broken.
 pub(crate) fn run(config: &Config, json: bool) -> anyhow::Result<()> {
-    let found = findings(&facts(config));
+    let coordinator = running_config(config, "coordinator");
+    let running = Config {
+        quic: coordinator.quic,
+        coordinator_http: coordinator.coordinator_http,
+        ..running_config(&coordinator, "node")
+    };
+    let found = findings(&facts(&running));
     if json {
         let listed: Vec<_> = found
             .iter()

@@ -26,7 +26,9 @@ mod plan;
 mod progress;
 mod run;
 mod service;
+mod settings;
 mod slo;
+mod store_node;
 mod tables;
 mod versions;
 mod why;
@@ -35,7 +37,7 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use clap::Parser;
-use pomona_cluster_config::{Config, ConfigError};
+use pomona_cluster_config::Config;
 
 use arguments::{Arguments, Command, ModelCommand};
 use progress::Progress;
@@ -64,7 +66,7 @@ fn main() -> ExitCode {
     if let Command::AdoptedEngine = arguments.command {
         return finish(run::adopted_engine());
     }
-    let config = match load_config(&arguments) {
+    let config = match settings::load(arguments.config.as_deref(), &Process) {
         Ok(config) => config,
         Err(error) => {
             tables::complain(&error);
@@ -82,13 +84,13 @@ fn dispatch(config: &Config, arguments: Arguments, progress: &Progress) -> anyho
     let json = arguments.json;
     let file = arguments.config.as_deref();
     match arguments.command {
-        Command::Up => run::run(config, run::Parts::Both, progress),
+        Command::Up => run::run(config, file, run::Parts::Both, progress),
         Command::Init => run::init(config, json),
-        Command::Coordinator { command: None } => run::run(config, run::Parts::Coordinator, progress),
+        Command::Coordinator { command: None } => run::run(config, file, run::Parts::Coordinator, progress),
         Command::Coordinator {
             command: Some(command),
         } => coordinators::run(config, file, &command, json),
-        Command::Node { command: None } => run::run(config, run::Parts::Node, progress),
+        Command::Node { command: None } => run::run(config, file, run::Parts::Node, progress),
         Command::Node {
             command: Some(command),
         } => node_commands::run(config, file, &command, json),
@@ -130,15 +132,6 @@ fn dispatch(config: &Config, arguments: Arguments, progress: &Progress) -> anyho
         Command::Chat(chat) => chat::chat(config, &chat),
         Command::EchoEngine { .. } | Command::AdoptedEngine => Ok(()),
     }
-}
-
-fn load_config(arguments: &Arguments) -> Result<Config, anyhow::Error> {
-    let text = match &arguments.config {
-        Some(path) => std::fs::read_to_string(path)
-            .map_err(|error| anyhow::anyhow!("cannot read {}: {error}", path.display()))?,
-        None => String::new(),
-    };
-    Config::load(&text, &Process).map_err(|error: ConfigError| error.into())
 }
 
 /// The environment of this process.

@@ -62,6 +62,9 @@ pub(crate) fn pull(
         let node = TcpStream::connect_timeout(&config.own_node_http(), Duration::from_secs(1));
         let next = match node {
             Ok(_) => "the node of this machine loads it by itself",
+            Err(_) if crate::admin::is_running(config) && crate::store_node::is_needed(config) => {
+                "the coordinator adds it to the catalogue, and `pomona model place` brings it to nodes"
+            }
             Err(_) => {
                 "no node runs on this machine: `pomona up` loads it, or `pomona node` on a machine that joined a cluster"
             }

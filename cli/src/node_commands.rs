@@ -44,12 +44,7 @@ pub(crate) fn run(
         }
         NodeCommand::Approve { node, yes } => approve(config, node, *yes)?,
         NodeCommand::List => nodes::list_once(config, json)?,
-        NodeCommand::Revoke { node } => {
-            ask(config, &Method::DELETE, &path_of(node)?)?;
-            tables::say(&format!(
-                "{node} is shut out. With a new token (`pomona token create`) the machine joins as a new node."
-            ));
-        }
+        NodeCommand::Revoke { node, yes } => revoke(config, node, *yes)?,
         NodeCommand::Rename { node, name } => {
             ask_with_body(config, &Method::PATCH, &path_of(node)?, &json!({ "name": name }))?;
             tables::say(&format!("{node} is now called {name}."));
@@ -96,6 +91,19 @@ fn approve(config: &Config, node: &str, yes: bool) -> anyhow::Result<()> {
     }
     ask(config, &Method::POST, &format!("{path}/approval"))?;
     tables::say(&format!("{name} may serve; it connects within seconds."));
+    Ok(())
+}
+
+fn revoke(config: &Config, node: &str, yes: bool) -> anyhow::Result<()> {
+    // Scripts written for version 0.1.0 have no `--yes`.
+    let asks = !yes && std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
+    if asks && !confirmed(&format!("Shut {node} out of the cluster? [y/N] "))? {
+        bail!("not revoked");
+    }
+    ask(config, &Method::DELETE, &path_of(node)?)?;
+    tables::say(&format!(
+        "{node} is shut out. With a new token (`pomona token create`) the machine joins as a new node."
+    ));
     Ok(())
 }
 

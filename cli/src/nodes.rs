@@ -67,50 +67,62 @@ pub(crate) fn standing(status: &Value) -> Vec<String> {
     list(&status["nodes"]).iter().filter_map(line).collect()
 }
 
-/// Columns, and whether a narrow terminal has room for them.
-const COLUMNS: [(&str, bool); 15] = [
-    ("ID", false),
-    ("NAME", true),
-    ("ROLE", true),
-    ("STATE", true),
-    ("AGE", false),
-    ("ENGINE", false),
-    ("RUN/WAIT", true),
-    ("POWER", true),
-    ("FEED", false),
-    ("MEM FREE", true),
-    ("SWAP", false),
-    ("ENGINE RSS", false),
-    ("KILLS", false),
-    ("VERSION", true),
-    ("LEASE ENDS", true),
+/// Columns with their importance: a narrow terminal loses the least important ones.
+const COLUMNS: [(&str, u8); 15] = [
+    ("ID", 0),
+    ("NAME", 5),
+    ("ROLE", 2),
+    ("STATE", 5),
+    ("AGE", 0),
+    ("ENGINE", 0),
+    ("RUN/WAIT", 3),
+    ("POWER", 3),
+    ("FEED", 0),
+    ("MEM FREE", 1),
+    ("SWAP", 0),
+    ("ENGINE RSS", 0),
+    ("KILLS", 0),
+    ("VERSION", 4),
+    ("LEASE ENDS", 4),
 ];
-/// Width that all of them need.
-const FULL_TABLE_WIDTH: u16 = 170;
 
 fn listed(status: &Value, power: Option<&Value>) -> String {
-    let is_narrow = tables::terminal_width().is_some_and(|width| width < FULL_TABLE_WIDTH);
-    let is_shown = |column: &usize| !is_narrow || COLUMNS[*column].1;
-    let shown: Vec<usize> = (0..COLUMNS.len()).filter(is_shown).collect();
-    let mut header: Vec<&str> = shown.iter().map(|column| COLUMNS[*column].0).collect();
-    if power.is_some() {
-        header.push("POWER, LAST MINUTE");
+    let mut columns = COLUMNS.to_vec();
+    columns.extend(power.map(|_| ("POWER, LAST MINUTE", 5)));
+    let cells = |node: &Value| {
+        let history = power.map(|power| sparkline(&power[text(&node["id"])]));
+        row(node).into_iter().chain(history).collect()
+    };
+    let mut rows: Vec<Vec<String>> = list(&status["nodes"]).iter().map(cells).collect();
+    if let Some(width) = tables::terminal_width() {
+        fit(&mut columns, &mut rows, width.into());
     }
-    let rows = list(&status["nodes"])
-        .iter()
-        .map(|node| {
-            let row = row(node);
-            let mut row: Vec<String> = shown.iter().map(|column| row[*column].clone()).collect();
-            if let Some(power) = power {
-                row.push(sparkline(&power[text(&node["id"])]));
-            }
-            row
-        })
-        .collect();
+    let header: Vec<&str> = columns.iter().map(|(name, _)| *name).collect();
     let mut parts = vec![tables::laid_out(&header, rows)];
     parts.extend(standing(status));
     parts.extend(crate::versions::others(status));
     parts.join("\n")
+}
+
+/// Drops columns until no row wraps.
+fn fit(columns: &mut Vec<(&str, u8)>, rows: &mut [Vec<String>], width: usize) {
+    const PADDING: usize = 2;
+    while columns.len() > 2 {
+        let widest = |nth: usize| {
+            rows.iter()
+                .map(|row| row[nth].chars().count())
+                .fold(columns[nth].0.len(), usize::max)
+        };
+        if (0..columns.len()).map(|nth| widest(nth) + PADDING).sum::<usize>() <= width {
+            return;
+        }
+        let least = (0..columns.len())
+            .rev()
+            .min_by_key(|nth| columns[*nth].1)
+            .unwrap_or(0);
+        columns.remove(least);
+        rows.iter_mut().for_each(|row| drop(row.remove(least)));
+    }
 }
 
 fn row(node: &Value) -> [String; COLUMNS.len()] {

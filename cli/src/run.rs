@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use pomona_cluster_config::Config;
@@ -14,7 +15,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::admin::is_member;
 use crate::progress::Progress;
-use crate::tables;
+use crate::settings::{Published, Settings};
+use crate::{store_node, tables};
 
 /// Maximum number of threads that serve requests: the agent's work is small, and the cores belong to
 /// the engine.
@@ -36,55 +38,44 @@ pub(crate) enum Parts {
 }
 
 /// Runs until SIGINT or SIGTERM.
-pub(crate) fn run(config: &Config, parts: Parts, progress: &Progress) -> anyhow::Result<()> {
+pub(crate) fn run(
+    config: &Config,
+    file: Option<&Path>,
+    parts: Parts,
+    progress: &Progress,
+) -> anyhow::Result<()> {
     pomona_probe::allow_open_files(limits::OPEN_FILES);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKERS_MAX.min(std::thread::available_parallelism().map_or(1, Into::into)))
         .max_blocking_threads(8)
         .enable_all()
         .build()?;
-    runtime.block_on(run_parts(config, parts, progress))
+    runtime.block_on(run_parts(config, file, parts, progress))
 }
 
-async fn run_parts(config: &Config, parts: Parts, progress: &Progress) -> anyhow::Result<()> {
+async fn run_parts(
+    config: &Config,
+    file: Option<&Path>,
+    parts: Parts,
+    progress: &Progress,
+) -> anyhow::Result<()> {
     keep_private(&config.state)?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let authority_folder = pomona_coordinator::authority_folder(config);
-    if parts != Parts::Node && is_member(config) && !authority_folder.join("number").exists() {
-        bail!(
-            "this machine is a node of a cluster: `pomona node` starts it. To make it a coordinator there, type `pomona coordinator add` on one; to found another cluster, set POMONA_STATE to another folder"
-        );
+    let is_new = !pomona_coordinator::authority_folder(config).exists();
+    let authority = open_authority(config, parts)?;
+    let started = start(config, parts, authority.clone()).await;
+    if started.is_err() && is_new && parts != Parts::Node {
+        // No other machine has joined this cluster yet.
+        let _ = fs::remove_dir_all(pomona_coordinator::authority_folder(config));
+        let _ = fs::remove_dir_all(config.state.join("coordinator"));
     }
-    let is_new = !authority_folder.exists();
-    let authority = match parts {
-        Parts::Both | Parts::Coordinator => Some(pomona_coordinator::open_authority(config, new_cluster()?)?),
-        // On the machine of the coordinator the node uses the same authority.
-        Parts::Node if authority_folder.join("ca.key").exists() => {
-            Some(Authority::open(&authority_folder)?.into())
-        }
-        Parts::Node => None,
-    };
-    let mut coordinator = match (parts, &authority) {
-        (Parts::Both | Parts::Coordinator, Some(authority)) => {
-            let machine = (pomona_node::default_name(config), pomona_node::is_laptop());
-            let started = Coordinator::start(config, authority.clone(), machine).await;
-            if started.is_err() && is_new {
-                // No other machine has joined this cluster yet.
-                let _ = fs::remove_dir_all(&authority_folder);
-                let _ = fs::remove_dir_all(config.state.join("coordinator"));
-            }
-            Some(started?)
-        }
-        _ => None,
-    };
-    let mut node = match parts {
-        Parts::Both | Parts::Node => Some(Node::start(config, authority).await?),
-        Parts::Coordinator => None,
-    };
+    let (mut coordinator, mut node) = started?;
+    let _published = publish_settings(config, file, parts);
     tokio::select! {
         _ = interrupt.recv() => {}
         _ = terminate.recv() => {}
+        () = offer_store(config, authority.filter(|_| parts == Parts::Coordinator)) => {}
         () = show_loads(node.as_ref(), progress) => {}
         () = departed(node.as_ref()) => {
             tables::say("The lease of this machine has ended. Nothing of the cluster is left on it.");
@@ -111,6 +102,77 @@ async fn run_parts(config: &Config, parts: Parts, progress: &Progress) -> anyhow
         coordinator.stop().await;
     }
     Ok(())
+}
+
+fn open_authority(config: &Config, parts: Parts) -> anyhow::Result<Option<Arc<Authority>>> {
+    let folder = pomona_coordinator::authority_folder(config);
+    Ok(match parts {
+        Parts::Both | Parts::Coordinator => {
+            refuse_member(config)?;
+            Some(pomona_coordinator::open_authority(config, new_cluster()?)?)
+        }
+        // On the machine of the coordinator the node uses the same authority.
+        Parts::Node if folder.join("ca.key").exists() => Some(Authority::open(&folder)?.into()),
+        Parts::Node => None,
+    })
+}
+
+fn refuse_member(config: &Config) -> anyhow::Result<()> {
+    if is_member(config)
+        && !pomona_coordinator::authority_folder(config)
+            .join("number")
+            .exists()
+    {
+        bail!(
+            "this machine is a node of a cluster: `pomona node` starts it. To make it a coordinator there, type `pomona coordinator add` on one; to found another cluster, set POMONA_STATE to another folder"
+        );
+    }
+    Ok(())
+}
+
+/// Starts all parts, or none.
+async fn start(
+    config: &Config,
+    parts: Parts,
+    authority: Option<Arc<Authority>>,
+) -> anyhow::Result<(Option<Coordinator>, Option<Node>)> {
+    let mut coordinator = None;
+    if let Some(authority) = authority.clone().filter(|_| parts != Parts::Node) {
+        let machine = (pomona_node::default_name(config), pomona_node::is_laptop());
+        coordinator = Some(Coordinator::start(config, authority, machine).await?);
+    }
+    if parts == Parts::Coordinator {
+        return Ok((coordinator, None));
+    }
+    store_node::retire(config).await;
+    let node = Node::start(config, authority).await;
+    if let Some(coordinator) = coordinator.take_if(|_| node.is_err()) {
+        coordinator.stop().await;
+    }
+    Ok((coordinator, Some(node?)))
+}
+
+fn publish_settings(config: &Config, file: Option<&Path>, parts: Parts) -> Vec<Published> {
+    let names: &[&str] = match parts {
+        Parts::Both => &["coordinator", "node"],
+        Parts::Coordinator => &["coordinator"],
+        Parts::Node => &["node"],
+    };
+    let settings = Settings::of_this_process(file);
+    let warn =
+        |error: &anyhow::Error| tracing::warn!(%error, "commands in other shells do not see these settings");
+    let publish = |name: &&str| settings.publish(&config.state, name).inspect_err(warn).ok();
+    names.iter().filter_map(publish).collect()
+}
+
+/// Runs a store node beside a coordinator while it is needed; never returns.
+async fn offer_store(config: &Config, authority: Option<Arc<Authority>>) {
+    if let Some(authority) = authority
+        && let Err(error) = store_node::run(config, authority).await
+    {
+        tracing::warn!("the models of this machine are not offered: {error:#}");
+    }
+    std::future::pending().await
 }
 
 /// Shows the progress of model loads; never returns.
@@ -144,6 +206,7 @@ pub(crate) fn init(config: &Config, json: bool) -> anyhow::Result<()> {
     if let Ok(authority) = Authority::open(&pomona_coordinator::authority_folder(config)) {
         bail!("this machine has cluster {} already", authority.cluster());
     }
+    refuse_member(config)?;
     let authority = pomona_coordinator::open_authority(config, new_cluster()?)?;
     if json {
         tables::print_json(&serde_json::json!({ "cluster": authority.cluster() }));

@@ -11,9 +11,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, bail};
-use pomona_cluster_config::{Config, VARIABLES};
+use pomona_cluster_config::Config;
 
 use crate::arguments::ServiceOptions;
+use crate::settings::{Settings, absolute};
 use crate::tables;
 
 /// Retries of launchctl, and the pause before each.
@@ -29,7 +30,7 @@ struct Service {
     config: Option<PathBuf>,
     state: PathBuf,
     user: String,
-    /// Settings from the environment of the installing command.
+    /// Settings from the environment of the installing command, and of the running process.
     environment: Vec<(String, String)>,
 }
 
@@ -167,18 +168,15 @@ fn refuse_sudo() -> anyhow::Result<()> {
 
 fn service(config: &Config, file: Option<&Path>, part: &'static str) -> anyhow::Result<Service> {
     let program = std::env::current_exe().context("this program does not know where it is")?;
-    let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let state = absolute(&config.state);
-    let mut environment: Vec<(String, String)> = VARIABLES
-        .iter()
-        .filter(|(name, _)| *name != "POMONA_STATE")
-        .filter_map(|(name, _)| Some(((*name).to_owned(), std::env::var(name).ok()?)))
-        .collect();
+    let running = Settings::of_running(&config.state, part).unwrap_or_default();
+    let settings = Settings::of_this_process(file).or(running);
+    let mut environment: Vec<(String, String)> = settings.variables.into_iter().collect();
     environment.push(("POMONA_STATE".into(), state.to_string_lossy().into_owned()));
     Ok(Service {
         part,
         program,
-        config: file.map(absolute),
+        config: settings.file,
         state,
         user: output("id", &["-un"])?,
         environment,

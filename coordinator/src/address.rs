@@ -16,8 +16,17 @@ pub(crate) fn reachable(listens: SocketAddr, toward: Option<IpAddr>) -> SocketAd
     };
     let local = UdpSocket::bind((from, 0))
         .and_then(|socket| socket.connect((toward, 9)).and_then(|()| socket.local_addr()));
-    let ip = local.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |address| address.ip());
-    SocketAddr::new(ip, listens.port())
+    let ip = local.ok().map(|address| address.ip()).or_else(first_interface);
+    SocketAddr::new(ip.unwrap_or(Ipv4Addr::LOCALHOST.into()), listens.port())
+}
+
+/// For networks without a default route, such as a switch of their own.
+fn first_interface() -> Option<IpAddr> {
+    let mut addresses = if_addrs::get_if_addrs()
+        .ok()?
+        .into_iter()
+        .map(|interface| interface.ip());
+    addresses.find(|ip| ip.is_ipv4() && !ip.is_loopback())
 }
 
 #[cfg(test)]

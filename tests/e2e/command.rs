@@ -1,10 +1,15 @@
 //! The `pomona` command.
 
-use std::process::Command;
+use std::io::Write;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use pomona_tests::{Cluster, MODEL, Machine, programs};
+use pomona_tests::{Cluster, MODEL, Machine, eventually, greedy, post_to, programs};
 use serde_json::Value;
+
+use crate::coordinators::founder;
+
+const SOON: Duration = Duration::from_secs(30);
 
 #[test]
 fn commands_show_chat_and_remove() {
@@ -100,4 +105,134 @@ fn a_model_that_the_engine_cannot_load_is_not_stored() {
     );
     let (_, listed, _) = machine.pomona(&["model", "list"]);
     assert!(listed.contains(MODEL) && !listed.contains("other"), "{listed}");
+}
+
+#[test]
+fn a_start_that_fails_founds_no_cluster() {
+    let mut machine = Machine::empty();
+    machine.set("POMONA_ENGINE", "none");
+    for port in [machine.coordinator, machine.node] {
+        let _taken = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
+        let (ok, _, errors) = machine.pomona(&["up"]);
+        assert!(!ok && errors.contains("cannot listen"), "{errors}");
+        assert!(!machine.path("cluster").exists() && !machine.path("coordinator").exists());
+    }
+}
+
+#[test]
+fn another_shell_sees_the_settings_of_the_running_process() {
+    let mut machine = founder();
+    let in_plain_shell = |machine: &Machine, arguments: &[&str]| {
+        let mut command = machine.command(arguments);
+        let output = command
+            .env_remove("POMONA_QUIC")
+            .env_remove("POMONA_COORDINATOR_HTTP")
+            .output();
+        String::from_utf8(output.unwrap().stdout).unwrap()
+    };
+    let print = ["coordinator", "install-service", "--print"];
+    assert!(in_plain_shell(&machine, &print).contains(&machine.quic()));
+    let diagnosis = in_plain_shell(&machine, &["doctor"]);
+    assert!(
+        diagnosis.contains(&format!(":{}", machine.coordinator)),
+        "{diagnosis}"
+    );
+    machine.kill();
+    assert!(!in_plain_shell(&machine, &print).contains(&machine.quic()));
+}
+
+#[test]
+fn a_token_names_the_address_of_a_network_without_a_default_route() {
+    let Some(mut lan) = pomona_tests::lan::Lan::new() else {
+        println!("SKIPPED: network namespaces need root");
+        return;
+    };
+    let mut machine = Machine::on_lan(&lan.host("10.77.0.10"));
+    assert!(
+        machine
+            .program("ip")
+            .args(["route", "del", "default"])
+            .status()
+            .unwrap()
+            .success()
+    );
+    machine.start_coordinator();
+    eventually("it leads", SOON, || machine.pomona(&["status"]).0);
+    assert_eq!(
+        machine.json(&["token", "create"])["coordinator"],
+        "10.77.0.10:7712"
+    );
+}
+
+#[test]
+fn a_model_pulled_on_a_coordinator_without_a_node_reaches_the_rack() {
+    let _one = crate::engine_lock();
+    let coordinator = founder();
+    coordinator.pull_model();
+    eventually("it is in the catalogue", SOON, || {
+        coordinator.json(&["models"])[0]["name"] == MODEL
+    });
+    let mut rack = Machine::empty();
+    rack.join(&coordinator, &["token", "create", "--role", "rack"]);
+    rack.start_node("echo");
+    coordinator.json(&["model", "place", MODEL, "--replicas", "1"]);
+    eventually("the rack answers", SOON, || {
+        post_to(coordinator.coordinator, "/v1/chat/completions", &greedy("Hi", 3)).0 == 200
+    });
+}
+
+#[test]
+fn commands_suit_a_terminal_of_80_columns_and_a_pipe() {
+    const NAME: &str = "rented-mini-in-frankfurt-17";
+    let _one = crate::engine_lock();
+    let coordinator = founder();
+    let node = crate::offload::node(&coordinator, NAME, "rented", "echo", None);
+    eventually("it reports", SOON, || {
+        coordinator.json(&["node", "list"])[0]["report"].is_object()
+    });
+    let table = on_terminal(&coordinator, "nodes", "");
+    assert!(
+        table.lines().count() == 2 && table.lines().all(|line| line.chars().count() <= 80),
+        "{table}"
+    );
+    assert!(
+        [NAME, "VERSION", "LEASE ENDS"]
+            .iter()
+            .all(|word| table.contains(word)),
+        "{table}"
+    );
+    for (command, value) in [
+        (["slo", "show"], " 800 "),
+        (["knobs", "show"], " 256 "),
+        (["gates", "rules"], " 2.8 "),
+    ] {
+        let (_, shown, _) = coordinator.pomona(&command);
+        assert!(shown.contains(value), "{shown}");
+    }
+    let (reader, closed) = std::io::pipe().unwrap();
+    drop(reader);
+    let piped = node.command(&["model", "list"]).stdout(closed).output().unwrap();
+    assert!(piped.status.success() && piped.stderr.is_empty(), "{piped:?}");
+    let revoke = format!("node revoke {NAME}");
+    assert!(on_terminal(&coordinator, &revoke, "n\n").contains("not revoked"));
+    assert!(on_terminal(&coordinator, &revoke, "y\n").contains("is shut out"));
+}
+
+fn on_terminal(machine: &Machine, arguments: &str, typed: &str) -> String {
+    let mut terminal = Command::new("python3")
+        .args(["-c", "import pty, sys; pty.spawn(sys.argv[1:])", "sh", "-c"])
+        .arg(format!("stty cols 80 rows 24; \"$0\" {arguments}"))
+        .arg(programs().join("pomona"))
+        .env("POMONA_STATE", machine.state.path())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    terminal
+        .stdin
+        .take()
+        .unwrap()
+        .write_all(typed.as_bytes())
+        .unwrap();
+    String::from_utf8(terminal.wait_with_output().unwrap().stdout).unwrap()
 }

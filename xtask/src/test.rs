@@ -18,6 +18,8 @@ pub(crate) enum Kind {
     Cluster,
     /// A hot laptop sheds batch work.
     Offload,
+    /// Two thousand clients at three nodes with real engines.
+    Crowd,
     /// Machines of the released version are updated under load.
     Update,
     /// mlx-lm, vllm-mlx and llama-server as engines; LiteLLM in front and behind.
@@ -35,6 +37,7 @@ pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()
         Some(Kind::Full) => true,
         Some(Kind::Cluster) => return cluster(None, report),
         Some(Kind::Offload) => return cluster(Some("offload"), report),
+        Some(Kind::Crowd) => return cluster(Some("crowd"), report),
         Some(Kind::Update) => return cluster(Some("update"), report),
         Some(Kind::Servers) => return others(report),
         Some(Kind::Clients) => return clients(report),
@@ -171,11 +174,23 @@ fn cluster(only: Option<&str>, report: &mut Report) -> anyhow::Result<()> {
     report.step("set-up", mlx::ensure)?;
     report.step("build", || build(RELEASE))?;
     let gguf = model::gguf()?;
+    if only.is_none() {
+        let mut restores = cargo_test("restored", RELEASE);
+        run("200 restores", restores.env("POMONA_TEST_RESTORES", "200"))?;
+        let mut losses = cargo_test("e2e", RELEASE);
+        losses
+            .args(["--", "backups", "clients_of_one_name"])
+            .envs(real(&gguf, RELEASE));
+        run(
+            "lost coordinators",
+            losses.env("POMONA_TEST_CLIENTS", python::install("clients")?),
+        )?;
+    }
     let mut command = cargo_test("cluster", RELEASE);
     if let Some(scenario) = only {
         command.args(["--", scenario]);
     }
-    if only != Some("offload") {
+    if matches!(only, None | Some("update")) {
         command.env("POMONA_TEST_RELEASED", released::build()?);
     }
     command

@@ -280,7 +280,7 @@ async fn identify<B: Backend>(
     };
     let caller = caller.and_then(|caller| {
         if path == METRICS {
-            access.may_see_metrics(&caller)?;
+            backend.access().may_see_metrics(&caller)?;
         }
         Ok(caller)
     });

@@ -156,17 +156,7 @@ impl Adapter {
                 };
                 self.send_event(sequence, GenerationEvent::Failed(failure)).await
             }
-            EngineCommand::Cancel { sequence } => {
-                self.queue.remove(sequence);
-                let Some(Running { job, began, task }) = self.running.remove(&sequence) else {
-                    return Ok(());
-                };
-                task.abort();
-                self.class(job.generation.class).cancelled += 1;
-                let (reason, usage) = (FinishReason::Cancelled, None);
-                let event = Ended::Whole { reason, usage }.event(&job, began, self.knobs.version);
-                self.send_event(sequence, event).await
-            }
+            EngineCommand::Cancel { sequence } => self.cancel(sequence).await,
             EngineCommand::Knobs(knobs) => {
                 self.knobs = knobs;
                 Ok(())
@@ -194,6 +184,18 @@ impl Adapter {
                 self.send(&EngineEvent::Report(report)).await
             }
         }
+    }
+
+    async fn cancel(&mut self, sequence: u64) -> Result<(), WireError> {
+        self.queue.remove(sequence);
+        let Some(Running { job, began, task }) = self.running.remove(&sequence) else {
+            return Ok(());
+        };
+        task.abort();
+        self.class(job.generation.class).cancelled += 1;
+        let (reason, usage) = (FinishReason::Cancelled, None);
+        let event = Ended::Whole { reason, usage }.event(&job, began, self.knobs.version);
+        self.send_event(sequence, event).await
     }
 
     /// Starts to watch a model's server. Called again, reports its state.

@@ -99,7 +99,11 @@ impl Actor {
         Self {
             node,
             view: EngineView {
-                kv_budget_bytes: knobs.kv_budget_bytes,
+                kv_budget_bytes: if program == EngineProgram::None {
+                    0
+                } else {
+                    knobs.kv_budget_bytes
+                },
                 ..EngineView::default()
             },
             program,

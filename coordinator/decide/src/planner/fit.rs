@@ -48,6 +48,7 @@ pub enum Rejected {
     Private,
     /// Its engine is a server of another program.
     Lent,
+    NoEngine,
     /// The weights are not there.
     NotStored,
     /// Other weights are there under the name.
@@ -101,6 +102,7 @@ impl fmt::Display for Rejected {
             Rejected::Private => {
                 f.write_str("the model is private and this machine is rented: `pomona cloud private`")
             }
+            Rejected::NoEngine => f.write_str("it runs no engine"),
             Rejected::Lent => {
                 f.write_str("a server of another program has its GPU: `pomona engine show` there")
             }
@@ -246,6 +248,9 @@ impl<'a> Site<'a> {
     pub(crate) fn may_hold(&self, model: &ModelRecord) -> Result<(), Rejected> {
         if !self.record.approved {
             return Err(Rejected::Unapproved);
+        }
+        if self.node.lacks_engine && !model.digests.is_adopted() {
+            return Err(Rejected::NoEngine);
         }
         if self.node.lent && !model.digests.is_adopted() {
             return Err(Rejected::Lent);

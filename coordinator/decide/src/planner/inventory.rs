@@ -26,6 +26,8 @@ pub struct NodeInventory {
     pub dequantizes: bool,
     /// Whether its engine is a server of another program.
     pub lent: bool,
+    /// Whether it runs no engine of its own, which it reports as a KV budget of zero.
+    pub lacks_engine: bool,
     /// Whether it gives weights to other nodes.
     pub serves: bool,
     /// Free bytes of the disk with its store.
@@ -85,6 +87,7 @@ impl NodeInventory {
             memory_available: machine.memory_available.value().map(|bytes| bytes.get()),
             pressure: machine.pressure.value().map(|percent| percent.get()),
             kv_budget: report.kv_budget_bytes,
+            lacks_engine: report.kv_budget_bytes == 0,
             lent: report
                 .engine
                 .as_ref()

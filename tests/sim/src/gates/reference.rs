@@ -173,7 +173,7 @@ impl History {
             let book = &world.coordinators[leader as usize - 1].state.gates;
             book.stage(one.id, &(Gate::Swap, None)) != Stage::Clear
         });
-        let made = one.engine.tokens[Class::Batch as usize];
+        let made = one.engine.tokens[Class::Batch];
         let wrote = before
             .iter()
             .rev()

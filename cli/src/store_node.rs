@@ -1,0 +1,55 @@
+//! Offers the models of a coordinator's machine on which no node has ever run. Only nodes bring models into the
+//! catalogue and serve their weights, so this starts one without an engine, until a real one takes over.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pomona_cluster_config::{Config, EngineKind};
+use pomona_link::Authority;
+use pomona_node::Node;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Shows that the node's identity was made for a store node.
+const MARKER: &str = "node/store-only";
+
+/// Returns when this machine has a real node.
+pub(crate) async fn run(config: &Config, authority: Arc<Authority>) -> anyhow::Result<()> {
+    while is_needed(config) && !has_models(config) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    if !is_needed(config) {
+        return Ok(());
+    }
+    fs::write(config.state.join(MARKER), "")?;
+    // The configured ports stay free for a real node.
+    let without_engine = Config {
+        engine: EngineKind::None,
+        node_http: (Ipv4Addr::LOCALHOST, 0).into(),
+        node_quic: (config.node_quic.ip(), 0).into(),
+        ..config.clone()
+    };
+    let node = Node::start(&without_engine, Some(authority)).await?;
+    while is_needed(config) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    node.stop().await;
+    Ok(())
+}
+
+/// Ends a store node for good, before a real node starts with its identity.
+pub(crate) async fn retire(config: &Config) {
+    if fs::remove_file(config.state.join(MARKER)).is_ok() {
+        tokio::time::sleep(2 * POLL_INTERVAL).await;
+    }
+}
+
+pub(crate) fn is_needed(config: &Config) -> bool {
+    let exists = |name| config.state.join(name).exists();
+    exists(MARKER) || !(exists("node/id") || exists("node/membership"))
+}
+
+fn has_models(config: &Config) -> bool {
+    fs::read_dir(config.state.join("node/models")).is_ok_and(|mut models| models.next().is_some())
+}
