@@ -36,7 +36,7 @@ pub enum Failure {
     },
     /// The request can never fit this node's KV budget.
     #[error(
-        "the request needs {needed} KV cache bytes and the budget is {budget}: shorten the prompt or lower `max_tokens`"
+        "the request needs {needed} KV cache bytes and the budget is {budget}: shorten the prompt or lower `max_tokens`, or raise `engine.kv_budget_mib`"
     )]
     TooLarge {
         /// Bytes it would take.

@@ -249,6 +249,18 @@ mod tests {
     }
 
     #[test]
+    fn rings_keep_32k_tokens_of_gemma_4_31b_in_4_gib() {
+        let config = br#"{"model_type":"gemma4_text","hidden_size":5376,"num_hidden_layers":60,"intermediate_size":21504,
+            "num_attention_heads":32,"num_key_value_heads":16,"head_dim":256,"num_global_key_value_heads":4,"global_head_dim":512,
+            "sliding_window":1024,"sliding_window_pattern":6,"attention_k_eq_v":true,"num_kv_shared_layers":0,
+            "hidden_size_per_layer_input":0,"rms_norm_eps":1e-6,"vocab_size":262144,"max_position_embeddings":262144}"#;
+        let config = DecoderConfig::parse(config).unwrap();
+        let cost = KvSlabs::new(&config, Dtype::Bfloat16).cost(&config);
+        let without_rings = 32_768 * (cost.token + cost.window.unwrap().token);
+        assert_eq!((cost.of(32_768) >> 30, without_rings >> 30), (4, 27));
+    }
+
+    #[test]
     fn a_slab_that_shrinks_gives_memory_back() -> Result<(), Exception> {
         let mut kv = slabs(32)?;
         let before = active_memory()?;

@@ -332,11 +332,29 @@ fn a_tensor_of_another_shape_is_named() {
     );
 }
 
+#[test]
+fn a_missing_expert_is_named() {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tiny/qwen3_moe_apart");
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::copy(source.join("config.json"), folder.path().join("config.json")).unwrap();
+    let mut tensors = mlx_rs::Array::load_safetensors(source.join("model.safetensors")).unwrap();
+    let missing = "model.layers.1.mlp.experts.2.up_proj";
+    tensors.remove(&format!("{missing}.weight")).unwrap();
+    mlx_rs::Array::save_safetensors(&tensors, None, folder.path().join("model.safetensors")).unwrap();
+    let load = || {
+        anyhow::Ok(loader::load(
+            &ModelFolder::open(folder.path())?,
+            &Backend::detect(),
+        )?)
+    };
+    let refused = format!("{:#}", load().unwrap_err());
+    assert!(refused.contains(missing), "{refused}");
+}
+
 /// Rows survive the growth of their slab, and a saved prefix gives what computing it gives.
 #[test]
 fn kv_rows_survive_growth_moves_and_restoring() {
-    let models = tiny_models().into_iter();
-    for tiny in models.filter(|tiny| ["plain", "qwen3_5", "gemma3"].contains(&&*tiny.name)) {
+    for tiny in tiny_models() {
         let mut kv = KvSlabs::new(&tiny.folder.config, Backend::detect().dtype);
         kv.resize(CAPACITY, 1).unwrap();
         let split = 100;

@@ -64,7 +64,10 @@ fn run(engine: &Engine, ids: &[u64], longer: u64, salt: impl Fn(u64) -> u64, ans
             .send(EngineCommand::Cancel { sequence: given_up })
             .unwrap();
     }
-    let mut left = ids.len();
+    collect(engine, ids.len(), answers);
+}
+
+fn collect(engine: &Engine, mut left: usize, answers: &mut Answers) {
     while left > 0 {
         let EngineEvent::Sequence { sequence, event } = engine.events.recv_timeout(EVENT_TIMEOUT).unwrap()
         else {
@@ -121,4 +124,51 @@ fn states_are_never_at_another_position() {
 #[test]
 fn windows_never_miss_a_token() {
     every_answer_is_that_of_its_prompt_alone("gemma3", 3);
+}
+
+#[test]
+fn an_answer_that_moves_to_another_engine_goes_on_token_exact() {
+    for tiny in [
+        "qwen3_moe",
+        "qwen3_5",
+        "qwen3_next_q4",
+        "lfm2_q4",
+        "gemma3",
+        "gemma4_small",
+        "gpt_oss_mxfp4",
+        "glm4_moe_q4",
+        "minimax_q4",
+        "ministral3_q4",
+    ] {
+        let whole = answer_on_new_engine(tiny, &[]);
+        assert_eq!(whole.len(), TOKENS as usize);
+        assert_eq!(answer_on_new_engine(tiny, &whole[..9]), whole[9..], "{tiny}");
+    }
+}
+
+fn answer_on_new_engine(tiny: &str, resume: &[u32]) -> Vec<u32> {
+    let engine = Engine::start(tiny, EngineKnobs::default());
+    let generation = Generation {
+        resume: resume.to_vec(),
+        ..generation(&engine, 0, 0, 1)
+    };
+    engine
+        .commands
+        .send(EngineCommand::start(0, &generation))
+        .unwrap();
+    let mut answers = Answers::new();
+    collect(&engine, 1, &mut answers);
+    answers.remove(&0).unwrap().0
+}
+
+#[test]
+#[should_panic(expected = "engine.kv_budget_mib is 0, which holds no sequence")]
+fn a_model_without_room_for_one_sequence_is_not_loaded() {
+    Engine::start(
+        "qwen3_5",
+        EngineKnobs {
+            kv_budget_bytes: 1000,
+            ..EngineKnobs::default()
+        },
+    );
 }

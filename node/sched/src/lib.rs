@@ -37,14 +37,16 @@ mod compose;
 pub mod kv_pool;
 mod pace;
 mod prefixes;
+mod row_cost;
 pub mod scheduler;
 pub mod sequence;
 mod steadiness;
 mod tier;
 mod turns;
 
-pub use kv_pool::{KvOp, KvPool, KvSlot, RowCost, WindowCost};
+pub use kv_pool::{KvOp, KvPool, KvSlot};
 pub use prefixes::{PrefixScope, Prefixes, goes_on, with_prefix_share};
+pub use row_cost::{RowCost, WindowCost};
 pub use scheduler::{Decision, Refusal, RowWork, Scheduler, Step};
 pub use sequence::{NewSequence, SequenceId};
 pub use steadiness::Steadiness;

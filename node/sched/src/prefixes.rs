@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use pomona_common::{Class, EngineKnobs, Generation, ModelName};
 
-use crate::kv_pool::RowCost;
+use crate::row_cost::RowCost;
 
 /// Shortest beginning worth a copy: below it the copy costs as much as the tokens.
 const MIN_TOKENS: usize = 16;

@@ -8,8 +8,9 @@ use pomona_common::protocol::engine::PromptStep;
 use pomona_common::{Class, EngineKnobs, ModelName, PerClass, Slo, SloSet, Turnover};
 
 use crate::chunk::ChunkSizes;
-use crate::kv_pool::{KvOp, KvPool, KvSlot, RowCost};
+use crate::kv_pool::{KvOp, KvPool, KvSlot};
 use crate::pace::Pace;
+use crate::row_cost::RowCost;
 use crate::sequence::{NewSequence, Phase, Sequence, SequenceId};
 use crate::tier::Tier;
 use crate::turns::Turns;

@@ -64,6 +64,9 @@ fn knobs() -> impl Strategy<Value = EngineKnobs> {
     )
 }
 
+/// Positions at which the second model, which has a recurrent state, is saved.
+const SNAPSHOTS: [u32; 2] = [70, 333];
+
 fn name(model: u8) -> ModelName {
     format!("m{model}").parse().unwrap()
 }
@@ -109,7 +112,14 @@ impl World {
     fn new(knobs: EngineKnobs) -> Self {
         let mut scheduler = Scheduler::new(knobs.clone());
         scheduler.add_model(name(0), 1, 8192);
-        scheduler.add_model(name(1), 1, 1024);
+        scheduler.add_model(
+            name(1),
+            pomona_sched::RowCost {
+                state: 64,
+                ..1.into()
+            },
+            1024,
+        );
         Self {
             knobs,
             scheduler,
@@ -216,6 +226,13 @@ impl World {
             let is_urgent = self.engine.budget_left[id].0 == Class::Interactive;
             assert!(is_urgent || !self.is_short, "it begins where memory is short");
             self.engine.in_cache.insert(*id, 0);
+            if self
+                .scheduler
+                .kv_slot(*id)
+                .is_some_and(|slot| slot.model == name(1))
+            {
+                self.scheduler.cut_at(*id, SNAPSHOTS.to_vec());
+            }
             // Prefilled anew if it was sent back: what it decoded before does not count.
             self.unserved.remove(id);
         }
@@ -326,7 +343,13 @@ impl World {
         for row in &step.rows {
             let slab = (row.kv_slot.model.clone(), row.kv_slot.capacity);
             self.engine.slabs.get_mut(&slab).unwrap()[row.kv_slot.row as usize] = Some(row.id);
-            self.engine.in_cache.insert(row.id, row.start + row.len);
+            let before = self.engine.in_cache.insert(row.id, row.start + row.len);
+            assert_eq!(before, Some(row.start), "a chunk runs twice on a row");
+            let skips = |at: &u32| (row.start + 1..row.start + row.len).contains(at);
+            assert!(
+                row.kv_slot.model == name(0) || !SNAPSHOTS.iter().any(skips),
+                "a chunk passes a snapshot"
+            );
         }
         self.scheduler.complete(step);
         for row in step.rows.iter().filter(|row| row.emits) {

@@ -300,6 +300,10 @@ mod tests {
                 r#","model_type":"gpt_oss","sliding_window":8,"layer_types":["a","b"]"#,
                 "`a`",
             ),
+            (
+                r#","model_type":"qwen3","layer_types":["full_attention","mamba"]"#,
+                "`mamba`: this family has `full_attention`",
+            ),
             (r#","model_type":"gpt_oss""#, "sliding_window"),
             (r#","rope_scaling":{"rope_type":"linear","factor":0}"#, "factor"),
             (r#","sliding_window":0"#, "max_position_embeddings"),

@@ -220,18 +220,23 @@ pub(crate) fn windows(raw: &Raw) -> Result<Windows, String> {
 
 /// Which layers are of this kind, by `layer_types` or by the pattern of the family: every `every`-th layer has full
 /// attention.
-fn of_layers(raw: &Raw, kind: &str, every: u32) -> Result<Vec<bool>, String> {
+pub(crate) fn of_layers(raw: &Raw, kind: &str, every: u32) -> Result<Vec<bool>, String> {
     let count = raw.num_hidden_layers.min(1024);
     let Some(types) = &raw.layer_types else {
         return Ok((1..=count).map(|nth| !nth.is_multiple_of(every.max(1))).collect());
     };
     if types.len() != raw.num_hidden_layers as usize {
-        return Err(format!("layer_types names {} layers of {count}", types.len()));
+        return Err(format!(
+            "layer_types names {} layers of {count}: it needs one entry for each of num_hidden_layers",
+            types.len()
+        ));
     }
     let is_its = |other: &String| match other.as_str() {
         "full_attention" => Ok(false),
         other if other == kind => Ok(true),
-        other => Err(format!("layer_types has `{other}`, which is not supported")),
+        other => Err(format!(
+            "layer_types has `{other}`: this family has `full_attention` and `{kind}`"
+        )),
     };
     types.iter().map(is_its).collect()
 }

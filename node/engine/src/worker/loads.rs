@@ -12,6 +12,7 @@ use pomona_grammar::{GrammarError, Vocabulary};
 use pomona_store::ModelFolder;
 
 use crate::decoder::Decoder;
+use crate::kv::KvSlabs;
 use crate::lane::Lane;
 use crate::loader::Loading;
 use crate::worker::{Disconnected, Worker};
@@ -104,8 +105,10 @@ impl Worker {
         let before = memory();
         let Some(begun) = &mut load.begun else {
             let folder = ModelFolder::open(Path::new(&load.folder))?;
+            let kv_budget = self.scheduler.knobs().kv_budget_bytes;
+            let cost = KvSlabs::new(&folder.config, self.backend.dtype).cost(&folder.config);
+            cost.check_budget(kv_budget).map_err(anyhow::Error::msg)?;
             if let Some(gpu) = self.gpu_memory {
-                let kv_budget = self.scheduler.knobs().kv_budget_bytes;
                 gpu.check(folder.weight_bytes(), self.loaded_bytes(), kv_budget)
                     .map_err(anyhow::Error::msg)?;
             }

@@ -7,17 +7,6 @@ use pomona_sched::{PrefixScope, RowWork, SequenceId, goes_on};
 use crate::worker::steps::lost_rows;
 use crate::worker::{Disconnected, Worker};
 
-/// Least number of new tokens worth a saved state.
-const MIN_TOKENS_PER_STATE: u32 = 256;
-/// Tokens with which templates begin an answer, at most: the next turn of a conversation may have others there.
-const ANSWER_START: u32 = 16;
-
-/// Length of the part of a prompt that the next turn shares, for rows that cannot be truncated to it later.
-fn next_turn(prompt: u32, found: u32) -> Option<u32> {
-    let beginning = prompt.saturating_sub(ANSWER_START);
-    (beginning >= found + MIN_TOKENS_PER_STATE).then_some(beginning)
-}
-
 impl Worker {
     /// Restores cached prefixes into the rows of newly admitted sequences.
     pub(super) fn use_prefixes(&mut self, admitted: &[SequenceId]) -> Result<(), Exception> {
@@ -55,9 +44,11 @@ impl Worker {
                         .remember(PrefixScope::of(&sequence.generation), prompt, found, budget);
                 sequence.keep = shared.into_iter().collect();
                 if lane.cost.is_of_one_length() {
-                    let longest = prompt.len() as u32 + sequence.generation.max_tokens;
-                    let next = next_turn(prompt.len() as u32, found);
-                    let next = next.filter(|next| !lane.cost.can_cut(longest, *next));
+                    let next = lane.cost.snapshot_for_next_turn(
+                        prompt.len() as u32,
+                        found,
+                        sequence.generation.max_tokens,
+                    );
                     sequence.keep.extend(next);
                     self.scheduler.cut_at(*id, sequence.keep.clone());
                 }

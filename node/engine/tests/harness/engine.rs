@@ -53,15 +53,18 @@ impl Engine {
         };
         commands.send(EngineCommand::Knobs(knobs)).unwrap();
         commands.send(load).unwrap();
-        while !matches!(
-            events.recv_timeout(EVENT_TIMEOUT).unwrap(),
-            EngineEvent::Loaded { .. }
-        ) {}
-        Self {
+        let engine = Self {
             model,
             commands,
             events,
             worker: Some(worker),
+        };
+        loop {
+            match engine.events.recv_timeout(EVENT_TIMEOUT).unwrap() {
+                EngineEvent::Loaded { .. } => return engine,
+                EngineEvent::LoadFailed { reason, .. } => panic!("{reason}"),
+                _ => {}
+            }
         }
     }
 }

@@ -68,6 +68,10 @@ impl Resolver<'_> {
         let (raw, model_type) = (self.raw, self.model_type);
         let activation = self.activation()?;
         let windows = self.windows()?;
+        // Families with states check their own kinds. Version 0.1.0 stored Llama and Mistral whatever the key said.
+        if !self.has_delta() && !matches!(model_type, "lfm2" | "llama" | "mistral") {
+            layers::of_layers(raw, "sliding_attention", 1)?;
+        }
         let rope_scaling = self.rope().map_or(Ok(RopeScaling::None), rope_scaling)?;
         let foreign_quantization = raw.quantization_config.as_ref();
         let quant_method = foreign_quantization.and_then(|value| value.get("quant_method")?.as_str());
