@@ -230,7 +230,7 @@ mod tests {
         let mut archive = ZipWriter::new(File::create(&file)?);
         archive.start_file(MANIFEST, SimpleFileOptions::default())?;
         let manifest =
-            json!({ "format": FORMAT, "stored": pomona_coordinator::STORED + 1, "version": "9.0.0" });
+            json!({ "format": FORMAT_VERSION, "stored": pomona_coordinator::STORED + 1, "version": "9.0.0" });
         archive.write_all(manifest.to_string().as_bytes())?;
         archive.finish()?;
         let mut config = Config::load("", &BTreeMap::new())?;

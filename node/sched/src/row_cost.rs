@@ -2,7 +2,7 @@
 
 /// Rows hold a power-of-two multiple of this many tokens, so that shapes repeat (mlx-lm grows
 /// its caches in steps of 256 as well).
-pub const CAPACITY_STEP: u32 = 256;
+pub(crate) const CAPACITY_STEP: u32 = 256;
 
 /// Places behind a row's last token that padding and a token queued ahead may have taken.
 const TRAILING_POSITIONS: u32 = 64;

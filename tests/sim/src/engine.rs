@@ -26,6 +26,7 @@ use pomona_sched::{
 use pomona_tests::Random;
 
 use crate::mac::{Mac, Work};
+use crate::models::{row_cost, sparsity};
 use crate::tokens;
 use copies::Copies;
 use sequence::Sequence;
@@ -141,7 +142,7 @@ impl Engine {
 
     pub fn add_model(&mut self, record: &ModelRecord) {
         self.models.insert(record.name.clone(), record.clone());
-        let kv = record.kv_bytes_per_token;
+        let kv = row_cost(record);
         self.scheduler.add_model(record.name.clone(), kv, record.context);
         self.prefixes.add_model(record.name.clone(), kv);
     }
@@ -277,7 +278,7 @@ impl Engine {
             started: None,
             began: None,
             cached: None,
-            keep: None,
+            keep: Vec::new(),
             unsent: Vec::new(),
             generation,
         };
@@ -485,13 +486,14 @@ impl Engine {
 
     fn work_of(&self, step: &Step) -> Work {
         let record = &self.models[&step.model];
+        let cost = row_cost(record);
         let mut work = Work {
             weight_bytes: record.weight_bytes,
-            kv_bytes_per_token: record.kv_bytes_per_token,
+            sparsity: sparsity(record),
             ..Work::default()
         };
         for row in &step.rows {
-            work.context += u64::from(row.start + row.len);
+            work.kv_bytes += cost.of((row.start + row.len).into());
             match row.len {
                 1 if row.emits => work.rows += 1,
                 len => work.prefill += len,

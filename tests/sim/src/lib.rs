@@ -31,6 +31,7 @@ pub mod invariants;
 pub mod log;
 pub mod mac;
 pub mod machine;
+pub mod models;
 pub mod node;
 pub mod policy;
 pub mod quotas;

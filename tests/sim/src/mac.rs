@@ -108,13 +108,14 @@ pub fn kinds(text: &str) -> anyhow::Result<BTreeMap<String, Kind>> {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Work {
     pub weight_bytes: u64,
-    pub kv_bytes_per_token: u64,
+    /// Share of the weights that one token does not use.
+    pub sparsity: f64,
     /// Number of decoding rows.
     pub rows: u32,
     /// Number of prompt tokens to compute.
     pub prefill: u32,
-    /// Tokens of KV cache that are read.
-    pub context: u64,
+    /// Bytes of KV caches and states that are read.
+    pub kv_bytes: u64,
     /// Bytes of KV caches that are read and written to move them.
     pub moved: u64,
 }
@@ -193,11 +194,14 @@ impl Mac {
         let scale = work.weight_bytes as f64 / MEASURED_WEIGHTS;
         let one = scale / kind.decode_tok_s.value;
         let row = one * (8.0 / kind.batch_8.value - 1.0).max(0.0) / 7.0;
-        let weights = (one - row).max(0.0);
-        let prompt = scale * f64::from(work.prefill) / kind.prefill_tok_s.value;
-        let kv_bytes = work.context as f64 * work.kv_bytes_per_token as f64 + work.moved as f64;
+        // Tokens choose their experts independently, so a step reads more of them the more tokens it has.
+        let read = 1.0 - work.sparsity.powi((work.rows + work.prefill).max(1) as i32);
+        let weights = (one - row).max(0.0) * read;
+        let active = 1.0 - work.sparsity;
+        let prompt = active * scale * f64::from(work.prefill) / kind.prefill_tok_s.value;
+        let kv_bytes = work.kv_bytes as f64 + work.moved as f64;
         let kv = kv_bytes / (MEASURED_WEIGHTS * kind.decode_tok_s.value);
-        let decode = f64::from(work.rows) * row + kv;
+        let decode = active * f64::from(work.rows) * row + kv;
         let (slow_prefill, slow_decode) = match self.hot {
             true => (kind.slow_prefill.value, kind.slow_decode.value),
             false => (1.0, 1.0),
@@ -404,6 +408,23 @@ mod tests {
         };
         let prefill = per_second(prefill, 512);
         assert!((prefill - 439.8).abs() < 1.0, "{prefill}");
+    }
+
+    #[test]
+    fn experts_are_as_fast_as_their_active_weights_and_gain_less_from_a_batch() {
+        let mac = mac("mbp14-m4-pro");
+        let micros = |times: u64, sparsity, rows| {
+            let weight_bytes = times * MEASURED_WEIGHTS as u64;
+            mac.step(&Work {
+                weight_bytes,
+                sparsity,
+                rows,
+                ..Work::default()
+            })
+            .0
+        };
+        assert!(micros(4, 0.75, 1).abs_diff(micros(1, 0.0, 1)) <= 1);
+        assert!((micros(1, 0.0, 8) * 3 / 2..micros(4, 0.0, 8)).contains(&micros(4, 0.75, 8)));
     }
 
     #[test]

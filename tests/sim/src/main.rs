@@ -19,6 +19,7 @@ use pomona_sim::day::report::Report;
 use pomona_sim::day::traces::Hour;
 use pomona_sim::day::{self, Case};
 use pomona_sim::faults::{self, Faults};
+use pomona_sim::models::Agent;
 use pomona_sim::policy::{Policy, Tuning};
 use pomona_sim::side_by_side::{AT_ONCE, side_by_side};
 
@@ -62,6 +63,9 @@ struct DayArguments {
     /// Folder with the recorded traces; requests are drawn without it.
     #[arg(long)]
     traces: Option<PathBuf>,
+    /// The model of agents and batches.
+    #[arg(long, default_value = "dense", conflicts_with = "resume")]
+    agent: Agent,
     /// How many days are drawn.
     #[arg(long, default_value_t = 20)]
     seeds: u64,
@@ -151,6 +155,7 @@ fn run_days(arguments: &DayArguments) -> anyhow::Result<()> {
                     tuning.slots = arguments.slots.unwrap_or(tuning.slots);
                     tuning.buffer = arguments.buffer.unwrap_or(tuning.buffer);
                     cases.push(Case {
+                        agent: arguments.agent,
                         policy,
                         tuning,
                         load: *load,

@@ -7,9 +7,10 @@ use pomona_common::Class;
 use pomona_tests::Random;
 
 use crate::client::Request;
-use crate::day::fleet::{Machine, agent};
+use crate::day::fleet::Machine;
 use crate::day::traces::{Recorded, tokens};
 use crate::engine::{Engine, Requester};
+use crate::models::Agent;
 
 /// Simulated milliseconds for which a machine is kept busy, after a time in which it warms up.
 const WARM_UP_MS: u64 = 600_000;
@@ -20,8 +21,8 @@ const TICK: u64 = 1_000;
 const CONVERSATIONS: u32 = 4;
 
 /// Capacity of one machine with these conversations. One that would get too warm works for a share of the time.
-pub fn of_machine(machine: &Machine, talks: &[Vec<&Recorded>], random: &mut Random) -> f64 {
-    let (mut mac, model) = (machine.mac.clone(), agent());
+pub fn of_machine(machine: &Machine, agent: Agent, talks: &[Vec<&Recorded>], random: &mut Random) -> f64 {
+    let (mut mac, model) = (machine.mac.clone(), agent.record());
     let mut knobs = machine.knobs.clone();
     knobs.batch.max_slots = CONVERSATIONS;
     let mut engine = Engine::new(knobs, 0);

@@ -1,12 +1,13 @@
 //! The machines of the team, and what is to run on them.
 
-use pomona_common::{EngineKnobs, MachineRole, ModelDigests, ModelName, ModelRecord, Watts};
+use pomona_common::{EngineKnobs, MachineRole, Watts};
 use pomona_decide::offload::usual_comfort;
 use pomona_decide::{Keep, ModelPolicy, Replicas};
 use pomona_tests::Random;
 
 use crate::cluster::{founding, node_id, place};
 use crate::mac::{DATA, Kind, Mac, kinds};
+use crate::models::{Agent, editor};
 use crate::node::Node;
 use crate::policy::{Policy, Tuning};
 use crate::world::{World, addresses};
@@ -34,31 +35,6 @@ const FLEET: [(&str, u64); 12] = [
 pub const PEOPLE: usize = 8;
 /// Each number of a machine is within this share of the usual one.
 const SPREAD: f64 = 0.3;
-
-/// What an editor asks for its completions: Qwen2.5-Coder-1.5B in 4 bit (28 layers, 2 KV heads of 128, f16).
-pub fn editor() -> ModelRecord {
-    record("editor-1.5b", 870_000_000, 28_672, 32_768)
-}
-
-/// What agents and batches ask: Llama-3.1-8B in 4 bit (32 layers, 8 KV heads of 128, f16).
-pub fn agent() -> ModelRecord {
-    record("agent-8b", 4_520_000_000, 131_072, 32_768)
-}
-
-#[expect(clippy::panic, reason = "the names are written above")]
-fn record(name: &str, weight_bytes: u64, kv_bytes_per_token: u64, context: u32) -> ModelRecord {
-    ModelRecord {
-        name: name
-            .parse::<ModelName>()
-            .unwrap_or_else(|error| panic!("{error}")),
-        digests: ModelDigests::default(),
-        weight_bytes,
-        dequantized_bytes: weight_bytes * 4,
-        kv_bytes_per_token,
-        context,
-        created_s: 0,
-    }
-}
 
 /// One machine of the team.
 #[derive(Debug, Clone)]
@@ -90,9 +66,9 @@ pub fn machines(seed: u64) -> anyhow::Result<Vec<Machine>> {
 }
 
 /// The cluster of these machines with one coordinator; everything is everywhere.
-pub fn world(seed: u64, machines: &[Machine], policy: Policy, tuning: Tuning) -> World {
+pub fn world(seed: u64, machines: &[Machine], policy: Policy, tuning: Tuning, agent: Agent) -> World {
     let known = addresses(1);
-    let models = [editor(), agent()];
+    let models = [editor(), agent.record()];
     let roles: Vec<MachineRole> = machines.iter().map(|machine| machine.mac.kind.role).collect();
     let mut commands = founding(&roles, &models);
     let everywhere = ModelPolicy {

@@ -11,10 +11,11 @@ use crate::client::{End, Request};
 use crate::cluster::node_id;
 use crate::day::capacity;
 use crate::day::figures::{Figures, Interactive, Share, budget, minutes, percentile};
-use crate::day::fleet::{self, Machine, PEOPLE, agent, editor};
+use crate::day::fleet::{self, Machine, PEOPLE};
 use crate::day::load::{AT_ONCE, Due, HOURS, LENGTH, Load, conversations};
 use crate::day::people::Day;
 use crate::day::traces::{Hour, tokens};
+use crate::models::{Agent, editor};
 use crate::policy::{Policy, Tuning};
 use crate::wire::Id;
 use crate::world::World;
@@ -28,6 +29,7 @@ const RETRY_DELAY_MS: u64 = 10_000;
 pub struct Case {
     pub policy: Policy,
     pub tuning: Tuning,
+    pub agent: Agent,
     /// Aggregate load, percent of capacity.
     pub load: u32,
     pub seed: u64,
@@ -74,16 +76,16 @@ struct Tools {
 pub fn run(case: Case, hour: &Hour) -> anyhow::Result<Figures> {
     let machines = fleet::machines(case.seed)?;
     let mut random = Random::new(case.seed ^ 0xda7);
-    let talks = conversations(hour, agent().context);
-    let of_machine = |machine: &Machine| capacity::of_machine(machine, &talks, &mut random);
+    let talks = conversations(hour, case.agent.record().context);
+    let of_machine = |machine: &Machine| capacity::of_machine(machine, case.agent, &talks, &mut random);
     let capacities: Vec<f64> = machines.iter().map(of_machine).collect();
     let capacity: f64 = capacities.iter().sum();
     let people: Vec<Day> = (0..PEOPLE)
         .map(|node| Day::draw(node, LENGTH, &mut random))
         .collect();
     let wanted = capacity * f64::from(case.load) / 100.0;
-    let load = Load::deal(hour, &people, wanted, agent().context, &mut random);
-    let mut world = fleet::world(case.seed, &machines, case.policy, case.tuning);
+    let load = Load::deal(hour, &people, wanted, case.agent.record().context, &mut random);
+    let mut world = fleet::world(case.seed, &machines, case.policy, case.tuning, case.agent);
     for (at, action) in people.iter().flat_map(|day| &day.actions) {
         world.at(PRELOAD_MS + at, action.clone());
     }
@@ -198,7 +200,7 @@ impl Running<'_> {
         } = &self.load.due[index];
         let (model, class) = match interactive {
             true => (editor().name, Class::Interactive),
-            false => (agent().name, Class::Batch),
+            false => (self.case.agent.record().name, Class::Batch),
         };
         let entry = match self.case.policy {
             Policy::Pomona if *interactive => Id::Node(*owner),
@@ -345,6 +347,7 @@ mod tests {
         let morning = |policy| {
             let tuning = Tuning::BEST;
             let case = Case {
+                agent: Agent::Dense,
                 policy,
                 tuning,
                 load: 70,

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use pomona_common::ModelName;
-use pomona_sched::KvOp;
+use pomona_sched::{KvOp, RowCost};
 
 #[derive(Default)]
 pub(super) struct Copies {
@@ -14,8 +14,8 @@ pub(super) struct Copies {
 }
 
 impl Copies {
-    /// Carries out what the scheduler wants of the slabs, with the bytes that a token takes.
-    pub(super) fn follow(&mut self, ops: &[KvOp], token: impl Fn(&ModelName) -> u64) {
+    /// Carries out what the scheduler wants of the slabs.
+    pub(super) fn follow(&mut self, ops: &[KvOp], cost: impl Fn(&ModelName) -> RowCost) {
         for op in ops {
             match op {
                 KvOp::Resize {
@@ -27,24 +27,24 @@ impl Copies {
                     let had = self.rows.insert(key, *rows).unwrap_or(0);
                     // All of the new slab is written, and what stays of the old one read and written.
                     let moved = u64::from(*rows) + 2 * u64::from(had.min(*rows));
-                    self.bytes += moved * u64::from(*capacity) * token(model);
+                    self.bytes += moved * cost(model).of((*capacity).into());
                 }
                 KvOp::Move { model, capacity, .. } => {
-                    self.save(*capacity, token(model));
-                    self.restore(*capacity, token(model));
+                    self.save(*capacity, cost(model));
+                    self.restore(*capacity, cost(model));
                 }
             }
         }
     }
 
     /// So many tokens are taken out of a slab, and out of what MLX makes of that.
-    pub(super) fn save(&mut self, tokens: u32, token: u64) {
-        self.bytes += 4 * u64::from(tokens) * token;
+    pub(super) fn save(&mut self, tokens: u32, cost: RowCost) {
+        self.bytes += 4 * cost.of(tokens.into());
     }
 
     /// So many tokens are written into a row.
-    pub(super) fn restore(&mut self, tokens: u32, token: u64) {
-        self.bytes += 2 * u64::from(tokens) * token;
+    pub(super) fn restore(&mut self, tokens: u32, cost: RowCost) {
+        self.bytes += 2 * cost.of(tokens.into());
     }
 
     /// Forgets an unloaded model.
@@ -77,15 +77,17 @@ mod tests {
             to: 0,
         };
         let mut copies = Copies::default();
-        copies.follow(&[resize(1), resize(2), moved, resize(1), resize(0)], |_| 10);
+        copies.follow(&[resize(1), resize(2), moved, resize(1), resize(0)], |_| {
+            10.into()
+        });
         // One new; two, of which one stays; a move; one that stays; none.
         assert_eq!(copies.take(), (1 + 4 + 6 + 3) * 2560);
-        copies.save(100, 10);
-        copies.restore(100, 10);
+        copies.save(100, 10.into());
+        copies.restore(100, 10.into());
         assert_eq!((copies.take(), copies.take()), (6000, 0));
-        copies.follow(&[resize(1)], |_| 10);
+        copies.follow(&[resize(1)], |_| 10.into());
         copies.forget(&model);
-        copies.follow(&[resize(1)], |_| 10);
+        copies.follow(&[resize(1)], |_| 10.into());
         assert_eq!(copies.take(), 2 * 2560);
     }
 }

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pomona_common::{ModelName, ModelRecord};
-use pomona_sched::{PrefixScope, RowWork, SequenceId, goes_on};
+use pomona_sched::{PrefixScope, RowCost, RowWork, SequenceId, goes_on};
 
 use super::Engine;
+use crate::models::row_cost;
 
 impl Engine {
     pub(super) fn use_prefixes(&mut self, admitted: &[SequenceId]) {
@@ -22,15 +23,24 @@ impl Engine {
             let found = found.map_or(0, |(len, ())| len);
             self.scheduler.skip_prefix(*id, found);
             self.copies
-                .restore(found, token_bytes(&self.models, &sequence.generation.model));
+                .restore(found, cost_of(&self.models, &sequence.generation.model));
             self.cached[sequence.generation.class] += u64::from(found);
             sequence.started.get_or_insert(self.now);
             if sequence.cached.is_none() {
                 let budget = self.scheduler.prefix_budget();
                 let prompt = &sequence.generation.prompt;
-                sequence.keep =
+                let shared =
                     self.prefixes
                         .remember(PrefixScope::of(&sequence.generation), prompt, found, budget);
+                sequence.keep = shared.into_iter().collect();
+                let cost = cost_of(&self.models, &sequence.generation.model);
+                if cost.is_of_one_length() {
+                    let max_tokens = sequence.generation.max_tokens;
+                    sequence
+                        .keep
+                        .extend(cost.snapshot_for_next_turn(prompt.len() as u32, found, max_tokens));
+                    self.scheduler.cut_at(*id, sequence.keep.clone());
+                }
                 sequence.cached = Some(found.min(sequence.generation.prompt.len() as u32));
             }
         }
@@ -40,7 +50,11 @@ impl Engine {
         let Some(sequence) = self.sequences.get_mut(&row.id) else {
             return;
         };
-        if let Some(keep) = sequence.keep.take_if(|keep| row.start + row.len >= *keep) {
+        let reached: Vec<u32> = sequence
+            .keep
+            .extract_if(.., |keep| row.start + row.len >= *keep)
+            .collect();
+        for keep in reached {
             self.keep(row.id, keep);
         }
     }
@@ -71,7 +85,7 @@ impl Engine {
         let (now, budget) = (Duration::from_micros(self.now), self.scheduler.prefix_budget());
         let save = || {
             self.copies
-                .save(len, token_bytes(&self.models, &sequence.generation.model));
+                .save(len, cost_of(&self.models, &sequence.generation.model));
             Some(())
         };
         self.prefixes
@@ -82,7 +96,7 @@ impl Engine {
     /// Applies the scheduler's KV operations; returns whether there were any.
     pub(super) fn follow_kv_ops(&mut self) -> bool {
         let ops = self.scheduler.kv_ops();
-        self.copies.follow(&ops, |model| token_bytes(&self.models, model));
+        self.copies.follow(&ops, |model| cost_of(&self.models, model));
         !ops.is_empty()
     }
 
@@ -93,7 +107,6 @@ impl Engine {
     }
 }
 
-/// KV-cache bytes per token.
-fn token_bytes(models: &BTreeMap<ModelName, ModelRecord>, model: &ModelName) -> u64 {
-    models.get(model).map_or(0, |record| record.kv_bytes_per_token)
+fn cost_of(models: &BTreeMap<ModelName, ModelRecord>, model: &ModelName) -> RowCost {
+    models.get(model).map_or(0.into(), row_cost)
 }

@@ -21,7 +21,7 @@ pub(super) struct Sequence {
     /// Prompt tokens from the prefix cache, once it has a slot.
     pub(super) cached: Option<u32>,
     /// Prompt tokens to keep once they are in the cache.
-    pub(super) keep: Option<u32>,
+    pub(super) keep: Vec<u32>,
     /// Tokens not sent yet.
     pub(super) unsent: Vec<u32>,
 }
