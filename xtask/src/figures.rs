@@ -28,11 +28,20 @@ pub(crate) fn write(path: &Path, name: &str, figures: &Value, raw: &Value) -> an
         "command": format!("cargo xtask bench {name}"),
         "date": output("date", Command::new("date").args(["-u", "+%Y-%m-%d"]))?.trim(),
         "machine": machine(),
+        "commit": commit(),
         "versions": { "pomona": env!("CARGO_PKG_VERSION"), "mlx": "0.32.2", "mlx-lm": "0.32.2", "openblas": openblas() },
         "figures": figures,
         "raw": raw,
     });
     Ok(fs::write(path, format!("{result:#}\n"))?)
+}
+
+/// `None` in a folder that was packed for another machine.
+fn commit() -> Option<String> {
+    let mut git = Command::new("git");
+    git.current_dir(crate::root())
+        .args(["rev-parse", "--short", "HEAD"]);
+    Some(output("git", &mut git).ok()?.trim().to_owned())
 }
 
 fn machine() -> String {
@@ -101,9 +110,10 @@ fn page() -> anyhow::Result<String> {
             .map(|(name, version)| format!("{name} {}", version.as_str().unwrap_or_default()))
             .collect();
         page.push_str(&format!(
-            "\n## `{}`\n\n{}; {}; {}\n\n| | figure | value |\n|---|---|---|\n",
+            "\n## `{}`\n\n{}, commit {}; {}; {}\n\n| | figure | value |\n|---|---|---|\n",
             text("command"),
             text("date"),
+            result["commit"].as_str().unwrap_or("unknown"),
             text("machine"),
             versions.join(", ")
         ));
