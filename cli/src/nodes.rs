@@ -137,14 +137,14 @@ fn row(node: &Value) -> [String; COLUMNS.len()] {
             .sum()
     };
     let shed_level = node["relieved"]["relief"]["rung"].as_str().unwrap_or("normal");
-    let is_shedding = format!("spared: {}", shed_level.replace('_', " "));
+    let shed_label = format!("spared: {}", shed_level.replace('_', " "));
     let state = match (&node["approved"], &node["connected"]) {
         (Value::Bool(false), _) => "unapproved",
         (_, Value::Bool(true)) if node["lease"]["evicting"] == true => "leaving",
         (_, Value::Bool(true)) if node["availability"] == "Cordoned" => "cordoned",
         (_, Value::Bool(true)) if node["availability"]["Draining"].is_object() => "draining",
         (_, Value::Bool(true)) if node["presence"] == "suspected" => "suspected",
-        (_, Value::Bool(true)) if shed_level != "normal" => &is_shedding,
+        (_, Value::Bool(true)) if shed_level != "normal" => &shed_label,
         (_, Value::Bool(true)) => "up",
         _ => node["presence"].as_str().unwrap_or("away"),
     };

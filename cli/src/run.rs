@@ -62,13 +62,18 @@ async fn run_parts(
     keep_private(&config.state)?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let is_new = !pomona_coordinator::authority_folder(config).exists();
+    let folders = [
+        pomona_coordinator::authority_folder(config),
+        config.state.join("coordinator"),
+    ];
+    let is_new = !folders.iter().any(|folder| folder.exists());
     let authority = open_authority(config, parts)?;
     let started = start(config, parts, authority.clone()).await;
     if started.is_err() && is_new && parts != Parts::Node {
         // No other machine has joined this cluster yet.
-        let _ = fs::remove_dir_all(pomona_coordinator::authority_folder(config));
-        let _ = fs::remove_dir_all(config.state.join("coordinator"));
+        for folder in folders {
+            let _ = fs::remove_dir_all(folder);
+        }
     }
     let (mut coordinator, mut node) = started?;
     let _published = publish_settings(config, file, parts);
@@ -144,8 +149,7 @@ async fn start(
     if parts == Parts::Coordinator {
         return Ok((coordinator, None));
     }
-    store_node::retire(config).await;
-    let node = Node::start(config, authority).await;
+    let node = store_node::replace(config, authority).await;
     if let Some(coordinator) = coordinator.take_if(|_| node.is_err()) {
         coordinator.stop().await;
     }
@@ -167,10 +171,11 @@ fn publish_settings(config: &Config, file: Option<&Path>, parts: Parts) -> Vec<P
 
 /// Runs a store node beside a coordinator while it is needed; never returns.
 async fn offer_store(config: &Config, authority: Option<Arc<Authority>>) {
-    if let Some(authority) = authority
-        && let Err(error) = store_node::run(config, authority).await
-    {
-        tracing::warn!("the models of this machine are not offered: {error:#}");
+    while let Some(authority) = &authority {
+        if let Err(error) = store_node::run(config, authority.clone()).await {
+            tracing::warn!("the models of this machine are not offered: {error:#}");
+            break;
+        }
     }
     std::future::pending().await
 }

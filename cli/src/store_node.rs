@@ -8,19 +8,16 @@ use std::time::Duration;
 
 use pomona_cluster_config::{Config, EngineKind};
 use pomona_link::Authority;
-use pomona_node::Node;
+use pomona_node::{Node, NodeError};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Shows that the node's identity was made for a store node.
 const MARKER: &str = "node/store-only";
 
-/// Returns when this machine has a real node.
+/// Waits until a store node is needed, and runs it for as long as it is.
 pub(crate) async fn run(config: &Config, authority: Arc<Authority>) -> anyhow::Result<()> {
-    while is_needed(config) && !has_models(config) {
+    while !(is_needed(config) && has_models(config)) {
         tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    if !is_needed(config) {
-        return Ok(());
     }
     fs::write(config.state.join(MARKER), "")?;
     // The configured ports stay free for a real node.
@@ -38,11 +35,17 @@ pub(crate) async fn run(config: &Config, authority: Arc<Authority>) -> anyhow::R
     Ok(())
 }
 
-/// Ends a store node for good, before a real node starts with its identity.
-pub(crate) async fn retire(config: &Config) {
-    if fs::remove_file(config.state.join(MARKER)).is_ok() {
+/// Starts a real node, which ends a store node and takes over its identity.
+pub(crate) async fn replace(config: &Config, authority: Option<Arc<Authority>>) -> Result<Node, NodeError> {
+    let (marker, was_needed) = (config.state.join(MARKER), is_needed(config));
+    if fs::remove_file(&marker).is_ok() {
         tokio::time::sleep(2 * POLL_INTERVAL).await;
     }
+    let node = Node::start(config, authority).await;
+    if node.is_err() && was_needed {
+        let _ = fs::write(marker, "");
+    }
+    node
 }
 
 pub(crate) fn is_needed(config: &Config) -> bool {

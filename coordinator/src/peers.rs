@@ -16,6 +16,7 @@ use crate::{duplicate, raft_link};
 
 /// Interval at which sessions are checked for removed coordinators: a removal takes two commits.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const STAYS_OUT: &str = "another process has this number";
 
 /// See the module's documentation. Clones share the sessions.
 #[derive(Clone)]
@@ -35,6 +36,8 @@ struct PeerTable {
     sessions: BTreeMap<u64, Vec<Session>>,
     /// Last known version of each coordinator, kept while it is disconnected.
     versions: BTreeMap<u64, u16>,
+    /// Whether this process was refused as a duplicate. It stays out then, or a peer that restarts might accept it.
+    is_duplicate: bool,
 }
 
 impl Peers {
@@ -90,6 +93,9 @@ impl Peers {
         let mut state = replica.state();
         let mut dials = JoinSet::new();
         loop {
+            if self.table().is_duplicate {
+                return;
+            }
             let addresses = state.borrow_and_update().coordinator_addresses();
             let now = self.now();
             let due: Vec<SocketAddr> = {
@@ -141,6 +147,9 @@ impl Peers {
             session.close("it is this coordinator itself");
             return;
         };
+        if self.table().is_duplicate {
+            return session.close(STAYS_OUT);
+        }
         if is_removed(replica, peer) {
             session.close("this coordinator was removed from the cluster");
             return;
@@ -172,6 +181,10 @@ impl Peers {
         let reason = session.ended().await;
         if reason.contains(duplicate::REFUSAL) {
             tracing::error!(peer, reason, "this coordinator is refused");
+            if replica.is_restored() {
+                self.table().is_duplicate = true;
+                self.close_all(STAYS_OUT);
+            }
         }
         let last = {
             let mut table = self.table();

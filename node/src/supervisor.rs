@@ -226,7 +226,12 @@ impl Supervisor {
         // As many as may wait in a queue; more are refused before they come here.
         let (requests, receiver) = mpsc::channel(limits::QUEUE.capacity);
         let (publish, view) = watch::channel(EngineView {
-            kv_budget_bytes: setup.knobs.kv_budget_bytes,
+            // Zero tells the planner that there is no engine.
+            kv_budget_bytes: if setup.program == EngineProgram::None {
+                0
+            } else {
+                setup.knobs.kv_budget_bytes
+            },
             ..EngineView::default()
         });
         let (last_run, left) = LastRun::open(&setup.folder);

@@ -162,7 +162,7 @@ fn answer_on_new_engine(tiny: &str, resume: &[u32]) -> Vec<u32> {
 }
 
 #[test]
-#[should_panic(expected = "engine.kv_budget_mib is 0, which holds no sequence")]
+#[should_panic(expected = "engine.kv_budget_mib holds no sequence")]
 fn a_model_without_room_for_one_sequence_is_not_loaded() {
     Engine::start(
         "qwen3_5",

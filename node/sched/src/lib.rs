@@ -45,7 +45,7 @@ mod tier;
 mod turns;
 
 pub use kv_pool::{KvOp, KvPool, KvSlot};
-pub use prefixes::{PrefixScope, Prefixes, goes_on, with_prefix_share};
+pub use prefixes::{PrefixScope, Prefixes, check_budget, should_cache_answer, with_prefix_share};
 pub use row_cost::{RowCost, WindowCost};
 pub use scheduler::{Decision, Refusal, RowWork, Scheduler, Step};
 pub use sequence::{NewSequence, SequenceId};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use pomona_common::{Class, EngineKnobs, Generation, ModelName};
 
-use crate::row_cost::RowCost;
+use crate::row_cost::{CAPACITY_STEP, RowCost};
 
 /// Shortest beginning worth a copy: below it the copy costs as much as the tokens.
 const MIN_TOKENS: usize = 16;
@@ -105,6 +105,22 @@ impl<K> Default for Prefixes<K> {
 pub fn with_prefix_share(mut knobs: EngineKnobs) -> EngineKnobs {
     knobs.kv_budget_bytes -= knobs.kv_budget_bytes / RESERVED_KV_DIVISOR;
     knobs
+}
+
+/// Checks that a budget of `rows` bytes for rows has room for the shortest one.
+///
+/// # Errors
+/// The setting that would do, which includes the share of prefixes.
+pub fn check_budget(cost: RowCost, rows: u64) -> Result<(), String> {
+    let shortest = cost.of(CAPACITY_STEP.into());
+    if shortest <= rows {
+        return Ok(());
+    }
+    let [least, usual] =
+        [shortest, cost.of(8192)].map(|bytes| (bytes + prefix_share(bytes)).div_ceil(1 << 20));
+    Err(format!(
+        "engine.kv_budget_mib holds no sequence of this model: it needs {least} at least, and {usual} for 8,192 tokens"
+    ))
 }
 
 /// Bytes reserved for prefixes beside a budget of `rows` bytes for rows.
@@ -288,7 +304,7 @@ impl<K> Prefixes<K> {
 /// Whether the KV of an answer is cached when it ends: its next turn, or the next try of a client that cancelled it,
 /// begins with it. For batch only if it began with a cached prefix itself, since most batch work has no next turn.
 #[must_use]
-pub fn goes_on(class: Class, cached: u32) -> bool {
+pub fn should_cache_answer(class: Class, cached: u32) -> bool {
     class != Class::Batch || cached > 0
 }
 
@@ -342,6 +358,23 @@ mod tests {
         tokens
             .map(|(token, i)| if i < turns { token } else { 1000 + len })
             .collect()
+    }
+
+    #[test]
+    fn the_budget_that_a_refusal_names_is_enough() {
+        let cost = RowCost {
+            state: 700 << 20,
+            ..1.into()
+        };
+        let check = |mib: u64| {
+            let knobs = with_prefix_share(EngineKnobs {
+                kv_budget_bytes: mib << 20,
+                ..EngineKnobs::default()
+            });
+            check_budget(cost, knobs.kv_budget_bytes)
+        };
+        assert!(check(800).is_err_and(|why| why.contains("needs 801 at least")));
+        assert_eq!(check(801), Ok(()));
     }
 
     #[test]

@@ -50,21 +50,6 @@ impl RowCost {
         (tokens * self.token).max(tokens) + self.window.map_or(0, in_window) + self.state
     }
 
-    /// Checks that a KV budget has room for the shortest row.
-    ///
-    /// # Errors
-    /// The setting that would do.
-    pub fn check_budget(self, budget: u64) -> Result<(), String> {
-        if self.of(CAPACITY_STEP.into()) <= budget {
-            return Ok(());
-        }
-        let [least, usual] = [CAPACITY_STEP.into(), 8192].map(|tokens| self.of(tokens).div_ceil(1 << 20));
-        Err(format!(
-            "engine.kv_budget_mib is {}, which holds no sequence of this model: it needs {least} at least, and {usual} for 8,192 tokens",
-            budget >> 20
-        ))
-    }
-
     /// Where to save a prompt for the next turn of its conversation, if its row cannot be truncated to that later.
     /// `cached` tokens of it are saved already.
     pub fn snapshot_for_next_turn(self, prompt: u32, cached: u32, max_tokens: u32) -> Option<u32> {

@@ -96,16 +96,10 @@ impl Actor {
             slos,
             folder,
         } = setup;
+        let view = shared.publish.borrow().clone();
         Self {
             node,
-            view: EngineView {
-                kv_budget_bytes: if program == EngineProgram::None {
-                    0
-                } else {
-                    knobs.kv_budget_bytes
-                },
-                ..EngineView::default()
-            },
+            view,
             program,
             // An unreadable lease counts as lent, to be safe.
             lent: GpuLease::read(&folder).unwrap_or_else(|error| {

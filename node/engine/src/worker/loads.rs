@@ -107,7 +107,7 @@ impl Worker {
             let folder = ModelFolder::open(Path::new(&load.folder))?;
             let kv_budget = self.scheduler.knobs().kv_budget_bytes;
             let cost = KvSlabs::new(&folder.config, self.backend.dtype).cost(&folder.config);
-            cost.check_budget(kv_budget).map_err(anyhow::Error::msg)?;
+            pomona_sched::check_budget(cost, kv_budget).map_err(anyhow::Error::msg)?;
             if let Some(gpu) = self.gpu_memory {
                 gpu.check(folder.weight_bytes(), self.loaded_bytes(), kv_budget)
                     .map_err(anyhow::Error::msg)?;

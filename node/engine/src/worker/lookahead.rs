@@ -123,8 +123,9 @@ impl Worker {
 
     /// Queues the step after this one; `tokens` are this one's results on the device.
     pub(super) fn queue_next(&mut self, step: &Step, tokens: &Array) -> Result<(), Exception> {
-        let goes_on = |(_, row): &(usize, &RowWork)| self.scheduler.left(row.id) > 1 && !row.fills_place();
-        let rows: Vec<(usize, &RowWork)> = step.rows.iter().enumerate().filter(goes_on).collect();
+        let should_cache_answer =
+            |(_, row): &(usize, &RowWork)| self.scheduler.left(row.id) > 1 && !row.fills_place();
+        let rows: Vec<(usize, &RowWork)> = step.rows.iter().enumerate().filter(should_cache_answer).collect();
         let Some(lane) = self.lanes.get_mut(&step.model).filter(|_| !rows.is_empty()) else {
             return Ok(());
         };

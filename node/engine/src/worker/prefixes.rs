@@ -2,7 +2,7 @@
 
 use mlx_rs::error::Exception;
 use pomona_common::ModelName;
-use pomona_sched::{PrefixScope, RowWork, SequenceId, goes_on};
+use pomona_sched::{PrefixScope, RowWork, SequenceId, should_cache_answer};
 
 use crate::worker::steps::lost_rows;
 use crate::worker::{Disconnected, Worker};
@@ -86,7 +86,8 @@ impl Worker {
                 Ok(())
             }
             Some(sequence)
-                if goes_on(sequence.generation.class, sequence.cached) && !sequence.is_canary() =>
+                if should_cache_answer(sequence.generation.class, sequence.cached)
+                    && !sequence.is_canary() =>
             {
                 self.keep(id, self.scheduler.cached(id))
             }

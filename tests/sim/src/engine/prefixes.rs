@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pomona_common::{ModelName, ModelRecord};
-use pomona_sched::{PrefixScope, RowCost, RowWork, SequenceId, goes_on};
+use pomona_sched::{PrefixScope, RowCost, RowWork, SequenceId, should_cache_answer};
 
 use super::Engine;
 use crate::models::row_cost;
@@ -61,7 +61,7 @@ impl Engine {
 
     pub(super) fn keep_answer(&mut self, id: SequenceId) {
         if let Some(sequence) = self.sequences.get(&id)
-            && goes_on(sequence.generation.class, sequence.cached.unwrap_or(0))
+            && should_cache_answer(sequence.generation.class, sequence.cached.unwrap_or(0))
         {
             self.keep(id, self.scheduler.cached(id));
         }
