@@ -98,6 +98,12 @@ pub(crate) enum Command {
     Status,
     /// Explain what runs on this machine, what was sent elsewhere, and which reading is the cause.
     Why,
+    /// Open the cluster's page in a browser, as an operator.
+    Page {
+        /// Only print the link.
+        #[arg(long)]
+        print: bool,
+    },
     /// List the nodes with their load, memory and power.
     Nodes {
         /// Refresh every second until Ctrl-C, with the power of the last minute.

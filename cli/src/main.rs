@@ -22,6 +22,7 @@ mod membership;
 mod models;
 mod node_commands;
 mod nodes;
+mod page;
 mod plan;
 mod progress;
 mod run;
@@ -109,6 +110,7 @@ fn dispatch(config: &Config, arguments: Arguments, progress: &Progress) -> anyho
         Command::Restore { file } => backup::restore(config, &file, json),
         Command::Doctor => doctor::run(config, json),
         Command::Status => tables::status(config, json),
+        Command::Page { print } => page::open(config, print, json),
         Command::Why => why::run(config, json),
         Command::Nodes { watch: false } => nodes::list_once(config, json),
         Command::Nodes { watch: true } => nodes::watch(config, json),

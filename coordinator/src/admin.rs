@@ -15,6 +15,7 @@ mod knobs;
 mod leases;
 mod membership;
 mod offload;
+mod overview;
 mod placement;
 mod slo;
 mod versioned;
@@ -100,6 +101,7 @@ pub(crate) fn serve(
         .merge(knobs::routes())
         .merge(leases::routes())
         .merge(offload::routes())
+        .merge(overview::routes())
         .merge(placement::routes())
         .layer(DefaultBodyLimit::max(limits::ADMIN_BODY_BYTES))
         .with_state(admin);

@@ -10,13 +10,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 /// Paths of the admin API that nodes may read.
-const READABLE_PATHS: [&str; 9] = [
+const READABLE_PATHS: [&str; 10] = [
     "aliases",
     "coordinators",
     "fallback",
     "gates",
     "history",
     "knobs",
+    "overview",
     "plan",
     "slo",
     "status",

@@ -21,7 +21,7 @@ pub(crate) struct CoordinatorBackend {
     pub(crate) sessions: Arc<Sessions>,
     /// Clouds in this coordinator's configuration.
     pub(crate) clouds: Arc<Clouds>,
-    dispatcher: Dispatcher,
+    pub(crate) dispatcher: Dispatcher,
     texts: TextCache,
     ingress_stats: Arc<IngressStats>,
     access: Access,

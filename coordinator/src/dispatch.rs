@@ -19,6 +19,7 @@ use tokio::sync::Semaphore;
 use crate::clouds::Clouds;
 use crate::connected::InFlight;
 use crate::inventory::{inventory, is_stale};
+use crate::moves::Moves;
 use crate::sessions::Sessions;
 
 /// Time limit for a node's grant or refusal, which only the network delays.
@@ -40,6 +41,7 @@ pub(crate) struct Dispatcher {
     sessions: Arc<Sessions>,
     unplaced: Arc<Mutex<Option<Unplaced>>>,
     migrations: Arc<Semaphore>,
+    pub(crate) moves: Arc<Moves>,
     waiting: Arc<Waiting>,
     affinity: Arc<Mutex<Affinity>>,
     prefills: Arc<Mutex<Prefills>>,
@@ -59,6 +61,7 @@ impl Dispatcher {
             sessions,
             unplaced: Arc::default(),
             migrations: pomona_dispatch::migration_permits(),
+            moves: Arc::default(),
             waiting: Arc::default(),
             affinity: Arc::default(),
             prefills: Arc::default(),
@@ -90,7 +93,14 @@ impl Dispatcher {
 
     /// Starts an answer, which fails over to another replica when its node is lost.
     pub(crate) async fn generate(&self, generation: Generation) -> Result<GenerationStream, Failure> {
-        pomona_dispatch::generate(self, &generation).await
+        let stream = pomona_dispatch::generate(self, &generation).await?;
+        // A node hands over an answer that began at its own endpoint.
+        if let (Seek::Better, Some(from), Some(to)) = (generation.seek, self.asker, stream.source.node())
+            && !generation.resume.is_empty()
+        {
+            self.moved(&generation, from, to);
+        }
+        Ok(stream)
     }
 
     /// Waits until a node is connected that is planned to have the model. Demand for an unplanned model is recorded,
@@ -393,6 +403,10 @@ impl Targets for Dispatcher {
 
     fn ended(&self, generation: &Generation, accounting: &Accounting) {
         self.prefills().note(generation, accounting, self.began.elapsed());
+    }
+
+    fn moved(&self, rest: &Generation, from: NodeId, to: NodeId) {
+        self.moves.add(rest, from, to);
     }
 
     fn migrations(&self) -> &Semaphore {

@@ -21,6 +21,7 @@ mod joining;
 mod keys;
 mod leader;
 mod members;
+mod moves;
 mod peers;
 mod raft_link;
 mod random;
@@ -305,7 +306,10 @@ impl Coordinator {
             literal_swap: config.literal_swap,
         };
         tasks.spawn(leader::run(replica.clone(), sessions, choices, stop.clone()));
-        self.http = Some(HttpServer::start(listener, pomona_api::router(backend.clone())));
+        self.http = Some(HttpServer::start(
+            listener,
+            pomona_api::router(backend.clone(), &config.state),
+        ));
         let admin = admin::Admin {
             backend,
             choices,

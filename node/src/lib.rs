@@ -130,7 +130,7 @@ impl Node {
         let mut tasks = JoinSet::new();
         let services = Services::start(config, state, &mut tasks, &stop)?;
         let backend = Arc::new(services.backend(usage));
-        let http = HttpServer::start(listener, pomona_api::router(backend));
+        let http = HttpServer::start(listener, pomona_api::router(backend, &config.state));
         let view = services.supervisor.view();
         tasks.spawn(awake::keep_awake(view.clone(), stop.clone()));
 

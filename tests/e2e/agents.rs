@@ -154,7 +154,7 @@ fn codex_changes_a_file() {
     let agent = Scripted::start(|_| with_shell("exec_command", "cmd"));
     let settings = format!(
         "model = \"agent\"\nmodel_provider = \"pomona\"\n[model_providers.pomona]\nname = \"Pomona\"\n\
-         base_url = \"{}/v1\"\nwire_api = \"responses\"\n",
+         base_url = \"{}/v1\"\nwire_api = \"responses\"\nhttp_headers = {{ x-api-key = \"none\" }}\n",
         agent.base()
     );
     agent.configure(".codex/config.toml", &settings);
@@ -183,7 +183,7 @@ fn opencode_changes_a_file() {
         ])
     });
     let provider = json!({
-        "npm": "@ai-sdk/openai-compatible", "options": { "baseURL": format!("{}/v1", agent.base()) },
+        "npm": "@ai-sdk/openai-compatible", "options": { "baseURL": format!("{}/v1", agent.base()), "apiKey": "none" },
         "models": { "agent": {} },
     });
     let settings = json!({

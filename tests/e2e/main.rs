@@ -31,6 +31,7 @@ mod keys;
 mod lease;
 mod litellm;
 mod offload;
+mod page;
 mod placement;
 mod protocols;
 mod resume;

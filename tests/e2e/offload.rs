@@ -235,7 +235,7 @@ fn knobs_of_the_cluster_reach_every_node_and_bad_ones_none() {
     assert!(ok && out.contains("Version 3, slice_ms 20"), "{out}");
 }
 
-fn is_loaded(at: &Machine, name: &str) -> bool {
+pub(crate) fn is_loaded(at: &Machine, name: &str) -> bool {
     !seen(at, name)["report"]["engine"]["models"][MODEL].is_null()
 }
 
@@ -254,7 +254,7 @@ fn stalled_batch_work_shows_in_commands_metrics_and_its_stream() {
         .lines()
         .map(Result::unwrap);
     let comment = lines.find(|line| line.starts_with(": keep-alive")).unwrap();
-    for part in ["1 batch request", "on laptop-4 for ", "60 W", "elsewhere"] {
+    for part in ["1 batch request", " s: ", "60 W", "elsewhere"] {
         assert!(comment.contains(part), "{comment}");
     }
     for command in ["nodes", "gates", "status"] {

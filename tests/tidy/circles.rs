@@ -7,10 +7,9 @@ use std::path::Path;
 
 use pomona_tests::root;
 
-const FOLDERS: [&str; 5] = [
+const FOLDERS: [&str; 4] = [
     "common/link/src",
     "common/routing/src",
-    "node/decide/src",
     "coordinator/src",
     "coordinator/decide/src",
 ];

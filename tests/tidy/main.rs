@@ -345,7 +345,8 @@ fn links_of_the_manual_lead_to_a_page_and_a_heading() {
                 page => path.with_file_name(page),
             };
             let said = format!("{}: {link}", path.display());
-            let text = fs::read_to_string(target).expect(&said);
+            let bytes = fs::read(target).expect(&said);
+            let text = String::from_utf8_lossy(&bytes);
             let mut headings = text.lines().filter(|line| line.starts_with('#')).map(anchor);
             assert!(
                 heading.is_empty() || headings.any(|other| other == heading),
@@ -387,16 +388,27 @@ fn the_manual_is_short() {
 fn every_route_is_documented_and_its_row_says_who_may() {
     let page = fs::read_to_string(root().join("docs/api.md")).unwrap();
     for row in pomona_api::ROUTES {
-        let path = row.path.replace("{*id}", "NAME").replace("{class}", "CLASS");
+        let path = row
+            .path
+            .replace("{*id}", "NAME")
+            .replace("{class}", "CLASS")
+            .replace("{node}", "NODE");
         assert!(page.contains(&path), "{path} is not in docs/api.md");
-        assert!(matches!(row.open_to, "everybody" | "loopback"), "{path}");
+        assert!(
+            matches!(row.open_to, "everybody" | "loopback" | "operator"),
+            "{path}"
+        );
     }
     let open: Vec<&str> = pomona_api::ROUTES
         .iter()
         .filter(|row| row.open_to == "everybody")
         .map(|row| row.path)
         .collect();
-    assert_eq!(open, ["/healthz"], "the set that is open everywhere is closed");
+    assert_eq!(
+        open,
+        ["/healthz", "/", "/page/files/{*id}", "/page/session"],
+        "the set that is open everywhere is closed"
+    );
 }
 
 #[test]

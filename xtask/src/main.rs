@@ -16,6 +16,7 @@ mod load;
 mod mlx;
 mod model;
 mod node;
+mod page;
 mod planted;
 mod python;
 mod released;
@@ -55,7 +56,7 @@ enum Command {
     Verify,
     /// Type-check and lint for macOS on Apple silicon.
     CheckDarwin,
-    /// Format the sources with rustfmt.
+    /// Format the sources of Rust and of the page.
     Fix,
     /// Measure: engine (against mlx_lm.server), gateway, telemetry, planner,
     /// weights or idle.
@@ -95,7 +96,7 @@ fn main() -> ExitCode {
         Command::Test { kind } => test::test(kind, &mut report),
         Command::Verify => mlx::ensure().and_then(|()| verify::verify(&mut report)),
         Command::CheckDarwin => mlx::ensure().and_then(|()| darwin::check(&mut report)),
-        Command::Fix => commands::run("fmt", commands::cargo().arg("fmt")),
+        Command::Fix => commands::run("fmt", commands::cargo().arg("fmt")).and_then(|()| page::format()),
         Command::Bench { kind, rounds } => bench::bench(kind, rounds),
         Command::Fuzz { target, seconds } => fuzz::fuzz(target.as_deref(), seconds),
         Command::Sim { arguments } => sim::sim(&arguments),

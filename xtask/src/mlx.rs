@@ -7,10 +7,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use sha2::{Digest, Sha256};
 
-use crate::commands::{cargo, exists, output, run, write_if_changed};
+use crate::commands::{apt_install, cargo, exists, output, run, write_if_changed};
 use crate::python;
 
 /// Makes sure that the engine can be built; seconds when it was done before.
@@ -68,21 +68,7 @@ fn system_packages() -> anyhow::Result<()> {
     if missing.is_empty() {
         return Ok(());
     }
-    let line = format!("apt-get install -y --no-install-recommends {}", missing.join(" "));
-    let is_root = output("id", Command::new("id").arg("-u"))?.trim() == "0";
-    if !is_root || !exists("apt-get") {
-        bail!("system packages are missing; as root: {line}");
-    }
-    println!("installing {}", missing.join(" "));
-    let apt = |arguments: &[&str]| {
-        let mut command = Command::new("apt-get");
-        command.args(arguments).env("DEBIAN_FRONTEND", "noninteractive");
-        run("apt-get", &mut command)
-    };
-    apt(&["update", "-qq"])?;
-    let mut arguments = vec!["install", "-y", "-qq", "--no-install-recommends"];
-    arguments.extend(&missing);
-    apt(&arguments)
+    apt_install(&missing)
 }
 
 /// The sources of mlx-sys as cargo downloaded them for this workspace's lockfile.

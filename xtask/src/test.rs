@@ -7,7 +7,7 @@ use clap::ValueEnum;
 
 use crate::commands::{CI, RELEASE, cargo_all, cargo_test, run};
 use crate::report::Report;
-use crate::{darwin, mlx, model, node, python, released, servers, up, verify};
+use crate::{darwin, mlx, model, node, page, python, released, servers, up, verify};
 
 /// Longer tests than those of every submission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -28,6 +28,8 @@ pub(crate) enum Kind {
     Clients,
     /// A real Gemma and a real Qwen against mlx-lm.
     Models,
+    /// The page in Chromium; writes the pictures of the manual.
+    Page,
 }
 
 /// What CI runs, or one of the kinds.
@@ -41,6 +43,7 @@ pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()
         Some(Kind::Update) => return cluster(Some("update"), report),
         Some(Kind::Servers) => return others(report),
         Some(Kind::Clients) => return clients(report),
+        Some(Kind::Page) => return page_in_browser(report),
         Some(Kind::Models) => return models(report),
     };
     report.step("set-up", mlx::ensure)?;
@@ -49,6 +52,13 @@ pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()
     let clients = python::install("clients")?;
     let vocabularies = servers::llama_sources()?.join("models");
     let servers = if full { servers::install()? } else { Vec::new() };
+    let browser = match page::browser() {
+        Ok(browser) => page::test_variables(browser)?,
+        Err(why) => {
+            report.skip("the page in a browser", &format!("{why:#}"));
+            Vec::new()
+        }
+    };
     report.step("tests", || {
         let mut command = cargo_all("test", CI);
         command
@@ -57,6 +67,7 @@ pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()
             .envs(real(&gguf, CI))
             .env("POMONA_TEST_CLIENTS", &clients)
             .env("POMONA_TEST_VOCABULARIES", &vocabularies)
+            .envs(browser)
             .envs(servers);
         // Real processes share two cores: tests of one binary run one after the other there.
         run("cargo test", &mut command)
@@ -137,6 +148,18 @@ fn models(report: &mut Report) -> anyhow::Result<()> {
             .env("POMONA_TEST_FAMILIES", std::env::join_paths(&others)?);
         run("cargo test", &mut command)
     })
+}
+
+fn page_in_browser(report: &mut Report) -> anyhow::Result<()> {
+    report.step("set-up", mlx::ensure)?;
+    report.step("build", || build(CI))?;
+    let mut command = cargo_test("e2e", CI);
+    command
+        .args(["--", "page::", "--nocapture"])
+        .envs(real(&model::gguf()?, CI))
+        .envs(page::test_variables(page::browser()?)?)
+        .env("POMONA_TEST_SCREENSHOTS", crate::root().join("docs/page"));
+    report.step("tests", || run("cargo test", &mut command))
 }
 
 /// Coding agents and SDKs as their users install them, where they reach nothing but this machine.

@@ -17,6 +17,7 @@ pub(crate) fn verify(report: &mut Report) -> anyhow::Result<()> {
             clippy.args(["--all-targets", "--quiet", "--", "-D", "warnings"]),
         )
     })?;
+    report.step("page", crate::page::verify)?;
     report.step("deny", deny)?;
     report.step("docs", || {
         let mut doc = cargo_all("doc", CI);

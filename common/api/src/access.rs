@@ -9,6 +9,8 @@ use pomona_common::policy::spending::Batch;
 use pomona_common::{Class, KeyId, ModelName, Pools};
 use pomona_keys::{Denied, KeyRing, KeySecret, Meter, PREFIX, Reserved};
 
+use crate::operators::Operators;
+
 /// Keys known to an endpoint. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Access {
@@ -16,6 +18,7 @@ pub struct Access {
     required: bool,
     /// Web pages that may ask.
     origins: Arc<[String]>,
+    operators: Arc<Operators>,
     metrics_keys: Option<Arc<[String]>>,
     inner: Arc<Mutex<Inner>>,
 }
@@ -60,6 +63,7 @@ impl Access {
             required,
             origins: Arc::new([]),
             metrics_keys: None,
+            operators: Arc::default(),
             inner: Arc::new(Mutex::new(inner)),
         }
     }
@@ -87,6 +91,10 @@ impl Access {
             (Some((_, key)), None) => key.terms == KeyTerms::default(),
         };
         is_allowed.then_some(()).ok_or(Denied::Metrics)
+    }
+
+    pub(crate) fn operators(&self) -> &Operators {
+        &self.operators
     }
 
     pub(crate) fn origins(&self) -> &[String] {
@@ -166,6 +174,10 @@ impl Caller {
 
     pub(crate) fn terms(&self) -> Option<&KeyTerms> {
         self.0.as_ref().map(|(_, record)| &record.terms)
+    }
+
+    pub(crate) fn name(&self) -> Option<&str> {
+        self.0.as_ref().map(|(_, record)| record.name.as_str())
     }
 
     pub(crate) fn key(&self) -> Option<KeyId> {

@@ -281,7 +281,7 @@ async fn begin<B: Backend>(
     let source = source.unwrap_or(AnswerSource::Node(NodeId::from_bits(0)));
     let asked = RequestInfo {
         request: id,
-        cloud: source.cloud().cloned(),
+        source: source.clone(),
         key: caller.key(),
         model: model.name.clone(),
         class,

@@ -128,7 +128,11 @@ fn streamed(answers: Answers, format: Box<dyn Format>) -> Response<Body> {
             Some((Ok::<_, Infallible>(Bytes::from(text)), (answers, format, true)))
         },
     );
-    let mut response = Response::new(Body::from_stream(body));
+    event_stream(Body::from_stream(body))
+}
+
+pub(crate) fn event_stream(body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(
         header::CONTENT_TYPE,

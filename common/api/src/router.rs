@@ -1,4 +1,4 @@
-//! The route table: the only place that exposes a path.
+//! Connects the paths of the route table to their handlers, behind the checks that all of them share.
 
 use std::sync::Arc;
 
@@ -7,6 +7,7 @@ use axum::body::Body;
 use axum::extract::{Extension, Path, Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
+use axum::response::IntoResponse;
 use axum::routing::{MethodRouter, get, post};
 use pomona_common::{Class, limits};
 use serde_json::{Value, json};
@@ -19,155 +20,11 @@ use crate::completions::{complete, count_tokens};
 use crate::error::{Dialect, ErrorReply, json_response};
 use crate::naming::{find_model, listed};
 use crate::request::{Endpoint, Protocol};
-use crate::{metrics, stats};
+use crate::routes::{METRICS, is_open};
+use crate::{metrics, page, stats};
 
-/// One row of the table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RouteRow {
-    pub method: &'static str,
-    pub path: &'static str,
-    /// Access without a key: for [`EVERYBODY`], or on a loopback bind only.
-    pub open_to: &'static str,
-    /// What it does beyond reading.
-    pub effect: &'static str,
-}
-
-const EVERYBODY: &str = "everybody";
-
-const METRICS: &str = "/metrics";
-
-/// Every path of `/v1` and its neighbours.
-pub const ROUTES: &[RouteRow] = &[
-    RouteRow {
-        method: "GET",
-        path: "/healthz",
-        open_to: EVERYBODY,
-        effect: "none",
-    },
-    RouteRow {
-        method: "GET",
-        path: "/health",
-        open_to: "loopback",
-        effect: "none",
-    },
-    RouteRow {
-        method: "GET",
-        path: METRICS,
-        open_to: "loopback",
-        effect: "none",
-    },
-    RouteRow {
-        method: "GET",
-        path: "/v1/ready",
-        open_to: "loopback",
-        effect: "none",
-    },
-    RouteRow {
-        method: "GET",
-        path: "/v1/models",
-        open_to: "loopback",
-        effect: "none",
-    },
-    RouteRow {
-        method: "GET",
-        path: "/v1/models/{*id}",
-        open_to: "loopback",
-        effect: "none",
-    },
-    RouteRow {
-        method: "GET",
-        path: "/v1/batch/stats",
-        open_to: "loopback",
-        effect: "none",
-    },
-    RouteRow {
-        method: "POST",
-        path: "/v1/chat/completions",
-        open_to: "loopback",
-        effect: "generates",
-    },
-    RouteRow {
-        method: "POST",
-        path: "/v1/completions",
-        open_to: "loopback",
-        effect: "generates",
-    },
-    RouteRow {
-        method: "POST",
-        path: "/v1/embeddings",
-        open_to: "loopback",
-        effect: "generates",
-    },
-    RouteRow {
-        method: "POST",
-        path: "/v1/responses",
-        open_to: "loopback",
-        effect: "generates",
-    },
-    RouteRow {
-        method: "POST",
-        path: "/v1/messages",
-        open_to: "loopback",
-        effect: "generates",
-    },
-    RouteRow {
-        method: "POST",
-        path: "/v1/messages/count_tokens",
-        open_to: "loopback",
-        effect: "none",
-    },
-    RouteRow {
-        method: "GET",
-        path: "/{class}/v1/models",
-        open_to: "loopback",
-        effect: "none",
-    },
-    RouteRow {
-        method: "GET",
-        path: "/{class}/v1/models/{*id}",
-        open_to: "loopback",
-        effect: "none",
-    },
-    RouteRow {
-        method: "POST",
-        path: "/{class}/v1/chat/completions",
-        open_to: "loopback",
-        effect: "generates",
-    },
-    RouteRow {
-        method: "POST",
-        path: "/{class}/v1/completions",
-        open_to: "loopback",
-        effect: "generates",
-    },
-    RouteRow {
-        method: "POST",
-        path: "/{class}/v1/embeddings",
-        open_to: "loopback",
-        effect: "generates",
-    },
-    RouteRow {
-        method: "POST",
-        path: "/{class}/v1/responses",
-        open_to: "loopback",
-        effect: "generates",
-    },
-    RouteRow {
-        method: "POST",
-        path: "/{class}/v1/messages",
-        open_to: "loopback",
-        effect: "generates",
-    },
-    RouteRow {
-        method: "POST",
-        path: "/{class}/v1/messages/count_tokens",
-        open_to: "loopback",
-        effect: "none",
-    },
-];
-
-/// The routes over a backend.
-pub fn router<B: Backend>(backend: Arc<B>) -> Router {
+/// The routes over a backend, for the machine with this state folder.
+pub fn router<B: Backend>(backend: Arc<B>, state: &std::path::Path) -> Router {
     let of_classes = Class::ALL.into_iter().fold(Router::new(), |router, class| {
         router.nest(&format!("/{class}/v1"), answering().layer(Extension(class)))
     });
@@ -181,6 +38,9 @@ pub fn router<B: Backend>(backend: Arc<B>) -> Router {
         .route("/v1/batch/stats", get(batch_stats::<B>))
         .nest("/v1", answering())
         .merge(of_classes)
+        // A client that posts here lacks the path of the API.
+        .route("/", get(page::index).fallback(not_found))
+        .merge(page::routes(backend.clone(), state))
         .method_not_allowed_fallback(|uri: Uri| async move {
             let status = StatusCode::METHOD_NOT_ALLOWED;
             plain(&uri, status, "method_not_allowed", "this path has other methods")
@@ -270,10 +130,13 @@ async fn identify<B: Backend>(
     next: Next,
 ) -> Response<Body> {
     let path = request.uri().path();
-    let is_open = ROUTES
-        .iter()
-        .any(|row| row.path == path && row.open_to == EVERYBODY);
-    let caller = if is_open {
+    let operator = match backend.access().operators().authenticate(&request) {
+        Ok(operator) => operator,
+        // A page whose session has ended signs in again.
+        Err(_) if is_open(path) => None,
+        Err(refusal) => return refusal.into_response(),
+    };
+    let caller = if operator.is_some() || is_open(path) {
         Ok(Caller::default())
     } else {
         backend.access().caller(request.headers())
@@ -287,6 +150,7 @@ async fn identify<B: Backend>(
     match caller {
         Ok(caller) => {
             request.extensions_mut().insert(caller);
+            request.extensions_mut().insert(operator);
             next.run(request).await
         }
         Err(denied) => ErrorReply::from(&denied).respond(Dialect::of_path(request.uri().path())),
@@ -327,7 +191,11 @@ async fn guard<B: Backend>(State(backend): State<Arc<B>>, request: Request, next
         );
     }
     let is_allowed = |origin: &str| backend.access().origins().iter().any(|allowed| allowed == origin);
-    if text("sec-fetch-site") == Some("cross-site") && !text("origin").is_some_and(is_allowed) {
+    let is_link_to_page = request.method() == Method::GET && request.uri().path() == "/";
+    if !is_link_to_page
+        && text("sec-fetch-site") == Some("cross-site")
+        && !text("origin").is_some_and(is_allowed)
+    {
         return plain(
             request.uri(),
             StatusCode::FORBIDDEN,

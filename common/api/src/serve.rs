@@ -21,6 +21,20 @@ use tokio_io_timeout::TimeoutStream;
 /// Time that running responses have after a stop.
 const GRACE: Duration = Duration::from_secs(5);
 
+/// Marks a request whose connection began on this machine.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FromThisMachine;
+
+/// Lets responses without an end of their own end when the server stops.
+#[derive(Debug, Clone)]
+pub(crate) struct Stopping(watch::Receiver<bool>);
+
+impl Stopping {
+    pub(crate) async fn wait(mut self) {
+        let _ = self.0.wait_for(|is_stopping| *is_stopping).await;
+    }
+}
+
 /// A running server; dropping it cuts every connection.
 #[derive(Debug)]
 pub struct HttpServer {
@@ -127,11 +141,18 @@ async fn serve(listener: TcpListener, router: Router, stopped: watch::Receiver<b
         while connections.try_join_next().is_some() {}
         // Tokens are small writes, which must not wait to be merged.
         let _ = socket.set_nodelay(true);
+        let ends = socket.peer_addr().ok().zip(socket.local_addr().ok());
+        let is_local = ends.is_some_and(|(peer, own)| peer.ip().is_loopback() || peer.ip() == own.ip());
         let routes = TowerToHyperService::new(router.clone());
+        let stopping = Stopping(stopped.clone());
         let service = service_fn(move |mut request: Request<Incoming>| {
             if let Some(uri) = tidied(request.uri()) {
                 *request.uri_mut() = uri;
             }
+            if is_local {
+                request.extensions_mut().insert(FromThisMachine);
+            }
+            request.extensions_mut().insert(stopping.clone());
             routes.call(request)
         });
         let mut socket = Box::pin(TimeoutStream::new(socket));

@@ -1,6 +1,8 @@
 //! Usage records for reports, one line of JSON per request: key, model, class, where it was answered, tokens, time by
 //! phase, the version of the knobs, and the share of energy. Neither prompts nor answers.
 
+mod recent;
+
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,13 +12,15 @@ use std::time::{Duration, Instant};
 
 use pomona_clocks::wall_ms;
 use pomona_common::{
-    Accounting, Class, ClassReason, CloudName, Energy, KeyId, ModelName, RequestId, Slo, Usage,
+    Accounting, AnswerSource, Class, ClassReason, CloudName, Energy, KeyId, ModelName, NodeId, RequestId,
+    Slo, Usage,
 };
 use pomona_journal::{Bounds, Journal};
 use serde::Serialize;
 
 use crate::access::Ticket;
 use crate::ingress_stats::{Budget, IngressStats};
+use recent::Recent;
 
 /// 256 MiB: half a million requests and more.
 const BOUNDS: Bounds = Bounds {
@@ -31,6 +35,7 @@ const WAITING: usize = 1024;
 pub struct UsageLog {
     queue: SyncSender<Record>,
     lost: Arc<AtomicU64>,
+    recent: Arc<Mutex<Recent>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -49,6 +54,11 @@ struct Record {
     outcome: &'static str,
     /// From arrival to the end.
     took_ms: f64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    first_token_ms: Option<f64>,
+    /// The node that accepted it. An answer that moved names another one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    first_node: Option<NodeId>,
     /// Budgets that were missed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     missed: Vec<Budget>,
@@ -89,6 +99,8 @@ impl UsageLog {
         let (queue, records) = sync_channel::<Record>(WAITING);
         let lost = Arc::new(AtomicU64::new(0));
         let losses = lost.clone();
+        let recent = Arc::new(Mutex::new(Recent::default()));
+        let latest = recent.clone();
         let write = move || {
             for record in records {
                 let line = serde_json::to_string(&record).map_err(io::Error::from);
@@ -97,17 +109,26 @@ impl UsageLog {
                 {
                     tracing::warn!(%error, "usage is not written down");
                 }
+                latest.lock().unwrap_or_else(PoisonError::into_inner).add(record);
             }
         };
         std::thread::Builder::new()
             .name("usage".into())
             .spawn(write)
-            .map(|_| Self { queue, lost })
+            .map(|_| Self { queue, lost, recent })
     }
 
     /// Records that could not be written since the start.
     pub fn lost(&self) -> u64 {
         self.lost.load(Ordering::Relaxed)
+    }
+
+    /// The latest records and the totals of some keys; `None` stands for requests without a key.
+    pub(crate) fn recent(&self, is_shown: impl Fn(Option<KeyId>) -> bool) -> serde_json::Value {
+        self.recent
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .of_keys(is_shown)
     }
 
     fn add(&self, record: Record) {
@@ -140,8 +161,7 @@ pub(crate) struct RequestInfo {
     pub(crate) model: ModelName,
     pub(crate) class: Class,
     pub(crate) class_reason: ClassReason,
-    /// Cloud that answers, if any.
-    pub(crate) cloud: Option<CloudName>,
+    pub(crate) source: AnswerSource,
     pub(crate) began: Instant,
     pub(crate) prompt_tokens: u32,
     pub(crate) choices: u32,
@@ -150,16 +170,16 @@ pub(crate) struct RequestInfo {
 
 /// Counts the usage of a request for its key and for the log; dropping it writes the record.
 pub(crate) struct Tally {
-    asked: RequestInfo,
+    info: RequestInfo,
     at_ms: u64,
     ticket: Option<Ticket>,
     stats: Arc<IngressStats>,
     log: UsageLog,
-    so_far: Mutex<SoFar>,
+    progress: Mutex<Progress>,
 }
 
 #[derive(Debug, Default)]
-struct SoFar {
+struct Progress {
     finished: Vec<(Accounting, Option<Energy>)>,
     /// Times of the first and last token since arrival.
     first: Option<Duration>,
@@ -171,31 +191,31 @@ struct SoFar {
 
 impl Tally {
     pub(crate) fn new(
-        asked: RequestInfo,
+        info: RequestInfo,
         ticket: Option<Ticket>,
         stats: Arc<IngressStats>,
         log: UsageLog,
     ) -> Self {
         Self {
             at_ms: wall_ms(),
-            asked,
+            info,
             ticket,
             stats,
             log,
-            so_far: Mutex::default(),
+            progress: Mutex::default(),
         }
     }
 
     /// Tokens of answers, as they come.
     pub(crate) fn took(&self, tokens: usize) {
-        let mut so_far = self.so_far();
-        so_far.tokens += tokens as u64;
+        let mut progress = self.progress();
+        progress.tokens += tokens as u64;
         if tokens > 0 {
-            so_far.last = self.asked.began.elapsed();
-            let last = so_far.last;
-            so_far.first.get_or_insert(last);
+            progress.last = self.info.began.elapsed();
+            let last = progress.last;
+            progress.first.get_or_insert(last);
         }
-        drop(so_far);
+        drop(progress);
         if let Some(ticket) = &self.ticket {
             ticket.took(tokens as u64);
         }
@@ -203,59 +223,63 @@ impl Tally {
 
     /// Records a finished answer.
     pub(crate) fn finished(&self, accounting: &Accounting, energy: Option<Energy>) {
-        self.so_far().finished.push((accounting.clone(), energy));
+        self.progress().finished.push((accounting.clone(), energy));
     }
 
     pub(crate) fn failed(&self, code: &'static str) {
-        self.so_far().failed = Some(code);
+        self.progress().failed = Some(code);
     }
 
-    fn so_far(&self) -> MutexGuard<'_, SoFar> {
-        self.so_far.lock().unwrap_or_else(PoisonError::into_inner)
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Budgets with whether they were missed, as the client saw it. A request that ended before its first token counts
     /// only if its budget was already over. Several answers at once have no speed.
-    fn judged(&self, so_far: &SoFar) -> impl Iterator<Item = (Budget, bool)> {
-        let asked = &self.asked;
+    fn judged(&self, progress: &Progress) -> impl Iterator<Item = (Budget, bool)> {
+        let info = &self.info;
         // Siblings find the prompt of the first one in the cache.
-        let cached = so_far.finished.iter().map(|(one, _)| one.cached_tokens).min();
-        let budget_ms = asked
+        let cached = progress.finished.iter().map(|(one, _)| one.cached_tokens).min();
+        let budget_ms = info
             .slo
-            .ttft_budget_ms(asked.prompt_tokens.saturating_sub(cached.unwrap_or(0)));
-        let waited = so_far.first.unwrap_or_else(|| asked.began.elapsed());
+            .ttft_budget_ms(info.prompt_tokens.saturating_sub(cached.unwrap_or(0)));
+        let waited = progress.first.unwrap_or_else(|| info.began.elapsed());
         let is_late = budget_ms.map(|budget_ms| waited.as_secs_f64() * 1e3 > budget_ms);
-        let is_late = is_late.filter(|is_late| so_far.first.is_some() || *is_late);
+        let is_late = is_late.filter(|is_late| progress.first.is_some() || *is_late);
         // A text may be several tokens, as their maker counts them in the end.
-        let counted = so_far.finished.iter().map(|(one, _)| one.completion_tokens).sum();
-        let tokens = u32::try_from(so_far.tokens).unwrap_or(u32::MAX).max(counted);
-        let decoded = so_far.last.saturating_sub(waited);
-        let is_slow = asked.slo.is_slow(tokens, decoded.as_secs_f64() * 1e3);
-        let is_slow = is_slow.filter(|_| asked.choices == 1);
+        let counted = progress
+            .finished
+            .iter()
+            .map(|(one, _)| one.completion_tokens)
+            .sum();
+        let tokens = u32::try_from(progress.tokens).unwrap_or(u32::MAX).max(counted);
+        let decoded = progress.last.saturating_sub(waited);
+        let is_slow = info.slo.is_slow(tokens, decoded.as_secs_f64() * 1e3);
+        let is_slow = is_slow.filter(|_| info.choices == 1);
         [(Budget::Ttft, is_late), (Budget::TokS, is_slow)]
             .into_iter()
             .filter_map(|(budget, missed)| Some((budget, missed?)))
     }
 
     fn record(&self) -> Record {
-        let so_far = self.so_far();
+        let progress = self.progress();
         let mut missed = Vec::new();
-        for (budget, is_missed) in self.judged(&so_far) {
-            self.stats.judge(self.asked.class, budget, is_missed);
+        for (budget, is_missed) in self.judged(&progress) {
+            self.stats.judge(self.info.class, budget, is_missed);
             missed.extend(is_missed.then_some(budget));
         }
-        let is_whole = so_far.finished.len() >= self.asked.choices as usize;
-        let outcome = so_far
+        let is_whole = progress.finished.len() >= self.info.choices as usize;
+        let outcome = progress
             .failed
             .unwrap_or(if is_whole { "finished" } else { "left" });
-        let known: u64 = so_far
+        let known: u64 = progress
             .finished
             .iter()
             .map(|(one, _)| u64::from(one.completion_tokens))
             .sum();
-        let rest = so_far.tokens.saturating_sub(known);
+        let rest = progress.tokens.saturating_sub(known);
         let cut_off = (rest > 0 && !is_whole).then_some(Answer::CutOff {
-            prompt_tokens: self.asked.prompt_tokens,
+            prompt_tokens: self.info.prompt_tokens,
             completion_tokens: rest,
         });
         let answer = |(accounting, energy): &(Accounting, Option<Energy>)| {
@@ -267,19 +291,21 @@ impl Tally {
                 power_source,
             }))
         };
-        let asked = &self.asked;
+        let info = &self.info;
         Record {
             at_ms: self.at_ms,
-            request: asked.request,
-            key: asked.key,
-            model: asked.model.clone(),
-            class: asked.class,
-            class_reason: asked.class_reason.as_str(),
-            cloud: asked.cloud.clone(),
+            request: info.request,
+            key: info.key,
+            model: info.model.clone(),
+            class: info.class,
+            class_reason: info.class_reason.as_str(),
+            cloud: info.source.cloud().cloned(),
+            first_node: info.source.node(),
+            first_token_ms: progress.first.map(|first| first.as_secs_f64() * 1e3),
             outcome,
-            took_ms: asked.began.elapsed().as_secs_f64() * 1e3,
+            took_ms: info.began.elapsed().as_secs_f64() * 1e3,
             missed,
-            answers: so_far.finished.iter().map(answer).chain(cut_off).collect(),
+            answers: progress.finished.iter().map(answer).chain(cut_off).collect(),
         }
     }
 }
@@ -294,19 +320,18 @@ impl Drop for Tally {
 mod tests {
     use std::time::Duration;
 
-    use pomona_common::NodeId;
     use serde_json::Value;
 
     use super::*;
 
     fn tally(log: &UsageLog, stats: &Arc<IngressStats>, choices: u32) -> Option<Tally> {
-        let asked = RequestInfo {
+        let info = RequestInfo {
             request: RequestId::from_bits(1),
             key: Some(KeyId::from_bits(2)),
             model: "org/a".parse().ok()?,
             class: Class::Batch,
             class_reason: ClassReason::Key,
-            cloud: None,
+            source: AnswerSource::Node(NodeId::from_bits(3)),
             // A second ago.
             began: Instant::now().checked_sub(Duration::from_secs(1))?,
             prompt_tokens: 1000,
@@ -318,7 +343,7 @@ mod tests {
                 ..Slo::of(Class::Batch)
             },
         };
-        Some(Tally::new(asked, None, stats.clone(), log.clone()))
+        Some(Tally::new(info, None, stats.clone(), log.clone()))
     }
 
     fn accounting(node: Option<NodeId>) -> Accounting {

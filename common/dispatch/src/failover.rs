@@ -108,7 +108,7 @@ impl<T: Targets> Forwarder<T> {
                 found = outcome::<T>(&mut search) => {
                     if let Some(grant) = found {
                         self.failover.migrate();
-                        self.switch_to(grant);
+                        self.switch_to(targets, grant);
                     }
                     search = None;
                     not_before = Instant::now() + MIGRATION_INTERVAL;
@@ -142,7 +142,7 @@ impl<T: Targets> Forwarder<T> {
                         () = self.client.closed() => return,
                     };
                     match found {
-                        Ok(grant) => self.switch_to(grant),
+                        Ok(grant) => self.switch_to(targets, grant),
                         Err(failure) => {
                             let _ = self.client.try_send(GenerationEvent::Failed(failure));
                             return;
@@ -166,12 +166,13 @@ impl<T: Targets> Forwarder<T> {
         }
     }
 
-    fn switch_to(&mut self, (target, stream): Grant<T>) {
+    fn switch_to(&mut self, targets: &T, (target, stream): Grant<T>) {
         let rest = self.failover.rest();
         tracing::info!(
             from = %self.stream.node, to = %stream.node, ?target, request = %rest.request,
             tokens = rest.resume.len(), "answer goes on elsewhere"
         );
+        targets.moved(rest, self.stream.node, stream.node);
         self.failover.failed_over(target, stream.node);
         // A full buffer is noticed at the next token.
         let _ = self.client.try_send(GenerationEvent::GrantedBy(stream.node));

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use pomona_common::{Accounting, Failure, Generation, ShedLevel};
+use pomona_common::{Accounting, Failure, Generation, NodeId, ShedLevel};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -46,6 +46,9 @@ pub trait Targets: Clone + Send + Sync + 'static {
 
     /// Notes an answer that finished, and that one machine generated from the first token on.
     fn ended(&self, _generation: &Generation, _accounting: &Accounting) {}
+
+    /// Notes an answer that goes on at another node.
+    fn moved(&self, _rest: &Generation, _from: NodeId, _to: NodeId) {}
 
     /// The [`migration_permits`] of this process.
     fn migrations(&self) -> &Semaphore;

@@ -1,0 +1,59 @@
+//! Opens the cluster's page as an operator.
+
+use std::process::{Command, Stdio};
+
+use anyhow::Context;
+use pomona_cluster_config::Config;
+
+use crate::settings::{Settings, running_config};
+use crate::{admin, tables};
+
+pub(crate) fn open(config: &Config, only_print: bool, json: bool) -> anyhow::Result<()> {
+    let runs = |part| Settings::of_running(&config.state, part).is_some();
+    let address = if runs("coordinator") {
+        running_config(config, "coordinator").own_http()
+    } else if runs("node") {
+        running_config(config, "node").own_node_http()
+    } else {
+        anyhow::bail!(
+            "Pomona does not run on this machine: start `pomona up`, or `pomona node` if it has joined a cluster"
+        );
+    };
+    let secret = pomona_api::invite_operator(&config.state, &admin::user(config))
+        .context("cannot write to the state folder")?;
+    let link = format!("http://{address}/#secret={secret}");
+    if json {
+        tables::print_json(&serde_json::json!({ "link": link }));
+        return Ok(());
+    }
+    tables::say(&format!(
+        "{link}\n\nThe link works once, within two minutes, on this machine."
+    ));
+    if !only_print && let Err(error) = start_browser(config, &link) {
+        tables::say(&format!(
+            "Open it yourself: no browser could be started ({error})."
+        ));
+    }
+    Ok(())
+}
+
+/// Passes the link in a private file, since other users can read a process's arguments.
+fn start_browser(config: &Config, link: &str) -> std::io::Result<()> {
+    let file = config.state.join("page.html");
+    std::fs::write(
+        &file,
+        format!("<!doctype html><meta http-equiv=refresh content=\"0;url={link}\">"),
+    )?;
+    let opener = if cfg!(target_os = "macos") {
+        "open"
+    } else {
+        "xdg-open"
+    };
+    Command::new(opener)
+        .arg(file)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .map(drop)
+}

@@ -1,0 +1,49 @@
+// Requests to the endpoint that served the page. Credentials last as long as the tab.
+
+export class Refusal extends Error {
+  /** @param {number} status @param {string} message */
+  constructor(status, message) {
+    super(message);
+    this.status = status;
+  }
+}
+
+/** @returns {Record<string, string>} */
+export const credentials = () => JSON.parse(sessionStorage.getItem("credentials") ?? "{}");
+
+/** @param {Record<string, string>} headers */
+export function setCredentials(headers) {
+  sessionStorage.setItem("credentials", JSON.stringify(headers));
+}
+
+/** @param {string} method @param {string} path @param {unknown} [body] @param {AbortSignal} [signal] */
+export async function request(method, path, body, signal) {
+  const response = await fetch(path, { method, headers: credentials(), body: JSON.stringify(body), signal });
+  if (response.ok) return response;
+  const { error } = await response.json().catch(() => ({}));
+  throw new Refusal(response.status, error?.message ?? error ?? `HTTP ${response.status}`);
+}
+
+/** @param {string} method @param {string} path @param {unknown} [body] */
+export async function admin(method, path, body) {
+  return (await request(method, `/page/admin/${path}`, body)).json();
+}
+
+/**
+ * Reads server-sent events; `EventSource` cannot send headers.
+ * @param {Response} response
+ */
+export async function* events(response) {
+  const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = "";
+  while (reader) {
+    const { done, value } = await reader.read();
+    if (done) return;
+    const lines = (rest + value).split("\n");
+    rest = lines.pop() ?? "";
+    for (const line of lines) if (line.startsWith("data: {")) yield JSON.parse(line.slice(6));
+  }
+}
+
+/** @param {unknown} error */
+export const messageOf = (error) => error instanceof Error ? error.message : String(error);

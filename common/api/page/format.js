@@ -1,0 +1,28 @@
+// Numbers as people read them. What was not measured is a dash, never zero.
+
+const WHOLE = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
+const PRECISE = new Intl.NumberFormat("en", { maximumSignificantDigits: 2 });
+const TIME = new Intl.DateTimeFormat(undefined, { timeStyle: "medium" });
+const DATE = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "short" });
+
+/** @param {number | null | undefined} value */
+export const number = (value, unit = "") =>
+  value == null ? "–" : `${(value < 10 ? PRECISE : WHOLE).format(value)}${unit && "\u00a0"}${unit}`;
+
+/** @param {number | null} bytes */
+export const gib = (bytes) => number(bytes === null ? null : bytes / 2 ** 30, "GiB");
+
+/** @param {number} atS */
+export function time(atS) {
+  const at = new Date(1000 * atS);
+  return (at.toDateString() === new Date().toDateString() ? TIME : DATE).format(at);
+}
+
+/** @param {number} seconds */
+export function duration(seconds) {
+  const minutes = Math.max(0, Math.floor(seconds / 60));
+  return minutes < 60 ? `${minutes} min` : `${Math.floor(minutes / 60)} h ${minutes % 60} min`;
+}
+
+/** @param {string} identifier */
+export const words = (identifier) => identifier.replaceAll("_", " ").toLowerCase();

@@ -1,0 +1,141 @@
+// Signs in, follows the endpoint's events, and draws the chosen view.
+
+import { credentials, events, messageOf, Refusal, request, setCredentials } from "./api.js";
+import { h, patch } from "./dom.js";
+import { changed, loadHistory, receive, report, state } from "./state.js";
+import { chat } from "./views/chat.js";
+import { connect } from "./views/connect.js";
+import { macs } from "./views/macs.js";
+import { models } from "./views/models.js";
+import { rented } from "./views/rented.js";
+import { requests } from "./views/requests.js";
+import { running } from "./views/running.js";
+import { timeline } from "./views/timeline.js";
+import { usage } from "./views/usage.js";
+import { badge, field, form, hint } from "./widgets.js";
+
+const VIEWS = Object.entries({ connect, macs, running, requests, models, timeline, rented, usage, chat });
+const RECONNECT_DELAY_MS = 2000;
+/** Events come every second, so a longer silence is a dead connection. */
+const SILENCE_TIMEOUT_MS = 20_000;
+
+let connection = new AbortController();
+let timer = 0;
+let frame = 0;
+
+addEventListener("statechange", () => frame ||= requestAnimationFrame(draw));
+addEventListener("hashchange", navigate);
+// Browsers allow six connections to a host, which hidden tabs would use up.
+document.addEventListener("visibilitychange", follow);
+await navigate();
+follow();
+
+async function navigate() {
+  state.notice = "";
+  const secret = new URLSearchParams(location.hash.slice(1)).get("secret");
+  if (secret) {
+    history.replaceState(null, "", "/");
+    await report(redeem(secret), "");
+  }
+  changed();
+}
+
+/** @param {string} secret */
+async function redeem(secret) {
+  const { token } = await (await request("POST", "/page/session", secret)).json();
+  signIn({ "x-pomona-session": token });
+}
+
+/** @param {Record<string, string>} credentials */
+function signIn(credentials) {
+  state.notice = "";
+  setCredentials(credentials);
+  follow();
+}
+
+async function follow() {
+  connection.abort();
+  clearTimeout(timer);
+  if (document.hidden) return;
+  const { signal } = connection = new AbortController();
+  let hasHistory = false;
+  try {
+    for await (const event of events(await request("GET", "/page/events", undefined, signal))) {
+      // Without a history the lines begin now.
+      if (event.cluster?.nodes && !hasHistory) loadHistory(event.endpoint.now_s).catch(() => {});
+      hasHistory = Boolean(event.cluster?.nodes);
+      receive(event);
+      reconnectIn(SILENCE_TIMEOUT_MS);
+    }
+  } catch (error) {
+    if (signal.aborted) return;
+    clearTimeout(timer);
+    if (error instanceof Refusal && error.status === 401) {
+      // The endpoint may still admit a guest.
+      if (Object.keys(credentials()).length > 0) timer = setTimeout(follow);
+      setCredentials({});
+      Object.assign(state, { endpoint: null, macs: [], problem: "", notice: error.message });
+      changed();
+      return;
+    }
+    state.problem = `Not live: ${messageOf(error)}. Trying again.`;
+  }
+  changed();
+  reconnectIn(RECONNECT_DELAY_MS);
+}
+
+/** @param {number} delayMs */
+function reconnectIn(delayMs) {
+  clearTimeout(timer);
+  timer = setTimeout(() => {
+    state.problem ||= "Not live. Trying again.";
+    changed();
+    follow();
+  }, delayMs);
+}
+
+function draw() {
+  frame = 0;
+  const { endpoint, problem, notice } = state;
+  const [current, view] = VIEWS.find(([name]) => location.hash === `#${name}`) ?? VIEWS[0];
+  const links = VIEWS.map(([name, { label }]) =>
+    h("a", { href: `#${name}`, "aria-current": name === current && "page" }, label)
+  );
+  const isOpen = view.openTo === "all" || endpoint?.is_operator || (view.openTo === "key" && endpoint?.key);
+  document.title = `${view.label} · Pomona`;
+  patch(document.body, [
+    h(
+      "header",
+      {},
+      h("strong", {}, h("img", { src: "/page/files/icon.svg", alt: "" }), "Pomona"),
+      h("nav", {}, links),
+      badge(endpoint?.is_operator ? "operator" : endpoint?.key?.name ?? "guest", ""),
+    ),
+    h(
+      "main",
+      { key: current },
+      h("h1", {}, view.question),
+      h("p", { role: "alert" }, problem),
+      h("p", { role: "status" }, notice),
+      endpoint && isOpen ? view.render(endpoint) : signInForm(view),
+    ),
+  ]);
+}
+
+/** @param {View} view */
+function signInForm(view) {
+  const key = field("API key", {
+    name: "key",
+    type: "password",
+    required: true,
+    pattern: "\\s*sk-pomona-[!-~]+\\s*",
+    title: "sk-pomona-…",
+  });
+  return h(
+    "section",
+    { class: "card", key: "sign-in" },
+    hint("To see and change everything, type ", h("code", {}, "pomona page"), " on a coordinator's machine."),
+    view.openTo !== "operator" &&
+      form(({ key }) => signIn({ authorization: `Bearer ${key}` }), key, h("button", {}, "Sign in")),
+  );
+}

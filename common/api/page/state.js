@@ -1,0 +1,104 @@
+// What the page knows. Views read it, and `changed` has them drawn again.
+
+import { admin, messageOf } from "./api.js";
+
+export const HISTORY_S = 300;
+const HISTORY_STEP_S = 5;
+const POLL_INTERVAL_MS = 2000;
+
+export const state = {
+  /** @type {Endpoint | null} */
+  endpoint: null,
+  /** @type {Mac[]} */
+  macs: [],
+  /** @type {Move[]} */
+  moves: [],
+  /** @type {Map<string, Point[]>} */
+  watts: new Map(),
+  /** @type {Map<string, number>} */
+  tokenRates: new Map(),
+  /** Why what is shown is not live. */
+  problem: "",
+  /** The outcome of the last action. */
+  notice: "",
+};
+
+/** @type {Map<string, {dueMs: number, value?: unknown, error?: string}>} */
+const polled = new Map();
+const byName = new Intl.Collator(undefined, { numeric: true });
+
+export const changed = () => dispatchEvent(new Event("statechange"));
+
+/** @param {string} id */
+export const macOf = (id) => state.macs.find((mac) => mac.id === id);
+
+/** @param {string} id */
+export const nameOf = (id) => macOf(id)?.name ?? state.endpoint?.names[id] ?? id.slice(0, 8);
+
+/** @param {Readings | null} report @param {"running" | "waiting" | "tokens"} field */
+export const total = (report, field) => report?.classes.reduce((sum, of) => sum + of[field], 0) ?? 0;
+
+/** @param {PageEvent} event */
+export function receive({ endpoint, cluster }) {
+  const before = new Map(state.macs.map((mac) => [mac.id, mac.report]));
+  state.endpoint = endpoint;
+  state.problem = cluster?.error ?? "";
+  state.moves = cluster?.moves ?? [];
+  state.macs = (cluster?.nodes ?? []).sort((a, b) => byName.compare(a.role + a.name, b.role + b.name));
+  for (const { id, report } of state.macs) {
+    if (report?.watts != null) noteWatts(id, [endpoint.now_s, report.watts]);
+    const last = before.get(id);
+    if (!report) state.tokenRates.delete(id);
+    else if (last && report.at_ms > last.at_ms) {
+      // A restarted engine counts from zero.
+      const tokens = Math.max(0, total(report, "tokens") - total(last, "tokens"));
+      state.tokenRates.set(id, 1000 * tokens / (report.at_ms - last.at_ms));
+    }
+  }
+  changed();
+}
+
+/** @param {number} nowS */
+export async function loadHistory(nowS) {
+  /** @type {{nodes: Record<string, number[][]>}} */
+  const { nodes } = await admin("GET", `history/power/${HISTORY_S}`);
+  state.watts.clear();
+  for (const [id, points] of Object.entries(nodes)) {
+    const steps = points.filter(([ageS, stepS]) => ageS % HISTORY_STEP_S < stepS).sort((a, b) => b[0] - a[0]);
+    state.watts.set(id, steps.map(([ageS, , mean]) => [nowS - ageS, mean]));
+  }
+}
+
+/** @param {string} id @param {Point} point */
+function noteWatts(id, point) {
+  const step = Math.floor(point[0] / HISTORY_STEP_S) * HISTORY_STEP_S;
+  const earlier = (state.watts.get(id) ?? []).filter(([atS]) => atS > point[0] - HISTORY_S && atS < step);
+  state.watts.set(id, [...earlier, point]);
+}
+
+/**
+ * The latest answer of an admin path, which is read again for as long as a view asks for it.
+ * @template {keyof AdminData} Path
+ * @param {Path} path
+ */
+export function poll(path) {
+  const known = polled.get(path);
+  if (!known || known.dueMs <= performance.now()) {
+    polled.set(path, { ...known, dueMs: Infinity });
+    admin("GET", path).then((value) => ({ value }), (error) => ({ error: messageOf(error) })).then((outcome) => {
+      polled.set(path, { ...outcome, dueMs: performance.now() + POLL_INTERVAL_MS });
+      changed();
+    });
+  }
+  return /** @type {{value?: AdminData[Path], error?: string}} */ (known ?? {});
+}
+
+/**
+ * Shows the outcome of an action.
+ * @param {Promise<unknown>} action @param {string} success
+ */
+export async function report(action, success) {
+  state.notice = await action.then(() => success, messageOf);
+  for (const known of polled.values()) known.dueMs = 0;
+  changed();
+}

@@ -1,0 +1,135 @@
+// The JSON that the page reads. `null` is a reading that is unavailable.
+
+/** One event of `common/api/src/page/events.rs`. */
+interface PageEvent {
+  endpoint: Endpoint;
+  cluster: { nodes?: Mac[]; moves?: Move[]; error?: string } | null;
+}
+
+interface Endpoint {
+  now_s: number;
+  is_operator: boolean;
+  needs_key: boolean;
+  key: Key | null;
+  not_ready: string[];
+  models: string[];
+  names: Record<string, string>;
+  usage: {
+    requests: UsageRecord[];
+    totals: { key: string | null; requests: number; missed: number; joules: number | null }[];
+  };
+}
+
+interface UsageRecord {
+  at_ms: number;
+  model: string;
+  class: string;
+  class_reason: string;
+  outcome: string;
+  cloud?: string;
+  first_node?: string;
+  first_token_ms?: number;
+  missed?: string[];
+  answers: {
+    completion_tokens: number;
+    node?: string | null;
+    queue_ms?: number;
+    joules?: number;
+    power_source?: string;
+  }[];
+}
+
+interface Key {
+  id: string;
+  name: string;
+  terms: { limits: Record<string, number | null> };
+  spent?: Record<"minute" | "day", { requests: number; tokens: number }>;
+}
+
+/** A node of `coordinator/src/admin/overview.rs`. */
+interface Mac {
+  id: string;
+  name: string;
+  role: string;
+  joined_s: number;
+  approved: boolean;
+  presence: string;
+  availability: "Open" | "Cordoned" | { Draining: { until_s: number } };
+  lease: { ends_s: number; drain_s: number; evicting: boolean } | null;
+  shed: { level: string; since_s: number; reason: string } | null;
+  stalled: { requests: number; reason: string; next: string } | null;
+  comfort_watts: number | null;
+  report: Readings | null;
+}
+
+interface Readings {
+  at_ms: number;
+  chip: string;
+  watts: number | null;
+  power_source: string;
+  supply: string | null;
+  battery: number | null;
+  thermal: string | null;
+  memory_total: number | null;
+  memory_available: number | null;
+  swap: number | null;
+  blocked: string | null;
+  slots: number | null;
+  classes: { class: string; running: number; waiting: number; tokens: number }[];
+}
+
+interface Move {
+  number: number;
+  at_s: number;
+  class: string;
+  from: string;
+  to: string;
+  tokens: number;
+}
+
+interface PlannedModel {
+  name: string;
+  unplaced: string | null;
+  policy: { replicas: number | string; pins: string[] };
+  holders: { node: string; name: string; loaded: boolean | null; reason: string }[];
+}
+
+interface GateEvent {
+  name: string;
+  gate: string;
+  reason: string;
+  samples: { ago_s: number; value: number }[];
+}
+
+/** Answers of the admin API, by path. */
+interface AdminData {
+  "clouds": {
+    clouds: { name: string; month: { money: string; requests: number }; approval: { monthly_money: string } | null }[];
+  };
+  "gates": {
+    transitions: (GateEvent & { at_s: number; to: string })[];
+    tickets: (GateEvent & { number: number; opened_s: number; closed: boolean; text: string })[];
+  };
+  "keys": Key[];
+  "plan": { models: PlannedModel[] };
+  "plan/moves": { history: { at_s: number; moves: { model: string; name: string; do: string; reason: string }[] }[] };
+  [path: `plan/explain/${string}`]: { nodes: { node: string; name: string; why: string }[] };
+}
+
+/** Seconds since 1970, and a value. */
+type Point = [number, number];
+
+type Props = Record<string, string | number | boolean | null | undefined | ((event: Event) => unknown)>;
+interface VNode {
+  tag: string;
+  props: Props;
+  children: (VNode | string)[];
+}
+type Child = VNode | string | number | false | null | undefined | Child[];
+
+interface View {
+  label: string;
+  question: string;
+  openTo: "all" | "key" | "operator";
+  render(endpoint: Endpoint): Child;
+}

@@ -1,0 +1,63 @@
+import { h } from "../dom.js";
+import { changed } from "../state.js";
+import { badge, choice, copyable, hint } from "../widgets.js";
+
+const manual = await (await fetch("/page/files/clients.md")).text();
+const MANUAL_ADDRESS = "http://127.0.0.1:7710";
+
+/** Sections of the manual whose first block of code names the endpoint. */
+const TOOLS = manual.split("\n## ").map((section) => ({
+  name: section.split("\n")[0],
+  file: section.match(/^`(~.*)`:$/m)?.[1],
+  code: section.match(/```\w*\n(.*?)\n```/s)?.[1].replace(/ +# .*/g, "") ?? "",
+})).filter(({ code }) => code.includes(MANUAL_ADDRESS));
+
+let chosen = "";
+
+/** @type {View} */
+export const connect = {
+  label: "Connect",
+  question: "Where do I point my tool?",
+  openTo: "all",
+  render({ models, not_ready, needs_key }) {
+    const model = models.includes(chosen) ? chosen : models[0] ?? "my-model";
+    /** @param {string} code */
+    const filled = (code) =>
+      code.replaceAll(MANUAL_ADDRESS, location.origin).replace(/\bnone\b/g, needs_key ? "YOUR_KEY" : "none").replaceAll(
+        "my-model",
+        () => model,
+      );
+    return [
+      h(
+        "section",
+        { class: "card" },
+        h("h2", {}, "Base URL", not_ready.length ? badge("not ready", "bad") : badge("ready", "good")),
+        h("div", {}, not_ready.map((reason) => h("p", {}, reason))),
+        copyable(`${location.origin}/v1`, "the base URL"),
+        hint(
+          needs_key ? "Every tool needs an API key: pomona key create NAME." : "No API key is needed on this machine.",
+        ),
+        models.length > 0 && choice("Model", { onchange }, models, model),
+      ),
+      h(
+        "div",
+        { class: "grid wide" },
+        TOOLS.map(({ name, file, code }) =>
+          h(
+            "section",
+            { class: "card" },
+            h("h2", {}, name),
+            file && hint(file),
+            copyable(filled(code), `settings for ${name}`),
+          )
+        ),
+      ),
+    ];
+  },
+};
+
+/** @param {Event} event */
+function onchange(event) {
+  chosen = /** @type {HTMLSelectElement} */ (event.target).value;
+  changed();
+}

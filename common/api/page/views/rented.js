@@ -1,0 +1,82 @@
+import { admin } from "../api.js";
+import { h } from "../dom.js";
+import { duration } from "../format.js";
+import { report, state } from "../state.js";
+import { badge, button, choice, condition, copyable, field, form, hint, table } from "../widgets.js";
+
+const DRAIN_S = 600;
+
+/** @type {{token: string, coordinator: string, name: string, known: Set<string>} | null} */
+let invitation = null;
+
+/** @type {View} */
+export const rented = {
+  label: "Rented",
+  question: "Rented Macs, and new ones",
+  openTo: "operator",
+  render: ({ now_s }) => [
+    table(
+      "Rented Macs",
+      ["Machine", "State", "Time left", "Actions"],
+      state.macs.filter((mac) => mac.role === "rented").map((mac) => row(mac, now_s)),
+      "No Mac is rented.",
+    ),
+    h(
+      "section",
+      { class: "card" },
+      h("h2", {}, "Add a Mac"),
+      form(
+        (values) => report(invite(values), ""),
+        field("Name", { name: "name", required: true }),
+        choice("Kind", { name: "role" }, ["rented", "rack", "laptop"]),
+        field("Hours, if rented", { name: "hours", type: "number", min: 1 }),
+        h("button", {}, "Create token"),
+      ),
+      arrival(),
+    ),
+  ],
+};
+
+/** @param {Mac} mac @param {number} nowS */
+function row(mac, nowS) {
+  const [word, tone, reason] = condition(mac);
+  /** @param {unknown} availability @param {string} outcome */
+  const set = (availability, outcome) =>
+    report(admin("PUT", `nodes/${mac.id}/availability`, availability), `${mac.name} ${outcome}.`);
+  const isEnding = mac.lease && (mac.lease.evicting || nowS >= mac.lease.ends_s - mac.lease.drain_s);
+  const evict = () =>
+    confirm(`Destroy everything of the cluster on ${mac.name}, and shut it out?`) &&
+    report(admin("POST", `nodes/${mac.id}/eviction`), `${mac.name} destroys what it holds and leaves.`);
+  return [mac.name, [badge(word, tone), hint(reason)], mac.lease ? duration(mac.lease.ends_s - nowS) : "no end", [
+    mac.availability === "Open"
+      ? button(
+        "Drain",
+        () => set({ draining: { within_s: DRAIN_S } }, `is drained within ${duration(DRAIN_S)}`),
+        mac.name,
+      )
+      : !isEnding && button("Reopen", () => set("open", "is open"), mac.name),
+    " ",
+    button("Evict", evict, mac.name),
+  ]];
+}
+
+/** @param {Record<string, string>} values */
+async function invite({ name, role, hours }) {
+  const lease = hours ? { ends_in_s: 3600 * Number(hours) } : undefined;
+  const { token, coordinator } = await admin("POST", "tokens", { name, role, lease });
+  invitation = { token, coordinator, name, known: new Set(state.macs.map((mac) => mac.id)) };
+}
+
+function arrival() {
+  if (!invitation) return null;
+  const { token, coordinator, name, known } = invitation;
+  const mac = state.macs.find((mac) => mac.name === name && !known.has(mac.id));
+  if (mac?.report) return h("p", {}, badge("arrived", "good"), ` ${name} reports to the cluster.`);
+  return [
+    hint("Paste this on the new Mac within ten minutes. The token admits one machine."),
+    copyable(`pomona join ${token} --coordinator ${coordinator} && pomona node`, "the command"),
+    coordinator.startsWith("127.") &&
+    hint("This coordinator listens on loopback. Start it with POMONA_QUIC=0.0.0.0:7712 to let other machines in."),
+    h("p", {}, badge(mac ? "joined" : "waiting", "warn"), ` ${name} has not reported yet.`),
+  ];
+}

@@ -1,0 +1,48 @@
+import { number, time, words } from "../format.js";
+import { nameOf } from "../state.js";
+import { badge, hint, table } from "../widgets.js";
+
+const COLUMNS = ["Time", "Model", "Machine", "Class", "Waited", "First token", "Tokens", "Energy", "Outcome"];
+
+/** @type {View} */
+export const requests = {
+  label: "Requests",
+  question: "Why there?",
+  openTo: "key",
+  render: ({ usage }) => [
+    hint(`The latest requests that ended at ${location.host}. The class decides which machines are asked first.`),
+    table("Requests", COLUMNS, usage.requests.map(row), "None has ended here yet."),
+  ],
+};
+
+/** @param {UsageRecord} record */
+function row(record) {
+  const { first_node, answers } = record;
+  const answer = answers.at(0);
+  const node = answer?.node ?? first_node;
+  const joules = answers.flatMap((answer) => answer.joules ?? []);
+  return [
+    time(record.at_ms / 1000),
+    record.model,
+    [
+      node ? nameOf(node) : `cloud ${record.cloud}`,
+      first_node && first_node !== node && hint(`moved from ${nameOf(first_node)}`),
+    ],
+    [badge(record.class, record.class), hint(`by ${words(record.class_reason)}`)],
+    number(answer?.queue_ms, "ms"),
+    number(record.first_token_ms, "ms"),
+    number(answers.reduce((sum, answer) => sum + answer.completion_tokens, 0)),
+    [
+      number(joules.length ? joules.reduce((a, b) => a + b) : null, "J"),
+      answer?.power_source === "scripted" && hint("scripted"),
+    ],
+    outcome(record),
+  ];
+}
+
+/** @param {UsageRecord} record */
+function outcome({ outcome, missed }) {
+  if (outcome === "left") return badge("cancelled", "");
+  if (outcome !== "finished") return badge(words(outcome), "bad");
+  return missed ? badge(missed.includes("ttft") ? "late" : "slow", "warn") : badge("in time", "good");
+}

@@ -1,0 +1,62 @@
+import { h } from "../dom.js";
+import { number } from "../format.js";
+import { poll } from "../state.js";
+import { hint, table } from "../widgets.js";
+
+/** @type {View} */
+export const usage = {
+  label: "Usage",
+  question: "Who uses it?",
+  openTo: "key",
+  render({ key, usage, is_operator }) {
+    const { value: keys = [], error } = key ? { value: [key], error: undefined } : poll("keys");
+    const limits = keys.map(({ name, spent, terms: { limits } }) => [
+      name,
+      against(spent?.minute.requests, limits.requests_per_minute),
+      against(spent?.minute.tokens, limits.tokens_per_minute),
+      against(spent?.day.tokens, limits.tokens_per_day),
+    ]);
+    const totals = usage.totals.map(({ key, requests, missed, joules }) => [
+      key ? keys.find(({ id }) => id === key)?.name ?? key.slice(0, 8) : "no key",
+      number(requests),
+      number(missed),
+      number(joules === null ? null : joules / 3600, "Wh"),
+    ]);
+    return [
+      h("h2", {}, "Keys against their limits"),
+      table(
+        "Keys",
+        ["Key", "Requests a minute", "Tokens a minute", "Tokens today"],
+        limits,
+        error ?? "There is no key: pomona key create NAME.",
+      ),
+      h("h2", {}, "At this endpoint since its start"),
+      table("Totals", ["Key", "Requests", "Missed a budget", "Energy"], totals, "No request has ended here yet."),
+      hint("Energy counts the answers of machines that report their power."),
+      is_operator && clouds(),
+    ];
+  },
+};
+
+/** @param {number | undefined} used @param {number | null} limit */
+function against(used, limit) {
+  if (used === undefined) return limit === null ? "no limit" : `at most ${number(limit)}`;
+  if (limit === null) return number(used);
+  return h(
+    "label",
+    {},
+    `${number(used)} of ${number(limit)}`,
+    h("meter", { max: limit, value: used, high: 0.9 * limit }),
+  );
+}
+
+function clouds() {
+  const { value, error } = poll("clouds");
+  const rows = (value?.clouds ?? []).map((
+    { name, month, approval },
+  ) => [name, number(month.requests), month.money, approval?.monthly_money ?? "nothing"]);
+  return [
+    h("h2", {}, "Clouds this month"),
+    table("Clouds", ["Cloud", "Requests", "Spent", "Approved"], rows, error ?? "No cloud is configured."),
+  ];
+}

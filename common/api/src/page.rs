@@ -1,0 +1,68 @@
+//! The cluster's page: its files, its live events, and operators' actions. The browser's side is in `common/api/page`.
+
+mod admin;
+mod events;
+mod files;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::{Method, StatusCode};
+use axum::response::Response;
+use axum::routing::{MethodFilter, get, on, post};
+use serde_json::json;
+use tokio::sync::Semaphore;
+
+use crate::backend::Backend;
+use crate::body::read_body;
+use crate::error::json_response;
+use crate::operators::{NotOperator, check_source};
+use crate::routes::{OPERATOR, ROUTES};
+pub(crate) use files::index;
+
+/// Open pages at one endpoint. Operators count apart, so that others cannot keep them out.
+const MAX_VIEWERS: usize = 64;
+const MAX_OPERATORS: usize = 16;
+
+struct Page<B> {
+    backend: Arc<B>,
+    /// The machine's state folder.
+    state: PathBuf,
+    viewers: Arc<Semaphore>,
+    operators: Arc<Semaphore>,
+}
+
+pub(crate) fn routes<B: Backend>(backend: Arc<B>, state: &Path) -> Router<Arc<B>> {
+    let mut router = Router::new()
+        .route("/page/files/{*id}", get(files::file))
+        .route("/page/session", post(sign_in::<B>))
+        .route("/page/events", get(events::events::<B>));
+    for row in ROUTES.iter().filter(|row| row.open_to == OPERATOR) {
+        if let Ok(Ok(method)) = row.method.parse::<Method>().map(MethodFilter::try_from) {
+            router = router.route(row.path, on(method, admin::forward::<B>));
+        }
+    }
+    router.with_state(Arc::new(Page {
+        backend,
+        state: state.to_owned(),
+        viewers: Arc::new(Semaphore::new(MAX_VIEWERS)),
+        operators: Arc::new(Semaphore::new(MAX_OPERATORS)),
+    }))
+}
+
+async fn sign_in<B: Backend>(
+    State(page): State<Arc<Page<B>>>,
+    request: Request,
+) -> Result<Response, NotOperator> {
+    check_source(&request)?;
+    let (head, body) = request.into_parts();
+    let body = read_body(&head.headers, body).await.unwrap_or_default();
+    let secret: String = serde_json::from_slice(&body).unwrap_or_default();
+    let token = page.backend.access().operators().sign_in(&page.state, &secret);
+    Ok(json_response(
+        StatusCode::OK,
+        &json!({ "token": token.ok_or(NotOperator::NoInvitation)? }),
+    ))
+}

@@ -1,0 +1,117 @@
+//! One server-sent event a second, with everything that its viewer may see.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{Extension, State};
+use axum::http::{HeaderMap, Method};
+use axum::response::Response;
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use pomona_common::Failure;
+use serde_json::{Value, json};
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::{Page, admin};
+use crate::access::Caller;
+use crate::backend::Backend;
+use crate::error::{Dialect, ErrorReply};
+use crate::operators::Operator;
+use crate::respond::event_stream;
+use crate::serve::Stopping;
+
+const EVENT_INTERVAL: Duration = Duration::from_secs(1);
+
+struct Viewer<B> {
+    page: Arc<Page<B>>,
+    operator: Option<Operator>,
+    headers: HeaderMap,
+    _permit: OwnedSemaphorePermit,
+}
+
+pub(super) async fn events<B: Backend>(
+    State(page): State<Arc<Page<B>>>,
+    Extension(operator): Extension<Option<Operator>>,
+    Extension(stopping): Extension<Stopping>,
+    headers: HeaderMap,
+) -> Response {
+    let permits = if operator.is_some() {
+        &page.operators
+    } else {
+        &page.viewers
+    };
+    let Ok(_permit) = permits.clone().try_acquire_owned() else {
+        let full = Failure::Overloaded {
+            detail: "too many pages are open at this endpoint".into(),
+            retry_after_s: 5,
+        };
+        return ErrorReply::from(&full).respond(Dialect::OpenAi);
+    };
+    let viewer = Viewer {
+        page,
+        operator,
+        headers,
+        _permit,
+    };
+    let events = stream::unfold((viewer, Duration::ZERO), |(viewer, pause)| async move {
+        tokio::time::sleep(pause).await;
+        Some((
+            Ok::<_, Infallible>(viewer.next_event().await?),
+            (viewer, EVENT_INTERVAL),
+        ))
+    });
+    event_stream(Body::from_stream(events.take_until(stopping.wait())))
+}
+
+impl<B: Backend> Viewer<B> {
+    /// Returns `None` once the key or the session has ended.
+    async fn next_event(&self) -> Option<Bytes> {
+        let access = self.page.backend.access();
+        let (caller, cluster) = match &self.operator {
+            Some(operator) if !access.operators().is_signed_in(operator) => return None,
+            Some(operator) => {
+                let (_, overview) =
+                    admin::call(&self.page.state, operator, Method::GET, "overview", Body::empty()).await;
+                (Caller::default(), overview)
+            }
+            None => (access.caller(&self.headers).ok()?, Bytes::new()),
+        };
+        // The overview is one line of JSON already, and large.
+        let cluster = if cluster.is_empty() {
+            "null".into()
+        } else {
+            String::from_utf8_lossy(&cluster)
+        };
+        let endpoint = self.endpoint(&caller);
+        Some(format!("data: {{\"endpoint\":{endpoint},\"cluster\":{cluster}}}\n\n").into())
+    }
+
+    fn endpoint(&self, caller: &Caller) -> Value {
+        let backend = &self.page.backend;
+        let models = backend.models().into_iter().map(|model| model.name);
+        // Machines' names are as private here as in metrics.
+        let reports = backend
+            .access()
+            .may_see_metrics(caller)
+            .map(|()| backend.reports())
+            .unwrap_or_default();
+        let names: BTreeMap<_, _> = reports
+            .into_iter()
+            .map(|node| (node.node.to_string(), node.name))
+            .collect();
+        let is_operator = self.operator.is_some();
+        json!({
+            "now_s": pomona_clocks::wall_s(),
+            "is_operator": is_operator,
+            "needs_key": backend.access().is_required(),
+            "key": caller.key().map(|id| json!({ "id": id, "name": caller.name(), "terms": caller.terms() })),
+            "not_ready": backend.not_ready(),
+            "models": models.filter(|model| caller.may_ask(model).is_ok()).collect::<Vec<_>>(),
+            "names": names,
+            "usage": backend.usage().recent(|key| is_operator || (key.is_some() && key == caller.key())),
+        })
+    }
+}

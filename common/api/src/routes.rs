@@ -1,0 +1,87 @@
+//! The route table: every path that an endpoint exposes, with its role.
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RouteRow {
+    pub method: &'static str,
+    pub path: &'static str,
+    /// [`EVERYBODY`], [`LOOPBACK`] or [`OPERATOR`].
+    pub open_to: &'static str,
+    /// What it does beyond reading.
+    pub effect: &'static str,
+}
+
+pub(crate) const EVERYBODY: &str = "everybody";
+/// Needs an API key, unless the endpoint listens on loopback.
+const LOOPBACK: &str = "loopback";
+/// Needs a session that `pomona page` has opened.
+pub(crate) const OPERATOR: &str = "operator";
+
+pub(crate) const METRICS: &str = "/metrics";
+
+pub const ROUTES: &[RouteRow] = &[
+    row("GET", "/healthz", EVERYBODY, "none"),
+    row("GET", "/health", LOOPBACK, "none"),
+    row("GET", METRICS, LOOPBACK, "none"),
+    row("GET", "/v1/ready", LOOPBACK, "none"),
+    row("GET", "/v1/models", LOOPBACK, "none"),
+    row("GET", "/v1/models/{*id}", LOOPBACK, "none"),
+    row("GET", "/v1/batch/stats", LOOPBACK, "none"),
+    row("POST", "/v1/chat/completions", LOOPBACK, "generates"),
+    row("POST", "/v1/completions", LOOPBACK, "generates"),
+    row("POST", "/v1/embeddings", LOOPBACK, "generates"),
+    row("POST", "/v1/responses", LOOPBACK, "generates"),
+    row("POST", "/v1/messages", LOOPBACK, "generates"),
+    row("POST", "/v1/messages/count_tokens", LOOPBACK, "none"),
+    row("GET", "/{class}/v1/models", LOOPBACK, "none"),
+    row("GET", "/{class}/v1/models/{*id}", LOOPBACK, "none"),
+    row("POST", "/{class}/v1/chat/completions", LOOPBACK, "generates"),
+    row("POST", "/{class}/v1/completions", LOOPBACK, "generates"),
+    row("POST", "/{class}/v1/embeddings", LOOPBACK, "generates"),
+    row("POST", "/{class}/v1/responses", LOOPBACK, "generates"),
+    row("POST", "/{class}/v1/messages", LOOPBACK, "generates"),
+    row("POST", "/{class}/v1/messages/count_tokens", LOOPBACK, "none"),
+    row("GET", "/", EVERYBODY, "none"),
+    row("GET", "/page/files/{*id}", EVERYBODY, "none"),
+    row("POST", "/page/session", EVERYBODY, "redeems a secret"),
+    row("GET", "/page/events", LOOPBACK, "none"),
+    row("GET", "/page/admin/clouds", OPERATOR, "none"),
+    row("GET", "/page/admin/gates", OPERATOR, "none"),
+    row("GET", "/page/admin/history/power/300", OPERATOR, "none"),
+    row("GET", "/page/admin/keys", OPERATOR, "none"),
+    row("GET", "/page/admin/plan", OPERATOR, "none"),
+    row("GET", "/page/admin/plan/explain/{*id}", OPERATOR, "none"),
+    row("GET", "/page/admin/plan/moves", OPERATOR, "none"),
+    row("PATCH", "/page/admin/models/{*id}", OPERATOR, "changes"),
+    row(
+        "PUT",
+        "/page/admin/nodes/{node}/availability",
+        OPERATOR,
+        "changes",
+    ),
+    row("POST", "/page/admin/nodes/{node}/eviction", OPERATOR, "changes"),
+    row("POST", "/page/admin/tokens", OPERATOR, "changes"),
+];
+
+const fn row(
+    method: &'static str,
+    path: &'static str,
+    open_to: &'static str,
+    effect: &'static str,
+) -> RouteRow {
+    RouteRow {
+        method,
+        path,
+        open_to,
+        effect,
+    }
+}
+
+/// Whether a path needs no key on any endpoint.
+pub(crate) fn is_open(path: &str) -> bool {
+    let mut open = ROUTES.iter().filter(|row| row.open_to == EVERYBODY);
+    open.any(|row| {
+        row.path
+            .strip_suffix("{*id}")
+            .map_or(row.path == path, |folder| path.starts_with(folder))
+    })
+}

@@ -1,0 +1,226 @@
+"""Uses the page as its three kinds of viewers do. `page.rs` starts the cluster.
+With POMONA_TEST_SCREENSHOTS it also writes the manual's pictures to that folder."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
+
+SETUP = json.loads(sys.argv[1])
+ORIGIN = "http://" + SETUP["coordinator"]["POMONA_COORDINATOR_HTTP"]
+MODEL = "smollm2-135m-instruct"
+MARKUP = "<script>alert(1)</script>"
+STREAMS = 6
+problems: list[str] = []
+
+
+def pomona(*arguments: str, on: str = "coordinator") -> Any:
+    out = subprocess.check_output([SETUP["pomona"], "--json", *arguments], env=os.environ | SETUP[on], timeout=30)
+    return json.loads(out) if out.startswith((b"{", b"[")) else None
+
+
+def complete(tokens: int, key: str = "none", tier: str = "flex") -> None:
+    body = {"model": MODEL, "prompt": "Chapter one", "max_tokens": tokens, "service_tier": tier}
+    request = urllib.request.Request(f"{ORIGIN}/v1/completions", json.dumps(body).encode(), {"x-api-key": key})
+    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=120).read()
+
+
+def open_page(browser: Browser, link: str) -> Page:
+    page = browser.new_page(viewport={"width": 1100, "height": 640})
+    own = link.split("#")[0]
+    page.on("request", lambda sent: None if sent.url.startswith(own) else problems.append(sent.url))
+    page.on("pageerror", lambda error: problems.append(str(error)))
+    page.on("console", lambda line: problems.append(line.text) if "Content Security" in line.text else None)
+    page.on("dialog", lambda dialog: dialog.accept())
+    page.goto(link)
+    return page
+
+
+def show(page: Page, view: str) -> Locator:
+    page.get_by_role("link", name=view).press("Enter")
+    expect(page).to_have_title(f"{view} · Pomona")
+    return page.locator("main")
+
+
+def audit(page: Page, picture: str = "") -> None:
+    """Checks the view on a dark phone and on a light desktop."""
+    if picture and (folder := os.environ.get("POMONA_TEST_SCREENSHOTS")):
+        page.screenshot(path=Path(folder, f"{picture}.png"))
+    for width in (360, 1100):
+        page.emulate_media(color_scheme="dark" if width == 360 else "light")
+        page.set_viewport_size({"width": width, "height": 640})
+        found = Axe().run(page)
+        assert found.violations_count == 0, found.generate_report()
+        assert page.evaluate("document.documentElement.scrollWidth") <= width, page.title()
+
+
+def tools_get_their_settings(page: Page) -> None:
+    expect(page.get_by_text("ready", exact=True)).to_be_visible()
+    for tool in ("Claude Code", "Codex", "OpenCode", "Continue", "aider", "SDKs"):
+        settings = page.locator("section", has=page.get_by_role("heading", name=tool))
+        expect(settings).to_contain_text(ORIGIN)
+        expect(settings).to_contain_text(MODEL)
+    audit(page)
+
+
+def a_hot_laptop_hands_over(page: Page) -> None:
+    pomona("fallback", "set", "batch=laptop,rack")
+    view = show(page, "Running")
+    with ThreadPoolExecutor(STREAMS) as clients:
+        answers = clients.map(complete, [600] * STREAMS)
+        expect(view.locator(".lane", has_text="laptop-4")).to_contain_text(f"{STREAMS} batch")
+        Path(SETUP["readings"]).write_text('{"power_watts": 60}')
+        expect(view.locator(".lane", has_text="mini-7")).to_contain_text(f"{STREAMS} batch")
+        expect(view.locator(".arrows g")).to_have_count(STREAMS)
+        expect(view.locator(".lane", has_text="laptop-4")).not_to_contain_text("batch")
+        audit(page, "running")
+        expect(show(page, "Macs").locator("article", has_text="laptop-4")).to_contain_text(
+            re.compile(r"shedding.*60\sWof 45\sW \(scripted\)")
+        )
+        audit(page, "macs")
+        list(answers)
+    expect(show(page, "Requests").get_by_role("row", name="mini-7 moved from laptop-4")).to_have_count(STREAMS)
+    audit(page)
+    expect(show(page, "Timeline").get_by_role("row", name="laptop-4 shedding")).to_contain_text("45 W")
+    audit(page)
+
+
+def a_model_is_pinned(page: Page) -> None:
+    view = show(page, "Models")
+    expect(view.get_by_text("loaded", exact=True)).to_have_count(2)
+    view.get_by_role("button", name="Why not elsewhere?").click()
+    view.get_by_role("button", name="Pin to mini-7").click()
+    expect(view.get_by_role("button", name="Unpin from mini-7")).to_be_visible()
+    assert pomona("plan", "show")["models"][0]["policy"]["pins"] == ["mini-7"]
+    view.get_by_label("Replicas").fill("many")
+    view.get_by_role("button", name="Place").click()
+    expect(view.get_by_role("status")).to_contain_text("whole number")
+    audit(page)
+
+
+def a_rented_mac_comes_and_goes(page: Page) -> None:
+    view = show(page, "Rented")
+    view.get_by_label("Name").fill(MARKUP)
+    view.get_by_label("Hours").fill("3")
+    view.get_by_role("button", name="Create token").click()
+    join, start = view.locator("pre").inner_text().split(" && ")
+    pomona(*join.split()[1:], on="newcomer")
+    command = [SETUP["pomona"], *start.split()[1:]]
+    with subprocess.Popen(command, env=os.environ | SETUP["newcomer"], stderr=subprocess.DEVNULL) as node:
+        try:
+            expect(view).to_contain_text(f"arrived {MARKUP}")
+            expect(view.get_by_role("row", name=MARKUP)).to_contain_text("2 h 59 min")
+            expect(view.locator("script")).to_have_count(0)
+            view.get_by_role("button", name="Drain").click()
+            expect(view).to_contain_text("draining")
+            audit(page)
+            view.get_by_role("button", name="Evict").click()
+            expect(view).to_contain_text("No Mac is rented")
+        finally:
+            node.terminate()
+
+
+def chat_names_the_machine(page: Page) -> None:
+    view = show(page, "Chat")
+    view.get_by_label("Message").fill(MARKUP)
+    page.keyboard.press("Enter")
+    expect(view.locator(".answer")).to_contain_text(re.compile(r"mini-7.{20}", re.DOTALL))
+    view.get_by_role("button", name="Stop").click()
+    expect(view.locator(".prompt")).to_have_text(MARKUP)
+    audit(page)
+
+
+def a_key_sees_its_own_part(browser: Browser, operator: Page) -> None:
+    key = pomona("key", "create", "ci", "--limit", "rpm=60")["key"]
+    expect(show(operator, "Usage").get_by_role("region", name="Keys")).to_contain_text("0 of 60")
+    complete(3, key, "priority")
+    expect(operator.get_by_role("region", name="Totals").get_by_role("row", name="ci 1")).to_contain_text("Wh")
+    audit(operator)
+    page = open_page(browser, f"{ORIGIN}/#requests")
+    page.get_by_label("API key").fill(key)
+    page.keyboard.press("Enter")
+    expect(page.locator("tbody tr")).to_have_count(1)
+    expect(show(page, "Macs")).to_contain_text("pomona page")
+    assert page.evaluate("import('/page/files/state.js').then(({state}) => state.macs)") == []
+    assert page.request.get(f"{ORIGIN}/page/admin/keys", headers={"x-api-key": key}).status == 401
+    pomona("key", "revoke", "ci")
+    expect(page.locator("header")).to_contain_text("guest")
+    page.close()
+
+
+def other_ways_in_are_refused(browser: Browser, operator: Page, used_link: str) -> None:
+    page = open_page(browser, used_link)
+    expect(page.get_by_role("status")).to_contain_text("used already")
+    session = json.loads(operator.evaluate("sessionStorage.credentials"))
+    for path, headers, status in (
+        ("tokens", {"origin": ORIGIN}, 401),
+        ("tokens", {"origin": ORIGIN, "x-pomona-session": "guessed"}, 401),
+        ("tokens", session, 403),
+        ("tokens", session | {"origin": "http://127.0.0.1:3000"}, 403),
+        ("backup", session | {"origin": ORIGIN}, 404),
+        ("tokens", session | {"origin": ORIGIN}, 200),
+    ):
+        answer = page.request.post(f"{ORIGIN}/page/admin/{path}", headers=headers, data="{}")
+        assert answer.status == status, (path, headers, answer.text())
+    page.close()
+
+
+def a_node_shows_the_cluster_and_changes_nothing(browser: Browser) -> None:
+    page = open_page(browser, pomona("page", on="laptop")["link"])
+    expect(show(page, "Macs")).to_contain_text("mini-7")
+    show(page, "Models").get_by_role("button", name="Unload").click()
+    expect(page.get_by_role("status")).to_contain_text("on a machine with a coordinator")
+    page.close()
+
+
+def time_frames(page: Page) -> None:
+    """Feeds the page 20 events a second about 200 copies of a real node, and times script, layout and paint."""
+    for view in ("Macs", "Running"):
+        show(page, view)
+        frames = page.evaluate("""async () => {
+          const { state, receive } = await import("/page/files/state.js");
+          Object.defineProperty(document, "hidden", { value: true, configurable: true });
+          document.dispatchEvent(new Event("visibilitychange"));
+          const [mac] = state.macs, frames = [];
+          for (let nth = 0; nth < 100; nth++) {
+            const report = (id) => ({ ...mac.report, watts: (id + nth) % 60, at_ms: 50 * nth });
+            const nodes = [...Array(200).keys()].map((id) => ({ ...mac, id, name: `mac-${id}`, report: report(id) }));
+            const endpoint = { ...state.endpoint, now_s: state.endpoint.now_s + 5 };
+            const pause = new Promise((done) => setTimeout(done, 50));
+            const began = new Promise((done) => requestAnimationFrame(() => done(performance.now())));
+            receive({ endpoint, cluster: { nodes } });
+            const start = await began;
+            await new Promise((done) => setTimeout(done));
+            frames.push(performance.now() - start);
+            await pause;
+          }
+          return frames.sort((a, b) => a - b);
+        }""")
+        expect(page.locator(".mac, .lane")).to_have_count(200)
+        print(f"{view} with 200 nodes: a frame takes {frames[50]:.0f} ms, {frames[95]:.0f} ms at p95")
+
+
+with sync_playwright() as playwright:
+    expect.set_options(timeout=30_000)
+    chromium = playwright.chromium.launch(executable_path=shutil.which(SETUP["browser"]), args=["--no-proxy-server"])
+    invitation = pomona("page")["link"]
+    tab = open_page(chromium, invitation)
+    tools_get_their_settings(tab)
+    a_hot_laptop_hands_over(tab)
+    a_model_is_pinned(tab)
+    a_rented_mac_comes_and_goes(tab)
+    chat_names_the_machine(tab)
+    a_key_sees_its_own_part(chromium, tab)
+    other_ways_in_are_refused(chromium, tab, invitation)
+    a_node_shows_the_cluster_and_changes_nothing(chromium)
+    time_frames(tab)
+    assert problems == []

@@ -1,0 +1,50 @@
+//! The page in headless Chromium, on a cluster of three processes. `page.py` drives it.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+use std::time::Duration;
+
+use pomona_tests::{Machine, eventually, programs, root};
+use serde_json::json;
+
+use crate::offload::{is_loaded, node};
+
+#[test]
+fn the_page_answers_its_questions_and_keeps_others_out() {
+    let given = ["POMONA_TEST_BROWSER", "POMONA_TEST_PLAYWRIGHT"].map(std::env::var);
+    let [Ok(browser), Ok(packages)] = given else {
+        println!("SKIPPED the page: run `cargo xtask test page`");
+        return;
+    };
+    let _one = crate::engine_lock();
+    let coordinator = crate::coordinators::founder();
+    let [laptop, _rack] = [("laptop-4", "laptop", 14), ("mini-7", "rack", 31)].map(|(name, role, watts)| {
+        let script = coordinator.path(name);
+        std::fs::write(&script, json!({ "power_watts": watts }).to_string()).unwrap();
+        let machine = node(&coordinator, name, role, "echo:20", Some(&script));
+        eventually("it answers", Duration::from_secs(30), || {
+            is_loaded(&coordinator, name)
+        });
+        machine
+    });
+    let mut newcomer = Machine::empty();
+    newcomer.set("POMONA_ENGINE", "none");
+    let setup = json!({
+        "browser": browser, "pomona": programs().join("pomona"), "readings": coordinator.path("laptop-4"),
+        "coordinator": variables(&coordinator), "laptop": variables(&laptop), "newcomer": variables(&newcomer),
+    });
+    let mut driver = Command::new("python3");
+    driver
+        .env("PYTHONPATH", packages)
+        .arg(root().join("tests/e2e/page.py"))
+        .arg(setup.to_string());
+    assert!(driver.status().unwrap().success());
+}
+
+fn variables(machine: &Machine) -> BTreeMap<String, String> {
+    let command = machine.command(&[]);
+    let set = command
+        .get_envs()
+        .filter_map(|(name, value)| Some((name.to_str()?.into(), value?.to_str()?.into())));
+    set.collect()
+}

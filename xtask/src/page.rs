@@ -1,0 +1,48 @@
+//! Tools for the cluster's page: a browser for its test, and Deno for its checks.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use crate::commands::{apt_install, exists, run};
+use crate::python;
+
+const BROWSERS: [&str; 3] = [
+    "chromium",
+    "google-chrome",
+    "/Applications/Google Chrome.app/Contents/MacOS/Google Chrome",
+];
+
+/// Finds Chromium, or installs it where this user may.
+pub(crate) fn browser() -> anyhow::Result<&'static str> {
+    match BROWSERS.into_iter().find(|browser| exists(browser)) {
+        Some(browser) => Ok(browser),
+        None => apt_install(&["chromium", "fonts-dejavu-core"]).map(|()| "chromium"),
+    }
+}
+
+/// The variables with which the test of the page runs.
+pub(crate) fn test_variables(browser: &str) -> anyhow::Result<Vec<(&'static str, PathBuf)>> {
+    Ok(vec![
+        ("POMONA_TEST_BROWSER", browser.into()),
+        ("POMONA_TEST_PLAYWRIGHT", python::install("browser")?),
+    ])
+}
+
+/// Checks format, lints and types.
+pub(crate) fn verify() -> anyhow::Result<()> {
+    deno(&["fmt", "--check"])?;
+    deno(&["lint"])?;
+    deno(&["check", "main.js"])
+}
+
+pub(crate) fn format() -> anyhow::Result<()> {
+    deno(&["fmt"])
+}
+
+fn deno(arguments: &[&str]) -> anyhow::Result<()> {
+    let mut deno = Command::new(python::install("deno")?.join("bin/deno"));
+    deno.current_dir(crate::root().join("common/api/page"))
+        .env("DENO_DIR", crate::target().join("deno"))
+        .env("DENO_NO_UPDATE_CHECK", "1");
+    run("deno", deno.args(arguments))
+}
