@@ -23,6 +23,7 @@ struct Echo {
     models: BTreeMap<ModelName, LoadedModel>,
     running: BTreeMap<u64, (Generation, u32)>,
     steps: u64,
+    totals: BTreeMap<Class, ClassReport>,
     output: BufWriter<io::Stdout>,
 }
 
@@ -48,6 +49,7 @@ pub fn run(step: Duration) -> Result<(), WireError> {
         models: BTreeMap::new(),
         running: BTreeMap::new(),
         steps: 0,
+        totals: BTreeMap::new(),
         output: BufWriter::new(io::stdout()),
     };
     echo.send(&EngineEvent::Ready(build()))?;
@@ -166,7 +168,7 @@ impl Echo {
     }
 
     fn report(&self) -> EngineReport {
-        let mut classes = BTreeMap::<Class, ClassReport>::new();
+        let mut classes = self.totals.clone();
         let mut models = self.models.clone();
         for (generation, _) in self.running.values() {
             classes.entry(generation.class).or_default().running += 1;
@@ -216,6 +218,7 @@ impl Echo {
                 logprobs: Vec::new(),
             };
             *emitted += 1;
+            self.totals.entry(generation.class).or_default().tokens += 1;
             events.push((*sequence, GenerationEvent::Chunk(chunk)));
             if *emitted >= generation.max_tokens {
                 let accounting = Self::accounting((&self.knobs, self.step), generation, *emitted);

@@ -76,12 +76,13 @@ def a_hot_laptop_hands_over(page: Page) -> None:
     pomona("fallback", "set", "batch=laptop,rack")
     view = show(page, "Running")
     with ThreadPoolExecutor(STREAMS) as clients:
-        answers = clients.map(complete, [600] * STREAMS)
+        answers = clients.map(complete, [800] * STREAMS)
         expect(view.locator(".lane", has_text="laptop-4")).to_contain_text(f"{STREAMS} batch")
         Path(SETUP["readings"]).write_text('{"power_watts": 60}')
         expect(view.locator(".lane", has_text="mini-7")).to_contain_text(f"{STREAMS} batch")
         expect(view.locator(".arrows g")).to_have_count(STREAMS)
         expect(view.locator(".lane", has_text="laptop-4")).not_to_contain_text("batch")
+        expect(view).to_contain_text(re.compile(r"\d{3}tokens a second"))
         audit(page, "running")
         expect(show(page, "Macs").locator("article", has_text="laptop-4")).to_contain_text(
             re.compile(r"shedding.*60\sWof 45\sW \(scripted\)")
@@ -90,7 +91,7 @@ def a_hot_laptop_hands_over(page: Page) -> None:
         list(answers)
     expect(show(page, "Requests").get_by_role("row", name="mini-7 moved from laptop-4")).to_have_count(STREAMS)
     audit(page)
-    expect(show(page, "Timeline").get_by_role("row", name="laptop-4 shedding")).to_contain_text("45 W")
+    expect(show(page, "Timeline").get_by_role("row", name="laptop-4 shedding")).to_contain_text("batch gets no time")
     audit(page)
 
 

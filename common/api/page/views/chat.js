@@ -36,12 +36,14 @@ export const chat = {
       choice("Model", { name: "model", required: true }, models),
       field("Message", { name: "prompt", required: true }),
       h("button", { disabled: pending !== null }, "Send"),
-      pending ? button("Stop", () => pending?.abort()) : button("New chat", clear),
+      h("button", { type: "button", disabled: !pending, onclick: () => pending?.abort() }, "Stop"),
+      button("New chat", clear),
     ),
   ],
 };
 
 function clear() {
+  pending?.abort();
   turns = [];
   changed();
 }
