@@ -40,7 +40,8 @@ pub(crate) fn run(scale: Scale) -> Outcome {
     let clients = scale.pick(400, 2000);
     let stay = Duration::from_secs(scale.pick(10, 30) as u64);
     let unloaded = ask_for(&nodes[0], stay / 3);
-    let unloaded: Vec<f64> = unloaded.into_iter().map(|(_, ttft)| ttft).collect();
+    // The first answer of an engine is slow, which would flatter the comparison.
+    let unloaded: Vec<f64> = unloaded.into_iter().skip(1).map(|(_, ttft)| ttft).collect();
     let mut figures = json!({ "clients": clients, "ttft_unloaded_p95_s": quantile(&unloaded, 0.95) });
     if scale == Scale::Full {
         figures["default_queues"] = measure(&nodes, clients, stay);

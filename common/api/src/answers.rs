@@ -91,6 +91,7 @@ pub(crate) struct Answers {
     /// Events that were not returned yet.
     ready: VecDeque<Event>,
     deadline: Instant,
+    has_slot: bool,
     has_text: bool,
     is_done: bool,
 }
@@ -122,6 +123,7 @@ impl Answers {
             events,
             choices,
             ready: VecDeque::new(),
+            has_slot: false,
             has_text: false,
             is_done: false,
         }
@@ -140,12 +142,13 @@ impl Answers {
         self.choices.iter().map(|choice| choice.reasoning_tokens).sum()
     }
 
-    /// Returns when an answer has begun, or when no slot refusal can come any more. Until then, a refusal still gets
+    /// Returns when an answer has a slot, or when no slot refusal can come any more. Until then, a refusal still gets
     /// its own HTTP status, which tells clients when to retry.
     pub(crate) async fn admitted(&mut self) -> Result<(), Failure> {
         let until = Instant::now() + self.running.waits + REFUSAL_DELAY;
         while let Ok(Some(event)) = tokio::time::timeout_at(until, self.next()).await {
             match event {
+                Event::KeepAlive if self.has_slot => break,
                 Event::KeepAlive => {}
                 Event::Failed(failure) => return Err(failure),
                 event => {
@@ -209,6 +212,10 @@ impl Answers {
             Some(GenerationEvent::Failed(_)) | None if is_cut => self.end_cut(index, None),
             _ if is_cut => {}
             Some(GenerationEvent::GrantedBy(node)) => self.running.source = AnswerSource::Node(node),
+            Some(GenerationEvent::Granted) if !self.has_slot => {
+                self.has_slot = true;
+                self.ready.push_back(Event::KeepAlive);
+            }
             Some(GenerationEvent::Granted | GenerationEvent::GrantedByCloud(_)) => {}
             Some(GenerationEvent::Text(text)) => {
                 // Few servers send more than one token at a time; their final count replaces this.

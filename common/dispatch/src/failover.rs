@@ -161,6 +161,11 @@ impl<T: Targets> Forwarder<T> {
             {
                 Next::Last(event)
             }
+            // It has a slot, but may still move before its first token.
+            Some(event @ GenerationEvent::Granted) => {
+                let _ = self.client.try_send(event);
+                Next::Wait
+            }
             Some(event) => self.failover.on_event(event),
             None => self.failover.on_lost(),
         }

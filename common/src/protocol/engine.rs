@@ -139,6 +139,8 @@ pub enum EngineEvent {
     Steadiness(Option<u32>),
     /// A step of an engine that computes itself, in which a person's prompt was, or a part of one.
     Prompt(PromptStep),
+    /// The sequence with this number has left the queue and got a slot.
+    Admitted(u64),
 }
 
 /// Duration of a part of a prompt.

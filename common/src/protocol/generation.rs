@@ -174,7 +174,7 @@ impl AnswerSource {
 /// `Finished` or `Failed`. `Failed` may come first: a refusal.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum GenerationEvent {
-    /// A slot is reserved.
+    /// The request is accepted. Repeated when it has left the queue and got a slot.
     Granted,
     /// More of the answer.
     Chunk(Chunk),

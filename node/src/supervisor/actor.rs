@@ -425,6 +425,11 @@ impl Actor {
             }
             EngineEvent::Steadiness(percent) => self.view.speeds.steps_percent = percent,
             EngineEvent::Prompt(step) => self.prompts.note_step(&step),
+            EngineEvent::Admitted(sequence) => {
+                if let Some(active) = self.sequences.get_mut(sequence) {
+                    let _ = active.events.try_send(GenerationEvent::Granted);
+                }
+            }
             EngineEvent::Serves(pid) => self.on_serves(pid),
             EngineEvent::Sequence { sequence, event } => self.on_sequence_event(sequence, event),
             EngineEvent::Report(report) => {

@@ -68,6 +68,9 @@ impl Worker {
         let now = self.now();
         self.expire(now)?;
         let admitted = self.scheduler.admit(now);
+        admitted
+            .iter()
+            .try_for_each(|id| self.send(EngineEvent::Admitted(*id)))?;
         self.drop_queued(&admitted);
         if let Err(error) = self.apply_kv_ops().and_then(|_| self.use_prefixes(&admitted)) {
             return Err(lost_rows(&error));
