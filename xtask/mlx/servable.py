@@ -14,11 +14,11 @@ settings_file = target / "tokenizer_config.json"
 if settings_file.exists():
     settings = json.loads(settings_file.read_text())
 else:
-    # Tiny models have 96 tokens.
-    words = ["<end>", "<unknown>"] + [f"w{nth}" for nth in range(94)]
-    tokenizer = Tokenizer(models.WordLevel({word: nth for nth, word in enumerate(words)}, "<unknown>"))
-    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
-    tokenizer.decoder = decoders.Fuse()
+    # Tiny models have 96 tokens: an end, the space, and the other printable ASCII characters.
+    pieces = ["<end>", "Ġ", *map(chr, range(33, 127))]
+    tokenizer = Tokenizer(models.BPE({piece: nth for nth, piece in enumerate(pieces)}, []))
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.decoder = decoders.ByteLevel()
     tokenizer.save(str(target / "tokenizer.json"))
     settings = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": "<end>"}
 if not settings.get("chat_template"):

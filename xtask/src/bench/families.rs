@@ -40,7 +40,7 @@ pub(super) fn families(programs: &Path, rounds: usize) -> anyhow::Result<(Value,
         )
     });
     // Random weights would end answers at any time; token 0 is their end.
-    let tiny = tiny.map(|model| (model, 256, json!({ "logit_bias": { "0": -100 } })));
+    let tiny = tiny.map(|model| (model, 192, json!({ "logit_bias": { "0": -100 } })));
     let real = import_real(programs)?
         .into_iter()
         .map(|model| (model, 32, json!({})));
