@@ -98,14 +98,14 @@ fn show(entries: &[AuditEntry], empty: &str) {
         return;
     }
     let rows = entries.iter().map(|entry| {
-        let deed = &entry.deed;
+        let record = &entry.record;
         vec![
             entry.number.to_string(),
-            format!("{} ago", tables::ago(&deed.at_s.into())),
-            deed.by.clone(),
-            deed.action.clone(),
-            deed.subject.clone(),
-            deed.detail.clone(),
+            format!("{} ago", tables::ago(&record.at_s.into())),
+            record.by.clone(),
+            record.action.clone(),
+            record.subject.clone(),
+            record.detail.clone(),
         ]
     });
     tables::table(&["#", "WHEN", "WHO", "WHAT", "OF", "HOW"], rows.collect());
@@ -120,7 +120,7 @@ mod tests {
         // As coordinators tell it.
         let entry = |hash: AuditHash| AuditEntry {
             number: 7,
-            deed: pomona_decide::AuditRecord::default(),
+            record: pomona_decide::AuditRecord::default(),
             hash,
         };
         let (one, other) = (AuditHash([1; 32]), AuditHash([2; 32]));

@@ -222,8 +222,8 @@ async fn current(admin: &Admin) -> Result<Arc<ClusterState>, AdminError> {
 /// Commits a command with its audit record, and returns the outcome.
 async fn write(caller: &AdminCaller, command: Command) -> Answer {
     let replica = &caller.backend.replica;
-    let deed = audit::record_of(&replica.known(), &command, &caller.by);
-    let audited = Command::Audited(Box::new(Audited { deed, command }));
+    let record = audit::record_of(&replica.known(), &command, &caller.by);
+    let audited = Command::Audited(Box::new(Audited { record, command }));
     match replica.write(audited).await {
         Ok(Reply::Done) => Ok(Json(json!({ "changed": true }))),
         Ok(Reply::Unchanged) => Ok(Json(json!({ "changed": false }))),

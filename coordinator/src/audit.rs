@@ -93,9 +93,9 @@ impl Chain {
 /// cluster.
 fn with_state(mut on_disk: Vec<AuditEntry>, book: &AuditBook) -> Vec<AuditEntry> {
     on_disk.retain(|entry| entry.number <= book.head().0);
-    let is_news = |entry: &&AuditEntry| !on_disk.contains(entry);
-    let news: Vec<AuditEntry> = book.latest.iter().filter(is_news).cloned().collect();
-    on_disk.extend(news);
+    let is_unwritten = |entry: &&AuditEntry| !on_disk.contains(entry);
+    let unwritten: Vec<AuditEntry> = book.latest.iter().filter(is_unwritten).cloned().collect();
+    on_disk.extend(unwritten);
     on_disk.sort_by_key(|entry| entry.number);
     on_disk
 }
@@ -131,7 +131,7 @@ mod tests {
 
     use super::*;
 
-    fn deed(at_s: u64) -> AuditRecord {
+    fn record(at_s: u64) -> AuditRecord {
         AuditRecord {
             by: "ann".into(),
             action: "knobs.set".into(),
@@ -152,8 +152,11 @@ mod tests {
             };
             let (by, at_s) = ("ann".into(), at_s(version));
             let command = Command::SetFallbacks(pomona_decide::Revision { set, by, at_s });
-            let deed = deed(at_s);
-            apply(&mut state, &Command::Audited(Box::new(Audited { deed, command })));
+            let record = record(at_s);
+            apply(
+                &mut state,
+                &Command::Audited(Box::new(Audited { record, command })),
+            );
         }
         state.audit
     }

@@ -175,7 +175,7 @@ impl Clouds {
                 choice: ask.choice,
                 attempt: random().map_err(|error| error.to_string())? as u64,
             },
-            deed: AuditRecord {
+            record: AuditRecord {
                 by: key.map_or_else(String::new, |record| record.name.clone()),
                 action: "spill".to_owned(),
                 subject: format!("{name} {}", cloud.address),

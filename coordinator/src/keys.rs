@@ -20,10 +20,10 @@ const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Updates the endpoint's keys from the replicated state until `stop` is cancelled.
 pub(crate) async fn follow(replica: Replica, access: Access, stop: CancellationToken) {
     let mut state = replica.state();
-    let entry = IngressId::Coordinator(replica.number());
+    let ingress = IngressId::Coordinator(replica.number());
     loop {
         let seen = state.borrow_and_update().clone();
-        learn(&access, &seen, entry);
+        learn(&access, &seen, ingress);
         tokio::select! {
             changed = state.changed() => if changed.is_err() {
                 return;
@@ -33,7 +33,7 @@ pub(crate) async fn follow(replica: Replica, access: Access, stop: CancellationT
     }
 }
 
-pub(crate) fn learn(access: &Access, state: &ClusterState, entry: IngressId) {
+pub(crate) fn learn(access: &Access, state: &ClusterState, ingress: IngressId) {
     let book = &state.keys;
     access.learn(|ring| {
         if ring.keys != book.keys {
@@ -42,13 +42,13 @@ pub(crate) fn learn(access: &Access, state: &ClusterState, entry: IngressId) {
         if ring.spent != book.spent {
             ring.spent.clone_from(&book.spent);
         }
-        ring.charged = book.charged.get(&entry).map(|counted| counted.latest);
+        ring.charged = book.charged.get(&ingress).map(|counted| counted.latest);
     });
 }
 
 /// Reports the keys' usage here to the cluster until `stop` is cancelled. Failed reports are repeated.
 pub(crate) async fn report_usage(replica: Replica, access: Access, stop: CancellationToken) {
-    let entry = IngressId::Coordinator(replica.number());
+    let ingress = IngressId::Coordinator(replica.number());
     let mut ticks = tokio::time::interval(USAGE_REPORT_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -57,7 +57,7 @@ pub(crate) async fn report_usage(replica: Replica, access: Access, stop: Cancell
             () = stop.cancelled() => true,
         };
         if let Some(batch) = access.batch() {
-            let charges = vec![(entry, batch)];
+            let charges = vec![(ingress, batch)];
             let now_s = wall_s();
             let written = replica.write(Command::ChargeKeys { charges, now_s });
             match tokio::time::timeout(

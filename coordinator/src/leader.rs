@@ -150,20 +150,20 @@ async fn charge(replica: &Replica, sessions: &Sessions, now_s: u64) -> Result<()
         .filter_map(|(node, connected)| {
             let (since, batch) = connected.spent()?;
             let (age, report) = connected.report()?;
-            let entry = IngressId::Node(node);
-            let is_new = !state.keys.has_counted(entry, &batch);
-            is_new.then(|| (since, entry, batch.dated(report.wall_ms, age, now_s)))
+            let ingress = IngressId::Node(node);
+            let is_new = !state.keys.has_counted(ingress, &batch);
+            is_new.then(|| (since, ingress, batch.dated(report.wall_ms, age, now_s)))
         })
         .collect();
     waiting.sort_by_key(|(since, ..)| *since);
     let mut room = limits::BATCH_ENTRIES;
     let mut charges = Vec::new();
-    for (_, entry, batch) in waiting {
+    for (_, ingress, batch) in waiting {
         let Some(rest) = room.checked_sub(batch.spent.len().max(1)) else {
             break;
         };
         room = rest;
-        charges.push((entry, batch));
+        charges.push((ingress, batch));
     }
     let command = Command::ChargeKeys { charges, now_s };
     if room < limits::BATCH_ENTRIES {

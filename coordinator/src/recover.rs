@@ -20,8 +20,8 @@ pub fn recover(config: &Config, by: &str) -> Result<Vec<u64>, CoordinatorError> 
         lost.extend(others.copied());
         let remove = |other: &u64| {
             let command = Command::RemoveCoordinator(*other);
-            let deed = record_of(state, &command, by);
-            Command::Audited(Box::new(Audited { deed, command }))
+            let record = record_of(state, &command, by);
+            Command::Audited(Box::new(Audited { record, command }))
         };
         lost.iter().map(remove).collect()
     })?;

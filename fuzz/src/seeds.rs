@@ -302,7 +302,7 @@ fn access_commands(node: NodeId, now_s: u64) -> Vec<Command> {
     vec![
         Command::RevokeKey(KeyId::from_bits(8)),
         Command::Audited(Box::new(Audited {
-            deed: AuditRecord::default(),
+            record: AuditRecord::default(),
             command: Command::RevokeKey(KeyId::from_bits(8)),
         })),
         Command::DoubtNode(node),
@@ -361,7 +361,7 @@ fn spill(at_s: u64) -> Spill {
         model: model().name,
         class: Class::Batch,
         pools: Pools::default(),
-        deed: AuditRecord::default(),
+        record: AuditRecord::default(),
     }
 }
 

@@ -1,5 +1,5 @@
 //! The corpus and thousands of variations of it, on stable, in every test run.
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs, reason = "a test")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

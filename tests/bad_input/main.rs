@@ -1,12 +1,6 @@
 //! Bad input: every case gets a 4xx in the OpenAI shape, nothing is a 5xx, nothing panics, and a
 //! stream that runs meanwhile goes on to its end.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    missing_docs,
-    reason = "a test"
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
 
 mod bodies;
 mod sockets;

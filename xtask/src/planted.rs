@@ -88,16 +88,16 @@ pub(crate) fn planted(folder: Option<&Path>) -> anyhow::Result<()> {
     checks.dedup();
     for check in checks {
         copy.build(check)?;
-        let (notices, told) = copy.check(check)?;
+        let (notices, report) = copy.check(check)?;
         ensure!(
             !notices,
-            "{check:?} finds fault with the sources as they are: {told}"
+            "{check:?} finds fault with the sources as they are: {report}"
         );
     }
     let mut rows = Vec::new();
     for bug in &bugs {
         // A patch that does not apply counts as not caught; the others still run.
-        let (caught, told) = match copy.apply(&bug.patch, false) {
+        let (caught, report) = match copy.apply(&bug.patch, false) {
             Ok(()) => {
                 let outcome = copy.looked_for(bug);
                 copy.apply(&bug.patch, true)?;
@@ -106,8 +106,8 @@ pub(crate) fn planted(folder: Option<&Path>) -> anyhow::Result<()> {
             Err(error) => (false, format!("does not apply: {error}")),
         };
         let verdict = if caught { "caught" } else { "NOT CAUGHT" };
-        println!("{verdict:10} {:14} {}\n{:25} {told}", bug.name, bug.does, "");
-        rows.push(json!({ "bug": bug.name, "does": bug.does, "caught": caught, "by": told }));
+        println!("{verdict:10} {:14} {}\n{:25} {report}", bug.name, bug.does, "");
+        rows.push(json!({ "bug": bug.name, "does": bug.does, "caught": caught, "by": report }));
     }
     let missed = rows
         .iter()
@@ -203,16 +203,16 @@ impl Copy {
 
     /// Whether one of its checks catches a bug, and the message.
     fn looked_for(&self, bug: &Bug) -> anyhow::Result<(bool, String)> {
-        let mut told = String::new();
+        let mut report = String::new();
         for check in &bug.checks {
             self.build(check)?;
             let (caught, says) = self.check(check)?;
             if caught {
                 return Ok((true, says));
             }
-            told = says;
+            report = says;
         }
-        Ok((false, told))
+        Ok((false, report))
     }
 
     /// Builds a check: a bug that does not compile is none.
@@ -254,10 +254,10 @@ impl Copy {
             .stderr(Stdio::null())
             .output()
             .context("cannot run the check")?;
-        let told = String::from_utf8_lossy(&done.stdout);
+        let report = String::from_utf8_lossy(&done.stdout);
         let says =
             |line: &&str| line.starts_with("seed ") || line.contains("panicked") || line.ends_with("FAILED");
-        let first = told.lines().find(says);
+        let first = report.lines().find(says);
         let is_caught = !done.status.success() && first.is_some();
         Ok((
             is_caught,

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio_io_timeout::TimeoutStream;
 
 /// Time that running responses have after a stop.
-const GRACE: Duration = Duration::from_secs(5);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
 /// Marks a request whose connection began on this machine.
 #[derive(Debug, Clone, Copy)]
@@ -174,7 +174,7 @@ async fn serve(listener: TcpListener, router: Router, stopped: watch::Receiver<b
         });
     }
     let finish = async { while connections.join_next().await.is_some() {} };
-    if tokio::time::timeout(GRACE, finish).await.is_err() {
+    if tokio::time::timeout(SHUTDOWN_GRACE, finish).await.is_err() {
         connections.shutdown().await;
     }
 }

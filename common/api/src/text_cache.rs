@@ -16,7 +16,7 @@ type Cell = Arc<OnceCell<Arc<ModelText>>>;
 type Key = (ModelName, u64, [String; 3]);
 
 /// Models whose text side is kept: a tokenizer takes some ten megabytes.
-const KEPT: usize = 16;
+const MAX_TOKENIZERS: usize = 16;
 
 /// See the module's documentation. Keeps the models that were used last.
 #[derive(Debug, Default)]
@@ -37,7 +37,7 @@ impl Kept {
         let (cell, used) = self.cells.entry(key).or_default();
         *used = self.requests;
         let cell = cell.clone();
-        while self.cells.len() > KEPT {
+        while self.cells.len() > MAX_TOKENIZERS {
             let oldest = self.cells.iter().min_by_key(|(_, (_, used))| *used);
             let Some(key) = oldest.map(|(key, _)| key.clone()) else {
                 break;
@@ -180,13 +180,13 @@ mod tests {
                 .await?;
             assert_eq!(text.stop_tokens(), [end], "{name}");
         }
-        for i in 0..3 * KEPT {
+        for i in 0..3 * MAX_TOKENIZERS {
             let first = cache.get(&record("a", 1)?, || async { Ok(bundle(1)) }).await?;
             assert_eq!(first.stop_tokens(), [0], "it is used, and stays");
             let other = record(&format!("other-{i}"), 1)?;
             cache.get(&other, || async { Ok(bundle(1)) }).await?;
         }
-        assert_eq!(cache.kept().cells.len(), KEPT);
+        assert_eq!(cache.kept().cells.len(), MAX_TOKENIZERS);
         Ok(())
     }
 }

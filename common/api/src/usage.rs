@@ -28,7 +28,7 @@ const BOUNDS: Bounds = Bounds {
     files: 32,
 };
 /// Records that wait for the disk; further ones are dropped and counted.
-const WAITING: usize = 1024;
+const MAX_QUEUED_RECORDS: usize = 1024;
 
 /// Log of usage. Clones share it.
 #[derive(Debug, Clone)]
@@ -96,7 +96,7 @@ impl UsageLog {
     /// The folder cannot be used.
     pub fn start(folder: &Path) -> io::Result<Self> {
         let mut journal = Journal::open(folder, BOUNDS)?;
-        let (queue, records) = sync_channel::<Record>(WAITING);
+        let (queue, records) = sync_channel::<Record>(MAX_QUEUED_RECORDS);
         let lost = Arc::new(AtomicU64::new(0));
         let losses = lost.clone();
         let recent = Arc::new(Mutex::new(Recent::default()));

@@ -1,5 +1,5 @@
 //! A client that stops reading does not hold its connection.
-#![allow(clippy::unwrap_used, missing_docs, reason = "a test")]
+#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Time of a mask over the tokens of a real model, for ordinary schemas. The last line is a JSON object.
-#![allow(clippy::print_stdout, missing_docs, reason = "a benchmark")]
+#![allow(clippy::print_stdout, reason = "a benchmark")]
 
 use std::time::Instant;
 

@@ -1,5 +1,5 @@
 //! Answers of a model that knows nothing still match their schemas.
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs, reason = "a test")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 use pomona_grammar::{
     Constraint, Schema, Vocabulary, after_reasoning, call, call_or_text, calls_in_text, check, choice,

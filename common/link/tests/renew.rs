@@ -1,5 +1,5 @@
 //! Certificates that have run out, on clocks that are moved.
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs, reason = "a test")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

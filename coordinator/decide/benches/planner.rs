@@ -1,11 +1,6 @@
 //! The planner at the sizes of the issue: the slowest of a hundred plans, at rest, from nothing, after
 //! a lost node and when a model is asked for that has no place. The last line is one JSON object.
-#![allow(
-    clippy::print_stdout,
-    clippy::unwrap_used,
-    missing_docs,
-    reason = "a benchmark"
-)]
+#![allow(clippy::print_stdout, clippy::unwrap_used, reason = "a benchmark")]
 
 use std::time::Instant;
 

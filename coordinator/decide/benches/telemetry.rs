@@ -1,12 +1,7 @@
 //! Telemetry at its limits: what the rings of 256 nodes occupy when they are full, and what share
 //! of a core decodes and takes in the reports of 5,000 nodes that report every second. The last
 //! line is one JSON object.
-#![allow(
-    clippy::print_stdout,
-    clippy::unwrap_used,
-    missing_docs,
-    reason = "a benchmark"
-)]
+#![allow(clippy::print_stdout, clippy::unwrap_used, reason = "a benchmark")]
 
 use std::collections::BTreeMap;
 use std::time::Instant;

@@ -97,7 +97,7 @@ fn apply_audited(state: &mut ClusterState, audited: &Audited) -> Reply {
     }
     let reply = apply(state, &audited.command);
     if reply == Reply::Done {
-        state.audit.write(&audited.deed);
+        state.audit.write(&audited.record);
     }
     reply
 }

@@ -252,6 +252,6 @@ pub enum Command {
 /// A command and what it is called in the log.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Audited {
-    pub deed: AuditRecord,
+    pub record: AuditRecord,
     pub command: Command,
 }

@@ -1,12 +1,6 @@
 //! What entries let keys take is counted once, however often batches are lost, said again to this leader or
 //! the next, and whoever restarts.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    missing_docs,
-    reason = "a test"
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
 
 use pomona_common::policy::key::{KeyHash, KeyLimits, KeyRecord};
 use pomona_common::policy::spending::{Account, Batch, IngressId, Windows};
@@ -25,17 +19,17 @@ const BEGIN_S: u64 = 6 * 86_400;
 enum Event {
     /// A request of so many tokens comes to an entry, and ends at once.
     Ask {
-        entry: usize,
+        ingress: usize,
         tokens: u64,
     },
     /// An entry's batch reaches some leader, so often.
     Tell {
-        entry: usize,
+        ingress: usize,
         times: usize,
     },
     /// A batch that was on its way for long arrives: one of this process, or of the one before.
     Late {
-        entry: usize,
+        ingress: usize,
         ago: usize,
     },
     Wait {
@@ -43,32 +37,32 @@ enum Event {
     },
     /// An entry hears of what is counted.
     Hear {
-        entry: usize,
+        ingress: usize,
     },
     /// An entry's process ends and starts anew.
     Restart {
-        entry: usize,
+        ingress: usize,
     },
 }
 
 fn event() -> impl Strategy<Value = Event> {
-    let entry = 0..ENTRIES;
+    let ingress = 0..ENTRIES;
     prop_oneof![
-        4 => (entry.clone(), 1..120u64).prop_map(|(entry, tokens)| Event::Ask { entry, tokens }),
-        3 => (entry.clone(), 1..3usize).prop_map(|(entry, times)| Event::Tell { entry, times }),
-        1 => (entry.clone(), 0..6usize).prop_map(|(entry, ago)| Event::Late { entry, ago }),
+        4 => (ingress.clone(), 1..120u64).prop_map(|(ingress, tokens)| Event::Ask { ingress, tokens }),
+        3 => (ingress.clone(), 1..3usize).prop_map(|(ingress, times)| Event::Tell { ingress, times }),
+        1 => (ingress.clone(), 0..6usize).prop_map(|(ingress, ago)| Event::Late { ingress, ago }),
         1 => (1..200u64).prop_map(|seconds| Event::Wait { seconds }),
-        3 => entry.clone().prop_map(|entry| Event::Hear { entry }),
-        1 => entry.prop_map(|entry| Event::Restart { entry }),
+        3 => ingress.clone().prop_map(|ingress| Event::Hear { ingress }),
+        1 => ingress.prop_map(|ingress| Event::Restart { ingress }),
     ]
 }
 
-struct Entry {
+struct Ingress {
     id: IngressId,
     meter: Meter,
     ring: KeyRing,
     /// Batches of this process and the one before, the latest last.
-    told: Vec<Batch>,
+    reported: Vec<Batch>,
     instance: u64,
     /// Tokens spent here that no leader has counted.
     uncounted: u64,
@@ -77,7 +71,7 @@ struct Entry {
 struct World {
     state: ClusterState,
     now_s: u64,
-    entries: Vec<Entry>,
+    entries: Vec<Ingress>,
     spent: u64,
     lost: u64,
     model: ModelName,
@@ -92,11 +86,11 @@ impl World {
             let (id, now_s) = (node, BEGIN_S);
             let name = format!("n{index}");
             apply(&mut state, &Command::AdmitNode { id, name, now_s });
-            Entry {
+            Ingress {
                 id: IngressId::Node(node),
                 meter: Meter::new(1),
                 ring: KeyRing::default(),
-                told: Vec::new(),
+                reported: Vec::new(),
                 instance: 1,
                 uncounted: 0,
             }
@@ -133,29 +127,29 @@ impl World {
         self.windows().day(self.now_s).tokens
     }
 
-    fn charge(&mut self, entry: usize, batch: Batch) {
+    fn charge(&mut self, ingress: usize, batch: Batch) {
         let before = self.counted();
-        let is_present = batch.instance == self.entries[entry].instance;
-        let charges = vec![(self.entries[entry].id, batch)];
+        let is_present = batch.instance == self.entries[ingress].instance;
+        let charges = vec![(self.entries[ingress].id, batch)];
         let now_s = self.now_s;
         apply(&mut self.state, &Command::ChargeKeys { charges, now_s });
         let new = self.counted() - before;
         if is_present {
-            self.entries[entry].uncounted -= new;
+            self.entries[ingress].uncounted -= new;
         } else {
             // It was taken for lost, with its process.
             self.lost -= new;
         }
     }
 
-    fn ask(&mut self, entry: usize, tokens: u64) -> Result<(), Denied> {
+    fn ask(&mut self, ingress: usize, tokens: u64) -> Result<(), Denied> {
         let (record, now_s) = (&self.state.keys.keys[&KEY], self.now_s);
-        let Entry {
+        let Ingress {
             meter,
             ring,
             uncounted,
             ..
-        } = &mut self.entries[entry];
+        } = &mut self.entries[ingress];
         let mut held = meter.begin(ring, (KEY, record), &self.model, now_s)?;
         let outcome = meter.reserve(ring, record, &mut held, tokens, now_s);
         let took = if outcome.is_ok() { tokens } else { 0 };
@@ -167,38 +161,38 @@ impl World {
 
     fn step(&mut self, event: &Event) {
         match *event {
-            Event::Ask { entry, tokens } => {
-                let _ = self.ask(entry, tokens);
+            Event::Ask { ingress, tokens } => {
+                let _ = self.ask(ingress, tokens);
             }
-            Event::Tell { entry, times } => {
-                let one = &mut self.entries[entry];
+            Event::Tell { ingress, times } => {
+                let one = &mut self.entries[ingress];
                 let Some(batch) = one.meter.batch() else {
                     return;
                 };
-                if one.told.last() != Some(&batch) {
-                    one.told.push(batch.clone());
+                if one.reported.last() != Some(&batch) {
+                    one.reported.push(batch.clone());
                 }
                 for _ in 0..times {
-                    self.charge(entry, batch.clone());
+                    self.charge(ingress, batch.clone());
                 }
             }
-            Event::Late { entry, ago } => {
-                let mut told = self.entries[entry].told.iter().rev();
-                if let Some(batch) = told.nth(ago).cloned() {
-                    self.charge(entry, batch);
+            Event::Late { ingress, ago } => {
+                let mut reported = self.entries[ingress].reported.iter().rev();
+                if let Some(batch) = reported.nth(ago).cloned() {
+                    self.charge(ingress, batch);
                 }
             }
             Event::Wait { seconds } => self.now_s += seconds,
-            Event::Hear { entry } => {
-                let one = &mut self.entries[entry];
+            Event::Hear { ingress } => {
+                let one = &mut self.entries[ingress];
                 one.ring.spent = self.state.keys.spent.clone();
                 let charged = self.state.keys.charged.get(&one.id).map(|counted| counted.latest);
                 one.meter.counted(charged, self.now_s);
             }
-            Event::Restart { entry } => {
-                let one = &mut self.entries[entry];
+            Event::Restart { ingress } => {
+                let one = &mut self.entries[ingress];
                 self.lost += std::mem::take(&mut one.uncounted);
-                one.told.retain(|batch| batch.instance == one.instance);
+                one.reported.retain(|batch| batch.instance == one.instance);
                 one.instance += 1;
                 one.meter = Meter::new(one.instance);
             }
@@ -215,16 +209,16 @@ proptest! {
             prop_assert!(world.counted() <= world.spent - world.lost);
         }
         // Whoever is left tells all that it has.
-        for entry in 0..ENTRIES {
+        for ingress in 0..ENTRIES {
             for _ in 0..3 {
-                world.step(&Event::Tell { entry, times: 2 });
-                world.step(&Event::Hear { entry });
+                world.step(&Event::Tell { ingress, times: 2 });
+                world.step(&Event::Hear { ingress });
             }
         }
         prop_assert_eq!(world.counted(), world.spent - world.lost);
         // One that knows everything keeps the limit, to the token.
-        for entry in 0..ENTRIES {
-            world.step(&Event::Hear { entry });
+        for ingress in 0..ENTRIES {
+            world.step(&Event::Hear { ingress });
         }
         let spent = world.windows().minute(world.now_s).tokens;
         let left = PER_MINUTE.saturating_sub(spent);

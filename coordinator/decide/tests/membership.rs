@@ -1,5 +1,4 @@
 //! Random histories of tokens, joins and revocations against a naive model.
-#![allow(missing_docs, reason = "a test")]
 
 use std::collections::{BTreeMap, BTreeSet};
 

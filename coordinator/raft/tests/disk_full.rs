@@ -1,12 +1,6 @@
 //! A disk that becomes full at some byte: nothing hangs, everything acknowledged survives the restart, and the error
 //! names the disk.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    missing_docs,
-    reason = "a test"
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
 
 #[path = "support/disk.rs"]
 mod disk;

@@ -1,11 +1,5 @@
 //! Many callers write at once while Raft publishes its metrics with every commit: reading them must not block Raft.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    missing_docs,
-    reason = "a test"
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
 
 #[path = "support/disk.rs"]
 mod disk;

@@ -1,13 +1,7 @@
 //! Durability on a disk that loses unsynced data: at every sync point, and between, the machine loses power, and
 //! unsynced writes are kept, dropped or torn at random. After the restart everything acknowledged is there, or the
 //! restart fails with a named error. (`kill -9` cannot show this: the page cache survives it.)
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    missing_docs,
-    reason = "a test"
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
 
 #[path = "support/disk.rs"]
 mod disk;

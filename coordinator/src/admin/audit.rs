@@ -177,10 +177,10 @@ mod tests {
             now_s: 5,
         };
         for command in [rotate, Command::RevokeKey(id)] {
-            let deed = record_of(&state, &command, "ann");
+            let record = record_of(&state, &command, "ann");
             assert!(
-                deed.subject.starts_with("ci ") && !deed.detail.contains("171"),
-                "{deed:?}"
+                record.subject.starts_with("ci ") && !record.detail.contains("171"),
+                "{record:?}"
             );
         }
     }

@@ -58,8 +58,8 @@ fn keys_and_role(state: &ClusterState, node: NodeId) -> (Vec<KeyId>, Option<Mach
 /// Changed usage, in batches. Only the last one says which of the node's own usage is included: until then the node
 /// adds all of that itself, as counting twice for a moment is better than not at all.
 fn spent(known: Option<&KeyBook>, book: &KeyBook, node: NodeId, applied: u64) -> Vec<CoordinatorMessage> {
-    let entry = IngressId::Node(node);
-    let charged_in = |book: &KeyBook| book.charged.get(&entry).map(|counted| counted.latest);
+    let ingress = IngressId::Node(node);
+    let charged_in = |book: &KeyBook| book.charged.get(&ingress).map(|counted| counted.latest);
     let is_new = |account: &Account, windows: &Windows| {
         known.and_then(|known| known.spent.get(account)) != Some(windows)
     };
@@ -122,7 +122,7 @@ mod tests {
     }
 
     fn charge(key: KeyId, number: u64) -> Command {
-        let entry = if number.is_multiple_of(2) {
+        let ingress = if number.is_multiple_of(2) {
             IngressId::Node(NODE)
         } else {
             IngressId::Coordinator(1)
@@ -141,7 +141,7 @@ mod tests {
             spent: vec![spent],
         };
         Command::ChargeKeys {
-            charges: vec![(entry, batch)],
+            charges: vec![(ingress, batch)],
             now_s: NOW_S,
         }
     }

@@ -1,5 +1,5 @@
 //! An answer that outgrows its KV row goes on in a larger one as if nothing had happened.
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs, reason = "a test")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 #[path = "harness/engine.rs"]
 mod harness;

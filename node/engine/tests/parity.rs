@@ -1,6 +1,6 @@
 //! Logits of tiny random models of every variant against mlx-lm's, whatever the chunking.
 //! The goldens are made by `make_tiny.py`.
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs, reason = "a test")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 use std::path::{Path, PathBuf};
 

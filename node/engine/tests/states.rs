@@ -1,6 +1,6 @@
 //! Conversations with models that cannot truncate KV rows to any length, because of recurrent states or sliding
 //! windows: whatever is interrupted, cancelled or restored, each answer is the one that its prompt gets alone.
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs, reason = "a test")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 #[path = "harness/engine.rs"]
 mod harness;

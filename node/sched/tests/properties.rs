@@ -1,5 +1,5 @@
 //! Properties of the scheduler over random histories of arrivals, cancellations and steps.
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs, reason = "a test")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -7,7 +7,7 @@ use pomona_common::{Class, EngineKnobs, Failure, Generation, ShedLevel, SloSet};
 use crate::supervisor::actor::Actor;
 
 /// Seconds after which refused batch work may be retried: no shed level ends sooner.
-const SPARED_RETRY_S: u32 = 30;
+const SHEDDING_RETRY_S: u32 = 30;
 
 /// Likewise while memory is short, which is checked every second and lasts for some.
 const SHORT_RETRY_S: u32 = 10;
@@ -85,7 +85,7 @@ impl Actor {
             && (generation.resume.is_empty() || shed_level >= ShedLevel::Pause);
         (generation.class == Class::Batch && is_held).then(|| Failure::Overloaded {
             detail: "this machine is spared batch work for now".into(),
-            retry_after_s: SPARED_RETRY_S,
+            retry_after_s: SHEDDING_RETRY_S,
         })
     }
 }

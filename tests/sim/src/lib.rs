@@ -15,7 +15,6 @@
 //!
 //! `POMONA_TEST_SEEDS=2000 cargo test --release -p pomona-sim` runs more seeds.
 #![forbid(unsafe_code)]
-#![allow(missing_docs, reason = "a part of the tests")]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::panic, reason = "a test"))]
 
 pub mod actions;

@@ -95,7 +95,7 @@ impl World {
             model: model(self.random.between(0, 2) as usize),
             class: Class::Batch,
             pools: Pools::default(),
-            deed: AuditRecord::default(),
+            record: AuditRecord::default(),
         };
         let why_not = self.book.forbids(&spill);
         let command = Command::ReserveSpill(Box::new(spill));

@@ -92,7 +92,7 @@ pub(super) fn reserve(state: &mut ClusterState, spill: &Spill) -> Reply {
         month,
     };
     book.open.insert(spill.id, open);
-    book.spills.write(&spill.deed);
+    book.spills.write(&spill.record);
     Reply::Done
 }
 

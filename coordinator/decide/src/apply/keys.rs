@@ -88,22 +88,22 @@ pub(super) fn revoke(state: &mut ClusterState, id: KeyId) -> Reply {
 /// Counts the usage that endpoints report, each batch once. Ignores revoked keys, and endpoints that know no keys.
 pub(super) fn charge(state: &mut ClusterState, charges: &[(IngressId, Batch)], now_s: u64) -> Reply {
     let mut reply = Reply::Unchanged;
-    for (entry, batch) in charges {
-        let has_keys = match entry {
+    for (ingress, batch) in charges {
+        let has_keys = match ingress {
             IngressId::Coordinator(number) => state.coordinators.contains_key(number),
             IngressId::Node(node) => state.keys_for(*node).is_some(),
         };
         let book = &mut state.keys;
-        if !has_keys || book.has_counted(*entry, batch) {
+        if !has_keys || book.has_counted(*ingress, batch) {
             continue;
         }
-        let before = match book.charged.get(entry) {
+        let before = match book.charged.get(ingress) {
             Some(counted) if counted.latest.0 != batch.instance => Some(counted.latest.0),
             Some(counted) => counted.before,
             None => None,
         };
         let latest = (batch.instance, batch.number);
-        book.charged.insert(*entry, Counted { latest, before });
+        book.charged.insert(*ingress, Counted { latest, before });
         for one in batch.spent.iter().take(limits::BATCH_ENTRIES) {
             if is_account(&book.keys, &one.account) {
                 let windows = book.spent.entry(one.account.clone()).or_default();
@@ -126,8 +126,8 @@ fn is_account(keys: &BTreeMap<KeyId, KeyRecord>, account: &Account) -> bool {
     })
 }
 
-pub(super) fn forget_entry(state: &mut ClusterState, entry: IngressId) {
-    state.keys.charged.remove(&entry);
+pub(super) fn forget_entry(state: &mut ClusterState, ingress: IngressId) {
+    state.keys.charged.remove(&ingress);
 }
 
 #[cfg(test)]

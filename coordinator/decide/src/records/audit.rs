@@ -96,7 +96,8 @@ pub struct AuditRecord {
 pub struct AuditEntry {
     /// Counts up from 1.
     pub number: u64,
-    pub deed: AuditRecord,
+    #[serde(rename = "deed")]
+    pub record: AuditRecord,
     /// The hash up to and with this entry.
     pub hash: AuditHash,
 }
@@ -118,19 +119,19 @@ impl AuditBook {
     }
 
     /// Adds an entry, with texts as short as the log has them.
-    pub(crate) fn write(&mut self, deed: &AuditRecord) {
+    pub(crate) fn write(&mut self, record: &AuditRecord) {
         let short = |text: &str| text.chars().take(limits::AUDIT_DETAIL_CHARS).collect::<String>();
-        let deed = AuditRecord {
-            by: printable(&deed.by),
-            action: printable(&deed.action),
-            subject: short(&deed.subject),
-            detail: short(&deed.detail),
-            at_s: deed.at_s,
+        let record = AuditRecord {
+            by: printable(&record.by),
+            action: printable(&record.action),
+            subject: short(&record.subject),
+            detail: short(&record.detail),
+            at_s: record.at_s,
         };
         let (number, before) = self.head();
         let number = number + 1;
-        let hash = link(before, number, &deed);
-        self.latest.push_back(AuditEntry { number, deed, hash });
+        let hash = link(before, number, &record);
+        self.latest.push_back(AuditEntry { number, record, hash });
         while self.latest.len() > limits::AUDIT_KEPT {
             self.before = self.latest.pop_front().map_or(self.before, |oldest| oldest.hash);
         }
@@ -138,13 +139,13 @@ impl AuditBook {
 }
 
 /// Every part with its length before it, so that no two entries read the same.
-fn link(before: AuditHash, number: u64, deed: &AuditRecord) -> AuditHash {
+fn link(before: AuditHash, number: u64, record: &AuditRecord) -> AuditHash {
     let mut hash = Sha256::new();
     hash.update(b"pomona audit 1");
     hash.update(before.0);
     hash.update(number.to_be_bytes());
-    hash.update(deed.at_s.to_be_bytes());
-    for part in [&deed.by, &deed.action, &deed.subject, &deed.detail] {
+    hash.update(record.at_s.to_be_bytes());
+    for part in [&record.by, &record.action, &record.subject, &record.detail] {
         hash.update((part.len() as u64).to_be_bytes());
         hash.update(part.as_bytes());
     }
@@ -162,7 +163,7 @@ pub fn verify<'a>(
     let mut number = None;
     for entry in entries {
         let follows = number.is_none_or(|number| number + 1 == entry.number);
-        let is_linked = before.is_none_or(|before| link(before, entry.number, &entry.deed) == entry.hash);
+        let is_linked = before.is_none_or(|before| link(before, entry.number, &entry.record) == entry.hash);
         if !follows || !is_linked {
             return Err(entry.number);
         }
@@ -182,14 +183,14 @@ mod tests {
     use crate::state::ClusterState;
 
     fn audited(command: Command, at_s: u64) -> Command {
-        let deed = AuditRecord {
+        let record = AuditRecord {
             by: "ann".into(),
             action: "test".into(),
             subject: format!("subject {at_s}"),
             detail: "x".repeat(5000),
             at_s,
         };
-        Command::Audited(Box::new(Audited { deed, command }))
+        Command::Audited(Box::new(Audited { record, command }))
     }
 
     fn found(id: u128) -> Command {
@@ -219,10 +220,10 @@ mod tests {
         assert_eq!(state.audit.latest.len(), 1);
         let entry = &state.audit.latest[0];
         assert_eq!(
-            (entry.number, entry.deed.at_s, entry.deed.by.as_str()),
+            (entry.number, entry.record.at_s, entry.record.by.as_str()),
             (1, 5, "ann")
         );
-        assert_eq!(entry.deed.detail.len(), limits::AUDIT_DETAIL_CHARS);
+        assert_eq!(entry.record.detail.len(), limits::AUDIT_DETAIL_CHARS);
     }
 
     #[test]
@@ -251,8 +252,8 @@ mod tests {
         let sound = book(5);
         type Alter = fn(&mut AuditBook);
         let altered: [(Alter, u64); 6] = [
-            (|book| book.latest[2].deed.by = "bob".into(), 3),
-            (|book| book.latest[2].deed.at_s += 1, 3),
+            (|book| book.latest[2].record.by = "bob".into(), 3),
+            (|book| book.latest[2].record.at_s += 1, 3),
             (|book| book.latest[2].hash.0[0] ^= 1, 3),
             (|book| drop(book.latest.remove(2)), 4),
             (|book| book.latest.swap(1, 2), 3),
@@ -264,12 +265,12 @@ mod tests {
             assert_eq!(verify(Some(book.before), &book.latest), Err(at));
         }
         // Text that moves from one part into the next is another entry.
-        let deed = |action: &str, subject: &str| AuditRecord {
+        let record = |action: &str, subject: &str| AuditRecord {
             action: action.into(),
             subject: subject.into(),
             ..AuditRecord::default()
         };
-        let hash = |deed| link(AuditHash::default(), 1, &deed);
-        assert_ne!(hash(deed("ab", "c")), hash(deed("a", "bc")));
+        let hash = |record| link(AuditHash::default(), 1, &record);
+        assert_ne!(hash(record("ab", "c")), hash(record("a", "bc")));
     }
 }

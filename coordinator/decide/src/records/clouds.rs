@@ -111,7 +111,7 @@ pub struct Spill {
     /// Where the request may be answered.
     pub pools: Pools,
     /// Its record in the audit log.
-    pub deed: AuditRecord,
+    pub record: AuditRecord,
 }
 
 /// What a request used in the end.

@@ -32,8 +32,10 @@ impl Counted {
 
 impl KeyBook {
     /// Whether a batch of an entry was counted.
-    pub fn has_counted(&self, entry: IngressId, batch: &Batch) -> bool {
-        self.charged.get(&entry).is_some_and(|counted| counted.has(batch))
+    pub fn has_counted(&self, ingress: IngressId, batch: &Batch) -> bool {
+        self.charged
+            .get(&ingress)
+            .is_some_and(|counted| counted.has(batch))
     }
 
     /// A key by its name or id.

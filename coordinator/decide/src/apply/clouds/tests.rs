@@ -58,7 +58,7 @@ fn spill(number: u64, at_s: u64, money: u64, tokens: u64) -> Result<Spill, Strin
         model: model()?,
         class: Class::Batch,
         pools: Pools::default(),
-        deed: AuditRecord {
+        record: AuditRecord {
             action: "spill".into(),
             at_s,
             ..AuditRecord::default()
