@@ -244,7 +244,9 @@ impl Metadata<'_> {
         config["hidden_activation"] = json!("gelu_pytorch_tanh");
         // Files do not say that Gemma 3 27B scales by hidden size / heads, and the others by the width of a head.
         let is_largest = hidden > 5000.0;
-        config["query_pre_attn_scalar"] = json!(if is_largest { hidden / heads } else { head_dim });
+        let scalar = if is_largest { hidden / heads } else { head_dim };
+        // transformers refuses a float here.
+        config["query_pre_attn_scalar"] = json!(scalar as u32);
         let theta = self
             .optional("rope.freq_base")
             .or_else(|| self.optional("rope.global.freq_base"));
@@ -347,7 +349,7 @@ mod tests {
             (&gemma["model_type"], &gemma["sliding_window"]),
             (&json!("gemma3_text"), &json!(512))
         );
-        assert_eq!(gemma["query_pre_attn_scalar"], json!(16.0));
+        assert_eq!(gemma["query_pre_attn_scalar"], json!(16));
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! Activation functions, and the exponential behind them.
 
 use std::cell::RefCell;
-use std::f32::consts::E;
+use std::f32::consts::{E, FRAC_2_PI};
 
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
@@ -34,7 +34,8 @@ pub fn gated(
     let number = |number: f32| Array::from_f32(number).as_dtype(gate.dtype());
     match activation {
         Activation::Silu => swiglu(gate, up, backend),
-        Activation::Gelu => gelu_approximate(gate)?.as_dtype(gate.dtype())?.multiply(up),
+        Activation::Gelu if backend.is_gpu() => gelu_approximate(gate)?.as_dtype(gate.dtype())?.multiply(up),
+        Activation::Gelu => gelu_on_cpu(gate)?.multiply(up),
         Activation::Clamped => {
             let (steepness, limit) = (1.702, 7.0);
             let gate = minimum(gate, number(limit)?)?;
@@ -49,8 +50,21 @@ fn swiglu(gate: &Array, up: &Array, backend: &Backend) -> Result<Array, Exceptio
     if backend.is_gpu() {
         return SWIGLU.with_borrow_mut(|swiglu| swiglu((gate, up)));
     }
-    let decay = power(Array::from_f32(1.0 / E), gate)?;
-    gate.divide(decay.add(Array::from_f32(1.0))?)?.multiply(up)
+    times_sigmoid(gate, gate)?.multiply(up)
+}
+
+/// GELU's tanh approximation, by `(1 + tanh y) / 2 = sigmoid 2y`. That of mlx-rs is traced again at every call.
+fn gelu_on_cpu(x: &Array) -> Result<Array, Exception> {
+    let scale = 2.0 * FRAC_2_PI.sqrt();
+    let factor = x
+        .square()?
+        .multiply(Array::from_f32(0.044_715 * scale))?
+        .add(Array::from_f32(scale))?;
+    times_sigmoid(x, &x.multiply(factor)?)
+}
+
+fn times_sigmoid(x: &Array, of: &Array) -> Result<Array, Exception> {
+    x.divide(power(Array::from_f32(1.0 / E), of)?.add(Array::from_f32(1.0))?)
 }
 
 type OfTwo = Box<dyn for<'a> FnMut((&'a Array, &'a Array)) -> Result<Array, Exception>>;
