@@ -24,7 +24,7 @@ pub struct NodeSignals {
     /// Memory pressure in percent.
     pub pressure: Option<f32>,
     /// Whether the own work of a person at it, such as a build, keeps it busy. A call only lowers the power target,
-    /// which the node does by itself ([`Warmth`](crate::Warmth)).
+    /// which the node does by itself (`Warmth` in `pomona_node_decide`).
     pub occupied: bool,
     /// Whether it is known to be unattended.
     pub is_alone: bool,
