@@ -105,7 +105,7 @@ impl Connected {
         soft.report.replace((now, Arc::new(report))).is_none()
     }
 
-    pub(crate) fn set_signs(&self, mut gate_counters: GateCounters) {
+    pub(crate) fn set_gate_counters(&self, mut gate_counters: GateCounters) {
         gate_counters.keep_plausible();
         self.soft().gate_counters = Some(Arc::new(gate_counters));
     }

@@ -152,7 +152,7 @@ fn on_message(sessions: &Sessions, id: NodeId, connected: &Connected, message: N
             connected.set_disk_free(free_bytes);
             sessions.changed.notify_one();
         }
-        NodeMessage::GateCounters(gate_counters) => connected.set_signs(*gate_counters),
+        NodeMessage::GateCounters(gate_counters) => connected.set_gate_counters(*gate_counters),
         NodeMessage::Speeds(speeds) => connected.set_speeds(speeds),
         NodeMessage::KillCauses(causes) => connected.set_kill_causes(causes),
         NodeMessage::Configured(knobs) => connected.set_configured(*knobs),

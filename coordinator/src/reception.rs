@@ -57,7 +57,7 @@ impl Reception {
         match session.purpose() {
             Purpose::Control => control::serve(session, &self.backend, &self.admission.authority).await,
             Purpose::Raft => self.peers.serve(session, &self.backend.replica).await,
-            Purpose::FailoverStream => self.weights.serve(session).await,
+            Purpose::RelayedWeights => self.weights.serve(session).await,
             Purpose::Give => self.weights.take(session).await,
             // Weights go between nodes; joining and renewing have no session.
             Purpose::Join | Purpose::Renew | Purpose::Weights => {}

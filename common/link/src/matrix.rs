@@ -44,7 +44,7 @@ fn allowed(client: Client, purpose: Purpose, at_a_node: bool) -> Outcome {
     match (client, purpose, at_a_node) {
         (Client::Anonymous, Purpose::Join, false) => Outcome::Joining,
         (Client::Anonymous, Purpose::Renew, false) => Outcome::Renewing,
-        (Client::Node, Purpose::Control | Purpose::FailoverStream | Purpose::Give, false)
+        (Client::Node, Purpose::Control | Purpose::RelayedWeights | Purpose::Give, false)
         | (Client::Coordinator, Purpose::Raft, false)
         | (Client::Node, Purpose::Weights, true) => Outcome::Session,
         _ => Outcome::Nothing,

@@ -18,7 +18,7 @@ pub enum Purpose {
     /// Weights from one node to another.
     Weights,
     /// Weights that a node asks a coordinator for, because it reaches no node that has them.
-    FailoverStream,
+    RelayedWeights,
     /// Weights that a node gives through a coordinator, which asks for them.
     Give,
 }
@@ -30,7 +30,7 @@ impl Purpose {
         Purpose::Join,
         Purpose::Renew,
         Purpose::Weights,
-        Purpose::FailoverStream,
+        Purpose::RelayedWeights,
         Purpose::Give,
     ];
 
@@ -42,7 +42,7 @@ impl Purpose {
                 Purpose::Raft,
                 Purpose::Join,
                 Purpose::Renew,
-                Purpose::FailoverStream,
+                Purpose::RelayedWeights,
                 Purpose::Give,
             ],
             Role::Node(_) => &[Purpose::Weights],
@@ -56,7 +56,7 @@ impl Purpose {
             Purpose::Join => "pomona-join",
             Purpose::Renew => "pomona-renew",
             Purpose::Weights => "pomona-weights",
-            Purpose::FailoverStream => "pomona-relay",
+            Purpose::RelayedWeights => "pomona-relay",
             Purpose::Give => "pomona-give",
         }
     }
@@ -66,7 +66,7 @@ impl Purpose {
         match self {
             Purpose::Control => control::OLDEST_PROTOCOL,
             Purpose::Raft => pomona_wire::stored::FIRST_RELEASED as u16,
-            Purpose::Join | Purpose::Renew | Purpose::Weights | Purpose::FailoverStream | Purpose::Give => 1,
+            Purpose::Join | Purpose::Renew | Purpose::Weights | Purpose::RelayedWeights | Purpose::Give => 1,
         }
     }
 
@@ -86,7 +86,7 @@ impl Purpose {
             Purpose::Control => control::PROTOCOL,
             // Raft's messages carry their own version; this one tells what a coordinator reads.
             Purpose::Raft => pomona_wire::stored::VERSION as u16,
-            Purpose::Join | Purpose::Renew | Purpose::Weights | Purpose::FailoverStream | Purpose::Give => 1,
+            Purpose::Join | Purpose::Renew | Purpose::Weights | Purpose::RelayedWeights | Purpose::Give => 1,
         }
     }
 
@@ -110,7 +110,7 @@ impl Purpose {
         matches!(
             (self, role),
             (
-                Purpose::Control | Purpose::Weights | Purpose::FailoverStream | Purpose::Give,
+                Purpose::Control | Purpose::Weights | Purpose::RelayedWeights | Purpose::Give,
                 Role::Node(_)
             ) | (Purpose::Raft, Role::Coordinator(_))
         )

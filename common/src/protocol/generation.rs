@@ -135,7 +135,6 @@ pub struct Accounting {
     pub prompt_tokens: u32,
     /// Of those, found in a shared prefix instead of computed.
     pub cached_tokens: u32,
-    /// Sent in reply tokens.
     pub completion_tokens: u32,
     /// Version of the knobs that served it.
     pub knob_version: u64,

@@ -158,7 +158,7 @@ async fn reach(
         WeightSources::Coordinators(coordinators) => {
             let mut why = "no coordinator passes it on".to_owned();
             for coordinator in coordinators {
-                let sessions = dial(&[*coordinator], Purpose::FailoverStream, identity).await;
+                let sessions = dial(&[*coordinator], Purpose::RelayedWeights, identity).await;
                 match manifest(&sessions, record).await {
                     Ok(manifest) => return Ok((sessions, manifest)),
                     Err(error) => why = format!("no coordinator passes it on: {error}"),
