@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use pomona_tests::{Cluster, MODEL, eventually, root};
+use pomona_tests::{Cluster, MODEL, agent, eventually, root};
 use serde_json::{Value, json};
 
 /// Tokens a prompt in CI; the full run takes all 256.
@@ -74,8 +74,11 @@ fn ask_all(cluster: &Cluster, model: &str, goldens: &[Value], count: usize) -> V
             "model": model, "prompt": golden["prompt_tokens"], "max_tokens": count, "temperature": 0,
             "logprobs": 5, "ignore_eos": true, "service_tier": tier,
         });
-        let (status, answer) = cluster.post("/v1/completions", &body);
-        assert_eq!(status, 200, "{answer}");
+        let request = agent().post(format!("{}/completions", cluster.base())).config();
+        let request = request.timeout_global(Some(Duration::from_secs(900))).build();
+        let mut response = request.send_json(&body).unwrap();
+        let answer: Value = response.body_mut().read_json().unwrap();
+        assert_eq!(response.status(), 200, "{answer}");
         let logprobs = &answer["choices"][0]["logprobs"];
         let tokens = logprobs["tokens"].as_array().unwrap();
         Answer {

@@ -2,9 +2,8 @@
 usage: PYTHONPATH=target/py/oracle python3 tests/golden/make_greedy.py MODEL_FOLDER_F32 [PROMPTS] > tests/golden/greedy.json
 MODEL_FOLDER_F32 comes from xtask/mlx/dequantize.py; mlx, mlx-cpu and mlx-lm 0.32.2."""
 import json, sys
-import mlx.core as mx
 from mlx_lm import load
-from mlx_lm.generate import generate_step
+from mlx_lm.generate import BatchGenerator
 
 PROMPTS = [
     "What is the capital of France?", "def fibonacci(n):", "Write a haiku about autumn rain.",
@@ -24,10 +23,11 @@ for text in PROMPTS[:int(sys.argv[2]) if len(sys.argv) > 2 else None]:
     chat = (tokenizer.apply_chat_template([{"role": "user", "content": text}], add_generation_prompt=True)
             if tokenizer.chat_template else tokenizer.encode(text))
     prompt = chat if isinstance(chat, list) else chat["input_ids"]
-    tokens = []
-    for (token, _), _ in zip(generate_step(mx.array(prompt), model, max_tokens=COUNT), range(COUNT)):
-        tokens.append(int(token))
-    out.append({"prompt": text, "prompt_tokens": list(map(int, prompt)), "tokens": tokens,
-                "pieces": [tokenizer.decode([token]) for token in tokens]})
-    print(text, file=sys.stderr)
+    out.append({"prompt": text, "prompt_tokens": list(map(int, prompt)), "tokens": [], "pieces": []})
+generator = BatchGenerator(model, max_tokens=COUNT)
+answers = dict(zip(generator.insert([answer["prompt_tokens"] for answer in out]), out))
+while responses := generator.next_generated():
+    for response in responses:
+        answers[response.uid]["tokens"].append(response.token)
+        answers[response.uid]["pieces"].append(tokenizer.decode([response.token]))
 json.dump(out, sys.stdout)
