@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use pomona_store::digest;
 use ureq::config::RedirectAuthHeaders;
+use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 
 use super::{Progress, PullError};
 
@@ -215,9 +216,30 @@ fn check(file: &RemoteFile, path: &Path) -> Result<(), PullError> {
     })
 }
 
+/// The authorities in `SSL_CERT_FILE`, which networks with a TLS proxy set, else Mozilla's.
+fn trusted_roots() -> RootCerts {
+    let Some(path) = std::env::var_os("SSL_CERT_FILE") else {
+        return RootCerts::WebPki;
+    };
+    let pem = fs::read(&path).unwrap_or_default();
+    let certificates = parse_pem(&pem)
+        .map_while(Result::ok)
+        .filter_map(|item| match item {
+            PemItem::Certificate(certificate) => Some(certificate),
+            _ => None,
+        });
+    let certificates: Vec<_> = certificates.collect();
+    if certificates.is_empty() {
+        tracing::warn!(?path, "SSL_CERT_FILE has no readable certificate, and is ignored");
+        return RootCerts::WebPki;
+    }
+    RootCerts::new_with_certs(&certificates)
+}
+
 fn agent() -> ureq::Agent {
     let patience = Some(Duration::from_secs(30));
     ureq::Agent::config_builder()
+        .tls_config(TlsConfig::builder().root_certs(trusted_roots()).build())
         .timeout_connect(patience)
         .timeout_recv_response(patience)
         .timeout_per_read(patience)
