@@ -17,7 +17,7 @@ pub(crate) use slo::SloCommand;
 
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use pomona_common::MachineRole;
 
 /// Turns a team's Macs into one inference service.
@@ -40,6 +40,8 @@ pub(crate) struct Arguments {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Start coordinator, node and engine on this machine, until Ctrl-C.
+    ///
+    /// A cluster that never had a model downloads a small one.
     Up,
     /// Create a cluster: its id and its certificate authority. `up` and `coordinator` also do this at
     /// their first start.
@@ -173,6 +175,14 @@ pub(crate) enum Command {
     Doctor,
     /// Talk to a model; the answer streams into the terminal. POMONA_API_KEY is sent if it is set.
     Chat(Chat),
+    /// Print the completions of this program for a shell.
+    Completions {
+        /// The shell that reads them.
+        shell: clap_complete::Shell,
+    },
+    /// Write the manual pages into a folder.
+    #[command(hide = true)]
+    ManPages { folder: PathBuf },
     /// Speak the engine protocol for a server of another program.
     #[command(hide = true)]
     AdoptedEngine,
@@ -478,6 +488,12 @@ pub(crate) struct Chat {
     /// Longest answer, in tokens.
     #[arg(long, default_value_t = 1024)]
     pub(crate) max_tokens: u32,
+}
+
+pub(crate) fn completions(shell: clap_complete::Shell) -> String {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Arguments::command(), "pomona", &mut script);
+    String::from_utf8_lossy(&script).into_owned()
 }
 
 fn environment_help() -> String {

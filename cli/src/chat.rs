@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, IsTerminal};
 
 use anyhow::{Context, bail};
-use pomona_cluster_config::Config;
+use pomona_cluster_config::{Config, STARTER_MODEL};
 use serde_json::{Value, json};
 
 use crate::admin::endpoint;
@@ -75,7 +75,11 @@ impl Endpoint {
         let mut response = request.call().with_context(|| self.silence())?;
         let body: Value = response.body_mut().read_json()?;
         refuse(response.status(), &body)?;
-        let first = body["data"][0]["id"].as_str();
+        let names = tables::list(&body["data"])
+            .iter()
+            .filter_map(|model| model["id"].as_str());
+        // A model that a person chose goes before the one that came by itself.
+        let first = names.min_by_key(|name| *name == STARTER_MODEL);
         Ok(first
             .context("no model is stored; `pomona model pull` brings one")?
             .to_owned())

@@ -13,6 +13,7 @@ mod coordinators;
 mod doctor;
 mod engines;
 mod fallback;
+mod first_model;
 mod gates;
 mod import;
 mod keys;
@@ -37,7 +38,7 @@ mod why;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 use pomona_cluster_config::Config;
 
 use arguments::{Arguments, Command, ModelCommand};
@@ -132,6 +133,11 @@ fn dispatch(config: &Config, arguments: Arguments, progress: &Progress) -> anyho
             ModelCommand::Remove { name } => models::remove(config, &name),
         },
         Command::Chat(chat) => chat::chat(config, &chat),
+        Command::Completions { shell } => {
+            tables::put(&arguments::completions(shell));
+            Ok(())
+        }
+        Command::ManPages { folder } => Ok(clap_mangen::generate_to(Arguments::command(), folder)?),
         Command::EchoEngine { .. } | Command::AdoptedEngine => Ok(()),
     }
 }

@@ -24,10 +24,7 @@ pub(crate) fn pull(
     json: bool,
     progress: &Progress,
 ) -> anyhow::Result<()> {
-    let models = config.state.join("node").join("models");
-    std::fs::create_dir_all(&models).with_context(|| format!("cannot make {}", models.display()))?;
-    let engine = pomona_node::engine_path(config).filter(|_| config.engine == EngineKind::Mlx);
-    let puller = Puller { models, engine };
+    let puller = puller(config)?;
     let bar = progress.bytes();
     let mut progress = |progress: pull::Progress| {
         bar.set_message(progress.file);
@@ -74,6 +71,13 @@ pub(crate) fn pull(
     Ok(())
 }
 
+fn puller(config: &Config) -> anyhow::Result<Puller> {
+    let models = config.state.join("node").join("models");
+    std::fs::create_dir_all(&models).with_context(|| format!("cannot make {}", models.display()))?;
+    let engine = pomona_node::engine_path(config).filter(|_| config.engine == EngineKind::Mlx);
+    Ok(Puller { models, engine })
+}
+
 /// Name in Ollama or LM Studio, if it is valid here.
 fn known_name(source: &str) -> Option<String> {
     let of_ollama = source.strip_prefix("ollama:").map(|name| name.replace(':', "-"));
@@ -103,7 +107,7 @@ fn homes() -> Homes {
     }
 }
 
-fn hub() -> Hub {
+pub(crate) fn hub() -> Hub {
     let endpoint = std::env::var("HF_ENDPOINT").unwrap_or_else(|_| HUB.to_owned());
     Hub {
         endpoint: endpoint.trim_end_matches('/').to_owned(),

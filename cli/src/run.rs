@@ -16,7 +16,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::admin::is_member;
 use crate::progress::Progress;
 use crate::settings::{Published, Settings};
-use crate::{store_node, tables};
+use crate::{first_model, store_node, tables};
 
 /// Maximum number of threads that serve requests: the agent's work is small, and the cores belong to
 /// the engine.
@@ -77,6 +77,9 @@ async fn run_parts(
     }
     let (mut coordinator, mut node) = started?;
     let _published = publish_settings(config, file, parts);
+    if parts == Parts::Both {
+        first_model::start(config, progress);
+    }
     tokio::select! {
         _ = interrupt.recv() => {}
         _ = terminate.recv() => {}

@@ -53,6 +53,6 @@ pub(crate) fn is_needed(config: &Config) -> bool {
     exists(MARKER) || !(exists("node/id") || exists("node/membership"))
 }
 
-fn has_models(config: &Config) -> bool {
+pub(crate) fn has_models(config: &Config) -> bool {
     fs::read_dir(config.state.join("node/models")).is_ok_and(|mut models| models.next().is_some())
 }

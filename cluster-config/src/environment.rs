@@ -46,6 +46,10 @@ pub const VARIABLES: &[(&str, &str)] = &[
     ("POMONA_NODE_NAME", "what people call this node (host name)"),
     ("POMONA_ENGINE", "mlx, echo, echo:MILLISECONDS or none (mlx)"),
     ("POMONA_ENGINE_PROGRAM", "path of pomona-engine"),
+    (
+        "POMONA_FIRST_MODEL",
+        "what `up` pulls for a cluster without models, or none",
+    ),
     ("POMONA_KV_BUDGET_MIB", "memory for KV caches (2048)"),
     ("POMONA_TOTAL_SLOTS", "sequences that run at once (24)"),
     (
@@ -118,6 +122,7 @@ pub(crate) fn apply(mut config: Config, environment: &dyn Environment, problems:
     if let Some(program) = reader.text("POMONA_ENGINE_PROGRAM") {
         config.engine_program = Some(program.into());
     }
+    reader.first_model(&mut config.first_model);
     let number = "a whole number, not negative";
     let mut mib = config.knobs.kv_budget_bytes / (1024 * 1024);
     reader.parse("POMONA_KV_BUDGET_MIB", number, &mut mib);
@@ -154,6 +159,13 @@ struct Reader<'a> {
 impl Reader<'_> {
     fn text(&self, name: &str) -> Option<String> {
         self.environment.get(name).filter(|value| !value.is_empty())
+    }
+
+    fn first_model(&mut self, target: &mut Option<pomona_common::ModelName>) {
+        if let Some(model) = target {
+            self.parse("POMONA_FIRST_MODEL", "a model of the hub, or none", model);
+        }
+        target.take_if(|model| model.as_str() == "none");
     }
 
     fn parse<T: std::str::FromStr>(&mut self, name: &str, expected: &str, target: &mut T) {

@@ -36,6 +36,7 @@ fn default() -> Config {
         slos: SloSet::default(),
         probe_interval: Duration::from_secs(1),
         probe_power: true,
+        first_model: crate::STARTER_MODEL.parse().ok(),
         probe_script: None,
         clock_script: None,
     }

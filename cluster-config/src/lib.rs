@@ -15,10 +15,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use pomona_common::{CloudName, EngineKnobs, SloSet};
+use pomona_common::{CloudName, EngineKnobs, ModelName, SloSet};
 
 pub use cloud::{CloudConfig, CloudKey, CloudModel, server_address};
 pub use environment::{Environment, VARIABLES};
+
+/// Small enough for a first answer within a minute, on any machine.
+pub const STARTER_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
 
 /// Everything a process needs to know, valid as a whole.
 #[derive(Debug, Clone, PartialEq)]
@@ -49,8 +52,10 @@ pub struct Config {
     pub clouds: BTreeMap<CloudName, CloudConfig>,
     pub node_name: String,
     pub engine: EngineKind,
-    /// The engine's program; `None` looks beside this program and in `PATH`.
+    /// The engine's program; `None` looks beside this program.
     pub engine_program: Option<PathBuf>,
+    /// Model of the hub that `pomona up` pulls for a cluster that never had one.
+    pub first_model: Option<ModelName>,
     /// Initial knobs of the engine.
     pub knobs: EngineKnobs,
     /// Initial bounds of the engine's queues; the cluster sets the budgets.

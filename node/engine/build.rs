@@ -8,6 +8,5 @@ fn main() {
         && std::env::var("CARGO_CFG_TARGET_OS").is_ok_and(|os| os == "linux")
     {
         println!("cargo::rustc-link-arg=-Wl,-rpath,{dir}");
-        println!("cargo::rustc-env=POMONA_MLX_LIB_DIR={dir}");
     }
 }

@@ -74,7 +74,7 @@ pub enum NodeError {
     },
     /// `pomona-engine` is not where it is looked for.
     #[error(
-        "pomona-engine is not beside this program; build it with `cargo xtask up`, or set engine.program"
+        "pomona-engine is not beside this program; install Pomona with its install.sh, build it with `cargo xtask build`, or set engine.program"
     )]
     NoEngine,
     /// Other machines could reach an endpoint without any API key.
@@ -214,7 +214,15 @@ pub use pomona_probe::{disk_free, is_laptop, listener, process_memory, sleep_min
 
 /// Where the engine's program is, if it is anywhere.
 pub fn engine_path(config: &Config) -> Option<PathBuf> {
-    let beside = || Some(std::env::current_exe().ok()?.parent()?.join("pomona-engine"));
+    // macOS gives the symbolic link that a program was started by.
+    let beside = || {
+        Some(
+            std::env::current_exe()
+                .and_then(fs::canonicalize)
+                .ok()?
+                .with_file_name("pomona-engine"),
+        )
+    };
     let found = config.engine_program.clone().or_else(beside);
     found.filter(|path| path.exists())
 }

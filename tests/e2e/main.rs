@@ -24,6 +24,7 @@ mod disk_full;
 mod fallback;
 mod gates;
 mod golden;
+mod install;
 mod join;
 mod journeys;
 mod keys;

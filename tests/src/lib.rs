@@ -13,6 +13,7 @@ mod admin;
 pub use admin::ask as admin_at;
 pub use machine::{Machine, send};
 pub use random::Random;
+pub mod file_server;
 pub mod lan;
 pub mod linear;
 mod machine;

@@ -204,6 +204,11 @@ impl Machine {
         self.start(group.confine(&self.command(&["node"])), engine);
     }
 
+    /// Starts `pomona up` with this engine.
+    pub fn start_up(&mut self, engine: &str) {
+        self.start(self.command(&["up"]), engine);
+    }
+
     pub fn start_coordinator(&mut self) {
         self.start(self.command(&["coordinator"]), "none");
     }
@@ -214,7 +219,8 @@ impl Machine {
             .append(true)
             .open(self.state.path().join("log"))
             .expect("a log");
-        let running = command.env("POMONA_ENGINE", engine).stderr(log).spawn();
+        command.stdout(log.try_clone().expect("a log")).stderr(log);
+        let running = command.env("POMONA_ENGINE", engine).spawn();
         self.running = Some(running.expect("pomona is built"));
     }
 
@@ -309,6 +315,7 @@ impl Machine {
             )
             .env("POMONA_QUIC", format!("{listens}:{}", self.quic))
             .env("POMONA_NODE_QUIC", format!("{listens}:0"))
+            .env("POMONA_FIRST_MODEL", "none")
             .env("NO_COLOR", "1")
             .envs(self.variables.iter().map(|(name, value)| (name, value)));
         if self.scripted {

@@ -1,6 +1,8 @@
 #pragma once
 #include <stdint.h>
-#ifndef __aarch64__ /* half.h has these on Arm only; mlx-rs needs them everywhere */
+/* half.h has these on Arm only, from headers of gcc that bindgen cannot read; mlx-rs needs them everywhere */
+#if !defined(__aarch64__) || !defined(__cplusplus)
+#define MLX_HALF_H
 #define HAS_FLOAT16
 #define HAS_BFLOAT16
 #ifdef __cplusplus

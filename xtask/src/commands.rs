@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail};
+use sha2::{Digest, Sha256};
 
 /// Runs a command with its output on the terminal.
 pub(crate) fn run(what: &str, command: &mut Command) -> anyhow::Result<()> {
@@ -37,6 +38,23 @@ pub(crate) fn cargo() -> Command {
         command.env("MLX_RS_METAL_PATH", crate::target().join(RELEASE));
     }
     command
+}
+
+/// The packages of the lockfile, as `cargo metadata` describes them.
+pub(crate) fn locked_packages() -> anyhow::Result<Vec<serde_json::Value>> {
+    let json = output(
+        "cargo metadata",
+        cargo().args(["metadata", "--format-version", "1", "--locked"]),
+    )?;
+    let mut metadata: serde_json::Value = serde_json::from_str(&json)?;
+    Ok(serde_json::from_value(metadata["packages"].take())?)
+}
+
+pub(crate) fn sha256(bytes: &[u8]) -> String {
+    Sha256::digest(bytes)
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
 }
 
 /// The build profile of tests and checks.

@@ -10,6 +10,7 @@
 mod bench;
 mod commands;
 mod darwin;
+mod dist;
 mod figures;
 mod fuzz;
 mod load;
@@ -47,6 +48,12 @@ enum Command {
     Up,
     /// Set everything up and build the programs into `target/release`, for a machine that joins a cluster.
     Build,
+    /// Build this platform's archive and packages into `target/dist`.
+    Dist {
+        /// Address under which the files will be published, for `install.sh` and the Homebrew formula.
+        #[arg(long)]
+        url: Option<String>,
+    },
     /// Set everything up and run the tests.
     Test {
         /// One of the longer tests, instead of the usual ones.
@@ -93,6 +100,7 @@ fn main() -> ExitCode {
     let result = match Arguments::parse().command {
         Command::Up => up::up(),
         Command::Build => up::prepare().map(|programs| println!("pomona is in {}", programs.display())),
+        Command::Dist { url } => dist::dist(url.as_deref()),
         Command::Test { kind } => test::test(kind, &mut report),
         Command::Verify => mlx::ensure().and_then(|()| verify::verify(&mut report)),
         Command::CheckDarwin => mlx::ensure().and_then(|()| darwin::check(&mut report)),

@@ -3,6 +3,7 @@
 //! Cargo configuration that ties them together (`target/mlx/cargo.toml`, included by
 //! `.cargo/config.toml`). On macOS mlx-rs builds by itself and nothing is done here.
 
+use std::env::consts::ARCH;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,7 +11,7 @@ use std::process::Command;
 use anyhow::Context;
 use sha2::{Digest, Sha256};
 
-use crate::commands::{apt_install, cargo, exists, output, run, write_if_changed};
+use crate::commands::{apt_install, cargo, exists, locked_packages, output, run, write_if_changed};
 use crate::python;
 
 /// Makes sure that the engine can be built; seconds when it was done before.
@@ -72,13 +73,8 @@ fn system_packages() -> anyhow::Result<()> {
 }
 
 /// The sources of mlx-sys as cargo downloaded them for this workspace's lockfile.
-fn mlx_sys_folder() -> anyhow::Result<PathBuf> {
-    let json = output(
-        "cargo metadata",
-        cargo().args(["metadata", "--format-version", "1", "--locked"]),
-    )?;
-    let metadata: serde_json::Value = serde_json::from_str(&json)?;
-    let packages = metadata["packages"].as_array().context("no packages")?;
+pub(crate) fn mlx_sys_folder() -> anyhow::Result<PathBuf> {
+    let packages = locked_packages()?;
     let found = packages.iter().find(|package| package["name"] == "mlx-sys");
     let manifest = found.and_then(|package| package["manifest_path"].as_str());
     let manifest = manifest.context("mlx-sys is not in the lockfile")?;
@@ -263,7 +259,7 @@ fn main() {{
         let (linked, run, folder) = (linked.display(), run.display(), self.folder.display());
         let text = format!(
             r#"# Made by `cargo xtask`.
-[target.x86_64-unknown-linux-gnu.mlx]
+[target.{ARCH}-unknown-linux-gnu.mlx]
 rustc-link-search = ["native={folder}/lib", "native={linked}"]
 rustc-link-lib = ["static:-bundle,+whole-archive=mlxshim", "static:-bundle=mlxc", "dylib=openblas", "dylib=mlx", "dylib=stdc++"]
 rustc-env = {{ OUT_DIR = "{folder}/out" }}

@@ -4,9 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, bail};
-use sha2::{Digest, Sha256};
 
-use crate::commands::run;
+use crate::commands::{run, sha256};
 use crate::python;
 
 /// Its name in the catalogue.
@@ -93,8 +92,7 @@ fn join_parts(name: &str, sha256: &str) -> anyhow::Result<PathBuf> {
 }
 
 fn check_sum(name: &str, bytes: &[u8], expected: &str) -> anyhow::Result<()> {
-    let digest = Sha256::digest(bytes);
-    let digest: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+    let digest = sha256(bytes);
     if digest != expected {
         bail!("{name} has SHA-256 {digest}, expected {expected}");
     }

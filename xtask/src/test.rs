@@ -7,7 +7,7 @@ use clap::ValueEnum;
 
 use crate::commands::{CI, RELEASE, cargo_all, cargo_test, run};
 use crate::report::Report;
-use crate::{darwin, mlx, model, node, page, python, released, servers, up, verify};
+use crate::{darwin, dist, mlx, model, node, page, python, released, servers, up, verify};
 
 /// Longer tests than those of every submission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -30,7 +30,37 @@ pub(crate) enum Kind {
     Models,
     /// The page in Chromium; writes the pictures of the manual.
     Page,
+    /// Installs from this repository's git URL, with a build of its own.
+    Install,
 }
+
+/// Tests that the usual run leaves out, with the reason.
+const LONG_TESTS: [(&str, &str); 6] = [
+    (
+        "live comparison with mlx-lm",
+        "long; `cargo xtask test full` runs it, goldens ran",
+    ),
+    (
+        "update of the released version",
+        "builds it; `cargo xtask test update` runs it, stored state and messages of that version were read",
+    ),
+    (
+        "coding agents and SDKs",
+        "large; `cargo xtask test clients` runs them, their requests ran",
+    ),
+    (
+        "real models of other families",
+        "large; `cargo xtask test models` runs them, tiny models ran",
+    ),
+    (
+        "servers of other programs, adopted, in front and behind",
+        "large; `cargo xtask test servers` runs them, stand-ins ran",
+    ),
+    (
+        "install from a git URL",
+        "builds everything again; `cargo xtask test install` runs it, archive and .deb were installed",
+    ),
+];
 
 /// What CI runs, or one of the kinds.
 pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()> {
@@ -44,10 +74,13 @@ pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()
         Some(Kind::Servers) => return others(report),
         Some(Kind::Clients) => return clients(report),
         Some(Kind::Page) => return page_in_browser(report),
+        Some(Kind::Install) => return install_from_git(report),
         Some(Kind::Models) => return models(report),
     };
     report.step("set-up", mlx::ensure)?;
     report.step("build", || build(CI))?;
+    let programs = crate::target().join(CI);
+    report.step("packages", || dist::pack(&programs, &programs.join("dist"), None))?;
     let gguf = model::gguf()?;
     let clients = python::install("clients")?;
     let vocabularies = servers::llama_sources()?.join("models");
@@ -76,26 +109,9 @@ pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()
         // With the features that programs have by themselves, as people build them.
         report.step("product", || up::build().map(|_| ()))?;
     } else {
-        report.skip(
-            "live comparison with mlx-lm",
-            "long; `cargo xtask test full` runs it, goldens ran",
-        );
-        report.skip(
-            "update of the released version",
-            "builds it; `cargo xtask test update` runs it, stored state and messages of that version were read",
-        );
-        report.skip(
-            "coding agents and SDKs",
-            "large; `cargo xtask test clients` runs them, their requests ran",
-        );
-        report.skip(
-            "real models of other families",
-            "large; `cargo xtask test models` runs them, tiny models ran",
-        );
-        report.skip(
-            "servers of other programs, adopted, in front and behind",
-            "large; `cargo xtask test servers` runs them, stand-ins ran",
-        );
+        for (name, why) in LONG_TESTS {
+            report.skip(name, why);
+        }
     }
     verify::verify(report)?;
     darwin::check(report)
@@ -148,6 +164,20 @@ fn models(report: &mut Report) -> anyhow::Result<()> {
             .env("POMONA_TEST_FAMILIES", std::env::join_paths(&others)?);
         run("cargo test", &mut command)
     })
+}
+
+fn install_from_git(report: &mut Report) -> anyhow::Result<()> {
+    report.step("set-up", mlx::ensure)?;
+    report.step("build", || build(CI))?;
+    let mut command = cargo_test("e2e", CI);
+    command
+        .args(["--", "a_git_url", "--nocapture"])
+        .envs(real(&model::gguf()?, CI))
+        .env(
+            "POMONA_TEST_GIT_URL",
+            format!("file://{}", crate::root().display()),
+        );
+    report.step("tests", || run("cargo test", &mut command))
 }
 
 fn page_in_browser(report: &mut Report) -> anyhow::Result<()> {

@@ -133,7 +133,7 @@ fn engine(facts: &Facts) -> Option<Finding> {
             Level::Bad,
             what,
             why.clone(),
-            "build it with `cargo xtask up`, set engine.program, or POMONA_ENGINE=none for a machine without models",
+            "install Pomona with its install.sh, build it with `cargo xtask build`, set engine.program, or POMONA_ENGINE=none for a machine without models",
         ),
     })
 }

@@ -101,7 +101,9 @@ fn check(model: &Path, backend: &Backend) -> anyhow::Result<ExitCode> {
 /// MLX looks for its Metal library where it was built, unless it lies beside this program.
 #[cfg(feature = "metal")]
 fn use_metal_library() -> anyhow::Result<()> {
-    let library = std::env::current_exe()?.with_file_name("mlx.metallib");
+    let library = std::env::current_exe()?
+        .canonicalize()?
+        .with_file_name("mlx.metallib");
     if library.exists() {
         mlx_rs::metal::set_metallib_path(library.to_string_lossy())?;
     }

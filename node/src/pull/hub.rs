@@ -17,6 +17,18 @@ pub struct Hub {
 }
 
 impl Hub {
+    /// Bytes that a pull of this model downloads.
+    ///
+    /// # Errors
+    /// The hub cannot be reached, or has no such model.
+    pub fn download_bytes(&self, name: &ModelName) -> Result<u64, PullError> {
+        let files = self.list(&self.downloads(), name)?;
+        Ok(files
+            .iter()
+            .filter_map(|file| file.size)
+            .fold(0, u64::saturating_add))
+    }
+
     pub(super) fn downloads(&self) -> Downloads {
         Downloads::new(
             self.token.clone(),

@@ -1,0 +1,49 @@
+//! Pulls a model for a cluster that never had one, so that its first chat has an answer.
+
+use std::fs;
+
+use hyper::Method;
+use pomona_cluster_config::{Config, EngineKind};
+use pomona_common::ModelName;
+
+use crate::progress::Progress;
+use crate::{admin, models, store_node, tables};
+
+/// Keeps a model that was removed on purpose from coming back.
+const MARKER: &str = "node/had-model";
+
+/// Pulls in the background. A stop does not wait for it; the next start resumes the download.
+pub(crate) fn start(config: &Config, progress: &Progress) {
+    let is_due = config.engine == EngineKind::Mlx && !config.state.join(MARKER).exists();
+    let Some(model) = config.first_model.clone().filter(|_| is_due) else {
+        return;
+    };
+    let (config, progress) = (config.clone(), progress.clone());
+    std::thread::spawn(move || {
+        if let Err(error) = pull(&config, &model, &progress) {
+            tracing::warn!(
+                "no first model: {error:#}; `pomona model pull` takes other names, files and folders"
+            );
+        }
+    });
+}
+
+fn pull(config: &Config, model: &ModelName, progress: &Progress) -> anyhow::Result<()> {
+    let status = admin::ask(config, &Method::GET, tables::STATUS)?;
+    let is_alone = tables::list(&status["coordinators"]).len() == 1;
+    let store = config.state.join("node/models");
+    let is_unfinished = pomona_node::store::partial_folder(&store, model).exists();
+    let has_none =
+        tables::list(&status["models"]).is_empty() && (is_unfinished || !store_node::has_models(config));
+    if is_alone && has_none {
+        let size = tables::gib(models::hub().download_bytes(model)? as f64);
+        tables::say(&format!(
+            "No model is here yet: downloading {model} ({size}). POMONA_FIRST_MODEL=none starts without."
+        ));
+        models::pull(config, model.as_str(), None, false, progress)?;
+        tables::say(
+            "Try `pomona chat Hello` or `pomona page` in another terminal. `pomona model pull` adds larger models.",
+        );
+    }
+    Ok(fs::write(config.state.join(MARKER), "")?)
+}

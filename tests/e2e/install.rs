@@ -1,0 +1,157 @@
+//! Packages, installed outside the checkout, up to a chat with the real model.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use pomona_cluster_config::STARTER_MODEL;
+use pomona_tests::file_server::{Hub, serve};
+use pomona_tests::{Machine, eventually, get_from, programs, root};
+
+/// The file of `cargo xtask dist` with this ending.
+fn packed(ending: &str) -> PathBuf {
+    let files = fs::read_dir(programs().join("dist")).expect("no packages: run `cargo xtask test`");
+    let mut files = files.map(|file| file.unwrap().path());
+    files
+        .find(|file| file.to_str().unwrap().ends_with(ending))
+        .unwrap()
+}
+
+/// Runs `install.sh` for the user of this home folder, and returns its output or its errors.
+fn install(home: &Path, arguments: &[&str]) -> Result<String, String> {
+    let mut script = Command::new("sh");
+    script
+        .arg(root().join("install.sh"))
+        .args(["--prefix", ".local"])
+        .args(arguments);
+    let output = script
+        .current_dir(home)
+        .env("no_proxy", "127.0.0.1")
+        .output()
+        .unwrap();
+    match output.status.success() {
+        true => Ok(String::from_utf8(output.stdout).unwrap()),
+        false => Err(String::from_utf8(output.stderr).unwrap()),
+    }
+}
+
+/// Starts the installed program on a machine without any model.
+fn first_start(prefix: &Path) -> Machine {
+    let hub = Hub::with_model(STARTER_MODEL);
+    let mut machine = Machine::empty();
+    machine.install(prefix.join("bin"));
+    machine.set("HF_ENDPOINT", &hub.url);
+    machine.set("POMONA_FIRST_MODEL", "");
+    // Cargo points it into the build.
+    machine.set("LD_LIBRARY_PATH", "");
+    machine.start_up("mlx");
+    assert_chats(&machine);
+    assert!(
+        machine
+            .log()
+            .contains(&format!("downloading {STARTER_MODEL} (0."))
+    );
+    if cfg!(target_os = "linux") {
+        let mapped = fs::read_to_string(format!("/proc/{}/maps", machine.engine_pid())).unwrap();
+        assert!(mapped.contains("libmlx") && mapped.contains("libopenblas"));
+        for line in mapped.lines() {
+            let is_bundled = ["mlx", "blas", "lapack", "fortran"]
+                .iter()
+                .any(|name| line.contains(name));
+            assert!(!is_bundled || line.contains(prefix.to_str().unwrap()), "{line}");
+        }
+    }
+    machine
+}
+
+fn assert_chats(machine: &Machine) {
+    eventually("it is ready", Duration::from_secs(90), || {
+        get_from(machine.coordinator, "/v1/ready").0 == 200
+    });
+    let (_, answer, errors) = machine.pomona(&[
+        "chat",
+        "--temperature=0",
+        "--max-tokens=10",
+        "What is the capital of France?",
+    ]);
+    assert!(answer.contains("Paris"), "{answer}{errors}");
+}
+
+#[test]
+fn the_archive_is_installed_updated_and_removed() {
+    let _one = crate::engine_lock();
+    let home = tempfile::Builder::new().prefix("a home ").tempdir().unwrap();
+    let (home, prefix) = (home.path(), home.path().join(".local"));
+    let url = serve(&programs().join("dist"));
+    assert!(install(home, &["--from", &url]).unwrap().contains("pomona up"));
+    for (file, text) in [
+        ("man/man1/pomona-model-pull.1", "GGUF"),
+        ("zsh/site-functions/_pomona", "uncordon"),
+        ("doc/pomona/sbom.cdx.json", "pkg:cargo/quinn@"),
+        ("doc/pomona/THIRD-PARTY.txt", "Apple Inc"),
+    ] {
+        assert!(
+            fs::read_to_string(prefix.join("share").join(file))
+                .unwrap()
+                .contains(text),
+            "{file}"
+        );
+    }
+    let mut machine = first_start(&prefix);
+
+    let cut = install(home, &["--from", &format!("{url}/cut")]);
+    assert!(cut.unwrap_err().contains("cannot get"));
+    let copy = home.join(packed(".tar.gz").file_name().unwrap());
+    fs::copy(packed(".tar.gz"), &copy).unwrap();
+    fs::write(copy.with_added_extension("sha256"), "0".repeat(64)).unwrap();
+    assert!(install(home, &["--from", "."]).unwrap_err().contains("checksum"));
+    assert_eq!(fs::read_dir(prefix.join("libexec")).unwrap().count(), 1);
+
+    assert!(
+        install(home, &["--from", &url])
+            .unwrap()
+            .contains("It replaces pomona")
+    );
+    assert_chats(&machine);
+    machine.stop();
+    let began = Instant::now();
+    machine.start_up("mlx");
+    assert_chats(&machine);
+    println!("from the second start to an answer: {:.1?}", began.elapsed());
+    assert_eq!(machine.log().matches("downloading").count(), 1);
+
+    fs::write(prefix.join("bin/other"), "").unwrap();
+    install(home, &["--uninstall"]).unwrap();
+    let left = Command::new("find")
+        .args([".", "!", "-type", "d"])
+        .current_dir(prefix)
+        .output();
+    assert_eq!(String::from_utf8(left.unwrap().stdout).unwrap(), "./bin/other\n");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn the_debian_package_is_installed_into_an_empty_root() {
+    let _one = crate::engine_lock();
+    let system = tempfile::tempdir().unwrap();
+    fs::create_dir_all(system.path().join("var/lib/dpkg")).unwrap();
+    let mut dpkg = Command::new("dpkg");
+    // The empty root has no record of the C libraries.
+    dpkg.args(["--force-depends,not-root,bad-path", "--log=/dev/null", "--root"])
+        .arg(system.path());
+    let output = dpkg.arg("--install").arg(packed(".deb")).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    first_start(&system.path().join("usr"));
+}
+
+#[test]
+fn a_git_url_is_built_and_installed() {
+    let Ok(url) = std::env::var("POMONA_TEST_GIT_URL") else {
+        println!("SKIPPED the install from a git URL: run `cargo xtask test install`");
+        return;
+    };
+    let home = tempfile::tempdir().unwrap();
+    println!("{}", install(home.path(), &["--git", &url]).unwrap());
+    first_start(&home.path().join(".local"));
+}

@@ -1,0 +1,72 @@
+//! A folder over HTTP on loopback. Below `/cut`, long bodies break off half-way.
+
+use std::fs;
+use std::io::{self, BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use crate::{MODEL, Machine};
+
+const MAX_REQUESTS: usize = 100;
+
+/// Returns the base URL.
+pub fn serve(folder: &Path) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("http://{}", listener.local_addr().expect("an address"));
+    let folder = folder.to_owned();
+    std::thread::spawn(move || {
+        for client in listener.incoming().take(MAX_REQUESTS).flatten() {
+            let _ = answer(&client, &folder);
+        }
+    });
+    url
+}
+
+fn answer(mut client: &TcpStream, folder: &Path) -> io::Result<()> {
+    let lines = BufReader::new(client).lines().map_while(Result::ok);
+    let head: String = lines.take_while(|line| !line.is_empty()).collect();
+    let path = head.split([' ', '?']).nth(1).unwrap_or_default();
+    let file = fs::read(folder.join(path.trim_start_matches("/cut").trim_start_matches('/')));
+    let (status, body) = file.map_or((404, Vec::new()), |body| (200, body));
+    let length = body.len();
+    write!(
+        client,
+        "HTTP/1.1 {status} -\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n"
+    )?;
+    let is_cut = path.starts_with("/cut") && length > 1000;
+    client.write_all(&body[..if is_cut { length / 2 } else { length }])
+}
+
+/// A model hub that has the default model's files.
+pub struct Hub {
+    pub url: String,
+    _machine: Machine,
+}
+
+impl Hub {
+    pub fn with_model(name: &str) -> Self {
+        let machine = Machine::empty();
+        machine.pull_model();
+        let root = machine.path("hub");
+        let [files, listing] =
+            [format!("{name}/resolve"), format!("api/models/{name}/revision")].map(|folder| {
+                fs::create_dir_all(root.join(&folder)).expect("a folder");
+                root.join(folder).join("main")
+            });
+        fs::rename(machine.path("node/models").join(MODEL), &files).expect("a model");
+        let siblings = fs::read_dir(files).expect("a folder").flatten().map(|file| {
+            json!({ "rfilename": file.file_name().to_str(), "size": file.metadata().expect("a file").len() })
+        });
+        fs::write(
+            listing,
+            json!({ "siblings": Value::from_iter(siblings) }).to_string(),
+        )
+        .expect("a listing");
+        Self {
+            url: serve(&root),
+            _machine: machine,
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! The staged tree for package managers.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::Context;
+
+use super::VERSION;
+use crate::commands::{output, run, write_if_changed};
+
+const SUMMARY: &str = "Turns a team's Macs into one inference service";
+
+/// Moves the tree to `/usr` of a Debian package in `out`, and returns that file's name.
+pub(super) fn deb(tree: &Path, staging: &Path, out: &Path) -> anyhow::Result<String> {
+    let architecture = output("dpkg", Command::new("dpkg").arg("--print-architecture"))?;
+    let architecture = architecture.trim();
+    let glibc = output("getconf", Command::new("getconf").arg("GNU_LIBC_VERSION"))?;
+    let glibc = glibc.split_whitespace().last().context("no version of glibc")?;
+    let control = format!(
+        "Package: pomona
+Version: {VERSION}
+Architecture: {architecture}
+Maintainer: The Pomona project
+Section: science
+Priority: optional
+Depends: libc6 (>= {glibc}), libstdc++6 (>= 12), libgcc-s1
+Description: {SUMMARY}
+ Coordinator, node and MLX engine behind one endpoint for OpenAI's and
+ Anthropic's clients.
+"
+    );
+    write_if_changed(&staging.join("DEBIAN/control"), &control)?;
+    fs::rename(
+        tree.join("share/zsh/site-functions"),
+        tree.join("share/zsh/vendor-completions"),
+    )?;
+    fs::rename(tree, staging.join("usr"))?;
+    run(
+        "chmod",
+        Command::new("chmod")
+            .arg("755")
+            .arg(staging)
+            .arg(staging.join("DEBIAN")),
+    )?;
+    let name = format!("pomona_{VERSION}_{architecture}.deb");
+    let mut dpkg = Command::new("dpkg-deb");
+    dpkg.args(["--root-owner-group", "-Zgzip", "-z6", "--build"]);
+    output("dpkg-deb", dpkg.arg(staging).arg(out.join(&name)))?;
+    Ok(name)
+}
+
+/// A Homebrew formula for the archive at `url`.
+pub(super) fn formula(url: &str, sha256: &str) -> String {
+    format!(
+        r##"class Pomona < Formula
+  desc "{SUMMARY}"
+  url "{url}"
+  version "{VERSION}"
+  sha256 "{sha256}"
+  license any_of: ["MIT", "Apache-2.0"]
+
+  depends_on arch: :arm64
+  depends_on :macos
+
+  def install
+    bash_completion.install "share/bash-completion/completions/pomona"
+    prefix.install "bin", "libexec", "share"
+  end
+
+  test do
+    assert_match version.to_s, shell_output("#{{bin}}/pomona --version")
+    assert_match "mlx_version", shell_output("#{{libexec}}/pomona/pomona-engine info")
+  end
+end
+"##
+    )
+}
