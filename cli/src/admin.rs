@@ -103,7 +103,11 @@ fn send(config: &Config, method: &Method, path: &str, body: Bytes) -> anyhow::Re
 /// The body of an answer, or why there is none.
 async fn answer(response: Response<Incoming>) -> anyhow::Result<Value> {
     let status = response.status();
-    let body: Value = serde_json::from_slice(&response.into_body().collect().await?.to_bytes())?;
+    let body = response.into_body().collect().await?.to_bytes();
+    if status == hyper::StatusCode::NOT_FOUND && body.is_empty() {
+        bail!("the coordinator does not know this request: restart it if Pomona was updated");
+    }
+    let body: Value = serde_json::from_slice(&body)?;
     if !status.is_success() {
         bail!(
             "the coordinator refuses: {}",

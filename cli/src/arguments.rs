@@ -1,6 +1,8 @@
 //! The command line.
 
+mod accept;
 mod cloud;
+mod documents;
 mod engine;
 mod fallback;
 mod import;
@@ -8,7 +10,9 @@ pub(crate) mod keys;
 mod knobs;
 mod slo;
 
+pub(crate) use accept::Accept;
 pub(crate) use cloud::CloudCommand;
+pub(crate) use documents::{Format, Output, Report, TicketCommand};
 pub(crate) use engine::EngineCommand;
 pub(crate) use fallback::FallbackCommand;
 pub(crate) use import::ImportCommand;
@@ -144,6 +148,17 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: KnobsCommand,
     },
+    /// Try a change of knobs under load; keep it if every budget holds, else roll it back.
+    ///
+    /// The run ends in a ticket, and fails if the change does not pass. POMONA_API_KEY is sent if it is set.
+    Accept(Accept),
+    /// Show or export the evidence of acceptance runs and gates.
+    Ticket {
+        #[command(subcommand)]
+        command: TicketCommand,
+    },
+    /// Sum up a month by key, model and machine: tokens, waiting times, energy, rent and clouds.
+    Report(Report),
     /// Show or change the service levels of each class: queue length, waiting time, time to first token, and tokens
     /// per second.
     Slo {
@@ -180,6 +195,9 @@ pub(crate) enum Command {
         /// The shell that reads them.
         shell: clap_complete::Shell,
     },
+    /// Pull a model of the hub for the page, with progress as lines of JSON.
+    #[command(hide = true)]
+    PullForPage { model: pomona_common::ModelName },
     /// Write the manual pages into a folder.
     #[command(hide = true)]
     ManPages { folder: PathBuf },

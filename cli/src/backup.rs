@@ -81,7 +81,8 @@ fn write(state: &Path, databases: &Path, file: &Path) -> anyhow::Result<Value> {
         for path in files(&state.join(folder))? {
             let name = path.strip_prefix(state)?;
             let is_database = DATABASES.iter().any(|database| name == Path::new(database));
-            if name.starts_with("coordinator/copy") {
+            // A cursor that is copied later than the ledger would skip records after a restore.
+            if name.starts_with("coordinator/copy") || name.starts_with("coordinator/ledger/cursors") {
                 continue;
             }
             let from = match name.file_name() {

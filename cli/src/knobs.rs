@@ -8,7 +8,7 @@ use crate::agreed;
 use crate::arguments::KnobsCommand;
 use crate::tables;
 
-const PATH: &str = "/admin/v1/knobs";
+pub(crate) const PATH: &str = "/admin/v1/knobs";
 const OF_CLASS: [&str; 5] = [
     "window_ms",
     "max_slots",

@@ -1,6 +1,7 @@
 //! `pomona`: wiring and subcommands.
 #![forbid(unsafe_code)]
 
+mod accept;
 mod admin;
 mod agreed;
 mod aliases;
@@ -11,6 +12,8 @@ mod chat;
 mod clouds;
 mod coordinators;
 mod doctor;
+mod documents;
+mod endpoint;
 mod engines;
 mod fallback;
 mod first_model;
@@ -26,12 +29,14 @@ mod nodes;
 mod page;
 mod plan;
 mod progress;
+mod report;
 mod run;
 mod service;
 mod settings;
 mod slo;
 mod store_node;
 mod tables;
+mod tickets;
 mod versions;
 mod why;
 
@@ -118,6 +123,9 @@ fn dispatch(config: &Config, arguments: Arguments, progress: &Progress) -> anyho
         Command::Models => tables::models(config, json),
         Command::Fallback { command } => fallback::run(config, &command, json),
         Command::Knobs { command } => knobs::run(config, &command, json),
+        Command::Accept(accept) => accept::run(config, &accept, json, progress),
+        Command::Ticket { command } => tickets::run(config, &command, json),
+        Command::Report(report) => report::run(config, &report, json),
         Command::Slo { command } => slo::run(config, &command, json),
         Command::Gates { command } => gates::run(config, command.as_ref(), json),
         Command::Plan { command } => plan::run(config, &command, json),
@@ -137,6 +145,7 @@ fn dispatch(config: &Config, arguments: Arguments, progress: &Progress) -> anyho
             tables::put(&arguments::completions(shell));
             Ok(())
         }
+        Command::PullForPage { model } => models::pull_for_page(config, &model),
         Command::ManPages { folder } => Ok(clap_mangen::generate_to(Arguments::command(), folder)?),
         Command::EchoEngine { .. } | Command::AdoptedEngine => Ok(()),
     }

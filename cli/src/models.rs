@@ -12,6 +12,7 @@ use pomona_node::pull::{self, Homes, Hub, Index, Puller, Wheel};
 
 use crate::admin::ask;
 use crate::progress::Progress;
+use crate::settings::running_config;
 use crate::tables;
 
 /// Where models come from unless `HF_ENDPOINT` says otherwise.
@@ -68,6 +69,15 @@ pub(crate) fn pull(
         };
         tables::say(&format!("{} is stored ({size}); {next}", record.name));
     }
+    Ok(())
+}
+
+pub(crate) fn pull_for_page(config: &Config, model: &ModelName) -> anyhow::Result<()> {
+    let mut print = |pull::Progress { file, done, total }| {
+        tables::say(&serde_json::json!({ "file": file, "done": done, "total": total }).to_string());
+    };
+    let config = running_config(&running_config(config, "coordinator"), "node");
+    puller(&config)?.pull(&hub(), model, &mut print)?;
     Ok(())
 }
 

@@ -21,6 +21,10 @@ impl Progress {
         bar
     }
 
+    pub(crate) fn steps(&self, total: u64) -> ProgressBar {
+        self.0.add(ProgressBar::new(total))
+    }
+
     /// Bars for models that a node loads.
     pub(crate) fn loads(&self) -> LoadBars {
         LoadBars {

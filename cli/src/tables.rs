@@ -21,6 +21,11 @@ pub(crate) fn complain(error: &anyhow::Error) {
     eprintln!("error: {error:#}");
 }
 
+/// Prints a line of progress, apart from the result.
+pub(crate) fn inform(text: &str) {
+    let _ = writeln!(std::io::stderr(), "{text}");
+}
+
 /// Whether something could not be printed.
 static IS_LOST: AtomicBool = AtomicBool::new(false);
 

@@ -11,4 +11,5 @@ pub mod plan;
 pub mod shedding;
 pub mod slo;
 pub mod spending;
+pub mod trial;
 pub mod versioned;

@@ -1,5 +1,6 @@
 //! The admin API, on a Unix socket that admits only the same user.
 
+mod acceptance;
 mod aliases;
 mod answer;
 pub(crate) mod audit;
@@ -18,6 +19,7 @@ mod offload;
 mod overview;
 mod placement;
 mod slo;
+mod usage;
 mod versioned;
 
 use std::fs;
@@ -45,6 +47,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::audit::Chain;
 use crate::backend::CoordinatorBackend;
+use crate::gather::Gatherer;
 use crate::inventory::signals;
 use crate::peers::Peers;
 use answer::{AdminError, Answer, Json, bad_request, conflict, not_found, unavailable};
@@ -59,6 +62,7 @@ pub(crate) struct Admin {
     pub(crate) backend: Arc<CoordinatorBackend>,
     pub(crate) authority: Arc<Authority>,
     pub(crate) peers: Peers,
+    pub(crate) gatherer: Arc<Gatherer>,
     /// Operator's settings for gates.
     pub(crate) choices: GateOptions,
     /// Log of operators' changes.
@@ -87,6 +91,7 @@ pub(crate) fn serve(
             "/admin/v1/models/{*name}",
             delete(remove_model).patch(placement::change_policy),
         )
+        .merge(acceptance::routes())
         .merge(aliases::routes())
         .merge(backup::routes())
         .merge(membership::routes())
@@ -103,6 +108,7 @@ pub(crate) fn serve(
         .merge(offload::routes())
         .merge(overview::routes())
         .merge(placement::routes())
+        .merge(usage::routes())
         .layer(DefaultBodyLimit::max(limits::ADMIN_BODY_BYTES))
         .with_state(admin);
     tasks.spawn(async move {

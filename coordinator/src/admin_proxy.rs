@@ -10,7 +10,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 /// Paths of the admin API that nodes may read.
-const READABLE_PATHS: [&str; 10] = [
+const READABLE_PATHS: [&str; 11] = [
+    "acceptance",
     "aliases",
     "coordinators",
     "fallback",

@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 
 use pomona_common::machine::gate_counters::{GateCounters, Speeds};
 use pomona_common::machine::plausible::keep_short;
-use pomona_common::machine::report::NodeReport;
+use pomona_common::machine::report::{ModelProgress, NodeReport};
 use pomona_common::policy::spending::Batch;
+use pomona_common::protocol::control::StreamRequest;
 use pomona_common::{KnobSet, MachineRole, ModelName, ModelRecord, limits};
 use pomona_decide::{Presence, presence};
 use pomona_link::Session;
@@ -17,6 +18,9 @@ use pomona_routing::ReportAge;
 
 /// Longest silence of a live node: two reports, and some slack.
 const LIVENESS_TIMEOUT: Duration = Duration::from_millis(2500);
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_PROGRESS_ENTRIES: usize = 16;
 
 pub(crate) struct Hello {
     pub(crate) name: String,
@@ -49,6 +53,8 @@ struct SoftState {
     /// `None` if it has not reported any.
     gate_counters: Option<Arc<GateCounters>>,
     speeds: Option<Speeds>,
+    /// Of the latest report.
+    progress: Vec<ModelProgress>,
     /// Reported cause of the latest kill of its engine, by model.
     kill_causes: BTreeMap<ModelName, String>,
     /// Knobs of its configuration, if reported.
@@ -102,12 +108,41 @@ impl Connected {
         let stands = report.engine.as_ref().is_some_and(|engine| engine.standing() > 0);
         let mut soft = self.soft();
         soft.stands = stands.then(|| soft.stands.unwrap_or(now));
+        soft.progress.clear();
         soft.report.replace((now, Arc::new(report))).is_none()
     }
 
     pub(crate) fn set_gate_counters(&self, mut gate_counters: GateCounters) {
         gate_counters.keep_plausible();
         self.soft().gate_counters = Some(Arc::new(gate_counters));
+    }
+
+    pub(crate) fn set_progress(&self, mut progress: Vec<ModelProgress>) {
+        progress.truncate(MAX_PROGRESS_ENTRIES);
+        self.soft().progress = progress;
+    }
+
+    pub(crate) fn progress(&self) -> Vec<ModelProgress> {
+        self.soft().progress.clone()
+    }
+
+    /// Sends a request whose answer is the rest of its stream. The error completes a sentence about the node.
+    pub(crate) async fn call(
+        &self,
+        request: &StreamRequest,
+        max_bytes: usize,
+    ) -> Result<Vec<u8>, &'static str> {
+        if self.session.version() < request.since() {
+            return Err("runs an older version of Pomona");
+        }
+        let exchange = async {
+            let (mut send, mut receive) = self.session.open().await?;
+            send.send(request).await?;
+            send.finish();
+            receive.rest(max_bytes).await
+        };
+        let answer = tokio::time::timeout(CALL_TIMEOUT, exchange).await;
+        answer.ok().and_then(Result::ok).ok_or("does not answer")
     }
 
     pub(crate) fn set_speeds(&self, speeds: Speeds) {

@@ -154,6 +154,7 @@ fn on_message(sessions: &Sessions, id: NodeId, connected: &Connected, message: N
         }
         NodeMessage::GateCounters(gate_counters) => connected.set_gate_counters(*gate_counters),
         NodeMessage::Speeds(speeds) => connected.set_speeds(speeds),
+        NodeMessage::Progress(progress) => connected.set_progress(progress),
         NodeMessage::KillCauses(causes) => connected.set_kill_causes(causes),
         NodeMessage::Configured(knobs) => connected.set_configured(*knobs),
         NodeMessage::Spent(batch) => connected.set_spent(batch),

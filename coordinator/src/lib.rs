@@ -16,6 +16,7 @@ mod control;
 mod dispatch;
 mod duplicate;
 mod error;
+mod gather;
 mod inventory;
 mod joining;
 mod keys;
@@ -47,6 +48,7 @@ use pomona_common::policy::spending::IngressId;
 use pomona_decide::Command;
 use pomona_decide::gates::GateOptions;
 use pomona_discovery::{Discovery, PeerId, Sighting};
+use pomona_ledger::Ledger;
 use pomona_link::{Authority, Endpoint, Role, coordinator_credentials};
 use pomona_raft::{RaftError, Replica, ReplicaConfig};
 use tokio::net::TcpListener;
@@ -59,6 +61,7 @@ use authority::FOUNDER;
 use backend::CoordinatorBackend;
 use clouds::Clouds;
 use error::state_error;
+use gather::Gatherer;
 use members::Announcement;
 use peers::Peers;
 use random::random;
@@ -66,6 +69,7 @@ use reception::Reception;
 use sessions::Sessions;
 use weights::WeightsRelay;
 
+const USAGE_FOLDER: &str = "coordinator/usage";
 /// Time limit for the election in a cluster of one, which takes one election timeout.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between warnings that a restored coordinator still waits for the others.
@@ -173,7 +177,8 @@ impl Coordinator {
         let endpoint = Arc::new(Endpoint::server(config.quic, identity)?);
         let mut known = config.coordinators.clone();
         known.extend(coordinator_credentials::read_coordinators(&cluster_folder)?);
-        let peers = Peers::new(id, endpoint.clone(), &known);
+        let ledger = Ledger::new(folder.join("ledger"), config.state.join(USAGE_FOLDER));
+        let peers = Peers::new(id, endpoint.clone(), &known, ledger);
         let replica = Replica::start(ReplicaConfig { id, folder }, peers.clone()).await?;
         if replica.is_restored()
             && let Some(address) = duplicate::find_original(&endpoint, &replica).await
@@ -232,7 +237,7 @@ impl Coordinator {
         );
         tasks.spawn(keys::follow(replica.clone(), access.clone(), stop.clone()));
         tasks.spawn(keys::report_usage(replica.clone(), access.clone(), stop.clone()));
-        let usage = config.state.join("coordinator/usage");
+        let usage = config.state.join(USAGE_FOLDER);
         let usage = UsageLog::start(&usage).map_err(state_error(&usage))?;
         let clouds = Arc::new(Clouds::open(&config.clouds, replica.clone()));
         Ok(Arc::new(CoordinatorBackend::new(
@@ -244,6 +249,30 @@ impl Coordinator {
         )))
     }
 
+    /// Starts the tasks that find the other coordinators, and keep this one among them.
+    fn start_membership(
+        &mut self,
+        config: &Config,
+        cluster: ClusterId,
+        peers: &Peers,
+        announcement: &Announcement,
+    ) {
+        let (replica, stop, tasks) = (&self.replica, &self.stop, &mut self.tasks);
+        tasks.spawn(peers.clone().run(replica.clone(), stop.clone()));
+        if replica.is_catching_up() {
+            tasks.spawn(catch_up(replica.clone(), stop.clone()));
+        }
+        self.discovery = discover(config, cluster, replica.number(), announcement.listens, peers);
+        let own = announcement.clone();
+        tasks.spawn(members::announce(
+            replica.clone(),
+            own,
+            peers.clone(),
+            stop.clone(),
+        ));
+        tasks.spawn(members::follow_records(replica.clone(), stop.clone()));
+    }
+
     fn spawn_tasks(
         &mut self,
         config: &Config,
@@ -253,6 +282,7 @@ impl Coordinator {
         listener: TcpListener,
     ) -> Result<(), CoordinatorError> {
         let backend = self.start_backend(config)?;
+        self.start_membership(config, authority.cluster(), &peers, &announcement);
         let sessions = backend.sessions.clone();
         let (replica, stop) = (&self.replica, &self.stop);
         let tasks = &mut self.tasks;
@@ -274,25 +304,6 @@ impl Coordinator {
             },
         };
         tasks.spawn(reception.run(stop.clone()));
-        tasks.spawn(peers.clone().run(replica.clone(), stop.clone()));
-        if replica.is_catching_up() {
-            tasks.spawn(catch_up(replica.clone(), stop.clone()));
-        }
-        self.discovery = discover(
-            config,
-            authority.cluster(),
-            replica.number(),
-            announcement.listens,
-            &peers,
-        );
-        let own = announcement.clone();
-        tasks.spawn(members::announce(
-            replica.clone(),
-            own,
-            peers.clone(),
-            stop.clone(),
-        ));
-        tasks.spawn(members::follow_records(replica.clone(), stop.clone()));
         let endpoint = self.endpoint.clone();
         tasks.spawn(certificate::keep_current(
             endpoint.clone(),
@@ -310,7 +321,9 @@ impl Coordinator {
             listener,
             pomona_api::router(backend.clone(), &config.state),
         ));
+        let gatherer = Gatherer::start(&backend, &peers, tasks, stop);
         let admin = admin::Admin {
+            gatherer,
             backend,
             choices,
             audit,

@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use pomona_ledger::Ledger;
 use pomona_link::{Contacts, Endpoint, Purpose, Session, Source};
 use pomona_raft::{CallError, Replica, RpcKind, Transport};
 use tokio::sync::Notify;
@@ -25,6 +26,7 @@ pub(crate) struct Peers(Arc<Inner>);
 struct Inner {
     number: u64,
     endpoint: Arc<Endpoint>,
+    ledger: Ledger,
     began: Instant,
     table: Mutex<PeerTable>,
     wake_dialer: Notify,
@@ -42,7 +44,7 @@ struct PeerTable {
 
 impl Peers {
     /// `known` are addresses at which other coordinators may be.
-    pub(crate) fn new(number: u64, endpoint: Arc<Endpoint>, known: &[SocketAddr]) -> Self {
+    pub(crate) fn new(number: u64, endpoint: Arc<Endpoint>, known: &[SocketAddr], ledger: Ledger) -> Self {
         let mut table = PeerTable::default();
         // Prevents a session with itself.
         table.contacts.began(number);
@@ -53,6 +55,7 @@ impl Peers {
         Self(Arc::new(Inner {
             number,
             endpoint,
+            ledger,
             began: Instant::now(),
             table: Mutex::new(table),
             wake_dialer: Notify::new(),
@@ -61,6 +64,11 @@ impl Peers {
 
     pub(crate) fn number(&self) -> u64 {
         self.0.number
+    }
+
+    /// This coordinator's ledger, which its peers read.
+    pub(crate) fn ledger(&self) -> &Ledger {
+        &self.0.ledger
     }
 
     /// Ends all sessions; they are dialled anew.
@@ -173,7 +181,7 @@ impl Peers {
             tracing::info!(peer, address = %session.remote_address(), "coordinator connected");
         }
         tokio::select! {
-            () = raft_link::serve(&session, replica) => {}
+            () = raft_link::serve(&session, replica, &self.0.ledger) => {}
             () = removed(replica, peer) => {
                 session.close("this coordinator was removed from the cluster");
             }
@@ -204,7 +212,7 @@ impl Peers {
     }
 
     /// The newest session with a coordinator.
-    fn session(&self, peer: u64) -> Option<Session> {
+    pub(crate) fn session(&self, peer: u64) -> Option<Session> {
         let table = self.table();
         let mut sessions = table.sessions.get(&peer).into_iter().flatten().rev();
         sessions.find(|session| session.is_open()).cloned()
@@ -230,7 +238,7 @@ impl Transport for Peers {
 
     async fn call(&self, peer: u64, kind: RpcKind, body: Vec<u8>) -> Result<Vec<u8>, CallError> {
         let session = self.session(peer).ok_or(CallError::NotConnected)?;
-        raft_link::call(&session, kind, &body)
+        raft_link::call(&session, raft_link::code(kind), &body)
             .await
             .map_err(|error| CallError::Unanswered(io::Error::other(error)))
     }

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use pomona_common::limits;
+use pomona_ledger::Ledger;
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
 use pomona_raft::{Replica, RpcKind};
 use tokio::task::JoinSet;
@@ -14,11 +15,14 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest message: a chunk of a snapshot, or a batch of log entries.
 const MAX_MESSAGE_BYTES: usize = limits::RAFT_SNAPSHOT_BYTES;
 
+/// The one kind of call that is not Raft's: it reads the ledger. Older coordinators reset its stream.
+pub(crate) const LEDGER_CODE: u8 = 64;
+
 /// Calls the coordinator at the other end.
-pub(crate) async fn call(session: &Session, kind: RpcKind, body: &[u8]) -> Result<Vec<u8>, LinkError> {
+pub(crate) async fn call(session: &Session, code: u8, body: &[u8]) -> Result<Vec<u8>, LinkError> {
     let exchange = async {
         let (mut send, mut receive) = session.open().await?;
-        send.send_bytes(&[code(kind)]).await?;
+        send.send_bytes(&[code]).await?;
         send.send_bytes(body).await?;
         send.finish();
         receive.rest(MAX_MESSAGE_BYTES).await
@@ -29,15 +33,15 @@ pub(crate) async fn call(session: &Session, kind: RpcKind, body: &[u8]) -> Resul
 }
 
 /// Answers the calls of another coordinator until its session ends.
-pub(crate) async fn serve(session: &Session, replica: &Replica) {
+pub(crate) async fn serve(session: &Session, replica: &Replica, ledger: &Ledger) {
     let mut calls = JoinSet::new();
     loop {
         tokio::select! {
             stream = session.accept() => match stream {
                 Ok((send, receive)) => {
-                    let replica = replica.clone();
+                    let (replica, ledger) = (replica.clone(), ledger.clone());
                     calls.spawn(async move {
-                        if let Err(error) = answer(send, receive, replica).await {
+                        if let Err(error) = answer(send, receive, replica, ledger).await {
                             tracing::debug!(%error, "raft call failed");
                         }
                     });
@@ -53,13 +57,32 @@ async fn answer(
     mut send: FrameSender,
     mut receive: FrameReceiver,
     replica: Replica,
+    ledger: Ledger,
 ) -> Result<(), LinkError> {
     let message = tokio::time::timeout(CALL_TIMEOUT, receive.rest(MAX_MESSAGE_BYTES))
         .await
         .map_err(|_| LinkError::Deadline(CALL_TIMEOUT))??;
     let bad = || LinkError::Closed("not a raft message".into());
     let (first, body) = message.split_first().ok_or_else(bad)?;
-    let kind = [
+    let answer = match *first {
+        LEDGER_CODE => read_ledger(ledger, body).await.map_err(|error| error.to_string()),
+        code => replica
+            .serve(kind(code).ok_or_else(bad)?, body)
+            .await
+            .map_err(|error| error.to_string()),
+    };
+    send.send_bytes(&answer.map_err(LinkError::Closed)?).await?;
+    send.finish();
+    Ok(())
+}
+
+async fn read_ledger(ledger: Ledger, cursors: &[u8]) -> std::io::Result<Vec<u8>> {
+    let cursors = serde_json::from_slice(cursors)?;
+    tokio::task::spawn_blocking(move || Ok(serde_json::to_vec(&ledger.read_after(&cursors)?)?)).await?
+}
+
+fn kind(byte: u8) -> Option<RpcKind> {
+    [
         RpcKind::Append,
         RpcKind::Vote,
         RpcKind::Snapshot,
@@ -70,18 +93,10 @@ async fn answer(
         RpcKind::Instance,
     ]
     .into_iter()
-    .find(|kind| code(*kind) == *first)
-    .ok_or_else(bad)?;
-    let answer = replica
-        .serve(kind, body)
-        .await
-        .map_err(|error| LinkError::Closed(error.to_string()))?;
-    send.send_bytes(&answer).await?;
-    send.finish();
-    Ok(())
+    .find(|kind| code(*kind) == byte)
 }
 
-const fn code(kind: RpcKind) -> u8 {
+pub(crate) const fn code(kind: RpcKind) -> u8 {
     match kind {
         RpcKind::Append => 1,
         RpcKind::Vote => 2,

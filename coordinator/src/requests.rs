@@ -32,7 +32,10 @@ fn class_of(request: &StreamRequest) -> Class {
         | StreamRequest::GenerateBetter(generation, ..)
         | StreamRequest::GenerateWith(generation, _) => generation.class,
         StreamRequest::Spill(ask) | StreamRequest::SpillWith(ask, _) => ask.class,
-        StreamRequest::FetchText(_) | StreamRequest::AdminQuery(_) => Class::Interactive,
+        StreamRequest::FetchText(_)
+        | StreamRequest::AdminQuery(_)
+        | StreamRequest::FetchUsage(_)
+        | StreamRequest::TryKnobs(_) => Class::Interactive,
     }
 }
 
@@ -122,6 +125,8 @@ impl Requests {
                 send.finish();
                 Ok(())
             }
+            // Only nodes answer these.
+            StreamRequest::FetchUsage(_) | StreamRequest::TryKnobs(_) => Ok(()),
             StreamRequest::FetchText(model) => {
                 let Some(record) = self.backend.model(model.as_str()) else {
                     return Err(LinkError::Closed(format!("no model `{model}` in the catalogue")));

@@ -126,6 +126,7 @@ impl Echo {
             EngineCommand::Cancel { sequence } => match self.running.remove(&sequence) {
                 Some((generation, emitted)) => {
                     let accounting = Self::accounting((&self.knobs, self.step), &generation, emitted);
+                    self.totals.entry(generation.class).or_default().cancelled += 1;
                     let reason = FinishReason::Cancelled;
                     self.send_event(sequence, GenerationEvent::Finished { reason, accounting })
                 }
@@ -222,6 +223,7 @@ impl Echo {
             events.push((*sequence, GenerationEvent::Chunk(chunk)));
             if *emitted >= generation.max_tokens {
                 let accounting = Self::accounting((&self.knobs, self.step), generation, *emitted);
+                self.totals.entry(generation.class).or_default().finished += 1;
                 let reason = FinishReason::Length;
                 events.push((*sequence, GenerationEvent::Finished { reason, accounting }));
             }

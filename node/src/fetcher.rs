@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use pomona_common::machine::report::ModelProgress;
 use pomona_common::{ModelDigests, ModelName, ModelRecord, NodeId};
 use pomona_link::{Identity, Pace};
 use tokio::sync::{mpsc, watch};
@@ -50,6 +51,7 @@ pub(crate) struct Fetcher {
     orders: mpsc::Sender<FetchOrder>,
     /// Models whose last fetch failed.
     failed: watch::Receiver<BTreeSet<ModelName>>,
+    progress: watch::Receiver<Option<ModelProgress>>,
 }
 
 impl Fetcher {
@@ -73,16 +75,22 @@ impl Fetcher {
             credentials,
             pace,
             failed: sender,
+            progress: watch::Sender::new(None),
             strange: BTreeMap::new(),
             broken: BTreeMap::new(),
         };
+        let progress = work.progress.subscribe();
         tasks.spawn(async move {
             tokio::select! {
                 () = work.run(receiver) => {}
                 () = stop.cancelled() => {}
             }
         });
-        Self { orders, failed }
+        Self {
+            orders,
+            failed,
+            progress,
+        }
     }
 
     /// Queues an order. A full queue drops it, and the coordinator's next change repeats it.
@@ -91,8 +99,12 @@ impl Fetcher {
     }
 
     /// Models whose last fetch failed. They are tried again.
-    pub(crate) fn failed(&self) -> watch::Receiver<BTreeSet<ModelName>> {
-        self.failed.clone()
+    pub(crate) fn failed(&self) -> BTreeSet<ModelName> {
+        self.failed.borrow().clone()
+    }
+
+    pub(crate) fn progress(&self) -> Option<ModelProgress> {
+        self.progress.borrow().clone()
     }
 }
 
@@ -105,6 +117,7 @@ struct FetchWorker {
     credentials: Arc<Credentials>,
     pace: Pace,
     failed: watch::Sender<BTreeSet<ModelName>>,
+    progress: watch::Sender<Option<ModelProgress>>,
     /// Models that a neighbour stores with other contents.
     strange: BTreeMap<ModelName, ModelDigests>,
     /// Consecutive partial fetches from the named nodes.
@@ -128,7 +141,9 @@ impl FetchWorker {
                 continue;
             };
             let name = order.record.name.clone();
-            match self.fetch_model(&order).await {
+            let fetched = self.fetch_model(&order).await;
+            self.progress.send_replace(None);
+            match fetched {
                 Ok(()) => {
                     tracing::info!(model = %name, "model brought from other nodes");
                     self.broken.remove(&name);
@@ -254,15 +269,21 @@ impl FetchWorker {
         sources: WeightSources,
         identity: &Identity,
     ) -> Result<(), FetchError> {
-        let name = order.record.name.to_string();
+        let (model, shown) = (order.record.name.clone(), self.progress.clone());
         let last_logged = std::sync::Mutex::new(Instant::now());
         let progress = move |done: u64, total: u64| {
+            shown.send_replace(Some(ModelProgress {
+                model: model.clone(),
+                is_copy: true,
+                done,
+                total,
+            }));
             let mut last_logged = last_logged
                 .lock()
                 .unwrap_or_else(std::sync::PoisonError::into_inner);
             if last_logged.elapsed() > PROGRESS_LOG_INTERVAL {
                 *last_logged = Instant::now();
-                tracing::info!(model = name, done, total, "bytes of a model brought");
+                tracing::info!(%model, done, total, "bytes of a model brought");
             }
         };
         fetch(

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use pomona_common::policy::trial::{TRIAL_LEASE, Trial, TrialStage};
 use pomona_common::{Aliases, Fallbacks, KnobSet, Shedding, SloSet, Versioned, Watts};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -20,6 +21,8 @@ pub(crate) struct Instructions {
     /// Power up to which the machine is comfortable for its user, if that matters.
     pub(crate) comfort: Option<Watts>,
     pub(crate) agreed: Agreed,
+    /// Replace the agreed knobs during an acceptance run, and are never saved.
+    pub(crate) trial_knobs: Option<KnobSet>,
 }
 
 /// Settings that the cluster agrees on. Those of the configuration, or of the program, replace absent ones.
@@ -49,6 +52,8 @@ struct ReceivedState {
     reached: Instant,
     /// Settings from disk that no coordinator has replaced or confirmed since.
     from_disk: Agreed,
+    /// The acceptance run that holds this node, and the end of its lease.
+    trial: Option<(u64, Instant)>,
 }
 
 impl Instructed {
@@ -59,6 +64,7 @@ impl Instructed {
                 comfort_applied: 0,
                 reached: Instant::now(),
                 from_disk: Agreed::default(),
+                trial: None,
             })),
             now: watch::Sender::new(Instructions::default()),
         }
@@ -112,6 +118,25 @@ impl Instructed {
         }
     }
 
+    /// Returns false if another run holds the lease.
+    pub(crate) fn try_knobs(&self, trial: Trial) -> bool {
+        let mut received = self.received();
+        if received.trial.is_some_and(|(run, _)| run != trial.run) {
+            return false;
+        }
+        received.trial = (trial.stage != TrialStage::Over).then(|| (trial.run, Instant::now() + TRIAL_LEASE));
+        self.set_trial_knobs(match trial.stage {
+            TrialStage::Candidate(knobs) => Some(knobs),
+            TrialStage::Baseline | TrialStage::Over => None,
+        });
+        true
+    }
+
+    fn set_trial_knobs(&self, knobs: Option<KnobSet>) {
+        self.now
+            .send_if_modified(|now| std::mem::replace(&mut now.trial_knobs, knobs) != now.trial_knobs);
+    }
+
     fn received(&self) -> MutexGuard<'_, ReceivedState> {
         self.received.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -120,14 +145,24 @@ impl Instructed {
         self.now.subscribe()
     }
 
-    /// Stops shedding batch work when no coordinator has been in reach for long.
+    /// Ends a trial whose lease is over, and stops shedding batch work when no coordinator has been in reach for long.
     pub(crate) async fn run(self, in_reach: impl Fn() -> bool, stopped: CancellationToken) {
         loop {
+            let lease_end = self.received().trial.map(|(_, end)| end);
+            let next_poll = Instant::now() + CONTACT_POLL_INTERVAL.min(TRIAL_LEASE);
             tokio::select! {
-                () = tokio::time::sleep(CONTACT_POLL_INTERVAL) => {}
+                () = tokio::time::sleep_until(lease_end.unwrap_or(next_poll)) => {}
                 () = stopped.cancelled() => return,
             }
             let mut received = self.received();
+            if received
+                .trial
+                .take_if(|(_, end)| *end <= Instant::now())
+                .is_some()
+            {
+                tracing::warn!("an acceptance run fell silent: its knobs are dropped");
+                self.set_trial_knobs(None);
+            }
             if in_reach() {
                 received.reached = Instant::now();
             } else if received.reached.elapsed() > SHEDDING_EXPIRY {

@@ -22,6 +22,7 @@ mod pipes;
 pub mod pull;
 pub mod reach;
 mod reporter;
+mod requests;
 mod saved_instructions;
 mod session;
 mod sharing;
@@ -50,7 +51,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use lease::Lease;
-use session::Drain;
+use requests::Drain;
 use startup::{LocalState, Services};
 use supervisor::EngineView;
 use vault::Vault;

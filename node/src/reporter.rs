@@ -1,6 +1,6 @@
 //! The node's report, once a second.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use pomona_api::IngressStats;
@@ -8,13 +8,14 @@ use pomona_cluster_config::Config;
 use pomona_common::ModelName;
 use pomona_common::machine::gate_counters::{GateCounters, Speeds};
 use pomona_common::machine::plausible::keep_plausible_readings;
-use pomona_common::machine::report::{MachineReport, NodeReport, REPORT_VERSION};
+use pomona_common::machine::report::{MachineReport, ModelProgress, NodeReport, REPORT_VERSION};
 use pomona_common::unit::{Bytes, Reading};
 use pomona_probe::{Probe, Watched};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::fetcher::Fetcher;
 use crate::supervisor::{EngineView, ProcessTree, Supervisor};
 
 /// A handle on the latest report; clones share it.
@@ -30,13 +31,14 @@ pub(crate) struct Reported {
     pub(crate) gate_counters: GateCounters,
     pub(crate) speeds: Speeds,
     pub(crate) kill_causes: BTreeMap<ModelName, String>,
+    pub(crate) progress: Vec<ModelProgress>,
 }
 
 impl Reporter {
     pub(crate) fn start(
         config: &Config,
         supervisor: &Supervisor,
-        failed_fetches: Option<watch::Receiver<BTreeSet<ModelName>>>,
+        fetcher: Option<Fetcher>,
         ingress_stats: Arc<IngressStats>,
         tasks: &mut JoinSet<()>,
         stopped: CancellationToken,
@@ -73,9 +75,8 @@ impl Reporter {
                 });
                 supervisor.note_machine(&machine, family.unwrap_or_default());
                 let mut report = report(sequence, machine, &engine, &ingress_stats);
-                if let Some(failed_fetches) = &failed_fetches {
-                    report.failed.extend(failed_fetches.borrow().iter().cloned());
-                }
+                report.failed.extend(fetcher.iter().flat_map(Fetcher::failed));
+                let progress = progress(&engine.borrow(), fetcher.as_ref());
                 // Read before, not while the engine's state is borrowed.
                 let swapped_out = probe.swapped_out();
                 let (gate_counters, speeds, kill_causes) = {
@@ -92,6 +93,7 @@ impl Reporter {
                     gate_counters,
                     speeds,
                     kill_causes,
+                    progress,
                 }));
                 tokio::select! {
                     () = tokio::time::sleep(interval) => {}
@@ -131,6 +133,16 @@ fn report(
         blocked: view.blocked(),
         failed: view.failed.keys().cloned().collect(),
     }
+}
+
+fn progress(view: &EngineView, fetcher: Option<&Fetcher>) -> Vec<ModelProgress> {
+    let loads = view.loading.iter().map(|(model, &(done, total))| ModelProgress {
+        model: model.clone(),
+        is_copy: false,
+        done,
+        total,
+    });
+    loads.chain(fetcher.and_then(Fetcher::progress)).collect()
 }
 
 fn gate_counters(view: &EngineView, swapped_out: Reading<Bytes>) -> GateCounters {

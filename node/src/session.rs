@@ -5,24 +5,22 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, StreamRequest};
-use pomona_common::{Failure, KnobSet, ModelRecord, NodeId, REVOKED, StoreKey};
+use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
+use pomona_common::{KnobSet, ModelRecord, NodeId, REVOKED, StoreKey};
 use pomona_link::{
     CERTIFICATE_LIFE, Dialler, FrameReceiver, FrameSender, Identity, LinkError, Purpose, Session, renew,
 };
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::coordinators::Coordinators;
 use crate::credentials::Credentials;
 use crate::fetcher::{FetchOrder, Fetcher};
-use crate::ingress::Ingress;
 use crate::instructions::Instructed;
 use crate::keys::Keys;
 use crate::lease::Lease;
 use crate::reporter::{Reported, Reporter};
+use crate::requests::Requests;
 use crate::saved_instructions::SavedInstructions;
 use crate::store::Store;
 use crate::supervisor::Supervisor;
@@ -36,8 +34,8 @@ const DISK_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const MIN_DISK_CHANGE_BYTES: u64 = 256 * 1024 * 1024;
 /// Interval between reports of what API keys used here.
 const USAGE_REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for a coordinator's answer to a hello, and for a peer's first frame.
-const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a coordinator's answer to a hello.
+const WELCOME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// State that all sessions of this node share.
 pub(crate) struct SessionContext {
@@ -47,7 +45,7 @@ pub(crate) struct SessionContext {
     pub(crate) credentials: Arc<Credentials>,
     /// Held while an expired certificate is renewed.
     pub(crate) renewing: tokio::sync::Mutex<()>,
-    pub(crate) ingress: Ingress,
+    pub(crate) requests: Arc<Requests>,
     pub(crate) store: Store,
     pub(crate) supervisor: Supervisor,
     pub(crate) fetcher: Fetcher,
@@ -58,7 +56,6 @@ pub(crate) struct SessionContext {
     /// The knobs of its configuration.
     pub(crate) configured: KnobSet,
     pub(crate) reporter: Reporter,
-    pub(crate) drain: Drain,
     pub(crate) lease: Lease,
     pub(crate) vault: Arc<Vault>,
     pub(crate) instructed: Instructed,
@@ -73,22 +70,6 @@ struct ControlStream {
     models: watch::Receiver<Arc<Vec<ModelRecord>>>,
     receive: FrameReceiver,
     send: FrameSender,
-}
-
-/// Stops serving coordinators: refuses new requests, and lets running ones finish.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Drain {
-    begun: CancellationToken,
-    answers: TaskTracker,
-}
-
-impl Drain {
-    /// Waits until no answer runs any more, but not longer than `at_most`.
-    pub(crate) async fn run(&self, at_most: Duration) {
-        self.begun.cancel();
-        self.answers.close();
-        let _ = tokio::time::timeout(at_most, self.answers.wait()).await;
-    }
 }
 
 impl SessionContext {
@@ -126,8 +107,7 @@ impl SessionContext {
             return Ok(());
         };
         let mut control = self.send_hello(&session).await?;
-        let CoordinatorMessage::Welcome { version } = control.receive.expect(FIRST_FRAME_TIMEOUT).await?
-        else {
+        let CoordinatorMessage::Welcome { version } = control.receive.expect(WELCOME_TIMEOUT).await? else {
             return Err(LinkError::Closed("no welcome".into()));
         };
         coordinators.answered(address, &session);
@@ -226,7 +206,7 @@ impl SessionContext {
                 },
                 stream = session.accept() => {
                     let (send, receive) = stream?;
-                    streams.spawn(serve_stream(self.ingress.clone(), self.store.clone(), self.drain.clone(), send, receive));
+                    streams.spawn(self.requests.clone().serve(send, receive));
                 }
                 _ = streams.join_next(), if !streams.is_empty() => {}
                 Ok(()) = gone.changed() => {
@@ -255,7 +235,7 @@ impl SessionContext {
 
     /// Whether no answer for a coordinator runs.
     pub(crate) fn is_idle(&self) -> bool {
-        self.drain.answers.is_empty()
+        self.requests.is_idle()
     }
 
     /// This node's identity toward a coordinator. Renews the certificate first if it expired during a sleep.
@@ -357,6 +337,10 @@ async fn send_report(send: &mut FrameSender, reported: &Reported) -> Result<(), 
     // The report may be from before a sleep, and coordinators go by its clock.
     report.wall_ms = pomona_clocks::wall_ms();
     send.send(&NodeMessage::Report(Box::new(report))).await?;
+    if !reported.progress.is_empty() {
+        send.send(&NodeMessage::Progress(reported.progress.clone()))
+            .await?;
+    }
     if !reported.kill_causes.is_empty() {
         send.send(&NodeMessage::KillCauses(reported.kill_causes.clone()))
             .await?;
@@ -374,47 +358,4 @@ async fn send_report(send: &mut FrameSender, reported: &Reported) -> Result<(), 
 fn is_due(renewed: Option<SystemTime>) -> bool {
     let age = renewed.map(|at| pomona_clocks::wall().duration_since(at));
     !matches!(age, Some(Ok(age)) if age < CERTIFICATE_LIFE / 2)
-}
-
-async fn serve_stream(
-    ingress: Ingress,
-    store: Store,
-    drain: Drain,
-    send: FrameSender,
-    mut receive: FrameReceiver,
-) {
-    let _answer = drain.answers.token();
-    let request = receive.expect::<StreamRequest>(FIRST_FRAME_TIMEOUT).await;
-    let outcome = match request.map(StreamRequest::whole) {
-        // The coordinator has chosen this machine.
-        Ok(
-            StreamRequest::Generate(generation)
-            | StreamRequest::GenerateIn(generation, _)
-            | StreamRequest::GenerateText(generation, ..)
-            | StreamRequest::GenerateBetter(generation, ..)
-            | StreamRequest::GenerateWith(generation, _),
-        ) => {
-            let answer = if drain.begun.is_cancelled() {
-                // The coordinator tries elsewhere.
-                Err(Failure::NodeLost)
-            } else {
-                ingress.generate_here(*generation).await
-            };
-            pomona_dispatch::serve(answer, (send, receive)).await
-        }
-        Ok(StreamRequest::FetchText(model)) => {
-            let bundle = tokio::task::spawn_blocking(move || store.text(&model)).await;
-            match bundle {
-                Ok(Ok(bundle)) => pomona_dispatch::send_last(send, &bundle).await,
-                // The reset of the stream tells the coordinator.
-                Ok(Err(_)) | Err(_) => Ok(()),
-            }
-        }
-        // Clouds are asked by coordinators.
-        Ok(StreamRequest::Spill(_) | StreamRequest::SpillWith(..) | StreamRequest::AdminQuery(_)) => Ok(()),
-        Err(error) => Err(error),
-    };
-    if let Err(error) = outcome {
-        tracing::debug!(%error, "stream ended");
-    }
 }

@@ -23,8 +23,9 @@ use crate::keys::Keys;
 use crate::lease::{self, Lease};
 use crate::neighbours::Neighbours;
 use crate::reporter::Reporter;
+use crate::requests::{Drain, Requests};
 use crate::saved_instructions::SavedInstructions;
-use crate::session::{Drain, SessionContext};
+use crate::session::SessionContext;
 use crate::sharing::Sharing;
 use crate::store::Store;
 use crate::supervisor::{EngineProgram, Setup, Supervisor};
@@ -69,8 +70,12 @@ impl LocalState {
         })
     }
 
+    fn usage_folder(&self) -> PathBuf {
+        self.folder.join("usage")
+    }
+
     pub(crate) fn start_usage_log(&self) -> Result<UsageLog, NodeError> {
-        let folder = self.folder.join("usage");
+        let folder = self.usage_folder();
         UsageLog::start(&folder).map_err(state_error(&folder))
     }
 
@@ -146,11 +151,11 @@ impl Services {
         let sharing = state.credentials.as_ref().map(share).transpose()?;
 
         let ingress_stats = Arc::new(IngressStats::default());
-        let failed_fetches = sharing.as_ref().map(|sharing| sharing.fetcher.failed());
+        let fetcher = sharing.as_ref().map(|sharing| sharing.fetcher.clone());
         let reporter = Reporter::start(
             config,
             &supervisor,
-            failed_fetches,
+            fetcher,
             ingress_stats.clone(),
             tasks,
             stop.clone(),
@@ -209,6 +214,13 @@ impl Services {
         let own = (self.state.id, sharing.port);
         let discovery = discover(config, cluster, own, &self.coordinators, &sharing.neighbours);
         self.spawn_member_tasks(config, saved.clone(), tasks, stop);
+        let requests = Arc::new(Requests {
+            ingress: self.ingress,
+            store: self.store.clone(),
+            drain: self.drain,
+            instructed: self.instructed.clone(),
+            usage: self.state.usage_folder(),
+        });
         let context = SessionContext {
             configured: KnobSet::of(&config.knobs),
             id: self.state.id,
@@ -216,7 +228,7 @@ impl Services {
             instance: self.state.instance,
             credentials,
             renewing: tokio::sync::Mutex::default(),
-            ingress: self.ingress,
+            requests,
             store: self.store,
             supervisor: self.supervisor,
             fetcher: sharing.fetcher,
@@ -224,7 +236,6 @@ impl Services {
             members: sharing.members,
             weights_port: sharing.port,
             reporter: self.reporter,
-            drain: self.drain,
             lease: self.lease,
             vault: self.state.vault,
             instructed: self.instructed,

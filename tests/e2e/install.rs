@@ -147,10 +147,11 @@ fn the_debian_package_is_installed_into_an_empty_root() {
 
 #[test]
 fn a_git_url_is_built_and_installed() {
-    let Ok(url) = std::env::var("POMONA_TEST_GIT_URL") else {
+    if std::env::var_os("POMONA_TEST_INSTALL").is_none() {
         println!("SKIPPED the install from a git URL: run `cargo xtask test install`");
         return;
-    };
+    }
+    let url = format!("file://{}", root().display());
     let home = tempfile::tempdir().unwrap();
     println!("{}", install(home.path(), &["--git", &url]).unwrap());
     first_start(&home.path().join(".local"));

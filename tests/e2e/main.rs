@@ -7,6 +7,7 @@
     reason = "a test"
 )]
 
+mod accept;
 mod adopted;
 mod agents;
 mod aliases;
@@ -30,10 +31,12 @@ mod journeys;
 mod keys;
 mod lease;
 mod litellm;
+mod monitoring;
 mod offload;
 mod page;
 mod placement;
 mod protocols;
+mod report;
 mod resume;
 mod roles;
 mod service;

@@ -112,6 +112,8 @@ fn pure_crates_link_no_runtime_socket_mlx_or_randomness() {
         "pomona-cluster-config",
         "pomona-store",
         "pomona-text",
+        "pomona-ledger",
+        "pomona-report",
         "pomona-keys",
     ] {
         let linked = transitive(name);

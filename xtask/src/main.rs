@@ -19,6 +19,7 @@ mod model;
 mod node;
 mod page;
 mod planted;
+mod prometheus;
 mod python;
 mod released;
 mod report;

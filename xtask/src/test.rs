@@ -7,7 +7,7 @@ use clap::ValueEnum;
 
 use crate::commands::{CI, RELEASE, cargo_all, cargo_test, run};
 use crate::report::Report;
-use crate::{darwin, dist, mlx, model, node, page, python, released, servers, up, verify};
+use crate::{darwin, dist, mlx, model, node, page, prometheus, python, released, servers, up, verify};
 
 /// Longer tests than those of every submission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -32,10 +32,16 @@ pub(crate) enum Kind {
     Page,
     /// Installs from this repository's git URL, with a build of its own.
     Install,
+    /// Repeated acceptance runs on a real engine.
+    Accept,
 }
 
 /// Tests that the usual run leaves out, with the reason.
-const LONG_TESTS: [(&str, &str); 6] = [
+const LONG_TESTS: [(&str, &str); 7] = [
+    (
+        "repeated acceptance runs",
+        "long; `cargo xtask test accept` runs them, one short run on a real engine ran",
+    ),
     (
         "live comparison with mlx-lm",
         "long; `cargo xtask test full` runs it, goldens ran",
@@ -74,7 +80,8 @@ pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()
         Some(Kind::Servers) => return others(report),
         Some(Kind::Clients) => return clients(report),
         Some(Kind::Page) => return page_in_browser(report),
-        Some(Kind::Install) => return install_from_git(report),
+        Some(Kind::Install) => return opt_in("a_git_url", "POMONA_TEST_INSTALL", report),
+        Some(Kind::Accept) => return opt_in("accept::", "POMONA_TEST_ACCEPT", report),
         Some(Kind::Models) => return models(report),
     };
     report.step("set-up", mlx::ensure)?;
@@ -92,6 +99,8 @@ pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()
             Vec::new()
         }
     };
+    let prometheus =
+        prometheus::program().inspect_err(|why| report.skip("dashboard and alerts", &format!("{why:#}")));
     report.step("tests", || {
         let mut command = cargo_all("test", CI);
         command
@@ -101,6 +110,7 @@ pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()
             .env("POMONA_TEST_CLIENTS", &clients)
             .env("POMONA_TEST_VOCABULARIES", &vocabularies)
             .envs(browser)
+            .envs(prometheus.map(|program| ("POMONA_TEST_PROMETHEUS", program)))
             .envs(servers);
         // Real processes share two cores: tests of one binary run one after the other there.
         run("cargo test", &mut command)
@@ -166,17 +176,15 @@ fn models(report: &mut Report) -> anyhow::Result<()> {
     })
 }
 
-fn install_from_git(report: &mut Report) -> anyhow::Result<()> {
+/// End-to-end tests that run only when their variable is set.
+fn opt_in(filter: &str, variable: &str, report: &mut Report) -> anyhow::Result<()> {
     report.step("set-up", mlx::ensure)?;
     report.step("build", || build(CI))?;
     let mut command = cargo_test("e2e", CI);
     command
-        .args(["--", "a_git_url", "--nocapture"])
+        .args(["--", filter, "--nocapture"])
         .envs(real(&model::gguf()?, CI))
-        .env(
-            "POMONA_TEST_GIT_URL",
-            format!("file://{}", crate::root().display()),
-        );
+        .env(variable, "1");
     report.step("tests", || run("cargo test", &mut command))
 }
 

@@ -1,7 +1,7 @@
 //! Starts generations for requests.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode};
@@ -262,10 +262,18 @@ async fn begin<B: Backend>(
     *classified = Some((class, class_reason));
     caller.may_be(class)?;
     let ticket = backend.access().begin(caller, &model.name)?;
-    let permit = backend.ingress_stats().permit(class)?;
+    let note_refusal = |refusal: &Refusal| {
+        if refusal.is_outage() && backend.slo(class).ttft_ms > 0 {
+            let (usage, class) = (backend.usage(), (class, class_reason));
+            usage.refused(id, caller.key(), &model.name, class, began.elapsed());
+        }
+    };
+    let permit = backend.ingress_stats().permit(class);
+    let permit = permit.map_err(Refusal::from).inspect_err(note_refusal)?;
     backend.ingress_stats().count(class, class_reason);
     tracing::debug!(%id, %class, reason = class_reason.as_str(), model = %model.name, "request");
-    let (request, resolved) = resolve(&**backend, request, &model).await?;
+    let resolved = resolve(&**backend, request, &model).await;
+    let (request, resolved) = resolved.inspect_err(note_refusal)?;
     let start = Start {
         id,
         request: &request,
@@ -276,7 +284,8 @@ async fn begin<B: Backend>(
         is_spilled: headers.contains_key(SPILLED_HEADER),
         longest: u32::MAX,
     };
-    let streams = start.generate(&**backend, ticket.as_ref()).await?;
+    let streams = start.generate(&**backend, ticket.as_ref()).await;
+    let streams = streams.inspect_err(note_refusal)?;
     let source = streams.first().map(|stream| stream.source.clone());
     let source = source.unwrap_or(AnswerSource::Node(NodeId::from_bits(0)));
     let asked = RequestInfo {
@@ -303,9 +312,7 @@ async fn begin<B: Backend>(
         prompts: resolved.prompts,
         began,
         ingress_stats: ingress_stats.clone(),
-        created_s: SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .map_or(0, |since| since.as_secs()),
+        created_s: pomona_clocks::wall_s(),
         class,
         source,
         model,

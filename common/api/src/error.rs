@@ -21,6 +21,19 @@ pub(crate) enum Refusal {
     },
 }
 
+impl Refusal {
+    /// Whether the cluster is at fault, and not the request or its key.
+    pub(crate) fn is_outage(&self) -> bool {
+        let is_invalid = |failure: &Failure| {
+            matches!(
+                failure,
+                Failure::Invalid { .. } | Failure::UnknownModel { .. } | Failure::TooLarge { .. }
+            )
+        };
+        matches!(self, Refusal::Failed(failure) if !is_invalid(failure))
+    }
+}
+
 impl From<Failure> for Refusal {
     fn from(failure: Failure) -> Self {
         Refusal::Failed(failure)

@@ -3,6 +3,7 @@
 mod admin;
 mod events;
 mod files;
+mod pull;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,13 +14,13 @@ use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use axum::routing::{MethodFilter, get, on, post};
 use serde_json::json;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 use crate::backend::Backend;
 use crate::body::read_body;
 use crate::error::json_response;
 use crate::operators::{NotOperator, check_source};
-use crate::routes::{OPERATOR, ROUTES};
+use crate::routes::ROUTES;
 pub(crate) use files::index;
 
 /// Open pages at one endpoint. Operators count apart, so that others cannot keep them out.
@@ -32,14 +33,16 @@ struct Page<B> {
     state: PathBuf,
     viewers: Arc<Semaphore>,
     operators: Arc<Semaphore>,
+    pull: watch::Sender<pull::Pull>,
 }
 
 pub(crate) fn routes<B: Backend>(backend: Arc<B>, state: &Path) -> Router<Arc<B>> {
     let mut router = Router::new()
         .route("/page/files/{*id}", get(files::file))
         .route("/page/session", post(sign_in::<B>))
+        .route("/page/pulls/{*id}", post(pull::start::<B>))
         .route("/page/events", get(events::events::<B>));
-    for row in ROUTES.iter().filter(|row| row.open_to == OPERATOR) {
+    for row in ROUTES.iter().filter(|row| row.path.starts_with(admin::PREFIX)) {
         if let Ok(Ok(method)) = row.method.parse::<Method>().map(MethodFilter::try_from) {
             router = router.route(row.path, on(method, admin::forward::<B>));
         }
@@ -49,6 +52,7 @@ pub(crate) fn routes<B: Backend>(backend: Arc<B>, state: &Path) -> Router<Arc<B>
         state: state.to_owned(),
         viewers: Arc::new(Semaphore::new(MAX_VIEWERS)),
         operators: Arc::new(Semaphore::new(MAX_OPERATORS)),
+        pull: watch::Sender::default(),
     }))
 }
 

@@ -14,7 +14,7 @@ pub(crate) const EVERYBODY: &str = "everybody";
 /// Needs an API key, unless the endpoint listens on loopback.
 const LOOPBACK: &str = "loopback";
 /// Needs a session that `pomona page` has opened.
-pub(crate) const OPERATOR: &str = "operator";
+const OPERATOR: &str = "operator";
 
 pub(crate) const METRICS: &str = "/metrics";
 
@@ -51,6 +51,8 @@ pub const ROUTES: &[RouteRow] = &[
     row("GET", "/page/admin/plan", OPERATOR, "none"),
     row("GET", "/page/admin/plan/explain/{*id}", OPERATOR, "none"),
     row("GET", "/page/admin/plan/moves", OPERATOR, "none"),
+    row("GET", "/page/admin/usage", OPERATOR, "none"),
+    row("POST", "/page/pulls/{*id}", OPERATOR, "downloads"),
     row("PATCH", "/page/admin/models/{*id}", OPERATOR, "changes"),
     row(
         "PUT",

@@ -3,6 +3,7 @@
 
 mod recent;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,6 +37,14 @@ pub struct UsageLog {
     queue: SyncSender<Record>,
     lost: Arc<AtomicU64>,
     recent: Arc<Mutex<Recent>>,
+    refusals: Arc<Mutex<Refusals>>,
+}
+
+/// The refusals that have a record in one minute.
+#[derive(Debug, Default)]
+struct Refusals {
+    minute: u64,
+    recorded: BTreeSet<(Option<KeyId>, ModelName, Class)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -50,7 +59,7 @@ struct Record {
     /// Cloud that answered, if any. `pomona cloud list` shows its cost.
     #[serde(skip_serializing_if = "Option::is_none")]
     cloud: Option<CloudName>,
-    /// `finished`, `left` when the client went, else the code of the failure.
+    /// `finished`, `left` when the client went, `refused`, else the code of the failure.
     outcome: &'static str,
     /// From arrival to the end.
     took_ms: f64,
@@ -115,7 +124,12 @@ impl UsageLog {
         std::thread::Builder::new()
             .name("usage".into())
             .spawn(write)
-            .map(|_| Self { queue, lost, recent })
+            .map(|_| Self {
+                queue,
+                lost,
+                recent,
+                refusals: Arc::default(),
+            })
     }
 
     /// Records that could not be written since the start.
@@ -129,6 +143,39 @@ impl UsageLog {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .of_keys(is_shown)
+    }
+
+    /// Records that a request found no machine with room. Once a minute, so that retries cannot flood the log.
+    pub(crate) fn refused(
+        &self,
+        request: RequestId,
+        key: Option<KeyId>,
+        model: &ModelName,
+        (class, reason): (Class, ClassReason),
+        took: Duration,
+    ) {
+        let at_ms = wall_ms();
+        let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        if std::mem::replace(&mut refusals.minute, at_ms / 60_000) != refusals.minute {
+            refusals.recorded.clear();
+        }
+        if refusals.recorded.insert((key, model.clone(), class)) {
+            self.add(Record {
+                at_ms,
+                request,
+                key,
+                model: model.clone(),
+                class,
+                class_reason: reason.as_str(),
+                cloud: None,
+                outcome: "refused",
+                took_ms: took.as_secs_f64() * 1e3,
+                first_token_ms: None,
+                first_node: None,
+                missed: vec![Budget::Ttft],
+                answers: Vec::new(),
+            });
+        }
     }
 
     fn add(&self, record: Record) {

@@ -2,10 +2,14 @@
 //! many. A crash cuts off the last line at most. The rest of it stays as a line, which readers tell by its form.
 #![forbid(unsafe_code)]
 
+mod pages;
+
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+
+pub use pages::{PAGE_BYTES, Page, for_each_line, read_after};
 
 /// End of the names of the files, which are numbers that count up.
 const FILE_EXTENSION: &str = "jsonl";
@@ -25,6 +29,8 @@ pub struct Journal {
     file: File,
     number: u64,
     bytes: u64,
+    /// Whether the last write failed, and may have left a line without an end.
+    is_torn: bool,
 }
 
 impl Journal {
@@ -42,6 +48,7 @@ impl Journal {
             file,
             number,
             bytes,
+            is_torn: false,
         };
         journal.make_room()?;
         Ok(journal)
@@ -55,6 +62,9 @@ impl Journal {
         if line.contains('\n') {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "more than one line"));
         }
+        if self.is_torn {
+            (self.file, self.bytes) = begin(&self.folder, self.number)?;
+        }
         if self.bytes >= self.bounds.file_bytes {
             (self.file, self.bytes) = begin(&self.folder, self.number + 1)?;
             self.number += 1;
@@ -63,7 +73,9 @@ impl Journal {
         // In one call, so that a crash cuts off one line at most.
         let whole = format!("{line}\n");
         self.bytes += whole.len() as u64;
-        self.file.write_all(whole.as_bytes())?;
+        let written = self.file.write_all(whole.as_bytes());
+        self.is_torn = written.is_err();
+        written?;
         if is_durable {
             self.file.sync_data()?;
         }
@@ -86,20 +98,7 @@ impl Journal {
 /// A file cannot be read.
 pub fn lines(folder: &Path) -> io::Result<Vec<String>> {
     let mut all = Vec::new();
-    for number in numbers(folder)? {
-        let mut reader = BufReader::new(File::open(path(folder, number))?);
-        let mut line = Vec::new();
-        while reader.read_until(b'\n', &mut line)? > 0 {
-            // One that is being written has no end yet.
-            if line.pop_if(|last| *last == b'\n').is_some()
-                && let Ok(text) = std::str::from_utf8(&line)
-                && !text.is_empty()
-            {
-                all.push(text.to_owned());
-            }
-            line.clear();
-        }
-    }
+    for_each_line(folder, |line| all.push(line))?;
     Ok(all)
 }
 

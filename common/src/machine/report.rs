@@ -42,6 +42,16 @@ pub struct NodeReport {
     pub failed: Vec<ModelName>,
 }
 
+/// Bytes of a model that have reached a node's disk, or its engine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ModelProgress {
+    pub model: ModelName,
+    pub is_copy: bool,
+    pub done: u64,
+    /// 0 until it is known.
+    pub total: u64,
+}
+
 /// Readings of the machine.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct MachineReport {

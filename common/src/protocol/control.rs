@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::catalogue::ModelRecord;
 use crate::id::{KeyId, ModelName, NodeId};
 use crate::machine::gate_counters::{GateCounters, Speeds};
-use crate::machine::report::NodeReport;
+use crate::machine::report::{ModelProgress, NodeReport};
 use crate::machine::role::{MachineRole, Pools};
 use crate::policy::alias::Aliases;
 use crate::policy::fallback::Fallbacks;
@@ -20,15 +20,16 @@ use crate::policy::plan::NodeTarget;
 use crate::policy::shedding::Shedding;
 use crate::policy::slo::SloSet;
 use crate::policy::spending::{Account, Batch, Charged, Windows};
+use crate::policy::trial::Trial;
 use crate::protocol::generation::{Generation, Seek};
 use crate::protocol::text_request::TextRequest;
 use crate::store_key::StoreKey;
 use crate::unit::Watts;
 
 /// Version of the protocol between nodes and coordinators. Version 14 added grammars, 15 aliases of models and admin
-/// commands on machines of nodes, 16 log-probabilities of prompts. `since` gives the version of each message: older
-/// peers are not sent it.
-pub const PROTOCOL: u16 = 16;
+/// commands on machines of nodes, 16 log-probabilities of prompts, 17 progress, usage records and trials of knobs.
+/// `since` gives the version of each message: older peers are not sent it.
+pub const PROTOCOL: u16 = 17;
 /// Protocol version of the first release. Older peers are refused.
 pub const OLDEST_PROTOCOL: u16 = 13;
 
@@ -81,6 +82,15 @@ pub enum NodeMessage {
     Configured(Box<KnobSet>),
     /// System's reason for the latest engine kill, by the responsible model; sent before the [`GateCounters`] that count it.
     KillCauses(BTreeMap<ModelName, String>),
+    /// Models that are being copied or loaded, after each report while there are any.
+    Progress(Vec<ModelProgress>),
+}
+
+impl NodeMessage {
+    /// First protocol version that knows it; `None` if all supported ones do.
+    pub fn since(&self) -> Option<u16> {
+        matches!(self, NodeMessage::Progress(_)).then_some(17)
+    }
 }
 
 /// Sent by the coordinator.
@@ -209,6 +219,10 @@ pub enum StreamRequest {
     SpillWith(Box<TextRequest>, String),
     /// Show what is at this path of the admin API: a status of two bytes and the body follow.
     AdminQuery(String),
+    /// Send the usage records after this cursor: a page of the journal follows, as JSON.
+    FetchUsage(String),
+    /// Begin, renew or end a trial. One byte follows: 0 if another trial runs there, else 1.
+    TryKnobs(Box<Trial>),
 }
 
 /// An optional part of a generation request. Peers that do not know it are not sent the request.
@@ -335,6 +349,7 @@ impl StreamRequest {
             }
             StreamRequest::GenerateWith(..) | StreamRequest::SpillWith(..) => EXTENSIONS_SINCE,
             StreamRequest::AdminQuery(_) => 15,
+            StreamRequest::FetchUsage(_) | StreamRequest::TryKnobs(_) => 17,
         }
     }
 }

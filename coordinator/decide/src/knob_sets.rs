@@ -1,6 +1,7 @@
 //! When the knobs that the cluster agrees on may not be changed.
 
-use pomona_common::KnobSet;
+use pomona_common::policy::gate::Gate;
+use pomona_common::{KnobSet, NodeId};
 
 use crate::records::gate_rules::Remedy;
 use crate::state::ClusterState;
@@ -13,6 +14,20 @@ pub fn forbidden(state: &ClusterState, before: &KnobSet, after: &KnobSet) -> Opt
     Some(format!(
         "{larger}: batch would get more while the {gate} gate of {name} has tripped (`pomona gates`); --force does it all the same, and is recorded"
     ))
+}
+
+/// Why no acceptance run may load the cluster now, if so. A warm laptop that takes no part does not count.
+pub fn trial_forbidden(state: &ClusterState, takes_part: impl Fn(&NodeId) -> bool) -> Option<String> {
+    state.gates.open.iter().find_map(|(node, gates)| {
+        let ((gate, _), open) = gates
+            .iter()
+            .find(|((gate, _), _)| *gate != Gate::Comfort || takes_part(node))?;
+        let name = state.nodes.get(node).map_or("a node", |record| &record.name);
+        Some(format!(
+            "the {gate} gate of {name} has tripped ({}); see `pomona gates`",
+            open.reason
+        ))
+    })
 }
 
 /// The knobs by which a set gives batch more of a node than the one before, if it does.
@@ -44,7 +59,7 @@ fn enlarges_batch(before: &KnobSet, after: &KnobSet) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use pomona_common::EngineKnobs;
-    use pomona_common::policy::gate::{Gate, Stage};
+    use pomona_common::policy::gate::Stage;
 
     use super::*;
     use crate::gates::Open;

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::versioned::{base_set, history, reject_problems};
-use super::{Admin, AdminCaller, Answer, Json, bad_request, conflict, current, parsed, write};
+use super::{Admin, AdminCaller, AdminError, Answer, Json, bad_request, conflict, current, parsed, write};
 
 pub(super) fn routes() -> Router<Admin> {
     Router::new().route("/admin/v1/knobs", get(show).patch(change))
@@ -33,6 +33,8 @@ async fn show(admin: AdminCaller) -> Answer {
 struct Change {
     set: BTreeMap<String, u32>,
     to_version: Option<u64>,
+    /// Refuses the change unless this version is in force.
+    parent: Option<u64>,
     by: String,
     /// Makes the change although a gate forbids it.
     force: bool,
@@ -42,16 +44,16 @@ async fn change(admin: AdminCaller, body: Bytes) -> Answer {
     let change: Change = parsed(&body)?;
     let state = current(&admin).await?;
     let before = before(&admin, &state);
-    // The first set replaces the nodes' configured knobs, so it starts from these.
-    let mut set = match (state.knobs.current(), change.to_version, before.as_slice()) {
-        (None, None, [one]) => one.clone(),
-        (None, None, _) => {
-            return Err(conflict(
-                "nodes were configured with different knobs, which this would replace: begin with those that programs come with, `pomona knobs rollback 0`",
-            ));
-        }
-        _ => base_set(&state.knobs, change.to_version)?,
+    let mut set = match change.to_version {
+        None => in_force(&admin, &state)?,
+        version => base_set(&state.knobs, version)?,
     };
+    if change
+        .parent
+        .is_some_and(|parent| parent != state.knobs.next() - 1)
+    {
+        return Err(conflict("the knobs were changed meanwhile"));
+    }
     for (name, value) in &change.set {
         set.set(name, *value).map_err(bad_request)?;
     }
@@ -71,6 +73,16 @@ async fn change(admin: AdminCaller, body: Bytes) -> Answer {
     set.version = state.knobs.next();
     let at_s = wall_s();
     write(&admin, Command::SetKnobs(Revision { set, by, at_s })).await
+}
+
+/// The one set that a change starts from. The first set replaces the nodes' configured knobs, so it starts from these.
+pub(super) fn in_force(admin: &Admin, state: &ClusterState) -> Result<KnobSet, AdminError> {
+    match before(admin, state).as_slice() {
+        [one] => Ok(one.clone()),
+        _ => Err(conflict(
+            "nodes were configured with different knobs, which this would replace: begin with those that programs come with, `pomona knobs rollback 0`",
+        )),
+    }
 }
 
 /// Knobs in force before a change: the agreed set, or else those that nodes report from their configuration.

@@ -34,6 +34,7 @@ async fn overview(admin: AdminCaller) -> Json {
             "shed": state.offload.shed.get(id).map(|shed| {
                 json!({ "level": shed.shedding.shed_level, "since_s": shed.since_s, "reason": shed.reason })
             }),
+            "progress": connected.map(|connected| connected.progress()),
             "stalled": standing(*id, &signals, &state, now_s),
             "comfort_watts": report.as_ref().and_then(|report| state.comfort(*id, &report.machine.chip)),
         });

@@ -1,9 +1,10 @@
 //! One frame of every message.
 
 use pomona_common::machine::gate_counters::Speeds;
-use pomona_common::machine::report::{EngineReport, NodeReport};
+use pomona_common::machine::report::{EngineReport, ModelProgress, NodeReport};
 use pomona_common::policy::plan::NodeTarget;
 use pomona_common::policy::spending::Windows;
+use pomona_common::policy::trial::{Trial, TrialStage};
 use pomona_common::protocol::control::{
     CoordinatorMessage, NodeMessage, PROTOCOL, StreamRequest, TextBundle,
 };
@@ -219,6 +220,23 @@ fn messages_since_first_release() -> Vec<Vec<u8>> {
         framed(2, &StreamRequest::generate(scoring.clone(), PROTOCOL)),
         framed(3, &GenerationEvent::Prompt(scores)),
         framed(5, &EngineCommand::start(1, &scoring)),
+        framed(
+            0,
+            &NodeMessage::Progress(vec![ModelProgress {
+                model: model().name,
+                is_copy: true,
+                done: 1,
+                total: 2,
+            }]),
+        ),
+        framed(2, &StreamRequest::FetchUsage("1:2:3".into())),
+        framed(
+            2,
+            &StreamRequest::TryKnobs(Box::new(Trial {
+                run: 1,
+                stage: TrialStage::Candidate(Default::default()),
+            })),
+        ),
     ]
 }
 

@@ -10,7 +10,8 @@
 //! **Slices.** A step without interactive answers may be interrupted between two layers, so it can carry a prefill
 //! chunk of an efficient size without delaying more urgent requests by all of it: the engine stops after a slice, and
 //! more urgent steps pass ([`Scheduler::interrupt`]). That holds for long interactive prompts as well, those with more
-//! than half a chunk left. Chunks are so small that one layer takes no longer than a slice ([`Scheduler::note_layer`]).
+//! than half a chunk left. Chunks are so small that one layer takes no longer than a slice ([`Scheduler::note_layer`]);
+//! on slow processors, those of interactive prompts may.
 //!
 //! **The bound.** A short interactive request that finds a free slot waits for at most the slice, or
 //! the short interactive step, that is running before its own prompt is worked on; a long one also

@@ -13,10 +13,11 @@ const SHEDDING_RETRY_S: u32 = 30;
 const SHORT_RETRY_S: u32 = 10;
 
 impl Actor {
-    /// The knobs of the cluster, or of the configuration, at the current shed level.
+    /// The knobs on trial, of the cluster, or of the configuration, at the current shed level.
     pub(super) fn knobs_now(&mut self) -> EngineKnobs {
         let now = self.instructions.borrow_and_update();
-        let agreed = now.agreed.knobs.as_ref().map(|set| self.knobs.with(set));
+        let set = now.trial_knobs.as_ref().or(now.agreed.knobs.as_ref());
+        let agreed = set.map(|set| self.knobs.with(set));
         agreed.as_ref().unwrap_or(&self.knobs).shed(now.shedding)
     }
 

@@ -40,12 +40,12 @@ impl EngineProcess {
                 command
             }
             EngineProgram::Echo { step_ms } => {
-                let mut command = Command::new(std::env::current_exe()?);
+                let mut command = Command::new(pomona_api::own_program()?);
                 command.args(["echo-engine", "--step-ms", &step_ms.to_string()]);
                 command
             }
             EngineProgram::Adopted => {
-                let mut command = Command::new(std::env::current_exe()?);
+                let mut command = Command::new(pomona_api::own_program()?);
                 command.arg("adopted-engine");
                 command
             }

@@ -17,6 +17,7 @@ use super::Page;
 use crate::backend::Backend;
 use crate::operators::{NotOperator, Operator};
 
+pub(super) const PREFIX: &str = "/page/admin/";
 /// Longer than a change waits for a leader.
 const TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
@@ -29,7 +30,7 @@ pub(super) async fn forward<B: Backend>(
 ) -> Result<Response, NotOperator> {
     let operator = operator.ok_or(NotOperator::NoSession)?;
     let (head, body) = request.into_parts();
-    let path = head.uri.path().strip_prefix("/page/admin/").unwrap_or_default();
+    let path = head.uri.path().strip_prefix(PREFIX).unwrap_or_default();
     let (status, body) = call(&page.state, &operator, head.method, path, body).await;
     let headers = [
         (header::CONTENT_TYPE, "application/json"),

@@ -111,6 +111,7 @@ impl<B: Backend> Viewer<B> {
             "not_ready": backend.not_ready(),
             "models": models.filter(|model| caller.may_ask(model).is_ok()).collect::<Vec<_>>(),
             "names": names,
+            "pull": is_operator.then(|| self.page.pull.borrow().clone()),
             "usage": backend.usage().recent(|key| is_operator || (key.is_some() && key == caller.key())),
         })
     }

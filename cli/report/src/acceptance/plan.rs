@@ -1,0 +1,212 @@
+//! Everything that is fixed before the first request.
+
+use std::collections::BTreeMap;
+
+use pomona_common::machine::report::EngineBuild;
+use pomona_common::policy::trial::{TRIAL_VERSION, TrialView};
+use pomona_common::{Class, KnobSet, ModelRecord, NodeId};
+use serde::{Deserialize, Serialize};
+
+use super::budgets::{Budgets, budgets};
+use super::measurement::{Load, sequences};
+
+const MAX_DEFAULT_STREAMS: u32 = 64;
+/// Room for a chat template, and for the number that makes each prompt unique.
+const EXTRA_PROMPT_TOKENS: u32 = 128;
+
+/// The size of the loads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Shape {
+    pub requests: u32,
+    /// Concurrent batch requests; 0 lets the plan choose.
+    pub streams: u32,
+    /// The same for each of the other classes.
+    pub clients: u32,
+    pub prompt_words: u32,
+    pub batch_prompt_words: u32,
+    pub tokens: u32,
+    /// Leaves out the measurement of interactive requests beside other classes.
+    pub is_isolated: bool,
+}
+
+impl Shape {
+    /// Chooses a concurrency at which the change shows: a full batch skips its window, and one client needs one slot.
+    fn fill_in(&mut self, change: &BTreeMap<String, u32>, batch_slots: u32) {
+        if self.streams == 0 {
+            let is_window = change.keys().eq(["batch.window_ms"]);
+            self.streams = if is_window {
+                2
+            } else {
+                batch_slots.min(MAX_DEFAULT_STREAMS)
+            };
+        }
+        if self.clients == 0 {
+            let has_slots = change
+                .keys()
+                .any(|name| name.ends_with("_slots") && !name.starts_with("batch."));
+            self.clients = if has_slots { 4 } else { 1 };
+        }
+        self.requests = self.requests.max(self.streams).max(self.clients);
+    }
+
+    pub fn concurrency(&self, class: Class) -> u32 {
+        if class == Class::Batch {
+            self.streams
+        } else {
+            self.clients
+        }
+    }
+
+    /// A word is about one token.
+    pub fn words(&self, class: Class) -> u32 {
+        if class == Class::Batch {
+            self.batch_prompt_words
+        } else {
+            self.prompt_words
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Machine {
+    pub id: NodeId,
+    pub name: String,
+    pub chip: String,
+    pub memory_bytes: Option<u64>,
+    pub os: String,
+    pub version: String,
+    pub build: EngineBuild,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Plan {
+    pub model: ModelRecord,
+    pub machines: Vec<Machine>,
+    pub change: BTreeMap<String, u32>,
+    pub baseline: KnobSet,
+    pub candidate: KnobSet,
+    pub budgets: Budgets,
+    pub loads: Vec<Load>,
+    pub shape: Shape,
+}
+
+impl Plan {
+    /// Plans a run, or says in one sentence why there can be none.
+    pub fn new(
+        view: &TrialView,
+        change: BTreeMap<String, u32>,
+        given: Budgets,
+        mut shape: Shape,
+    ) -> Result<Self, String> {
+        let mut candidate = KnobSet {
+            version: TRIAL_VERSION,
+            ..view.knobs.clone()
+        };
+        for (name, value) in &change {
+            candidate.set(name, *value)?;
+        }
+        if let Some(problem) = candidate.problems().into_iter().next() {
+            return Err(problem);
+        }
+        check_room(view, &shape)?;
+        shape.fill_in(
+            &change,
+            candidate
+                .batch
+                .max_slots
+                .max(view.knobs.batch.max_slots)
+                .saturating_mul(view.nodes.len() as u32),
+        );
+        let names_background = change
+            .keys()
+            .chain(given.keys())
+            .any(|name| name.starts_with("background."));
+        let classes = Class::ALL
+            .into_iter()
+            .filter(|class| *class != Class::Background || names_background);
+        let mut loads: Vec<Load> = classes.clone().map(Load::alone).collect();
+        if !shape.is_isolated {
+            loads.extend(classes.skip(1).map(|other| Load {
+                class: Class::Interactive,
+                beside: Some(other),
+            }));
+        }
+        let mut budgets = budgets(&view.slos, |class| shape.words(class), given)?;
+        budgets.retain(|name, _| names_background || !name.starts_with("background."));
+        let machines = view.nodes.iter().map(|(id, node)| Machine {
+            id: *id,
+            name: node.name.clone(),
+            chip: node.report.machine.chip.clone(),
+            memory_bytes: node.report.machine.memory_total.value().map(|bytes| bytes.get()),
+            os: node.report.machine.os.clone(),
+            version: node.version.clone(),
+            build: node
+                .report
+                .engine
+                .as_ref()
+                .map(|engine| engine.build.clone())
+                .unwrap_or_default(),
+        });
+        Ok(Self {
+            model: view.model.clone(),
+            machines: machines.collect(),
+            budgets,
+            baseline: view.knobs.clone(),
+            change,
+            candidate,
+            loads,
+            shape,
+        })
+    }
+
+    /// Why later measurements would not be comparable with earlier ones, if so.
+    pub fn outdated_by(&self, view: &TrialView) -> Option<&'static str> {
+        let ids = self.machines.iter().map(|machine| &machine.id);
+        if !ids.eq(view.nodes.keys()) {
+            return Some("a machine with the model came or left");
+        }
+        (view.knobs != self.baseline).then_some("another command changed the knobs")
+    }
+
+    /// The change as it is typed.
+    pub fn change_text(&self) -> String {
+        Vec::from_iter(self.change.iter().map(|(name, value)| format!("{name}={value}"))).join(" ")
+    }
+}
+
+fn check_room(view: &TrialView, shape: &Shape) -> Result<(), String> {
+    let ModelRecord {
+        name,
+        context,
+        digests,
+        ..
+    } = &view.model;
+    if digests.is_adopted() {
+        return Err(format!(
+            "{name} runs in an adopted server, which does its own batching: choose another --model"
+        ));
+    }
+    if view.nodes.is_empty() {
+        return Err(format!(
+            "no node has {name} loaded: `pomona plan explain {name}` says why"
+        ));
+    }
+    if shape.prompt_words.max(shape.batch_prompt_words) + shape.tokens + EXTRA_PROMPT_TOKENS > *context {
+        return Err(format!(
+            "prompts and answers of this length exceed the {context} tokens of {name}"
+        ));
+    }
+    if let Some(node) = view.nodes.values().find(|node| node.is_shedding) {
+        return Err(format!(
+            "{} sheds batch work, so there is no room for a run",
+            node.name
+        ));
+    }
+    let (_, active) = sequences(view);
+    if 2 * active > u64::from(view.knobs.batch.max_slots) * view.nodes.len() as u64 {
+        return Err(format!(
+            "the cluster is busy with {active} other requests, so there is no room for a run"
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,241 @@
+//! One document for every format, so that all of them have the same numbers.
+
+mod html;
+mod markdown;
+mod spreadsheet;
+
+use std::fmt;
+
+use serde_json::{Map, Value, json};
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Document {
+    pub title: String,
+    /// The verdict, or the total, in one sentence.
+    pub summary: String,
+    pub tables: Vec<Table>,
+    pub charts: Vec<Chart>,
+    pub notes: Vec<String>,
+}
+
+/// Cells with the names of their columns. Names are in snake case, for JSON and CSV.
+pub type Row = Vec<(&'static str, Cell)>;
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct Table {
+    pub name: &'static str,
+    pub rows: Vec<Row>,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub enum Cell {
+    /// Not measured, or without a price.
+    Empty,
+    Text(String),
+    /// Rounded and written once.
+    Number(String),
+}
+
+/// Horizontal bars, which repeat values of the tables.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Chart {
+    pub title: String,
+    pub bars: Vec<Bar>,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct Bar {
+    pub label: String,
+    pub value: f64,
+    pub is_alarming: bool,
+}
+
+pub fn text(text: impl fmt::Display) -> Cell {
+    let text = printable(&text.to_string());
+    if text.is_empty() {
+        Cell::Empty
+    } else {
+        Cell::Text(text)
+    }
+}
+
+pub fn count(count: impl Into<u64>) -> Cell {
+    Cell::Number(count.into().to_string())
+}
+
+pub fn number(value: impl Into<Option<f64>>, decimals: usize) -> Cell {
+    let value = value.into().filter(|value| value.is_finite());
+    // Adding zero turns the -0 of an empty sum into 0.
+    value.map_or(Cell::Empty, |value| {
+        Cell::Number(format!("{:.decimals$}", value + 0.0))
+    })
+}
+
+/// A time in seconds since 1970.
+pub fn utc(at_s: u64) -> Cell {
+    let at = time::OffsetDateTime::from_unix_timestamp(at_s as i64);
+    at.map_or(Cell::Empty, |at| {
+        text(format!(
+            "{} {:02}:{:02}:{:02} UTC",
+            at.date(),
+            at.hour(),
+            at.minute(),
+            at.second()
+        ))
+    })
+}
+
+/// A name of a table or column, for people.
+pub fn heading(name: &str) -> String {
+    let words = name
+        .replace("ttft", "TTFT")
+        .replace("kwh", "kWh")
+        .replace("gib", "GiB")
+        .replace("mlx", "MLX")
+        .replace("tok_s", "tok/s")
+        .replace("percent", "%")
+        .replace('_', " ");
+    let mut letters = words.chars();
+    letters
+        .next()
+        .into_iter()
+        .flat_map(char::to_uppercase)
+        .chain(letters)
+        .collect()
+}
+
+/// One line that cannot steer a terminal.
+pub fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
+impl Cell {
+    pub fn as_str(&self) -> &str {
+        match self {
+            Cell::Empty => "",
+            Cell::Text(text) | Cell::Number(text) => text,
+        }
+    }
+
+    fn json(&self) -> Value {
+        match self {
+            Cell::Empty => Value::Null,
+            Cell::Text(text) => json!(text),
+            Cell::Number(digits) => digits.parse().unwrap_or_default(),
+        }
+    }
+}
+
+impl Table {
+    pub fn new(name: &'static str, rows: impl IntoIterator<Item = Row>) -> Self {
+        Self {
+            name,
+            rows: rows.into_iter().collect(),
+        }
+    }
+
+    pub fn columns(&self) -> impl Iterator<Item = &'static str> {
+        self.rows.iter().take(1).flatten().map(|(column, _)| *column)
+    }
+
+    fn is_numeric(&self, column: &str) -> bool {
+        self.rows
+            .iter()
+            .flatten()
+            .any(|(name, cell)| *name == column && matches!(cell, Cell::Number(_)))
+    }
+}
+
+impl Chart {
+    /// Each bar with its length, from 0 to 1.
+    fn scaled(&self) -> impl Iterator<Item = (&Bar, f64)> {
+        let longest = self
+            .bars
+            .iter()
+            .map(|bar| bar.value)
+            .fold(f64::MIN_POSITIVE, f64::max);
+        self.bars
+            .iter()
+            .map(move |bar| (bar, (bar.value / longest).max(0.0)))
+    }
+}
+
+impl Document {
+    pub fn filled_tables(&self) -> impl Iterator<Item = &Table> {
+        self.tables.iter().filter(|table| !table.rows.is_empty())
+    }
+
+    pub fn json(&self) -> Value {
+        let mut json = json!({ "title": self.title, "summary": self.summary, "notes": self.notes });
+        let object = |row: &Row| {
+            Map::from_iter(
+                row.iter()
+                    .map(|(column, cell)| ((*column).to_owned(), cell.json())),
+            )
+        };
+        for table in &self.tables {
+            json[table.name] = table.rows.iter().map(object).collect();
+        }
+        json
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn document(name: &str) -> Document {
+        let row = vec![
+            ("name", text(name)),
+            ("ms", number(2.799_999_95, 1)),
+            ("joules", number(None, 0)),
+        ];
+        Document {
+            tables: vec![Table::new("rows", [row])],
+            ..Document::default()
+        }
+    }
+
+    #[test]
+    fn every_format_has_the_same_number_and_leaves_the_unknown_empty() {
+        let document = document("a");
+        assert_eq!(
+            document.json()["rows"],
+            json!([{ "name": "a", "ms": 2.8, "joules": null }])
+        );
+        assert!(document.markdown().contains("| a | 2.8 |  |"));
+        assert!(document.html().contains(">2.8</td><td></td>"));
+        assert_eq!(document.csv().unwrap(), "\u{feff}name,ms,joules\r\na,2.8,\r\n");
+    }
+
+    #[test]
+    fn text_stays_text() {
+        for name in [
+            "=1+1", " =A1", "@SUM(A1)", "-2", "+2", "007", "1e5", "2026-12", "TRUE", "mar-1",
+        ] {
+            assert!(
+                document(name).csv().unwrap().contains(&format!("\n'{name},2.8")),
+                "{name}"
+            );
+        }
+        assert!(document("a;=A1").csv().unwrap().contains("a;'=A1"));
+        let name = "<script>|[a](b)\n";
+        let bars = vec![Bar {
+            label: name.into(),
+            value: 1.0,
+            is_alarming: false,
+        }];
+        let hostile = Document {
+            title: name.into(),
+            summary: name.into(),
+            notes: vec![name.into()],
+            charts: vec![Chart {
+                title: name.into(),
+                bars,
+            }],
+            ..document(name)
+        };
+        assert_eq!(hostile.html().matches("&lt;script&gt;").count(), 7);
+        assert_eq!(hostile.markdown().matches(r"\<script\>\|\[a\](b) ").count(), 6);
+    }
+}

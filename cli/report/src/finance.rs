@@ -1,0 +1,187 @@
+//! The monthly report: what was used, and what it cost.
+
+use pomona_common::MachineRole;
+use pomona_ledger::{Machine, Summary, Totals};
+
+use crate::document::{Bar, Chart, Document, Row, Table, count, number, text};
+use crate::options::{self, Assumptions, cloud_cost, hours, kwh};
+use crate::prices::{ITEMS, Item, PriceList};
+
+const MAX_BARS: usize = 10;
+const NOTES: [&str; 4] = [
+    "An empty cell was not measured, or has no price. Months are in UTC.",
+    "Energy is that of machines with a power sensor while they answered, without idle time. Metered is the share of tokens that it covers.",
+    "A missed minute is one in which a request arrived that missed a budget, failed or found no machine. Acceptance runs count too.",
+    "Clouds cost what the coordinator's configuration says today. Elsewhere is the same tokens at the prices of the list.",
+];
+
+pub fn report(summary: &Summary, prices: &PriceList, assumptions: &Assumptions) -> Document {
+    let machines: Vec<Totals> = summary
+        .machines
+        .iter()
+        .map(|machine| machine.totals.clone())
+        .collect();
+    let usage = |name, rows: &[Totals]| Table::new(name, rows.iter().map(|totals| usage_row(totals, prices)));
+    let rented = summary
+        .machines
+        .iter()
+        .filter(|machine| machine.role == Some(MachineRole::Rented));
+    let mut tables = vec![
+        usage("total", std::slice::from_ref(&summary.total)),
+        usage("keys", &summary.keys),
+        usage("models", &summary.models),
+        usage("machines", &machines),
+        usage("clouds", &summary.clouds),
+        usage("classes", &summary.classes),
+        Table::new("rent", rented.map(|machine| rent_row(machine, prices))),
+    ];
+    tables.extend(options::tables(summary, prices, assumptions));
+    tables.push(price_table(prices));
+    tables.push(Table::new(
+        "incomplete",
+        summary.incomplete.iter().map(|why| vec![("reason", text(why))]),
+    ));
+    let mut notes = NOTES.map(String::from).to_vec();
+    notes.extend(price_notes(summary, prices));
+    Document {
+        title: format!("Pomona in {}", summary.month),
+        summary: sentence(summary),
+        charts: vec![
+            chart("Tokens by key", &summary.keys),
+            chart("Tokens by machine", &machines),
+        ],
+        tables,
+        notes,
+    }
+}
+
+fn sentence(summary: &Summary) -> String {
+    let Totals {
+        requests,
+        tokens,
+        missed_minutes,
+        ..
+    } = &summary.total;
+    let caveat = match summary.incomplete.as_slice() {
+        [] => String::new(),
+        [why] => format!("; records may be missing, since {why}"),
+        many => format!("; records of {} machines may be missing", many.len()),
+    };
+    if requests + missed_minutes == 0 {
+        return format!("The ledger has no records of this month{caveat}.");
+    }
+    format!(
+        "Requests: {requests}, tokens: {}, missed minutes: {missed_minutes}{caveat}.",
+        tokens.total()
+    )
+}
+
+fn usage_row(totals: &Totals, prices: &PriceList) -> Row {
+    let energy = totals.joules.map(kwh);
+    let metered = energy.map(|_| 100.0 * totals.metered_tokens.total() as f64 / totals.tokens.total() as f64);
+    vec![
+        ("name", text(&totals.name)),
+        ("requests", count(totals.requests)),
+        ("failed", count(totals.failed)),
+        ("prompt_tokens", count(totals.tokens.prompt)),
+        ("cached_tokens", count(totals.tokens.cached)),
+        ("completion_tokens", count(totals.tokens.completion)),
+        ("ttft_p50_ms", number(totals.ttft_p50_ms, 0)),
+        ("ttft_p95_ms", number(totals.ttft_p95_ms, 0)),
+        ("missed_minutes", count(totals.missed_minutes)),
+        ("energy_kwh", number(energy, 4)),
+        ("metered_percent", number(metered, 0)),
+        (
+            "energy_cost",
+            number(
+                energy
+                    .zip(prices.get(Item::Energy, ""))
+                    .map(|(kwh, price)| kwh * price),
+                2,
+            ),
+        ),
+        ("cloud_cost", number(cloud_cost(totals), 2)),
+        ("cost_elsewhere", number(cost_elsewhere(totals, prices), 2)),
+    ]
+}
+
+/// `None` unless every model has prices.
+fn cost_elsewhere(totals: &Totals, prices: &PriceList) -> Option<f64> {
+    let costs = totals.tokens_by_model.iter().map(|(model, tokens)| {
+        let price = |item| prices.get(item, model.as_str());
+        let input = price(Item::Input)?;
+        let millionths = (tokens.prompt - tokens.cached) as f64 * input
+            + tokens.cached as f64 * price(Item::CachedInput).unwrap_or(input)
+            + tokens.completion as f64 * price(Item::Output)?;
+        Some(millionths / 1e6)
+    });
+    costs.sum()
+}
+
+fn rent_row(Machine { member_s, totals, .. }: &Machine, prices: &PriceList) -> Row {
+    let rented = hours(*member_s as f64);
+    let used = totals
+        .engine_ms
+        .or((totals.requests == 0).then_some(0.0))
+        .map(|ms| hours(ms / 1e3));
+    let rent = prices.get(Item::Rent, &totals.name).map(|price| price * rented);
+    vec![
+        ("name", text(&totals.name)),
+        ("rented_hours", number(rented, 2)),
+        ("used_hours", number(used, 2)),
+        ("used_percent", number(used.map(|used| 100.0 * used / rented), 1)),
+        ("rent", number(rent, 2)),
+        (
+            "rent_per_request",
+            number(rent.map(|rent| rent / totals.requests as f64), 4),
+        ),
+        ("cost_elsewhere", number(cost_elsewhere(totals, prices), 2)),
+    ]
+}
+
+/// Shows how the list was understood.
+fn price_table(prices: &PriceList) -> Table {
+    let rows = ITEMS.into_iter().flat_map(|(item, called, unit)| {
+        let listed = prices.0.iter().filter(move |((listed, _), _)| *listed == item);
+        listed.map(move |((_, name), price)| {
+            vec![
+                ("item", text(called)),
+                ("name", text(name)),
+                ("price", number(*price, 4)),
+                ("per", text(unit)),
+            ]
+        })
+    });
+    Table::new("prices", rows)
+}
+
+fn price_notes(summary: &Summary, prices: &PriceList) -> Vec<String> {
+    if prices.0.is_empty() {
+        return vec!["For costs, give a price list with --prices.".into()];
+    }
+    let known = summary
+        .models
+        .iter()
+        .chain(summary.machines.iter().map(|machine| &machine.totals));
+    let mut names: std::collections::BTreeSet<_> = prices.0.keys().map(|(_, name)| name).collect();
+    names.retain(|name| !name.is_empty() && known.clone().all(|totals| totals.name != **name));
+    names
+        .iter()
+        .map(|name| format!("The price list names {name}, which is no model or machine of this month."))
+        .collect()
+}
+
+fn chart(title: &str, rows: &[Totals]) -> Chart {
+    let bar = |totals: &Totals| Bar {
+        label: totals.name.clone(),
+        value: totals.tokens.total() as f64,
+        is_alarming: false,
+    };
+    let mut bars: Vec<Bar> = rows.iter().map(bar).collect();
+    bars.sort_by(|a, b| b.value.total_cmp(&a.value));
+    bars.truncate(MAX_BARS);
+    Chart {
+        title: title.into(),
+        bars,
+    }
+}

@@ -1,0 +1,9 @@
+//! Verdicts of acceptance runs, tickets and monthly reports. Pure: values in, documents out.
+#![forbid(unsafe_code)]
+
+pub mod acceptance;
+pub mod document;
+pub mod finance;
+pub mod options;
+pub mod prices;
+pub mod ticket;

@@ -1,0 +1,153 @@
+//! Rent another mini, buy one, or wait: the monthly cost of the work that overflows to clouds and laptops today.
+
+use pomona_common::{MachineRole, Money};
+use pomona_ledger::{Summary, Totals};
+
+use crate::document::{Table, number, text};
+use crate::prices::{Item, PriceList};
+
+const MONTH_HOURS: f64 = 730.0;
+/// Less than a day says nothing about a month.
+const MIN_OBSERVED_HOURS: f64 = 24.0;
+
+#[derive(Debug, Clone, Copy)]
+pub struct Assumptions {
+    /// Months over which a bought machine is written off.
+    pub life_months: u32,
+    /// Share of a month in which a new machine can be kept at work.
+    pub busy_percent: u32,
+}
+
+pub(crate) fn hours(seconds: f64) -> f64 {
+    seconds / 3600.0
+}
+
+pub(crate) fn kwh(joules: f64) -> f64 {
+    hours(joules) / 1e3
+}
+
+pub(crate) fn cloud_cost(totals: &Totals) -> Option<f64> {
+    totals.cloud_cost.map(|cost| cost.0 as f64 / Money::ONE.0 as f64)
+}
+
+/// Sums for a whole month, and rates. Unknown ones are NaN, which empties every cell that depends on them.
+struct Basis {
+    cloud_tokens: f64,
+    cloud_cost: f64,
+    laptop_tokens: f64,
+    mini_tokens_per_hour: f64,
+    mini_joules_per_token: f64,
+}
+
+impl Basis {
+    fn of(summary: &Summary) -> Self {
+        let observed = hours(summary.observed_s as f64);
+        let scale = if observed < MIN_OBSERVED_HOURS {
+            f64::NAN
+        } else {
+            MONTH_HOURS / observed
+        };
+        let sum = |roles: &[MachineRole], value: fn(&Totals) -> Option<f64>| -> f64 {
+            let machines = summary
+                .machines
+                .iter()
+                .filter(|machine| machine.role.is_some_and(|role| roles.contains(&role)));
+            machines.filter_map(|machine| value(&machine.totals)).sum()
+        };
+        let minis = [MachineRole::Rack, MachineRole::Rented];
+        Self {
+            cloud_tokens: scale
+                * summary
+                    .clouds
+                    .iter()
+                    .map(|cloud| cloud.tokens.total() as f64)
+                    .sum::<f64>(),
+            cloud_cost: scale * cloud_cost(&summary.total).unwrap_or(f64::NAN),
+            laptop_tokens: scale
+                * sum(&[MachineRole::Laptop], |totals| {
+                    Some(totals.batch_tokens.total() as f64)
+                }),
+            mini_tokens_per_hour: sum(&minis, |totals| {
+                totals.engine_ms.map(|_| totals.tokens.total() as f64)
+            }) / hours(sum(&minis, |totals| totals.engine_ms) / 1e3),
+            mini_joules_per_token: sum(&minis, |totals| totals.joules)
+                / sum(&minis, |totals| Some(totals.metered_tokens.total() as f64)),
+        }
+    }
+}
+
+pub(crate) fn tables(summary: &Summary, prices: &PriceList, assumed: &Assumptions) -> [Table; 2] {
+    let basis = Basis::of(summary);
+    let price = |item| prices.get(item, "").unwrap_or(f64::NAN);
+    let capacity = basis.mini_tokens_per_hour * MONTH_HOURS * f64::from(assumed.busy_percent) / 100.0;
+    let overflow = basis.cloud_tokens + basis.laptop_tokens;
+    let taken = if overflow == 0.0 {
+        1.0
+    } else {
+        (capacity / overflow).clamp(0.0, 1.0)
+    };
+    let (rent, purchase) = (price(Item::Rent) * MONTH_HOURS, price(Item::Purchase));
+    let energy = kwh(taken * overflow * basis.mini_joules_per_token) * price(Item::Energy);
+    let option = |name, machine: f64, energy: f64, taken: f64| {
+        let clouds = (1.0 - taken) * basis.cloud_cost;
+        vec![
+            ("option", text(name)),
+            ("machine_cost", number(machine, 2)),
+            ("energy_cost", number(energy, 2)),
+            ("cloud_cost", number(clouds, 2)),
+            ("monthly_cost", number(machine + energy + clouds, 2)),
+            (
+                "batch_tokens_on_laptops",
+                number((1.0 - taken) * basis.laptop_tokens, 0),
+            ),
+        ]
+    };
+    let options = [
+        option("wait", 0.0, 0.0, 0.0),
+        option("rent a mini", rent, 0.0, taken),
+        option(
+            "buy a mini",
+            purchase / f64::from(assumed.life_months),
+            energy,
+            taken,
+        ),
+    ];
+    let assumptions = [
+        (
+            "Hours observed; a day or more is scaled to a month of 730",
+            hours(summary.observed_s as f64),
+            1,
+        ),
+        ("Tokens a month at clouds", basis.cloud_tokens, 0),
+        ("Batch tokens a month on laptops", basis.laptop_tokens, 0),
+        (
+            "Tokens per busy hour of a new mini, as of today's minis",
+            basis.mini_tokens_per_hour,
+            0,
+        ),
+        (
+            "Joules per token of a new mini, likewise; rent includes them",
+            basis.mini_joules_per_token,
+            3,
+        ),
+        (
+            "Percent of the month in which it can be kept busy",
+            assumed.busy_percent.into(),
+            0,
+        ),
+        ("Percent of those tokens that it takes over", 100.0 * taken, 0),
+        (
+            "Months over which a purchase is written off",
+            assumed.life_months.into(),
+            0,
+        ),
+        ("Months of rent that equal the purchase", purchase / rent, 1),
+    ];
+    [Table::new("options", options), assumption_table(&assumptions)]
+}
+
+/// Takes each assumption's text, value and decimals.
+fn assumption_table(assumptions: &[(&str, f64, usize)]) -> Table {
+    let row = |&(what, value, decimals)| vec![("assumption", text(what)), ("value", number(value, decimals))];
+    Table::new("assumptions", assumptions.iter().map(row))
+}

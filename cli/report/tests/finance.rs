@@ -1,0 +1,86 @@
+//! A small month with round figures, from its records to its report.
+#![allow(clippy::unwrap_used, reason = "a test")]
+
+use pomona_common::{MachineRole, Money, NodeId, Prices};
+use pomona_ledger::{Fact, Month, SummaryBuilder};
+use pomona_report::options::Assumptions;
+use pomona_report::prices::PriceList;
+use serde_json::{Value, json};
+
+/// Half a month: a rented mini works for 73 hours, and a cloud and a laptop get the same tokens each.
+fn report(prices: &PriceList) -> Value {
+    let month: Month = "2026-12".parse().unwrap();
+    let [mini, laptop] = [1, 2].map(NodeId::from_bits);
+    let cloud = Prices {
+        input: Money::ONE,
+        output: Money::ONE,
+    };
+    let mut builder = SummaryBuilder::new(
+        month,
+        [(("sky".parse().unwrap(), "m".parse().unwrap()), cloud)].into(),
+    );
+    for (node, cloud, joules) in [
+        (Some(mini), None, Some(36e6)),
+        (Some(laptop), None, None),
+        (None, Some("sky"), None),
+    ] {
+        let answer = json!({
+            "prompt_tokens": 80_000_000, "cached_tokens": 30_000_000, "completion_tokens": 20_000_000,
+            "node": node, "joules": joules, "step_share_ms": 73 * 3_600_000,
+        });
+        let record = json!({ "at_ms": 0, "model": "m", "class": "batch", "outcome": "finished", "cloud": cloud, "answers": [answer] });
+        builder.add(&serde_json::from_value(record).unwrap());
+    }
+    let facts = [(mini, MachineRole::Rented), (laptop, MachineRole::Laptop)].map(|(id, role)| Fact::Joined {
+        id,
+        name: role.to_string(),
+        role,
+        at_s: 0,
+    });
+    let summary = builder.finish(facts.into(), month.seconds().start + 365 * 3600);
+    pomona_report::finance::report(
+        &summary,
+        prices,
+        &Assumptions {
+            life_months: 36,
+            busy_percent: 20,
+        },
+    )
+    .json()
+}
+
+fn column(table: &Value, name: &str) -> Value {
+    table
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|row| row[name].clone())
+        .collect()
+}
+
+#[test]
+fn costs_follow_from_the_records_and_the_prices() {
+    let list = "item,name,price\nenergy,,0.3\nrent,,0.2\nrent,rented,0.1\npurchase,,1440\ninput,,1\ncached_input,m,0.1\noutput,,4";
+    let report = report(&PriceList::parse(list.as_bytes()).unwrap());
+    assert_eq!(column(&report["machines"], "energy_cost"), json!([null, 3.0]));
+    assert_eq!(report["total"][0]["metered_percent"], 33);
+    assert_eq!(report["total"][0]["cloud_cost"], 100.0);
+    assert_eq!(report["total"][0]["cost_elsewhere"], 3.0 * (50.0 + 3.0 + 80.0));
+    assert_eq!(report["rent"][0]["rent"], 36.5);
+    assert_eq!(report["rent"][0]["used_percent"], 20.0);
+    // A new mini takes 200 of 400 million tokens a month.
+    assert_eq!(
+        column(&report["options"], "monthly_cost"),
+        json!([200.0, 146.0 + 100.0, 40.0 + 6.0 + 100.0])
+    );
+}
+
+#[test]
+fn what_has_no_price_is_empty() {
+    let report = report(&PriceList::default());
+    assert_eq!(column(&report["machines"], "cost_elsewhere"), json!([null, null]));
+    assert_eq!(
+        column(&report["options"], "monthly_cost"),
+        json!([200.0, null, null])
+    );
+}

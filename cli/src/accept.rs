@@ -1,0 +1,225 @@
+//! `pomona accept`: measures a change of knobs on the running cluster. Until a verdict keeps it, the change exists only
+//! as a lease that this process renews.
+
+mod load;
+mod trial;
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use hyper::Method;
+use indicatif::{HumanDuration, ProgressBar};
+use pomona_cluster_config::Config;
+use pomona_common::policy::trial::{TRIAL_VERSION, TrialStage, TrialView};
+use pomona_report::acceptance::{Conditions, Load, Measurement, Plan, Run, Shape, Step, judge};
+use pomona_report::ticket;
+use serde_json::json;
+
+use crate::admin::{self, ask_with_body};
+use crate::arguments::{Accept, Format, Output};
+use crate::endpoint::Endpoint;
+use crate::progress::Progress;
+use crate::{documents, knobs, settings, tables, tickets};
+use load::Clients;
+use trial::TrialLease;
+
+/// Interval of renewals, which also check the gates.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(250);
+/// Nodes read their engine's counters once a second.
+const COUNTER_DELAY: Duration = Duration::from_millis(1200);
+/// Longer than two reports at the slowest interval that a node may have.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(150);
+
+pub(crate) fn run(config: &Config, accept: &Accept, json: bool, progress: &Progress) -> anyhow::Result<()> {
+    let change = serde_json::from_value(knobs::numbers(&accept.knobs, "batch.window_ms=200")?)?;
+    let budgets = serde_json::from_value(knobs::numbers(&accept.budgets, "interactive.ttft_ms=600")?)?;
+    let shape = Shape {
+        requests: accept.requests,
+        streams: accept.streams.unwrap_or(0),
+        clients: accept.clients.unwrap_or(0),
+        prompt_words: accept.prompt_words,
+        batch_prompt_words: accept.batch_prompt_words,
+        tokens: accept.tokens,
+        is_isolated: accept.isolated,
+    };
+    let endpoint = Endpoint::new(&settings::running_config(config, "coordinator"));
+    let lease = TrialLease::new(config, &endpoint.model_or_first(accept.model.as_deref())?)?;
+    let plan = Plan::new(&lease.renew()?, change, budgets, shape).map_err(anyhow::Error::msg)?;
+    let bar = progress.steps(2 * plan.loads.len() as u64 * u64::from(plan.shape.requests));
+    let mut runner = Runner {
+        config,
+        endpoint,
+        lease,
+        plan,
+        bar,
+        run: Run::default(),
+    };
+    runner.begin()?;
+    let outcome = runner
+        .measure_all()
+        .and_then(|()| runner.conclude(accept.dry_run));
+    let last = outcome.unwrap_or_else(|error| Step::Stopped {
+        reason: format!("{error:#}"),
+    });
+    let stored = runner.store(last);
+    let Runner { lease, bar, run, .. } = runner;
+    drop(lease);
+    bar.finish_and_clear();
+
+    let mut document = ticket::of_run(&run).context("the run has no plan")?;
+    if !json {
+        document
+            .tables
+            .retain(|table| matches!(table.name, "budgets" | "measurements"));
+        document.notes.push(format!(
+            "`pomona ticket show {}` has all the evidence.",
+            run.name()
+        ));
+    }
+    documents::write(document, &Output::default(), json, Format::Text)?;
+    stored.context("the ticket lacks its last step")?;
+    ensure!(
+        !matches!(run.last(), Some(Step::Stopped { .. })),
+        "the run was stopped"
+    );
+    ensure!(
+        run.broken_budget().is_none(),
+        "a budget was broken, so the knobs are as before"
+    );
+    Ok(())
+}
+
+struct Runner<'a> {
+    config: &'a Config,
+    endpoint: Endpoint,
+    lease: TrialLease<'a>,
+    plan: Plan,
+    run: Run,
+    bar: ProgressBar,
+}
+
+impl Runner<'_> {
+    fn begin(&mut self) -> anyhow::Result<()> {
+        self.store(Step::Planned {
+            by: admin::user(self.config),
+            run: self.lease.run,
+            plan: Box::new(self.plan.clone()),
+        })?;
+        let budgets = Vec::from_iter(
+            self.plan
+                .budgets
+                .iter()
+                .map(|(name, limit)| format!("{name}={limit}")),
+        );
+        tables::inform(&format!(
+            "Trying {} with {}; Ctrl-C restores the knobs.\nBudgets: {}",
+            self.plan.change_text(),
+            self.plan.model.name,
+            budgets.join(" ")
+        ));
+        Ok(())
+    }
+
+    fn store(&mut self, step: Step) -> anyhow::Result<()> {
+        let stored = self.run.push(step, pomona_clocks::wall_s());
+        ask_with_body(self.config, &Method::POST, tickets::STEPS, &stored).map(drop)
+    }
+
+    /// Measures both sides of a load in a row, so that slow drifts such as heat hit them alike.
+    fn measure_all(&mut self) -> anyhow::Result<()> {
+        let warm_up = Clients::warm_up(&self.endpoint, &self.plan);
+        self.wait(|_| warm_up.answered().map(|answered| answered > 0))?;
+        self.fresh_view()?;
+        let mut pairs = Vec::new();
+        for load in self.plan.loads.clone() {
+            pairs.push([self.measure(load, false)?, self.measure(load, true)?]);
+        }
+        self.store(Step::Judged(judge(&self.plan.budgets, &pairs)))
+    }
+
+    fn measure(&mut self, load: Load, is_candidate: bool) -> anyhow::Result<Measurement> {
+        self.announce(format!(
+            "{load}, {}",
+            if is_candidate { "candidate" } else { "baseline" }
+        ));
+        self.lease.stage = match is_candidate {
+            true => TrialStage::Candidate(self.plan.candidate.clone()),
+            false => TrialStage::Baseline,
+        };
+        let before = self.wait_for_reports(|view| {
+            let mut engines = view.nodes.values().flat_map(|node| &node.report.engine);
+            engines.all(|engine| (engine.knobs.version == TRIAL_VERSION) == is_candidate)
+        })?;
+        let (mut conditions, position) = (Conditions::default(), self.bar.position());
+        let clients = Clients::start(&self.endpoint, &self.plan, load, is_candidate);
+        self.wait(|view| {
+            conditions.observe(view);
+            self.bar.set_position(position + clients.answered()?);
+            Ok(clients.have_ended())
+        })?;
+        let (samples, seconds, sent) = clients.finish()?;
+        let after = self.fresh_view()?;
+        conditions.observe(&after);
+        conditions.count_others(&before, &after, sent);
+        let measurement = Measurement::of(load, is_candidate, &samples, seconds, conditions);
+        self.store(Step::Measured(measurement.clone()))?;
+        Ok(measurement)
+    }
+
+    fn conclude(&self, is_dry_run: bool) -> anyhow::Result<Step> {
+        if is_dry_run || self.run.broken_budget().is_some() {
+            return Ok(Step::RolledBack);
+        }
+        let parent = self.plan.baseline.version;
+        let by = format!("{} ({})", admin::user(self.config), self.run.name());
+        let change = json!({ "set": self.plan.change, "parent": parent, "by": by });
+        ask_with_body(self.config, &Method::PATCH, knobs::PATH, &change)
+            .context("the change passed but was not confirmed (see `pomona knobs show`)")?;
+        Ok(Step::Kept { version: parent + 1 })
+    }
+
+    /// Renews the lease until a condition holds.
+    fn wait(&self, mut is_done: impl FnMut(&TrialView) -> anyhow::Result<bool>) -> anyhow::Result<TrialView> {
+        loop {
+            let view = self.lease.renew()?;
+            if let Some(why) = self.plan.outdated_by(&view) {
+                bail!(why);
+            }
+            if is_done(&view)? {
+                return Ok(view);
+            }
+            std::thread::sleep(RENEWAL_INTERVAL);
+        }
+    }
+
+    fn wait_for_reports(&self, are_there: impl Fn(&TrialView) -> bool) -> anyhow::Result<TrialView> {
+        let deadline = Instant::now() + REPORT_TIMEOUT;
+        self.wait(|view| {
+            ensure!(Instant::now() < deadline, "a machine does not report its state");
+            Ok(are_there(view))
+        })
+    }
+
+    /// Waits for reports whose counters include everything up to now.
+    fn fresh_view(&self) -> anyhow::Result<TrialView> {
+        let began = Instant::now();
+        let now = self.wait(|_| Ok(began.elapsed() > COUNTER_DELAY))?;
+        self.wait_for_reports(|view| {
+            let mut pairs = view.nodes.values().zip(now.nodes.values());
+            pairs.all(|(later, earlier)| later.report.sequence > earlier.report.sequence)
+        })
+    }
+
+    fn announce(&self, what: String) {
+        let (done, total) = (
+            self.run.measurements().count() as u32,
+            2 * self.plan.loads.len() as u32,
+        );
+        let left = (self.bar.elapsed() * (total - done)).checked_div(done);
+        let left = left
+            .map(|left| format!("; about {} left", HumanDuration(left)))
+            .unwrap_or_default();
+        self.bar
+            .suspend(|| tables::inform(&format!("[{}/{total}] {what}{left}", done + 1)));
+    }
+}

@@ -1,0 +1,199 @@
+//! Clients that send one load, each on a thread of its own.
+
+use std::io::{BufRead, BufReader};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use pomona_common::policy::cloud::SPILLED_HEADER;
+use pomona_common::policy::trial::TRIAL_VERSION;
+use pomona_common::{Class, ModelName};
+use pomona_report::acceptance::{Load, Plan, Sample, Shape};
+use serde_json::{Value, json};
+
+use crate::endpoint::Endpoint;
+
+const WORDS: &str = "the old farmer walked through his field and counted every tree before winter came";
+/// Pauses between requests beside another class, so that they arrive at different points of its steps.
+const PAUSES_MS: [u64; 5] = [310, 130, 470, 70, 230];
+
+/// Dropping it stops the clients.
+pub(super) struct Clients {
+    shared: Arc<Shared>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+struct Shared {
+    endpoint: Endpoint,
+    model: ModelName,
+    shape: Shape,
+    load: Load,
+    is_candidate: bool,
+    began: Instant,
+    tally: Mutex<Tally>,
+}
+
+#[derive(Default)]
+struct Tally {
+    /// Requests of the measured class that were begun.
+    begun: u32,
+    /// Requests of any class that an engine accepted.
+    sent: u64,
+    samples: Vec<Sample>,
+    last_answer: Duration,
+    failure: Option<anyhow::Error>,
+    is_over: bool,
+}
+
+impl Clients {
+    pub(super) fn start(endpoint: &Endpoint, plan: &Plan, load: Load, is_candidate: bool) -> Self {
+        let shared = Arc::new(Shared {
+            endpoint: endpoint.clone(),
+            model: plan.model.name.clone(),
+            shape: plan.shape,
+            load,
+            is_candidate,
+            began: Instant::now(),
+            tally: Mutex::default(),
+        });
+        let classes = load.beside.into_iter().chain([load.class]);
+        let classes =
+            classes.flat_map(|class| std::iter::repeat_n(class, plan.shape.concurrency(class) as usize));
+        let spawn = |class| {
+            let shared = shared.clone();
+            std::thread::spawn(move || shared.keep_asking(class))
+        };
+        Self {
+            threads: classes.map(spawn).collect(),
+            shared,
+        }
+    }
+
+    /// One request, which pays for the tokenizer and the engine's first step.
+    pub(super) fn warm_up(endpoint: &Endpoint, plan: &Plan) -> Self {
+        let mut plan = plan.clone();
+        plan.shape.requests = 1;
+        Self::start(endpoint, &plan, Load::alone(Class::Interactive), false)
+    }
+
+    /// The number of samples so far, or the first failure.
+    pub(super) fn answered(&self) -> anyhow::Result<u64> {
+        let mut tally = self.shared.tally();
+        tally.failure.take().map_or(Ok(tally.samples.len() as u64), Err)
+    }
+
+    pub(super) fn have_ended(&self) -> bool {
+        self.threads.iter().all(JoinHandle::is_finished)
+    }
+
+    /// The samples, the seconds that they took, and the number of all requests.
+    pub(super) fn finish(self) -> anyhow::Result<(Vec<Sample>, f64, u64)> {
+        self.answered()?;
+        let tally = self.shared.tally();
+        Ok((tally.samples.clone(), tally.last_answer.as_secs_f64(), tally.sent))
+    }
+}
+
+impl Drop for Clients {
+    fn drop(&mut self) {
+        self.shared.tally().is_over = true;
+    }
+}
+
+impl Shared {
+    fn keep_asking(&self, class: Class) {
+        let is_measured = class == self.load.class;
+        for pause_ms in PAUSES_MS.into_iter().cycle() {
+            if is_measured && self.load.beside.is_some() {
+                std::thread::sleep(Duration::from_millis(pause_ms));
+            }
+            if !self.may_begin(is_measured) {
+                return;
+            }
+            let answer = self
+                .ask(class)
+                .with_context(|| format!("a request of the {class} class failed"));
+            let mut tally = self.tally();
+            match answer {
+                Ok(sample) if is_measured => {
+                    tally.samples.push(sample);
+                    tally.last_answer = self.began.elapsed();
+                    tally.is_over |= tally.samples.len() == self.shape.requests as usize;
+                }
+                Err(error) if !tally.is_over => (tally.failure, tally.is_over) = (Some(error), true),
+                Ok(_) | Err(_) => {}
+            }
+        }
+    }
+
+    fn may_begin(&self, is_measured: bool) -> bool {
+        let mut tally = self.tally();
+        tally.begun += u32::from(is_measured);
+        !tally.is_over && (!is_measured || tally.begun <= self.shape.requests)
+    }
+
+    fn ask(&self, class: Class) -> anyhow::Result<Sample> {
+        let words = Vec::from_iter(WORDS.split(' ').cycle().take(self.shape.words(class) as usize)).join(" ");
+        // The number keeps the prompt out of the prefix cache.
+        let prompt = format!("{:06}. Go on: {words}", getrandom::u32()? % 1_000_000);
+        let body = json!({
+            "model": self.model, "messages": [{ "role": "user", "content": prompt }], "temperature": 0,
+            "max_tokens": self.shape.tokens, "ignore_eos": true, "stream": true, "stream_options": { "include_usage": true },
+        });
+        let began = Instant::now();
+        // The second header keeps this load away from clouds.
+        let response = self.endpoint.chat(
+            &body,
+            &[("x-pomona-class", class.as_str()), (SPILLED_HEADER, "1")],
+        )?;
+        self.tally().sent += 1;
+        ensure!(
+            response
+                .headers()
+                .get("x-pomona-class")
+                .is_some_and(|served| served == class.as_str()),
+            "the API key sets another class; use one without --class"
+        );
+        let (mut first_byte_ms, mut first_token_ms) = (None, None);
+        for line in BufReader::new(response.into_body().into_reader()).lines() {
+            let (line, now_ms) = (line?, began.elapsed().as_secs_f64() * 1e3);
+            ensure!(!self.tally().is_over, "the measurement is over");
+            let first_byte_ms = *first_byte_ms.get_or_insert(now_ms);
+            let event: Value = line
+                .strip_prefix("data: ")
+                .and_then(|data| data.parse().ok())
+                .unwrap_or_default();
+            if let Some(message) = event["error"]["message"].as_str() {
+                bail!("{message}");
+            }
+            if event["choices"][0]["delta"]
+                .as_object()
+                .is_some_and(|delta| !delta.contains_key("role"))
+            {
+                first_token_ms.get_or_insert(now_ms);
+            }
+            if let Some((tokens, first_token_ms)) =
+                event["usage"]["completion_tokens"].as_u64().zip(first_token_ms)
+            {
+                let was_on_trial = event["pomona"][0]["knob_version"] == TRIAL_VERSION;
+                ensure!(
+                    was_on_trial == self.is_candidate,
+                    "it was answered under other knobs"
+                );
+                return Ok(Sample {
+                    first_byte_ms,
+                    first_token_ms,
+                    end_ms: now_ms,
+                    tokens: tokens as u32,
+                    node: serde_json::from_value(event["pomona"][0]["node"].clone())?,
+                });
+            }
+        }
+        bail!("its answer broke off")
+    }
+
+    fn tally(&self) -> MutexGuard<'_, Tally> {
+        self.tally.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

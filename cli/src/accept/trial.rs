@@ -1,0 +1,84 @@
+//! The lease of one run on the nodes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::{Context, ensure};
+use hyper::Method;
+use pomona_cluster_config::Config;
+use pomona_common::policy::trial::{TRIAL_LEASE, Trial, TrialStage, TrialView};
+use serde_json::{Value, json};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::admin::{ask_with_body, encoded};
+
+/// Dropping it restores the knobs at once; a killed process leaves that to the end of the lease.
+pub(super) struct TrialLease<'a> {
+    pub(super) run: u64,
+    pub(super) stage: TrialStage,
+    config: &'a Config,
+    path: String,
+    is_interrupted: Arc<AtomicBool>,
+}
+
+impl<'a> TrialLease<'a> {
+    pub(super) fn new(config: &'a Config, model: &str) -> anyhow::Result<Self> {
+        Ok(Self {
+            run: getrandom::u64().context("the system gives no randomness")?,
+            stage: TrialStage::Baseline,
+            config,
+            path: format!("/admin/v1/acceptance/trial/{}", encoded(model)),
+            is_interrupted: catch_signals()?,
+        })
+    }
+
+    /// Fails after Ctrl-C, and when a gate has tripped.
+    pub(super) fn renew(&self) -> anyhow::Result<TrialView> {
+        ensure!(!self.is_interrupted.load(Ordering::Relaxed), "it was interrupted");
+        Ok(serde_json::from_value(self.send(self.stage.clone())?)?)
+    }
+
+    fn send(&self, stage: TrialStage) -> anyhow::Result<Value> {
+        ask_with_body(
+            self.config,
+            &Method::PUT,
+            &self.path,
+            &json!(Trial { run: self.run, stage }),
+        )
+    }
+}
+
+impl Drop for TrialLease<'_> {
+    fn drop(&mut self) {
+        let _ = self.send(TrialStage::Over);
+    }
+}
+
+fn catch_signals() -> anyhow::Result<Arc<AtomicBool>> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let (mut interrupt, mut terminate) = {
+        let _context = runtime.enter();
+        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
+    };
+    let is_interrupted = Arc::new(AtomicBool::new(false));
+    let flag = is_interrupted.clone();
+    std::thread::spawn(move || {
+        runtime.block_on(async {
+            tokio::select! {
+                _ = interrupt.recv() => {}
+                _ = terminate.recv() => {}
+            }
+        });
+        flag.store(true, Ordering::Relaxed);
+        std::thread::sleep(TRIAL_LEASE);
+        #[expect(
+            clippy::exit,
+            clippy::disallowed_methods,
+            reason = "the coordinator hangs, and the lease is over"
+        )]
+        std::process::exit(1);
+    });
+    Ok(is_interrupted)
+}

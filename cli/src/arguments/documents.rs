@@ -1,0 +1,69 @@
+//! Arguments of `pomona ticket` and `pomona report`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand, ValueEnum, value_parser};
+use pomona_ledger::Month;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TicketCommand {
+    /// List the tickets of acceptance runs and of gates.
+    List,
+    /// Show a ticket in the terminal.
+    Show {
+        /// Its name in `pomona ticket list`; the latest by default.
+        ticket: Option<String>,
+    },
+    /// Write a ticket as Markdown (the default), HTML, JSON or CSV.
+    Export {
+        /// Its name in `pomona ticket list`; the latest by default.
+        ticket: Option<String>,
+        #[command(flatten)]
+        output: Output,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Report {
+    /// The month in UTC, such as 2026-12; the present one by default.
+    #[arg(long)]
+    pub(crate) month: Option<Month>,
+    /// Price list: a CSV file with the columns item, name and price.
+    ///
+    /// Items are energy (per kWh), rent (per hour), purchase (of a mini), and input, cached_input and output (per
+    /// million tokens elsewhere). The name is a machine or a model, or empty for all.
+    #[arg(long)]
+    pub(crate) prices: Option<PathBuf>,
+    /// Months over which a bought mini is written off.
+    #[arg(long, default_value_t = 36, value_parser = value_parser!(u32).range(1..=240))]
+    pub(crate) life_months: u32,
+    /// Share of a month in which another mini could be kept busy.
+    #[arg(long, default_value_t = 50, value_parser = value_parser!(u32).range(1..=100))]
+    pub(crate) busy_percent: u32,
+    #[command(flatten)]
+    pub(crate) output: Output,
+}
+
+#[derive(Debug, Default, Args)]
+pub(crate) struct Output {
+    /// Write to this new file, in the format that its ending names.
+    #[arg(long = "output", short = 'o')]
+    pub(crate) file: Option<PathBuf>,
+    /// The format, whatever the file's ending.
+    #[arg(long)]
+    pub(crate) format: Option<Format>,
+    /// Only the table of this name.
+    #[arg(long)]
+    pub(crate) table: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Format {
+    #[value(alias = "txt")]
+    Text,
+    #[value(alias = "md")]
+    Markdown,
+    Html,
+    Json,
+    Csv,
+}

@@ -1,0 +1,90 @@
+//! Writes tickets and reports to the terminal or to a file.
+
+use std::fs::File;
+use std::io::Write;
+
+use anyhow::{Context, anyhow, ensure};
+use clap::ValueEnum;
+use pomona_report::document::{Cell, Document, Table, heading, printable};
+
+use crate::arguments::{Format, Output};
+use crate::tables;
+
+/// `usual` is the format unless an option or the file's ending names one.
+pub(crate) fn write(
+    mut document: Document,
+    output: &Output,
+    json: bool,
+    usual: Format,
+) -> anyhow::Result<()> {
+    if let Some(wanted) = &output.table {
+        let names = Vec::from_iter(document.tables.iter().map(|table| table.name)).join(", ");
+        document
+            .tables
+            .retain(|table| table.name.eq_ignore_ascii_case(wanted));
+        document.charts.clear();
+        ensure!(
+            !document.tables.is_empty(),
+            "no table is called `{wanted}`: there are {names}"
+        );
+    }
+    let format = match (output.format.or(json.then_some(Format::Json)), &output.file) {
+        (Some(format), _) => format,
+        (None, None) => usual,
+        (None, Some(file)) => Format::from_str(&file.extension().unwrap_or_default().to_string_lossy(), true)
+            .map_err(|_| anyhow!("end the file's name in .md, .html, .json or .csv, or give --format"))?,
+    };
+    let content = match format {
+        Format::Text => plain(&document),
+        Format::Markdown => document.markdown(),
+        Format::Html => document.html(),
+        Format::Json => format!("{:#}\n", document.json()),
+        Format::Csv => document.csv()?,
+    };
+    let Some(path) = &output.file else {
+        tables::put(&content);
+        return Ok(());
+    };
+    let written = File::create_new(path).and_then(|mut file| file.write_all(content.as_bytes()));
+    written.with_context(|| format!("cannot write {}", path.display()))?;
+    tables::say(&format!(
+        "Wrote {}. {}",
+        path.display(),
+        printable(&document.summary)
+    ));
+    Ok(())
+}
+
+fn plain(document: &Document) -> String {
+    let mut out = format!("{}\n\n", printable(&document.title));
+    for table in document.filled_tables() {
+        out += &format!("{}\n{}\n\n", heading(table.name), laid_out(table));
+    }
+    out.extend(document.notes.iter().map(|note| printable(note) + "\n"));
+    // Last, where a terminal leaves it in view.
+    out + "\n" + &printable(&document.summary) + "\n"
+}
+
+/// Saves width: columns without any value are left out, and headings have a word a line.
+fn laid_out(table: &Table) -> String {
+    let is_filled = |column: &&str| {
+        table
+            .rows
+            .iter()
+            .flatten()
+            .any(|(name, cell)| name == column && *cell != Cell::Empty)
+    };
+    let columns: Vec<&str> = table.columns().filter(is_filled).collect();
+    let headings: Vec<String> = columns
+        .iter()
+        .map(|column| heading(column).to_uppercase().replace(' ', "\n"))
+        .collect();
+    let rows = table.rows.iter().map(|row| {
+        let cells = row.iter().filter(|(column, _)| columns.contains(column));
+        cells.map(|(_, cell)| cell.as_str().to_owned()).collect()
+    });
+    tables::laid_out(
+        &Vec::from_iter(headings.iter().map(String::as_str)),
+        rows.collect(),
+    )
+}

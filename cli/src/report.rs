@@ -1,0 +1,60 @@
+//! `pomona report`: a month's usage with the user's prices.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use hyper::Method;
+use pomona_cluster_config::Config;
+use pomona_ledger::{Month, Summary};
+use pomona_report::finance;
+use pomona_report::options::Assumptions;
+use pomona_report::prices::PriceList;
+
+use crate::arguments::{Format, Report};
+use crate::{admin, documents};
+
+const MAX_PRICE_LIST_BYTES: u64 = 1 << 20;
+
+pub(crate) fn run(config: &Config, report: &Report, json: bool) -> anyhow::Result<()> {
+    let prices = match &report.prices {
+        Some(path) => read_prices(path).with_context(|| format!("cannot use {}", path.display()))?,
+        None => PriceList::default(),
+    };
+    let month = report.month.unwrap_or_else(|| Month::of(pomona_clocks::wall_s()));
+    let summary: Summary = serde_json::from_value(admin::ask(
+        config,
+        &Method::GET,
+        &format!("/admin/v1/usage/{month}"),
+    )?)?;
+    if report.output.table.is_some() {
+        // One table has no place to say it.
+        summary
+            .incomplete
+            .iter()
+            .for_each(|why| tracing::warn!("records may be missing: {why}"));
+    }
+    let assumptions = Assumptions {
+        life_months: report.life_months,
+        busy_percent: report.busy_percent,
+    };
+    documents::write(
+        finance::report(&summary, &prices, &assumptions),
+        &report.output,
+        json,
+        Format::Text,
+    )
+}
+
+fn read_prices(path: &Path) -> anyhow::Result<PriceList> {
+    let mut bytes = Vec::new();
+    File::open(path)?
+        .take(MAX_PRICE_LIST_BYTES + 1)
+        .read_to_end(&mut bytes)?;
+    ensure!(
+        bytes.len() as u64 <= MAX_PRICE_LIST_BYTES,
+        "a price list has 1 MiB at most"
+    );
+    PriceList::parse(&bytes).map_err(anyhow::Error::msg)
+}

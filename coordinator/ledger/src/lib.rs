@@ -1,0 +1,19 @@
+//! A coordinator's copy of the cluster's records: usage by month, names, and the steps of acceptance runs.
+//!
+//! Each book is a set of lines that only grows. Lines are delivered at least once and stored at most once, so ledgers
+//! converge in any order, and need no consensus.
+#![forbid(unsafe_code)]
+
+mod month;
+mod records;
+mod store;
+mod summary;
+#[cfg(test)]
+mod tests;
+mod totals;
+
+pub use month::Month;
+pub use records::{Fact, Record};
+pub use store::{Book, Cursors, Ledger, Origin, Source};
+pub use summary::{Machine, Summary, SummaryBuilder};
+pub use totals::{Tokens, Totals, percentile};

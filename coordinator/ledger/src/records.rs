@@ -1,0 +1,65 @@
+//! The lines of the books.
+
+use pomona_common::{Class, CloudName, KeyId, MachineRole, ModelName, NodeId};
+use serde::{Deserialize, Serialize};
+
+/// The part of an endpoint's usage record that is summed up. Those of version 0.1.0 lack the first node and token.
+#[derive(Debug, Deserialize)]
+pub struct Record {
+    pub(crate) at_ms: u64,
+    pub(crate) key: Option<KeyId>,
+    pub(crate) model: ModelName,
+    pub(crate) class: Class,
+    pub(crate) cloud: Option<CloudName>,
+    pub(crate) outcome: String,
+    pub(crate) first_token_ms: Option<f64>,
+    pub(crate) first_node: Option<NodeId>,
+    #[serde(default)]
+    pub(crate) missed: Vec<String>,
+    pub(crate) answers: Vec<Answer>,
+}
+
+/// Counts have 32 bits, so that no sum of them overflows.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Answer {
+    pub(crate) prompt_tokens: u32,
+    pub(crate) cached_tokens: u32,
+    pub(crate) completion_tokens: u32,
+    /// 0 if it is unknown.
+    pub(crate) step_share_ms: f64,
+    pub(crate) node: Option<NodeId>,
+    pub(crate) joules: Option<f64>,
+    pub(crate) power_source: String,
+}
+
+/// Context that a report needs long after the replicated state has dropped it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "fact", rename_all = "snake_case")]
+pub enum Fact {
+    Key {
+        id: KeyId,
+        name: String,
+    },
+    Joined {
+        id: NodeId,
+        name: String,
+        role: MachineRole,
+        at_s: u64,
+    },
+    Left {
+        id: NodeId,
+        name: String,
+        at_s: u64,
+    },
+    /// A machine was removed from the cluster while its records could not be read.
+    RemovedUnread {
+        name: String,
+        at_s: u64,
+    },
+    /// An endpoint ran out of room, and deleted records from before this time that were not read yet.
+    Gap {
+        name: String,
+        at_s: u64,
+    },
+}

@@ -1,0 +1,315 @@
+//! The books on disk, and how far each source was read. Every call may block.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::fs;
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use pomona_common::NodeId;
+use pomona_journal::{Bounds, Journal, Page, for_each_line};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::month::Month;
+use crate::records::{Fact, Record};
+
+/// Some fifteen million requests. A full ledger takes no more usage, and deletes nothing.
+const MAX_BYTES: u64 = 8 << 30;
+const ONE_FILE: Bounds = Bounds {
+    file_bytes: u64::MAX,
+    files: 1,
+};
+/// Each open book has a hash of every line in memory.
+const MAX_OPEN_BOOKS: usize = 4;
+const LATEST_RECORDS: usize = 50;
+/// The name of an endpoint's only cursor.
+const USAGE: &str = "usage";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Book {
+    Facts,
+    Steps,
+    Usage(Month),
+}
+
+impl Book {
+    fn name(self) -> String {
+        match self {
+            Book::Facts => "facts".into(),
+            Book::Steps => "steps".into(),
+            Book::Usage(month) => month.to_string(),
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    Own,
+    Coordinator(u64),
+    Node(NodeId),
+}
+
+#[derive(Debug, Clone)]
+pub struct Source {
+    pub origin: Origin,
+    pub name: String,
+    /// Rented machines have no API keys, so they cannot have used one.
+    pub knows_keys: bool,
+}
+
+/// Journal cursors by the name of their book.
+pub type Cursors = BTreeMap<String, String>;
+
+/// A handle on the books; clones share them.
+#[derive(Debug, Clone)]
+pub struct Ledger {
+    own_usage: PathBuf,
+    folder: PathBuf,
+    /// The most recently used one first.
+    open: Arc<Mutex<Vec<OpenBook>>>,
+    /// By the time of their arrival at an endpoint.
+    latest: Arc<Mutex<BTreeSet<(u64, String)>>>,
+}
+
+#[derive(Debug)]
+struct OpenBook {
+    book: Book,
+    journal: Journal,
+    hasher: RandomState,
+    hashes: HashSet<u64>,
+}
+
+impl OpenBook {
+    fn open(book: Book, folder: &Path) -> io::Result<Self> {
+        let journal = Journal::open(folder, ONE_FILE)?;
+        let (hasher, mut hashes) = (RandomState::new(), HashSet::new());
+        for_each_line(folder, |line| {
+            hashes.insert(hasher.hash_one(line));
+        })?;
+        Ok(Self {
+            book,
+            journal,
+            hasher,
+            hashes,
+        })
+    }
+}
+
+impl Ledger {
+    /// `own_usage` is the journal of this coordinator's endpoint.
+    pub fn new(folder: PathBuf, own_usage: PathBuf) -> Self {
+        Self {
+            own_usage,
+            folder,
+            open: Arc::default(),
+            latest: Arc::default(),
+        }
+    }
+
+    /// Adds the lines that the book lacks, durably, and returns their number.
+    pub fn add(&self, book: Book, lines: &[String]) -> io::Result<usize> {
+        let mut books = lock(&self.open);
+        if matches!(book, Book::Usage(_)) && self.bytes()? >= MAX_BYTES {
+            return Err(io::Error::other(format!(
+                "it is full; move old months out of {}",
+                self.folder.display()
+            )));
+        }
+        // A failed write leaves the book closed, so that its hashes are read from the disk again.
+        let mut open = match books
+            .iter()
+            .position(|open| open.book == book)
+            .map(|at| books.remove(at))
+        {
+            Some(open) if self.path(book).exists() => open,
+            _ => OpenBook::open(book, &self.path(book))?,
+        };
+        let new: Vec<&String> = lines
+            .iter()
+            .filter(|line| open.hashes.insert(open.hasher.hash_one(line)))
+            .collect();
+        for (nth, line) in new.iter().enumerate() {
+            open.journal.add(line, nth + 1 == new.len())?;
+        }
+        books.insert(0, open);
+        books.truncate(MAX_OPEN_BOOKS);
+        self.note_latest(&new);
+        Ok(new.len())
+    }
+
+    pub fn add_facts(&self, facts: &[Fact]) -> io::Result<()> {
+        let lines: Result<Vec<_>, _> = facts.iter().map(serde_json::to_string).collect();
+        self.add(Book::Facts, &lines?).map(drop)
+    }
+
+    /// Files a page of an endpoint's journal by month. Lines that a crash has cut are no records, and are skipped.
+    pub fn add_usage(&self, source: &Source, mut page: Page) -> io::Result<()> {
+        if page.lines.is_empty() {
+            return Ok(());
+        }
+        let mut months: BTreeMap<Month, Vec<String>> = BTreeMap::new();
+        for line in page.lines {
+            if let Ok(record) = serde_json::from_str::<Record>(&line)
+                && (source.knows_keys || record.key.is_none())
+                && !line.contains('\n')
+            {
+                let at_s = record.at_ms / 1000;
+                // A record that a peer has brought shows that the peer read on in time.
+                if std::mem::take(&mut page.follows_gap)
+                    && self.add(Book::Usage(Month::of(at_s)), std::slice::from_ref(&line))? > 0
+                {
+                    self.add_facts(&[Fact::Gap {
+                        name: source.name.clone(),
+                        at_s,
+                    }])?;
+                }
+                months.entry(Month::of(at_s)).or_default().push(line);
+            }
+        }
+        for (month, lines) in months {
+            self.add(Book::Usage(month), &lines)?;
+        }
+        self.advance(source.origin, USAGE.into(), page.cursor)
+    }
+
+    /// Files all new records of this coordinator's own endpoint.
+    pub fn add_own_usage(&self) -> io::Result<()> {
+        let source = Source {
+            origin: Origin::Own,
+            name: "a coordinator".into(),
+            knows_keys: true,
+        };
+        loop {
+            let page = pomona_journal::read_after(&self.own_usage, &self.usage_cursor(Origin::Own))?;
+            let is_last = !page.is_full();
+            self.add_usage(&source, page)?;
+            if is_last {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Adds pages of another ledger.
+    pub fn add_pages(&self, origin: Origin, pages: Vec<(Book, Page)>) -> io::Result<()> {
+        for (book, page) in pages {
+            self.add(book, &page.lines)?;
+            self.advance(origin, book.name(), page.cursor)?;
+        }
+        Ok(())
+    }
+
+    /// A page of each book that another ledger with these cursors has not read, up to the first full page.
+    pub fn read_after(&self, cursors: &Cursors) -> io::Result<Vec<(Book, Page)>> {
+        self.add_own_usage()?;
+        let mut pages: Vec<(Book, Page)> = Vec::new();
+        for book in self.books()? {
+            if pages.last().is_some_and(|(_, page)| page.is_full()) {
+                break;
+            }
+            let cursor = cursors.get(&book.name()).map_or("", String::as_str);
+            let page = pomona_journal::read_after(&self.path(book), cursor)?;
+            pages.extend((!page.lines.is_empty()).then_some((book, page)));
+        }
+        Ok(pages)
+    }
+
+    /// A file that is lost or damaged only has the source read again.
+    pub fn cursors(&self, origin: Origin) -> Cursors {
+        serde_json::from_slice(&fs::read(self.cursor_file(origin)).unwrap_or_default()).unwrap_or_default()
+    }
+
+    pub fn usage_cursor(&self, origin: Origin) -> String {
+        self.cursors(origin).remove(USAGE).unwrap_or_default()
+    }
+
+    pub fn for_each_record(&self, month: Month, mut visit: impl FnMut(Record)) -> io::Result<()> {
+        for_each_line(&self.path(Book::Usage(month)), |line| {
+            if let Ok(record) = serde_json::from_str(&line) {
+                visit(record);
+            }
+        })
+    }
+
+    pub fn facts(&self) -> io::Result<Vec<Fact>> {
+        self.parsed(Book::Facts)
+    }
+
+    pub fn steps(&self) -> io::Result<Vec<Value>> {
+        self.parsed(Book::Steps)
+    }
+
+    /// The newest usage records among those added since the start.
+    pub fn latest(&self) -> Vec<Value> {
+        lock(&self.latest)
+            .iter()
+            .filter_map(|(_, line)| serde_json::from_str(line).ok())
+            .collect()
+    }
+
+    fn note_latest(&self, lines: &[&String]) {
+        let mut latest = lock(&self.latest);
+        for &line in lines.iter().rev().take(LATEST_RECORDS) {
+            if let Ok(record) = serde_json::from_str::<Record>(line) {
+                latest.insert((record.at_ms, line.clone()));
+            }
+            if latest.len() > LATEST_RECORDS {
+                latest.pop_first();
+            }
+        }
+    }
+
+    fn parsed<T: DeserializeOwned>(&self, book: Book) -> io::Result<Vec<T>> {
+        let lines = pomona_journal::lines(&self.path(book))?;
+        Ok(lines
+            .iter()
+            .filter_map(|line| serde_json::from_str(line).ok())
+            .collect())
+    }
+
+    fn advance(&self, origin: Origin, name: String, cursor: String) -> io::Result<()> {
+        let mut cursors = self.cursors(origin);
+        cursors.insert(name, cursor);
+        fs::create_dir_all(self.folder.join("cursors"))?;
+        fs::write(self.cursor_file(origin), serde_json::to_vec(&cursors)?)
+    }
+
+    fn cursor_file(&self, origin: Origin) -> PathBuf {
+        self.folder.join(match origin {
+            Origin::Own => "cursors/own.json".to_owned(),
+            Origin::Coordinator(number) => format!("cursors/coordinator-{number}.json"),
+            Origin::Node(id) => format!("cursors/node-{id}.json"),
+        })
+    }
+
+    fn books(&self) -> io::Result<BTreeSet<Book>> {
+        fs::create_dir_all(&self.folder)?;
+        let months =
+            fs::read_dir(&self.folder)?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+        Ok(months
+            .map(Book::Usage)
+            .chain([Book::Facts, Book::Steps])
+            .collect())
+    }
+
+    fn bytes(&self) -> io::Result<u64> {
+        let folders = self
+            .books()?
+            .into_iter()
+            .flat_map(|book| fs::read_dir(self.path(book)));
+        Ok(folders
+            .flatten()
+            .filter_map(|file| Some(file.ok()?.metadata().ok()?.len()))
+            .sum())
+    }
+
+    fn path(&self, book: Book) -> PathBuf {
+        self.folder.join(book.name())
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,179 @@
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use pomona_common::{KeyId, MachineRole, NodeId};
+use pomona_journal::{Bounds, Journal, read_after};
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+use serde_json::json;
+
+use super::*;
+
+const NODE: NodeId = NodeId::from_bits(7);
+/// 2026-12-01, in seconds since 1970.
+const DECEMBER_S: u64 = 1_796_083_200;
+
+fn record(at_s: u64, tokens: u64) -> serde_json::Value {
+    json!({
+        "at_ms": at_s * 1000, "model": "m", "class": "batch", "outcome": "finished",
+        "answers": [{ "prompt_tokens": 1, "completion_tokens": tokens, "node": NODE }],
+    })
+}
+
+fn write(endpoint: &Path, files: usize, record: &serde_json::Value) {
+    let mut journal = Journal::open(
+        endpoint,
+        Bounds {
+            file_bytes: 400,
+            files,
+        },
+    )
+    .unwrap();
+    journal.add(&record.to_string(), false).unwrap();
+}
+
+fn gather(ledger: &Ledger, endpoint: &Path) {
+    let source = Source {
+        origin: Origin::Node(NODE),
+        name: "mini".into(),
+        knows_keys: false,
+    };
+    let page = read_after(endpoint, &ledger.usage_cursor(source.origin)).unwrap();
+    ledger.add_usage(&source, page).unwrap();
+}
+
+fn copy(from: &Ledger, to: &Ledger) {
+    let peer = Origin::Coordinator(1);
+    to.add_pages(peer, from.read_after(&to.cursors(peer)).unwrap())
+        .unwrap();
+}
+
+fn open(folder: PathBuf) -> Ledger {
+    Ledger::new(folder.clone(), folder.with_extension("own"))
+}
+
+fn december(ledger: &Ledger) -> Summary {
+    let month = "2026-12".parse().unwrap();
+    let mut builder = SummaryBuilder::new(month, [].into());
+    ledger
+        .for_each_record(month, |record| builder.add(&record))
+        .unwrap();
+    builder.finish(ledger.facts().unwrap(), 2 * DECEMBER_S)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 40, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn each_record_counts_once_whatever_is_lost(events in prop::collection::vec((0..9, 0..2usize), 0..60)) {
+        let root = tempfile::tempdir().unwrap();
+        let (endpoint, folders) = (root.path().join("usage"), ["a", "b"].map(|name| root.path().join(name)));
+        let mut ledgers = folders.clone().map(open);
+        let mut written = 0;
+        for (event, at) in events {
+            match event {
+                0 => gather(&ledgers[at], &endpoint),
+                1 => copy(&ledgers[1 - at], &ledgers[at]),
+                2 => {
+                    let _ = fs::remove_dir_all(folders[at].join("cursors"));
+                    ledgers[at] = open(folders[at].clone());
+                }
+                3 => {
+                    gather(&ledgers[at], &endpoint);
+                    let _ = fs::remove_dir_all(&endpoint);
+                }
+                4 => {
+                    copy(&ledgers[at], &ledgers[1 - at]);
+                    fs::remove_dir_all(&folders[at]).unwrap();
+                    ledgers[at] = open(folders[at].clone());
+                }
+                _ => {
+                    written += 1;
+                    write(&endpoint, 100, &record(DECEMBER_S, written));
+                }
+            }
+        }
+        gather(&ledgers[0], &endpoint);
+        copy(&ledgers[1], &ledgers[0]);
+        let total = december(&ledgers[0]).total;
+        prop_assert_eq!((total.requests, total.tokens.completion), (written, (1..=written).sum()));
+    }
+}
+
+#[test]
+fn a_month_has_its_own_records_and_only_measured_values() {
+    let root = tempfile::tempdir().unwrap();
+    let (endpoint, ledger) = (root.path().join("usage"), open(root.path().join("ledger")));
+    let end_s = DECEMBER_S + 31 * 86_400;
+    for at_s in [DECEMBER_S - 1, DECEMBER_S, DECEMBER_S + 59, end_s - 1, end_s] {
+        let mut late = record(at_s, 10);
+        late["missed"] = json!(["ttft"]);
+        late["answers"][0]["joules"] = 5.into();
+        late["answers"][0]["power_source"] = "scripted".into();
+        write(&endpoint, 100, &late);
+    }
+    let mut forged = record(DECEMBER_S, 999);
+    forged["key"] = json!(KeyId::from_bits(1));
+    write(&endpoint, 100, &forged);
+    gather(&ledger, &endpoint);
+    ledger
+        .add_facts(&[
+            Fact::Joined {
+                id: NODE,
+                name: "mini".into(),
+                role: MachineRole::Rented,
+                at_s: 0,
+            },
+            Fact::Left {
+                id: NODE,
+                name: "mini".into(),
+                at_s: DECEMBER_S + 7200,
+            },
+        ])
+        .unwrap();
+    let Summary { total, machines, .. } = december(&ledger);
+    assert_eq!(
+        (total.requests, total.tokens.completion, total.missed_minutes),
+        (3, 30, 2)
+    );
+    assert_eq!([total.joules, total.ttft_p50_ms, total.engine_ms], [None; 3]);
+    assert_eq!(
+        (machines[0].totals.name.as_str(), machines[0].member_s),
+        ("mini", 7200)
+    );
+}
+
+#[test]
+fn records_that_an_endpoint_deleted_unread_are_reported() {
+    let root = tempfile::tempdir().unwrap();
+    let (endpoint, ledger) = (root.path().join("usage"), open(root.path().join("ledger")));
+    for tokens in [0..1, 1..20] {
+        assert!(december(&ledger).incomplete.is_empty());
+        tokens.for_each(|tokens| write(&endpoint, 2, &record(DECEMBER_S, tokens)));
+        gather(&ledger, &endpoint);
+    }
+    assert_eq!(december(&ledger).incomplete, ["mini deleted unread records"]);
+}
+
+#[test]
+fn a_peer_reads_a_backlog_of_many_pages_that_was_never_gathered() {
+    let root = tempfile::tempdir().unwrap();
+    let [ledger, peer] = ["a", "b"].map(|name| open(root.path().join(name)));
+    let mut journal = Journal::open(
+        &root.path().join("a.own"),
+        Bounds {
+            file_bytes: 300_000,
+            files: 9,
+        },
+    )
+    .unwrap();
+    for tokens in 0..8000 {
+        journal
+            .add(&record(DECEMBER_S, tokens).to_string(), false)
+            .unwrap();
+    }
+    for is_complete in [false, false, true] {
+        copy(&ledger, &peer);
+        assert_eq!(december(&peer).total.requests == 8000, is_complete);
+    }
+}

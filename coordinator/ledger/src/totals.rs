@@ -1,0 +1,123 @@
+//! Sums over one group of usage records. What was not measured is `None`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pomona_common::{Class, ModelName, Money};
+use serde::{Deserialize, Serialize};
+
+use crate::records::{Answer, Record};
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tokens {
+    pub prompt: u64,
+    /// Part of `prompt` that a cache had.
+    pub cached: u64,
+    pub completion: u64,
+}
+
+impl Tokens {
+    pub fn total(self) -> u64 {
+        self.prompt + self.completion
+    }
+
+    fn add(&mut self, answer: &Answer) {
+        self.prompt += u64::from(answer.prompt_tokens);
+        self.cached += u64::from(answer.cached_tokens.min(answer.prompt_tokens));
+        self.completion += u64::from(answer.completion_tokens);
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Totals {
+    pub name: String,
+    pub requests: u64,
+    pub failed: u64,
+    pub tokens: Tokens,
+    pub tokens_by_model: BTreeMap<ModelName, Tokens>,
+    pub batch_tokens: Tokens,
+    pub ttft_p50_ms: Option<f64>,
+    pub ttft_p95_ms: Option<f64>,
+    /// Minutes of the clock in which a request arrived that missed a budget, failed or found no room.
+    pub missed_minutes: u64,
+    pub joules: Option<f64>,
+    /// Of the answers that `joules` covers.
+    pub metered_tokens: Tokens,
+    pub engine_ms: Option<f64>,
+    /// `None` if a cloud answered that has no configured price.
+    pub cloud_cost: Option<Money>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Accumulator {
+    totals: Totals,
+    ttft_ms: Vec<f64>,
+    missed_minutes: BTreeSet<u64>,
+}
+
+impl Default for Accumulator {
+    fn default() -> Self {
+        Self {
+            totals: Totals {
+                cloud_cost: Some(Money(0)),
+                ..Totals::default()
+            },
+            ttft_ms: Vec::new(),
+            missed_minutes: BTreeSet::new(),
+        }
+    }
+}
+
+impl Accumulator {
+    pub(crate) fn add_request(&mut self, record: &Record) {
+        let has_failed = !matches!(record.outcome.as_str(), "finished" | "left");
+        // Such a record stands for all refusals of its minute.
+        if record.outcome != "refused" {
+            self.totals.requests += 1;
+            self.totals.failed += u64::from(has_failed);
+        }
+        self.ttft_ms.extend(record.first_token_ms);
+        if has_failed || !record.missed.is_empty() {
+            self.missed_minutes.insert(record.at_ms / 60_000);
+        }
+    }
+
+    pub(crate) fn add_answer(&mut self, record: &Record, answer: &Answer, cloud_cost: Option<Money>) {
+        let totals = &mut self.totals;
+        totals.tokens.add(answer);
+        totals
+            .tokens_by_model
+            .entry(record.model.clone())
+            .or_default()
+            .add(answer);
+        if record.class == Class::Batch {
+            totals.batch_tokens.add(answer);
+        }
+        if let Some(joules) = answer.joules.filter(|_| answer.power_source != "scripted") {
+            *totals.joules.get_or_insert(0.0) += joules;
+            totals.metered_tokens.add(answer);
+        }
+        if answer.step_share_ms > 0.0 {
+            *totals.engine_ms.get_or_insert(0.0) += answer.step_share_ms;
+        }
+        totals.cloud_cost = totals
+            .cloud_cost
+            .zip(cloud_cost)
+            .map(|(sum, cost)| sum.plus(cost));
+    }
+
+    pub(crate) fn finish(mut self, name: String) -> Totals {
+        Totals {
+            name,
+            ttft_p50_ms: percentile(&mut self.ttft_ms, 50),
+            ttft_p95_ms: percentile(&mut self.ttft_ms, 95),
+            missed_minutes: self.missed_minutes.len() as u64,
+            ..self.totals
+        }
+    }
+}
+
+/// The nearest-rank percentile, from 1 to 100; reorders the samples.
+pub fn percentile(samples: &mut [f64], percent: usize) -> Option<f64> {
+    let rank = (samples.len() * percent).div_ceil(100).checked_sub(1)?;
+    Some(*samples.select_nth_unstable_by(rank, f64::total_cmp).1)
+}

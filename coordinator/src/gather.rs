@@ -1,0 +1,218 @@
+//! Fills the ledger from this coordinator's endpoint, from the nodes' endpoints and from the other ledgers. Every
+//! coordinator does so by itself, so no record depends on a leader.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use pomona_common::protocol::control::StreamRequest;
+use pomona_common::{MachineRole, NodeId};
+use pomona_decide::ClusterState;
+use pomona_journal::{PAGE_BYTES, Page};
+use pomona_ledger::{Book, Fact, Ledger, Origin, Source};
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::backend::CoordinatorBackend;
+use crate::peers::Peers;
+use crate::raft_link;
+
+const ROUND_INTERVAL: Duration = Duration::from_secs(10);
+/// After this time a source gets no further page in this round.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(20);
+const CONCURRENT_SOURCES: usize = 8;
+const NOT_CONNECTED: &str = "is not connected";
+
+pub(crate) struct Gatherer {
+    backend: Arc<CoordinatorBackend>,
+    peers: Peers,
+}
+
+impl Gatherer {
+    pub(crate) fn start(
+        backend: &Arc<CoordinatorBackend>,
+        peers: &Peers,
+        tasks: &mut JoinSet<()>,
+        stop: &CancellationToken,
+    ) -> Arc<Self> {
+        let gatherer = Arc::new(Self {
+            backend: backend.clone(),
+            peers: peers.clone(),
+        });
+        let (this, stop) = (gatherer.clone(), stop.clone());
+        tasks.spawn(async move {
+            tokio::select! {
+                () = this.keep_gathering() => {}
+                () = this.keep_facts() => {}
+                () = stop.cancelled() => {}
+            }
+        });
+        gatherer
+    }
+
+    async fn keep_gathering(&self) {
+        let mut unread: Vec<(Source, io::Error)> = Vec::new();
+        loop {
+            tokio::time::sleep(ROUND_INTERVAL).await;
+            let members = self.sources().concat();
+            for (
+                Source {
+                    origin,
+                    name,
+                    knows_keys,
+                },
+                _,
+            ) in unread
+            {
+                // Rented machines always go offline before their lease ends.
+                if knows_keys && members.iter().all(|member| member.origin != origin) {
+                    let fact = Fact::RemovedUnread {
+                        name,
+                        at_s: pomona_clocks::wall_s(),
+                    };
+                    let _logged = self.with_ledger(|ledger| ledger.add_facts(&[fact])).await;
+                }
+            }
+            unread = self.gather().await;
+        }
+    }
+
+    /// Records names and rental periods, which the replicated state forgets with their key or machine.
+    async fn keep_facts(&self) {
+        let mut state = self.backend.replica.state();
+        let mut written = Vec::new();
+        loop {
+            let now = facts(&state.borrow_and_update());
+            if now != written {
+                let added = self.with_ledger(move |ledger| ledger.add_facts(&now).map(|()| now));
+                written = added.await.unwrap_or_default();
+            }
+            if state.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    pub(crate) async fn with_ledger<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Ledger) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let ledger = self.peers.ledger().clone();
+        let outcome = spawn_blocking(move || work(&ledger)).await?;
+        outcome.map_err(|error| {
+            tracing::warn!(%error, "the ledger cannot be used");
+            io::Error::other(format!("cannot use the ledger: {error}"))
+        })
+    }
+
+    /// Reads every source to its end, and returns those that may have more.
+    pub(crate) async fn gather(&self) -> Vec<(Source, io::Error)> {
+        let deadline = Instant::now() + ROUND_TIMEOUT;
+        let mut unread = Vec::new();
+        for sources in self.sources() {
+            let outcomes = stream::iter(sources).map(|source| async move {
+                let error = self.read_to_end(&source, deadline).await.err()?;
+                Some((source, error))
+            });
+            let outcomes: Vec<_> = outcomes.buffered(CONCURRENT_SOURCES).collect().await;
+            unread.extend(outcomes.into_iter().flatten());
+        }
+        unread
+    }
+
+    /// Coordinators go first: they may have what a node has deleted since.
+    fn sources(&self) -> [Vec<Source>; 2] {
+        let state = self.backend.replica.known();
+        let coordinators = state.coordinators.keys().map(|&number| Source {
+            origin: if number == self.peers.number() {
+                Origin::Own
+            } else {
+                Origin::Coordinator(number)
+            },
+            name: format!("coordinator {number}"),
+            knows_keys: true,
+        });
+        let nodes = state.nodes.iter().map(|(id, node)| Source {
+            origin: Origin::Node(*id),
+            name: node.name.clone(),
+            knows_keys: node.role != MachineRole::Rented,
+        });
+        [coordinators.collect(), nodes.collect()]
+    }
+
+    async fn read_to_end(&self, source: &Source, deadline: Instant) -> io::Result<()> {
+        while self.read_page(source.clone()).await? {
+            if Instant::now() >= deadline {
+                return Err(io::Error::other("is still being read"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether more may follow.
+    async fn read_page(&self, source: Source) -> io::Result<bool> {
+        match source.origin {
+            Origin::Own => self.with_ledger(Ledger::add_own_usage).await.map(|()| false),
+            Origin::Coordinator(number) => self.read_peer(number).await,
+            Origin::Node(node) => self.read_node(node, source).await,
+        }
+    }
+
+    async fn read_node(&self, node: NodeId, source: Source) -> io::Result<bool> {
+        let connected = self
+            .backend
+            .sessions
+            .get(node)
+            .ok_or_else(|| io::Error::other(NOT_CONNECTED))?;
+        let cursor = self
+            .with_ledger(move |ledger| Ok(ledger.usage_cursor(Origin::Node(node))))
+            .await?;
+        // JSON escapes the quotes of each record.
+        let page = connected
+            .call(&StreamRequest::FetchUsage(cursor), 4 * PAGE_BYTES)
+            .await;
+        let page: Page = serde_json::from_slice(&page.map_err(io::Error::other)?)?;
+        let is_full = page.is_full();
+        self.with_ledger(move |ledger| ledger.add_usage(&source, page))
+            .await?;
+        Ok(is_full)
+    }
+
+    async fn read_peer(&self, number: u64) -> io::Result<bool> {
+        let session = self
+            .peers
+            .session(number)
+            .ok_or_else(|| io::Error::other(NOT_CONNECTED))?;
+        let origin = Origin::Coordinator(number);
+        let cursors = self.with_ledger(move |ledger| Ok(ledger.cursors(origin))).await?;
+        let answer = raft_link::call(&session, raft_link::LEDGER_CODE, &serde_json::to_vec(&cursors)?).await;
+        let answer =
+            answer.map_err(|_| io::Error::other("does not answer, or runs an older version of Pomona"))?;
+        let pages: Vec<(Book, Page)> = serde_json::from_slice(&answer)?;
+        let is_full = pages.iter().any(|(_, page)| page.is_full());
+        self.with_ledger(move |ledger| ledger.add_pages(origin, pages))
+            .await?;
+        Ok(is_full)
+    }
+}
+
+pub(crate) fn facts(state: &ClusterState) -> Vec<Fact> {
+    let keys = state.keys.keys.iter().map(|(&id, key)| Fact::Key {
+        id,
+        name: key.name.clone(),
+    });
+    let joined = state.nodes.iter().map(|(&id, node)| Fact::Joined {
+        id,
+        name: node.name.clone(),
+        role: node.role,
+        at_s: node.joined_s,
+    });
+    let left = state.revoked.iter().map(|(&id, node)| Fact::Left {
+        id,
+        name: node.name.clone(),
+        at_s: node.revoked_s,
+    });
+    keys.chain(joined).chain(left).collect()
+}

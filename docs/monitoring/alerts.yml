@@ -1,0 +1,48 @@
+groups:
+  - name: pomona
+    rules:
+      - alert: PomonaEndpointDown
+        expr: up{job="pomona"} == 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} does not answer. Run `pomona doctor` there."
+
+      - alert: PomonaNoModelLoaded
+        expr: absent(pomona_model_weight_bytes) and on () max(up{job="pomona"}) == 1
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: "No machine has a model loaded. See `pomona plan show`."
+
+      - alert: PomonaBudgetMissed
+        expr: sum by (class, budget) (rate(pomona_slo_missed_total[10m])) / sum by (class, budget) (rate(pomona_slo_judged_total[10m])) > 0.05
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of {{ $labels.class }} requests miss their {{ $labels.budget }} budget. See `pomona slo show`."
+
+      - alert: PomonaGateTripped
+        expr: max by (name, gate) (pomona_node_gate_stage{gate!="comfort"}) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The {{ $labels.gate }} gate of {{ $labels.name }} has tripped. See `pomona gates`."
+
+      - alert: PomonaEngineKilled
+        expr: max by (name) (increase(pomona_engine_kills_total[15m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The engine of {{ $labels.name }} was killed. See `pomona gates`."
+
+      - alert: PomonaBatchStalled
+        expr: max by (name) (pomona_sequences_standing) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} batch requests stand still on {{ $labels.name }}. See `pomona nodes`."
+
+      - alert: PomonaUsageLost
+        expr: increase(pomona_usage_records_lost_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} could not write usage records, so reports lack them. Check its disk."

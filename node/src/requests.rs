@@ -1,0 +1,101 @@
+//! Serves the streams that coordinators open.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pomona_common::Failure;
+use pomona_common::protocol::control::StreamRequest;
+use pomona_link::{FrameReceiver, FrameSender, LinkError};
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::ingress::Ingress;
+use crate::instructions::Instructed;
+use crate::store::Store;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Stops serving coordinators: refuses new requests, and lets running ones finish.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Drain {
+    begun: CancellationToken,
+    answers: TaskTracker,
+}
+
+impl Drain {
+    /// Waits until no answer runs any more, but not longer than `at_most`.
+    pub(crate) async fn run(&self, at_most: Duration) {
+        self.begun.cancel();
+        self.answers.close();
+        let _ = tokio::time::timeout(at_most, self.answers.wait()).await;
+    }
+}
+
+pub(crate) struct Requests {
+    pub(crate) ingress: Ingress,
+    pub(crate) store: Store,
+    pub(crate) drain: Drain,
+    pub(crate) instructed: Instructed,
+    /// Folder of the usage records of this node's endpoint.
+    pub(crate) usage: PathBuf,
+}
+
+impl Requests {
+    pub(crate) fn is_idle(&self) -> bool {
+        self.drain.answers.is_empty()
+    }
+
+    pub(crate) async fn serve(self: Arc<Self>, send: FrameSender, receive: FrameReceiver) {
+        let _answer = self.drain.answers.token();
+        if let Err(error) = self.answer(send, receive).await {
+            tracing::debug!(%error, "stream ended");
+        }
+    }
+
+    /// A stream that is dropped unfinished is reset, which tells the coordinator of the failure.
+    async fn answer(self: Arc<Self>, send: FrameSender, mut receive: FrameReceiver) -> Result<(), LinkError> {
+        match receive.expect::<StreamRequest>(REQUEST_TIMEOUT).await?.whole() {
+            StreamRequest::Generate(generation)
+            | StreamRequest::GenerateIn(generation, _)
+            | StreamRequest::GenerateText(generation, ..)
+            | StreamRequest::GenerateBetter(generation, ..)
+            | StreamRequest::GenerateWith(generation, _) => {
+                let answer = if self.drain.begun.is_cancelled() {
+                    // The coordinator tries elsewhere.
+                    Err(Failure::NodeLost)
+                } else {
+                    self.ingress.generate_here(*generation).await
+                };
+                pomona_dispatch::serve(answer, (send, receive)).await
+            }
+            StreamRequest::FetchText(model) => match spawn_blocking(move || self.store.text(&model)).await {
+                Ok(Ok(bundle)) => pomona_dispatch::send_last(send, &bundle).await,
+                Ok(Err(_)) | Err(_) => Ok(()),
+            },
+            StreamRequest::FetchUsage(cursor) => {
+                match spawn_blocking(move || self.usage_after(&cursor)).await {
+                    Ok(Ok(page)) => reply(send, &page).await,
+                    Ok(Err(_)) | Err(_) => Ok(()),
+                }
+            }
+            StreamRequest::TryKnobs(trial) => reply(send, &[self.instructed.try_knobs(*trial).into()]).await,
+            // Only coordinators answer these.
+            StreamRequest::Spill(_) | StreamRequest::SpillWith(..) | StreamRequest::AdminQuery(_) => Ok(()),
+        }
+    }
+
+    fn usage_after(&self, cursor: &str) -> std::io::Result<Vec<u8>> {
+        Ok(serde_json::to_vec(&pomona_journal::read_after(
+            &self.usage,
+            cursor,
+        )?)?)
+    }
+}
+
+async fn reply(mut send: FrameSender, bytes: &[u8]) -> Result<(), LinkError> {
+    send.send_bytes(bytes).await?;
+    send.finish();
+    Ok(())
+}

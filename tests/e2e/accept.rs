@@ -1,0 +1,226 @@
+//! Acceptance runs: verdicts, tickets, and knobs that survive every way to end one.
+
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
+
+use pomona_tests::{Cluster, MODEL, Machine, eventually, greedy, send};
+use serde_json::{Value, json};
+
+use crate::coordinators::founder;
+use crate::offload::{is_loaded, node};
+
+const SOON: Duration = Duration::from_secs(30);
+const FAST_REPORTS: &str = "[probe]\ninterval_ms = 100\n";
+/// Budgets that no busy machine misses by chance.
+const LENIENT: &str = "--budget batch.loss_percent=0 --budget interactive.ttft_ms=20000";
+
+fn start(cluster: &Cluster, arguments: &str) -> Child {
+    let mut command = cluster.command(&["--json", "accept"]);
+    command
+        .args(arguments.split(' '))
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    command.spawn().unwrap()
+}
+
+/// Waits for a run whose verdict begins like this, and returns its ticket.
+fn ticket(run: Child, verdict: &str) -> Value {
+    let output = run.wait_with_output().unwrap();
+    let ticket: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+    assert!(
+        ticket["summary"].as_str().unwrap().starts_with(verdict),
+        "{ticket:#}"
+    );
+    assert_eq!(output.status.success(), verdict.starts_with("Kept"));
+    ticket
+}
+
+fn window_ms(cluster: &Cluster) -> Value {
+    cluster.json(&["nodes"])[0]["report"]["engine"]["knobs"]["batch"]["window_ms"].take()
+}
+
+fn assert_knobs_as_before(cluster: &Cluster) {
+    eventually("the engine has its knobs back", SOON, || window_ms(cluster) == 50);
+    assert_eq!(cluster.json(&["knobs", "show"])["history"], json!([]));
+}
+
+fn assert_refused(cluster: &Cluster, argument: &str, cause: &str) {
+    let (ok, _, errors) = cluster.pomona(&["accept", argument]);
+    assert!(
+        !ok && errors.contains(cause) && errors.lines().count() == 1,
+        "{argument}: {errors}"
+    );
+}
+
+#[test]
+fn a_real_engine_shows_a_window_that_breaks_its_budget() {
+    let _one = crate::engine_lock();
+    let cluster = Cluster::configured("mlx", FAST_REPORTS);
+    let shape = "--isolated --requests 2 --streams 2 --tokens 3 --prompt-words 2 --batch-prompt-words 2";
+    let run = start(
+        &cluster,
+        &format!("batch.window_ms=3000 --budget batch.ttft_ms=3000 {LENIENT} {shape}"),
+    );
+    let ticket = ticket(run, "Rolled back: with batch.window_ms=3000, batch had");
+    assert_knobs_as_before(&cluster);
+    assert!(ticket["conditions"][3]["peak_memory_percent"].as_f64() > Some(0.0));
+    assert!(ticket["machines"][0]["mlx"].is_string() && ticket["digests"][0]["sha256"].is_string());
+
+    assert_eq!(cluster.json(&["ticket", "show"]), ticket);
+    let late = ticket["measurements"][3]["ttft_p95_ms"].to_string();
+    for ending in ["md", "html", "csv", "json"] {
+        let file = cluster.state.path().join("ticket").with_extension(ending);
+        assert!(
+            cluster
+                .pomona(&["ticket", "export", "-o", file.to_str().unwrap()])
+                .0
+        );
+        assert!(
+            std::fs::read_to_string(file).unwrap().matches(&late).count() >= 3,
+            "{ending}"
+        );
+    }
+}
+
+/// Interactive requests never wait for a batch window; what holds them up is the slice of a batch step.
+#[test]
+fn a_real_engine_shows_a_slice_that_breaks_the_interactive_budget_every_time() {
+    if std::env::var_os("POMONA_TEST_ACCEPT").is_none() {
+        println!("SKIPPED repeated acceptance runs: run `cargo xtask test accept`");
+        return;
+    }
+    let _one = crate::engine_lock();
+    let cluster = Cluster::configured("mlx", FAST_REPORTS);
+    let shape = "--requests 8 --streams 2 --tokens 3 --prompt-words 2 --budget batch.loss_percent=0";
+    for _ in 0..3 {
+        let run = start(
+            &cluster,
+            &format!("slice_ms=1000 batch.prefill_chunk=512 --budget interactive.ttft_ms=600 {shape}"),
+        );
+        let ticket = ticket(
+            run,
+            "Rolled back: with batch.prefill_chunk=512 slice_ms=1000, interactive beside batch",
+        );
+        println!("{}", ticket["summary"]);
+        let checks = ticket["budgets"].as_array().unwrap();
+        assert!(
+            checks
+                .iter()
+                .all(|check| check["baseline"].as_f64() <= check["limit"].as_f64())
+        );
+        assert_knobs_as_before(&cluster);
+    }
+}
+
+#[test]
+fn a_change_within_its_budgets_is_kept_and_other_traffic_is_counted() {
+    let cluster = Cluster::configured("echo:10", FAST_REPORTS);
+    for (argument, cause) in [
+        ("batch.window_ms=99999", "at most 10000"),
+        ("interactive.window_ms=200", "must be 0"),
+        ("window=1", "no knob is called `window`"),
+        ("--budget=speed=1", "no budget is called `speed`"),
+        ("--model=other", "no model `other`"),
+        ("--prompt-words=9000", "exceed the 8192 tokens"),
+    ] {
+        assert_refused(&cluster, argument, cause);
+    }
+    assert_eq!(cluster.json(&["ticket", "list"]), json!([]));
+
+    let run = start(
+        &cluster,
+        &format!("{LENIENT} --requests 3 --streams 3 --tokens 50"),
+    );
+    eventually("the candidate is on trial", SOON, || window_ms(&cluster) == 200);
+    assert_refused(&cluster, "slice_ms=20", "is in another acceptance run");
+    assert_eq!(cluster.post("/v1/chat/completions", &greedy("Hi", 300)).0, 200);
+    let ticket = ticket(run, "Kept: batch.window_ms=200");
+    let conditions = ticket["conditions"].as_array().unwrap().iter();
+    assert!(conditions.filter_map(|row| row["other_requests"].as_u64()).max() > Some(0));
+    assert_eq!(ticket["ticket"][0]["knob_version_after"], 1);
+    assert_eq!(
+        cluster.json(&["knobs", "show"])["knobs"]["batch"]["window_ms"],
+        200
+    );
+}
+
+#[test]
+fn a_run_that_is_killed_at_ten_moments_leaves_the_knobs_as_before() {
+    let cluster = Cluster::configured("echo:10", FAST_REPORTS);
+    let steps = || {
+        cluster.json(&["ticket", "show"])["steps"]
+            .as_array()
+            .unwrap()
+            .len()
+    };
+    let tickets = || cluster.json(&["ticket", "list"]).as_array().unwrap().len();
+    // Odd steps precede a baseline, even ones a candidate; the last measurement is never reached.
+    for (nth, (step, signal)) in (1..=5)
+        .flat_map(|step| [(step, "INT"), (step, "KILL")])
+        .enumerate()
+    {
+        let mut run = start(
+            &cluster,
+            &format!("{LENIENT} --requests 2 --streams 2 --tokens 25"),
+        );
+        eventually("it gets there", SOON, || tickets() > nth && steps() >= step);
+        if step % 2 == 0 {
+            eventually("the candidate is on trial", SOON, || window_ms(&cluster) == 200);
+        }
+        send(signal, run.id());
+        if signal == "INT" {
+            ticket(run, "Stopped: it was interrupted");
+        } else {
+            run.wait().unwrap();
+            eventually("its lease ends", SOON, || {
+                cluster.log().matches("fell silent").count() == step
+            });
+        }
+        assert_knobs_as_before(&cluster);
+    }
+    assert!(cluster.pomona(&["ticket", "show"]).1.contains("Unfinished"));
+}
+
+fn start_long_run(coordinator: &Machine) -> Child {
+    let mut command = coordinator.command(&["--json", "accept", "--requests=10000", "--model", MODEL]);
+    let run = command
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
+    eventually("it has begun", SOON, || coordinator.pomona(&["ticket", "show"]).0);
+    run
+}
+
+#[test]
+fn a_gate_that_trips_stops_the_run_and_forbids_the_next() {
+    let coordinator = founder();
+    let _mini = node(&coordinator, "mini", "rack", "echo:10", None);
+    let mut other = Machine::empty();
+    other.pull_model_as("other");
+    other.join(&coordinator, &["token", "create", "--name", "fragile"]);
+    other.start_node("echo");
+    let mut request = greedy("Hi", 1);
+    request["model"] = "other".into();
+    eventually("it is loaded", SOON, || is_loaded(&coordinator, "mini"));
+    let run = start_long_run(&coordinator);
+    for kills in 0..2 {
+        eventually("it answers", SOON, || {
+            pomona_tests::post_to(other.node, "/v1/chat/completions", &request).0 == 200
+        });
+        send("KILL", other.engine_pid());
+        eventually("the kill is counted", SOON, || {
+            coordinator.json(&["gates"])["kills"][0]["at_s"][kills].is_u64()
+        });
+    }
+    let tripped = Instant::now();
+    let stopped = ticket(run, "Stopped")["summary"].to_string();
+    println!("stopped {:.1?} after the gate tripped", tripped.elapsed());
+    for said in [stopped, coordinator.pomona(&["accept"]).2] {
+        assert!(said.contains("the kills gate of fragile has tripped"), "{said}");
+    }
+    assert_eq!(
+        coordinator.json(&["ticket", "show", "1"])["ticket"][0]["machine"],
+        "fragile"
+    );
+}

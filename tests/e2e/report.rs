@@ -1,0 +1,161 @@
+//! The monthly report against the usage records of all endpoints.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use pomona_tests::{Machine, agent, eventually, greedy, post_to, root};
+use serde_json::{Value, json};
+
+use crate::coordinators::{founder, leads, three};
+use crate::offload::{is_loaded, node};
+
+const SOON: Duration = Duration::from_secs(30);
+const WEEK_S: u64 = 7 * 86_400;
+
+fn ask(port: u16, key: &str, tokens: u32) {
+    eventually("it answers", SOON, || {
+        let request = agent().post(format!("http://127.0.0.1:{port}/v1/chat/completions"));
+        let answer = request.header("x-api-key", key).send_json(greedy("Hi", tokens));
+        answer.is_ok_and(|answer| answer.status() == 200)
+    });
+}
+
+fn records(machine: &Machine) -> Vec<Value> {
+    let lines = ["coordinator/usage", "node/usage"]
+        .map(|folder| pomona_journal::lines(&machine.path(folder)).unwrap());
+    lines.concat().iter().map(|line| line.parse().unwrap()).collect()
+}
+
+fn sum<'a>(rows: impl Iterator<Item = &'a Value>) -> [u64; 2] {
+    rows.fold([0, 0], |[prompt, completion], row| {
+        [
+            prompt + row["prompt_tokens"].as_u64().unwrap(),
+            completion + row["completion_tokens"].as_u64().unwrap(),
+        ]
+    })
+}
+
+/// The week may reach into the next month.
+fn reports(at: &Machine, records: &[Value]) -> Vec<Value> {
+    let months: BTreeSet<_> = records
+        .iter()
+        .map(|record| pomona_ledger::Month::of(record["at_ms"].as_u64().unwrap() / 1000))
+        .collect();
+    let prices = root().join("docs/prices.csv");
+    let report = |month: pomona_ledger::Month| {
+        at.json(&[
+            "report",
+            "--month",
+            &month.to_string(),
+            "--prices",
+            prices.to_str().unwrap(),
+        ])
+    };
+    months.into_iter().map(report).collect()
+}
+
+fn rows<'a>(documents: &'a [Value], table: &'a str) -> impl Iterator<Item = &'a Value> {
+    documents
+        .iter()
+        .flat_map(move |document| document[table].as_array().unwrap())
+}
+
+#[test]
+fn the_report_has_every_token_after_a_leaders_death_and_a_week_offline() {
+    let _one = crate::engine_lock();
+    let mut coordinators = three();
+    eventually("one leads", SOON, || coordinators.iter().any(leads));
+    coordinators.sort_by_cached_key(|machine| !leads(machine));
+    let [mut leader, mut second, mut third] = coordinators;
+    let key = leader.json(&["key", "create", "nightly"])["key"].take();
+    let key = key.as_str().unwrap();
+    let mut rented = node(&leader, "mini-9", "rented", "echo:1", None);
+    let mut laptop = Machine::with_clocks();
+    laptop.pull_model();
+    laptop.join(&leader, &["token", "create", "--name", "laptop-4"]);
+    laptop.start_node("echo:1");
+    eventually("both answer", SOON, || {
+        is_loaded(&third, "mini-9") && is_loaded(&third, "laptop-4")
+    });
+    for (port, key) in [
+        (leader.coordinator, key),
+        (second.coordinator, key),
+        (laptop.node, key),
+        (rented.node, "none"),
+    ] {
+        ask(port, key, 5);
+    }
+    eventually("all four are gathered", SOON, || {
+        leader.json(&["report"]);
+        second.json(&["report"])["total"][0]["requests"] == 4
+    });
+    rented.kill();
+    leader.json(&["node", "revoke", "mini-9"]);
+    ask(leader.coordinator, key, 7);
+    eventually("it is written", SOON, || records(&leader).len() == 2);
+    leader.kill();
+    ask(third.coordinator, key, 11);
+    eventually("the report names what it lacks", SOON, || {
+        second
+            .pomona(&["report"])
+            .1
+            .contains("records may be missing, since coordinator")
+    });
+
+    second.stop();
+    third.stop();
+    for day in 1..=7 {
+        laptop.sleep(day * WEEK_S / 7);
+        ask(laptop.node, key, 13);
+    }
+    laptop.stop();
+    // The other machines' clocks have not moved.
+    laptop.sleep(0);
+    laptop.start_node("echo:1");
+    for coordinator in [&mut leader, &mut second, &mut third] {
+        coordinator.start_coordinator();
+    }
+    eventually("the key is revoked", SOON, || {
+        second.pomona(&["key", "revoke", "nightly"]).0
+    });
+
+    let records = [&leader, &second, &third, &laptop, &rented].map(records).concat();
+    assert!(records.len() >= 13);
+    for coordinator in [&leader, &second, &third] {
+        assert_reports_all(coordinator, &records);
+    }
+}
+
+fn assert_reports_all(coordinator: &Machine, records: &[Value]) {
+    eventually("it runs", SOON, || coordinator.pomona(&["status"]).0);
+    eventually("it reaches all", SOON, || {
+        coordinator.json(&["report"])["incomplete"] == json!([])
+    });
+    let reports = reports(coordinator, records);
+    for table in ["total", "keys", "models", "machines", "classes"] {
+        assert_eq!(
+            sum(rows(&reports, table)),
+            sum(rows(records, "answers")),
+            "{table}"
+        );
+    }
+    assert!(rows(&reports, "keys").any(|row| row["name"] == "nightly"));
+}
+
+#[test]
+fn an_outage_is_a_missed_minute() {
+    let coordinator = founder();
+    let mut mini = node(&coordinator, "mini", "rack", "echo", None);
+    eventually("it is loaded", SOON, || is_loaded(&coordinator, "mini"));
+    mini.stop();
+    assert_eq!(
+        post_to(coordinator.coordinator, "/v1/chat/completions", &greedy("Hi", 1)).0,
+        503
+    );
+    eventually("it is written", SOON, || records(&coordinator).len() == 1);
+    let summary = &reports(&coordinator, &records(&coordinator))[0]["summary"];
+    assert_eq!(
+        summary,
+        "Requests: 0, tokens: 0, missed minutes: 1; records may be missing, since mini is not connected."
+    );
+}

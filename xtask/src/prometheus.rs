@@ -1,0 +1,24 @@
+//! Prometheus, for the test of the dashboard and the alert rules.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use crate::commands::{exists, run};
+
+/// Finds the program, or unpacks Debian's: installing that package would start a service.
+pub(crate) fn program() -> anyhow::Result<PathBuf> {
+    if exists("prometheus") {
+        return Ok("prometheus".into());
+    }
+    let folder = crate::target().join("prometheus");
+    let program = folder.join("usr/bin/prometheus");
+    if !program.exists() {
+        std::fs::create_dir_all(&folder)?;
+        let unpack = "apt-get download -qq prometheus && dpkg-deb --extract prometheus_*.deb .";
+        run(
+            "Prometheus",
+            Command::new("sh").args(["-c", unpack]).current_dir(folder),
+        )?;
+    }
+    Ok(program)
+}
