@@ -183,6 +183,17 @@ def a_node_shows_the_cluster_and_changes_nothing(browser: Browser) -> None:
     page.close()
 
 
+def a_model_is_pulled(page: Page) -> None:
+    assert page.request.post(f"{ORIGIN}/page/pulls/team/pulled", headers={"origin": ORIGIN}).status == 401
+    view = show(page, "Models")
+    for name, outcome in (("../up", "is not a name"), ("team/typo", "check the name"), ("team/pulled", "stored team/pulled")):
+        view.get_by_label("Name on Hugging Face").fill(name)
+        view.get_by_role("button", name="Pull", exact=True).click()
+        expect(view).to_contain_text(outcome)
+    expect(view.get_by_role("heading", name="team/pulled")).to_be_visible()
+    expect(show(page, "Usage").get_by_role("region", name="Month").get_by_role("row", name="ci 1")).to_be_visible()
+
+
 def time_frames(page: Page) -> None:
     """Feeds the page 20 events a second about 200 copies of a real node, and times script, layout and paint."""
     for view in ("Macs", "Running"):
@@ -223,5 +234,6 @@ with sync_playwright() as playwright:
     a_key_sees_its_own_part(chromium, tab)
     other_ways_in_are_refused(chromium, tab, invitation)
     a_node_shows_the_cluster_and_changes_nothing(chromium)
+    a_model_is_pulled(tab)
     time_frames(tab)
     assert problems == []

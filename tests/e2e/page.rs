@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::Duration;
 
+use pomona_tests::file_server::Hub;
 use pomona_tests::{Machine, eventually, programs, root};
 use serde_json::json;
 
@@ -17,7 +18,13 @@ fn the_page_answers_its_questions_and_keeps_others_out() {
         return;
     };
     let _one = crate::engine_lock();
-    let coordinator = crate::coordinators::founder();
+    let hub = Hub::with_model("team/pulled");
+    let mut coordinator = Machine::empty();
+    coordinator.set("HF_ENDPOINT", &hub.url);
+    coordinator.start_coordinator();
+    eventually("it leads", Duration::from_secs(30), || {
+        crate::coordinators::leads(&coordinator)
+    });
     let [laptop, _rack] = [("laptop-4", "laptop", 14), ("mini-7", "rack", 31)].map(|(name, role, watts)| {
         let script = coordinator.path(name);
         std::fs::write(&script, json!({ "power_watts": watts }).to_string()).unwrap();

@@ -8,6 +8,7 @@ mod idle;
 mod prompts;
 mod rivals;
 mod structured;
+mod viewer;
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -47,6 +48,8 @@ pub(crate) enum Kind {
     Weights,
     /// Memory and processor time of an idle cluster, and of a node of its own, without engine.
     Idle,
+    /// Processor time that one open page costs a coordinator with 200 nodes.
+    Viewer,
 }
 
 /// Threads of OpenBLAS on both sides.
@@ -69,7 +72,9 @@ pub(crate) fn bench(kind: Kind, rounds: usize) -> anyhow::Result<()> {
             up::build()?;
         }
         // Without MLX.
-        Kind::Gateway | Kind::Idle => run("build", cargo().args(["build", "--release", "--locked"]))?,
+        Kind::Gateway | Kind::Idle | Kind::Viewer => {
+            run("build", cargo().args(["build", "--release", "--locked"]))?
+        }
         _ => {}
     }
     let (name, result, raw) = match kind {
@@ -93,6 +98,7 @@ pub(crate) fn bench(kind: Kind, rounds: usize) -> anyhow::Result<()> {
             let (figures, raw) = gateway::gateway(&programs)?;
             ("gateway", figures, raw)
         }
+        Kind::Viewer => ("viewer", viewer::viewer(&programs)?, Value::Null),
         Kind::Telemetry => of_crate("pomona-decide", "telemetry")?,
         Kind::Planner => of_crate("pomona-decide", "planner")?,
         Kind::Weights => of_crate("pomona-node", "weights")?,

@@ -95,6 +95,7 @@ fn page() -> anyhow::Result<String> {
         "planner",
         "weights",
         "idle",
+        "viewer",
     ] {
         let path = crate::root().join(format!("docs/benchmarks/{name}.json"));
         let Ok(text) = fs::read(&path) else {

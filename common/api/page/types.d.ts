@@ -14,13 +14,37 @@ interface Endpoint {
   not_ready: string[];
   models: string[];
   names: Record<string, string>;
+  pull: Pull | null;
   usage: {
     requests: UsageRecord[];
     totals: { key: string | null; requests: number; missed: number; joules: number | null }[];
   };
 }
 
+interface Progress {
+  done: number;
+  total: number;
+}
+
+interface Pull {
+  model: string | null;
+  is_running: boolean;
+  progress: Progress & { file: string } | null;
+  error: string | null;
+}
+
+/** A row of `coordinator/ledger/src/summary.rs`. */
+interface Totals {
+  name: string;
+  requests: number;
+  tokens: { prompt: number; completion: number };
+  missed_minutes: number;
+  joules: number | null;
+  cloud_cost: number | null;
+}
+
 interface UsageRecord {
+  request: string;
   at_ms: number;
   model: string;
   class: string;
@@ -60,6 +84,7 @@ interface Mac {
   stalled: { requests: number; reason: string; next: string } | null;
   comfort_watts: number | null;
   report: Readings | null;
+  progress?: (Progress & { model: string; is_copy: boolean })[] | null;
 }
 
 interface Readings {
@@ -111,6 +136,7 @@ interface AdminData {
     tickets: (GateEvent & { number: number; opened_s: number; closed: boolean; text: string })[];
   };
   "keys": Key[];
+  "usage": { latest: UsageRecord[]; month: Totals[] };
   "plan": { models: PlannedModel[] };
   "plan/moves": { history: { at_s: number; moves: { model: string; name: string; do: string; reason: string }[] }[] };
   [path: `plan/explain/${string}`]: { nodes: { node: string; name: string; why: string }[] };

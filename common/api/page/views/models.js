@@ -1,7 +1,8 @@
-import { admin } from "../api.js";
+import { admin, request } from "../api.js";
 import { h } from "../dom.js";
+import { gib } from "../format.js";
 import { changed, macOf, poll, report } from "../state.js";
-import { badge, button, copyable, field, form, hint, table } from "../widgets.js";
+import { badge, button, field, form, hint, table } from "../widgets.js";
 
 /** The model whose verdicts are shown for every machine. */
 let explained = "";
@@ -11,7 +12,7 @@ export const models = {
   label: "Models",
   question: "Which model is where?",
   openTo: "operator",
-  render() {
+  render({ pull }) {
     const { value, error } = poll("plan");
     return [
       hint(error),
@@ -20,23 +21,51 @@ export const models = {
         "section",
         { class: "card" },
         h("h2", {}, "Add a model"),
-        hint("Type this on any machine of the cluster."),
-        copyable("pomona model pull mlx-community/Qwen3.5-9B-4bit", "the command"),
+        hint("It is downloaded to the machine that serves this page. Replicas bring it to others."),
+        form(
+          ({ model }) => report(request("POST", `/page/pulls/${encodeURIComponent(model)}`), ""),
+          field("Name on Hugging Face", {
+            name: "model",
+            placeholder: "mlx-community/Qwen3.5-9B-4bit",
+            size: 32,
+            required: true,
+          }),
+          h("button", { disabled: pull?.is_running }, "Pull"),
+        ),
+        pull?.model && pullState(pull),
       ),
     ];
   },
 };
+
+/** @param {Pull} pull */
+function pullState({ model, is_running, progress, error }) {
+  if (is_running) return progress ? bar(`${model}: ${progress.file}`, progress) : hint(`Asking the hub for ${model}…`);
+  return h("p", {}, error ? [badge("failed", "bad"), ` ${error}`] : [badge("stored", "good"), ` ${model}`]);
+}
+
+/** @param {string} model @param {Mac | undefined} mac */
+function onItsWay(model, mac) {
+  const progress = mac?.progress?.find((progress) => progress.model === model);
+  if (progress) return bar(progress.is_copy ? "copying" : "loading", progress);
+  return [badge("on its way", "warn"), hint(mac?.report?.blocked)];
+}
+
+/** @param {string} label @param {Progress} progress */
+const bar = (label, { done, total }) =>
+  h(
+    "label",
+    {},
+    total ? `${label}, ${gib(done)} of ${gib(total)}` : label,
+    h("progress", total ? { max: total, value: done } : {}),
+  );
 
 /** @param {PlannedModel} model */
 function card(model) {
   const { name, policy, holders, unplaced } = model;
   const rows = holders.map(({ node, name, loaded, reason }) => [
     name,
-    loaded
-      ? badge("loaded", "good")
-      : loaded === null
-      ? badge("away", "")
-      : [badge("on its way", "warn"), hint(macOf(node)?.report?.blocked)],
+    loaded ? badge("loaded", "good") : loaded === null ? badge("away", "") : onItsWay(model.name, macOf(node)),
     reason,
   ]);
   const toggle = () => {

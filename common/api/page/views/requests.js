@@ -1,7 +1,8 @@
 import { number, time, words } from "../format.js";
-import { nameOf } from "../state.js";
+import { nameOf, poll } from "../state.js";
 import { badge, hint, table } from "../widgets.js";
 
+const SHOWN_REQUESTS = 50;
 const COLUMNS = ["Time", "Model", "Machine", "Class", "Waited", "First token", "Tokens", "Energy", "Outcome"];
 
 /** @type {View} */
@@ -9,10 +10,17 @@ export const requests = {
   label: "Requests",
   question: "Why there?",
   openTo: "key",
-  render: ({ usage }) => [
-    hint(`The latest requests that ended at ${location.host}. The class decides which machines are asked first.`),
-    table("Requests", COLUMNS, usage.requests.map(row), "None has ended here yet."),
-  ],
+  render({ usage, is_operator }) {
+    const gathered = is_operator ? poll("usage").value?.latest : undefined;
+    // This endpoint's own are here before the coordinator has gathered them.
+    const records = new Map([...usage.requests, ...gathered ?? []].map((record) => [record.request, record]));
+    const latest = [...records.values()].sort((a, b) => b.at_ms - a.at_ms).slice(0, SHOWN_REQUESTS);
+    const where = gathered ? "any endpoint" : location.host;
+    return [
+      hint(`The latest requests that ended at ${where}. The class decides which machines are asked first.`),
+      table("Requests", COLUMNS, latest.map(row), "None has ended yet."),
+    ];
+  },
 };
 
 /** @param {UsageRecord} record */
@@ -25,7 +33,7 @@ function row(record) {
     time(record.at_ms / 1000),
     record.model,
     [
-      node ? nameOf(node) : `cloud ${record.cloud}`,
+      node ? nameOf(node) : record.cloud && `cloud ${record.cloud}`,
       first_node && first_node !== node && hint(`moved from ${nameOf(first_node)}`),
     ],
     [badge(record.class, record.class), hint(`by ${words(record.class_reason)}`)],

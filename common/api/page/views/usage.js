@@ -30,6 +30,7 @@ export const usage = {
         limits,
         error ?? "There is no key: pomona key create NAME.",
       ),
+      h("div", {}, is_operator && month()),
       h("h2", {}, "At this endpoint since its start"),
       table("Totals", ["Key", "Requests", "Missed a budget", "Energy"], totals, "No request has ended here yet."),
       hint("Energy counts the answers of machines that report their power."),
@@ -48,6 +49,24 @@ function against(used, limit) {
     `${number(used)} of ${number(limit)}`,
     h("meter", { max: limit, value: used, high: 0.9 * limit }),
   );
+}
+
+function month() {
+  const { value, error } = poll("usage");
+  const rows = (value?.month ?? []).map(({ name, requests, tokens, missed_minutes, joules, cloud_cost }) => [
+    name,
+    number(requests),
+    number(tokens.prompt + tokens.completion),
+    number(missed_minutes),
+    number(joules === null ? null : joules / 3600, "Wh"),
+    cloud_cost === null ? "–" : (cloud_cost / 1e6).toFixed(2),
+  ]);
+  const columns = ["Key", "Requests", "Tokens", "Missed minutes", "Measured energy", "Cost of clouds"];
+  return [
+    h("h2", {}, "The whole cluster this month"),
+    table("Month", columns, rows, error ?? "No request has ended this month."),
+    hint("pomona report adds models, machines, rent and your prices."),
+  ];
 }
 
 function clouds() {

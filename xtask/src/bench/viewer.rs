@@ -1,0 +1,86 @@
+//! The share of a core that one open page costs a coordinator with 200 nodes, each a process with the echo engine.
+
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use serde_json::{Value, json};
+
+use super::{Running, pomona, processor_seconds, wait_for, work_folder};
+use crate::commands::output;
+use crate::{load, model};
+
+const NODES: usize = 200;
+const SECONDS: usize = 30;
+const PORTS: [u16; 3] = [0, 17741, 17742];
+const ORIGIN: &str = "http://127.0.0.1:17741";
+
+pub(super) fn viewer(programs: &Path) -> anyhow::Result<Value> {
+    let work = work_folder("viewer")?;
+    let machine = |name: &str| pomona(programs, &work.join(name), "echo", PORTS);
+    let ask = |arguments: &[&str], field: &str| -> anyhow::Result<String> {
+        let answer: Value =
+            output("pomona", machine("coordinator").arg("--json").args(arguments))?.parse()?;
+        Ok(answer[field].as_str().context("no such field")?.to_owned())
+    };
+    let coordinator = Running::start(machine("coordinator").arg("coordinator"), &work.join("log"))?;
+    wait_for(&format!("{ORIGIN}/healthz"))?;
+    model::ensure(&work, &programs.join("pomona"))?;
+    let mut nodes = Vec::new();
+    for name in (0..NODES).map(|nth| format!("mini-{nth}")) {
+        let token = ask(&["token", "create", "--role", "rack", "--name", &name], "token")?;
+        output("join", machine(&name).args(["join", &token]))?;
+        std::os::unix::fs::symlink(work.join("node/models"), work.join(&name).join("node/models"))?;
+        nodes.push(Running::start(
+            machine(&name).arg("node"),
+            &work.join(&name).join("log"),
+        )?);
+    }
+    let rest = || std::thread::sleep(Duration::from_secs(SECONDS as u64));
+    let used = || processor_seconds(coordinator.0.id());
+    rest();
+    let before = used()?;
+    rest();
+    let alone = 100.0 * (used()? - before) / SECONDS as f64;
+
+    let link = ask(&["page"], "link")?;
+    let (before, began) = (used()?, Instant::now());
+    watch(&link)?;
+    let watched = 100.0 * (used()? - before) / began.elapsed().as_secs_f64();
+    std::thread::scope(|scope| {
+        for node in nodes {
+            scope.spawn(|| drop(node));
+        }
+    });
+    Ok(
+        json!({ "nodes": NODES, "core_percent_without_viewer": alone, "core_percent_of_one_viewer": watched - alone }),
+    )
+}
+
+/// Reads an operator's events, one a second.
+fn watch(link: &str) -> anyhow::Result<()> {
+    let sign_in = load::agent()
+        .post(format!("{ORIGIN}/page/session"))
+        .header("origin", ORIGIN);
+    let session: Value = sign_in
+        .send_json(link.rsplit('=').next())?
+        .body_mut()
+        .read_json()?;
+    let events = load::agent().get(format!("{ORIGIN}/page/events"));
+    let events = events
+        .header(
+            "x-pomona-session",
+            session["token"].as_str().context("no session")?,
+        )
+        .call()?;
+    for event in BufReader::new(events.into_body().into_reader())
+        .lines()
+        .step_by(2)
+        .take(SECONDS)
+    {
+        let reports = event?.matches("\"chip\"").count();
+        ensure!(reports == NODES, "only {reports} nodes report");
+    }
+    Ok(())
+}
