@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pomona_common::ModelName;
+use pomona_common::{Class, ModelName};
 
 use crate::scheduler::RowWork;
 
@@ -13,6 +13,9 @@ use crate::scheduler::RowWork;
 const CONTEXT_UNIT: f64 = 1000.0;
 /// Smallest chunk. With fewer tokens a matrix product is hardly faster.
 const MIN_CHUNK_TOKENS: u32 = 16;
+/// The same for interactive prompts without context, even beyond a slice. Where one layer fills a slice, as with 0.5B
+/// parameters on two cores, chunks of 16 halved the throughput and delayed first tokens ninefold.
+const MIN_INTERACTIVE_TOKENS: f64 = 192.0;
 
 /// Measured seconds per layer for a token without context, by model.
 #[derive(Debug, Clone, Default)]
@@ -34,11 +37,16 @@ impl ChunkSizes {
 
     /// Number of tokens that a layer reads in `time` after `context` others; no bound before the first measurement. A
     /// power of two, so that steps of the same size repeat and their times can be compared.
-    pub(crate) fn fitting(&self, model: &ModelName, context: u32, time: Duration) -> u32 {
+    pub(crate) fn fitting(&self, model: &ModelName, class: Class, context: u32, time: Duration) -> u32 {
         let Some(seconds) = self.0.get(model) else {
             return u32::MAX;
         };
-        let tokens = time.as_secs_f64() / (seconds * cost(context)).max(1e-12);
+        let least = if class == Class::Interactive {
+            MIN_INTERACTIVE_TOKENS
+        } else {
+            0.0
+        };
+        let tokens = (time.as_secs_f64() / seconds.max(1e-12)).max(least) / cost(context);
         let fitting = (tokens as u32).clamp(MIN_CHUNK_TOKENS, 1 << 16);
         1 << fitting.ilog2()
     }
@@ -62,7 +70,7 @@ mod tests {
     fn chunks_shrink_as_the_context_grows() -> Result<(), pomona_common::id::IdError> {
         let (model, slice): (ModelName, _) = ("m".parse()?, Duration::from_millis(30));
         let mut sizes = ChunkSizes::default();
-        assert_eq!(sizes.fitting(&model, 0, slice), u32::MAX);
+        assert_eq!(sizes.fitting(&model, Class::Batch, 0, slice), u32::MAX);
         let row = |start, len| RowWork {
             id: 1,
             kv_slot: KvSlot {
@@ -76,11 +84,18 @@ mod tests {
         };
         // A decoding row says nothing of prompts.
         sizes.note(&model, &[row(100, 1)], slice);
-        assert_eq!(sizes.fitting(&model, 0, slice), u32::MAX);
+        assert_eq!(sizes.fitting(&model, Class::Batch, 0, slice), u32::MAX);
         sizes.note(&model, &[row(0, 256)], Duration::from_millis(40));
-        assert_eq!(sizes.fitting(&model, 0, slice), 128);
-        assert_eq!(sizes.fitting(&model, 3000, slice), 32);
-        assert_eq!(sizes.fitting(&model, 60_000, slice), MIN_CHUNK_TOKENS);
+        assert_eq!(sizes.fitting(&model, Class::Batch, 0, slice), 128);
+        assert_eq!(sizes.fitting(&model, Class::Batch, 3000, slice), 32);
+        assert_eq!(
+            sizes.fitting(&model, Class::Batch, 60_000, slice),
+            MIN_CHUNK_TOKENS
+        );
+        sizes.note(&model, &[row(0, 16)], 10 * slice);
+        assert_eq!(sizes.fitting(&model, Class::Batch, 0, slice), MIN_CHUNK_TOKENS);
+        assert_eq!(sizes.fitting(&model, Class::Interactive, 0, slice), 128);
+        assert_eq!(sizes.fitting(&model, Class::Interactive, 3000, slice), 32);
         Ok(())
     }
 }

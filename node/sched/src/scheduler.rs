@@ -386,7 +386,9 @@ impl Scheduler {
     pub(crate) fn chunk(&self, sequence: &Sequence) -> u32 {
         let slice = Duration::from_millis(self.knobs.slice_ms.into());
         let context = sequence.prefilled().unwrap_or(0);
-        let fitting = self.chunks.fitting(&sequence.model, context, slice);
+        let fitting = self
+            .chunks
+            .fitting(&sequence.model, sequence.class, context, slice);
         let step = self.pool.cost(&sequence.model).step();
         self.knobs
             .class(sequence.class)
