@@ -36,7 +36,8 @@ fn pull(config: &Config, model: &ModelName, progress: &Progress) -> anyhow::Resu
     let has_none =
         tables::list(&status["models"]).is_empty() && (is_unfinished || !store_node::has_models(config));
     if is_alone && has_none {
-        let size = tables::gib(models::hub().download_bytes(model)? as f64);
+        let size = models::hub().download_bytes(model)?;
+        let size = size.map_or_else(|| "size unknown".into(), |bytes| tables::gib(bytes as f64));
         tables::say(&format!(
             "No model is here yet: downloading {model} ({size}). POMONA_FIRST_MODEL=none starts without."
         ));

@@ -31,6 +31,8 @@ pub enum PullError {
     /// The hub has no such model, or it needs a token.
     #[error("the hub does not give `{0}`: check the name, or set HF_TOKEN if it is gated")]
     NoSuchModel(ModelName),
+    #[error("`{0}` is being pulled already on this machine")]
+    UnderWay(ModelName),
     /// Contents differ from what was promised, or are no model.
     #[error("{file}: {problem}")]
     Damaged { file: String, problem: String },
@@ -90,6 +92,10 @@ impl Puller {
         let files = hub.list(&downloads, name)?;
         let partial = partial_folder(&self.models, name);
         fs::create_dir_all(&partial).map_err(io_error(&partial))?;
+        let lock = fs::File::open(&partial).map_err(io_error(&partial))?;
+        if matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)) {
+            return Err(PullError::UnderWay(name.clone()));
+        }
         for file in &files {
             downloads.fetch(file, &partial, progress)?;
         }

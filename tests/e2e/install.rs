@@ -50,7 +50,7 @@ fn first_start(prefix: &Path) -> Machine {
     assert!(
         machine
             .log()
-            .contains(&format!("downloading {STARTER_MODEL} (0."))
+            .contains(&format!("downloading {STARTER_MODEL} (0.09 GiB)"))
     );
     if cfg!(target_os = "linux") {
         let mapped = fs::read_to_string(format!("/proc/{}/maps", machine.engine_pid())).unwrap();

@@ -39,7 +39,7 @@ fn answer(mut client: &TcpStream, folder: &Path) -> io::Result<()> {
     client.write_all(&body[..if is_cut { length / 2 } else { length }])
 }
 
-/// A model hub that has the default model's files.
+/// A model hub that has the default model's files, and lists them without sizes as mirrors do.
 pub struct Hub {
     pub url: String,
     _machine: Machine,
@@ -56,9 +56,10 @@ impl Hub {
                 root.join(folder).join("main")
             });
         fs::rename(machine.path("node/models").join(MODEL), &files).expect("a model");
-        let siblings = fs::read_dir(files).expect("a folder").flatten().map(|file| {
-            json!({ "rfilename": file.file_name().to_str(), "size": file.metadata().expect("a file").len() })
-        });
+        let siblings = fs::read_dir(files)
+            .expect("a folder")
+            .flatten()
+            .map(|file| json!({ "rfilename": file.file_name().to_str() }));
         fs::write(
             listing,
             json!({ "siblings": Value::from_iter(siblings) }).to_string(),

@@ -87,7 +87,7 @@ fn stage(programs: &Path, tree: &Path) -> anyhow::Result<()> {
         )?;
     }
     std::os::unix::fs::symlink("../libexec/pomona/pomona", bin.join("pomona"))?;
-    let bundled = libraries::bundle(programs, &libexec)?;
+    let bundled = libraries::bundle(&libexec)?;
 
     let pomona = || Command::new(bin.join("pomona"));
     run("manual pages", pomona().arg("man-pages").arg(man))?;

@@ -1,7 +1,7 @@
 //! `pomona-engine`: the only binary that links MLX. Frames come in on standard input and go out
 //! on standard output; the end of the input ends the process.
 
-use std::io::{BufReader, BufWriter, Write};
+use std::io::{BufReader, BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::mpsc;
@@ -62,6 +62,7 @@ fn main() -> anyhow::Result<ExitCode> {
                 .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info")),
         )
         .with_writer(std::io::stderr)
+        .with_ansi(std::io::stderr().is_terminal())
         .init();
     #[cfg(feature = "metal")]
     use_metal_library()?;

@@ -111,6 +111,9 @@ impl Downloads {
             .truncate(!resumed)
             .open(path)
             .map_err(|error| AttemptError::Permanent(error.to_string()))?;
+        let total = file
+            .size
+            .or_else(|| response.body().content_length()?.checked_add(done));
         let mut body = response.into_body().into_reader();
         let mut buffer = vec![0; 1 << 18];
         loop {
@@ -132,7 +135,7 @@ impl Downloads {
             progress(Progress {
                 file: file.name.clone(),
                 done,
-                total: file.size.unwrap_or(0),
+                total: total.unwrap_or(0),
             });
         }
         match file.size {

@@ -17,16 +17,26 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// Bytes that a pull of this model downloads.
+    /// Bytes that a pull of this model downloads, if the hub says so.
     ///
     /// # Errors
     /// The hub cannot be reached, or has no such model.
-    pub fn download_bytes(&self, name: &ModelName) -> Result<u64, PullError> {
-        let files = self.list(&self.downloads(), name)?;
-        Ok(files
+    pub fn download_bytes(&self, name: &ModelName) -> Result<Option<u64>, PullError> {
+        let downloads = self.downloads();
+        // Mirrors list files without their sizes.
+        let size = |file: &RemoteFile| {
+            file.size.or_else(|| {
+                downloads
+                    .request(&file.url, None, None)
+                    .ok()?
+                    .body()
+                    .content_length()
+            })
+        };
+        Ok(self
+            .list(&downloads, name)?
             .iter()
-            .filter_map(|file| file.size)
-            .fold(0, u64::saturating_add))
+            .try_fold(0, |sum, file| size(file)?.checked_add(sum)))
     }
 
     pub(super) fn downloads(&self) -> Downloads {

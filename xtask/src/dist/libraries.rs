@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::Context;
 
-use crate::commands::{apt_install, exists, output, run};
+use crate::commands::{RELEASE, apt_install, exists, output, run};
 
 /// Libraries that every system has, and that have to match its loader.
 const SYSTEM_LIBRARIES: [&str; 7] = [
@@ -27,11 +27,12 @@ pub(super) fn ensure_tools() -> anyhow::Result<()> {
 }
 
 /// Returns the files that it added to `libexec`.
-pub(super) fn bundle(programs: &Path, libexec: &Path) -> anyhow::Result<Vec<PathBuf>> {
+pub(super) fn bundle(libexec: &Path) -> anyhow::Result<Vec<PathBuf>> {
     if cfg!(target_os = "macos") {
         // MLX itself is linked statically there.
         let kernels = libexec.join("mlx.metallib");
-        fs::copy(programs.join("mlx.metallib"), &kernels).context("the build left no mlx.metallib")?;
+        fs::copy(crate::target().join(RELEASE).join("mlx.metallib"), &kernels)
+            .context("the build left no mlx.metallib")?;
         return Ok(vec![kernels]);
     }
     ensure_tools()?;

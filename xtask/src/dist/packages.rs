@@ -61,7 +61,7 @@ pub(super) fn formula(url: &str, sha256: &str) -> String {
   license any_of: ["MIT", "Apache-2.0"]
 
   depends_on arch: :arm64
-  depends_on :macos
+  depends_on macos: :sonoma
 
   def install
     bash_completion.install "share/bash-completion/completions/pomona"
