@@ -15,7 +15,7 @@ const CONTEXT_UNIT: f64 = 1000.0;
 const MIN_CHUNK_TOKENS: u32 = 16;
 /// The same for interactive prompts without context, even beyond a slice. Where one layer fills a slice, as with 0.5B
 /// parameters on two cores, chunks of 16 halved the throughput and delayed first tokens ninefold.
-const MIN_INTERACTIVE_TOKENS: f64 = 192.0;
+const MIN_INTERACTIVE_TOKENS: f64 = 288.0;
 
 /// Measured seconds per layer for a token without context, by model.
 #[derive(Debug, Clone, Default)]
@@ -94,8 +94,8 @@ mod tests {
         );
         sizes.note(&model, &[row(0, 16)], 10 * slice);
         assert_eq!(sizes.fitting(&model, Class::Batch, 0, slice), MIN_CHUNK_TOKENS);
-        assert_eq!(sizes.fitting(&model, Class::Interactive, 0, slice), 128);
-        assert_eq!(sizes.fitting(&model, Class::Interactive, 3000, slice), 32);
+        assert_eq!(sizes.fitting(&model, Class::Interactive, 0, slice), 256);
+        assert_eq!(sizes.fitting(&model, Class::Interactive, 3000, slice), 64);
         Ok(())
     }
 }
