@@ -1,6 +1,7 @@
 //! The share of a core that one open page costs a coordinator with 200 nodes, each a process with the echo engine.
 
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -19,22 +20,19 @@ const ORIGIN: &str = "http://127.0.0.1:17741";
 pub(super) fn viewer(programs: &Path) -> anyhow::Result<Value> {
     let work = work_folder("viewer")?;
     let machine = |name: &str| pomona(programs, &work.join(name), "echo", PORTS);
-    let ask = |arguments: &[&str], field: &str| -> anyhow::Result<String> {
-        let answer: Value =
-            output("pomona", machine("coordinator").arg("--json").args(arguments))?.parse()?;
-        Ok(answer[field].as_str().context("no such field")?.to_owned())
-    };
     let coordinator = Running::start(machine("coordinator").arg("coordinator"), &work.join("log"))?;
     wait_for(&format!("{ORIGIN}/healthz"))?;
     model::ensure(&work, &programs.join("pomona"))?;
     let mut nodes = Vec::new();
     for name in (0..NODES).map(|nth| format!("mini-{nth}")) {
-        let token = ask(&["token", "create", "--role", "rack", "--name", &name], "token")?;
-        output("join", machine(&name).args(["join", &token]))?;
-        std::os::unix::fs::symlink(work.join("node/models"), work.join(&name).join("node/models"))?;
+        let state = work.join(&name);
+        std::fs::create_dir_all(state.join("node"))?;
+        symlink(work.join("node/models"), state.join("node/models"))?;
+        // A node with the cluster's authority needs no token, of which there are only 64 at a time.
+        symlink(work.join("coordinator/cluster"), state.join("cluster"))?;
         nodes.push(Running::start(
-            machine(&name).arg("node"),
-            &work.join(&name).join("log"),
+            machine(&name).env("POMONA_NODE_NAME", &name).arg("node"),
+            &state.join("log"),
         )?);
     }
     let rest = || std::thread::sleep(Duration::from_secs(SECONDS as u64));
@@ -44,9 +42,9 @@ pub(super) fn viewer(programs: &Path) -> anyhow::Result<Value> {
     rest();
     let alone = 100.0 * (used()? - before) / SECONDS as f64;
 
-    let link = ask(&["page"], "link")?;
+    let page: Value = output("page", machine("coordinator").args(["--json", "page"]))?.parse()?;
     let (before, began) = (used()?, Instant::now());
-    watch(&link)?;
+    watch(page["link"].as_str().context("no link")?)?;
     let watched = 100.0 * (used()? - before) / began.elapsed().as_secs_f64();
     std::thread::scope(|scope| {
         for node in nodes {

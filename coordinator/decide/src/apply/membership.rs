@@ -40,7 +40,7 @@ pub(super) fn make_token(state: &mut ClusterState, id: TokenId, token: &TokenRec
     }
     if state.tokens.len() >= limits::TOKENS {
         return Reply::Refused(format!(
-            "{} tokens are open, the limit; revoke one with `pomona token revoke`",
+            "{} tokens are open or recently used, the limit; wait until one expires, or revoke one with `pomona token revoke`",
             limits::TOKENS
         ));
     }
