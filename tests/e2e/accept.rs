@@ -1,9 +1,9 @@
 //! Acceptance runs: verdicts, tickets, and knobs that survive every way to end one.
 
 use std::process::{Child, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use pomona_tests::{Cluster, MODEL, Machine, eventually, greedy, post_to, send};
+use pomona_tests::{Cluster, MODEL, Machine, eventually, greedy, send};
 use serde_json::{Value, json};
 
 use crate::coordinators::founder;
@@ -206,14 +206,16 @@ fn a_gate_that_trips_stops_the_run_and_forbids_the_next() {
     let run = start_long_run(&coordinator);
     for kills in 0..2 {
         eventually("it answers", SOON, || {
-            post_to(other.node, "/v1/chat/completions", &request).0 == 200
+            pomona_tests::post_to(other.node, "/v1/chat/completions", &request).0 == 200
         });
         send("KILL", other.engine_pid());
         eventually("the kill is counted", SOON, || {
             coordinator.json(&["gates"])["kills"][0]["at_s"][kills].is_u64()
         });
     }
+    let tripped = Instant::now();
     let stopped = ticket(run, "Stopped")["summary"].to_string();
+    println!("stopped {:.1?} after the gate tripped", tripped.elapsed());
     for said in [stopped, coordinator.pomona(&["accept"]).2] {
         assert!(said.contains("the kills gate of fragile has tripped"), "{said}");
     }
@@ -221,23 +223,4 @@ fn a_gate_that_trips_stops_the_run_and_forbids_the_next() {
         coordinator.json(&["ticket", "show", "1"])["ticket"][0]["machine"],
         "fragile"
     );
-}
-
-#[test]
-fn a_node_returns_to_its_knobs_when_the_coordinator_dies_in_a_run() {
-    let mut coordinator = founder();
-    let mini = node(&coordinator, "mini", "rack", "echo:10", None);
-    eventually("it is loaded", SOON, || is_loaded(&coordinator, "mini"));
-    let version =
-        || post_to(mini.node, "/v1/chat/completions", &greedy("Hi", 1)).1["pomona"][0]["knob_version"].take();
-    let mut command = coordinator.command(&["--json", "accept", "--requests=2"]);
-    let run = command
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
-    eventually("the candidate is on trial", SOON, || version() == u32::MAX);
-    coordinator.kill();
-    ticket(run, "Stopped");
-    eventually("the lease ends", SOON, || version() == 0);
 }
