@@ -1,5 +1,6 @@
 //! Downloads over HTTP that go on where they stopped, and are checked by their digest.
 
+use std::ffi::OsString;
 use std::fs::{self, OpenOptions};
 use std::io::{Read, Write};
 use std::path::Path;
@@ -7,7 +8,8 @@ use std::time::Duration;
 
 use pomona_store::digest;
 use ureq::config::RedirectAuthHeaders;
-use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
+use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
+use webpki_root_certs::TLS_SERVER_ROOT_CERTS;
 
 use super::{Progress, PullError};
 
@@ -219,30 +221,34 @@ fn check(file: &RemoteFile, path: &Path) -> Result<(), PullError> {
     })
 }
 
-/// The authorities in `SSL_CERT_FILE`, which networks with a TLS proxy set, else Mozilla's.
-fn trusted_roots() -> RootCerts {
-    let Some(path) = std::env::var_os("SSL_CERT_FILE") else {
+/// Mozilla's authorities, and those in the file that networks with a TLS proxy set.
+fn trusted_roots(file: Option<OsString>) -> RootCerts {
+    let Some(path) = file else {
         return RootCerts::WebPki;
     };
     let pem = fs::read(&path).unwrap_or_default();
-    let certificates = parse_pem(&pem)
-        .map_while(Result::ok)
-        .filter_map(|item| match item {
-            PemItem::Certificate(certificate) => Some(certificate),
-            _ => None,
-        });
-    let certificates: Vec<_> = certificates.collect();
-    if certificates.is_empty() {
-        tracing::warn!(?path, "SSL_CERT_FILE has no readable certificate, and is ignored");
-        return RootCerts::WebPki;
+    let mut roots = Vec::new();
+    for item in parse_pem(&pem).map_while(Result::ok) {
+        if let PemItem::Certificate(certificate) = item {
+            roots.push(certificate);
+        }
     }
-    RootCerts::new_with_certs(&certificates)
+    if roots.is_empty() {
+        tracing::warn!(?path, "SSL_CERT_FILE has no readable certificate, and is ignored");
+    }
+    roots.extend(
+        TLS_SERVER_ROOT_CERTS
+            .iter()
+            .map(|root| Certificate::from_der(root)),
+    );
+    roots.into()
 }
 
 fn agent() -> ureq::Agent {
     let patience = Some(Duration::from_secs(30));
+    let roots = trusted_roots(std::env::var_os("SSL_CERT_FILE"));
     ureq::Agent::config_builder()
-        .tls_config(TlsConfig::builder().root_certs(trusted_roots()).build())
+        .tls_config(TlsConfig::builder().root_certs(roots).build())
         .timeout_connect(patience)
         .timeout_recv_response(patience)
         .timeout_per_read(patience)
@@ -266,5 +272,26 @@ mod tests {
         assert_eq!(wait(None, Some("7")), Some(7));
         assert_eq!(wait(Some("t=99999"), None), Some(300), "bounded");
         assert_eq!(wait(Some("r=0"), None), None);
+    }
+
+    #[test]
+    fn a_private_authority_is_trusted_beside_the_public_ones() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(
+            &file,
+            "-----BEGIN CERTIFICATE-----\ncHJpdmF0ZSBwcm94eSBD\n-----END CERTIFICATE-----\n",
+        )
+        .unwrap();
+        let RootCerts::Specific(roots) = trusted_roots(Some(file.path().into())) else {
+            panic!("the file was ignored");
+        };
+        for name in ["private proxy", "Amazon Root CA 1", "ISRG Root X1"] {
+            assert!(
+                roots
+                    .iter()
+                    .any(|root| String::from_utf8_lossy(root.der()).contains(name)),
+                "{name}"
+            );
+        }
     }
 }
