@@ -135,13 +135,7 @@ impl Connected {
         if self.session.version() < request.since() {
             return Err("runs an older version of Pomona");
         }
-        let exchange = async {
-            let (mut send, mut receive) = self.session.open().await?;
-            send.send(request).await?;
-            send.finish();
-            receive.rest(max_bytes).await
-        };
-        let answer = tokio::time::timeout(CALL_TIMEOUT, exchange).await;
+        let answer = tokio::time::timeout(CALL_TIMEOUT, self.session.call(request, max_bytes)).await;
         answer.ok().and_then(Result::ok).ok_or("does not answer")
     }
 

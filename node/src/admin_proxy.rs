@@ -113,10 +113,7 @@ async fn forward(coordinators: &Coordinators, path: &str) -> (u16, Vec<u8>) {
 }
 
 async fn ask(session: &Session, request: &StreamRequest) -> Result<(u16, Vec<u8>), LinkError> {
-    let (mut send, mut receive) = session.open().await?;
-    send.send(request).await?;
-    send.finish();
-    let mut answer = receive.rest(MAX_RESPONSE_BYTES).await?;
+    let mut answer = session.call(request, MAX_RESPONSE_BYTES).await?;
     if answer.len() < 2 {
         return Err(LinkError::Closed("an answer without a status".into()));
     }

@@ -117,6 +117,17 @@ impl Session {
         Ok((FrameSender::new(send, self.version), FrameReceiver::new(receive)))
     }
 
+    /// Sends one request on a new stream, and returns all bytes of the answer. The caller sets the deadline.
+    ///
+    /// # Errors
+    /// The session has ended, or the answer is longer than the limit.
+    pub async fn call(&self, request: &impl Message, max_bytes: usize) -> Result<Vec<u8>, LinkError> {
+        let (mut send, mut receive) = self.open().await?;
+        send.send(request).await?;
+        send.finish();
+        receive.rest(max_bytes).await
+    }
+
     /// The next stream that the peer opens.
     ///
     /// # Errors
