@@ -11,11 +11,12 @@ use pomona_common::{MachineRole, NodeId};
 use pomona_decide::ClusterState;
 use pomona_journal::{PAGE_BYTES, Page};
 use pomona_ledger::{Book, Fact, Ledger, Origin, Source};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::CoordinatorBackend;
+use crate::ledger::AsyncLedger;
 use crate::peers::Peers;
 use crate::raft_link;
 
@@ -28,6 +29,7 @@ const NOT_CONNECTED: &str = "is not connected";
 pub(crate) struct Gatherer {
     backend: Arc<CoordinatorBackend>,
     peers: Peers,
+    ledger: AsyncLedger,
 }
 
 impl Gatherer {
@@ -40,6 +42,7 @@ impl Gatherer {
         let gatherer = Arc::new(Self {
             backend: backend.clone(),
             peers: peers.clone(),
+            ledger: peers.ledger().clone(),
         });
         let (this, stop) = (gatherer.clone(), stop.clone());
         tasks.spawn(async move {
@@ -57,22 +60,14 @@ impl Gatherer {
         loop {
             tokio::time::sleep(ROUND_INTERVAL).await;
             let members = self.sources().concat();
-            for (
-                Source {
-                    origin,
-                    name,
-                    knows_keys,
-                },
-                _,
-            ) in unread
-            {
+            for (source, _) in unread {
                 // Rented machines always go offline before their lease ends.
-                if knows_keys && members.iter().all(|member| member.origin != origin) {
+                if source.knows_keys && members.iter().all(|member| member.origin != source.origin) {
                     let fact = Fact::RemovedUnread {
-                        name,
+                        name: source.name,
                         at_s: pomona_clocks::wall_s(),
                     };
-                    let _logged = self.with_ledger(|ledger| ledger.add_facts(&[fact])).await;
+                    let _logged = self.ledger.call(|ledger| ledger.add_facts(&[fact])).await;
                 }
             }
             unread = self.gather().await;
@@ -86,25 +81,15 @@ impl Gatherer {
         loop {
             let now = facts(&state.borrow_and_update());
             if now != written {
-                let added = self.with_ledger(move |ledger| ledger.add_facts(&now).map(|()| now));
+                let added = self
+                    .ledger
+                    .call(move |ledger| ledger.add_facts(&now).map(|()| now));
                 written = added.await.unwrap_or_default();
             }
             if state.changed().await.is_err() {
                 return;
             }
         }
-    }
-
-    pub(crate) async fn with_ledger<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Ledger) -> io::Result<T> + Send + 'static,
-    ) -> io::Result<T> {
-        let ledger = self.peers.ledger().clone();
-        let outcome = spawn_blocking(move || work(&ledger)).await?;
-        outcome.map_err(|error| {
-            tracing::warn!(%error, "the ledger cannot be used");
-            io::Error::other(format!("cannot use the ledger: {error}"))
-        })
     }
 
     /// Reads every source to its end, and returns those that may have more.
@@ -154,7 +139,7 @@ impl Gatherer {
     /// Returns whether more may follow.
     async fn read_page(&self, source: Source) -> io::Result<bool> {
         match source.origin {
-            Origin::Own => self.with_ledger(Ledger::add_own_usage).await.map(|()| false),
+            Origin::Own => self.ledger.call(Ledger::add_own_usage).await.map(|()| false),
             Origin::Coordinator(number) => self.read_peer(number).await,
             Origin::Node(node) => self.read_node(node, source).await,
         }
@@ -167,7 +152,8 @@ impl Gatherer {
             .get(node)
             .ok_or_else(|| io::Error::other(NOT_CONNECTED))?;
         let cursor = self
-            .with_ledger(move |ledger| Ok(ledger.usage_cursor(Origin::Node(node))))
+            .ledger
+            .call(move |ledger| Ok(ledger.usage_cursor(Origin::Node(node))))
             .await?;
         // JSON escapes the quotes of each record.
         let page = connected
@@ -175,7 +161,8 @@ impl Gatherer {
             .await;
         let page: Page = serde_json::from_slice(&page.map_err(io::Error::other)?)?;
         let is_full = page.is_full();
-        self.with_ledger(move |ledger| ledger.add_usage(&source, page))
+        self.ledger
+            .call(move |ledger| ledger.add_usage(&source, page))
             .await?;
         Ok(is_full)
     }
@@ -186,13 +173,14 @@ impl Gatherer {
             .session(number)
             .ok_or_else(|| io::Error::other(NOT_CONNECTED))?;
         let origin = Origin::Coordinator(number);
-        let cursors = self.with_ledger(move |ledger| Ok(ledger.cursors(origin))).await?;
+        let cursors = self.ledger.call(move |ledger| Ok(ledger.cursors(origin))).await?;
         let answer = raft_link::call(&session, raft_link::LEDGER_CODE, &serde_json::to_vec(&cursors)?).await;
         let answer =
             answer.map_err(|_| io::Error::other("does not answer, or runs an older version of Pomona"))?;
         let pages: Vec<(Book, Page)> = serde_json::from_slice(&answer)?;
         let is_full = pages.iter().any(|(_, page)| page.is_full());
-        self.with_ledger(move |ledger| ledger.add_pages(origin, pages))
+        self.ledger
+            .call(move |ledger| ledger.add_pages(origin, pages))
             .await?;
         Ok(is_full)
     }

@@ -21,6 +21,7 @@ mod inventory;
 mod joining;
 mod keys;
 mod leader;
+mod ledger;
 mod members;
 mod moves;
 mod peers;

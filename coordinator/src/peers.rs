@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::ledger::AsyncLedger;
 use crate::{duplicate, raft_link};
 
 /// Interval at which sessions are checked for removed coordinators: a removal takes two commits.
@@ -26,7 +27,7 @@ pub(crate) struct Peers(Arc<Inner>);
 struct Inner {
     number: u64,
     endpoint: Arc<Endpoint>,
-    ledger: Ledger,
+    ledger: AsyncLedger,
     began: Instant,
     table: Mutex<PeerTable>,
     wake_dialer: Notify,
@@ -55,7 +56,7 @@ impl Peers {
         Self(Arc::new(Inner {
             number,
             endpoint,
-            ledger,
+            ledger: AsyncLedger::new(ledger),
             began: Instant::now(),
             table: Mutex::new(table),
             wake_dialer: Notify::new(),
@@ -67,7 +68,7 @@ impl Peers {
     }
 
     /// This coordinator's ledger, which its peers read.
-    pub(crate) fn ledger(&self) -> &Ledger {
+    pub(crate) fn ledger(&self) -> &AsyncLedger {
         &self.0.ledger
     }
 

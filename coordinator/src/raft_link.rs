@@ -5,10 +5,11 @@
 use std::time::Duration;
 
 use pomona_common::limits;
-use pomona_ledger::Ledger;
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
 use pomona_raft::{Replica, RpcKind};
 use tokio::task::JoinSet;
+
+use crate::ledger::AsyncLedger;
 
 /// Time limit for a call, snapshots included.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,7 +34,7 @@ pub(crate) async fn call(session: &Session, code: u8, body: &[u8]) -> Result<Vec
 }
 
 /// Answers the calls of another coordinator until its session ends.
-pub(crate) async fn serve(session: &Session, replica: &Replica, ledger: &Ledger) {
+pub(crate) async fn serve(session: &Session, replica: &Replica, ledger: &AsyncLedger) {
     let mut calls = JoinSet::new();
     loop {
         tokio::select! {
@@ -57,7 +58,7 @@ async fn answer(
     mut send: FrameSender,
     mut receive: FrameReceiver,
     replica: Replica,
-    ledger: Ledger,
+    ledger: AsyncLedger,
 ) -> Result<(), LinkError> {
     let message = tokio::time::timeout(CALL_TIMEOUT, receive.rest(MAX_MESSAGE_BYTES))
         .await
@@ -76,9 +77,10 @@ async fn answer(
     Ok(())
 }
 
-async fn read_ledger(ledger: Ledger, cursors: &[u8]) -> std::io::Result<Vec<u8>> {
+async fn read_ledger(ledger: AsyncLedger, cursors: &[u8]) -> std::io::Result<Vec<u8>> {
     let cursors = serde_json::from_slice(cursors)?;
-    tokio::task::spawn_blocking(move || Ok(serde_json::to_vec(&ledger.read_after(&cursors)?)?)).await?
+    let pages = ledger.call(move |ledger| Ok(serde_json::to_vec(&ledger.read_after(&cursors)?)?));
+    tokio::time::timeout(CALL_TIMEOUT, pages).await?
 }
 
 fn kind(byte: u8) -> Option<RpcKind> {

@@ -203,7 +203,8 @@ impl Ledger {
 
     /// A page of each book that another ledger with these cursors has not read, up to the first full page.
     pub fn read_after(&self, cursors: &Cursors) -> io::Result<Vec<(Book, Page)>> {
-        self.add_own_usage()?;
+        // A ledger that cannot be written still serves what it has; its own rounds report the error.
+        let _ = self.add_own_usage();
         let mut pages: Vec<(Book, Page)> = Vec::new();
         for book in self.books()? {
             if pages.last().is_some_and(|(_, page)| page.is_full()) {

@@ -177,3 +177,18 @@ fn a_peer_reads_a_backlog_of_many_pages_that_was_never_gathered() {
         assert_eq!(december(&peer).total.requests == 8000, is_complete);
     }
 }
+
+#[test]
+fn a_full_ledger_takes_nothing_and_still_serves_its_peers() {
+    let folder = tempfile::tempdir().unwrap();
+    let [full, peer] = ["full", "peer"].map(|name| open(folder.path().join(name)));
+    let endpoint = folder.path().join("full.own");
+    write(&endpoint, 9, &record(DECEMBER_S, 5));
+    full.add_own_usage().unwrap();
+    let sparse = fs::File::create(folder.path().join("full/2026-12/filler")).unwrap();
+    sparse.set_len(8 << 30).unwrap();
+    write(&endpoint, 9, &record(DECEMBER_S, 7));
+    assert!(full.add_own_usage().unwrap_err().to_string().contains("is full"));
+    copy(&full, &peer);
+    assert_eq!(december(&peer).total.tokens.completion, 5);
+}

@@ -30,15 +30,16 @@ pub(super) fn routes() -> Router<Admin> {
 }
 
 async fn steps(admin: AdminCaller) -> Answer {
-    let steps = admin.gatherer.with_ledger(Ledger::steps).await;
+    let steps = admin.peers.ledger().call(Ledger::steps).await;
     Ok(Json(steps.map_err(unavailable)?.into()))
 }
 
 async fn add_step(admin: AdminCaller, body: Bytes) -> Answer {
     let line = parsed::<Value>(&body)?.to_string();
     let added = admin
-        .gatherer
-        .with_ledger(move |ledger| ledger.add(Book::Steps, &[line]));
+        .peers
+        .ledger()
+        .call(move |ledger| ledger.add(Book::Steps, &[line]));
     added.await.map_err(unavailable)?;
     Ok(Json(json!({})))
 }

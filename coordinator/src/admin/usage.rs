@@ -60,7 +60,7 @@ async fn summarise(admin: &Admin, month: Month) -> Result<Summary, AdminError> {
     });
     let mut builder = SummaryBuilder::new(month, prices.collect());
     let present_facts = facts(&admin.backend.replica.known());
-    let summary = admin.gatherer.with_ledger(move |ledger| {
+    let summary = admin.peers.ledger().call(move |ledger| {
         ledger.for_each_record(month, |record| builder.add(&record))?;
         Ok(builder.finish([ledger.facts()?, present_facts].concat(), wall_s()))
     });
