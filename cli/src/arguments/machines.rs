@@ -1,0 +1,181 @@
+//! Arguments of `pomona node`, `pomona coordinator` and `pomona token`.
+
+use clap::{Args, Subcommand};
+use pomona_common::MachineRole;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum NodeCommand {
+    /// Place no more models on a node; it keeps those it has.
+    Cordon {
+        /// Its name or id, as `pomona nodes` shows it.
+        node: String,
+    },
+    /// Open a node again that was cordoned or drained.
+    Uncordon {
+        /// Its name or id, as `pomona nodes` shows it.
+        node: String,
+    },
+    /// Move all work off a node. Idle models leave once other nodes hold them, the rest at the deadline;
+    /// answers that still run then continue elsewhere.
+    Drain {
+        /// Its name or id, as `pomona nodes` shows it.
+        node: String,
+        /// Deadline of the drain, in seconds.
+        #[arg(long, default_value_t = 300)]
+        within: u64,
+        /// Wait until the node is empty.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Approve a node that joined while `security.approve` was `manual`.
+    Approve {
+        /// Its name or id, as `pomona nodes` shows it.
+        node: String,
+        /// Do not ask whether the machine shows the same words.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Show all nodes, as `pomona nodes` does.
+    List,
+    /// Set what kind of machine a node is: batch work goes to rack machines before laptops.
+    Role {
+        /// Its name or id, as `pomona nodes` shows it.
+        node: String,
+        /// `laptop` or `rack`; a rented machine joins as one.
+        role: MachineRole,
+    },
+    /// Revoke a node for good: its sessions end at once, and its id and key are never accepted
+    /// again.
+    Revoke {
+        /// Its name or id, as `pomona nodes` shows it.
+        node: String,
+        /// Do not ask for confirmation on a terminal.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Set when the lease of a rented node ends. By then it is drained, deletes its cluster data, and is
+    /// revoked.
+    #[command(group = clap::ArgGroup::new("end").required(true))]
+    Lease {
+        /// Its name or id, as `pomona nodes` shows it.
+        node: String,
+        /// End the lease this many hours from now.
+        #[arg(long, group = "end")]
+        hours: Option<f64>,
+        /// Let the lease run without an end.
+        #[arg(long, group = "end")]
+        none: bool,
+        /// Minutes of draining before the end.
+        #[arg(long, default_value_t = 10)]
+        drain_minutes: u64,
+    },
+    /// Set the power budget of a machine, which keeps it comfortable to work at. Above the budget it sheds
+    /// batch work.
+    #[command(group = clap::ArgGroup::new("comfort").required(true))]
+    Comfort {
+        /// Its name or id, as `pomona nodes` shows it.
+        node: String,
+        /// Watts of the whole machine.
+        #[arg(long, group = "comfort")]
+        watts: Option<u16>,
+        /// Set no power limit for this node.
+        #[arg(long, group = "comfort")]
+        off: bool,
+        /// The default for a laptop's chip; other machines have no limit.
+        #[arg(long, group = "comfort")]
+        usual: bool,
+    },
+    /// Run the node of this machine as a service: a launchd daemon, or a systemd unit. It gets the
+    /// settings of the current environment.
+    InstallService(ServiceOptions),
+    /// Stop the service and remove it.
+    UninstallService,
+    /// End the lease of a rented node now: it deletes its cluster data, and is revoked.
+    Evict {
+        /// Its name or id, as `pomona nodes` shows it.
+        node: String,
+        /// Do not ask for confirmation.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Give a node another name.
+    Rename {
+        /// Its name or id, as `pomona nodes` shows it.
+        node: String,
+        /// New name of the node.
+        name: String,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum CoordinatorCommand {
+    /// Create a token that makes one machine a coordinator. It is shown only once.
+    ///
+    /// It gives access to the cluster's certificate authority: its holder can impersonate the cluster.
+    Add {
+        /// Lifetime of the token, in minutes.
+        #[arg(long, default_value_t = 10)]
+        minutes: u64,
+        /// Name of the machine; its own by default.
+        #[arg(long, default_value = "")]
+        name: String,
+    },
+    /// List the coordinators: which lead, vote, follow, and are in reach.
+    List,
+    /// Remove a coordinator from the cluster, reachable or not.
+    Remove {
+        /// Its number, as `pomona coordinator list` shows it.
+        number: u64,
+    },
+    /// Remove this machine's coordinator: the others take over.
+    Move,
+    /// Continue without the other coordinators, when a majority is lost for good.
+    ///
+    /// Stop this machine's coordinator first. Afterwards it is the only one, and refuses the others. Changes that only
+    /// they had are lost.
+    Recover {
+        /// Do not ask for confirmation.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Run the coordinator of this machine as a service: a launchd daemon, or a systemd unit.
+    InstallService(ServiceOptions),
+    /// Stop the service and remove it.
+    UninstallService,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ServiceOptions {
+    /// Show what would be written and run, and do nothing.
+    #[arg(long)]
+    pub(crate) print: bool,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TokenCommand {
+    /// Create a token that lets one machine join once. It is shown only once.
+    Create {
+        /// Minutes until the token expires.
+        #[arg(long, default_value_t = 10)]
+        minutes: u64,
+        /// Kind of machine: laptop, rack or rented.
+        #[arg(long, default_value_t = MachineRole::Laptop)]
+        role: MachineRole,
+        /// Name of the machine; its own by default.
+        #[arg(long, default_value = "")]
+        name: String,
+        /// Lease of a rented machine, in hours; at its end the machine leaves and deletes its cluster data.
+        #[arg(long)]
+        lease_hours: Option<f64>,
+        /// Minutes of draining before the lease ends.
+        #[arg(long, default_value_t = 10)]
+        drain_minutes: u64,
+    },
+    /// List the open tokens.
+    List,
+    /// Close an open token.
+    Revoke {
+        /// Its id, as `pomona token list` shows it.
+        id: String,
+    },
+}
