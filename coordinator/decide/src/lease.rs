@@ -25,7 +25,8 @@ pub fn due(state: &ClusterState, now_s: u64) -> Vec<Command> {
         Phase::Over => Some(Command::EndLease {
             node: *node,
             seen: *lease,
-            now_s,
+            // Rent ends with the lease, also when no leader ran then.
+            now_s: lease.ends_s,
         }),
     };
     leases.filter_map(command).collect()

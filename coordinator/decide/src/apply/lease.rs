@@ -180,6 +180,7 @@ mod tests {
         );
         let over = due(&state, 10_000);
         assert_eq!(over.len(), 1);
+        assert_eq!(due(&state, 99_000), over, "a late leader dates the end alike");
         assert_eq!(apply(&mut state, &over[0]), Reply::Done);
         assert!(state.leases.of_nodes.is_empty() && state.revoked.contains_key(&NODE));
         assert!(due(&state, 10_001).is_empty());
