@@ -31,6 +31,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("safetensors_header", targets::safetensors_header),
     ("gguf", targets::gguf),
     ("configuration", targets::configuration),
+    ("prices", targets::prices),
 ];
 
 /// Calls a target by its name.

@@ -61,6 +61,10 @@ pub fn of(target: &str) -> Vec<(String, Vec<u8>)> {
             "[cloud.a]\nurl = \"https://a/v1\"\nmodels.m = { name = \"x\", input = 0.1, output = 1 }\n",
             "coordinators = [\"10.0.0.1:7712\"]\n[probe]\npower = false\n",
         ]),
+        "prices" => texts(&[
+            "item,name,price\nenergy,,0.30\nrent,mini-9,$1.6e-1\npurchase,,\"1,400.00\"\n",
+            "\u{feff}Prices;;\r\nItem;Name;Price\r\noutput;;0,60 €\r\npurchase;;1.400,00\r\n",
+        ]),
         _ => Vec::new(),
     }
 }

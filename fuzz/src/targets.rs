@@ -11,6 +11,7 @@ use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
 use pomona_common::protocol::weights::{Manifest, WeightsRequest};
 use pomona_decide::{ClusterState, Command, Proposal, apply_proposal};
 use pomona_link::JoinToken;
+use pomona_report::prices::{Item, PriceList};
 use pomona_store::config::DecoderConfig;
 use pomona_text::{Conversation, Message as ChatMessage, ModelText};
 use pomona_upstream::Events;
@@ -204,6 +205,17 @@ pub(crate) fn configuration(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     if let Err(error) = pomona_cluster_config::Config::load(&text, &environment) {
         assert!(!error.problems.is_empty());
+    }
+}
+
+pub(crate) fn prices(data: &[u8]) {
+    if let Ok(list) = PriceList::parse(data) {
+        for item in [Item::Energy, Item::Rent, Item::Purchase, Item::Output] {
+            assert!(
+                list.get(item, "")
+                    .is_none_or(|price| price.is_finite() && price >= 0.0)
+            );
+        }
     }
 }
 
