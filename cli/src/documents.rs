@@ -81,7 +81,7 @@ fn laid_out(table: &Table) -> String {
         .collect();
     let rows = table.rows.iter().map(|row| {
         let cells = row.iter().filter(|(column, _)| columns.contains(column));
-        cells.map(|(_, cell)| cell.as_str().to_owned()).collect()
+        cells.map(|(_, cell)| cell.readable()).collect()
     });
     tables::laid_out(
         &Vec::from_iter(headings.iter().map(String::as_str)),

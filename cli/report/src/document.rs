@@ -71,6 +71,21 @@ pub fn number(value: impl Into<Option<f64>>, decimals: usize) -> Cell {
     })
 }
 
+/// A number with commas between its thousands, from five digits on.
+pub fn grouped(number: impl fmt::Display) -> String {
+    let mut text = number.to_string();
+    let (start, end) = (
+        usize::from(text.starts_with('-')),
+        text.find('.').unwrap_or(text.len()),
+    );
+    if end - start > 4 {
+        for at in (start + 1..end).rev().skip(2).step_by(3) {
+            text.insert(at, ',');
+        }
+    }
+    text
+}
+
 /// A time in seconds since 1970.
 pub fn utc(at_s: u64) -> Cell {
     let at = time::OffsetDateTime::from_unix_timestamp(at_s as i64);
@@ -88,6 +103,7 @@ pub fn utc(at_s: u64) -> Cell {
 /// A name of a table or column, for people.
 pub fn heading(name: &str) -> String {
     let words = name
+        .replace("rent_buy", "rent, buy")
         .replace("ttft", "TTFT")
         .replace("kwh", "kWh")
         .replace("gib", "GiB")
@@ -114,6 +130,14 @@ impl Cell {
         match self {
             Cell::Empty => "",
             Cell::Text(text) | Cell::Number(text) => text,
+        }
+    }
+
+    /// For people, where `as_str` is for programs.
+    pub fn readable(&self) -> String {
+        match self {
+            Cell::Number(digits) => grouped(digits),
+            Cell::Empty | Cell::Text(_) => self.as_str().to_owned(),
         }
     }
 
@@ -206,6 +230,14 @@ mod tests {
         assert!(document.markdown().contains("| a | 2.8 |  |"));
         assert!(document.html().contains(">2.8</td><td></td>"));
         assert_eq!(document.csv().unwrap(), "\u{feff}name,ms,joules\r\na,2.8,\r\n");
+    }
+
+    #[test]
+    fn long_numbers_are_grouped() {
+        assert_eq!(
+            ["9999.12345", "-123456", "90959435.50"].map(grouped),
+            ["9999.12345", "-123,456", "90,959,435.50"]
+        );
     }
 
     #[test]

@@ -1,18 +1,18 @@
 //! The monthly report: what was used, and what it cost.
 
-use pomona_common::MachineRole;
 use pomona_ledger::{Machine, Summary, Totals};
 
-use crate::document::{Bar, Chart, Document, Row, Table, count, number, text};
-use crate::options::{self, Assumptions, cloud_cost, hours, kwh};
-use crate::prices::{ITEMS, Item, PriceList};
+use crate::costs::{Bill, cloud_cost, cost_elsewhere, energy_cost, hours, kwh, rent, rented};
+use crate::document::{Bar, Cell, Chart, Document, Row, Table, count, grouped, number, text};
+use crate::options::{self, Assumptions};
+use crate::prices::{ITEMS, PriceList};
 
 const MAX_BARS: usize = 10;
 const NOTES: [&str; 4] = [
     "An empty cell was not measured, or has no price. Months are in UTC.",
-    "Energy is that of machines with a power sensor while they answered, without idle time. Metered is the share of tokens that it covers.",
-    "A missed minute is one in which a request arrived that missed a budget, failed or found no machine. Acceptance runs count too.",
-    "Clouds cost what the coordinator's configuration says today. Elsewhere is the same tokens at the prices of the list.",
+    "Energy is that of machines with a power sensor while they answered, without idle time. Metered is the share of tokens that it covers. Rent includes the energy of rented machines.",
+    "A missed minute is one in which a request arrived that missed a budget, failed, or found no machine although it had a TTFT budget. Acceptance runs count too.",
+    "Clouds cost what the coordinator's configuration says today, in the same currency. Elsewhere is the same tokens at the prices of the list.",
 ];
 
 pub fn report(summary: &Summary, prices: &PriceList, assumptions: &Assumptions) -> Document {
@@ -22,18 +22,16 @@ pub fn report(summary: &Summary, prices: &PriceList, assumptions: &Assumptions) 
         .map(|machine| machine.totals.clone())
         .collect();
     let usage = |name, rows: &[Totals]| Table::new(name, rows.iter().map(|totals| usage_row(totals, prices)));
-    let rented = summary
-        .machines
-        .iter()
-        .filter(|machine| machine.role == Some(MachineRole::Rented));
+    let bill = Bill::of(summary, prices);
     let mut tables = vec![
+        bill.table(),
         usage("total", std::slice::from_ref(&summary.total)),
         usage("keys", &summary.keys),
         usage("models", &summary.models),
         usage("machines", &machines),
         usage("clouds", &summary.clouds),
         usage("classes", &summary.classes),
-        Table::new("rent", rented.map(|machine| rent_row(machine, prices))),
+        Table::new("rent", rented(summary).map(|machine| rent_row(machine, prices))),
     ];
     tables.extend(options::tables(summary, prices, assumptions));
     tables.push(price_table(prices));
@@ -43,9 +41,14 @@ pub fn report(summary: &Summary, prices: &PriceList, assumptions: &Assumptions) 
     ));
     let mut notes = NOTES.map(String::from).to_vec();
     notes.extend(price_notes(summary, prices));
+    notes.extend(options::missing_inputs(summary, prices));
     Document {
-        title: format!("Pomona in {}", summary.month),
-        summary: sentence(summary),
+        title: format!(
+            "Pomona in {}{}",
+            summary.month,
+            if summary.is_over { "" } else { ", so far" }
+        ),
+        summary: sentence(summary, &bill),
         charts: vec![
             chart("Tokens by key", &summary.keys),
             chart("Tokens by machine", &machines),
@@ -55,7 +58,7 @@ pub fn report(summary: &Summary, prices: &PriceList, assumptions: &Assumptions) 
     }
 }
 
-fn sentence(summary: &Summary) -> String {
+fn sentence(summary: &Summary, bill: &Bill<'_>) -> String {
     let Totals {
         requests,
         tokens,
@@ -67,12 +70,17 @@ fn sentence(summary: &Summary) -> String {
         [why] => format!("; records may be missing, since {why}"),
         many => format!("; records of {} machines may be missing", many.len()),
     };
-    if requests + missed_minutes == 0 {
+    let cost = bill
+        .in_words()
+        .map(|cost| format!(", cost: {cost}"))
+        .unwrap_or_default();
+    if requests + missed_minutes == 0 && cost.is_empty() {
         return format!("The ledger has no records of this month{caveat}.");
     }
     format!(
-        "Requests: {requests}, tokens: {}, missed minutes: {missed_minutes}{caveat}.",
-        tokens.total()
+        "Requests: {}, tokens: {}, missed minutes: {missed_minutes}{cost}{caveat}.",
+        grouped(requests),
+        grouped(tokens.total())
     )
 }
 
@@ -91,40 +99,19 @@ fn usage_row(totals: &Totals, prices: &PriceList) -> Row {
         ("missed_minutes", count(totals.missed_minutes)),
         ("energy_kwh", number(energy, 4)),
         ("metered_percent", number(metered, 0)),
-        (
-            "energy_cost",
-            number(
-                energy
-                    .zip(prices.get(Item::Energy, ""))
-                    .map(|(kwh, price)| kwh * price),
-                2,
-            ),
-        ),
+        ("energy_cost", number(energy_cost(totals, prices), 2)),
         ("cloud_cost", number(cloud_cost(totals), 2)),
         ("cost_elsewhere", number(cost_elsewhere(totals, prices), 2)),
     ]
 }
 
-/// `None` unless every model has prices.
-fn cost_elsewhere(totals: &Totals, prices: &PriceList) -> Option<f64> {
-    let costs = totals.tokens_by_model.iter().map(|(model, tokens)| {
-        let price = |item| prices.get(item, model.as_str());
-        let input = price(Item::Input)?;
-        let millionths = (tokens.prompt - tokens.cached) as f64 * input
-            + tokens.cached as f64 * price(Item::CachedInput).unwrap_or(input)
-            + tokens.completion as f64 * price(Item::Output)?;
-        Some(millionths / 1e6)
-    });
-    costs.sum()
-}
-
-fn rent_row(Machine { member_s, totals, .. }: &Machine, prices: &PriceList) -> Row {
-    let rented = hours(*member_s as f64);
+fn rent_row(machine: &Machine, prices: &PriceList) -> Row {
+    let (totals, rented) = (&machine.totals, hours(machine.member_s as f64));
     let used = totals
         .engine_ms
         .or((totals.requests == 0).then_some(0.0))
         .map(|ms| hours(ms / 1e3));
-    let rent = prices.get(Item::Rent, &totals.name).map(|price| price * rented);
+    let rent = rent(machine, prices);
     vec![
         ("name", text(&totals.name)),
         ("rented_hours", number(rented, 2)),
@@ -142,12 +129,15 @@ fn rent_row(Machine { member_s, totals, .. }: &Machine, prices: &PriceList) -> R
 /// Shows how the list was understood.
 fn price_table(prices: &PriceList) -> Table {
     let rows = ITEMS.into_iter().flat_map(|(item, called, unit)| {
-        let listed = prices.0.iter().filter(move |((listed, _), _)| *listed == item);
+        let listed = prices
+            .prices
+            .iter()
+            .filter(move |((listed, _), _)| *listed == item);
         listed.map(move |((_, name), price)| {
             vec![
                 ("item", text(called)),
                 ("name", text(name)),
-                ("price", number(*price, 4)),
+                ("price", Cell::Number(price.to_string())),
                 ("per", text(unit)),
             ]
         })
@@ -156,14 +146,14 @@ fn price_table(prices: &PriceList) -> Table {
 }
 
 fn price_notes(summary: &Summary, prices: &PriceList) -> Vec<String> {
-    if prices.0.is_empty() {
+    if prices.prices.is_empty() {
         return vec!["For costs, give a price list with --prices.".into()];
     }
     let known = summary
         .models
         .iter()
         .chain(summary.machines.iter().map(|machine| &machine.totals));
-    let mut names: std::collections::BTreeSet<_> = prices.0.keys().map(|(_, name)| name).collect();
+    let mut names: std::collections::BTreeSet<_> = prices.prices.keys().map(|(_, name)| name).collect();
     names.retain(|name| !name.is_empty() && known.clone().all(|totals| totals.name != **name));
     names
         .iter()

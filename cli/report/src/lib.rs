@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 pub mod acceptance;
+mod costs;
 pub mod document;
 pub mod finance;
 pub mod options;

@@ -1,8 +1,9 @@
 //! Rent another mini, buy one, or wait: the monthly cost of the work that overflows to clouds and laptops today.
 
-use pomona_common::{MachineRole, Money};
+use pomona_common::MachineRole;
 use pomona_ledger::{Summary, Totals};
 
+use crate::costs::{cloud_cost, hours, kwh};
 use crate::document::{Table, number, text};
 use crate::prices::{Item, PriceList};
 
@@ -16,18 +17,6 @@ pub struct Assumptions {
     pub life_months: u32,
     /// Share of a month in which a new machine can be kept at work.
     pub busy_percent: u32,
-}
-
-pub(crate) fn hours(seconds: f64) -> f64 {
-    seconds / 3600.0
-}
-
-pub(crate) fn kwh(joules: f64) -> f64 {
-    hours(joules) / 1e3
-}
-
-pub(crate) fn cloud_cost(totals: &Totals) -> Option<f64> {
-    totals.cloud_cost.map(|cost| cost.0 as f64 / Money::ONE.0 as f64)
 }
 
 /// Sums for a whole month, and rates. Unknown ones are NaN, which empties every cell that depends on them.
@@ -81,13 +70,16 @@ pub(crate) fn tables(summary: &Summary, prices: &PriceList, assumed: &Assumption
     let price = |item| prices.get(item, "").unwrap_or(f64::NAN);
     let capacity = basis.mini_tokens_per_hour * MONTH_HOURS * f64::from(assumed.busy_percent) / 100.0;
     let overflow = basis.cloud_tokens + basis.laptop_tokens;
-    let taken = if overflow == 0.0 {
-        1.0
+    let (taken, energy) = if overflow == 0.0 {
+        (1.0, 0.0)
     } else {
-        (capacity / overflow).clamp(0.0, 1.0)
+        let taken = (capacity / overflow).clamp(0.0, 1.0);
+        (
+            taken,
+            kwh(taken * overflow * basis.mini_joules_per_token) * price(Item::Energy),
+        )
     };
     let (rent, purchase) = (price(Item::Rent) * MONTH_HOURS, price(Item::Purchase));
-    let energy = kwh(taken * overflow * basis.mini_joules_per_token) * price(Item::Energy);
     let option = |name, machine: f64, energy: f64, taken: f64| {
         let clouds = (1.0 - taken) * basis.cloud_cost;
         vec![
@@ -102,15 +94,11 @@ pub(crate) fn tables(summary: &Summary, prices: &PriceList, assumed: &Assumption
             ),
         ]
     };
+    let write_off = purchase / f64::from(assumed.life_months);
     let options = [
         option("wait", 0.0, 0.0, 0.0),
         option("rent a mini", rent, 0.0, taken),
-        option(
-            "buy a mini",
-            purchase / f64::from(assumed.life_months),
-            energy,
-            taken,
-        ),
+        option("buy a mini", write_off, energy, taken),
     ];
     let assumptions = [
         (
@@ -143,11 +131,48 @@ pub(crate) fn tables(summary: &Summary, prices: &PriceList, assumed: &Assumption
         ),
         ("Months of rent that equal the purchase", purchase / rent, 1),
     ];
-    [Table::new("options", options), assumption_table(&assumptions)]
+    [
+        Table::new("rent_buy_or_wait", options),
+        assumption_table(&assumptions),
+    ]
 }
 
 /// Takes each assumption's text, value and decimals.
 fn assumption_table(assumptions: &[(&str, f64, usize)]) -> Table {
     let row = |&(what, value, decimals)| vec![("assumption", text(what)), ("value", number(value, decimals))];
     Table::new("assumptions", assumptions.iter().map(row))
+}
+
+/// Says why costs of the options are empty.
+pub(crate) fn missing_inputs(summary: &Summary, prices: &PriceList) -> Option<String> {
+    let basis = Basis::of(summary);
+    let overflows = basis.cloud_tokens + basis.laptop_tokens > 0.0;
+    let lacks = |item| prices.get(item, "").is_none();
+    let inputs = [
+        (
+            hours(summary.observed_s as f64) < MIN_OBSERVED_HOURS,
+            "a day of records",
+        ),
+        (lacks(Item::Rent), "a rent without a machine's name"),
+        (lacks(Item::Purchase), "a purchase price"),
+        (
+            summary.total.cloud_cost.is_none(),
+            "configured prices of every cloud that answered",
+        ),
+        (overflows && lacks(Item::Energy), "a price of energy"),
+        (
+            overflows && basis.mini_tokens_per_hour.is_nan(),
+            "answers of a rack or rented machine",
+        ),
+        (
+            overflows && basis.mini_joules_per_token.is_nan(),
+            "power readings of a rack or rented machine",
+        ),
+    ];
+    let missing = inputs
+        .into_iter()
+        .filter_map(|(is_missing, input)| is_missing.then_some(input));
+    let missing = Vec::from_iter(missing).join("; ");
+    (!missing.is_empty())
+        .then(|| format!("To compare renting, buying and waiting, this report lacks: {missing}."))
 }

@@ -15,13 +15,20 @@ fn report(prices: &PriceList) -> Value {
         input: Money::ONE,
         output: Money::ONE,
     };
+    let facts = [(mini, MachineRole::Rented), (laptop, MachineRole::Laptop)].map(|(id, role)| Fact::Joined {
+        id,
+        name: role.to_string(),
+        role,
+        at_s: 0,
+    });
     let mut builder = SummaryBuilder::new(
         month,
+        facts.into(),
         [(("sky".parse().unwrap(), "m".parse().unwrap()), cloud)].into(),
     );
     for (node, cloud, joules) in [
         (Some(mini), None, Some(36e6)),
-        (Some(laptop), None, None),
+        (Some(laptop), None, Some(72e6)),
         (None, Some("sky"), None),
     ] {
         let answer = json!({
@@ -31,13 +38,7 @@ fn report(prices: &PriceList) -> Value {
         let record = json!({ "at_ms": 0, "model": "m", "class": "batch", "outcome": "finished", "cloud": cloud, "answers": [answer] });
         builder.add(&serde_json::from_value(record).unwrap());
     }
-    let facts = [(mini, MachineRole::Rented), (laptop, MachineRole::Laptop)].map(|(id, role)| Fact::Joined {
-        id,
-        name: role.to_string(),
-        role,
-        at_s: 0,
-    });
-    let summary = builder.finish(facts.into(), month.seconds().start + 365 * 3600);
+    let summary = builder.finish(month.seconds().start + 365 * 3600);
     pomona_report::finance::report(
         &summary,
         prices,
@@ -60,17 +61,23 @@ fn column(table: &Value, name: &str) -> Value {
 
 #[test]
 fn costs_follow_from_the_records_and_the_prices() {
-    let list = "item,name,price\nenergy,,0.3\nrent,,0.2\nrent,rented,0.1\npurchase,,1440\ninput,,1\ncached_input,m,0.1\noutput,,4";
+    let list = "item,name,price\nenergy,,0.3 €\nrent,,0.2\nrent,rented,0.1\npurchase,,1440\ninput,,1\ncached_input,m,0.1\noutput,,4";
     let report = report(&PriceList::parse(list.as_bytes()).unwrap());
-    assert_eq!(column(&report["machines"], "energy_cost"), json!([null, 3.0]));
-    assert_eq!(report["total"][0]["metered_percent"], 33);
+    assert_eq!(column(&report["machines"], "energy_cost"), json!([6.0, null]));
+    assert_eq!(report["cost"][0]["total"], 6.0 + 36.5 + 100.0);
+    assert_eq!(report["title"], "Pomona in 2026-12, so far");
+    assert_eq!(
+        report["summary"],
+        "Requests: 3, tokens: 300,000,000, missed minutes: 0, cost: 142.50 €."
+    );
+    assert_eq!(report["total"][0]["metered_percent"], 67);
     assert_eq!(report["total"][0]["cloud_cost"], 100.0);
     assert_eq!(report["total"][0]["cost_elsewhere"], 3.0 * (50.0 + 3.0 + 80.0));
     assert_eq!(report["rent"][0]["rent"], 36.5);
     assert_eq!(report["rent"][0]["used_percent"], 20.0);
     // A new mini takes 200 of 400 million tokens a month.
     assert_eq!(
-        column(&report["options"], "monthly_cost"),
+        column(&report["rent_buy_or_wait"], "monthly_cost"),
         json!([200.0, 146.0 + 100.0, 40.0 + 6.0 + 100.0])
     );
 }
@@ -78,9 +85,20 @@ fn costs_follow_from_the_records_and_the_prices() {
 #[test]
 fn what_has_no_price_is_empty() {
     let report = report(&PriceList::default());
+    assert!(report["cost"][0]["total"].is_null());
+    assert!(
+        report["summary"]
+            .to_string()
+            .contains("cost: 100.00 without energy and rent.")
+    );
+    assert!(
+        report["notes"]
+            .to_string()
+            .contains("name; a purchase price; a price of energy.")
+    );
     assert_eq!(column(&report["machines"], "cost_elsewhere"), json!([null, null]));
     assert_eq!(
-        column(&report["options"], "monthly_cost"),
+        column(&report["rent_buy_or_wait"], "monthly_cost"),
         json!([200.0, null, null])
     );
 }

@@ -4,6 +4,7 @@
 //! converge in any order, and need no consensus.
 #![forbid(unsafe_code)]
 
+mod context;
 mod month;
 mod records;
 mod store;

@@ -1,20 +1,19 @@
 //! A month of usage, grouped. The rows of each grouping add up to the total; machines and clouds do so together.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use pomona_common::{Class, CloudName, KeyId, MachineRole, ModelName, Money, NodeId, Prices};
 use serde::{Deserialize, Serialize};
 
+use crate::context::Context;
 use crate::month::Month;
 use crate::records::{Answer, Fact, Record};
 use crate::totals::{Accumulator, Totals};
 
-/// A loss is named in the reports of its month and the one before.
-const LOSS_REACH_S: u64 = 62 * 86_400;
-
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Summary {
     pub month: Month,
+    pub is_over: bool,
     /// From the month's start, or the cluster's, until the month's end or now.
     pub observed_s: u64,
     pub total: Totals,
@@ -39,6 +38,7 @@ pub struct Machine {
 pub struct SummaryBuilder {
     month: Month,
     cloud_prices: BTreeMap<(CloudName, ModelName), Prices>,
+    context: Context,
     total: Accumulator,
     classes: BTreeMap<Class, Accumulator>,
     keys: BTreeMap<Option<KeyId>, Accumulator>,
@@ -47,19 +47,16 @@ pub struct SummaryBuilder {
     clouds: BTreeMap<CloudName, Accumulator>,
 }
 
-#[derive(Debug, Default)]
-struct Membership {
-    name: Option<String>,
-    role: Option<MachineRole>,
-    joined_s: Option<u64>,
-    left_s: Option<u64>,
-}
-
 impl SummaryBuilder {
-    pub fn new(month: Month, cloud_prices: BTreeMap<(CloudName, ModelName), Prices>) -> Self {
+    pub fn new(
+        month: Month,
+        facts: Vec<Fact>,
+        cloud_prices: BTreeMap<(CloudName, ModelName), Prices>,
+    ) -> Self {
         Self {
             month,
             cloud_prices,
+            context: Context::of(month, facts),
             total: Accumulator::default(),
             classes: BTreeMap::new(),
             keys: BTreeMap::new(),
@@ -78,8 +75,10 @@ impl SummaryBuilder {
                 let prices = self.cloud_prices.get(&(cloud, record.model.clone()))?;
                 Some(prices.cost(answer.prompt_tokens.into(), answer.completion_tokens.into()))
             });
+            let member = self.context.members.get(&answer.node);
+            let is_rented = member.is_some_and(|member| member.role == Some(MachineRole::Rented));
             for group in self.groups(record, Some(answer)) {
-                group.add_answer(record, answer, cost);
+                group.add_answer(record, answer, cost, is_rented);
             }
         }
     }
@@ -98,28 +97,16 @@ impl SummaryBuilder {
         ]
     }
 
-    /// Later facts replace earlier ones.
-    pub fn finish(mut self, facts: Vec<Fact>, now_s: u64) -> Summary {
+    pub fn finish(mut self, now_s: u64) -> Summary {
         let span = self.month.seconds();
-        let mut members: BTreeMap<_, Membership> = self
-            .machines
-            .keys()
-            .map(|id| (*id, Membership::default()))
-            .collect();
-        let (mut key_names, incomplete) = (BTreeMap::new(), losses(&facts, span.start));
-        for fact in facts {
-            match fact {
-                Fact::Key { id, name } => drop(key_names.insert(id, name)),
-                Fact::Joined { id, name, role, at_s } => {
-                    let member = members.entry(Some(id)).or_default();
-                    (member.name, member.role, member.joined_s) = (Some(name), Some(role), Some(at_s));
-                }
-                Fact::Left { id, name, at_s } => {
-                    let member = members.entry(Some(id)).or_default();
-                    (member.name, member.left_s) = (Some(name), Some(at_s));
-                }
-                Fact::Gap { .. } | Fact::RemovedUnread { .. } => {}
-            }
+        let Context {
+            mut members,
+            mut key_names,
+            losses,
+        } = self.context;
+        key_names.retain(|id, _| self.keys.contains_key(&Some(*id)));
+        for id in self.machines.keys() {
+            members.entry(*id).or_default();
         }
         let overlap = |from_s: Option<u64>, until_s: Option<u64>| {
             from_s.map_or(0, |from_s| {
@@ -149,34 +136,31 @@ impl SummaryBuilder {
         machines.sort_by(|a, b| a.totals.name.cmp(&b.totals.name));
         Summary {
             month: self.month,
+            is_over: now_s >= span.end,
             observed_s,
             total: self.total.finish("all".into()),
             classes: rows(self.classes, Class::to_string),
             keys: rows(self.keys, |key| match key {
-                Some(id) => key_names.get(id).cloned().unwrap_or_else(|| id.to_string()),
+                Some(id) => key_name(&key_names, *id),
                 None => "(no key)".into(),
             }),
             models: rows(self.models, ModelName::to_string),
             machines,
             clouds: rows(self.clouds, CloudName::to_string),
-            incomplete,
+            incomplete: losses.into_iter().collect(),
         }
     }
 }
 
-/// Losses that may concern a month with this start. Several coordinators may have noted the same one.
-fn losses(facts: &[Fact], start_s: u64) -> Vec<String> {
-    let losses = facts.iter().filter_map(|fact| {
-        let (name, at_s, what) = match fact {
-            Fact::Gap { name, at_s } => (name, *at_s, "deleted unread records"),
-            Fact::RemovedUnread { name, at_s } => (name, *at_s, "was removed while it was away"),
-            _ => return None,
-        };
-        (start_s..start_s + LOSS_REACH_S)
-            .contains(&at_s)
-            .then(|| format!("{name} {what}"))
-    });
-    BTreeSet::from_iter(losses).into_iter().collect()
+/// A new key may have the name of a revoked one.
+fn key_name(names: &BTreeMap<KeyId, String>, id: KeyId) -> String {
+    match names.get(&id) {
+        Some(name) if names.values().filter(|other| *other == name).count() > 1 => {
+            format!("{name} ({:.8})", id.to_string())
+        }
+        Some(name) => name.clone(),
+        None => id.to_string(),
+    }
 }
 
 fn rows<K>(groups: BTreeMap<K, Accumulator>, name: impl Fn(&K) -> String) -> Vec<Totals> {

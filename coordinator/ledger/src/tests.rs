@@ -54,11 +54,11 @@ fn open(folder: PathBuf) -> Ledger {
 
 fn december(ledger: &Ledger) -> Summary {
     let month = "2026-12".parse().unwrap();
-    let mut builder = SummaryBuilder::new(month, [].into());
+    let mut builder = SummaryBuilder::new(month, ledger.facts().unwrap(), [].into());
     ledger
         .for_each_record(month, |record| builder.add(&record))
         .unwrap();
-    builder.finish(ledger.facts().unwrap(), 2 * DECEMBER_S)
+    builder.finish(2 * DECEMBER_S)
 }
 
 proptest! {
@@ -191,4 +191,21 @@ fn a_full_ledger_takes_nothing_and_still_serves_its_peers() {
     assert!(full.add_own_usage().unwrap_err().to_string().contains("is full"));
     copy(&full, &peer);
     assert_eq!(december(&peer).total.tokens.completion, 5);
+}
+
+#[test]
+fn keys_of_one_name_are_told_apart() {
+    let ids = [1 << 124, 2 << 124].map(KeyId::from_bits);
+    let facts = ids.map(|id| Fact::Key {
+        id,
+        name: "ci".into(),
+    });
+    let mut builder = SummaryBuilder::new(Month::of(DECEMBER_S), facts.into(), [].into());
+    for id in ids {
+        let mut line = record(DECEMBER_S, 1);
+        line["key"] = json!(id);
+        builder.add(&serde_json::from_value(line).unwrap());
+    }
+    let keys = builder.finish(DECEMBER_S).keys;
+    assert_eq!([&keys[0].name, &keys[1].name], ["ci (10000000)", "ci (20000000)"]);
 }

@@ -40,6 +40,8 @@ pub struct Totals {
     /// Minutes of the clock in which a request arrived that missed a budget, failed or found no room.
     pub missed_minutes: u64,
     pub joules: Option<f64>,
+    /// The part of `joules` on machines that are not rented.
+    pub own_joules: Option<f64>,
     /// Of the answers that `joules` covers.
     pub metered_tokens: Tokens,
     pub engine_ms: Option<f64>,
@@ -81,7 +83,13 @@ impl Accumulator {
         }
     }
 
-    pub(crate) fn add_answer(&mut self, record: &Record, answer: &Answer, cloud_cost: Option<Money>) {
+    pub(crate) fn add_answer(
+        &mut self,
+        record: &Record,
+        answer: &Answer,
+        cloud_cost: Option<Money>,
+        is_rented: bool,
+    ) {
         let totals = &mut self.totals;
         totals.tokens.add(answer);
         totals
@@ -94,6 +102,9 @@ impl Accumulator {
         }
         if let Some(joules) = answer.joules.filter(|_| answer.power_source != "scripted") {
             *totals.joules.get_or_insert(0.0) += joules;
+            if !is_rented {
+                *totals.own_joules.get_or_insert(0.0) += joules;
+            }
             totals.metered_tokens.add(answer);
         }
         if answer.step_share_ms > 0.0 {

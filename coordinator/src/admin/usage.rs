@@ -58,11 +58,12 @@ async fn summarise(admin: &Admin, month: Month) -> Result<Summary, AdminError> {
             .iter()
             .map(move |(model, there)| ((name.clone(), model.clone()), there.prices))
     });
-    let mut builder = SummaryBuilder::new(month, prices.collect());
+    let prices = prices.collect();
     let present_facts = facts(&admin.backend.replica.known());
     let summary = admin.peers.ledger().call(move |ledger| {
+        let mut builder = SummaryBuilder::new(month, [ledger.facts()?, present_facts].concat(), prices);
         ledger.for_each_record(month, |record| builder.add(&record))?;
-        Ok(builder.finish([ledger.facts()?, present_facts].concat(), wall_s()))
+        Ok(builder.finish(wall_s()))
     });
     summary.await.map_err(unavailable)
 }

@@ -1,6 +1,6 @@
 //! One page that loads nothing and runs no script.
 
-use super::{Chart, Document, Table, heading};
+use super::{Chart, Document, Table, grouped, heading};
 
 impl Document {
     pub fn html(&self) -> String {
@@ -36,7 +36,7 @@ impl Document {
 fn chart(chart: &Chart) -> String {
     let bars = chart.scaled().map(|(bar, length)| {
         let class = if bar.is_alarming { "alarming" } else { "bar" };
-        let (label, value, percent) = (escape(&bar.label), bar.value, 100.0 * length);
+        let (label, value, percent) = (escape(&bar.label), grouped(bar.value), 100.0 * length);
         format!(r#"<span>{label}</span><svg aria-hidden="true"><rect class="{class}" width="{percent:.1}%" height="100%"/></svg><span class="number">{value}</span>"#)
     });
     format!(
@@ -68,7 +68,7 @@ fn table(table: &Table) -> String {
         out += "</tr>\n<tr>";
         out.extend(
             row.iter()
-                .map(|(column, value)| cell("td", column, value.as_str())),
+                .map(|(column, value)| cell("td", column, &value.readable())),
         );
     }
     out + "</tr>\n</table></div>\n"

@@ -11,13 +11,11 @@ pub(super) struct Amount {
 
 impl Amount {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let is_symbol = |sign| "$€£¥₹".contains(sign);
         let digits = text
             .trim_matches(|sign: char| is_symbol(sign) || sign.is_ascii_uppercase() || sign.is_whitespace());
         let currency = text.replacen(digits, "", 1).trim().to_owned();
-        let is_currency = currency.len() == 3 || currency.chars().all(is_symbol);
         let (with_point, with_comma) = (read(digits, '.'), read(digits, ','));
-        if !is_currency || with_point.or(with_comma).is_none() {
+        if !is_currency(&currency) || with_point.or(with_comma).is_none() {
             return Err(format!("`{text}` is not a price such as 0.30"));
         }
         let currency = (!currency.is_empty()).then_some(currency);
@@ -48,6 +46,17 @@ impl Amount {
             )
         })
     }
+}
+
+fn is_symbol(sign: char) -> bool {
+    "$€£¥₹".contains(sign)
+}
+
+/// A symbol, a code such as EUR, or nothing.
+pub(super) fn is_currency(text: &str) -> bool {
+    let is_code = text.len() == 3 && text.bytes().all(|byte| byte.is_ascii_uppercase());
+    text.chars().all(is_symbol)
+        || (is_code && !["DAY", "KWH", "MWH", "MIN", "NET", "PER", "VAT"].contains(&text))
 }
 
 fn read(text: &str, mark: char) -> Option<f64> {

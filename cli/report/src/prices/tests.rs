@@ -4,7 +4,8 @@ use super::*;
 fn every_way_to_save_a_list_gives_the_same_prices() {
     let german = "Preise für 2026;;\r\n\r\nItem;Name;Price (EUR)\r\nEnergy;;0,30 €\r\n;;\r\npurchase;;1.400 €\r\nrent; büro ;1,125\r\n";
     let utf16 = |unit: fn(u16) -> [u8; 2], text: String| text.encode_utf16().flat_map(unit).collect();
-    let files: [Vec<u8>; 6] = [
+    let files: [Vec<u8>; 7] = [
+"item,name,price,unit,currency\nenergy,,0.3,€/kWh,eur\npurchase,,1400\nrent,büro,1.125,per hour,EUR\ninput,,,,".into(),
         "item,name,price\nenergy,,3.0E-01\npurchase,,1400\nrent,büro,1.125".into(),
         "\u{feff}price,item,name,note\r$.30,energy,,\r\"$1,400.00\",purchase,,new\r1.125,rent,büro,".into(),
         german.into(),
@@ -34,7 +35,7 @@ fn nothing_is_guessed() {
         ),
         ("\n\nenergy,,0,30", "line 4: `0,30` is two cells"),
         ("energy,,-1", "not a price"),
-        ("energy,,", "not a price"),
+        ("rent,0.2", "not a price"),
         ("energy,,NaN", "not a price"),
         ("purchase,,2K", "not a price"),
         ("power,,1", "not one of energy"),
@@ -43,5 +44,20 @@ fn nothing_is_guessed() {
     ] {
         let error = PriceList::parse(format!("item,name,price\n{rows}").as_bytes()).unwrap_err();
         assert!(error.contains(cause), "{rows}: {error}");
+    }
+}
+
+#[test]
+fn columns_that_change_what_a_price_means_are_not_ignored() {
+    for (rest, cause) in [
+        ("price,unit\nrent,,119,month", "per hour, not `month`"),
+        ("price,per\ninput,,0.00015,1K tokens", "per million tokens"),
+        ("price per day\nrent,,4", "per hour"),
+        ("price,currency\nrent,,1,EUR\nenergy,,1,USD", "EUR and USD"),
+        ("price (EUR)\nrent,,$1", "$ and EUR"),
+        ("price 2025,price 2026\nrent,,0.1,0.2", "several columns"),
+    ] {
+        let error = PriceList::parse(format!("item,name,{rest}").as_bytes()).unwrap_err();
+        assert!(error.contains(cause), "{rest}: {error}");
     }
 }

@@ -1,0 +1,59 @@
+//! What the facts say about the machines and keys of a month.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pomona_common::{KeyId, MachineRole, NodeId};
+
+use crate::month::Month;
+use crate::records::Fact;
+
+/// A loss is named in the reports of its month and the one before.
+const LOSS_REACH_S: u64 = 62 * 86_400;
+
+#[derive(Debug, Default)]
+pub(crate) struct Context {
+    pub(crate) members: BTreeMap<Option<NodeId>, Membership>,
+    pub(crate) key_names: BTreeMap<KeyId, String>,
+    /// Several coordinators may have noted the same one.
+    pub(crate) losses: BTreeSet<String>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Membership {
+    pub(crate) name: Option<String>,
+    pub(crate) role: Option<MachineRole>,
+    pub(crate) joined_s: Option<u64>,
+    pub(crate) left_s: Option<u64>,
+}
+
+impl Context {
+    /// Later facts replace earlier ones.
+    pub(crate) fn of(month: Month, facts: Vec<Fact>) -> Self {
+        let start_s = month.seconds().start;
+        let reach = start_s..start_s + LOSS_REACH_S;
+        let mut context = Self::default();
+        for fact in facts {
+            match fact {
+                Fact::Key { id, name } => drop(context.key_names.insert(id, name)),
+                Fact::Joined { id, name, role, at_s } => {
+                    let member = context.members.entry(Some(id)).or_default();
+                    (member.name, member.role, member.joined_s) = (Some(name), Some(role), Some(at_s));
+                }
+                Fact::Left { id, name, at_s } => {
+                    let member = context.members.entry(Some(id)).or_default();
+                    (member.name, member.left_s) = (Some(name), Some(at_s));
+                }
+                Fact::Gap { name, at_s } if reach.contains(&at_s) => {
+                    context.losses.insert(format!("{name} deleted unread records"));
+                }
+                Fact::RemovedUnread { name, at_s } if reach.contains(&at_s) => {
+                    context
+                        .losses
+                        .insert(format!("{name} was removed while it was away"));
+                }
+                Fact::Gap { .. } | Fact::RemovedUnread { .. } => {}
+            }
+        }
+        context
+    }
+}
