@@ -43,7 +43,8 @@ pub(crate) fn run(config: &Config, accept: &Accept, json: bool, progress: &Progr
         is_isolated: accept.isolated,
     };
     let endpoint = Endpoint::new(&settings::running_config(config, "coordinator"));
-    let lease = TrialLease::new(config, &endpoint.model_or_first(accept.model.as_deref())?)?;
+    let model = endpoint.model_or_first(accept.model.as_deref())?;
+    let lease = TrialLease::new(config, &model, accept.laptops)?;
     let plan = Plan::new(&lease.renew()?, change, budgets, shape).map_err(anyhow::Error::msg)?;
     let bar = progress.steps(2 * plan.loads.len() as u64 * u64::from(plan.shape.requests));
     let mut runner = Runner {
@@ -112,9 +113,10 @@ impl Runner<'_> {
                 .map(|(name, limit)| format!("{name}={limit}")),
         );
         tables::inform(&format!(
-            "Trying {} with {}; Ctrl-C restores the knobs.\nBudgets: {}",
+            "Trying {} with {} on {}; Ctrl-C restores the knobs.\nBudgets: {}",
             self.plan.change_text(),
             self.plan.model.name,
+            self.plan.names(|_| true),
             budgets.join(" ")
         ));
         Ok(())
@@ -167,7 +169,7 @@ impl Runner<'_> {
     }
 
     fn conclude(&self, is_dry_run: bool) -> anyhow::Result<Step> {
-        if is_dry_run || self.run.broken_budget().is_some() {
+        if is_dry_run || self.plan.changes_nothing() || self.run.broken_budget().is_some() {
             return Ok(Step::RolledBack);
         }
         let parent = self.plan.baseline.version;

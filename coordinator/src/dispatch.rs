@@ -192,7 +192,7 @@ impl Dispatcher {
         } else if state.clouds.is_private(model) && !holders.is_empty() {
             "it is private, and the machines that have it are rented".to_owned()
         } else if !pools.is_any() {
-            format!("no machine that this API key reaches has it ({pools})")
+            format!("no machine that this request or this API key reaches has it ({pools})")
         } else {
             return self.not_loaded(model);
         };

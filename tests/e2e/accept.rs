@@ -1,9 +1,9 @@
 //! Acceptance runs: verdicts, tickets, and knobs that survive every way to end one.
 
-use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
-use pomona_tests::{Cluster, MODEL, Machine, eventually, greedy, send};
+use pomona_tests::{Cluster, MODEL, Machine, eventually, greedy, post_to, send};
 use serde_json::{Value, json};
 
 use crate::coordinators::founder;
@@ -15,8 +15,12 @@ const FAST_REPORTS: &str = "[probe]\ninterval_ms = 100\n";
 const LENIENT: &str = "--budget batch.loss_percent=0 --budget interactive.ttft_ms=20000";
 
 fn start(cluster: &Cluster, arguments: &str) -> Child {
-    let mut command = cluster.command(&["--json", "accept"]);
+    spawn(cluster.command(&[]), arguments)
+}
+
+fn spawn(mut command: Command, arguments: &str) -> Child {
     command
+        .args(["--json", "accept"])
         .args(arguments.split(' '))
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
@@ -31,7 +35,10 @@ fn ticket(run: Child, verdict: &str) -> Value {
         ticket["summary"].as_str().unwrap().starts_with(verdict),
         "{ticket:#}"
     );
-    assert_eq!(output.status.success(), verdict.starts_with("Kept"));
+    assert_eq!(
+        output.status.success(),
+        verdict.starts_with("Kept") || verdict.starts_with("Passed")
+    );
     ticket
 }
 
@@ -76,7 +83,12 @@ fn a_real_engine_shows_a_window_that_breaks_its_budget() {
                 .0
         );
         assert!(
-            std::fs::read_to_string(file).unwrap().matches(&late).count() >= 3,
+            std::fs::read_to_string(file)
+                .unwrap()
+                .replace(',', "")
+                .matches(&late)
+                .count()
+                >= 3,
             "{ending}"
         );
     }
@@ -118,6 +130,7 @@ fn a_change_within_its_budgets_is_kept_and_other_traffic_is_counted() {
     for (argument, cause) in [
         ("batch.window_ms=99999", "at most 10000"),
         ("interactive.window_ms=200", "must be 0"),
+        ("batch.max_slots=500", "no machine has more than 24 slots"),
         ("window=1", "no knob is called `window`"),
         ("--budget=speed=1", "no budget is called `speed`"),
         ("--model=other", "no model `other`"),
@@ -181,13 +194,12 @@ fn a_run_that_is_killed_at_ten_moments_leaves_the_knobs_as_before() {
     assert!(cluster.pomona(&["ticket", "show"]).1.contains("Unfinished"));
 }
 
+fn start_at(coordinator: &Machine, arguments: &str) -> Child {
+    spawn(coordinator.command(&[]), arguments)
+}
+
 fn start_long_run(coordinator: &Machine) -> Child {
-    let mut command = coordinator.command(&["--json", "accept", "--requests=10000", "--model", MODEL]);
-    let run = command
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
+    let run = start_at(coordinator, &format!("--requests=10000 --model {MODEL}"));
     eventually("it has begun", SOON, || coordinator.pomona(&["ticket", "show"]).0);
     run
 }
@@ -206,16 +218,14 @@ fn a_gate_that_trips_stops_the_run_and_forbids_the_next() {
     let run = start_long_run(&coordinator);
     for kills in 0..2 {
         eventually("it answers", SOON, || {
-            pomona_tests::post_to(other.node, "/v1/chat/completions", &request).0 == 200
+            post_to(other.node, "/v1/chat/completions", &request).0 == 200
         });
         send("KILL", other.engine_pid());
         eventually("the kill is counted", SOON, || {
             coordinator.json(&["gates"])["kills"][0]["at_s"][kills].is_u64()
         });
     }
-    let tripped = Instant::now();
     let stopped = ticket(run, "Stopped")["summary"].to_string();
-    println!("stopped {:.1?} after the gate tripped", tripped.elapsed());
     for said in [stopped, coordinator.pomona(&["accept"]).2] {
         assert!(said.contains("the kills gate of fragile has tripped"), "{said}");
     }
@@ -223,4 +233,61 @@ fn a_gate_that_trips_stops_the_run_and_forbids_the_next() {
         coordinator.json(&["ticket", "show", "1"])["ticket"][0]["machine"],
         "fragile"
     );
+}
+
+#[test]
+fn a_node_returns_to_its_knobs_when_the_coordinator_dies_in_a_run() {
+    let mut coordinator = founder();
+    let mini = node(&coordinator, "mini", "rack", "echo:10", None);
+    eventually("it is loaded", SOON, || is_loaded(&coordinator, "mini"));
+    let version =
+        || post_to(mini.node, "/v1/chat/completions", &greedy("Hi", 1)).1["pomona"][0]["knob_version"].take();
+    let run = start_at(&coordinator, "--requests=2");
+    eventually("the candidate is on trial", SOON, || version() == u32::MAX);
+    coordinator.kill();
+    ticket(run, "Stopped");
+    eventually("the lease ends", SOON, || version() == 0);
+}
+
+#[test]
+fn a_busy_cluster_has_no_room_for_a_run() {
+    let cluster = Cluster::configured(
+        "echo:10",
+        &format!("{FAST_REPORTS}[engine.batch]\nmax_slots = 1\n"),
+    );
+    std::thread::scope(|scope| {
+        let other = scope.spawn(|| cluster.post("/v1/chat/completions", &greedy("Hi", 500)).0);
+        eventually("it is busy", SOON, || {
+            cluster.json(&["nodes"])[0]["report"]["engine"]["classes"]["interactive"]["running"] == 1
+        });
+        assert_refused(&cluster, "slice_ms=20", "no room for a run");
+        assert_eq!(other.join().unwrap(), 200);
+    });
+    assert_knobs_as_before(&cluster);
+    assert_eq!(cluster.json(&["ticket", "list"]), json!([]));
+}
+
+#[test]
+fn laptops_are_spared_while_a_mini_has_the_model() {
+    let coordinator = founder();
+    let [_mini, mut laptop] = [("mini", "rack"), ("air", "laptop")].map(|(name, role)| {
+        let machine = node(&coordinator, name, role, "echo:10", None);
+        eventually("it is loaded", SOON, || is_loaded(&coordinator, name));
+        machine
+    });
+    // More streams than the mini has slots; an answer of the laptop, under other knobs, would stop the run.
+    let shape = format!("batch.window_ms=50 {LENIENT} --isolated --requests 1 --streams 14 --tokens 5");
+    let spared = ticket(
+        start_at(&coordinator, &shape),
+        "Passed: batch.window_ms=50 broke no budget, and was in force",
+    );
+    assert_eq!(spared["machines"].as_array().unwrap().len(), 1);
+    assert_eq!(coordinator.json(&["knobs", "show"])["history"], json!([]));
+
+    let run = start_at(&coordinator, "--laptops --requests=10000");
+    eventually("it has begun", SOON, || {
+        coordinator.json(&["ticket", "list"])[1].is_object()
+    });
+    laptop.stop();
+    ticket(run, "Stopped: air ");
 }

@@ -1,6 +1,6 @@
 //! Tickets with their evidence: of acceptance runs, and of gates.
 
-use pomona_common::{EngineKnobs, KnobSet};
+use pomona_common::{Class, EngineKnobs, KnobSet};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -86,6 +86,9 @@ fn verdict(run: &Run, plan: &Plan) -> String {
         (Some(Step::Kept { version }), _) => {
             format!("Kept: {change} broke no budget, and is version {version} of the knobs.")
         }
+        (Some(Step::RolledBack), _) if plan.changes_nothing() => {
+            format!("Passed: {change} broke no budget, and was in force already.")
+        }
         (Some(Step::RolledBack), _) => {
             format!("Passed: {change} broke no budget, and was rolled back as a dry run.")
         }
@@ -105,35 +108,58 @@ fn notes(run: &Run, plan: &Plan) -> Vec<String> {
         ),
         "Budgets of time and speed apply to p95; for tok/s that is the slow side. An empty cell was not measured.".into(),
     ];
-    for measured in run.measurements().filter(|measured| measured.is_candidate) {
-        let idle = plan
-            .machines
-            .iter()
-            .filter(|machine| !measured.answered_by.contains(&machine.id));
-        let idle = Vec::from_iter(idle.map(|machine| machine.name.as_str())).join(", ");
-        if !idle.is_empty() {
-            notes.push(format!(
-                "The figures for {} say nothing of {idle}, which answered none of it.",
-                measured.load
-            ));
-        }
-    }
+    notes.extend(untried(run, plan));
     let unmeasured = run.checks().filter(|check| check.holds.is_none());
     notes.extend(
         unmeasured.map(|check| format!("{} could not be measured for {}.", check.budget, check.load)),
     );
-    let others: u64 = run
+    let others = run
         .measurements()
-        .map(|measured| measured.conditions.other_requests)
-        .sum();
-    if others > 0 {
+        .map(|measured| measured.conditions.other_requests);
+    if let Some(others @ 1..) = others.max() {
         notes.push(format!(
-            "Other clients sent {others} requests during the measurements, and may have slowed them."
+            "Other requests, up to {others} in one measurement, may have slowed it. An idle engine's self-test counts as one."
         ));
     }
     if run.measurements().any(|measured| measured.conditions.shedding) {
         notes
             .push("A machine shed batch work during the run, so batch had less than its knobs allow.".into());
+    }
+    notes
+}
+
+/// What the figures do not cover.
+fn untried(run: &Run, plan: &Plan) -> Vec<String> {
+    let mut notes = Vec::new();
+    if !plan.pools.is_any() {
+        notes.push("No laptop took part (see --laptops); knobs that are kept hold for laptops too.".into());
+    }
+    for [baseline, candidate] in Vec::from_iter(run.measurements()).as_chunks().0 {
+        let (load, idle) = (
+            candidate.load,
+            plan.names(|id| !candidate.answered_by.contains(id)),
+        );
+        if !idle.is_empty() {
+            notes.push(format!(
+                "The figures for {load} say nothing of {idle}, which answered none of it."
+            ));
+        }
+        if baseline.answered_by != candidate.answered_by {
+            let names = plan.names(|id| baseline.answered_by.contains(id));
+            notes.push(format!(
+                "The baseline of {load} is of other machines than its candidate: {names}."
+            ));
+        }
+    }
+    for class in Class::ALL {
+        let sent = plan.shape.concurrency(class);
+        if let Some(slots) = plan.change.get(&format!("{class}.max_slots"))
+            && sent.div_ceil(plan.machines.len().max(1) as u32) < *slots
+        {
+            notes.push(format!(
+                "{sent} {class} requests at once may not have filled {slots} slots on any machine."
+            ));
+        }
     }
     notes
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use pomona_common::policy::cloud::SPILLED_HEADER;
 use pomona_common::policy::trial::TRIAL_VERSION;
-use pomona_common::{Class, ModelName};
+use pomona_common::{Class, ModelName, Pools};
 use pomona_report::acceptance::{Load, Plan, Sample, Shape};
 use serde_json::{Value, json};
 
@@ -27,6 +27,7 @@ pub(super) struct Clients {
 struct Shared {
     endpoint: Endpoint,
     model: ModelName,
+    pools: String,
     shape: Shape,
     load: Load,
     is_candidate: bool,
@@ -51,6 +52,7 @@ impl Clients {
         let shared = Arc::new(Shared {
             endpoint: endpoint.clone(),
             model: plan.model.name.clone(),
+            pools: plan.pools.to_string(),
             shape: plan.shape,
             load,
             is_candidate,
@@ -145,7 +147,11 @@ impl Shared {
         // The second header keeps this load away from clouds.
         let response = self.endpoint.chat(
             &body,
-            &[("x-pomona-class", class.as_str()), (SPILLED_HEADER, "1")],
+            &[
+                ("x-pomona-class", class.as_str()),
+                (SPILLED_HEADER, "1"),
+                (Pools::HEADER, &self.pools),
+            ],
         )?;
         self.tally().sent += 1;
         ensure!(

@@ -22,12 +22,15 @@ pub(super) struct TrialLease<'a> {
 }
 
 impl<'a> TrialLease<'a> {
-    pub(super) fn new(config: &'a Config, model: &str) -> anyhow::Result<Self> {
+    pub(super) fn new(config: &'a Config, model: &str, with_laptops: bool) -> anyhow::Result<Self> {
         Ok(Self {
             run: getrandom::u64().context("the system gives no randomness")?,
             stage: TrialStage::Baseline,
             config,
-            path: format!("/admin/v1/acceptance/trial/{}", encoded(model)),
+            path: format!(
+                "/admin/v1/acceptance/trial/{}?laptops={with_laptops}",
+                encoded(model)
+            ),
             is_interrupted: catch_signals()?,
         })
     }

@@ -22,6 +22,9 @@ pub(crate) struct Accept {
     /// Measure each class only by itself, and not also interactive requests beside batch.
     #[arg(long)]
     pub(crate) isolated: bool,
+    /// Let laptops take part although a rack or rented machine has the model.
+    #[arg(long)]
+    pub(crate) laptops: bool,
     /// Answers in each measurement.
     #[arg(long, default_value_t = 40, value_parser = value_parser!(u32).range(1..=10_000))]
     pub(crate) requests: u32,

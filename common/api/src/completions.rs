@@ -11,7 +11,7 @@ use pomona_common::policy::cloud::SPILLED_HEADER;
 use pomona_common::policy::key::KeyLimits;
 use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::{
-    Accounting, AnswerSource, Class, ClassReason, Energy, Failure, Generation, ModelRecord, NodeId,
+    Accounting, AnswerSource, Class, ClassReason, Energy, Failure, Generation, ModelRecord, NodeId, Pools,
     RequestId, Sampling, Seek, TextRequest, limits,
 };
 use pomona_keys::Denied;
@@ -261,6 +261,7 @@ async fn begin<B: Backend>(
     let (class, class_reason) = class_of((of_key, endpoint.class, alias), headers, &request)?;
     *classified = Some((class, class_reason));
     caller.may_be(class)?;
+    let pools = crate::pools::narrowed(caller.reach(), headers)?;
     let ticket = backend.access().begin(caller, &model.name)?;
     let note_refusal = |refusal: &Refusal| {
         if refusal.is_outage() && backend.slo(class).ttft_ms > 0 {
@@ -281,6 +282,7 @@ async fn begin<B: Backend>(
         model: &model,
         class: (class, class_reason),
         caller,
+        pools,
         is_spilled: headers.contains_key(SPILLED_HEADER),
         longest: u32::MAX,
     };
@@ -330,6 +332,7 @@ struct Start<'a> {
     model: &'a ModelRecord,
     class: (Class, ClassReason),
     caller: &'a Caller,
+    pools: Pools,
     is_spilled: bool,
     /// Longest answer where the client names none.
     longest: u32,
@@ -360,6 +363,7 @@ impl Start<'_> {
                 let mut generation = self.generation(prompt, streams.len() as u32, seed);
                 if let Ok(text) = &mut text {
                     text.choice = generation.choice;
+                    text.pools = self.pools.clone();
                     text.seed = self.request.seeded.then_some(seed);
                     generation.text = self.model.digests.is_adopted().then(|| Arc::new(text.clone()));
                 }
@@ -475,7 +479,7 @@ impl Start<'_> {
                 ..self.request.sampling.clone()
             },
             cache_salt: self.caller.cache_salt(),
-            pools: self.caller.reach(),
+            pools: self.pools.clone(),
             text: None,
             seek: Seek::Any,
             grammar: prompt.grammar.clone(),

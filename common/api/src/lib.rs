@@ -31,6 +31,7 @@ mod naming;
 mod operators;
 mod output;
 mod page;
+mod pools;
 mod request;
 mod resolve;
 mod respond;

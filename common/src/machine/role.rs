@@ -37,6 +37,9 @@ impl fmt::Display for MachineRole {
 pub struct Pools(BTreeSet<MachineRole>);
 
 impl Pools {
+    /// The request header that names them, as they are displayed.
+    pub const HEADER: &str = "x-pomona-pools";
+
     /// These kinds only; an empty list allows any.
     pub fn only(roles: impl IntoIterator<Item = MachineRole>) -> Self {
         Self(roles.into_iter().collect())

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::Pools;
 use crate::catalogue::ModelRecord;
 use crate::id::NodeId;
 use crate::machine::report::NodeReport;
@@ -40,7 +41,9 @@ pub struct TrialView {
     pub knobs: KnobSet,
     pub slos: SloSet,
     pub model: ModelRecord,
-    /// Those that have the model loaded.
+    /// The kinds of machine that take part.
+    pub pools: Pools,
+    /// Those of them that have the model loaded.
     pub nodes: BTreeMap<NodeId, TrialNode>,
 }
 

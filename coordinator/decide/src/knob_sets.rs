@@ -1,7 +1,7 @@
 //! When the knobs that the cluster agrees on may not be changed.
 
 use pomona_common::policy::gate::Gate;
-use pomona_common::{KnobSet, NodeId};
+use pomona_common::{KnobSet, MachineRole, NodeId, Pools};
 
 use crate::records::gate_rules::Remedy;
 use crate::state::ClusterState;
@@ -28,6 +28,14 @@ pub fn trial_forbidden(state: &ClusterState, takes_part: impl Fn(&NodeId) -> boo
             open.reason
         ))
     })
+}
+
+/// The kinds of machine that take part in a run. Laptops sleep and have people at them, so they are a last resort.
+pub fn trial_pools(mut holders: impl Iterator<Item = MachineRole>, with_laptops: bool) -> Pools {
+    if with_laptops || holders.all(|role| role == MachineRole::Laptop) {
+        return Pools::default();
+    }
+    Pools::only([MachineRole::Rack, MachineRole::Rented])
 }
 
 /// The knobs by which a set gives batch more of a node than the one before, if it does.

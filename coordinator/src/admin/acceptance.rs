@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, Path as UrlPath};
+use axum::http::Uri;
 use axum::routing::{get, put};
 use futures_util::future::join_all;
 use pomona_api::Backend;
 use pomona_common::policy::trial::{Trial, TrialNode, TrialStage, TrialView};
 use pomona_common::protocol::control::StreamRequest;
-use pomona_decide::knob_sets::trial_forbidden;
+use pomona_decide::knob_sets::{trial_forbidden, trial_pools};
 use pomona_ledger::{Book, Ledger};
 use serde_json::{Value, json};
 
@@ -44,13 +45,13 @@ async fn add_step(admin: AdminCaller, body: Bytes) -> Answer {
     Ok(Json(json!({})))
 }
 
-async fn renew(admin: AdminCaller, UrlPath(model): UrlPath<String>, body: Bytes) -> Answer {
+async fn renew(admin: AdminCaller, UrlPath(model): UrlPath<String>, uri: Uri, body: Bytes) -> Answer {
     let trial: Trial = parsed(&body)?;
     if let TrialStage::Candidate(knobs) = &trial.stage {
         reject_problems(&knobs.problems())?;
     }
     let view = (trial.stage != TrialStage::Over)
-        .then(|| view(&admin, &model))
+        .then(|| view(&admin, &model, uri.query() == Some("laptops=true")))
         .transpose()?;
     let mut nodes = admin.backend.sessions.all();
     let request = StreamRequest::TryKnobs(Box::new(trial));
@@ -67,7 +68,7 @@ async fn renew(admin: AdminCaller, UrlPath(model): UrlPath<String>, body: Bytes)
     Ok(Json(json!(view)))
 }
 
-fn view(admin: &Admin, model: &str) -> Result<TrialView, AdminError> {
+fn view(admin: &Admin, model: &str, with_laptops: bool) -> Result<TrialView, AdminError> {
     let state = admin.backend.replica.known();
     let model = admin
         .backend
@@ -91,6 +92,8 @@ fn view(admin: &Admin, model: &str) -> Result<TrialView, AdminError> {
             nodes.insert(id, node);
         }
     }
+    let pools = trial_pools(nodes.keys().map(|id| state.nodes[id].role), with_laptops);
+    nodes.retain(|id, _| pools.allow(state.nodes[id].role));
     if let Some(why) = trial_forbidden(&state, |node| nodes.contains_key(node)) {
         return Err(conflict(why));
     }
@@ -98,6 +101,7 @@ fn view(admin: &Admin, model: &str) -> Result<TrialView, AdminError> {
         knobs: knobs::in_force(admin, &state)?,
         slos: state.slos.in_force(),
         model,
+        pools,
         nodes,
     })
 }

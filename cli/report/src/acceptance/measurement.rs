@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pomona_common::policy::trial::TrialView;
+use pomona_common::policy::trial::{TrialNode, TrialView};
 use pomona_common::{Class, NodeId};
 use pomona_ledger::percentile;
 use serde::{Deserialize, Serialize};
@@ -70,14 +70,14 @@ impl Conditions {
 
     /// Counts the sequences that engines had between two views, beyond the run's own.
     pub fn count_others(&mut self, before: &TrialView, after: &TrialView, own: u64) {
-        let ((ended_before, _), (ended, active)) = (sequences(before), sequences(after));
+        let [(ended_before, _), (ended, active)] = [before, after].map(|view| sequences(view.nodes.values()));
         self.other_requests = (ended + active).saturating_sub(ended_before + own);
     }
 }
 
 /// The numbers of ended and of active sequences.
-pub(super) fn sequences(view: &TrialView) -> (u64, u64) {
-    let engines = view.nodes.values().flat_map(|node| &node.report.engine);
+pub(super) fn sequences<'a>(nodes: impl IntoIterator<Item = &'a TrialNode>) -> (u64, u64) {
+    let engines = nodes.into_iter().flat_map(|node| &node.report.engine);
     engines
         .flat_map(|engine| engine.classes.values())
         .fold((0, 0), |(ended, active), class| {

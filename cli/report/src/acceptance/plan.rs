@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use pomona_common::machine::report::EngineBuild;
-use pomona_common::policy::trial::{TRIAL_VERSION, TrialView};
-use pomona_common::{Class, KnobSet, ModelRecord, NodeId};
+use pomona_common::policy::trial::{TRIAL_VERSION, TrialNode, TrialView};
+use pomona_common::{Class, KnobSet, ModelRecord, NodeId, Pools};
 use serde::{Deserialize, Serialize};
 
 use super::budgets::{Budgets, budgets};
@@ -78,9 +78,26 @@ pub struct Machine {
     pub build: EngineBuild,
 }
 
+impl Machine {
+    fn of(id: NodeId, node: &TrialNode) -> Self {
+        let (machine, engine) = (&node.report.machine, node.report.engine.as_ref());
+        Self {
+            id,
+            name: node.name.clone(),
+            chip: machine.chip.clone(),
+            memory_bytes: machine.memory_total.value().map(|bytes| bytes.get()),
+            os: machine.os.clone(),
+            version: node.version.clone(),
+            build: engine.map(|engine| engine.build.clone()).unwrap_or_default(),
+        }
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Plan {
     pub model: ModelRecord,
+    #[serde(default, skip_serializing_if = "Pools::is_any")]
+    pub pools: Pools,
     pub machines: Vec<Machine>,
     pub change: BTreeMap<String, u32>,
     pub baseline: KnobSet,
@@ -109,6 +126,7 @@ impl Plan {
             return Err(problem);
         }
         check_room(view, &shape)?;
+        check_slots(view, &change)?;
         shape.fill_in(
             &change,
             candidate
@@ -133,23 +151,14 @@ impl Plan {
         }
         let mut budgets = budgets(&view.slos, |class| shape.words(class), given)?;
         budgets.retain(|name, _| names_background || !name.starts_with("background."));
-        let machines = view.nodes.iter().map(|(id, node)| Machine {
-            id: *id,
-            name: node.name.clone(),
-            chip: node.report.machine.chip.clone(),
-            memory_bytes: node.report.machine.memory_total.value().map(|bytes| bytes.get()),
-            os: node.report.machine.os.clone(),
-            version: node.version.clone(),
-            build: node
-                .report
-                .engine
-                .as_ref()
-                .map(|engine| engine.build.clone())
-                .unwrap_or_default(),
-        });
         Ok(Self {
             model: view.model.clone(),
-            machines: machines.collect(),
+            pools: view.pools.clone(),
+            machines: view
+                .nodes
+                .iter()
+                .map(|(id, node)| Machine::of(*id, node))
+                .collect(),
             budgets,
             baseline: view.knobs.clone(),
             change,
@@ -160,12 +169,30 @@ impl Plan {
     }
 
     /// Why later measurements would not be comparable with earlier ones, if so.
-    pub fn outdated_by(&self, view: &TrialView) -> Option<&'static str> {
-        let ids = self.machines.iter().map(|machine| &machine.id);
-        if !ids.eq(view.nodes.keys()) {
-            return Some("a machine with the model came or left");
+    pub fn outdated_by(&self, view: &TrialView) -> Option<String> {
+        let gone = self.names(|id| !view.nodes.contains_key(id));
+        if !gone.is_empty() {
+            return Some(format!("{gone} left, or unloaded the model"));
         }
-        (view.knobs != self.baseline).then_some("another command changed the knobs")
+        let is_new = |id: &NodeId| self.machines.iter().all(|machine| machine.id != *id);
+        if let Some((_, node)) = view.nodes.iter().find(|(id, _)| is_new(id)) {
+            return Some(format!("{} began to serve the model", node.name));
+        }
+        (view.knobs != self.baseline).then(|| "another command changed the knobs".into())
+    }
+
+    /// Some of the machines, as a list for people.
+    pub fn names(&self, is_named: impl Fn(&NodeId) -> bool) -> String {
+        let named = self.machines.iter().filter(|machine| is_named(&machine.id));
+        Vec::from_iter(named.map(|machine| machine.name.as_str())).join(", ")
+    }
+
+    pub fn changes_nothing(&self) -> bool {
+        self.candidate
+            == KnobSet {
+                version: TRIAL_VERSION,
+                ..self.baseline.clone()
+            }
     }
 
     /// The change as it is typed.
@@ -196,17 +223,30 @@ fn check_room(view: &TrialView, shape: &Shape) -> Result<(), String> {
             "prompts and answers of this length exceed the {context} tokens of {name}"
         ));
     }
-    if let Some(node) = view.nodes.values().find(|node| node.is_shedding) {
-        return Err(format!(
-            "{} sheds batch work, so there is no room for a run",
-            node.name
-        ));
-    }
-    let (_, active) = sequences(view);
-    if 2 * active > u64::from(view.knobs.batch.max_slots) * view.nodes.len() as u64 {
-        return Err(format!(
-            "the cluster is busy with {active} other requests, so there is no room for a run"
-        ));
+    for node in view.nodes.values() {
+        let (name, (_, active)) = (&node.name, sequences([node]));
+        if node.is_shedding {
+            return Err(format!("{name} sheds batch work, so there is no room for a run"));
+        }
+        if 2 * active > u64::from(view.knobs.batch.max_slots) {
+            return Err(format!(
+                "{name} is busy with other requests ({active}), so there is no room for a run"
+            ));
+        }
     }
     Ok(())
+}
+
+fn check_slots(view: &TrialView, change: &BTreeMap<String, u32>) -> Result<(), String> {
+    let engines = view.nodes.values().flat_map(|node| &node.report.engine);
+    let most = engines.map(|engine| engine.knobs.total_slots).max().unwrap_or(0);
+    match change
+        .iter()
+        .find(|(name, slots)| name.ends_with("_slots") && **slots > most)
+    {
+        Some((name, slots)) => Err(format!(
+            "{name}={slots} cannot be tried: no machine has more than {most} slots (engine.total_slots)"
+        )),
+        None => Ok(()),
+    }
 }
