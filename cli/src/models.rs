@@ -73,6 +73,15 @@ pub(crate) fn pull(
 }
 
 pub(crate) fn pull_for_page(config: &Config, model: &ModelName) -> anyhow::Result<()> {
+    std::thread::spawn(|| {
+        let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+        #[expect(
+            clippy::exit,
+            clippy::disallowed_methods,
+            reason = "the page cancels by closing the input"
+        )]
+        std::process::exit(1);
+    });
     let mut print = |pull::Progress { file, done, total }| {
         tables::say(&serde_json::json!({ "file": file, "done": done, "total": total }).to_string());
     };

@@ -50,6 +50,7 @@ use crate::backend::CoordinatorBackend;
 use crate::gather::Gatherer;
 use crate::inventory::signals;
 use crate::peers::Peers;
+use crate::shed_history::ShedHistory;
 use answer::{AdminError, Answer, Json, bad_request, conflict, not_found, unavailable};
 use caller::AdminCaller;
 
@@ -63,6 +64,7 @@ pub(crate) struct Admin {
     pub(crate) authority: Arc<Authority>,
     pub(crate) peers: Peers,
     pub(crate) gatherer: Arc<Gatherer>,
+    pub(crate) shed_history: ShedHistory,
     /// Operator's settings for gates.
     pub(crate) choices: GateOptions,
     /// Log of operators' changes.

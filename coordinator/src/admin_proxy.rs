@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 /// Paths of the admin API that nodes may read.
-const READABLE_PATHS: [&str; 11] = [
+const READABLE_PATHS: [&str; 12] = [
     "acceptance",
     "aliases",
     "coordinators",
@@ -19,6 +19,7 @@ const READABLE_PATHS: [&str; 11] = [
     "history",
     "knobs",
     "overview",
+    "shedding",
     "plan",
     "slo",
     "status",

@@ -32,6 +32,7 @@ mod recover;
 mod requests;
 mod sent_state;
 mod sessions;
+mod shed_history;
 mod telemetry;
 mod wake;
 mod weights;
@@ -325,6 +326,7 @@ impl Coordinator {
         let gatherer = Gatherer::start(&backend, &peers, tasks, stop);
         let admin = admin::Admin {
             gatherer,
+            shed_history: shed_history::start(&backend.replica, tasks, stop),
             backend,
             choices,
             audit,

@@ -88,10 +88,12 @@ def a_hot_laptop_hands_over(page: Page) -> None:
             re.compile(r"shedding.*60\sWof 45\sW \(scripted\)")
         )
         audit(page, "macs")
+        Path(SETUP["readings"]).write_text('{"power_watts": 14}')
         list(answers)
     expect(show(page, "Requests").get_by_role("row", name="mini-7 moved from laptop-4")).to_have_count(STREAMS)
     audit(page)
-    expect(show(page, "Timeline").get_by_role("row", name="laptop-4 shedding")).to_contain_text("batch gets no time")
+    steps = show(page, "Timeline").get_by_role("row", name="laptop-4 shedding")
+    expect(steps.filter(has_text="batch gets no time").first).to_be_visible()
     audit(page)
 
 
@@ -122,26 +124,28 @@ def a_rented_mac_comes_and_goes(page: Page) -> None:
             expect(view.get_by_role("row", name=MARKUP)).to_contain_text("2 h 59 min")
             expect(view.locator("script")).to_have_count(0)
             view.get_by_role("button", name="Drain").click()
-            expect(view).to_contain_text("draining")
+            expect(view).to_contain_text("It has no model, and takes none")
             audit(page)
             view.get_by_role("button", name="Evict").click()
             expect(view).to_contain_text("No Mac is rented")
+            expect(view).not_to_contain_text("pomona join")
         finally:
             node.terminate()
 
 
 def chat_names_the_machine(page: Page) -> None:
     view = show(page, "Chat")
-    view.get_by_label("Message").fill(MARKUP)
+    view.get_by_label("Message").fill(MARKUP + "\n." * 40)
     page.keyboard.press("Enter")
+    expect(view.locator(".answer")).to_be_in_viewport()
     expect(view.locator(".answer")).to_contain_text(re.compile(r"mini-7.{20}", re.DOTALL))
     view.get_by_role("button", name="Stop").click()
-    expect(view.locator(".prompt")).to_have_text(MARKUP)
+    expect(view.locator(".prompt")).to_contain_text(MARKUP)
     audit(page)
 
 
 def a_key_sees_its_own_part(browser: Browser, operator: Page) -> None:
-    key = pomona("key", "create", "ci", "--limit", "rpm=60")["key"]
+    key = pomona("key", "create", "ci", "--limit", "rpm=60", "--limit", "tokens_per_day=5000")["key"]
     expect(show(operator, "Usage").get_by_role("region", name="Keys")).to_contain_text("0 of 60")
     complete(3, key, "priority")
     expect(operator.get_by_role("region", name="Totals").get_by_role("row", name="ci 1")).to_contain_text("Wh")
@@ -150,6 +154,7 @@ def a_key_sees_its_own_part(browser: Browser, operator: Page) -> None:
     page.get_by_label("API key").fill(key)
     page.keyboard.press("Enter")
     expect(page.locator("tbody tr")).to_have_count(1)
+    expect(show(page, "Usage")).to_contain_text("5 of 5,000")
     expect(show(page, "Macs")).to_contain_text("pomona page")
     assert page.evaluate("import('/page/files/state.js').then(({state}) => state.macs)") == []
     assert page.request.get(f"{ORIGIN}/page/admin/keys", headers={"x-api-key": key}).status == 401
@@ -186,12 +191,23 @@ def a_node_shows_the_cluster_and_changes_nothing(browser: Browser) -> None:
 def a_model_is_pulled(page: Page) -> None:
     assert page.request.post(f"{ORIGIN}/page/pulls/team/pulled", headers={"origin": ORIGIN}).status == 401
     view = show(page, "Models")
+    assert page.request.delete(f"{ORIGIN}/page/pulls", headers={"origin": ORIGIN}).status == 401
+    view.get_by_label("Name on Hugging Face").fill("team/stalled")
+    view.get_by_role("button", name="Pull", exact=True).click()
+    view.get_by_role("button", name="Cancel").click()
+    expect(view).to_contain_text("the pull was ended")
     for name, outcome in (("../up", "is not a name"), ("team/typo", "check the name"), ("team/pulled", "stored team/pulled")):
         view.get_by_label("Name on Hugging Face").fill(name)
         view.get_by_role("button", name="Pull", exact=True).click()
         expect(view).to_contain_text(outcome)
     expect(view.get_by_role("heading", name="team/pulled")).to_be_visible()
     expect(show(page, "Usage").get_by_role("region", name="Month").get_by_role("row", name="ci 1")).to_be_visible()
+
+
+def the_timeline_keeps_what_is_over(page: Page) -> None:
+    steps = show(page, "Timeline").get_by_role("row", name="laptop-4 shedding")
+    expect(steps.first).to_contain_text("calm", timeout=120_000)
+    expect(steps.filter(has_text="batch gets no time").first).to_be_visible()
 
 
 def time_frames(page: Page) -> None:
@@ -219,6 +235,8 @@ def time_frames(page: Page) -> None:
         }""")
         expect(page.locator(".mac, .lane")).to_have_count(200)
         print(f"{view} with 200 nodes: a frame takes {frames[50]:.0f} ms, {frames[95]:.0f} ms at p95")
+        # Beside other tests the time says nothing.
+        assert frames[95] <= 50 or "POMONA_TEST_SCREENSHOTS" not in os.environ
 
 
 with sync_playwright() as playwright:
@@ -235,5 +253,6 @@ with sync_playwright() as playwright:
     other_ways_in_are_refused(chromium, tab, invitation)
     a_node_shows_the_cluster_and_changes_nothing(chromium)
     a_model_is_pulled(tab)
+    the_timeline_keeps_what_is_over(tab)
     time_frames(tab)
     assert problems == []

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pomona_tests::{MODEL, Machine, eventually, greedy, post_to};
+use serde_json::Value;
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -14,7 +15,7 @@ fn a_replica_more_brings_its_weights_from_the_first() {
     eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut nodes = [(); 2].map(|()| Machine::empty());
     nodes[0].pull_model();
-    for (node, name) in nodes.iter_mut().zip(["first", "second"]) {
+    for (node, (name, engine)) in nodes.iter_mut().zip([("first", "echo"), ("second", "mlx")]) {
         let token = coordinator.json(&["token", "create", "--role", "rack", "--name", name]);
         node.json(&[
             "join",
@@ -22,7 +23,8 @@ fn a_replica_more_brings_its_weights_from_the_first() {
             "--coordinator",
             &coordinator.quic(),
         ]);
-        node.start_node("echo");
+        node.set("POMONA_PROBE_INTERVAL_MS", "100");
+        node.start_node(engine);
     }
     let loaded = || {
         let plan = coordinator.json(&["plan", "show"]);
@@ -40,6 +42,21 @@ fn a_replica_more_brings_its_weights_from_the_first() {
 
     let placed = coordinator.pomona(&["model", "place", MODEL, "--replicas", "2"]);
     assert!(placed.0, "{}", placed.2);
+    for (what, is_copy) in [("the page sees the copy", true), ("and then the load", false)] {
+        eventually(what, SOON, || {
+            let (_, overview) = coordinator
+                .admin("GET", "/admin/v1/overview", &Value::Null)
+                .unwrap();
+            let mut shown = overview["nodes"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|node| &node["progress"][0]);
+            shown.any(|bar| {
+                bar["is_copy"] == is_copy && bar["model"] == MODEL && bar["total"].as_u64() > Some(0)
+            })
+        });
+    }
     eventually("both answer", SOON, || loaded() == 2);
     let (first, second) = (
         nodes[0].json(&["model", "list"]),

@@ -1,9 +1,10 @@
-//! A folder over HTTP on loopback. Below `/cut`, long bodies break off half-way.
+//! A folder over HTTP on loopback. Below `/cut`, long bodies break off half-way; a path with `/stalled/` gets no answer.
 
 use std::fs;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -28,6 +29,10 @@ fn answer(mut client: &TcpStream, folder: &Path) -> io::Result<()> {
     let lines = BufReader::new(client).lines().map_while(Result::ok);
     let head: String = lines.take_while(|line| !line.is_empty()).collect();
     let path = head.split([' ', '?']).nth(1).unwrap_or_default();
+    if path.contains("/stalled/") {
+        client.set_read_timeout(Some(Duration::from_secs(60)))?;
+        return client.peek(&mut [0]).map(drop);
+    }
     let file = fs::read(folder.join(path.trim_start_matches("/cut").trim_start_matches('/')));
     let (status, body) = file.map_or((404, Vec::new()), |body| (200, body));
     let length = body.len();

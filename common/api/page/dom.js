@@ -58,6 +58,8 @@ function update(element, child) {
     if (name.startsWith("on")) Reflect.set(element, name, value);
     else if (value === false || value == null) element.removeAttribute(name);
     else element.setAttribute(name, value === true ? "" : String(value));
+    // Typed text hides the attribute.
+    if (name === "value" && element instanceof HTMLInputElement) element.value = element.defaultValue;
   }
   rendered.set(element, child);
   patch(element, child.children);

@@ -10,7 +10,10 @@ export const number = (value, unit = "") =>
   value == null ? "–" : `${(value < 10 ? PRECISE : WHOLE).format(value)}${unit && "\u00a0"}${unit}`;
 
 /** @param {number | null} bytes */
-export const gib = (bytes) => number(bytes === null ? null : bytes / 2 ** 30, "GiB");
+export function size(bytes) {
+  if (bytes === null) return number(bytes);
+  return bytes < 2 ** 30 ? number(Math.ceil(bytes / 2 ** 20), "MiB") : number(bytes / 2 ** 30, "GiB");
+}
 
 /** @param {number} atS */
 export function time(atS) {
@@ -21,7 +24,9 @@ export function time(atS) {
 /** @param {number} seconds */
 export function duration(seconds) {
   const minutes = Math.max(0, Math.floor(seconds / 60));
-  return minutes < 60 ? `${minutes} min` : `${Math.floor(minutes / 60)} h ${minutes % 60} min`;
+  const hours = Math.floor(minutes / 60);
+  if (hours >= 48) return `${Math.floor(hours / 24)} d ${hours % 24} h`;
+  return hours === 0 ? `${minutes} min` : `${hours} h ${minutes % 60} min`;
 }
 
 /** @param {string} identifier */

@@ -78,6 +78,7 @@ async function follow() {
       changed();
       return;
     }
+    state.isConnected = false;
     state.problem = `Not live: ${messageOf(error)}. Trying again.`;
   }
   changed();
@@ -88,6 +89,7 @@ async function follow() {
 function reconnectIn(delayMs) {
   clearTimeout(timer);
   timer = setTimeout(() => {
+    state.isConnected = false;
     state.problem ||= "Not live. Trying again.";
     changed();
     follow();
@@ -103,6 +105,8 @@ function draw() {
   );
   const isOpen = view.openTo === "all" || endpoint?.is_operator || (view.openTo === "key" && endpoint?.key);
   document.title = `${view.label} · Pomona`;
+  const page = document.documentElement;
+  const wasAtEnd = view.followsEnd && page.scrollHeight - page.scrollTop - page.clientHeight < 2;
   patch(document.body, [
     h(
       "header",
@@ -120,6 +124,7 @@ function draw() {
       endpoint && isOpen ? view.render(endpoint) : signInForm(view),
     ),
   ]);
+  if (wasAtEnd) page.scrollTop = page.scrollHeight;
 }
 
 /** @param {View} view */

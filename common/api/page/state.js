@@ -13,10 +13,14 @@ export const state = {
   macs: [],
   /** @type {Move[]} */
   moves: [],
+  /** Names of machines that were removed. @type {Record<string, string>} */
+  former: {},
   /** @type {Map<string, Point[]>} */
   watts: new Map(),
   /** @type {Map<string, number>} */
   tokenRates: new Map(),
+  /** Whether the endpoint itself answers. */
+  isConnected: false,
   /** Why what is shown is not live. */
   problem: "",
   /** The outcome of the last action. */
@@ -33,7 +37,7 @@ export const changed = () => dispatchEvent(new Event("statechange"));
 export const macOf = (id) => state.macs.find((mac) => mac.id === id);
 
 /** @param {string} id */
-export const nameOf = (id) => macOf(id)?.name ?? state.endpoint?.names[id] ?? id.slice(0, 8);
+export const nameOf = (id) => macOf(id)?.name ?? state.endpoint?.names[id] ?? state.former[id] ?? id.slice(0, 8);
 
 /** @param {Readings | null} report @param {"running" | "waiting" | "tokens"} field */
 export const total = (report, field) => report?.classes.reduce((sum, of) => sum + of[field], 0) ?? 0;
@@ -42,7 +46,11 @@ export const total = (report, field) => report?.classes.reduce((sum, of) => sum 
 export function receive({ endpoint, cluster }) {
   const before = new Map(state.macs.map((mac) => [mac.id, mac.report]));
   state.endpoint = endpoint;
-  state.problem = cluster?.error ?? "";
+  state.isConnected = true;
+  state.problem = cluster?.error ? `Not live: ${cluster.error}.` : "";
+  // The last known machines are closer to the truth than none.
+  if (cluster?.error) return changed();
+  state.former = cluster?.former ?? {};
   state.moves = cluster?.moves ?? [];
   state.macs = (cluster?.nodes ?? []).sort((a, b) => byName.compare(a.role + a.name, b.role + b.name));
   for (const { id, report } of state.macs) {

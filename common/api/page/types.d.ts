@@ -3,7 +3,7 @@
 /** One event of `common/api/src/page/events.rs`. */
 interface PageEvent {
   endpoint: Endpoint;
-  cluster: { nodes?: Mac[]; moves?: Move[]; error?: string } | null;
+  cluster: { nodes?: Mac[]; moves?: Move[]; former?: Record<string, string>; error?: string } | null;
 }
 
 interface Endpoint {
@@ -67,7 +67,7 @@ interface Key {
   id: string;
   name: string;
   terms: { limits: Record<string, number | null> };
-  spent?: Record<"minute" | "day", { requests: number; tokens: number }>;
+  spent: Record<"minute" | "day", { requests: number; tokens: number }>;
 }
 
 /** A node of `coordinator/src/admin/overview.rs`. */
@@ -99,6 +99,7 @@ interface Readings {
   memory_available: number | null;
   swap: number | null;
   blocked: string | null;
+  models: number;
   slots: number | null;
   classes: { class: string; running: number; waiting: number; tokens: number }[];
 }
@@ -136,6 +137,7 @@ interface AdminData {
     tickets: (GateEvent & { number: number; opened_s: number; closed: boolean; text: string })[];
   };
   "keys": Key[];
+  "shedding": { at_s: number; name: string; level: string; reason: string }[];
   "usage": { latest: UsageRecord[]; month: Totals[] };
   "plan": { models: PlannedModel[] };
   "plan/moves": { history: { at_s: number; moves: { model: string; name: string; do: string; reason: string }[] }[] };
@@ -157,5 +159,7 @@ interface View {
   label: string;
   question: string;
   openTo: "all" | "key" | "operator";
+  /** Scrolls with what it adds, unless the reader has scrolled up. */
+  followsEnd?: boolean;
   render(endpoint: Endpoint): Child;
 }

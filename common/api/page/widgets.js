@@ -7,6 +7,8 @@ import { report } from "./state.js";
 /** @param {...Child} text */
 export const hint = (...text) => h("p", { class: "hint" }, text);
 
+export const noModel = () => hint("There is no model yet: ", h("a", { href: "#models" }, "add one"), ".");
+
 /** @param {string} word @param {string} tone */
 export const badge = (word, tone) => h("span", { class: `badge ${tone}` }, word);
 
@@ -41,7 +43,11 @@ export function form(submit, ...children) {
 export function table(label, columns, rows, whenEmpty) {
   if (rows.length === 0) return hint(whenEmpty);
   const head = h("thead", {}, h("tr", {}, columns.map((column) => h("th", { scope: "col" }, column))));
-  const body = h("tbody", {}, rows.map((cells) => h("tr", {}, cells.map((cell) => h("td", {}, cell)))));
+  const body = h(
+    "tbody",
+    {},
+    rows.map((cells) => h("tr", {}, cells.map((cell, nth) => h("td", { "data-column": columns[nth] }, cell)))),
+  );
   return h("div", { class: "table", role: "region", "aria-label": label, tabindex: 0 }, h("table", {}, head, body));
 }
 
@@ -90,6 +96,7 @@ export function condition({ approved, presence, lease, availability, stalled, sh
     return ["stalled", "bad", `${stalled.requests} batch requests wait: ${stalled.reason}; ${stalled.next}.`];
   }
   if (typeof availability === "object") {
+    if (report?.models === 0) return ["drained", "warn", "It has no model, and takes none."];
     return ["draining", "warn", `Its models leave by ${time(availability.Draining.until_s)}.`];
   }
   if (shed && shed.level !== "normal") return ["shedding", "warn", `Level “${words(shed.level)}”: ${shed.reason}.`];
@@ -98,7 +105,7 @@ export function condition({ approved, presence, lease, availability, stalled, sh
     return ["hot", "warn", "It draws more than its power budget."];
   }
   if (report?.blocked) return ["preparing", "warn", report.blocked];
-  if (report?.slots == null) return ["empty", "", "It has no model loaded."];
+  if (!report?.models) return ["empty", "", "It has no model loaded."];
   return report.classes.some((of) => of.running > 0)
     ? ["working", "good", "It answers requests."]
     : ["idle", "good", "It is ready for requests."];

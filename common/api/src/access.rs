@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use axum::http::HeaderMap;
 use pomona_clocks::wall_s;
 use pomona_common::policy::key::{KeyRecord, KeyTerms};
-use pomona_common::policy::spending::Batch;
+use pomona_common::policy::spending::{Amount, Batch};
 use pomona_common::{Class, KeyId, ModelName, Pools};
 use pomona_keys::{Denied, KeyRing, KeySecret, Meter, PREFIX, Reserved};
 
@@ -140,6 +140,12 @@ impl Access {
         let secret: KeySecret = ours.parse().map_err(|_| Denied::Invalid)?;
         let record = self.inner().ring.open(&secret, wall_s())?.clone();
         Ok(Caller(Some((secret.id(), Arc::new(record)))))
+    }
+
+    /// What a key has used in this minute and today.
+    pub(crate) fn spent(&self, key: KeyId) -> [Amount; 2] {
+        let inner = self.inner();
+        inner.meter.spent(&inner.ring, key, wall_s())
     }
 
     /// Admits a request for a model.

@@ -12,7 +12,7 @@ use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
-use axum::routing::{MethodFilter, get, on, post};
+use axum::routing::{MethodFilter, delete, get, on, post};
 use serde_json::json;
 use tokio::sync::{Semaphore, watch};
 
@@ -41,6 +41,7 @@ pub(crate) fn routes<B: Backend>(backend: Arc<B>, state: &Path) -> Router<Arc<B>
         .route("/page/files/{*id}", get(files::file))
         .route("/page/session", post(sign_in::<B>))
         .route("/page/pulls/{*id}", post(pull::start::<B>))
+        .route("/page/pulls", delete(pull::cancel::<B>))
         .route("/page/events", get(events::events::<B>));
     for row in ROUTES.iter().filter(|row| row.path.starts_with(admin::PREFIX)) {
         if let Ok(Ok(method)) = row.method.parse::<Method>().map(MethodFilter::try_from) {

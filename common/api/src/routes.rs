@@ -50,9 +50,11 @@ pub const ROUTES: &[RouteRow] = &[
     row("GET", "/page/admin/keys", OPERATOR, "none"),
     row("GET", "/page/admin/plan", OPERATOR, "none"),
     row("GET", "/page/admin/plan/explain/{*id}", OPERATOR, "none"),
+    row("GET", "/page/admin/shedding", OPERATOR, "none"),
     row("GET", "/page/admin/plan/moves", OPERATOR, "none"),
     row("GET", "/page/admin/usage", OPERATOR, "none"),
     row("POST", "/page/pulls/{*id}", OPERATOR, "downloads"),
+    row("DELETE", "/page/pulls", OPERATOR, "none"),
     row("PATCH", "/page/admin/models/{*id}", OPERATOR, "changes"),
     row(
         "PUT",

@@ -23,6 +23,8 @@ use crate::access::Ticket;
 use crate::ingress_stats::{Budget, IngressStats};
 use recent::Recent;
 
+/// The outcome of a record that stands for all refusals of its minute.
+const REFUSED: &str = "refused";
 /// 256 MiB: half a million requests and more.
 const BOUNDS: Bounds = Bounds {
     file_bytes: 8 << 20,
@@ -168,7 +170,7 @@ impl UsageLog {
                 class,
                 class_reason: reason.as_str(),
                 cloud: None,
-                outcome: "refused",
+                outcome: REFUSED,
                 took_ms: took.as_secs_f64() * 1e3,
                 first_token_ms: None,
                 first_node: None,
@@ -462,5 +464,25 @@ mod tests {
         drop(one);
         assert_eq!(of(Budget::TokS), Some((1, 1)));
         Ok(())
+    }
+
+    #[test]
+    fn a_minute_of_refusals_is_listed_and_counts_as_no_request() {
+        let folder = tempfile::tempdir().unwrap();
+        let log = UsageLog::start(folder.path()).unwrap();
+        let class = (Class::Interactive, ClassReason::Default);
+        log.refused(
+            RequestId::from_bits(1),
+            None,
+            &"m".parse().unwrap(),
+            class,
+            Duration::ZERO,
+        );
+        let is_listed = (0..1000).any(|_| {
+            std::thread::sleep(Duration::from_millis(5));
+            log.recent(|_| true)["requests"][0]["outcome"] == REFUSED
+        });
+        assert!(is_listed);
+        assert_eq!(log.recent(|_| true)["totals"], serde_json::json!([]));
     }
 }

@@ -67,6 +67,12 @@ impl Meter {
         }
     }
 
+    /// What a key has used in this minute and today, as far as this endpoint knows.
+    pub fn spent(&self, ring: &KeyRing, key: KeyId, now_s: u64) -> [Amount; 2] {
+        let account = Account { key, model: None };
+        [Windows::minute, Windows::day].map(|window| self.known(ring, &account, window, now_s))
+    }
+
     /// Admits a request, and counts it from now on.
     ///
     /// # Errors

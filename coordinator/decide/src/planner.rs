@@ -353,7 +353,9 @@ impl<'a> Planning<'a> {
             Some((explain::rank(&rejected), site, rejected))
         });
         match rejections.max_by_key(|(rank, site, _)| (*rank, std::cmp::Reverse(site.id))) {
-            None | Some((_, _, Rejected::NotStored)) => "no connected node stores it".into(),
+            None | Some((_, _, Rejected::NotStored | Rejected::NotCopied)) => {
+                "no connected node stores it".into()
+            }
             Some((_, site, rejected)) => format!("{}: {rejected}", site.record.name),
         }
     }

@@ -11,8 +11,17 @@ use serde_json::{Value, json};
 use super::{Admin, AdminCaller, Json};
 use crate::inventory::signals;
 
+/// How long the latest requests may name a machine that was removed.
+const FORMER_NAME_S: u64 = 7 * 86_400;
+
 pub(super) fn routes() -> Router<Admin> {
-    Router::new().route("/admin/v1/overview", get(overview))
+    Router::new()
+        .route("/admin/v1/overview", get(overview))
+        .route("/admin/v1/shedding", get(shedding))
+}
+
+async fn shedding(admin: AdminCaller) -> Json {
+    Json(json!(*admin.shed_history.borrow()))
 }
 
 async fn overview(admin: AdminCaller) -> Json {
@@ -44,6 +53,13 @@ async fn overview(admin: AdminCaller) -> Json {
     });
     let mut body = json!({ "moves": backend.dispatcher.moves.newest_first() });
     body["nodes"] = nodes.collect();
+    let former = state
+        .revoked
+        .iter()
+        .filter(|(_, node)| node.revoked_s + FORMER_NAME_S > now_s);
+    body["former"] = former
+        .map(|(id, node)| (id.to_string(), node.name.clone()))
+        .collect();
     Json(body)
 }
 
@@ -63,6 +79,7 @@ fn readings(report: &NodeReport) -> Value {
         "memory_available": machine.memory_available.value(),
         "swap": machine.swap_used.value(),
         "blocked": report.blocked,
+        "models": report.engine.as_ref().map_or(0, |engine| engine.models.len()),
         "slots": report.engine.as_ref().map(|engine| engine.knobs.total_slots),
     });
     readings["classes"] = classes.collect();

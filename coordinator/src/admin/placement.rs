@@ -32,8 +32,9 @@ pub(super) fn routes() -> Router<Admin> {
 
 /// A node's name, or its short id if the node was removed.
 fn name_of(state: &ClusterState, node: NodeId) -> String {
-    let record = state.nodes.get(&node);
-    record.map_or_else(|| node.short(), |record| record.name.clone())
+    let name = state.nodes.get(&node).map(|record| &record.name);
+    let former = state.revoked.get(&node).map(|record| &record.name);
+    name.or(former).cloned().unwrap_or_else(|| node.short())
 }
 
 /// Planned nodes by model, and why a model has none. Any coordinator answers, from what it sees.

@@ -1,7 +1,7 @@
 import { events, messageOf, request } from "../api.js";
 import { h } from "../dom.js";
 import { changed, nameOf } from "../state.js";
-import { button, choice, field, form, hint } from "../widgets.js";
+import { button, choice, form, hint, noModel } from "../widgets.js";
 
 /** @typedef {{prompt: string, answer: string, reasoning: string, machine: string, error: string}} Turn */
 
@@ -15,6 +15,7 @@ export const chat = {
   label: "Chat",
   question: "Chat",
   openTo: "all",
+  followsEnd: true,
   render: ({ models }) => [
     h(
       "div",
@@ -31,16 +32,25 @@ export const chat = {
         ),
       ]),
     ),
+    models.length === 0 && noModel(),
     form(
       send,
       choice("Model", { name: "model", required: true }, models),
-      field("Message", { name: "prompt", required: true }),
+      h("label", {}, "Message", h("textarea", { name: "prompt", required: true, onkeydown })),
       h("button", { disabled: pending !== null }, "Send"),
       h("button", { type: "button", disabled: !pending, onclick: () => pending?.abort() }, "Stop"),
       button("New chat", clear),
     ),
   ],
 };
+
+/** Enter sends, and Shift+Enter breaks the line. @param {Event} event */
+function onkeydown(event) {
+  const { key, shiftKey, isComposing } = /** @type {KeyboardEvent} */ (event);
+  if (key !== "Enter" || shiftKey || isComposing) return;
+  event.preventDefault();
+  if (!pending) /** @type {HTMLTextAreaElement} */ (event.target).form?.requestSubmit();
+}
 
 function clear() {
   pending?.abort();
@@ -62,6 +72,7 @@ async function send({ model, prompt }, form) {
   const turn = { prompt, answer: "", reasoning: "", machine: "…", error: "" };
   const { signal } = pending = new AbortController();
   turns.push(turn);
+  scrollTo(0, document.documentElement.scrollHeight);
   form.prompt.value = "";
   changed();
   try {

@@ -1,6 +1,6 @@
 import { h } from "../dom.js";
-import { changed } from "../state.js";
-import { badge, choice, copyable, hint } from "../widgets.js";
+import { changed, state } from "../state.js";
+import { badge, choice, copyable, hint, noModel } from "../widgets.js";
 
 const manual = await (await fetch("/page/files/clients.md")).text();
 const MANUAL_ADDRESS = "http://127.0.0.1:7710";
@@ -27,17 +27,18 @@ export const connect = {
         "my-model",
         () => model,
       );
+    const readiness = not_ready.length ? badge("not ready", "bad") : badge("ready", "good");
     return [
       h(
         "section",
         { class: "card" },
-        h("h2", {}, "Base URL", not_ready.length ? badge("not ready", "bad") : badge("ready", "good")),
+        h("h2", {}, "Base URL", state.isConnected ? readiness : badge("unreachable", "bad")),
         h("div", {}, not_ready.map((reason) => h("p", {}, reason))),
         copyable(`${location.origin}/v1`, "the base URL"),
         hint(
           needs_key ? "Every tool needs an API key: pomona key create NAME." : "No API key is needed on this machine.",
         ),
-        models.length > 0 && choice("Model", { onchange }, models, model),
+        models.length > 0 ? choice("Model", { onchange }, models, model) : noModel(),
       ),
       h(
         "div",

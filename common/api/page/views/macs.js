@@ -1,5 +1,5 @@
 import { h } from "../dom.js";
-import { gib, number, words } from "../format.js";
+import { number, size, words } from "../format.js";
 import { HISTORY_S, state } from "../state.js";
 import { badge, condition, hint, sparkline } from "../widgets.js";
 
@@ -37,8 +37,8 @@ function readings({ id, comfort_watts: limit }, report, endS) {
   const facts = {
     "Battery": number(report.battery, "%") + (report.supply === "Battery" ? ", unplugged" : ""),
     "Heat": words(report.thermal ?? "–"),
-    "Free memory": `${gib(report.memory_available)} of ${gib(report.memory_total)}`,
-    "Swap": gib(report.swap),
+    "Free memory": `${size(report.memory_available)} of ${size(report.memory_total)}`,
+    "Swap": size(report.swap),
   };
   return [
     h(

@@ -1,6 +1,6 @@
 import { admin, request } from "../api.js";
 import { h } from "../dom.js";
-import { gib } from "../format.js";
+import { size } from "../format.js";
 import { changed, macOf, poll, report } from "../state.js";
 import { badge, button, field, form, hint, table } from "../widgets.js";
 
@@ -31,17 +31,20 @@ export const models = {
             required: true,
           }),
           h("button", { disabled: pull?.is_running }, "Pull"),
+          pull?.is_running && button("Cancel", () => report(request("DELETE", "/page/pulls"), "")),
         ),
-        pull?.model && pullState(pull),
+        pull?.model && pullState(pull, value?.models ?? []),
       ),
     ];
   },
 };
 
-/** @param {Pull} pull */
-function pullState({ model, is_running, progress, error }) {
+/** @param {Pull} pull @param {PlannedModel[]} known */
+function pullState({ model, is_running, progress, error }, known) {
   if (is_running) return progress ? bar(`${model}: ${progress.file}`, progress) : hint(`Asking the hub for ${model}…`);
-  return h("p", {}, error ? [badge("failed", "bad"), ` ${error}`] : [badge("stored", "good"), ` ${model}`]);
+  if (error) return h("p", {}, badge("failed", "bad"), ` ${error}`);
+  const next = !known.some(({ name }) => name === model) && ". It is listed once this machine's node runs.";
+  return h("p", {}, badge("stored", "good"), ` ${model}`, next);
 }
 
 /** @param {string} model @param {Mac | undefined} mac */
@@ -56,7 +59,7 @@ const bar = (label, { done, total }) =>
   h(
     "label",
     {},
-    total ? `${label}, ${gib(done)} of ${gib(total)}` : label,
+    total ? `${label}, ${size(done)} of ${size(total)}` : label,
     h("progress", total ? { max: total, value: done } : {}),
   );
 
@@ -76,12 +79,12 @@ function card(model) {
     "section",
     { class: "card", key: name },
     h("h2", {}, name),
-    table(`Machines with ${name}`, ["Machine", "State", "Why"], rows, unplaced ?? "No machine has it loaded."),
+    table(`Machines with ${name}`, ["Machine", "State", "Why"], rows, "No machine has it loaded."),
+    unplaced && h("p", { class: "warn" }, unplaced),
     form(
       ({ replicas }) => place(name, { replicas: /^\d+$/.test(replicas) ? Number(replicas) : replicas }),
-      field("Replicas: a number, or everywhere", {
+      field("Replicas: a number, or “everywhere” it is stored", {
         name: "replicas",
-        key: policy.replicas,
         value: policy.replicas,
         required: true,
       }),

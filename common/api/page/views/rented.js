@@ -5,8 +5,9 @@ import { report, state } from "../state.js";
 import { badge, button, choice, condition, copyable, field, form, hint, table } from "../widgets.js";
 
 const DRAIN_S = 600;
+const TOKEN_LIFE_MS = 600_000;
 
-/** @type {{token: string, coordinator: string, name: string, known: Set<string>} | null} */
+/** @type {{token: string, coordinator: string, name: string, known: Set<string>, untilMs: number} | null} */
 let invitation = null;
 
 /** @type {View} */
@@ -64,19 +65,28 @@ function row(mac, nowS) {
 async function invite({ name, role, hours }) {
   const lease = hours ? { ends_in_s: 3600 * Number(hours) } : undefined;
   const { token, coordinator } = await admin("POST", "tokens", { name, role, lease });
-  invitation = { token, coordinator, name, known: new Set(state.macs.map((mac) => mac.id)) };
+  invitation = {
+    token,
+    coordinator,
+    name,
+    known: new Set(state.macs.map((mac) => mac.id)),
+    untilMs: Date.now() + TOKEN_LIFE_MS,
+  };
 }
 
 function arrival() {
   if (!invitation) return null;
   const { token, coordinator, name, known } = invitation;
   const mac = state.macs.find((mac) => mac.name === name && !known.has(mac.id));
+  if (mac) invitation.untilMs = 0;
   if (mac?.report) return h("p", {}, badge("arrived", "good"), ` ${name} reports to the cluster.`);
+  if (mac) return h("p", {}, badge("joined", "warn"), ` ${name} sends no report: pomona node starts it.`);
+  if (Date.now() > invitation.untilMs) return null;
   return [
     hint("Paste this on the new Mac within ten minutes. The token admits one machine."),
     copyable(`pomona join ${token} --coordinator ${coordinator} && pomona node`, "the command"),
     coordinator.startsWith("127.") &&
     hint("This coordinator listens on loopback. Start it with POMONA_QUIC=0.0.0.0:7712 to let other machines in."),
-    h("p", {}, badge(mac ? "joined" : "waiting", "warn"), ` ${name} has not reported yet.`),
+    h("p", {}, badge("waiting", "warn"), ` ${name} has not reported yet.`),
   ];
 }

@@ -18,7 +18,7 @@ export const requests = {
     const where = gathered ? "any endpoint" : location.host;
     return [
       hint(`The latest requests that ended at ${where}. The class decides which machines are asked first.`),
-      table("Requests", COLUMNS, latest.map(row), "None has ended yet."),
+      table("Requests", COLUMNS, latest.map(row), "None has ended since this process started."),
     ];
   },
 };
@@ -28,13 +28,14 @@ function row(record) {
   const { first_node, answers } = record;
   const answer = answers.at(0);
   const node = answer?.node ?? first_node;
+  const hasMoved = first_node && first_node !== node;
   const joules = answers.flatMap((answer) => answer.joules ?? []);
   return [
     time(record.at_ms / 1000),
     record.model,
     [
       node ? nameOf(node) : record.cloud && `cloud ${record.cloud}`,
-      first_node && first_node !== node && hint(`moved from ${nameOf(first_node)}`),
+      hasMoved && hint(`moved from ${nameOf(first_node)}`),
     ],
     [badge(record.class, record.class), hint(`by ${words(record.class_reason)}`)],
     number(answer?.queue_ms, "ms"),
@@ -43,6 +44,7 @@ function row(record) {
     [
       number(joules.length ? joules.reduce((a, b) => a + b) : null, "J"),
       answer?.power_source === "scripted" && hint("scripted"),
+      hasMoved && joules.length > 0 && hint("after the move"),
     ],
     outcome(record),
   ];

@@ -1,5 +1,5 @@
 import { number, time, words } from "../format.js";
-import { poll, state } from "../state.js";
+import { poll } from "../state.js";
 import { badge, hint, sparkline, table } from "../widgets.js";
 
 const MAX_ENTRIES = 100;
@@ -10,18 +10,11 @@ export const timeline = {
   question: "What did the cluster do by itself?",
   openTo: "operator",
   render() {
-    const [gates, plans] = [poll("gates"), poll("plan/moves")];
+    const [shedding, gates, plans] = [poll("shedding"), poll("gates"), poll("plan/moves")];
     /** @type {[number, ...Child[]][]} */
     const entries = [];
-    for (const { name, shed } of state.macs) {
-      if (shed) {
-        entries.push([
-          shed.since_s,
-          name,
-          badge(`shedding: ${words(shed.level)}`, shed.level === "normal" ? "good" : "warn"),
-          shed.reason,
-        ]);
-      }
+    for (const { at_s, name, level, reason } of shedding.value ?? []) {
+      entries.push([at_s, name, badge(`shedding: ${words(level)}`, level === "normal" ? "good" : "warn"), reason]);
     }
     for (const event of gates.value?.transitions ?? []) {
       entries.push([
@@ -44,7 +37,7 @@ export const timeline = {
       [atS, ...rest],
     ) => [time(atS), ...rest]);
     return [
-      hint(gates.error ?? plans.error),
+      hint(shedding.error ?? gates.error ?? plans.error),
       table("Timeline", ["Time", "Machine", "What", "Why"], rows, "Nothing so far."),
     ];
   },

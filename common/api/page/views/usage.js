@@ -12,9 +12,10 @@ export const usage = {
     const { value: keys = [], error } = key ? { value: [key], error: undefined } : poll("keys");
     const limits = keys.map(({ name, spent, terms: { limits } }) => [
       name,
-      against(spent?.minute.requests, limits.requests_per_minute),
-      against(spent?.minute.tokens, limits.tokens_per_minute),
-      against(spent?.day.tokens, limits.tokens_per_day),
+      against(spent.minute.requests, limits.requests_per_minute),
+      against(spent.minute.tokens, limits.tokens_per_minute),
+      against(spent.day.tokens, limits.tokens_per_day),
+      limits.concurrency ?? "no limit",
     ]);
     const totals = usage.totals.map(({ key, requests, missed, joules }) => [
       key ? keys.find(({ id }) => id === key)?.name ?? key.slice(0, 8) : "no key",
@@ -26,7 +27,7 @@ export const usage = {
       h("h2", {}, "Keys against their limits"),
       table(
         "Keys",
-        ["Key", "Requests a minute", "Tokens a minute", "Tokens today"],
+        ["Key", "Requests a minute", "Tokens a minute", "Tokens today", "Limit at once"],
         limits,
         error ?? "There is no key: pomona key create NAME.",
       ),
@@ -39,9 +40,8 @@ export const usage = {
   },
 };
 
-/** @param {number | undefined} used @param {number | null} limit */
+/** @param {number} used @param {number | null} limit */
 function against(used, limit) {
-  if (used === undefined) return limit === null ? "no limit" : `at most ${number(limit)}`;
   if (limit === null) return number(used);
   return h(
     "label",

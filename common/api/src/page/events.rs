@@ -103,15 +103,19 @@ impl<B: Backend> Viewer<B> {
             .map(|node| (node.node.to_string(), node.name))
             .collect();
         let is_operator = self.operator.is_some();
+        let key = caller.key().map(|id| {
+            let [minute, day] = backend.access().spent(id);
+            json!({ "id": id, "name": caller.name(), "terms": caller.terms(), "spent": { "minute": minute, "day": day } })
+        });
         json!({
             "now_s": pomona_clocks::wall_s(),
             "is_operator": is_operator,
             "needs_key": backend.access().is_required(),
-            "key": caller.key().map(|id| json!({ "id": id, "name": caller.name(), "terms": caller.terms() })),
+            "key": key,
             "not_ready": backend.not_ready(),
             "models": models.filter(|model| caller.may_ask(model).is_ok()).collect::<Vec<_>>(),
             "names": names,
-            "pull": is_operator.then(|| self.page.pull.borrow().clone()),
+            "pull": is_operator.then(|| json!(*self.page.pull.borrow())),
             "usage": backend.usage().recent(|key| is_operator || (key.is_some() && key == caller.key())),
         })
     }

@@ -3,7 +3,7 @@
 
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{ChildStdin, Command, Stdio};
 use std::sync::Arc;
 
 use axum::extract::{Extension, Path as UrlPath, State};
@@ -20,12 +20,15 @@ use crate::error::json_response;
 use crate::operators::{NotOperator, Operator};
 
 /// The latest pull, as the page shows it.
-#[derive(Debug, Clone, Default, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub(super) struct Pull {
     model: Option<ModelName>,
     is_running: bool,
     progress: Value,
     error: Option<String>,
+    /// The child ends when this is closed, so also with this process.
+    #[serde(skip)]
+    input: Option<ChildStdin>,
 }
 
 pub(super) async fn start<B: Backend>(
@@ -61,15 +64,25 @@ pub(super) async fn start<B: Backend>(
     Ok(json_response(StatusCode::ACCEPTED, &json!({})))
 }
 
+pub(super) async fn cancel<B: Backend>(
+    State(page): State<Arc<Page<B>>>,
+    Extension(operator): Extension<Option<Operator>>,
+) -> Result<Response, NotOperator> {
+    operator.ok_or(NotOperator::NoSession)?;
+    page.pull.send_modify(|pull| pull.input = None);
+    Ok(json_response(StatusCode::ACCEPTED, &json!({})))
+}
+
 fn run(state: &Path, model: &ModelName, shown: &watch::Sender<Pull>) -> io::Result<()> {
     let mut child = Command::new(crate::own_program()?)
         .args(["pull-for-page", model.as_str()])
         .env("POMONA_STATE", state)
         .env("POMONA_LOG", "off")
-        .stdin(Stdio::null())
+        .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()?;
+    shown.send_modify(|pull| pull.input = child.stdin.take());
     if let Some(output) = child.stdout.take() {
         for line in BufReader::new(output).lines().map_while(Result::ok) {
             shown.send_modify(|pull| pull.progress = serde_json::from_str(&line).unwrap_or_default());
@@ -83,6 +96,6 @@ fn run(state: &Path, model: &ModelName, shown: &watch::Sender<Pull>) -> io::Resu
     let why = errors
         .trim()
         .strip_prefix("error: ")
-        .unwrap_or("the pull was ended");
+        .unwrap_or("the pull was ended; another one goes on where it stopped");
     Err(io::Error::other(why))
 }

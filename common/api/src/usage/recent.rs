@@ -6,7 +6,7 @@ use pomona_common::{KeyId, limits};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{Answer, Record};
+use super::{Answer, REFUSED, Record};
 
 /// More than are shown, so that a quiet key finds its own among those of busy ones.
 const KEPT_RECORDS: usize = 500;
@@ -29,7 +29,8 @@ struct Totals {
 
 impl Recent {
     pub(super) fn add(&mut self, record: Record) {
-        if self.totals.len() <= limits::KEYS || self.totals.contains_key(&record.key) {
+        let has_room = self.totals.len() <= limits::KEYS || self.totals.contains_key(&record.key);
+        if has_room && record.outcome != REFUSED {
             let totals = self.totals.entry(record.key).or_default();
             totals.key = record.key;
             totals.requests += 1;

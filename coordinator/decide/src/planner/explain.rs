@@ -110,7 +110,7 @@ pub fn explain(
 /// nowhere.
 pub(crate) fn rank(rejected: &Rejected) -> u8 {
     match rejected {
-        Rejected::NotStored | Rejected::Away => 0,
+        Rejected::NotStored | Rejected::NotCopied | Rejected::Away => 0,
         Rejected::OtherContents => 1,
         Rejected::Unapproved => 2,
         Rejected::OtherPool(_) | Rejected::Private | Rejected::Lent | Rejected::NoEngine => 3,

@@ -51,6 +51,8 @@ pub enum Rejected {
     NoEngine,
     /// The weights are not there.
     NotStored,
+    /// `everywhere` copies nothing.
+    NotCopied,
     /// Other weights are there under the name.
     OtherContents,
     /// How much memory it has is not known.
@@ -108,6 +110,9 @@ impl fmt::Display for Rejected {
             }
             Rejected::NotStored => {
                 f.write_str("not in its store, and no other node gives it: `pomona model pull` there")
+            }
+            Rejected::NotCopied => {
+                f.write_str("not in its store: a number of replicas, or a pin, copies it there")
             }
             Rejected::OtherContents => f.write_str("other contents under this name"),
             Rejected::TooLarge { need, room } => {
@@ -303,7 +308,7 @@ impl<'a> Site<'a> {
         let pinned = policy.pins.contains(&self.id);
         if policy.replicas == Replicas::Everywhere && !pinned && self.stored(model).is_none() {
             // Everywhere it is stored: nothing is copied to every machine by default.
-            return Err(Rejected::NotStored);
+            return Err(Rejected::NotCopied);
         }
         match self.availability {
             Availability::Open => {}
