@@ -146,13 +146,10 @@ fn the_debian_package_is_installed_into_an_empty_root() {
 }
 
 #[test]
-fn a_git_url_is_built_and_installed() {
-    if std::env::var_os("POMONA_TEST_INSTALL").is_none() {
-        println!("SKIPPED the install from a git URL: run `cargo xtask test install`");
+fn programs_from_a_git_url_answer() {
+    let Some(prefix) = std::env::var_os("POMONA_TEST_INSTALLED") else {
+        println!("SKIPPED for now: `cargo xtask test` runs this last, once they are built");
         return;
-    }
-    let url = format!("file://{}", root().display());
-    let home = tempfile::tempdir().unwrap();
-    println!("{}", install(home.path(), &["--git", &url]).unwrap());
-    first_start(&home.path().join(".local"));
+    };
+    first_start(&fs::canonicalize(prefix).unwrap());
 }

@@ -13,6 +13,8 @@ mod darwin;
 mod dist;
 mod figures;
 mod fuzz;
+mod git_install;
+mod idle;
 mod load;
 mod mlx;
 mod model;

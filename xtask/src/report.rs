@@ -29,6 +29,11 @@ impl Report {
         self.skipped.push((name.to_owned(), why.to_owned()));
     }
 
+    pub(crate) fn append(&mut self, other: Report) {
+        self.ran.extend(other.ran);
+        self.skipped.extend(other.skipped);
+    }
+
     /// Prints no summary: what ran has said so itself.
     pub(crate) fn forget(&mut self) {
         self.ran.clear();

@@ -7,7 +7,10 @@ use clap::ValueEnum;
 
 use crate::commands::{CI, RELEASE, cargo_all, cargo_test, run};
 use crate::report::Report;
-use crate::{darwin, dist, mlx, model, node, page, prometheus, python, released, servers, up, verify};
+use crate::{
+    darwin, dist, git_install, idle, mlx, model, node, page, prometheus, python, released, servers, up,
+    verify,
+};
 
 /// Longer tests than those of every submission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -30,14 +33,14 @@ pub(crate) enum Kind {
     Models,
     /// The page in Chromium; writes the pictures of the manual.
     Page,
-    /// Installs from this repository's git URL, with a build of its own.
+    /// Installs from a git URL, with an optimised build of its own.
     Install,
     /// Repeated acceptance runs on a real engine.
     Accept,
 }
 
 /// Tests that the usual run leaves out, with the reason.
-const LONG_TESTS: [(&str, &str); 7] = [
+const LONG_TESTS: [(&str, &str); 6] = [
     (
         "repeated acceptance runs",
         "long; `cargo xtask test accept` runs them, one short run on a real engine ran",
@@ -62,30 +65,28 @@ const LONG_TESTS: [(&str, &str); 7] = [
         "servers of other programs, adopted, in front and behind",
         "large; `cargo xtask test servers` runs them, stand-ins ran",
     ),
-    (
-        "install from a git URL",
-        "builds everything again; `cargo xtask test install` runs it, archive and .deb were installed",
-    ),
 ];
 
 /// What CI runs, or one of the kinds.
 pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()> {
-    let full = match kind {
-        None => false,
-        Some(Kind::Full) => true,
-        Some(Kind::Cluster) => return cluster(None, report),
-        Some(Kind::Offload) => return cluster(Some("offload"), report),
-        Some(Kind::Crowd) => return cluster(Some("crowd"), report),
-        Some(Kind::Update) => return cluster(Some("update"), report),
-        Some(Kind::Servers) => return others(report),
-        Some(Kind::Clients) => return clients(report),
-        Some(Kind::Page) => return page_in_browser(report),
-        Some(Kind::Install) => return opt_in("a_git_url", "POMONA_TEST_INSTALL", report),
-        Some(Kind::Accept) => return opt_in("accept::", "POMONA_TEST_ACCEPT", report),
-        Some(Kind::Models) => return models(report),
-    };
-    report.step("set-up", mlx::ensure)?;
-    report.step("build", || build(CI))?;
+    match kind {
+        None => all(false, report),
+        Some(Kind::Full) => all(true, report),
+        Some(Kind::Cluster) => cluster(None, report),
+        Some(Kind::Offload) => cluster(Some("offload"), report),
+        Some(Kind::Crowd) => cluster(Some("crowd"), report),
+        Some(Kind::Update) => cluster(Some("update"), report),
+        Some(Kind::Servers) => others(report),
+        Some(Kind::Clients) => clients(report),
+        Some(Kind::Page) => page_in_browser(report),
+        Some(Kind::Install) => install(report),
+        Some(Kind::Accept) => accept(report),
+        Some(Kind::Models) => models(report),
+    }
+}
+
+fn all(full: bool, report: &mut Report) -> anyhow::Result<()> {
+    prepare(report)?;
     let programs = crate::target().join(CI);
     report.step("packages", || dist::pack(&programs, &programs.join("dist"), None))?;
     let gguf = model::gguf()?;
@@ -101,20 +102,30 @@ pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()
     };
     let prometheus =
         prometheus::program().inspect_err(|why| report.skip("dashboard and alerts", &format!("{why:#}")));
-    report.step("tests", || {
-        let mut command = cargo_all("test", CI);
-        command
-            .args(WHAT)
-            .arg("--no-fail-fast")
-            .envs(real(&gguf, CI))
-            .env("POMONA_TEST_CLIENTS", &clients)
-            .env("POMONA_TEST_VOCABULARIES", &vocabularies)
-            .envs(browser)
-            .envs(prometheus.map(|program| ("POMONA_TEST_PROMETHEUS", program)))
-            .envs(servers);
-        // Real processes share two cores: tests of one binary run one after the other there.
-        run("cargo test", &mut command)
-    })?;
+    let mut command = cargo_all("test", CI);
+    command
+        .args(WHAT)
+        .arg("--no-fail-fast")
+        .envs(real(&gguf, CI))
+        .env("POMONA_TEST_CLIENTS", &clients)
+        .env("POMONA_TEST_VOCABULARIES", &vocabularies)
+        .envs(browser)
+        .envs(prometheus.map(|program| ("POMONA_TEST_PROMETHEUS", program)))
+        .envs(servers);
+    let prefix = tempfile::tempdir()?;
+    idle::beside(
+        report,
+        |report| report.step("tests", || run("cargo test", &mut command)),
+        |report| {
+            // First, since the others would keep `cargo test` from the lock of the build folder.
+            report.step("install from git", || {
+                git_install::install(prefix.path(), &git_install::UNOPTIMISED)
+            })?;
+            verify::verify(report)?;
+            darwin::check(report)
+        },
+    )?;
+    chat_with_installed(prefix.path(), report)?;
     if full {
         // With the features that programs have by themselves, as people build them.
         report.step("product", || up::build().map(|_| ()))?;
@@ -123,12 +134,26 @@ pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()
             report.skip(name, why);
         }
     }
-    verify::verify(report)?;
-    darwin::check(report)
+    Ok(())
 }
 
 /// Programs and tests; no documentation has examples that run.
 const WHAT: [&str; 3] = ["--lib", "--bins", "--tests"];
+
+fn prepare(report: &mut Report) -> anyhow::Result<()> {
+    report.step("set-up", mlx::ensure)?;
+    report.step("build", || build(CI))
+}
+
+/// The end-to-end tests with one of these texts in their names.
+fn e2e(filters: &[&str]) -> anyhow::Result<Command> {
+    let mut command = cargo_test("e2e", CI);
+    command
+        .args(["--", "--nocapture"])
+        .args(filters)
+        .envs(real(&model::gguf()?, CI));
+    Ok(command)
+}
 
 /// Builds the programs, and the tests with them.
 fn build(profile: &str) -> anyhow::Result<()> {
@@ -145,56 +170,56 @@ fn real(gguf: &Path, profile: &str) -> [(&'static str, PathBuf); 2] {
 
 /// The end-to-end tests with servers of other programs: adopted as engines, in front of a cluster and behind one.
 fn others(report: &mut Report) -> anyhow::Result<()> {
-    report.step("set-up", mlx::ensure)?;
-    report.step("build", || build(CI))?;
-    let gguf = model::gguf()?;
+    prepare(report)?;
     let servers = servers::install()?;
     report.step("tests", || {
-        let mut command = cargo_test("e2e", CI);
-        command
-            .args(["--", "adopted", "litellm", "--nocapture"])
-            .envs(real(&gguf, CI))
-            .envs(servers);
+        let mut command = e2e(&["adopted", "litellm"])?;
+        command.envs(servers);
         run("cargo test", &mut command)
     })
 }
 
 /// A real Gemma and a real Qwen against mlx-lm, on the same weights.
 fn models(report: &mut Report) -> anyhow::Result<()> {
-    report.step("set-up", mlx::ensure)?;
-    report.step("build", || build(CI))?;
-    let (gguf, others) = (model::gguf()?, model::other_families()?);
+    prepare(report)?;
+    let others = model::other_families()?;
     let oracle = python::oracle()?;
     report.step("tests", || {
-        let mut command = cargo_test("e2e", CI);
+        let mut command = e2e(&["real_models_of_other_families"])?;
         command
-            .args(["--", "real_models_of_other_families", "--nocapture"])
-            .envs(real(&gguf, CI))
             .env("POMONA_TEST_ORACLE", &oracle)
             .env("POMONA_TEST_FAMILIES", std::env::join_paths(&others)?);
         run("cargo test", &mut command)
     })
 }
 
-/// End-to-end tests that run only when their variable is set.
-fn opt_in(filter: &str, variable: &str, report: &mut Report) -> anyhow::Result<()> {
-    report.step("set-up", mlx::ensure)?;
-    report.step("build", || build(CI))?;
-    let mut command = cargo_test("e2e", CI);
-    command
-        .args(["--", filter, "--nocapture"])
-        .envs(real(&model::gguf()?, CI))
-        .env(variable, "1");
-    report.step("tests", || run("cargo test", &mut command))
+fn install(report: &mut Report) -> anyhow::Result<()> {
+    prepare(report)?;
+    let prefix = tempfile::tempdir()?;
+    report.step("install from git", || git_install::install(prefix.path(), &[]))?;
+    chat_with_installed(prefix.path(), report)
+}
+
+fn chat_with_installed(prefix: &Path, report: &mut Report) -> anyhow::Result<()> {
+    report.step("installed programs", || {
+        run(
+            "cargo test",
+            e2e(&["a_git_url"])?.env("POMONA_TEST_INSTALLED", prefix),
+        )
+    })
+}
+
+fn accept(report: &mut Report) -> anyhow::Result<()> {
+    prepare(report)?;
+    report.step("tests", || {
+        run("cargo test", e2e(&["accept::"])?.env("POMONA_TEST_ACCEPT", "1"))
+    })
 }
 
 fn page_in_browser(report: &mut Report) -> anyhow::Result<()> {
-    report.step("set-up", mlx::ensure)?;
-    report.step("build", || build(CI))?;
-    let mut command = cargo_test("e2e", CI);
+    prepare(report)?;
+    let mut command = e2e(&["page::"])?;
     command
-        .args(["--", "page::", "--nocapture"])
-        .envs(real(&model::gguf()?, CI))
         .envs(page::test_variables(page::browser()?)?)
         .env("POMONA_TEST_SCREENSHOTS", crate::root().join("docs/page"));
     report.step("tests", || run("cargo test", &mut command))
@@ -202,8 +227,7 @@ fn page_in_browser(report: &mut Report) -> anyhow::Result<()> {
 
 /// Coding agents and SDKs as their users install them, where they reach nothing but this machine.
 fn clients(report: &mut Report) -> anyhow::Result<()> {
-    report.step("set-up", mlx::ensure)?;
-    report.step("build", || build(CI))?;
+    prepare(report)?;
     let gguf = model::gguf()?;
     let agents = node::install("tests/clients/package.json")?;
     let (sdks, aider) = (python::install("sdks")?, python::install("aider")?);
