@@ -54,8 +54,14 @@ pub(crate) struct Bill<'a> {
 
 impl<'a> Bill<'a> {
     pub(crate) fn of(summary: &Summary, prices: &'a PriceList) -> Self {
+        let mut own = summary
+            .machines
+            .iter()
+            .filter(|machine| machine.role != Some(MachineRole::Rented));
+        let uses_energy = own.any(|machine| machine.totals.tokens.total() > 0);
+        let energy = energy_cost(&summary.total, prices).or((!uses_energy).then_some(0.0));
         let parts = [
-            ("energy", energy_cost(&summary.total, prices)),
+            ("energy", energy),
             ("rent", rented(summary).map(|machine| rent(machine, prices)).sum()),
             ("clouds", cloud_cost(&summary.total)),
         ];
@@ -78,9 +84,7 @@ impl<'a> Bill<'a> {
         let amount = format!("{} {}", grouped(format!("{sum:.2}")), self.currency);
         let unknown = self.parts.iter().filter(|(_, cost)| cost.is_none());
         let unknown = Vec::from_iter(unknown.map(|(name, _)| *name)).join(" and ");
-        if unknown.is_empty() {
-            return Some(amount.trim_end().to_owned());
-        }
-        (sum > 0.0).then(|| format!("{} without {unknown}", amount.trim_end()))
+        let without = if unknown.is_empty() { "" } else { " without " };
+        (sum > 0.0).then(|| format!("{}{without}{unknown}", amount.trim_end()))
     }
 }

@@ -7,6 +7,11 @@ use pomona_report::options::Assumptions;
 use pomona_report::prices::PriceList;
 use serde_json::{Value, json};
 
+const ASSUMPTIONS: Assumptions = Assumptions {
+    life_months: 36,
+    busy_percent: 20,
+};
+
 /// Half a month: a rented mini works for 73 hours, and a cloud and a laptop get the same tokens each.
 fn report(prices: &PriceList) -> Value {
     let month: Month = "2026-12".parse().unwrap();
@@ -39,15 +44,7 @@ fn report(prices: &PriceList) -> Value {
         builder.add(&serde_json::from_value(record).unwrap());
     }
     let summary = builder.finish(month.seconds().start + 365 * 3600);
-    pomona_report::finance::report(
-        &summary,
-        prices,
-        &Assumptions {
-            life_months: 36,
-            busy_percent: 20,
-        },
-    )
-    .json()
+    pomona_report::finance::report(&summary, prices, &ASSUMPTIONS).json()
 }
 
 fn column(table: &Value, name: &str) -> Value {
@@ -100,5 +97,23 @@ fn what_has_no_price_is_empty() {
     assert_eq!(
         column(&report["rent_buy_or_wait"], "monthly_cost"),
         json!([200.0, null, null])
+    );
+}
+
+#[test]
+fn an_idle_month_costs_its_rent() {
+    let joined = Fact::Joined {
+        id: NodeId::from_bits(1),
+        name: "mini".into(),
+        role: MachineRole::Rented,
+        at_s: 0,
+    };
+    let summary = SummaryBuilder::new(Month::of(0), vec![joined], [].into()).finish(u64::MAX);
+    let prices = PriceList::parse(b"item,name,price\nrent,,1\npurchase,,360").unwrap();
+    let report = pomona_report::finance::report(&summary, &prices, &ASSUMPTIONS).json();
+    assert_eq!(report["cost"][0]["total"], 31.0 * 24.0);
+    assert_eq!(
+        column(&report["rent_buy_or_wait"], "monthly_cost"),
+        json!([0.0, 730.0, 10.0])
     );
 }

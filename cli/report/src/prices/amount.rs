@@ -1,6 +1,7 @@
 //! An amount of money whose decimal mark is not known yet.
 
 const MAX_AMOUNT: f64 = 1e12;
+const COMMON_CODES: &str = "AUD BRL CAD CHF CNY CZK DKK EUR GBP HKD INR JPY KRW NOK NZD PLN SEK SGD USD";
 
 pub(super) struct Amount {
     pub(super) currency: Option<String>,
@@ -15,7 +16,7 @@ impl Amount {
             .trim_matches(|sign: char| is_symbol(sign) || sign.is_ascii_uppercase() || sign.is_whitespace());
         let currency = text.replacen(digits, "", 1).trim().to_owned();
         let (with_point, with_comma) = (read(digits, '.'), read(digits, ','));
-        if !is_currency(&currency) || with_point.or(with_comma).is_none() {
+        if !(currency.len() == 3 || is_currency(&currency)) || with_point.or(with_comma).is_none() {
             return Err(format!("`{text}` is not a price such as 0.30"));
         }
         let currency = (!currency.is_empty()).then_some(currency);
@@ -52,11 +53,9 @@ fn is_symbol(sign: char) -> bool {
     "$€£¥₹".contains(sign)
 }
 
-/// A symbol, a code such as EUR, or nothing.
-pub(super) fn is_currency(text: &str) -> bool {
-    let is_code = text.len() == 3 && text.bytes().all(|byte| byte.is_ascii_uppercase());
-    text.chars().all(is_symbol)
-        || (is_code && !["DAY", "KWH", "MWH", "MIN", "NET", "PER", "VAT"].contains(&text))
+/// Whether a word of a heading or a unit is a currency, where three capitals may as well be `MTH` or `VAT`.
+pub(super) fn is_currency(word: &str) -> bool {
+    word.chars().all(is_symbol) || COMMON_CODES.split(' ').any(|code| code == word)
 }
 
 fn read(text: &str, mark: char) -> Option<f64> {

@@ -77,8 +77,8 @@ fn entry(
     };
     let [written, name, price] = ["item", "name", "price"].map(cell);
     let price_column = columns(headings, "price").next().unwrap_or_default();
-    // A row that ends before this column may have its price in another one.
-    if row.as_slice().is_empty() || row.get(price_column) == Some("") {
+    // A price in another column is a mistake, and no row to skip.
+    if price.is_empty() && row.iter().all(|cell| Amount::parse(cell).is_err()) {
         return Ok(None);
     }
     let wanted = written.to_lowercase().replace([' ', '-'], "_");
@@ -93,13 +93,16 @@ fn entry(
             "{wanted} has one price for all machines: leave its name empty"
         ));
     }
+    if price.is_empty() {
+        return Err("its price is empty, and another column has a number".into());
+    }
     let with_next = format!("{price},{}", row.get(price_column + 1).unwrap_or_default());
     if delimiter == b',' && Amount::parse(&with_next).is_ok() {
         return Err(format!(
             "`{with_next}` is two cells: write the price with a decimal point"
         ));
     }
-    let heading = &headings[price_column];
+    let heading = &*headings[price_column].replace("w/o", "without");
     let of_heading = ["/", "per ", "Per ", "PER "]
         .iter()
         .find_map(|per| heading.split_once(per))
@@ -138,7 +141,7 @@ fn is_unit_of(item: Item, unit: &str) -> bool {
     let spellings: &[&str] = match item {
         Item::Energy => &["kwh"],
         Item::Rent => &["h", "hr", "hour"],
-        Item::Purchase => &["machine", "mini", "each", "piece"],
+        Item::Purchase => &["machine", "mini", "each", "piece", "pcs"],
         Item::Input | Item::CachedInput | Item::Output => {
             &["1m", "1mtokens", "mtok", "mtokens", "million", "milliontokens"]
         }

@@ -5,7 +5,7 @@ fn every_way_to_save_a_list_gives_the_same_prices() {
     let german = "Preise für 2026;;\r\n\r\nItem;Name;Price (EUR)\r\nEnergy;;0,30 €\r\n;;\r\npurchase;;1.400 €\r\nrent; büro ;1,125\r\n";
     let utf16 = |unit: fn(u16) -> [u8; 2], text: String| text.encode_utf16().flat_map(unit).collect();
     let files: [Vec<u8>; 7] = [
-"item,name,price,unit,currency\nenergy,,0.3,€/kWh,eur\npurchase,,1400\nrent,büro,1.125,per hour,EUR\ninput,,,,".into(),
+"item,name,price w/o VAT,unit,currency\nenergy,,0.3,€/kWh,eur\npurchase,,1400\nrent,büro,1.125,per hour,EUR\ninput,,,,".into(),
         "item,name,price\nenergy,,3.0E-01\npurchase,,1400\nrent,büro,1.125".into(),
         "\u{feff}price,item,name,note\r$.30,energy,,\r\"$1,400.00\",purchase,,new\r1.125,rent,büro,".into(),
         german.into(),
@@ -35,7 +35,7 @@ fn nothing_is_guessed() {
         ),
         ("\n\nenergy,,0,30", "line 4: `0,30` is two cells"),
         ("energy,,-1", "not a price"),
-        ("rent,0.2", "not a price"),
+        ("rent,0.2,", "another column has a number"),
         ("energy,,NaN", "not a price"),
         ("purchase,,2K", "not a price"),
         ("power,,1", "not one of energy"),
@@ -52,6 +52,7 @@ fn columns_that_change_what_a_price_means_are_not_ignored() {
     for (rest, cause) in [
         ("price,unit\nrent,,119,month", "per hour, not `month`"),
         ("price,per\ninput,,0.00015,1K tokens", "per million tokens"),
+        ("price,unit\nrent,,119,per MTH", "per hour"),
         ("price per day\nrent,,4", "per hour"),
         ("price,currency\nrent,,1,EUR\nenergy,,1,USD", "EUR and USD"),
         ("price (EUR)\nrent,,$1", "$ and EUR"),
