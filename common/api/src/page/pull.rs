@@ -1,9 +1,9 @@
 //! Pulls a model of the hub onto this machine, one at a time. A child process does it, which keeps downloads and their
 //! parsers out of the server.
 
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufRead, BufReader, PipeReader, PipeWriter};
 use std::path::Path;
-use std::process::{ChildStdin, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use axum::extract::{Extension, Path as UrlPath, State};
@@ -28,7 +28,7 @@ pub(super) struct Pull {
     error: Option<String>,
     /// The child ends when this is closed, so also with this process.
     #[serde(skip)]
-    input: Option<ChildStdin>,
+    input: Option<PipeWriter>,
 }
 
 pub(super) async fn start<B: Backend>(
@@ -42,6 +42,10 @@ pub(super) async fn start<B: Backend>(
         Ok(model) => model,
         Err(error) => return refused(StatusCode::BAD_REQUEST, &error.to_string()),
     };
+    let (reader, writer) = match io::pipe() {
+        Ok(pipe) => pipe,
+        Err(error) => return refused(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
+    };
     let has_begun = page.pull.send_if_modified(|pull| {
         if pull.is_running {
             return false;
@@ -49,6 +53,7 @@ pub(super) async fn start<B: Backend>(
         *pull = Pull {
             model: Some(model.clone()),
             is_running: true,
+            input: Some(writer),
             ..Pull::default()
         };
         true
@@ -58,7 +63,9 @@ pub(super) async fn start<B: Backend>(
     }
     let (state, shown) = (page.state.clone(), page.pull.clone());
     std::thread::spawn(move || {
-        let error = run(&state, &model, &shown).err().map(|error| error.to_string());
+        let error = run(&state, &model, reader, &shown)
+            .err()
+            .map(|error| error.to_string());
         shown.send_modify(|pull| (pull.is_running, pull.error) = (false, error));
     });
     Ok(json_response(StatusCode::ACCEPTED, &json!({})))
@@ -73,16 +80,15 @@ pub(super) async fn cancel<B: Backend>(
     Ok(json_response(StatusCode::ACCEPTED, &json!({})))
 }
 
-fn run(state: &Path, model: &ModelName, shown: &watch::Sender<Pull>) -> io::Result<()> {
+fn run(state: &Path, model: &ModelName, input: PipeReader, shown: &watch::Sender<Pull>) -> io::Result<()> {
     let mut child = Command::new(crate::own_program()?)
         .args(["pull-for-page", model.as_str()])
         .env("POMONA_STATE", state)
         .env("POMONA_LOG", "off")
-        .stdin(Stdio::piped())
+        .stdin(input)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()?;
-    shown.send_modify(|pull| pull.input = child.stdin.take());
     if let Some(output) = child.stdout.take() {
         for line in BufReader::new(output).lines().map_while(Result::ok) {
             shown.send_modify(|pull| pull.progress = serde_json::from_str(&line).unwrap_or_default());
