@@ -18,6 +18,9 @@ pub(crate) fn beside(
         (foreground(report), thread.join())
     });
     report.append(of_background);
+    if let (Err(_), Ok(Some(Err(error)))) = (&first, &second) {
+        eprintln!("error: {error:#}");
+    }
     first?;
     second
         .map_err(|_| anyhow!("a step panicked"))?
