@@ -2,10 +2,36 @@
 
 use std::time::Duration;
 
-use pomona_tests::{MODEL, Machine, eventually, greedy, post_to};
+use pomona_tests::{MODEL, Machine, eventually, greedy, post_to, send};
 use serde_json::Value;
 
 const SOON: Duration = Duration::from_secs(30);
+
+/// Pauses the process that does the work between looks, so that no machine is too fast to be seen.
+fn assert_shows_progress(coordinator: &Machine, is_copy: bool, worker: u32) {
+    eventually(
+        if is_copy {
+            "a copy is shown"
+        } else {
+            "a load is shown"
+        },
+        SOON,
+        || {
+            send("STOP", worker);
+            std::thread::sleep(Duration::from_millis(150));
+            let overview = coordinator.admin("GET", "/admin/v1/overview", &Value::Null);
+            send("CONT", worker);
+            overview.unwrap().1["nodes"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .any(|node| {
+                    let bar = &node["progress"][0];
+                    bar["is_copy"] == is_copy && bar["model"] == MODEL && bar["total"].as_u64() > Some(0)
+                })
+        },
+    );
+}
 
 #[test]
 fn a_replica_more_brings_its_weights_from_the_first() {
@@ -42,21 +68,8 @@ fn a_replica_more_brings_its_weights_from_the_first() {
 
     let placed = coordinator.pomona(&["model", "place", MODEL, "--replicas", "2"]);
     assert!(placed.0, "{}", placed.2);
-    for (what, is_copy) in [("the page sees the copy", true), ("and then the load", false)] {
-        eventually(what, SOON, || {
-            let (_, overview) = coordinator
-                .admin("GET", "/admin/v1/overview", &Value::Null)
-                .unwrap();
-            let mut shown = overview["nodes"]
-                .as_array()
-                .unwrap()
-                .iter()
-                .map(|node| &node["progress"][0]);
-            shown.any(|bar| {
-                bar["is_copy"] == is_copy && bar["model"] == MODEL && bar["total"].as_u64() > Some(0)
-            })
-        });
-    }
+    assert_shows_progress(&coordinator, true, nodes[0].pid());
+    assert_shows_progress(&coordinator, false, nodes[1].engine_pid());
     eventually("both answer", SOON, || loaded() == 2);
     let (first, second) = (
         nodes[0].json(&["model", "list"]),
