@@ -44,8 +44,9 @@ pub(crate) fn run(config: &Config, accept: &Accept, json: bool, progress: &Progr
     };
     let endpoint = Endpoint::new(&settings::running_config(config, "coordinator"));
     let model = endpoint.model_or_first(accept.model.as_deref())?;
-    let lease = TrialLease::new(config, &model, accept.laptops)?;
+    let mut lease = TrialLease::new(config, &model, accept.laptops)?;
     let plan = Plan::new(&lease.renew()?, change, budgets, shape).map_err(anyhow::Error::msg)?;
+    lease.with_laptops = Some(plan.pools.is_any());
     let bar = progress.steps(2 * plan.loads.len() as u64 * u64::from(plan.shape.requests));
     let mut runner = Runner {
         config,

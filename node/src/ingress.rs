@@ -237,7 +237,8 @@ impl Ingress {
         let detail = if self.coordinators.any() {
             return self.not_in_reach(model);
         } else if !self.keys.is_in(pools) {
-            "this API key does not reach this machine, and no coordinator is in reach".to_owned()
+            "this request or this API key does not reach this machine, and no coordinator is in reach"
+                .to_owned()
         } else if self.here(generation) != LocalModel::Absent && list.local().is_none() {
             format!("{class} requests do not come here ({list}), and no coordinator is in reach")
         } else if self.check_digests(generation).is_ok() {

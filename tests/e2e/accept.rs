@@ -237,6 +237,7 @@ fn a_gate_that_trips_stops_the_run_and_forbids_the_next() {
 
 #[test]
 fn a_node_returns_to_its_knobs_when_the_coordinator_dies_in_a_run() {
+    let _one = crate::engine_lock();
     let mut coordinator = founder();
     let mini = node(&coordinator, "mini", "rack", "echo:10", None);
     eventually("it is loaded", SOON, || is_loaded(&coordinator, "mini"));
@@ -269,6 +270,7 @@ fn a_busy_cluster_has_no_room_for_a_run() {
 
 #[test]
 fn laptops_are_spared_while_a_mini_has_the_model() {
+    let _one = crate::engine_lock();
     let coordinator = founder();
     let [_mini, mut laptop] = [("mini", "rack"), ("air", "laptop")].map(|(name, role)| {
         let machine = node(&coordinator, name, role, "echo:10", None);

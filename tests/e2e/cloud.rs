@@ -313,6 +313,8 @@ fn kept_at_home(home: &Cluster) {
         &post(at, &special, &[("x-pomona-class", "batch")]),
         "`top_k` is not known everywhere",
     );
+    let confined = [("x-pomona-class", "batch"), ("x-pomona-pools", "laptop, rack")];
+    refused(&post(at, &greedy("Hi", 6), &confined), "machines of its own only");
     let spilled = [("x-pomona-class", "batch"), ("x-pomona-spilled", "1")];
     refused(
         &post(at, &greedy("Hi", 6), &spilled),

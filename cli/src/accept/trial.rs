@@ -16,6 +16,8 @@ use crate::admin::{ask_with_body, encoded};
 pub(super) struct TrialLease<'a> {
     pub(super) run: u64,
     pub(super) stage: TrialStage,
+    /// `None` leaves the choice to the coordinator.
+    pub(super) with_laptops: Option<bool>,
     config: &'a Config,
     path: String,
     is_interrupted: Arc<AtomicBool>,
@@ -26,11 +28,9 @@ impl<'a> TrialLease<'a> {
         Ok(Self {
             run: getrandom::u64().context("the system gives no randomness")?,
             stage: TrialStage::Baseline,
+            with_laptops: with_laptops.then_some(true),
             config,
-            path: format!(
-                "/admin/v1/acceptance/trial/{}?laptops={with_laptops}",
-                encoded(model)
-            ),
+            path: format!("/admin/v1/acceptance/trial/{}", encoded(model)),
             is_interrupted: catch_signals()?,
         })
     }
@@ -42,10 +42,11 @@ impl<'a> TrialLease<'a> {
     }
 
     fn send(&self, stage: TrialStage) -> anyhow::Result<Value> {
+        let query = self.with_laptops.map(|with| format!("?laptops={with}"));
         ask_with_body(
             self.config,
             &Method::PUT,
-            &self.path,
+            &format!("{}{}", self.path, query.unwrap_or_default()),
             &json!(Trial { run: self.run, stage }),
         )
     }

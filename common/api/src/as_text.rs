@@ -1,6 +1,6 @@
 //! Converts requests to text for other servers, where they mean the same.
 
-use pomona_common::{Class, ModelRecord, RequestId, Sampling, TextPrompt, TextRequest};
+use pomona_common::{Class, ModelRecord, Pools, RequestId, Sampling, TextPrompt, TextRequest};
 
 use pomona_text::{Image, Message, RequiredTool, ToolCall};
 use serde_json::{Value, json};
@@ -14,6 +14,7 @@ use crate::tools::arguments_text;
 pub(crate) struct Context<'a> {
     pub(crate) request: RequestId,
     pub(crate) caller: &'a Caller,
+    pub(crate) pools: Pools,
     pub(crate) class: Class,
     pub(crate) model: &'a ModelRecord,
     pub(crate) prompt_tokens: u32,
@@ -38,7 +39,7 @@ pub(crate) fn as_text(
         digests: context.model.digests.clone(),
         class: context.class,
         key: caller.key(),
-        pools: caller.reach(),
+        pools: context.pools.clone(),
         prompt: match prompt {
             Prompt::Chat(messages) => {
                 let message = |message: &Message| (message.role.clone(), message.content.clone());
@@ -246,6 +247,7 @@ mod tests {
             let context = Context {
                 request: RequestId::from_bits(1),
                 caller: &Caller::default(),
+                pools: Pools::default(),
                 class: Class::Batch,
                 model: &model,
                 prompt_tokens: 3,

@@ -263,15 +263,18 @@ async fn begin<B: Backend>(
     caller.may_be(class)?;
     let pools = crate::pools::narrowed(caller.reach(), headers)?;
     let ticket = backend.access().begin(caller, &model.name)?;
+    // A request that rules machines out is promised none.
+    let is_promised = backend.slo(class).ttft_ms > 0 && pools == caller.reach();
     let note_refusal = |refusal: &Refusal| {
-        if refusal.is_outage() && backend.slo(class).ttft_ms > 0 {
+        if refusal.is_outage() && is_promised {
             let (usage, class) = (backend.usage(), (class, class_reason));
             usage.refused(id, caller.key(), &model.name, class, began.elapsed());
         }
     };
-    let permit = backend.ingress_stats().permit(class);
+    let ingress_stats = backend.ingress_stats();
+    let permit = ingress_stats.permit(class);
     let permit = permit.map_err(Refusal::from).inspect_err(note_refusal)?;
-    backend.ingress_stats().count(class, class_reason);
+    ingress_stats.count(class, class_reason);
     tracing::debug!(%id, %class, reason = class_reason.as_str(), model = %model.name, "request");
     let resolved = resolve(&**backend, request, &model).await;
     let (request, resolved) = resolved.inspect_err(note_refusal)?;
@@ -302,8 +305,6 @@ async fn begin<B: Backend>(
         choices: streams.len() as u32,
         slo: backend.slo(class),
     };
-    let ingress_stats = backend.ingress_stats();
-    let tally = Tally::new(asked, ticket, ingress_stats.clone(), backend.usage().clone());
     let reporter = backend.clone();
     Ok(Running {
         waits: backend.slo(class).queue_bound().wait,
@@ -320,7 +321,7 @@ async fn begin<B: Backend>(
         model,
         text: resolved.text,
         streams,
-        tally,
+        tally: Tally::new(asked, ticket, ingress_stats.clone(), backend.usage().clone()),
     })
 }
 
@@ -363,7 +364,6 @@ impl Start<'_> {
                 let mut generation = self.generation(prompt, streams.len() as u32, seed);
                 if let Ok(text) = &mut text {
                     text.choice = generation.choice;
-                    text.pools = self.pools.clone();
                     text.seed = self.request.seeded.then_some(seed);
                     generation.text = self.model.digests.is_adopted().then(|| Arc::new(text.clone()));
                 }
@@ -442,6 +442,7 @@ impl Start<'_> {
         let context = Context {
             request: self.id,
             caller: self.caller,
+            pools: self.pools.clone(),
             class: self.class.0,
             model: self.model,
             prompt_tokens: prompt.tokens,

@@ -31,8 +31,8 @@ pub fn trial_forbidden(state: &ClusterState, takes_part: impl Fn(&NodeId) -> boo
 }
 
 /// The kinds of machine that take part in a run. Laptops sleep and have people at them, so they are a last resort.
-pub fn trial_pools(mut holders: impl Iterator<Item = MachineRole>, with_laptops: bool) -> Pools {
-    if with_laptops || holders.all(|role| role == MachineRole::Laptop) {
+pub fn trial_pools(mut holders: impl Iterator<Item = MachineRole>, with_laptops: Option<bool>) -> Pools {
+    if with_laptops.unwrap_or_else(|| holders.all(|role| role == MachineRole::Laptop)) {
         return Pools::default();
     }
     Pools::only([MachineRole::Rack, MachineRole::Rented])

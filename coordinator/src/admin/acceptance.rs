@@ -50,8 +50,9 @@ async fn renew(admin: AdminCaller, UrlPath(model): UrlPath<String>, uri: Uri, bo
     if let TrialStage::Candidate(knobs) = &trial.stage {
         reject_problems(&knobs.problems())?;
     }
+    let with_laptops = uri.query().map(|query| query == "laptops=true");
     let view = (trial.stage != TrialStage::Over)
-        .then(|| view(&admin, &model, uri.query() == Some("laptops=true")))
+        .then(|| view(&admin, &model, with_laptops))
         .transpose()?;
     let mut nodes = admin.backend.sessions.all();
     let request = StreamRequest::TryKnobs(Box::new(trial));
@@ -68,7 +69,7 @@ async fn renew(admin: AdminCaller, UrlPath(model): UrlPath<String>, uri: Uri, bo
     Ok(Json(json!(view)))
 }
 
-fn view(admin: &Admin, model: &str, with_laptops: bool) -> Result<TrialView, AdminError> {
+fn view(admin: &Admin, model: &str, with_laptops: Option<bool>) -> Result<TrialView, AdminError> {
     let state = admin.backend.replica.known();
     let model = admin
         .backend

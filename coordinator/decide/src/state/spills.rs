@@ -21,7 +21,7 @@ impl ClusterState {
         }
         if !spill.pools.is_any() {
             return Some(format!(
-                "the API key is for machines of its own only ({})",
+                "the request or the API key is for machines of its own only ({})",
                 spill.pools
             ));
         }
