@@ -30,7 +30,7 @@ pub(super) fn routes() -> Router<Admin> {
         .route("/admin/v1/nodes/{node}/availability", put(set_availability))
 }
 
-/// A node's name, or its short id if the node was removed.
+/// A node's name, also after its removal; else its short id.
 fn name_of(state: &ClusterState, node: NodeId) -> String {
     let name = state.nodes.get(&node).map(|record| &record.name);
     let former = state.revoked.get(&node).map(|record| &record.name);
