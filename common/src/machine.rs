@@ -1,5 +1,6 @@
 //! What a machine is, and what it reports of itself.
 
+pub mod capacity;
 pub mod conditions;
 pub mod gate_counters;
 pub mod line;

@@ -271,6 +271,7 @@ mod tests {
             seek: pomona_common::Seek::Any,
             grammar: None,
             scores_prompt: false,
+            boundaries: Vec::new(),
         })
     }
 

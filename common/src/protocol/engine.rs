@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::ModelName;
+use crate::machine::capacity::EngineCapacity;
 use crate::machine::report::{EngineBuild, EngineReport};
 use crate::policy::knobs::EngineKnobs;
 use crate::policy::slo::SloSet;
@@ -69,6 +70,17 @@ pub enum EngineCommand {
         text: Box<TextRequest>,
         body: String,
     },
+    /// As `Start`, with [`Generation::boundaries`] and [`Generation::grammar`].
+    StartWithBoundaries {
+        sequence: u64,
+        generation: Box<Generation>,
+        boundaries: Vec<u32>,
+        grammar: Option<String>,
+    },
+    /// Derive the KV budget from the machine's memory instead of [`EngineKnobs::kv_budget_bytes`].
+    AutomaticBudget {
+        memory_bytes: u64,
+    },
 }
 
 impl EngineCommand {
@@ -92,6 +104,12 @@ impl EngineCommand {
                 }
             }
             (None, _) if generation.scores_prompt => EngineCommand::StartScoring { sequence, generation },
+            (None, grammar) if !generation.boundaries.is_empty() => EngineCommand::StartWithBoundaries {
+                sequence,
+                boundaries: generation.boundaries.clone(),
+                grammar: grammar.as_ref().map(ToString::to_string),
+                generation,
+            },
             (None, Some(grammar)) => EngineCommand::StartWithin {
                 sequence,
                 grammar: grammar.to_string(),
@@ -141,6 +159,8 @@ pub enum EngineEvent {
     Prompt(PromptStep),
     /// The sequence with this number has left the queue and got a slot.
     Admitted(u64),
+    /// Sent before `Loaded`, `Unloaded` and every report by an engine with a KV cache.
+    Capacity(EngineCapacity),
 }
 
 /// Duration of a part of a prompt.

@@ -70,6 +70,9 @@ pub enum Failure {
     /// A cloud's answer broke off; no other target can resume it.
     #[error("cloud:{cloud} gave up while answering: {detail}; send the request again")]
     CloudLost { cloud: CloudName, detail: String },
+    /// The sequence exceeds this node's usable context; a node with more memory may hold it.
+    #[error("the prompt has {tokens} tokens, but the model's usable context is {context} tokens")]
+    ContextExceeded { tokens: u32, context: u32 },
 }
 
 /// Stable codes of invalid requests.
@@ -129,6 +132,7 @@ impl Failure {
             Failure::Overloaded { .. }
             | Failure::ModelNotLoaded { .. }
             | Failure::TooLarge { .. }
+            | Failure::ContextExceeded { .. }
             | Failure::EngineLost
             | Failure::NodeLost => true,
             Failure::Invalid { .. }
@@ -177,6 +181,7 @@ impl Failure {
             | Failure::Invalid { .. }
             | Failure::UnknownModel { .. }
             | Failure::TooLarge { .. }
+            | Failure::ContextExceeded { .. }
             | Failure::TimedOut { .. }
             | Failure::Internal { .. }
             | Failure::NoCloud { .. }

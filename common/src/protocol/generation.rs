@@ -53,6 +53,10 @@ pub struct Generation {
     /// Whether to return log-probabilities of the prompt's tokens. Sent beside the generation as well.
     #[serde(skip)]
     pub scores_prompt: bool,
+    /// Ascending lengths of the prompt's prefixes that later prompts are expected to share: system prompt and tools,
+    /// the last user message, and the last message. Hints for the prefix cache.
+    #[serde(skip)]
+    pub boundaries: Vec<u32>,
 }
 
 /// Acceptable targets for an answer.
@@ -87,6 +91,7 @@ impl Generation {
             seek: Seek::Any,
             grammar: None,
             scores_prompt: false,
+            boundaries: Vec::new(),
         }
     }
 }
@@ -195,6 +200,9 @@ pub enum GenerationEvent {
     Part(TextPart),
     /// Prompt tokens with their log-probabilities, in order, before the answer. The first token has none.
     Prompt(Chunk),
+    /// The engine advances toward the next token: it prefills the prompt, or runs the sequences whose memory this one
+    /// waits for.
+    Progress,
 }
 
 /// Energy used for one answer.

@@ -267,6 +267,7 @@ mod tests {
             seek: pomona_common::Seek::Any,
             grammar: None,
             scores_prompt: false,
+            boundaries: Vec::new(),
         })
     }
 

@@ -76,6 +76,7 @@ impl Request {
             seek: Seek::Any,
             grammar: None,
             scores_prompt: false,
+            boundaries: Vec::new(),
         }
     }
 }
