@@ -8,7 +8,7 @@ use pomona_tests::{Cluster, greedy};
 
 fn talk(port: u16, bytes: &[u8]) -> String {
     let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     // The server may answer and close before everything is written.
     let _ = socket.write_all(bytes);
     let mut answer = Vec::new();
@@ -48,7 +48,7 @@ fn broken_http_is_refused_and_slow_clients_are_cut_off() {
         "{silent}"
     );
     assert!(
-        began.elapsed() < Duration::from_secs(15),
+        began.elapsed() < 3 * pomona_common::limits::HEADER_READ_TIMEOUT,
         "a slow client is held for {:?}",
         began.elapsed()
     );

@@ -1,7 +1,9 @@
 //! A crowd of batch clients arrives within a second at nodes with real engines, while a person and a health check keep
 //! asking the first node. Runs with the default queues, then with those of docs/routing.md that refuse quickly.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use pomona_tests::{Machine, StopOnDrop, eventually, get_from, greedy};
@@ -44,14 +46,20 @@ pub(crate) fn run(scale: Scale) -> Outcome {
     let unloaded: Vec<f64> = unloaded.into_iter().skip(1).map(|(_, ttft)| ttft).collect();
     let mut figures = json!({ "clients": clients, "ttft_unloaded_p95_s": quantile(&unloaded, 0.95) });
     if scale == Scale::Full {
-        figures["default_queues"] = measure(&nodes, clients, stay);
+        figures["default_queues"] = measure(&nodes, clients, stay..stay);
         wait_until_idle(&coordinator);
     }
     coordinator.json(&["slo", "set", "batch.wait_s=1", "batch.queue=8"]);
     coordinator.json(&["fallback", "set", "batch=rack,rented,laptop,local"]);
-    // Nodes get settings with their next instructions.
-    std::thread::sleep(Duration::from_secs(1));
-    figures["short_queues"] = measure(&nodes, clients, stay);
+    eventually("the nodes have both settings", SOON, || {
+        let has_both = |log: String| {
+            log.contains("slo of the cluster version=1") && log.contains("fallback of the cluster version=1")
+        };
+        nodes.iter().map(Machine::log).all(has_both)
+    });
+    // On a slow machine a status takes long; what counts is that each client gets one while the others stay.
+    let patience = if scale == Scale::Short { SOON } else { stay };
+    figures["short_queues"] = measure(&nodes, clients, stay..patience);
     keep("crowd", &figures);
     assert_eq!(figures["short_queues"]["queued"], 0, "{figures}");
     wait_until_idle(&coordinator);
@@ -68,7 +76,7 @@ fn wait_until_idle(coordinator: &Machine) {
     });
 }
 
-fn measure(nodes: &[Machine], clients: usize, stay: Duration) -> Value {
+fn measure(nodes: &[Machine], clients: usize, stay: Range<Duration>) -> Value {
     let done = AtomicBool::new(false);
     let (responses, asked, health) = std::thread::scope(|scope| {
         let stops = StopOnDrop(&done);
@@ -116,16 +124,29 @@ fn check_health(port: u16, done: &AtomicBool) -> Vec<f64> {
     samples
 }
 
-fn crowd(nodes: &[Machine], clients: usize, stay: Duration) -> Vec<Response> {
+/// Clients leave at the start of `stay` if all have a status by then, and at its end at the latest.
+fn crowd(nodes: &[Machine], clients: usize, stay: Range<Duration>) -> Vec<Response> {
+    let (least, most) = (stay.start, stay.end);
+    let statuses = Arc::new(AtomicUsize::new(0));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.unwrap().block_on(async {
         let mut tasks = JoinSet::new();
         for nth in 0..clients {
             let port = nodes[nth % nodes.len()].node;
+            let statuses = statuses.clone();
             tasks.spawn(async move {
                 tokio::time::sleep(ARRIVAL.mul_f64(nth as f64 / clients as f64)).await;
                 let mut response = Response::default();
-                let _ = tokio::time::timeout(stay, ask(port, nth, &mut response)).await;
+                let has_stayed = async {
+                    tokio::time::sleep(least).await;
+                    while statuses.load(Ordering::Relaxed) < clients {
+                        tokio::time::sleep(HEALTH_INTERVAL).await;
+                    }
+                };
+                tokio::select! {
+                    () = ask(port, nth, &mut response, &statuses) => {}
+                    _ = tokio::time::timeout(most, has_stayed) => {}
+                }
                 response
             });
         }
@@ -133,7 +154,7 @@ fn crowd(nodes: &[Machine], clients: usize, stay: Duration) -> Vec<Response> {
     })
 }
 
-async fn ask(port: u16, nth: usize, response: &mut Response) {
+async fn ask(port: u16, nth: usize, response: &mut Response, statuses: &AtomicUsize) {
     let mut body = greedy(&format!("Chapter {nth}"), 400);
     body["stream"] = true.into();
     body["ignore_eos"] = true.into();
@@ -147,6 +168,7 @@ async fn ask(port: u16, nth: usize, response: &mut Response) {
     let first = lines.next_line().await.unwrap().expect("a status line");
     let status = first.split(' ').nth(1).unwrap().parse().unwrap();
     response.status = Some((status, began.elapsed().as_secs_f64()));
+    statuses.fetch_add(1, Ordering::Relaxed);
     while let Some(line) = lines.next_line().await.unwrap() {
         response.has_retry_after |= line.starts_with("retry-after:");
         response.has_error_event |= line.starts_with("data: ") && line.contains("\"error\":");

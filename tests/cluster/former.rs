@@ -3,10 +3,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+pub(crate) use pomona_tests::SOON;
 use pomona_tests::{MODEL, Machine, eventually};
 use serde_json::{Value, json};
-
-pub(crate) const SOON: Duration = Duration::from_secs(20);
 
 /// What a coordinator says of itself and the others; null when it does not.
 pub(crate) fn status(machine: &Machine) -> Value {
@@ -54,9 +53,7 @@ pub(crate) fn start_engine(at: &Machine, node: &mut Machine, role: &str, nth: us
     node.pull_model();
     join(at, node, role, Some(&at.quic()));
     node.start_node("mlx");
-    eventually("the node has its model", Duration::from_secs(60), || {
-        holders(at, MODEL) == nth
-    });
+    eventually("the node has its model", SOON, || holders(at, MODEL) == nth);
 }
 
 /// Founds a cluster with a laptop, whose readings come from a script, and a machine of the rack, with real engines on a

@@ -20,6 +20,8 @@ const READERS: usize = 3;
 
 /// Between the return of one leader and the death of the next.
 const KILL_INTERVAL: Duration = Duration::from_secs(1);
+/// Least operations on each register for each kill.
+const OPERATIONS_PER_KILL: usize = 20;
 
 struct Shared {
     began: Instant,
@@ -50,8 +52,11 @@ pub(crate) fn run(scale: Scale) -> Outcome {
             let shared = &shared;
             scope.spawn(move || shared.client(i));
         }
-        for _ in 0..kills {
+        for kill in 1..=kills {
             std::thread::sleep(KILL_INTERVAL);
+            eventually("every register is used", SOON, || {
+                shared.fewest_operations() > OPERATIONS_PER_KILL * kill
+            });
             gaps.push(shared.kill_leader());
         }
     });
@@ -71,11 +76,10 @@ pub(crate) fn run(scale: Scale) -> Outcome {
             .filter(|(r, _)| *r == register)
             .map(|(_, op)| op.clone())
             .collect();
-        assert!(own.len() > 20 * kills, "only {} operations", own.len());
         linear::check(&first_name(register), &own).unwrap_or_else(|why| panic!("register {register}: {why}"));
     }
-    assert!(quantile(&gaps, 0.5) <= 1.0, "{figures}");
-    assert!(quantile(&gaps, 1.0) <= 3.0, "{figures}");
+    assert!(quantile(&gaps, 0.5) <= scale.time_limit(1.0), "{figures}");
+    assert!(quantile(&gaps, 1.0) <= scale.time_limit(3.0), "{figures}");
     Outcome::Figures(figures)
 }
 
@@ -93,6 +97,13 @@ fn register(at: &Machine, i: usize) -> String {
 impl Shared {
     fn now(&self) -> u64 {
         self.began.elapsed().as_micros() as u64
+    }
+
+    /// Operations so far on the least used register.
+    fn fewest_operations(&self) -> usize {
+        let history = self.history.lock().unwrap();
+        let count = |register: usize| history.iter().filter(|(used, _)| *used == register).count();
+        (0..REGISTERS).map(count).min().unwrap_or(0)
     }
 
     /// Reads or writes until the stop, at another coordinator after every failure.

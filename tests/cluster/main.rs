@@ -50,6 +50,15 @@ impl Scale {
             Scale::Full => full,
         }
     }
+
+    /// Bound in seconds of a time that the product's timers decide. A full run measures, and holds it to `limit_s`; a
+    /// short one shares any machine with other work, and only notices a wrong timer.
+    fn time_limit(self, limit_s: f64) -> f64 {
+        match self {
+            Scale::Short => limit_s + 5.0,
+            Scale::Full => limit_s,
+        }
+    }
 }
 
 /// Result of a scenario.

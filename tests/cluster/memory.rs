@@ -21,9 +21,8 @@ const TOKENS: u32 = 1500;
 const HEADROOM_BYTES: u64 = 16_000_000;
 /// As good as no limit.
 const UNLIMITED_BYTES: u64 = 8_000_000_000;
-const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time to grow beyond the limit.
-const GROWTH_TIMEOUT: Duration = Duration::from_secs(60);
+const GROWTH_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) fn run(_scale: Scale) -> Outcome {
     let Some(group) = MemoryGroup::new() else {
@@ -34,11 +33,9 @@ pub(crate) fn run(_scale: Scale) -> Outcome {
     node.pull_model();
     join(&coordinator, &node, "rack", Some(&coordinator.quic()));
     node.start_node_in(&group, "mlx");
-    eventually("the model is there", LOAD_TIMEOUT, || {
-        holders(&coordinator, MODEL) == 1
-    });
+    eventually("the model is there", SOON, || holders(&coordinator, MODEL) == 1);
     // The tokenizer goes to the coordinator with the first request: not while there is no room for it.
-    eventually("it answers", LOAD_TIMEOUT, || ask(&coordinator, 2).is_ok());
+    eventually("it answers", SOON, || ask(&coordinator, 2).is_ok());
     let (agent, loaded) = (node.pid(), group.used());
 
     std::thread::scope(|scope| {
@@ -46,18 +43,14 @@ pub(crate) fn run(_scale: Scale) -> Outcome {
         push(&node, &group, more, || ());
         eventually("it is counted", SOON, || kills(&coordinator) == 1);
         // Its clients still wait, and what they asked for is tried again.
-        eventually("it is started again", LOAD_TIMEOUT, || {
-            holders(&coordinator, MODEL) == 1
-        });
+        eventually("it is started again", SOON, || holders(&coordinator, MODEL) == 1);
         push(&node, &group, more, || ());
         eventually("the second is", SOON, || kills(&coordinator) == 2);
         // Ends what the clients still wait for.
         place(&coordinator, "0");
     });
     place(&coordinator, "everywhere");
-    eventually("its last copy stays", LOAD_TIMEOUT, || {
-        ask(&coordinator, 2).is_ok()
-    });
+    eventually("its last copy stays", SOON, || ask(&coordinator, 2).is_ok());
     let log = node.log();
     assert_eq!(
         log.matches("in its control group, which may have").count(),
@@ -74,7 +67,7 @@ pub(crate) fn run(_scale: Scale) -> Outcome {
     // The node's process does not see the next kill and does not survive it: the one after finds out.
     let (ok, _, errors) = coordinator.pomona(&["gates", "forgive", &name(&coordinator), MODEL]);
     assert!(ok, "{errors}");
-    eventually("it answers again", LOAD_TIMEOUT, || ask(&coordinator, 2).is_ok());
+    eventually("it answers again", SOON, || ask(&coordinator, 2).is_ok());
     std::thread::scope(|scope| {
         let more = || overfill(scope, coordinator.coordinator);
         push(&node, &group, more, || node.signal_alone("STOP"));

@@ -1,12 +1,13 @@
 //! A node is killed while fifty answers are on their way: every answer completes on another
 //! replica, token for token as if nothing had happened.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use pomona_tests::{MODEL, Machine, Streamed, eventually, greedy, stream_from};
+use pomona_tests::{MODEL, Machine, Streamed, eventually, greedy, stream_counting_start};
 use serde_json::{Value, json};
 
-use crate::former::{holders, join, lead};
+use crate::former::{SOON, holders, join, lead};
 use crate::{Outcome, Scale, keep, quantile};
 
 const STREAMS: usize = 50;
@@ -31,7 +32,7 @@ fn lose_a_node(engine: &str, apart: Duration) -> Value {
         join(&coordinator, node, "rack", Some(&coordinator.quic()));
         node.start_node(engine);
     }
-    eventually("both replicas are there", Duration::from_secs(60), || {
+    eventually("both replicas are there", SOON, || {
         holders(&coordinator, MODEL) == 2
     });
     let undisturbed = stream_all(coordinator.coordinator, apart, || ());
@@ -77,14 +78,17 @@ fn lose_a_node(engine: &str, apart: Duration) -> Value {
 /// Fifty answers that begin one after the other, so that the batch is never the same for long;
 /// `disturb` runs when all are on their way.
 fn stream_all(port: u16, apart: Duration, disturb: impl FnOnce()) -> Vec<Streamed> {
+    let started = &AtomicUsize::new(0);
     std::thread::scope(|scope| {
         let clients: Vec<_> = (0..STREAMS)
             .map(|i| {
                 std::thread::sleep(apart);
-                scope.spawn(move || stream_from(port, &body(i)))
+                scope.spawn(move || stream_counting_start(port, &body(i), started))
             })
             .collect();
-        std::thread::sleep(Duration::from_millis(700));
+        eventually("all streams run", SOON, || {
+            started.load(Ordering::Relaxed) == STREAMS
+        });
         disturb();
         clients
             .into_iter()

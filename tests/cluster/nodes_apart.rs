@@ -15,18 +15,18 @@ const OTHER_MODEL: &str = "other";
 const COORDINATOR: &str = "10.77.0.10";
 const FIRST_NODE: &str = "10.77.0.11";
 
-pub(crate) fn run(_: Scale) -> Outcome {
+pub(crate) fn run(scale: Scale) -> Outcome {
     let Some(lan) = Lan::new() else {
         return Outcome::Skipped("network namespaces need root");
     };
-    let mut figures = apart(lan);
+    let mut figures = apart(lan, scale);
     let lan = Lan::new().expect("as a moment ago");
     figures["weights_between_neighbours_s"] = json!(neighbours(lan));
     keep("nodes_apart", &json!({ "figures": figures }));
     Outcome::Figures(figures)
 }
 
-fn apart(mut lan: Lan) -> Value {
+fn apart(mut lan: Lan, scale: Scale) -> Value {
     let hosts = [COORDINATOR, FIRST_NODE, "10.77.0.12"].map(|address| lan.host(address));
     let [mut coordinator, mut first, mut second] = hosts.each_ref().map(|host| Machine::on_lan(host));
     lan.isolate(1);
@@ -60,7 +60,7 @@ fn apart(mut lan: Lan) -> Value {
         ("from_the_node", hosts[1].as_str(), COORDINATOR),
         ("to_the_node", hosts[0].as_str(), FIRST_NODE),
     ]
-    .map(|(which, at, to)| (which, cut(&lan, &coordinator, (at, to))));
+    .map(|(which, at, to)| (which, cut(&lan, &coordinator, (at, to), scale)));
     json!({ "weights_s": brought_s, "one_way_cuts": serde_json::Map::from_iter(
         cuts.map(|(which, figures)| (which.to_owned(), figures)),
     ) })
@@ -98,7 +98,7 @@ fn neighbours(mut lan: Lan) -> f64 {
 }
 
 /// What one host sends to the other is lost for a while: the node is missed, and the other one answers.
-fn cut(lan: &Lan, coordinator: &Machine, (at, to): (&str, &str)) -> Value {
+fn cut(lan: &Lan, coordinator: &Machine, (at, to): (&str, &str), scale: Scale) -> Value {
     let began = Instant::now();
     lan.cut(at, to, true);
     eventually("the node is missed", SOON, || holders(coordinator, MODEL) == 1);
@@ -112,6 +112,6 @@ fn cut(lan: &Lan, coordinator: &Machine, (at, to): (&str, &str)) -> Value {
     eventually("the node is back", SOON, || holders(coordinator, MODEL) == 2);
     let back_s = began.elapsed().as_secs_f64();
     // Silence of 2.5 s ends a session; the rest is the test's own pace.
-    assert!(missed_s <= 3.5, "{missed_s}");
+    assert!(missed_s <= scale.time_limit(3.5), "{missed_s}");
     json!({ "missed_s": missed_s, "back_s": back_s })
 }

@@ -63,9 +63,13 @@ pub(crate) fn run(scale: Scale) -> Outcome {
     // More patience on a long line, and as much in both directions.
     let long = ["up", "down"].map(|direction| cut(&mut relay, &coordinator, direction));
     let missed = |cut: &Value| cut["missed_s"].as_f64().expect("seconds");
-    assert!(cuts.iter().all(|cut| missed(cut) <= 3.5), "{cuts:?}");
     assert!(
-        long.iter().all(|cut| (9.0..=12.0).contains(&missed(cut))),
+        cuts.iter().all(|cut| missed(cut) <= scale.time_limit(3.5)),
+        "{cuts:?}"
+    );
+    assert!(
+        long.iter()
+            .all(|cut| (9.0..=scale.time_limit(12.0)).contains(&missed(cut))),
         "{long:?}"
     );
     let figures = json!({

@@ -10,6 +10,7 @@ use pomona_tests::memory_group::MemoryGroup;
 use pomona_tests::{Cluster, eventually, free_port, greedy, post_to};
 use serde_json::json;
 
+use crate::former::SOON;
 use crate::{Outcome, Scale};
 
 /// What the cluster calls its model.
@@ -18,7 +19,6 @@ const SERVED: &str = "served";
 const CHILD_BYTES: u64 = 150_000_000;
 /// Until the kernel kills one: whichever grows becomes the larger one.
 const HEADROOM_BYTES: u64 = 300_000_000;
-const SOON: Duration = Duration::from_secs(30);
 /// From when a process is known until it is watched.
 const WATCH_DELAY: Duration = Duration::from_secs(3);
 

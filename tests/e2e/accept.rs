@@ -1,15 +1,13 @@
 //! Acceptance runs: verdicts, tickets, and knobs that survive every way to end one.
 
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
-use pomona_tests::{Cluster, MODEL, Machine, eventually, greedy, post_to, send};
+use pomona_tests::{Cluster, MODEL, Machine, SOON, eventually, greedy, hold_stream, post_to, send};
 use serde_json::{Value, json};
 
 use crate::coordinators::founder;
 use crate::offload::{is_loaded, node};
 
-const SOON: Duration = Duration::from_secs(30);
 const FAST_REPORTS: &str = "[probe]\ninterval_ms = 100\n";
 /// Budgets that no busy machine misses by chance.
 const LENIENT: &str = "--budget batch.loss_percent=0 --budget interactive.ttft_ms=20000";
@@ -256,14 +254,13 @@ fn a_busy_cluster_has_no_room_for_a_run() {
         "echo:10",
         &format!("{FAST_REPORTS}[engine.batch]\nmax_slots = 1\n"),
     );
-    std::thread::scope(|scope| {
-        let other = scope.spawn(|| cluster.post("/v1/chat/completions", &greedy("Hi", 500)).0);
-        eventually("it is busy", SOON, || {
-            cluster.json(&["nodes"])[0]["report"]["engine"]["classes"]["interactive"]["running"] == 1
-        });
-        assert_refused(&cluster, "slice_ms=20", "no room for a run");
-        assert_eq!(other.join().unwrap(), 200);
-    });
+    let other = hold_stream(cluster.coordinator, "Hi");
+    let others =
+        || cluster.json(&["nodes"])[0]["report"]["engine"]["classes"]["interactive"]["running"].take();
+    eventually("it is busy", SOON, || others() == 1);
+    assert_refused(&cluster, "slice_ms=20", "no room for a run");
+    assert_eq!(others(), 1, "the other answer goes on");
+    drop(other);
     assert_knobs_as_before(&cluster);
     assert_eq!(cluster.json(&["ticket", "list"]), json!([]));
 }

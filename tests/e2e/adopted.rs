@@ -6,13 +6,12 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use pomona_tests::{
-    Cluster, MODEL, Machine, agent, eventually, free_port, get_from, greedy, post_to, stream_from,
+    Cluster, MODEL, Machine, SOON, agent, eventually, free_port, get_from, greedy, post_to, stream_from,
 };
 use serde_json::{Value, json};
 
 /// Work is shed after a minute of stress.
 const SHED_TIMEOUT: Duration = Duration::from_secs(120);
-const SOON: Duration = Duration::from_secs(30);
 /// What the cluster calls the server's model.
 const SERVED: &str = "served";
 

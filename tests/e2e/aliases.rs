@@ -1,10 +1,6 @@
 //! Other names of models: what is agreed on holds at every endpoint, and in what clients list.
 
-use std::time::Duration;
-
-use pomona_tests::{Cluster, MODEL, eventually, greedy, post_to};
-
-const SOON: Duration = Duration::from_secs(20);
+use pomona_tests::{Cluster, MODEL, SOON, eventually, greedy, post_to};
 
 #[test]
 fn tools_that_ask_for_models_of_their_makers_are_answered() {

@@ -1,12 +1,8 @@
 //! A laptop by itself: it starts with no coordinator in reach, and still answers its person.
 
-use std::time::Duration;
-
-use pomona_tests::{MODEL, Machine, eventually, greedy, try_stream};
+use pomona_tests::{MODEL, Machine, SOON, eventually, greedy, try_stream};
 
 use crate::placement::holders;
-
-const SOON: Duration = Duration::from_secs(15);
 
 #[test]
 fn a_machine_that_starts_alone_answers_with_what_it_held_last() {

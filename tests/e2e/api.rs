@@ -1,9 +1,6 @@
 //! What the OpenAI surface promises.
 
-use std::io::Read;
-use std::time::{Duration, Instant};
-
-use pomona_tests::{Cluster, MODEL, agent, greedy, post_to};
+use pomona_tests::{Cluster, MODEL, SOON, agent, eventually, greedy, hold_stream, post_to};
 use serde_json::{Value, json};
 
 #[test]
@@ -106,7 +103,7 @@ fn the_batch_does_not_change_an_answer(cluster: &Cluster) {
         .iter()
         .enumerate()
         .map(|(i, prompt)| {
-            let mut body = greedy(prompt, 40);
+            let mut body = greedy(prompt, 24);
             if i % 2 == 1 {
                 body["temperature"] = 0.8.into();
                 body["seed"] = (i as i64).into();
@@ -128,13 +125,14 @@ fn the_batch_does_not_change_an_answer(cluster: &Cluster) {
 
 fn seeds_repeat_and_differ(cluster: &Cluster) {
     let ask = |seed: i64| {
-        let mut body = greedy("Invent a name for a cat.", 24);
+        let mut body = greedy("Invent a name for a cat.", 16);
         body["temperature"] = 1.0.into();
         body["seed"] = seed.into();
         text(&cluster.post("/v1/chat/completions", &body).1)
     };
-    assert_eq!(ask(1), ask(1));
-    assert!((2..6).any(|seed| ask(seed) != ask(1)));
+    let first = ask(1);
+    assert_eq!(ask(1), first);
+    assert!((2..6).any(|seed| ask(seed) != first));
 }
 
 fn choices_stops_and_logprobs(cluster: &Cluster) {
@@ -308,44 +306,34 @@ fn what_was_given_up_is_not_computed_again(cluster: &Cluster) {
     let prompt = |answer: &Value| answer["usage"]["prompt_tokens"].as_u64();
     assert_eq!(cached(&again).map(|tokens| tokens + 1), prompt(&again), "{again}");
 
-    let mut body = greedy(
-        "Count the quinces in the fourth row of the orchard, and tell me how.",
-        400,
-    );
-    body["stream"] = true.into();
-    read_a_little(cluster, &body);
-    until_nothing_runs(cluster);
-    body["stream"] = false.into();
-    body["max_tokens"] = 2.into();
-    let (_, again) = cluster.post("/v1/chat/completions", &body);
+    let prompt_text = "Count the quinces in the fourth row of the orchard, and tell me how.";
+    leave_mid_answer(cluster, prompt_text);
+    let (_, again) = cluster.post("/v1/chat/completions", &greedy(prompt_text, 2));
     assert_eq!(cached(&again).map(|tokens| tokens + 1), prompt(&again), "{again}");
 }
 
-/// Asks for a stream, and leaves when it has begun.
-fn read_a_little(cluster: &Cluster, body: &Value) {
-    let request = agent().post(format!("{}/chat/completions", cluster.base()));
-    let mut reader = request.send_json(body).unwrap().into_body().into_reader();
-    assert!(reader.read(&mut [0; 512]).unwrap() > 0);
+/// Starts a long answer and leaves; the engine has to cancel it and free its slot.
+fn leave_mid_answer(cluster: &Cluster, prompt: &str) {
+    let interactive = || cluster.json(&["nodes"])[0]["report"]["engine"]["classes"]["interactive"].take();
+    let held = hold_stream(cluster.coordinator, prompt);
+    let mut before = Value::Null;
+    eventually("the answer is reported", SOON, || {
+        before = interactive();
+        before["running"] == 1
+    });
+    drop(held);
+    eventually("the answer is cancelled", SOON, || {
+        let now = interactive();
+        now["running"] == 0 && now["cancelled"].as_u64() > before["cancelled"].as_u64()
+    });
 }
 
 fn a_client_that_leaves_frees_its_slot(cluster: &Cluster) {
-    let mut body = greedy("Tell me a very long story.", 2000);
-    body["stream"] = true.into();
-    read_a_little(cluster, &body);
-    until_nothing_runs(cluster);
-}
-
-fn until_nothing_runs(cluster: &Cluster) {
-    let deadline = Instant::now() + Duration::from_secs(5);
-    loop {
-        let (_, text) = cluster.get("/v1/batch/stats");
-        let stats: Value = serde_json::from_str(&text).unwrap();
-        if stats["coordinators"][MODEL]["coordinator"]["active_requests"] == 0 {
-            break;
-        }
-        assert!(Instant::now() < deadline, "{stats}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    leave_mid_answer(cluster, "Tell me a very long story.");
+    eventually("the statistics show no request", SOON, || {
+        let stats: Value = serde_json::from_str(&cluster.get("/v1/batch/stats").1).unwrap();
+        stats["coordinators"][MODEL]["coordinator"]["active_requests"] == 0
+    });
 }
 
 fn classes_follow_what_requests_say(cluster: &Cluster) {
@@ -404,8 +392,6 @@ fn the_nodes_own_endpoint_answers_the_same(cluster: &Cluster) {
 }
 
 fn statistics_have_the_known_keys(cluster: &Cluster) {
-    // Reports are a second apart.
-    std::thread::sleep(Duration::from_millis(2100));
     let stats: Value = serde_json::from_str(&cluster.get("/v1/batch/stats").1).unwrap();
     for key in [
         "batch_window_ms",
@@ -427,8 +413,6 @@ fn statistics_have_the_known_keys(cluster: &Cluster) {
     ] {
         assert!(coordinator[key].is_u64(), "{key}");
     }
-    let (status, metrics) = cluster.get("/metrics");
-    assert_eq!(status, 200);
     for name in [
         "pomona_ttft_seconds_bucket",
         "pomona_first_byte_seconds_count",
@@ -437,7 +421,7 @@ fn statistics_have_the_known_keys(cluster: &Cluster) {
         "backend=\"cpu\"",
         "pomona_node_memory_total_bytes",
     ] {
-        assert!(metrics.contains(name), "{name}");
+        eventually(name, SOON, || cluster.get("/metrics").1.contains(name));
     }
     assert_eq!(cluster.get("/healthz"), (200, "ok".to_owned()));
 }

@@ -1,13 +1,10 @@
 //! Coordinators that come back from backups and copies, or never: the cluster keeps one state, and a way on.
 
 use std::path::Path;
-use std::time::Duration;
 
-use pomona_tests::{Machine, eventually};
+use pomona_tests::{Machine, SOON, eventually};
 
 use crate::coordinators::{add_coordinator, founder, leads, three, voters};
-
-const SOON: Duration = Duration::from_secs(20);
 
 fn forget_cluster(machine: &Machine) {
     for folder in ["cluster", "coordinator"] {
@@ -117,7 +114,7 @@ fn the_last_of_three_coordinators_goes_on_alone() {
     eventually("the third knows", SOON, || third.keys() == ["kept"]);
     first.kill();
     second.kill();
-    eventually("it says that it decides nothing", Duration::from_secs(5), || {
+    eventually("it says that it decides nothing", SOON, || {
         third.pomona(&["status"]).1.contains("2 are needed")
     });
     let recover = ["coordinator", "recover", "--yes"];

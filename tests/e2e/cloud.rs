@@ -7,10 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use pomona_tests::{Cluster, MODEL, agent, eventually, greedy};
+use pomona_tests::{Cluster, MODEL, SOON, agent, eventually, greedy};
 use serde_json::{Value, json};
-
-const SOON: Duration = Duration::from_secs(20);
 
 struct Reply {
     status: u16,

@@ -2,14 +2,11 @@
 
 use std::io::Write;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
-use pomona_tests::{Cluster, MODEL, Machine, eventually, greedy, post_to, programs};
+use pomona_tests::{Cluster, MODEL, Machine, SOON, eventually, greedy, post_to, programs};
 use serde_json::Value;
 
 use crate::coordinators::founder;
-
-const SOON: Duration = Duration::from_secs(30);
 
 #[test]
 fn commands_show_chat_and_remove() {
@@ -30,15 +27,9 @@ fn commands_show_chat_and_remove() {
 
     let (ok, _, errors) = cluster.pomona(&["model", "remove", MODEL]);
     assert!(ok, "{errors}");
-    let deadline = Instant::now() + Duration::from_secs(5);
-    while cluster
-        .json(&["models"])
-        .as_array()
-        .is_some_and(|models| !models.is_empty())
-    {
-        assert!(Instant::now() < deadline, "the model is still there");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    eventually("the model is gone", SOON, || {
+        cluster.json(&["models"]).as_array().is_none_or(Vec::is_empty)
+    });
 }
 
 #[test]
@@ -168,7 +159,7 @@ fn a_token_names_the_address_of_a_network_without_a_default_route() {
 fn a_model_pulled_on_a_coordinator_without_a_node_reaches_the_rack() {
     let _one = crate::engine_lock();
     let coordinator = founder();
-    coordinator.pull_model();
+    coordinator.pull_model_as(MODEL);
     eventually("it is in the catalogue", SOON, || {
         coordinator.json(&["models"])[0]["name"] == MODEL
     });

@@ -3,10 +3,8 @@
 
 use std::time::Duration;
 
-use pomona_tests::{MODEL, Machine, eventually, greedy, post_to};
+use pomona_tests::{MODEL, Machine, SOON, eventually, greedy, post_to};
 use serde_json::{Value, json};
-
-const SOON: Duration = Duration::from_secs(15);
 
 /// A coordinator that has founded a cluster.
 pub(crate) fn founder() -> Machine {

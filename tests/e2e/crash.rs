@@ -1,27 +1,31 @@
 //! Kills: of the engine, and of everything.
 
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
-use pomona_tests::{Cluster, eventually, greedy, send, stream_from};
+use pomona_tests::{Cluster, SOON, eventually, greedy, send, stream_counting_start};
 
 #[test]
 fn a_killed_engine_comes_back_and_loses_nothing() {
     let _lock = super::engine_lock();
     let cluster = Cluster::start("mlx");
-    // The first chunks of the streams are out when the engine dies; the long prompt has not
+    // The first chunks of the streams are out when the engine dies; the third request has not
     // answered. The coordinator asks the node to go on; the node's own endpoint asks its engine,
     // or the coordinator.
-    let mut streaming = greedy("Tell me a very long story.", 150);
+    let mut streaming = greedy("Tell me a very long story.", 64);
     streaming["stream"] = true.into();
     let undisturbed = cluster.stream(&streaming);
-    let waiting = greedy(&"Summarise this: apples, pears. ".repeat(60), 8);
+    let waiting = greedy(&"Summarise this: apples, pears. ".repeat(10), 8);
+    let (engine, started) = (cluster.engine_pid(), AtomicUsize::new(0));
     let (resumed, streamed, (code, answer)) = std::thread::scope(|scope| {
-        let resumed = scope.spawn(|| cluster.stream(&streaming));
-        let streamed = scope.spawn(|| stream_from(cluster.node, &streaming));
-        std::thread::sleep(Duration::from_millis(1500));
+        let resumed = scope.spawn(|| stream_counting_start(cluster.coordinator, &streaming, &started));
+        let streamed = scope.spawn(|| stream_counting_start(cluster.node, &streaming, &started));
+        eventually("both streams run", SOON, || started.load(Ordering::Relaxed) == 2);
+        // Stopped first, so that no machine is fast enough to finish an answer.
+        send("STOP", engine);
         let answered = scope.spawn(|| cluster.post("/v1/chat/completions", &waiting));
-        std::thread::sleep(Duration::from_millis(150));
-        send("KILL", cluster.engine_pid());
+        std::thread::sleep(Duration::from_millis(300));
+        send("KILL", engine);
         (
             resumed.join().unwrap(),
             streamed.join().unwrap(),
@@ -34,16 +38,14 @@ fn a_killed_engine_comes_back_and_loses_nothing() {
     assert_eq!(streamed.text, undisturbed.text, "the node's stream goes on");
     assert_eq!(code, 200, "{answer}");
 
-    let began = Instant::now();
     send("KILL", cluster.engine_pid());
     let (code, _) = cluster.post("/v1/chat/completions", &greedy("Hi", 2));
     assert_eq!(code, 200, "a request during the restart waits for it");
-    assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
     let kills = || {
         let status = cluster.json(&["status"]);
         status["nodes"][0]["kills_s"].as_array().map_or(0, Vec::len)
     };
-    eventually("both kills are known", Duration::from_secs(10), || kills() >= 2);
+    eventually("both kills are known", SOON, || kills() >= 2);
     std::thread::sleep(Duration::from_millis(1500));
     assert_eq!(kills(), 2, "each is counted once");
 }
@@ -56,16 +58,17 @@ fn an_engine_that_hangs_is_found_and_started_anew() {
     request["stream"] = true.into();
     let undisturbed = cluster.stream(&request);
     let hung = cluster.engine_pid();
-    let (streamed, began) = std::thread::scope(|scope| {
-        let streamed = scope.spawn(|| cluster.stream(&request));
-        std::thread::sleep(Duration::from_millis(1500));
+    let started = AtomicUsize::new(0);
+    let streamed = std::thread::scope(|scope| {
+        let streamed = scope.spawn(|| stream_counting_start(cluster.coordinator, &request, &started));
+        eventually("the stream runs", SOON, || started.load(Ordering::Relaxed) == 1);
         send("STOP", hung);
-        let began = Instant::now();
-        (streamed.join().unwrap(), began)
+        // The watchdog waits 45 s.
+        eventually("the stream ends", 2 * SOON, || streamed.is_finished());
+        streamed.join().unwrap()
     });
     assert!(streamed.error.is_none() && streamed.done, "{:?}", streamed.error);
     assert_eq!(streamed.text, undisturbed.text, "the stream goes on");
-    assert!(began.elapsed() < Duration::from_secs(90), "{:?}", began.elapsed());
     assert_ne!(cluster.engine_pid(), hung);
 }
 

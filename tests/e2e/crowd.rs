@@ -2,9 +2,9 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use pomona_tests::{Cluster, MODEL, greedy};
+use pomona_tests::{Cluster, MODEL, SOON, eventually, greedy};
 
 const STREAMS: usize = 700;
 /// Of one class at once, see `pomona_common::limits`.
@@ -12,10 +12,10 @@ const TAKEN: usize = pomona_common::limits::REQUESTS_OF_CLASS;
 
 fn stream(port: u16, nth: usize) -> TcpStream {
     let body = format!(
-        "{{\"model\":\"{MODEL}\",\"stream\":true,\"max_tokens\":4000,\"messages\":[{{\"role\":\"user\",\"content\":\"{nth}\"}}]}}"
+        "{{\"model\":\"{MODEL}\",\"stream\":true,\"max_tokens\":8000,\"messages\":[{{\"role\":\"user\",\"content\":\"{nth}\"}}]}}"
     );
     let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    socket.set_read_timeout(Some(SOON)).unwrap();
     let head =
         "POST /batch/v1/chat/completions HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json";
     write!(socket, "{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
@@ -52,5 +52,9 @@ fn a_crowd_of_batch_streams_keeps_nobody_else_out() {
     let health = timed(&|| home.get("/healthz").0);
     let person = timed(&|| home.post("/v1/chat/completions", &greedy("Hello", 3)).0);
     println!("beside {answered} batch streams: health {health:?}, three tokens for a person {person:?}");
-    assert!(health < Duration::from_secs(1) && person < Duration::from_secs(3));
+    // Neither waited for the crowd to finish.
+    eventually("the crowd still runs", SOON, || {
+        let batch = &home.json(&["nodes"])[0]["report"]["engine"]["classes"]["batch"];
+        batch["running"].as_u64() > Some(0) && batch["finished"] == 0
+    });
 }

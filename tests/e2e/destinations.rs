@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
-use pomona_tests::{MODEL, Machine, agent, eventually, greedy};
+use pomona_tests::{MODEL, Machine, SOON, agent, eventually, greedy};
 use serde_json::{Value, json};
 
 /// A forged destination would be contacted within this time.
@@ -57,7 +57,7 @@ fn a_request_cannot_name_a_destination() {
     ];
     let (ok, _, errors) = home.pomona(&approve);
     assert!(ok, "{errors}");
-    eventually("batch goes to the cloud", Duration::from_secs(20), || {
+    eventually("batch goes to the cloud", SOON, || {
         status(home.node, &batch(greedy("Hi", 2)), None) == 200
     });
     // Of interactive and of batch requests.
@@ -156,7 +156,7 @@ fn a_node_without_keys_does_not_listen_where_others_reach_it() {
         .stderr(std::process::Stdio::piped())
         .spawn()
         .unwrap();
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + SOON;
     let ended = loop {
         match process.try_wait().unwrap() {
             None if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(50)),

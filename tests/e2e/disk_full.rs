@@ -4,10 +4,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use pomona_tests::{Machine, eventually, greedy, post_to};
+use pomona_tests::{Machine, SOON, eventually, greedy, post_to};
 use serde_json::json;
-
-const SOON: Duration = Duration::from_secs(20);
 
 /// A small file system in memory, gone with the test.
 struct Mounted<'a>(&'a Path);

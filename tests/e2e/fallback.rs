@@ -1,15 +1,11 @@
 //! Requests go where the list of their class says, in its order, and are held where it says so.
 
-use std::time::Duration;
-
-use pomona_tests::{Cluster, MODEL, Machine, agent, eventually, greedy, stream_from};
+use pomona_tests::{Cluster, MODEL, Machine, SOON, agent, eventually, greedy, hold_stream};
 use serde_json::Value;
 
 use crate::offload::node;
 use crate::placement::holders;
 use crate::sleep::seen;
-
-const SOON: Duration = Duration::from_secs(20);
 
 /// Status, the node that answered, when to come back, and the answer.
 pub(crate) fn ask(port: u16, class: &str) -> (u16, String, Option<u64>, Value) {
@@ -158,13 +154,14 @@ fn a_full_or_drained_laptop_asks_the_cluster() {
     change(&["model", "place", MODEL, "--replicas", "2"]);
     let one_slot = ["interactive.max_slots=1", "interactive.reserved_slots=1"];
     change(&["knobs", "set", one_slot[0], one_slot[1]]);
-    change(&["slo", "set", "interactive.queue=1"]);
+    // A queued request waits until the test frees the slot.
+    change(&["slo", "set", "interactive.queue=1", "interactive.wait_s=300"]);
     let of_interactive = |part: &str| {
         let laptop = seen(&coordinator, "laptop");
         laptop["report"]["engine"][part]["interactive"].clone()
     };
     let here = |field: &str| of_interactive("classes")[field].clone();
-    eventually("both hold it", Duration::from_secs(60), || {
+    eventually("both hold it", SOON, || {
         let holders = holders(&coordinator);
         holders.len() == 2 && holders.iter().all(|(_, loaded)| *loaded)
     });
@@ -180,16 +177,16 @@ fn a_full_or_drained_laptop_asks_the_cluster() {
     // A machine that is well leaves nothing to others, however much is asked.
     (0..20).for_each(|_| assert_eq!(answered_by(), of_laptop));
     std::thread::scope(|scope| {
-        for (tokens, field) in [(400, "running"), (4, "waiting")] {
-            let mut body = greedy("Count", tokens);
-            body["stream"] = true.into();
-            body["ignore_eos"] = true.into();
-            let port = laptop.node;
-            scope.spawn(move || assert!(stream_from(port, &body).done));
-            eventually(field, SOON, || here(field) == 1);
-        }
+        let held = hold_stream(laptop.node, "Count");
+        let queued = scope.spawn(|| ask(laptop.node, "interactive"));
+        eventually("one runs and one waits", SOON, || {
+            here("running") == 1 && here("waiting") == 1
+        });
         assert_eq!(answered_by(), of_mini, "its queue is full");
         assert_eq!(here("waiting"), 1, "and was all the time");
+        drop(held);
+        let (status, _, _, answer) = queued.join().unwrap();
+        assert_eq!(status, 200, "{answer}");
     });
     assert_eq!(answered_by(), of_laptop);
     change(&["node", "drain", "laptop"]);

@@ -2,12 +2,9 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
-use std::time::Duration;
 
-use pomona_tests::{Cluster, MODEL, eventually, get_from, greedy, send};
+use pomona_tests::{Cluster, MODEL, SOON, eventually, get_from, greedy, send};
 use serde_json::Value;
-
-const SOON: Duration = Duration::from_secs(20);
 
 fn kills(cluster: &Cluster) -> usize {
     let kills = &cluster.json(&["gates", "show"])["kills"][0]["at_s"];

@@ -74,8 +74,7 @@ fn ask_all(cluster: &Cluster, model: &str, goldens: &[Value], count: usize) -> V
             "model": model, "prompt": golden["prompt_tokens"], "max_tokens": count, "temperature": 0,
             "logprobs": 5, "ignore_eos": true, "service_tier": tier,
         });
-        let request = agent().post(format!("{}/completions", cluster.base())).config();
-        let request = request.timeout_global(Some(Duration::from_secs(900))).build();
+        let request = agent().post(format!("{}/completions", cluster.base()));
         let mut response = request.send_json(&body).unwrap();
         let answer: Value = response.body_mut().read_json().unwrap();
         assert_eq!(response.status(), 200, "{answer}");

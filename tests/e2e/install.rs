@@ -3,11 +3,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use pomona_cluster_config::STARTER_MODEL;
 use pomona_tests::file_server::{Hub, serve};
-use pomona_tests::{Machine, eventually, get_from, programs, root};
+use pomona_tests::{Machine, SOON, eventually, get_from, programs, root};
 
 /// The file of `cargo xtask dist` with this ending.
 fn packed(ending: &str) -> PathBuf {
@@ -66,7 +66,7 @@ fn first_start(prefix: &Path) -> Machine {
 }
 
 fn assert_chats(machine: &Machine) {
-    eventually("it is ready", Duration::from_secs(90), || {
+    eventually("it is ready", SOON, || {
         get_from(machine.coordinator, "/v1/ready").0 == 200
     });
     let (_, answer, errors) = machine.pomona(&[

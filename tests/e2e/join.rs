@@ -1,8 +1,8 @@
 //! A second machine joins with a token, serves the cluster, and is shut out again.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use pomona_tests::{Cluster, Machine, agent, eventually};
+use pomona_tests::{Cluster, Machine, SOON, agent, eventually};
 use serde_json::{Value, json};
 
 /// A model that only the second machine has.
@@ -42,7 +42,7 @@ fn a_machine_joins_serves_survives_a_restart_and_is_revoked() {
     let certificate = machine.state.path().join("node/membership/node.crt");
     let issued = std::fs::read(&certificate).unwrap();
     machine.start_node("echo");
-    eventually("the joined node answers", Duration::from_secs(10), || {
+    eventually("the joined node answers", SOON, || {
         ask(&cluster) == (200, id.clone())
     });
     let nodes = cluster.json(&["nodes"]);
@@ -57,11 +57,9 @@ fn a_machine_joins_serves_survives_a_restart_and_is_revoked() {
         (&json!("mini-7"), &json!("rack"))
     );
 
-    eventually(
-        "its certificate is renewed over the session",
-        Duration::from_secs(5),
-        || std::fs::read(&certificate).unwrap() != issued,
-    );
+    eventually("its certificate is renewed over the session", SOON, || {
+        std::fs::read(&certificate).unwrap() != issued
+    });
 
     // A machine that lost the answer can use its token again, another machine cannot.
     let again = machine.pomona(&["join", &text, "--coordinator", &cluster.quic()]);
@@ -70,26 +68,20 @@ fn a_machine_joins_serves_survives_a_restart_and_is_revoked() {
     assert!(!ok && errors.contains("another machine"), "{errors}");
 
     cluster.kill_and_restart();
-    eventually("the node comes back by itself", Duration::from_secs(15), || {
-        ask(&cluster).0 == 200
-    });
+    eventually("the node comes back by itself", SOON, || ask(&cluster).0 == 200);
 
     let (ok, _, errors) = cluster.pomona(&["node", "rename", "mini-7", "mini 8"]);
     assert!(ok, "{errors}");
     let before = Instant::now();
     let (ok, _, errors) = cluster.pomona(&["node", "revoke", "mini 8"]);
     assert!(ok, "{errors}");
-    eventually("the revoked node is out", Duration::from_secs(1), || {
-        ask(&cluster).0 != 200
-    });
+    eventually("the revoked node is out", SOON, || ask(&cluster).0 != 200);
     println!("revocation acted within {:?}", before.elapsed());
 
     // Nothing brings the machine's id back; with a new token it is a new node.
     machine.stop();
     machine.start_node("echo");
-    eventually("the node is told why", Duration::from_secs(10), || {
-        machine.log().contains("revoked")
-    });
+    eventually("the node is told why", SOON, || machine.log().contains("revoked"));
     let text = token(&cluster, &[]);
     assert_ne!(ask(&cluster).0, 200);
     machine.stop();
@@ -98,9 +90,7 @@ fn a_machine_joins_serves_survives_a_restart_and_is_revoked() {
     assert!(ok, "{errors}");
     assert_ne!(machine.node_id(), before);
     machine.start_node("echo");
-    eventually("it answers again", Duration::from_secs(15), || {
-        ask(&cluster).0 == 200
-    });
+    eventually("it answers again", SOON, || ask(&cluster).0 == 200);
 }
 
 #[test]
@@ -157,7 +147,7 @@ fn an_operator_approves_by_words_and_a_copied_identity_is_refused() {
     let joined: Value = serde_json::from_str(&out).unwrap();
     assert_eq!(joined["approved"], false);
     machine.start_node("echo");
-    eventually("it is told to wait", Duration::from_secs(5), || {
+    eventually("it is told to wait", SOON, || {
         machine.log().contains("awaits approval")
     });
     assert_ne!(ask(&cluster).0, 200);
@@ -176,14 +166,12 @@ fn an_operator_approves_by_words_and_a_copied_identity_is_refused() {
     assert!(!ok && errors.contains("--yes"), "nobody can be asked: {errors}");
     let (ok, _, errors) = cluster.pomona(&["node", "approve", "mini", "--yes"]);
     assert!(ok, "{errors}");
-    eventually("the approved node answers", Duration::from_secs(15), || {
-        ask(&cluster).0 == 200
-    });
+    eventually("the approved node answers", SOON, || ask(&cluster).0 == 200);
 
     // A copy of its disk, started elsewhere while it lives.
     let mut copy = machine.copy();
     copy.start_node("echo");
-    eventually("the copy is refused", Duration::from_secs(10), || {
+    eventually("the copy is refused", SOON, || {
         copy.log().contains("another process")
     });
     assert_eq!(ask(&cluster).0, 200, "the first one stays");

@@ -1,14 +1,12 @@
 //! The journeys of an operator, a developer and a team, with the commands that the documentation shows.
 
 use std::fs;
-use std::time::Duration;
 
-use pomona_tests::{MODEL, Machine, eventually, gguf, programs, root};
+use pomona_tests::{MODEL, Machine, SOON, eventually, gguf, programs, root};
 
 use crate::offload::node;
 use crate::sleep::seen;
 
-const SOON: Duration = Duration::from_secs(20);
 /// `pomona chat` has no limit. An answer without any delay would be given up as one that its client does not read.
 const ECHO: &str = "echo:1";
 

@@ -1,9 +1,7 @@
 //! API keys at the coordinator's endpoint: real processes, the admin socket, and `pomona key`.
 
-use std::time::Duration;
-
 use pomona_tests::lan::Lan;
-use pomona_tests::{Cluster, MODEL, Machine, agent, eventually, get_from, greedy};
+use pomona_tests::{Cluster, MODEL, Machine, SOON, agent, eventually, get_from, greedy};
 use serde_json::{Value, json};
 
 struct Reply {
@@ -69,7 +67,7 @@ fn today(cluster: &Cluster, name: &str) -> Value {
 
 /// Asks until the key is known: an endpoint hears of it with the next change of the state.
 fn known(cluster: &Cluster, key: &str, opens: bool) {
-    eventually("the endpoint knows the key", Duration::from_secs(5), || {
+    eventually("the endpoint knows the key", SOON, || {
         (get(cluster.coordinator, key, "/v1/models").status == 200) == opens
     });
 }
@@ -167,9 +165,7 @@ fn what_was_changed_is_written_down(cluster: &mut Cluster) {
     let mut folders = std::fs::read_dir(&folder).unwrap();
     let folder = folders.next().unwrap().unwrap().path();
     let on_disk = || pomona_journal::lines(&folder).unwrap();
-    eventually("it is on disk", Duration::from_secs(5), || {
-        on_disk().len() == entries.len()
-    });
+    eventually("it is on disk", SOON, || on_disk().len() == entries.len());
     cluster.kill_and_restart();
     let (ok, table, errors) = cluster.pomona(&["audit", "--noted", &noted]);
     assert!(
@@ -221,7 +217,7 @@ fn classes_and_scopes(cluster: &Cluster) {
     assert_eq!(get(port, &narrow, "/v1/models").body["data"], json!([]));
     assert_eq!(get(port, &narrow, &format!("/v1/models/{MODEL}")).status, 403);
     assert!(cluster.pomona(&["key", "change", "narrow", "--model", "any"]).0);
-    eventually("the change is known", Duration::from_secs(5), || {
+    eventually("the change is known", SOON, || {
         ask(port, &narrow, &say(4)).status == 200
     });
     let mut flex = say(4);
@@ -267,9 +263,7 @@ fn what_it_took_is_written_down(cluster: &Cluster, answer: &Reply) {
         let line = lines.iter().find(|line| line.contains(request));
         line.map(|line| serde_json::from_str::<Value>(line).unwrap())
     };
-    eventually("a record is written", Duration::from_secs(5), || {
-        record().is_some()
-    });
+    eventually("a record is written", SOON, || record().is_some());
     let record = record().unwrap();
     let of_class = (&record["outcome"], &record["class"], &record["class_reason"]);
     assert_eq!(of_class, (&json!("finished"), &json!("batch"), &json!("key")));
@@ -303,7 +297,7 @@ fn limits(cluster: &mut Cluster) {
     let answer = ask(port, &daily, &say(4));
     assert_eq!(answer.status, 200);
     let used = answer.body["usage"]["total_tokens"].as_u64().unwrap();
-    eventually("the cluster has counted it", Duration::from_secs(10), || {
+    eventually("the cluster has counted it", SOON, || {
         today(cluster, "daily") == json!({ "requests": 2, "tokens": used })
     });
     // The count survives the process that accepted the request.
@@ -312,11 +306,9 @@ fn limits(cluster: &mut Cluster) {
     let mut streamed = say(4);
     streamed["stream"] = true.into();
     assert_eq!(ask(port, &daily, &streamed).status, 200);
-    eventually(
-        "a streamed answer counts the same",
-        Duration::from_secs(10),
-        || today(cluster, "daily")["tokens"] == 2 * used,
-    );
+    eventually("a streamed answer counts the same", SOON, || {
+        today(cluster, "daily")["tokens"] == 2 * used
+    });
     let rest = u32::try_from(100 - 2 * used).unwrap();
     let refused = ask(port, &daily, &say(rest));
     assert_eq!((refused.status, refused.code()), (429, "rate_limit_exceeded"));
@@ -327,11 +319,9 @@ fn limits(cluster: &mut Cluster) {
     let refused: Vec<&Reply> = asked.iter().filter(|one| one.status == 429).collect();
     assert!((4..=6).contains(&refused.len()), "{}", refused.len());
     assert!(refused.iter().all(|one| waits(one, 120)));
-    eventually(
-        "what is over the limit counts nothing",
-        Duration::from_secs(10),
-        || today(cluster, "hasty")["requests"] == 8 - refused.len(),
-    );
+    eventually("what is over the limit counts nothing", SOON, || {
+        today(cluster, "hasty")["requests"] == 8 - refused.len()
+    });
 }
 
 /// Whether a refusal says when to come back, and that is within so many seconds.
@@ -367,7 +357,7 @@ fn nodes_let_in_by_keys_count_for_all_and_rented_machines_hold_none() {
     let open = make(&cluster, "open", &[]);
     let mut laptop = joined(&cluster, "laptop", MODEL);
     let rented = joined(&cluster, "rented", OTHER_MODEL);
-    eventually("the laptop knows the keys", Duration::from_secs(20), || {
+    eventually("the laptop knows the keys", SOON, || {
         [&key, &private].iter().all(|key| is_known_at(laptop.node, key))
     });
     for port in [laptop.node, cluster.node, cluster.coordinator] {
@@ -377,19 +367,19 @@ fn nodes_let_in_by_keys_count_for_all_and_rented_machines_hold_none() {
             (200, "key")
         );
     }
-    eventually("all are counted once", Duration::from_secs(10), || {
+    eventually("all are counted once", SOON, || {
         today(&cluster, "shared")["requests"] == 3
     });
     assert_eq!(ask(laptop.node, &key, &say(4)).status, 200);
     for port in [laptop.node, cluster.node, cluster.coordinator] {
-        eventually("no entry lets more in", Duration::from_secs(10), || {
+        eventually("no entry lets more in", SOON, || {
             ask(port, &key, &say(4)).code() == "rate_limit_exceeded"
         });
     }
     private_work_stays(&cluster, &private, &open);
     assert_eq!(ask(rented.node, &key, &say(4)).code(), "invalid_api_key");
     let kept = || std::fs::read_to_string(rented.state.path().join("node/keys")).unwrap_or_default();
-    eventually("it knows only that it is rented", Duration::from_secs(5), || {
+    eventually("it knows only that it is rented", SOON, || {
         let kept: Value = serde_json::from_str(&kept()).unwrap_or_default();
         let learned = &kept["learned"];
         learned["keys"] == json!({}) && learned["role"] == "rented"
@@ -397,7 +387,7 @@ fn nodes_let_in_by_keys_count_for_all_and_rented_machines_hold_none() {
 
     // Without any coordinator, and after a start, the laptop's own endpoint opens as before.
     let file = laptop.state.path().join("node/keys");
-    eventually("they are on disk", Duration::from_secs(5), || file.exists());
+    eventually("they are on disk", SOON, || file.exists());
     let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&file).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o600);
     assert!(!std::fs::read_to_string(&file).unwrap().contains(&key));
@@ -405,7 +395,7 @@ fn nodes_let_in_by_keys_count_for_all_and_rented_machines_hold_none() {
     assert_eq!(ask(laptop.node, &private, &say(4)).status, 200);
     laptop.stop();
     laptop.start_node("echo");
-    eventually("the laptop is up again", Duration::from_secs(20), || {
+    eventually("the laptop is up again", SOON, || {
         get_from(laptop.node, "/healthz").0 == 200
     });
     assert!(is_known_at(laptop.node, &private));
@@ -418,7 +408,7 @@ fn private_work_stays(cluster: &Cluster, private: &str, open: &str) {
     let mut body = say(4);
     body["model"] = OTHER_MODEL.into();
     for port in [cluster.coordinator, cluster.node] {
-        eventually("the rented machine answers", Duration::from_secs(20), || {
+        eventually("the rented machine answers", SOON, || {
             ask(port, open, &body).status == 200
         });
         let refused = ask(port, private, &body);
@@ -444,7 +434,7 @@ fn an_endpoint_that_other_machines_reach_lets_nobody_in_without_a_key() {
     server.start_coordinator();
     let made = || server.pomona(&["--json", "key", "create", "team"]);
     let mut key = None;
-    eventually("a key is made", Duration::from_secs(10), || {
+    eventually("a key is made", SOON, || {
         let (ok, out, _) = made();
         key = ok.then(|| serde_json::from_str::<Value>(&out).unwrap()["key"].clone());
         ok
@@ -455,7 +445,7 @@ fn an_endpoint_that_other_machines_reach_lets_nobody_in_without_a_key() {
     server.start_coordinator();
     client.set("POMONA_COORDINATOR_HTTP", "10.77.0.10:7711");
     let models = |client: &Machine| client.pomona(&["chat", "Hello"]).2;
-    eventually("the endpoint asks for a key", Duration::from_secs(10), || {
+    eventually("the endpoint asks for a key", SOON, || {
         models(&client).contains("needs an API key")
     });
     client.set("POMONA_API_KEY", key);

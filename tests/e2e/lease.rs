@@ -1,11 +1,9 @@
 //! Rented machines: they leave before their lease ends, with nothing of the cluster on them.
 
-use std::time::Duration;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use pomona_tests::{Machine, eventually, greedy, stream_from};
+use pomona_tests::{Machine, SOON, eventually, greedy, stream_counting_start};
 use serde_json::{Value, json};
-
-const SOON: Duration = Duration::from_secs(20);
 
 fn names(at: &Machine) -> Vec<String> {
     let nodes = at.json(&["nodes"]);
@@ -70,28 +68,27 @@ fn a_rented_machine_leaves_before_its_lease_ends_and_leaves_nothing() {
     assert_eq!(status, 409, "{refused}");
     assert!(refused["error"].as_str().unwrap().contains("rented"), "{refused}");
 
-    // Drained from the tenth second on, evicted in the eighteenth.
-    let lease = json!({ "ends_in_s": 20, "drain_s": 10 });
-    let mut leaving = rented(&coordinator, "leaving", &lease);
-    let copy = leaving.copy();
     let mut rack = Machine::empty();
     rack.pull_model();
     rack.join(
         &coordinator,
         &["token", "create", "--role", "rack", "--name", "stays"],
     );
+    // Drained from the tenth second on, evicted in the eighteenth.
+    let lease = json!({ "ends_in_s": 20, "drain_s": 10 });
+    let mut leaving = rented(&coordinator, "leaving", &lease);
+    let copy = leaving.copy();
     let mut body = greedy("Tell me a story.", 2200);
     body["stream"] = true.into();
     body["ignore_eos"] = true.into();
     body["stream_options"] = json!({ "include_usage": true });
     let port = coordinator.coordinator;
+    let started = AtomicUsize::new(0);
     let streamed = std::thread::scope(|scope| {
-        let streamed = scope.spawn(|| stream_from(port, &body));
-        std::thread::sleep(Duration::from_secs(1));
+        let streamed = scope.spawn(|| stream_counting_start(port, &body, &started));
+        eventually("the answer runs", SOON, || started.load(Ordering::Relaxed) == 1);
         rack.start_node("echo:10");
-        eventually("it has left", Duration::from_secs(30), || {
-            leaving.has_ended_well()
-        });
+        eventually("it has left", SOON, || leaving.has_ended_well());
         streamed.join().unwrap()
     });
     assert!(streamed.done && streamed.error.is_none(), "{:?}", streamed.error);
@@ -130,6 +127,6 @@ fn a_rented_machine_leaves_before_its_lease_ends_and_leaves_nothing() {
     coordinator.kill();
     alone.sleep(3600);
     // It gives coordinators twenty seconds to say something else.
-    eventually("it has left by itself", 2 * SOON, || alone.has_ended_well());
+    eventually("it has left by itself", SOON, || alone.has_ended_well());
     assert!(left(&alone).is_empty());
 }

@@ -2,12 +2,9 @@
 
 use std::fs;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
-use pomona_tests::{Cluster, agent, eventually, free_port, get_from, greedy, root, send};
+use pomona_tests::{Cluster, SOON, agent, eventually, free_port, get_from, greedy, root, send};
 use serde_json::Value;
-
-const SOON: Duration = Duration::from_secs(60);
 
 struct Prometheus {
     process: Child,

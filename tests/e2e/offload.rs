@@ -4,15 +4,17 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use pomona_tests::{MODEL, Machine, Streamed, agent, eventually, get_from, greedy, post_to, stream_from};
+use pomona_tests::{
+    MODEL, Machine, SOON, Streamed, agent, eventually, get_from, greedy, post_to, stream_from,
+};
 use serde_json::Value;
 
 use crate::fallback::ask;
 use crate::sleep::seen;
 
-const SOON: Duration = Duration::from_secs(15);
-/// From the first reading above what is comfortable to the last answer in the rack.
-const MIGRATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// From the first reading above what is comfortable to the last answer in the rack. Slower shedding would
+/// begin after a minute.
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(45);
 /// A gate waits for a minute of that.
 const GATE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Of 20 ms each on the laptop: they run until long after that.
@@ -178,8 +180,9 @@ fn batch_for_laptops_is_held_and_refused(coordinator: &Machine, laptop: &Machine
         let (status, _, retry_after_s, answer) = ask(entry, "batch");
         let took = began.elapsed();
         assert_eq!((status, retry_after_s), (429, Some(30)), "{answer}");
+        // Less than the longest pause, which would apply if the list's own were ignored.
         assert!(
-            (Duration::from_secs(3)..SOON).contains(&took),
+            (Duration::from_secs(3)..Duration::from_secs(30)).contains(&took),
             "held for {took:?}"
         );
     }

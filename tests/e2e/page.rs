@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::process::Command;
-use std::time::Duration;
 
 use pomona_tests::file_server::Hub;
-use pomona_tests::{Machine, eventually, programs, root};
+use pomona_tests::{Machine, SOON, eventually, programs, root};
 use serde_json::json;
 
 use crate::offload::{is_loaded, node};
@@ -22,16 +21,12 @@ fn the_page_answers_its_questions_and_keeps_others_out() {
     let mut coordinator = Machine::empty();
     coordinator.set("HF_ENDPOINT", &hub.url);
     coordinator.start_coordinator();
-    eventually("it leads", Duration::from_secs(30), || {
-        crate::coordinators::leads(&coordinator)
-    });
+    eventually("it leads", SOON, || crate::coordinators::leads(&coordinator));
     let [laptop, _rack] = [("laptop-4", "laptop", 14), ("mini-7", "rack", 31)].map(|(name, role, watts)| {
         let script = coordinator.path(name);
         std::fs::write(&script, json!({ "power_watts": watts }).to_string()).unwrap();
         let machine = node(&coordinator, name, role, "echo:20", Some(&script));
-        eventually("it answers", Duration::from_secs(30), || {
-            is_loaded(&coordinator, name)
-        });
+        eventually("it answers", SOON, || is_loaded(&coordinator, name));
         machine
     });
     let mut newcomer = Machine::empty();

@@ -1,14 +1,10 @@
 //! Placement, end to end: policies, a lost holder, a drained one, a model that comes with a request.
 
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
 
-use pomona_tests::{MODEL, Machine, Streamed, eventually, greedy, stream_from};
+use pomona_tests::{MODEL, Machine, SOON, Streamed, eventually, greedy, stream_counting_start, stream_from};
 use serde_json::Value;
-
-const SOON: Duration = Duration::from_secs(20);
-/// A node is lost within three seconds; two more for the next plan, and the rest for a busy machine:
-/// the figure is printed.
-const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn holders(at: &Machine) -> Vec<(String, bool)> {
     let plan = at.json(&["plan", "show"]);
@@ -94,7 +90,7 @@ fn models_go_where_policy_and_machines_allow() {
     let second = format!("rack-{}", 2 - first);
     racks[first].kill();
     let began = Instant::now();
-    eventually("the other rack has it", REPLACEMENT_TIMEOUT, || {
+    eventually("the other rack has it", SOON, || {
         loaded(&coordinator).contains(&second)
     });
     println!("a lost holder was replaced after {:?}", began.elapsed());
@@ -125,9 +121,10 @@ fn models_go_where_policy_and_machines_allow() {
 /// An answer that runs on a drained node finishes, elsewhere if need be.
 fn drain_loses_no_answer(coordinator: &Machine) {
     let holder = loaded(coordinator)[0].clone();
+    let started = AtomicUsize::new(0);
     std::thread::scope(|scope| {
-        let running = scope.spawn(|| stream_from(coordinator.coordinator, &body(600)));
-        std::thread::sleep(Duration::from_millis(500));
+        let running = scope.spawn(|| stream_counting_start(coordinator.coordinator, &body(600), &started));
+        eventually("the answer runs", SOON, || started.load(Ordering::Relaxed) == 1);
         let (drained, _, errors) = coordinator.pomona(&["node", "drain", &holder, "--within", "2", "--wait"]);
         assert!(drained, "{errors}");
         let running = running.join().unwrap();

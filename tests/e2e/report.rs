@@ -1,15 +1,13 @@
 //! The monthly report against the usage records of all endpoints.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use pomona_tests::{Machine, agent, eventually, greedy, post_to, root};
+use pomona_tests::{Machine, SOON, agent, eventually, greedy, post_to, root};
 use serde_json::{Value, json};
 
 use crate::coordinators::{founder, leads, three};
 use crate::offload::{is_loaded, node};
 
-const SOON: Duration = Duration::from_secs(30);
 const WEEK_S: u64 = 7 * 86_400;
 
 fn ask(port: u16, key: &str, tokens: u32) {

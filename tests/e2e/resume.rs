@@ -1,8 +1,10 @@
 //! Answers go on when the node or the engine that made them is gone.
 
-use std::time::Duration;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use pomona_tests::{Cluster, MODEL, Machine, Streamed, eventually, greedy, send};
+use pomona_tests::{
+    Cluster, MODEL, Machine, SOON, Streamed, eventually, greedy, send, stream_counting_start,
+};
 use serde_json::{Value, json};
 
 use crate::join::token;
@@ -22,11 +24,14 @@ fn body(i: usize) -> Value {
 
 /// All of them at once; `disturb` runs when every one is on its way.
 fn stream_all(cluster: &Cluster, streams: usize, disturb: impl FnOnce()) -> Vec<Streamed> {
+    let started = &AtomicUsize::new(0);
     std::thread::scope(|scope| {
         let clients: Vec<_> = (0..streams)
-            .map(|i| scope.spawn(move || cluster.stream(&body(i))))
+            .map(|i| scope.spawn(move || stream_counting_start(cluster.coordinator, &body(i), started)))
             .collect();
-        std::thread::sleep(Duration::from_millis(1000));
+        eventually("all streams run", SOON, || {
+            started.load(Ordering::Relaxed) == streams
+        });
         disturb();
         clients.into_iter().map(|client| client.join().unwrap()).collect()
     })
@@ -51,9 +56,7 @@ fn streams_survive_the_death_of_their_node_and_of_their_engine() {
     let (ok, _, errors) = machine.pomona(&["join", &text, "--coordinator", &cluster.quic()]);
     assert!(ok, "{errors}");
     machine.start_node("echo:10");
-    eventually("the second replica comes", Duration::from_secs(15), || {
-        replicas(&cluster) == 2
-    });
+    eventually("the second replica comes", SOON, || replicas(&cluster) == 2);
 
     let undisturbed = stream_all(&cluster, streams, || ());
     check(&undisturbed, &undisturbed);

@@ -6,13 +6,14 @@ use std::time::Duration;
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, StreamRequest};
 use pomona_common::{Generation, GenerationEvent, NodeId};
 use pomona_link::{Endpoint, FrameReceiver, FrameSender, Membership, Purpose, Session, any_port_toward};
-use pomona_tests::{Machine, eventually};
+use pomona_tests::{Machine, SOON, eventually};
 use pomona_wire::Message;
 use tokio::time::timeout;
 
-const SOON: Duration = Duration::from_secs(20);
 /// A refusal comes at once; a session that lasts this long stays.
 const REFUSAL_WINDOW: Duration = Duration::from_millis(700);
+/// Longest wait for an expected refusal: less than the five seconds after which a missing hello ends a session too.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(4);
 
 struct Member {
     membership: Membership,
@@ -57,9 +58,14 @@ impl OpenSession {
         let _ = self.send.send_bytes(&frame).await;
     }
 
-    /// Whether the coordinator ends the session.
-    async fn ends(&self) -> bool {
-        timeout(REFUSAL_WINDOW, self.session.ended()).await.is_ok()
+    /// Whether the coordinator ends the session; waits longer where that is expected.
+    async fn ends(&self, is_expected: bool) -> bool {
+        let wait = if is_expected {
+            REFUSAL_TIMEOUT
+        } else {
+            REFUSAL_WINDOW
+        };
+        timeout(wait, self.session.ended()).await.is_ok()
     }
 }
 
@@ -159,12 +165,16 @@ async fn first_messages(member: &Member) {
         let mut talk = member.dial().await;
         talk.say(&message).await;
         let is_hello = matches!(message, NodeMessage::Hello { .. });
-        assert_eq!(talk.ends().await, !is_hello, "{message:?} as the first message");
+        assert_eq!(
+            talk.ends(!is_hello).await,
+            !is_hello,
+            "{message:?} as the first message"
+        );
     }
     for message in of_coordinators() {
         let mut talk = member.dial().await;
         talk.say(&message).await;
-        assert!(talk.ends().await, "{message:?} as the first message");
+        assert!(talk.ends(true).await, "{message:?} as the first message");
     }
 }
 
@@ -173,13 +183,13 @@ async fn later_messages(member: &Member) {
     for (message, stays) in of_nodes(&key) {
         let mut talk = member.taken_in().await;
         talk.say(&message).await;
-        assert_eq!(talk.ends().await, !stays, "{message:?} after the hello");
+        assert_eq!(talk.ends(!stays).await, !stays, "{message:?} after the hello");
         talk.session.close("done");
     }
     for message in of_coordinators() {
         let mut talk = member.taken_in().await;
         talk.say(&message).await;
-        assert!(talk.ends().await, "{message:?} after the hello");
+        assert!(talk.ends(true).await, "{message:?} after the hello");
     }
 }
 

@@ -3,12 +3,9 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
-use pomona_tests::{Machine, eventually};
+use pomona_tests::{Machine, SOON, eventually};
 use serde_json::Value;
-
-const SOON: Duration = Duration::from_secs(20);
 
 /// A program that writes its name and arguments to a record, then does this.
 fn stand_in(folder: &Path, name: &str, then: &str) {

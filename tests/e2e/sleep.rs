@@ -2,10 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use pomona_tests::{Machine, eventually, greedy, post_to, stream_from};
+use pomona_tests::{Machine, SOON, eventually, greedy, post_to, stream_from};
 use serde_json::{Value, json};
 
-const SOON: Duration = Duration::from_secs(20);
 /// A laptop that wakes is there again within this time.
 const WAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const HOUR: u64 = 3600;

@@ -1,11 +1,7 @@
 //! Service levels: what a cluster agrees on reaches every queue, and what is missed is counted.
 
-use std::time::Duration;
-
-use pomona_tests::{Cluster, eventually, greedy, post_to};
+use pomona_tests::{Cluster, SOON, eventually, greedy, post_to};
 use serde_json::Value;
-
-const SOON: Duration = Duration::from_secs(30);
 
 /// A counter at the coordinator, for interactive requests and the time to the first token.
 fn counter(home: &Cluster, name: &str) -> u64 {
@@ -73,7 +69,7 @@ fn service_levels_reach_every_queue_and_what_is_missed_is_counted() {
 fn bad_levels_are_refused(home: &Cluster) {
     for (bad, why) in [
         ("batch.queue=0", "batch: queue must be 1 to 256"),
-        ("interactive.wait_s=900", "a request takes no longer"),
+        ("interactive.wait_s=900", "wait_s must be 1 to 600"),
         ("interactive.ttft_ms=-5", "no whole number from 0 on"),
         ("interactive.ttft=5", "there are queue, wait_s, ttft_ms"),
         ("batch.ttft_us_per_token=5", "says that there is no budget"),

@@ -7,10 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use pomona_tests::{Cluster, MODEL, eventually, greedy, post_to};
+use pomona_tests::{Cluster, MODEL, SOON, eventually, greedy, post_to};
 use serde_json::{Value, json};
 
-const SOON: Duration = Duration::from_secs(30);
 /// What the servers call their model.
 const UPSTREAM_MODEL: &str = "mlx-community/Qwen3-4B-4bit";
 /// What the cluster calls it.

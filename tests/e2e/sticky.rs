@@ -1,13 +1,9 @@
 //! The next turn of a conversation goes where its prefix is, although another machine has less to do.
 
-use std::time::Duration;
-
-use pomona_tests::{MODEL, Machine, agent, eventually, greedy};
+use pomona_tests::{MODEL, Machine, SOON, agent, eventually, greedy};
 use serde_json::{Value, json};
 
 use crate::placement::holders;
-
-const SOON: Duration = Duration::from_secs(20);
 
 fn url(at: &Machine) -> String {
     format!("http://127.0.0.1:{}/v1/chat/completions", at.coordinator)

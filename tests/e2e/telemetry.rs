@@ -2,12 +2,9 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
-use pomona_tests::{Cluster, admin_at, eventually, programs};
+use pomona_tests::{Cluster, SOON, admin_at, eventually, programs};
 use serde_json::Value;
-
-const SOON: Duration = Duration::from_secs(10);
 
 fn history(cluster: &Cluster, path: &str) -> (u16, Value) {
     let socket = cluster.state.path().join("admin.sock");

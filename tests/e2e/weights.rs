@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use pomona_tests::{MODEL, Machine, eventually, greedy, post_to, send};
+use pomona_tests::{MODEL, Machine, SOON, eventually, greedy, post_to, send};
 use serde_json::Value;
-
-const SOON: Duration = Duration::from_secs(30);
 
 /// Pauses the process that does the work between looks, so that no machine is too fast to be seen.
 fn assert_shows_progress(coordinator: &Machine, is_copy: bool, worker: u32) {

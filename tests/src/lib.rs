@@ -20,19 +20,27 @@ mod machine;
 pub mod mdns_forger;
 pub mod memory_group;
 mod random;
+mod stored_model;
 pub mod udp_relay;
 
 use std::io::{BufRead, BufReader};
 use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::process::{Child, Command};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
 /// Name of the model that clusters serve.
 pub const MODEL: &str = "smollm2-135m-instruct";
+
+/// Bound of a wait for something that takes seconds. Only a failing test reaches it, however slow the machine is.
+pub const SOON: Duration = Duration::from_secs(90);
+/// Bound of one request: a real engine on a slow machine takes minutes.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(900);
+/// Nearly the context of the default model.
+const HELD_TOKENS: u32 = 8000;
 
 /// The folder of the built programs, as `cargo xtask test` passes it on; else where this test was built.
 pub fn programs() -> PathBuf {
@@ -81,14 +89,7 @@ impl Cluster {
     /// As [`Cluster::start`], with a configuration file.
     pub fn configured(engine: &str, configuration: &str) -> Self {
         let state = tempfile::tempdir().expect("a temporary folder");
-        let pull = Command::new(programs().join("pomona"))
-            .env("POMONA_STATE", state.path())
-            .args(["model", "pull", "--name", MODEL])
-            .arg(gguf())
-            .stdout(Stdio::null())
-            .status()
-            .expect("pomona is built");
-        assert!(pull.success());
+        stored_model::copy_to(state.path());
         std::fs::write(state.path().join("pomona.toml"), configuration).expect("a file");
         let [node, coordinator, quic] = free_ports();
         let mut cluster = Self {
@@ -130,7 +131,7 @@ impl Cluster {
 
     /// Waits until the coordinator's `/v1` answers.
     pub fn wait_ready(&self) {
-        let deadline = Instant::now() + Duration::from_secs(90);
+        let deadline = Instant::now() + SOON;
         while Instant::now() < deadline {
             if self.get("/v1/ready").0 == 200 {
                 return;
@@ -231,19 +232,45 @@ pub fn stream_from(port: u16, body: &Value) -> Streamed {
     try_stream(port, body).expect("an answer")
 }
 
+/// As [`stream_from`]; adds one to `started` at the first content, so that a fault can wait for running answers.
+pub fn stream_counting_start(port: u16, body: &Value, started: &AtomicUsize) -> Streamed {
+    read_stream(port, body, started).expect("an answer")
+}
+
+/// Starts an interactive answer that outlasts a test, and returns at its first content. It keeps its slot until the
+/// result is dropped.
+pub fn hold_stream(port: u16, prompt: &str) -> impl BufRead + use<> {
+    let mut body = greedy(prompt, HELD_TOKENS);
+    body["stream"] = true.into();
+    body["ignore_eos"] = true.into();
+    let url = format!("http://127.0.0.1:{port}/v1/chat/completions");
+    let response = agent().post(url).send_json(&body).expect("an answer");
+    assert_eq!(response.status(), 200);
+    let mut reader = BufReader::new(response.into_body().into_reader());
+    let has_content = |line: String| {
+        let data = line.strip_prefix("data: ").unwrap_or_default();
+        let event: Value = serde_json::from_str(data).unwrap_or_default();
+        let content = event["choices"][0]["delta"]["content"].as_str();
+        content.is_some_and(|text| !text.is_empty())
+    };
+    let has_started = (&mut reader).lines().map_while(Result::ok).any(has_content);
+    assert!(has_started, "the stream ended without content");
+    reader
+}
+
 /// A streamed chat that may fail.
 ///
 /// # Errors
 /// No answer, or one that is no stream: its status and body.
 pub fn try_stream(port: u16, body: &Value) -> Result<Streamed, String> {
+    read_stream(port, body, &AtomicUsize::new(0))
+}
+
+fn read_stream(port: u16, body: &Value, started: &AtomicUsize) -> Result<Streamed, String> {
     let url = format!("http://127.0.0.1:{port}/v1/chat/completions");
     let asked = Instant::now();
-    // Fifty answers of a real engine on two cores take minutes; silence is judged by itself.
     let mut response = agent()
         .post(url)
-        .config()
-        .timeout_global(Some(Duration::from_secs(900)))
-        .build()
         .send_json(body)
         .map_err(|error| error.to_string())?;
     if response.status() != 200 {
@@ -267,8 +294,9 @@ pub fn try_stream(port: u16, body: &Value) -> Result<Streamed, String> {
         }
         let event: Value = serde_json::from_str(data).expect("JSON");
         if let Some(text) = event["choices"][0]["delta"]["content"].as_str() {
-            if !text.is_empty() {
-                streamed.first.get_or_insert_with(|| asked.elapsed());
+            if !text.is_empty() && streamed.first.is_none() {
+                streamed.first = Some(asked.elapsed());
+                started.fetch_add(1, Ordering::Relaxed);
             }
             streamed.text.push_str(text);
         }
@@ -379,7 +407,7 @@ pub fn greedy(prompt: &str, max_tokens: u32) -> Value {
 pub fn agent() -> ureq::Agent {
     ureq::Agent::config_builder()
         .http_status_as_error(false)
-        .timeout_global(Some(Duration::from_secs(120)))
+        .timeout_global(Some(REQUEST_TIMEOUT))
         .proxy(None)
         .build()
         .into()

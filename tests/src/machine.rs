@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::lan::command_on;
 use crate::memory_group::MemoryGroup;
-use crate::{MODEL, admin_at, children, end, free_ports, gguf, programs};
+use crate::{MODEL, admin_at, children, end, free_ports, gguf, programs, stored_model};
 
 /// Another machine: a state folder and ports of its own, and what is started there.
 pub struct Machine {
@@ -159,10 +159,15 @@ impl Machine {
 
     /// Brings the default model to its store.
     pub fn pull_model(&self) {
-        self.pull_model_as(MODEL);
+        // Another version imports it in its own way.
+        if self.programs == programs() {
+            stored_model::copy_to(self.state.path());
+        } else {
+            self.pull_model_as(MODEL);
+        }
     }
 
-    /// Brings the default model to its store under another name.
+    /// Imports the default model with `pomona model pull`, under this name.
     pub fn pull_model_as(&self, name: &str) {
         let file = gguf();
         let file = file.to_str().expect("a path");
