@@ -75,6 +75,9 @@ impl<W: Write> Scripted<W> {
             | EngineCommand::StartScoring { sequence, generation }
             | EngineCommand::StartWithin {
                 sequence, generation, ..
+            }
+            | EngineCommand::StartWithBoundaries {
+                sequence, generation, ..
             } => self.answer(sequence, &generation),
             EngineCommand::StartText { sequence, .. } | EngineCommand::StartTextWith { sequence, .. } => {
                 let detail = "this engine takes token ids".to_owned();
@@ -95,6 +98,7 @@ impl<W: Write> Scripted<W> {
                 self.send(&EngineEvent::Report(Box::new(report)))
             }
             EngineCommand::Cancel { .. }
+            | EngineCommand::AutomaticBudget { .. }
             | EngineCommand::Knobs(_)
             | EngineCommand::Pace(_)
             | EngineCommand::Slos(_)
