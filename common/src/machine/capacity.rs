@@ -5,12 +5,19 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::id::ModelName;
+use crate::protocol::failure::Failure;
+use crate::protocol::generation::Generation;
 
 const MIB: u64 = 1 << 20;
 /// Share of a machine's memory that its engine may take. It stays below the residency gate's 80 %.
 const ENGINE_MEMORY_PERCENT: u64 = 78;
 const MIN_SCRATCH_BYTES: u64 = 128 * MIB;
 const MAX_SCRATCH_BYTES: u64 = 8192 * MIB;
+/// KV cache that placement keeps free under an automatic budget: 32,768 tokens at 64 KiB a token. It is a constant so
+/// that the needs of a node's models add up.
+const KV_FLOOR_BYTES: u64 = 2048 * MIB;
+/// Room for an answer, in tokens, below which it is likely to be cut.
+const TIGHT_ANSWER_TOKENS: u32 = 4096;
 
 /// Memory for KV caches and for the temporary arrays of steps, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +44,11 @@ impl MemoryBudget {
             scratch: (kv / 3).clamp(MIN_SCRATCH_BYTES, MAX_SCRATCH_BYTES),
         }
     }
+
+    /// Smallest automatic budget that placement leaves within an engine's `limit`; less on small machines.
+    pub fn floor(limit: u64) -> Self {
+        Self::fixed(KV_FLOOR_BYTES.min(limit / 4))
+    }
 }
 
 /// Bytes that an engine may take of a machine's `memory`, within the working set of a GPU that shares it.
@@ -56,4 +68,122 @@ pub struct EngineCapacity {
     pub peak: u64,
     /// Tokens of prompt and answer that one sequence can hold.
     pub contexts: BTreeMap<ModelName, u32>,
+}
+
+/// Memory of a node's engine, as the node reports it to coordinators.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeCapacity {
+    /// Whether the KV budget follows from the machine, because the configuration sets none.
+    pub is_automatic: bool,
+    /// As [`EngineCapacity::gpu_limit`], and also known while no engine runs.
+    pub gpu_limit: Option<u64>,
+    /// `None` unless an engine with a KV cache runs.
+    pub engine: Option<EngineCapacity>,
+}
+
+impl NodeCapacity {
+    /// Usable context of a loaded model, in tokens.
+    pub fn context(&self, model: &ModelName) -> Option<u32> {
+        self.engine.as_ref()?.contexts.get(model).copied()
+    }
+
+    /// Bytes of cached prefixes, which the engine evicts when memory is needed.
+    pub fn evictable(&self) -> u64 {
+        self.engine.as_ref().map_or(0, |engine| engine.cached)
+    }
+}
+
+/// Fit of a request in a node's usable context, best first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ContextFit {
+    /// The prompt and the longest answer fit.
+    Whole,
+    /// The prompt and a long answer fit, or the context is unknown.
+    Partial,
+    /// The prompt fits, but its answer is likely to be cut.
+    Tight,
+    /// No token fits after the prompt.
+    Exceeded { tokens: u32, context: u32 },
+}
+
+impl ContextFit {
+    pub fn of(generation: &Generation, context: Option<u32>) -> Self {
+        let Some(context) = context else {
+            return Self::Partial;
+        };
+        let count = |tokens: usize| u32::try_from(tokens).unwrap_or(u32::MAX);
+        let tokens = count(generation.prompt.len() + generation.resume.len());
+        let remaining = generation
+            .max_tokens
+            .saturating_sub(count(generation.resume.len()));
+        match context.saturating_sub(tokens) {
+            0 => Self::Exceeded { tokens, context },
+            room if room >= remaining => Self::Whole,
+            room if room >= TIGHT_ANSWER_TOKENS => Self::Partial,
+            _ => Self::Tight,
+        }
+    }
+
+    /// Whether a node with a larger context should be preferred.
+    pub fn is_poor(self) -> bool {
+        self >= Self::Tight
+    }
+
+    /// The refusal of a prompt that does not fit.
+    pub fn refusal(self) -> Option<Failure> {
+        match self {
+            Self::Exceeded { tokens, context } => Some(Failure::ContextExceeded { tokens, context }),
+            Self::Whole | Self::Partial | Self::Tight => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    #[test]
+    fn weights_that_leave_the_floor_get_at_least_its_kv_budget() {
+        for limit in [GIB, 3 * GIB, 8 * GIB, 21 * GIB, 400 * GIB] {
+            let floor = MemoryBudget::floor(limit);
+            let weights = limit - floor.kv - floor.scratch;
+            assert!(weights >= limit / 2, "{limit}");
+            assert!(MemoryBudget::automatic(limit, weights).kv >= floor.kv, "{limit}");
+        }
+        assert_eq!(MemoryBudget::floor(21 * GIB).kv, 2 * GIB);
+    }
+
+    #[test]
+    fn a_fit_counts_the_prompt_and_the_answer_so_far() -> Result<(), crate::id::IdError> {
+        let generation = Generation {
+            prompt: vec![0; 1000].into(),
+            resume: vec![0; 100],
+            max_tokens: 8100,
+            ..Generation::canary("m".parse()?)
+        };
+        let exceeded = |context| ContextFit::Exceeded {
+            tokens: 1100,
+            context,
+        };
+        for (context, fit) in [
+            (0, exceeded(0)),
+            (1100, exceeded(1100)),
+            (1101, ContextFit::Tight),
+            (5195, ContextFit::Tight),
+            (5196, ContextFit::Partial),
+            (9099, ContextFit::Partial),
+            (9100, ContextFit::Whole),
+        ] {
+            assert_eq!(ContextFit::of(&generation, Some(context)), fit, "{context}");
+        }
+        assert_eq!(ContextFit::of(&generation, None), ContextFit::Partial);
+        let short = Generation {
+            max_tokens: 110,
+            ..generation
+        };
+        assert_eq!(ContextFit::of(&short, Some(1110)), ContextFit::Whole);
+        Ok(())
+    }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::id::ModelName;
 use crate::limits;
+use crate::machine::capacity::NodeCapacity;
 use crate::machine::report::{ClassReport, EngineReport, MachineReport, NodeReport};
 use crate::unit::{Bytes, Percent, Reading, Watts};
 
@@ -91,6 +92,27 @@ pub fn keep_plausible_readings(machine: &mut MachineReport) -> usize {
     dropped
 }
 
+/// Bounds a reported capacity. Cached prefixes cannot exceed the budget, and a GPU without memory is no GPU.
+pub fn keep_plausible_capacity(capacity: &mut NodeCapacity) {
+    let is_memory = |bytes: &u64| (1..=MAX_MEMORY_BYTES).contains(bytes);
+    capacity.gpu_limit = capacity.gpu_limit.filter(is_memory);
+    let Some(engine) = &mut capacity.engine else {
+        return;
+    };
+    engine.gpu_limit = engine.gpu_limit.filter(is_memory);
+    for bytes in [
+        &mut engine.budget.kv,
+        &mut engine.budget.scratch,
+        &mut engine.peak,
+    ] {
+        *bytes = (*bytes).min(MAX_MEMORY_BYTES);
+    }
+    engine.cached = engine.cached.min(engine.budget.kv);
+    while engine.contexts.len() > limits::MODELS {
+        engine.contexts.pop_last();
+    }
+}
+
 /// Empties invalid histograms, and caps counters so that sums do not overflow.
 fn counters(engine: &mut EngineReport, dropped: &mut usize) {
     engine.kv_used = engine.kv_used.min(MAX_MEMORY_BYTES);
@@ -166,6 +188,7 @@ fn text(text: &mut String, dropped: &mut usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::machine::capacity::{EngineCapacity, MemoryBudget};
     use crate::machine::conditions::Rail;
     use crate::machine::report::{MachineReport, ProcessReport};
 
@@ -206,5 +229,26 @@ mod tests {
         absurd.machine.power = Reading::Measured(Watts(1_501.0));
         assert_eq!(keep_plausible(&mut absurd), 2);
         assert_eq!(absurd.machine.memory_total, Reading::Unavailable);
+    }
+
+    #[test]
+    fn an_impossible_capacity_is_bounded() {
+        let names = (0..=limits::MODELS).filter_map(|i| format!("m{i}").parse().ok());
+        let mut capacity = NodeCapacity {
+            is_automatic: true,
+            gpu_limit: Some(0),
+            engine: Some(EngineCapacity {
+                budget: MemoryBudget::fixed(100),
+                gpu_limit: Some(u64::MAX),
+                cached: 101,
+                peak: u64::MAX,
+                contexts: names.map(|name| (name, 1)).collect(),
+            }),
+        };
+        keep_plausible_capacity(&mut capacity);
+        let engine = capacity.engine.unwrap_or_default();
+        assert_eq!((capacity.gpu_limit, engine.gpu_limit), (None, None));
+        assert_eq!((engine.cached, engine.peak), (100, MAX_MEMORY_BYTES));
+        assert_eq!(engine.contexts.len(), limits::MODELS);
     }
 }

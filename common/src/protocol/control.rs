@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalogue::ModelRecord;
 use crate::id::{KeyId, ModelName, NodeId};
+use crate::machine::capacity::NodeCapacity;
 use crate::machine::gate_counters::{GateCounters, Speeds};
 use crate::machine::report::{ModelProgress, NodeReport};
 use crate::machine::role::{MachineRole, Pools};
@@ -27,9 +28,10 @@ use crate::store_key::StoreKey;
 use crate::unit::Watts;
 
 /// Version of the protocol between nodes and coordinators. Version 14 added grammars, 15 aliases of models and admin
-/// commands on machines of nodes, 16 log-probabilities of prompts, 17 progress, usage records and trials of knobs.
-/// `since` gives the version of each message: older peers are not sent it.
-pub const PROTOCOL: u16 = 17;
+/// commands on machines of nodes, 16 log-probabilities of prompts, 17 progress, usage records and trials of knobs,
+/// 18 usable contexts, prompt boundaries and progress of answers. `since` gives the version of each message: older
+/// peers are not sent it.
+pub const PROTOCOL: u16 = 18;
 /// Protocol version of the first release. Older peers are refused.
 pub const OLDEST_PROTOCOL: u16 = 13;
 
@@ -84,12 +86,18 @@ pub enum NodeMessage {
     KillCauses(BTreeMap<ModelName, String>),
     /// Models that are being copied or loaded, after each report while there are any.
     Progress(Vec<ModelProgress>),
+    /// Memory of its engine, before each report.
+    Capacity(Box<NodeCapacity>),
 }
 
 impl NodeMessage {
     /// First protocol version that knows it; `None` if all supported ones do.
     pub fn since(&self) -> Option<u16> {
-        matches!(self, NodeMessage::Progress(_)).then_some(17)
+        match self {
+            NodeMessage::Progress(_) => Some(17),
+            NodeMessage::Capacity(_) => Some(CONTEXTS_SINCE),
+            _ => None,
+        }
     }
 }
 
@@ -184,6 +192,8 @@ pub enum CoordinatorMessage {
     Slos(Box<SloSet>),
     /// Aliases of models, sent like the knobs.
     Aliases(Box<Aliases>),
+    /// Largest usable context of each model on any node, in tokens, after every change.
+    Contexts(BTreeMap<ModelName, u32>),
 }
 
 impl CoordinatorMessage {
@@ -191,6 +201,7 @@ impl CoordinatorMessage {
     pub fn since(&self) -> Option<u16> {
         match self {
             CoordinatorMessage::Aliases(_) => Some(15),
+            CoordinatorMessage::Contexts(_) => Some(CONTEXTS_SINCE),
             _ => None,
         }
     }
@@ -240,12 +251,37 @@ pub enum Extension {
     Body(String, bool),
     /// Carries the field [`Generation::scores_prompt`].
     ScoresPrompt,
+    /// Carries the field [`Generation::boundaries`]. They are hints, so older peers get the request without them.
+    Boundaries(Vec<u32>),
 }
 
 /// Version of the protocol that brought [`Extension`].
 const EXTENSIONS_SINCE: u16 = 14;
 /// Version of the protocol that brought [`Extension::ScoresPrompt`].
 const PROMPT_SCORES_SINCE: u16 = 16;
+/// Version of the protocol that brought usable contexts, [`Extension::Boundaries`] and progress of answers.
+pub(crate) const CONTEXTS_SINCE: u16 = 18;
+/// Most boundaries that a peer may send: each one costs an engine a checkpoint.
+const MAX_BOUNDARIES: usize = 8;
+
+impl Extension {
+    fn since(&self) -> u16 {
+        match self {
+            Extension::ScoresPrompt => PROMPT_SCORES_SINCE,
+            Extension::Boundaries(_) => CONTEXTS_SINCE,
+            _ => EXTENSIONS_SINCE,
+        }
+    }
+}
+
+/// Keeps a bounded number of distinct boundaries within the prompt, in ascending order.
+fn valid_boundaries(mut boundaries: Vec<u32>, prompt_tokens: usize) -> Vec<u32> {
+    boundaries.retain(|at| (1..=prompt_tokens).contains(&(*at as usize)));
+    boundaries.truncate(MAX_BOUNDARIES);
+    boundaries.sort_unstable();
+    boundaries.dedup();
+    boundaries
+}
 
 impl StreamRequest {
     /// The request for a generation, with its optional parts, to a peer that speaks this version.
@@ -257,7 +293,8 @@ impl StreamRequest {
             .filter(|text| protocol >= EXTENSIONS_SINCE || text.needs_body);
         let body =
             body.and_then(|text| Some(Extension::Body(text.body.as_deref()?.to_owned(), text.needs_body)));
-        if generation.grammar.is_some() || generation.scores_prompt || body.is_some() {
+        let has_boundaries = protocol >= CONTEXTS_SINCE && !generation.boundaries.is_empty();
+        if generation.grammar.is_some() || generation.scores_prompt || body.is_some() || has_boundaries {
             let mut extensions = Vec::new();
             let grammar = generation.grammar.as_deref().map(str::to_owned);
             extensions.extend(grammar.map(Extension::Grammar));
@@ -266,6 +303,7 @@ impl StreamRequest {
             extensions.extend(body);
             extensions.extend((generation.seek == Seek::Better).then_some(Extension::Better));
             extensions.extend(generation.scores_prompt.then_some(Extension::ScoresPrompt));
+            extensions.extend(has_boundaries.then(|| Extension::Boundaries(generation.boundaries.clone())));
             return StreamRequest::GenerateWith(Box::new(generation), extensions);
         }
         if generation.seek == Seek::Better {
@@ -306,6 +344,9 @@ impl StreamRequest {
                         Extension::Better => generation.seek = Seek::Better,
                         Extension::Grammar(grammar) => generation.grammar = Some(grammar.into()),
                         Extension::ScoresPrompt => generation.scores_prompt = true,
+                        Extension::Boundaries(boundaries) => {
+                            generation.boundaries = valid_boundaries(boundaries, generation.prompt.len());
+                        }
                         Extension::Body(body, is_needed) => {
                             if let Some(text) = generation.text.as_mut().and_then(Arc::get_mut) {
                                 text.body = Some(body.into());
@@ -344,10 +385,11 @@ impl StreamRequest {
             | StreamRequest::Spill(_)
             | StreamRequest::GenerateText(..)
             | StreamRequest::GenerateBetter(..) => OLDEST_PROTOCOL,
-            StreamRequest::GenerateWith(_, extensions) if extensions.contains(&Extension::ScoresPrompt) => {
-                PROMPT_SCORES_SINCE
-            }
-            StreamRequest::GenerateWith(..) | StreamRequest::SpillWith(..) => EXTENSIONS_SINCE,
+            StreamRequest::GenerateWith(_, extensions) => extensions
+                .iter()
+                .map(Extension::since)
+                .fold(EXTENSIONS_SINCE, u16::max),
+            StreamRequest::SpillWith(..) => EXTENSIONS_SINCE,
             StreamRequest::AdminQuery(_) => 15,
             StreamRequest::FetchUsage(_) | StreamRequest::TryKnobs(_) => 17,
         }
@@ -413,6 +455,27 @@ mod tests {
                 );
             }
         }
+        Ok(())
+    }
+
+    #[test]
+    fn released_peers_get_a_request_without_its_boundaries() -> Result<(), crate::id::IdError> {
+        let generation = Generation {
+            prompt: vec![0; 10].into(),
+            boundaries: vec![7, 0, 3, 11, 7],
+            ..Generation::canary("m".parse()?)
+        };
+        for protocol in OLDEST_PROTOCOL..CONTEXTS_SINCE {
+            let request = StreamRequest::generate(generation.clone(), protocol);
+            assert_eq!(request.since(), OLDEST_PROTOCOL, "{protocol}");
+        }
+        let request = StreamRequest::generate(generation.clone(), PROTOCOL);
+        assert_eq!(request.since(), CONTEXTS_SINCE);
+        let valid = Generation {
+            boundaries: vec![3, 7],
+            ..generation
+        };
+        assert_eq!(request.whole(), StreamRequest::Generate(Box::new(valid)));
         Ok(())
     }
 }

@@ -34,7 +34,7 @@ pub enum Failure {
         detail: String,
         retry_after_s: u32,
     },
-    /// The request can never fit this node's KV budget.
+    /// The form of [`Failure::ContextExceeded`] before protocol 18.
     #[error(
         "the request needs {needed} KV cache bytes and the budget is {budget}: shorten the prompt or lower `max_tokens`, or raise `engine.kv_budget_mib`"
     )]
@@ -50,8 +50,8 @@ pub enum Failure {
     /// The node's session broke under the request.
     #[error("the node went away while answering; send the request again")]
     NodeLost,
-    /// The request ran into its wall-clock limit.
-    #[error("the request took longer than {limit_s} s")]
+    /// The request stalled for longer than its progress timeout.
+    #[error("the request made no progress for {limit_s} s")]
     TimedOut { limit_s: u64 },
     /// A bug of ours; the log has the detail.
     #[error("internal error: {detail}")]

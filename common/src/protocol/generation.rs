@@ -9,6 +9,7 @@ use crate::id::{ModelName, NodeId, RequestId};
 use crate::machine::role::Pools;
 use crate::policy::class::{Class, ClassReason};
 use crate::policy::cloud::CloudName;
+use crate::protocol::control::CONTEXTS_SINCE;
 use crate::protocol::failure::Failure;
 use crate::protocol::sampling::Sampling;
 use crate::protocol::text_request::{TextPart, TextRequest};
@@ -227,10 +228,19 @@ impl Energy {
 }
 
 impl GenerationEvent {
-    /// Closest event that this protocol version knows.
+    /// Closest event that this protocol version knows. Older peers count a model's context in bytes of KV cache.
     #[must_use]
-    pub fn known_to(self, protocol: u16) -> Self {
+    pub fn known_to(self, protocol: u16, kv_bytes_per_token: u64) -> Self {
         match self {
+            // Not `Invalid`, on which they would ask no other node.
+            GenerationEvent::Failed(Failure::ContextExceeded { tokens, context })
+                if protocol < CONTEXTS_SINCE =>
+            {
+                GenerationEvent::Failed(Failure::TooLarge {
+                    needed: kv_bytes_per_token.saturating_mul(u64::from(tokens) + 1),
+                    budget: kv_bytes_per_token.saturating_mul(u64::from(context)),
+                })
+            }
             // Signals progress.
             GenerationEvent::Part(TextPart::Reasoning(_)) if protocol < 14 => {
                 GenerationEvent::Text(String::new())
@@ -242,9 +252,36 @@ impl GenerationEvent {
     /// First protocol version that knows it; `None` if all supported ones do.
     pub fn since(&self) -> Option<u16> {
         match self {
+            GenerationEvent::Progress | GenerationEvent::Failed(Failure::ContextExceeded { .. }) => {
+                Some(CONTEXTS_SINCE)
+            }
             GenerationEvent::Prompt(_) => Some(16),
             GenerationEvent::Part(_) => Some(14),
             _ => None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_peers_get_an_exceeded_context_in_bytes_and_no_progress() {
+        let exceeded = GenerationEvent::Failed(Failure::ContextExceeded {
+            tokens: 9,
+            context: 8,
+        });
+        assert_eq!(exceeded.clone().known_to(18, 100), exceeded);
+        let translated = exceeded.known_to(17, 100);
+        assert_eq!(
+            translated,
+            GenerationEvent::Failed(Failure::TooLarge {
+                needed: 1000,
+                budget: 800
+            })
+        );
+        assert_eq!(translated.since(), None);
+        assert_eq!(GenerationEvent::Progress.known_to(17, 100).since(), Some(18));
     }
 }

@@ -239,6 +239,9 @@ pub fn write_to<M: Message>(writer: &mut impl Write, message: &M) -> Result<(), 
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget, NodeCapacity};
     use pomona_common::protocol::generation::{Accounting, Chunk, FinishReason};
     use pomona_common::{Failure, Generation, ModelDigests, NodeId, Sampling, TokenId};
 
@@ -304,6 +307,41 @@ mod tests {
         let start = StreamRequest::Generate(Box::new(generation()?));
         let golden = include_str!("../golden/generate.hex").trim();
         assert_eq!(hex(&encode(&start)?), golden);
+        Ok(())
+    }
+
+    #[test]
+    fn golden_frames_of_protocol_18_still_decode() -> Result<(), Box<dyn std::error::Error>> {
+        assert_eq!(hex(&encode(&GenerationEvent::Progress)?), "0300000004010a");
+        let exceeded = GenerationEvent::Failed(Failure::ContextExceeded {
+            tokens: 9,
+            context: 8,
+        });
+        assert_eq!(hex(&encode(&exceeded)?), "060000000401030b0908");
+        let contexts = BTreeMap::from([("m".parse()?, 8)]);
+        let largest = CoordinatorMessage::Contexts(contexts.clone());
+        assert_eq!(hex(&encode(&largest)?), "0700000002011501016d08");
+        let capacity = NodeMessage::Capacity(Box::new(NodeCapacity {
+            is_automatic: true,
+            gpu_limit: Some(5),
+            engine: Some(EngineCapacity {
+                budget: MemoryBudget { kv: 1, scratch: 2 },
+                gpu_limit: None,
+                cached: 3,
+                peak: 4,
+                contexts,
+            }),
+        }));
+        assert_eq!(
+            hex(&encode(&capacity)?),
+            "1000000001020e01010501010200030401016d08"
+        );
+        let bounded = Generation {
+            boundaries: vec![1, 2],
+            ..generation()?
+        };
+        let request = StreamRequest::generate(bounded, 18);
+        assert!(hex(&encode(&request)?).ends_with("0106020102"));
         Ok(())
     }
 

@@ -1,5 +1,6 @@
 //! One frame of every message.
 
+use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget, NodeCapacity};
 use pomona_common::machine::gate_counters::Speeds;
 use pomona_common::machine::report::{EngineReport, ModelProgress, NodeReport};
 use pomona_common::policy::plan::NodeTarget;
@@ -30,6 +31,7 @@ pub(super) fn all() -> Vec<Vec<u8>> {
         generation_messages(),
         membership_and_weights_messages(),
         messages_since_first_release(),
+        context_messages(),
     ]
     .concat()
 }
@@ -237,6 +239,37 @@ fn messages_since_first_release() -> Vec<Vec<u8>> {
                 stage: TrialStage::Candidate(Default::default()),
             })),
         ),
+    ]
+}
+
+fn context_messages() -> Vec<Vec<u8>> {
+    let engine = EngineCapacity {
+        budget: MemoryBudget { kv: 1, scratch: 2 },
+        gpu_limit: None,
+        cached: 3,
+        peak: 4,
+        contexts: [(model().name, 8)].into(),
+    };
+    let contexts = CoordinatorMessage::Contexts(engine.contexts.clone());
+    let capacity = NodeCapacity {
+        is_automatic: true,
+        gpu_limit: Some(5),
+        engine: Some(engine),
+    };
+    let bounded = Generation {
+        boundaries: vec![1],
+        ..Generation::canary(model().name)
+    };
+    let exceeded = Failure::ContextExceeded {
+        tokens: 9,
+        context: 8,
+    };
+    vec![
+        framed(0, &NodeMessage::Capacity(Box::new(capacity))),
+        framed(1, &contexts),
+        framed(2, &StreamRequest::generate(bounded, PROTOCOL)),
+        framed(3, &GenerationEvent::Progress),
+        framed(3, &GenerationEvent::Failed(exceeded)),
     ]
 }
 
