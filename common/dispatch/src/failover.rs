@@ -155,8 +155,8 @@ impl<T: Targets> Forwarder<T> {
 
     fn on_event(&mut self, event: Option<GenerationEvent>) -> Next {
         match event {
-            // A request that crashes engines must not do so at every target.
-            Some(event @ GenerationEvent::Failed(Failure::EngineLost))
+            // The target has tried others. A request that crashes engines must not do so at every target.
+            Some(event @ GenerationEvent::Failed(Failure::EngineLost | Failure::ContextExceeded { .. }))
                 if T::tries_others(self.failover.target()) =>
             {
                 Next::Last(event)
@@ -164,6 +164,13 @@ impl<T: Targets> Forwarder<T> {
             // It has a slot, but may still move before its first token.
             Some(event @ GenerationEvent::Granted) => {
                 let _ = self.client.try_send(event);
+                Next::Wait
+            }
+            // Unread events signal progress as well, and the buffer is kept for tokens.
+            Some(event @ GenerationEvent::Progress) => {
+                if self.client.capacity() == self.client.max_capacity() {
+                    let _ = self.client.try_send(event);
+                }
                 Next::Wait
             }
             Some(event) => self.failover.on_event(event),
@@ -254,7 +261,11 @@ async fn find_replacement<T: Targets>(
     let deadline = Instant::now() + timeout;
     let attempt = || async {
         let selected = targets.select(failover.rest(), failover.failed()).await;
-        selected.map_err(|failure| Refused::until(failure, deadline))
+        selected.map_err(|failure| match failure {
+            // A begun answer had room on a node that may return; a new prompt is refused at once.
+            Failure::ContextExceeded { .. } if failover.is_silent() => Refused::Final(failure),
+            failure => Refused::until(failure, deadline),
+        })
     };
     retry(backoff, attempt).await
 }

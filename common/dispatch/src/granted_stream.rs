@@ -146,6 +146,7 @@ async fn request_grant(
         | GenerationEvent::Text(_)
         | GenerationEvent::Part(_)
         | GenerationEvent::Prompt(_)
+        | GenerationEvent::Progress
         | GenerationEvent::Energy(_)
         | GenerationEvent::Chunk(_)
         | GenerationEvent::Finished { .. } => return Err(Failure::NodeLost),

@@ -142,13 +142,20 @@ impl Held<'_> {
     }
 }
 
-/// Returns the refusal with the sooner retry time; one without a time comes last.
+/// Returns the refusal that helps a client more: the sooner retry time, then the larger usable context.
+///
+/// An exceeded context makes agents shorten their conversation, so it yields to the loss of a node that may hold the
+/// prompt.
 pub fn soonest_retry(before: Failure, now: Failure) -> Failure {
-    let wait = |failure: &Failure| match failure {
-        Failure::Overloaded { retry_after_s, .. } => *retry_after_s,
-        _ => u32::MAX,
+    let keeps_before = match (&before, &now) {
+        (Failure::Overloaded { retry_after_s: a, .. }, Failure::Overloaded { retry_after_s: b, .. }) => a < b,
+        (Failure::ContextExceeded { context: a, .. }, Failure::ContextExceeded { context: b, .. }) => a > b,
+        (Failure::Overloaded { .. }, _)
+        | (Failure::ContextExceeded { .. }, Failure::ModelNotLoaded { .. } | Failure::TooLarge { .. })
+        | (Failure::NodeLost | Failure::EngineLost, Failure::ContextExceeded { .. }) => true,
+        _ => false,
     };
-    if wait(&before) < wait(&now) { before } else { now }
+    if keeps_before { before } else { now }
 }
 
 #[cfg(test)]
@@ -306,5 +313,24 @@ mod tests {
             soonest_retry(Failure::NodeLost, Failure::EngineLost),
             Failure::EngineLost
         );
+    }
+
+    #[test]
+    fn the_largest_context_is_reported_unless_a_retry_may_help() {
+        let exceeded = |context| Failure::ContextExceeded { tokens: 900, context };
+        let absent = Failure::ModelNotLoaded {
+            model: "m".into(),
+            detail: String::new(),
+        };
+        for (preferred, other) in [
+            (exceeded(800), exceeded(100)),
+            (exceeded(100), absent),
+            (exceeded(100), Failure::TooLarge { needed: 2, budget: 1 }),
+            (full(5), exceeded(800)),
+            (Failure::NodeLost, exceeded(800)),
+        ] {
+            assert_eq!(soonest_retry(preferred.clone(), other.clone()), preferred);
+            assert_eq!(soonest_retry(other, preferred.clone()), preferred);
+        }
     }
 }

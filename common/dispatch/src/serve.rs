@@ -11,16 +11,20 @@ const COALESCE_BYTES: usize = 16 * 1024;
 
 /// Sends an answer's events to a peer; the first one names the node or cloud that generates it. A peer that gives up
 /// the stream cancels the answer. One that only ends its own direction stops generation, and still gets the last event.
+/// The model's `kv_bytes_per_token` express an exceeded context for older peers.
 ///
 /// # Errors
 /// The session ended, or the peer is stuck.
 pub async fn serve(
     answer: Result<GenerationStream, Failure>,
+    kv_bytes_per_token: u64,
     (mut send, mut receive): (FrameSender, FrameReceiver),
 ) -> Result<(), LinkError> {
+    let version = send.version();
+    let known = |event: GenerationEvent| event.known_to(version, kv_bytes_per_token);
     let mut stream = match answer {
         Ok(stream) => stream,
-        Err(failure) => return send_last(send, &GenerationEvent::Failed(failure)).await,
+        Err(failure) => return send_last(send, &known(GenerationEvent::Failed(failure))).await,
     };
     let granted = match &stream.source {
         AnswerSource::Node(node) => GenerationEvent::GrantedBy(*node),
@@ -37,7 +41,7 @@ pub async fn serve(
                 event,
                 GenerationEvent::Finished { .. } | GenerationEvent::Failed(_)
             );
-            let event = event.known_to(send.version());
+            let event = known(event);
             if send.knows(&event) {
                 frames.extend(pomona_wire::encode(&event)?);
             }

@@ -131,6 +131,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
     pub fn on_event(&mut self, event: GenerationEvent) -> Next {
         match event {
             GenerationEvent::Granted | GenerationEvent::GrantedBy(_) => Next::Wait,
+            GenerationEvent::Progress => Next::Pass(event),
             GenerationEvent::Chunk(chunk) => self.on_chunk(chunk),
             GenerationEvent::Prompt(chunk) => self.on_prompt(chunk),
             GenerationEvent::Text(_) | GenerationEvent::Part(_) if self.generation.text.is_some() => {
@@ -153,6 +154,8 @@ impl<P: Copy + Eq> FailoverStream<P> {
                 Next::Last(GenerationEvent::Failed(Failure::EngineLost))
             }
             GenerationEvent::Failed(failure) if failure.is_retryable() => self.leave(failure),
+            // A node that was still loading the model granted it without knowing its context.
+            GenerationEvent::Failed(failure @ Failure::ContextExceeded { .. }) => self.leave(failure),
             GenerationEvent::Failed(_) => Next::Last(event),
         }
     }
@@ -403,6 +406,22 @@ mod tests {
         let mut relay = FailoverStream::new(generation(5)?, 0, NodeId::from_bits(0));
         let failed = GenerationEvent::Failed(Failure::TooLarge { needed: 2, budget: 1 });
         assert_eq!(relay.on_event(failed.clone()), Next::Last(failed));
+        Ok(())
+    }
+
+    #[test]
+    fn progress_is_no_token_and_an_exceeded_context_fails_over() -> Result<(), pomona_common::id::IdError> {
+        let mut relay = FailoverStream::new(generation(5)?, 0, NodeId::from_bits(0));
+        assert_eq!(
+            relay.on_event(GenerationEvent::Progress),
+            Next::Pass(GenerationEvent::Progress)
+        );
+        assert!(relay.is_silent());
+        let exceeded = Failure::ContextExceeded {
+            tokens: 3,
+            context: 2,
+        };
+        assert_eq!(relay.on_event(GenerationEvent::Failed(exceeded)), Next::Move);
         Ok(())
     }
 }

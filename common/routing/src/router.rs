@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use pomona_common::machine::capacity::ContextFit;
 use pomona_common::{Class, NodeId, ShedLevel};
 
 use crate::affinity::PrefixHit;
@@ -32,6 +33,8 @@ pub struct Candidate {
     pub warm: PrefixHit,
     /// Prefill time per prompt token, if known (see [`Prefills`](crate::Prefills)).
     pub prefill_ms: Option<f64>,
+    /// Fit of the request in its usable context.
+    pub context: ContextFit,
 }
 
 /// Interactive and background requests avoid nodes whose prefill takes this many times as long as on the fastest free
@@ -57,7 +60,7 @@ impl Candidate {
     /// batch goes to other people's machines: what slows down one person would slow down the next.
     pub fn is_better(&self, class: Class) -> bool {
         let begins_at_once = !self.is_shedding && !self.draining && !self.full;
-        begins_at_once && (class == Class::Batch || !self.is_personal)
+        begins_at_once && !self.context.is_poor() && (class == Class::Batch || !self.is_personal)
     }
 
     /// The cached prefix that counts for routing: none if the node sheds this class or pauses batch, or if it is full
@@ -80,8 +83,13 @@ impl Candidate {
     }
 
     /// Reasons to ask it last.
-    fn unfit(&self) -> [bool; 3] {
-        [self.draining, self.is_shedding, self.report_age.is_late()]
+    fn unfit(&self) -> [bool; 4] {
+        [
+            self.draining,
+            self.is_shedding,
+            self.report_age.is_late(),
+            self.context.is_poor(),
+        ]
     }
 
     /// Part of the sort key that precedes load.
@@ -100,7 +108,9 @@ impl Candidate {
         } else {
             WARM_SLACK
         };
-        let is_alike = |other: &&Self| other.unfit() == self.unfit() && other.rank == self.rank;
+        let is_alike = |other: &&Self| {
+            other.unfit() == self.unfit() && other.rank == self.rank && other.context.refusal().is_none()
+        };
         let is_near = |other: &Self| self.load() <= other.load().saturating_add(slack);
         let is_near_all = candidates.iter().filter(is_alike).all(is_near);
         if is_near_all { self.warm.tokens } else { 0 }
@@ -117,15 +127,24 @@ pub struct Route {
     pub reason: &'static str,
 }
 
-/// Orders the candidates for a request, best first. In order of precedence: not draining, not shedding this class, a
-/// recent report, a free slot, the class's order of machine kinds, the longest cached prefix (unless the node is much
-/// busier than others of its kind), no much slower prefill (except for batch), the lowest load, the id.
+/// Orders the candidates that can hold a request's prompt, best first. In order of precedence: not draining, not
+/// shedding this class, a recent report, room for an answer of usual length, a free slot, the class's order of machine
+/// kinds, the longest cached prefix (unless the node is much busier than others of its kind), no much slower prefill
+/// (except for batch), the lowest load, room for the longest answer, the id.
 ///
 /// For batch, a full node counts as free if a slot comes free soon and it has much more of the conversation than the
 /// nodes with free slots (if there are none: than those of the first kind). If a node refuses, the next one is asked.
 pub fn route(candidates: &[Candidate], class: Class) -> Vec<Route> {
     let warm = |c: &Candidate| c.warm_for(class, candidates);
-    let fit = || candidates.iter().filter(|c| c.unfit() == [false; 3]);
+    // A tight context is no drawback where every node has one.
+    let is_healthy = |c: &&Candidate| c.unfit()[..3] == [false; 3] && c.context.refusal().is_none();
+    let all_tight = candidates.iter().filter(is_healthy).all(|c| c.context.is_poor());
+    let fit = || {
+        candidates
+            .iter()
+            .filter(is_healthy)
+            .filter(|c| all_tight || !c.context.is_poor())
+    };
     let of_free = fit().filter(|c| !c.full).map(warm).max();
     // Without free nodes, those that would be asked first.
     let first = fit().map(|c| c.rank).min();
@@ -151,13 +170,17 @@ pub fn route(candidates: &[Candidate], class: Class) -> Vec<Route> {
             .map(|(takes, least)| takes / least);
         class != Class::Batch && times.is_some_and(|times| times >= SLOW_PREFILL_FACTOR)
     };
-    let mut order: Vec<&Candidate> = candidates.iter().collect();
+    let mut order: Vec<&Candidate> = candidates
+        .iter()
+        .filter(|c| c.context.refusal().is_none())
+        .collect();
     let key = |c: &Candidate| {
         (
             c.misfit(is_full(c)),
             Reverse(warm(c)),
             is_slow(c),
             c.load(),
+            c.context,
             c.node,
         )
     };
@@ -197,6 +220,7 @@ mod tests {
             full: false,
             warm: PrefixHit::default(),
             prefill_ms: None,
+            context: ContextFit::Whole,
         }
     }
 
@@ -413,5 +437,29 @@ mod tests {
             ..at(1, 0, 0)
         };
         assert_eq!(order(&[drained, at(2, 0, 5), at(3, 512, 7)]), [3, 2, 1]);
+    }
+
+    #[test]
+    fn nodes_too_small_for_the_prompt_are_skipped_and_room_for_the_answer_is_preferred() {
+        let at = |id, context, in_flight| Candidate {
+            context,
+            in_flight,
+            ..idle(id)
+        };
+        let exceeded = ContextFit::Exceeded {
+            tokens: 9,
+            context: 8,
+        };
+        let (whole, partial, tight) = (ContextFit::Whole, ContextFit::Partial, ContextFit::Tight);
+        assert_eq!(order(&[at(1, exceeded, 0), at(2, tight, 3)]), [2]);
+        assert_eq!(order(&[at(1, partial, 0), at(2, whole, 0)]), [2, 1]);
+        assert_eq!(order(&[at(1, partial, 0), at(2, whole, 1)]), [1, 2]);
+        let outgrown = Candidate {
+            warm: own(9000),
+            ..at(1, tight, 0)
+        };
+        assert!(!outgrown.is_better(Class::Batch));
+        assert_eq!(order(&[outgrown.clone(), at(2, partial, 3)]), [2, 1]);
+        assert_eq!(order(&[at(0, tight, 0), outgrown]), [1, 0]);
     }
 }

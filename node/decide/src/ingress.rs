@@ -12,6 +12,7 @@
 //! | is asleep soon (on its battery) | here, cluster | cluster, here | cluster, here (which refuses) |
 //! | is drained, and still has the model | here, cluster | here, cluster | cluster, here |
 //! | is drained, and the model has gone elsewhere | cluster | cluster | cluster |
+//! | has little or no room for the prompt, and another machine has more | cluster, here | cluster, here | cluster, here |
 //! | loads the model, or loads it again | cluster, here (which waits) | cluster, here | cluster, here |
 //! | has not the model | cluster | cluster | cluster |
 //!
@@ -37,6 +38,8 @@ pub enum LocalModel {
     Loaded,
     /// Loaded, but this machine is slowed down so that the prompt comes late (see [`Promptness`](crate::Promptness)).
     Late,
+    /// Loaded, but the prompt leaves little or no room for an answer, and another node has a larger context.
+    Small,
     /// It is to be loaded, or loaded again: requests wait for it.
     Expected,
     /// Nothing, or other contents under the name, or the request may not be answered here.
@@ -113,6 +116,7 @@ fn turn(class: Class, (here, shed_level): (LocalModel, ShedLevel), local: Option
     let is_shedding = shed_level.sheds(class);
     match (here, local) {
         (LocalModel::Absent, _) | (_, None) => Turn::Never,
+        (LocalModel::Small, Some(_)) => Turn::Last("loaded on this node, with a small context"),
         // While it loads, a replica elsewhere is sooner.
         (LocalModel::Expected, Some(_)) => Turn::Last("about to be loaded on this node"),
         (_, Some(_)) if is_shedding => Turn::Last("loaded on this node, which is spared"),
@@ -155,14 +159,14 @@ mod tests {
     #[test]
     fn every_cell_of_the_table() {
         use IngressTarget::{Coordinator, Here as Engine};
-        use LocalModel::{Absent, Expected, Late, Loaded};
+        use LocalModel::{Absent, Expected, Late, Loaded, Small};
         let cluster = vec![Coordinator(2), Coordinator(3), Coordinator(1)];
         let here_first = [&[Engine], &cluster[..]].concat();
         let here_last = [&cluster[..], &[Engine]].concat();
         let here_second = [&here_last[..], &cluster[..]].concat();
         let (well, shedding) = (&ShedLevel::ALL[..1], &ShedLevel::ALL[1..]);
         // What a machine goes through reaches this decision as a level, a refusal, or a model that is gone.
-        let rows: [Row<'_>; 10] = [
+        let rows: [Row<'_>; 11] = [
             ("well", Loaded, well, &[], [&here_first, &here_first, &here_last]),
             ("full", Loaded, &ShedLevel::ALL, &[Engine], [&here_last; 3]),
             (
@@ -201,6 +205,7 @@ mod tests {
                 [&here_first, &here_first, &here_last],
             ),
             ("drained, and gone", Absent, well, &[], [&cluster; 3]),
+            ("small context", Small, &ShedLevel::ALL, &[], [&here_last; 3]),
             ("loads", Expected, &ShedLevel::ALL, &[], [&here_last; 3]),
             ("without", Absent, &ShedLevel::ALL, &[], [&cluster; 3]),
         ];

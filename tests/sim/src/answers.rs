@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Accounting, Class, Failure, Generation, NodeId, Seek, ShedLevel, limits};
+use pomona_common::{Accounting, Class, Failure, Generation, NodeId, Seek, ShedLevel};
 use pomona_routing::{FailoverStream, Next};
 
 /// Time limit for finding another target, in milliseconds, as in the product.
@@ -33,6 +34,8 @@ struct Answer<P> {
     generation: Generation,
     relay: Option<FailoverStream<P>>,
     asked: u64,
+    /// Time of the request, or of its latest sign of progress.
+    progressed: u64,
     stage: Stage<P>,
     /// When the target search began.
     since: u64,
@@ -128,8 +131,8 @@ impl<P: Copy + Eq> Answer<P> {
         asking: &mut usize,
         now: u64,
     ) -> Vec<Effect<P>> {
-        let limit = limits::wall_clock(self.generation.class);
-        if now >= self.asked + limit.as_millis() as u64 {
+        let limit = ProgressTimeouts::default().of(self.generation.class);
+        if now >= self.progressed + limit.as_millis() as u64 {
             let mut effects = self.cancel(number);
             let limit_s = limit.as_secs();
             let failure = GenerationEvent::Failed(Failure::TimedOut { limit_s });
@@ -257,6 +260,7 @@ impl<P: Copy + Eq> Answers<P> {
             generation,
             relay: None,
             asked: now,
+            progressed: now,
             stage: Stage::Homeless(now),
             since: now,
             too_large: false,
@@ -365,7 +369,10 @@ impl<P: Copy + Eq> Answers<P> {
         match answer.stage {
             Stage::Asked(ask, _) if ask.0 == place => {
                 if let GenerationEvent::Failed(failure) = &event {
-                    answer.too_large |= matches!(failure, Failure::TooLarge { .. });
+                    answer.too_large |= matches!(
+                        failure,
+                        Failure::TooLarge { .. } | Failure::ContextExceeded { .. }
+                    );
                     answer.refused.push(ask);
                     answer.stage = Stage::Homeless(now);
                     return Vec::new();
@@ -418,7 +425,10 @@ impl<P: Copy + Eq> Answers<P> {
         };
         match next {
             Next::Wait => Vec::new(),
-            Next::Pass(event) => vec![Effect::Deliver(number, event)],
+            Next::Pass(event) => {
+                answer.progressed = now;
+                vec![Effect::Deliver(number, event)]
+            }
             Next::Last(event) => {
                 let moves = answer.moves;
                 self.answers.remove(&number);

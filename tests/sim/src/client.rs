@@ -93,6 +93,9 @@ impl World {
                 .push(format!("{now}: answer {number} goes on after its end"));
             return;
         }
+        if event == GenerationEvent::Progress {
+            return;
+        }
         if client.first.is_some() {
             client.longest_pause = client.longest_pause.max(now - client.last);
         }
@@ -118,7 +121,9 @@ impl World {
                 client.made_by = accounting.node;
                 End::Finished
             }
-            GenerationEvent::Failed(Failure::TooLarge { .. }) => End::TooLarge,
+            GenerationEvent::Failed(Failure::TooLarge { .. } | Failure::ContextExceeded { .. }) => {
+                End::TooLarge
+            }
             _ => End::Failed { moves },
         };
         client.end = Some(end);

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use pomona_common::machine::capacity::ContextFit;
 use pomona_common::{Generation, NodeId, Seek, ShedLevel};
 use pomona_routing::{Candidate, PrefixHashes, PrefixHit, route};
 
@@ -67,6 +68,8 @@ impl View<'_> {
                     slots,
                 ),
                 prefill_ms: prefills.ms_per_token(&generation.model, *id, Duration::from_millis(self.now)),
+                // Simulated nodes report no capacity: their engines refuse by themselves.
+                context: ContextFit::of(generation, None),
             })
         };
         self.coordinator.sessions.iter().filter_map(of_node).collect()
