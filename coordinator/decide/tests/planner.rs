@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget, NodeCapacity};
 use pomona_common::machine::conditions::Supply;
 use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::{MachineRole, ModelDigests, ModelName, ModelRecord, NodeId};
@@ -624,4 +625,69 @@ fn a_model_that_is_relocated_comes_back_when_nobody_else_has_it_or_somebody_pins
             assert_eq!(world.holders(0), [1]);
         }
     }
+}
+
+/// Plans one stored model on one node with this capacity. Returns why it has no place, if so.
+fn unplaced_with(
+    weights_gib: u64,
+    (total_gib, available_gib): (u64, u64),
+    capacity: &NodeCapacity,
+) -> Option<String> {
+    let mut world = World::new(&[weights_gib]);
+    world.add(0, MachineRole::Rack, total_gib, [0]);
+    let inventory = world.inventory.get_mut(&node(0)).unwrap();
+    inventory.memory_available = Some(available_gib * GIB);
+    inventory.apply_capacity(capacity);
+    world.step();
+    let target = world.state.plan.nodes.get(&node(0));
+    let is_placed = target.is_some_and(|target| target.models.contains_key(&name(0)));
+    let explanation = explain(&world.state, &world.inventory, &name(0), NOW_S).unwrap();
+    (!is_placed).then(|| {
+        explanation
+            .nodes
+            .iter()
+            .map(|(_, verdict)| verdict.to_string())
+            .collect()
+    })
+}
+
+fn automatic(gpu_gib: Option<u64>, cached_gib: u64) -> NodeCapacity {
+    NodeCapacity {
+        is_automatic: true,
+        gpu_limit: gpu_gib.map(|gib| gib * GIB),
+        engine: Some(EngineCapacity {
+            budget: MemoryBudget::fixed(15 * GIB),
+            cached: cached_gib * GIB,
+            ..EngineCapacity::default()
+        }),
+    }
+}
+
+#[test]
+fn an_automatic_budget_reserves_only_its_floor() {
+    let capacity = automatic(None, 0);
+    assert_eq!(unplaced_with(22, (32, 32), &capacity), None);
+    let why = unplaced_with(23, (32, 32), &capacity).unwrap();
+    assert!(why.contains("room for 22.3 GiB") && !why.contains("GPU"), "{why}");
+    assert_eq!(unplaced_with(1, (5, 5), &capacity), None, "a small machine");
+}
+
+#[test]
+fn weights_stay_within_the_limit_of_the_gpu() {
+    let configured = NodeCapacity {
+        is_automatic: false,
+        ..automatic(Some(21), 0)
+    };
+    for (capacity, most_gib) in [(automatic(Some(21), 0), 18), (configured, 20)] {
+        assert_eq!(unplaced_with(most_gib, (32, 32), &capacity), None);
+        let why = unplaced_with(most_gib + 1, (32, 32), &capacity).unwrap();
+        assert!(why.contains("iogpu.wired_limit_mb"), "{why}");
+    }
+}
+
+#[test]
+fn cached_prefixes_make_way_for_a_model() {
+    let why = unplaced_with(8, (32, 4), &automatic(None, 0)).unwrap();
+    assert!(why.contains("available now"), "{why}");
+    assert_eq!(unplaced_with(8, (32, 4), &automatic(None, 10)), None);
 }

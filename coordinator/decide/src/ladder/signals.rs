@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::conditions::Supply;
 use pomona_common::machine::gate_counters::{GateCounters, Speeds};
 use pomona_common::machine::report::{NodeReport, Thermal};
@@ -84,7 +85,7 @@ impl NodeSignals {
                 .as_ref()
                 .and_then(|gate_counters| gate_counters.swapped_out.value())
                 .map(Bytes::get),
-            resident: resident(report),
+            resident: resident(report, 0),
             gate_counters,
             report_age,
             ..Self::default()
@@ -116,6 +117,14 @@ impl NodeSignals {
         signals
     }
 
+    /// Leaves cached prefixes out of the engine's residency. An automatic budget fills with them by design, and they
+    /// are evicted when memory is short. A configured budget counts whole, because it may exceed the machine.
+    pub fn discount_cache(&mut self, report: &NodeReport, capacity: &NodeCapacity) {
+        if capacity.is_automatic {
+            self.resident = resident(report, capacity.evictable());
+        }
+    }
+
     /// Number of batch sequences on the node.
     pub fn batch(&self) -> u32 {
         self.running + self.waiting
@@ -124,7 +133,7 @@ impl NodeSignals {
 
 /// The engine's footprint, percent of physical memory; its RSS where a system reports no footprint. RSS excludes
 /// Metal's memory and includes mapped weights.
-fn resident(report: &NodeReport) -> Option<f32> {
+fn resident(report: &NodeReport, evictable: u64) -> Option<f32> {
     if report.engine.is_none() {
         return Some(0.0);
     }
@@ -132,12 +141,13 @@ fn resident(report: &NodeReport) -> Option<f32> {
     let engine = machine.engine;
     let bytes = engine.footprint.value().or(engine.rss.value())?.get();
     let total = machine.memory_total.value()?.get().max(1);
-    Some((100.0 * bytes as f64 / total as f64) as f32)
+    Some((100.0 * bytes.saturating_sub(evictable) as f64 / total as f64) as f32)
 }
 
 #[cfg(test)]
 mod tests {
     use pomona_common::Percent;
+    use pomona_common::machine::capacity::EngineCapacity;
     use pomona_common::machine::conditions::PRESENT_S;
     use pomona_common::machine::report::EngineReport;
 
@@ -182,5 +192,28 @@ mod tests {
             (engine.rss, engine.footprint) = (Reading::Measured(Bytes(20)), Reading::Measured(Bytes(83)));
         });
         assert_eq!(both.resident, Some(83.0));
+    }
+
+    #[test]
+    fn cached_prefixes_of_an_automatic_budget_are_not_resident() {
+        let mut report = NodeReport {
+            engine: Some(EngineReport::default()),
+            ..NodeReport::default()
+        };
+        report.machine.memory_total = Reading::Measured(Bytes(100));
+        report.machine.engine.footprint = Reading::Measured(Bytes(83));
+        for (is_automatic, percent) in [(true, 53.0), (false, 83.0)] {
+            let capacity = NodeCapacity {
+                is_automatic,
+                gpu_limit: None,
+                engine: Some(EngineCapacity {
+                    cached: 30,
+                    ..EngineCapacity::default()
+                }),
+            };
+            let mut signals = NodeSignals::of(&report, None, ReportAge::NOW);
+            signals.discount_cache(&report, &capacity);
+            assert_eq!(signals.resident, Some(percent));
+        }
     }
 }

@@ -116,7 +116,7 @@ pub(crate) fn rank(rejected: &Rejected) -> u8 {
         Rejected::OtherPool(_) | Rejected::Private | Rejected::Lent | Rejected::NoEngine => 3,
         Rejected::Draining | Rejected::Cordoned | Rejected::LeaseEnds => 4,
         Rejected::UnknownMemory | Rejected::Suspected | Rejected::Quarantined | Rejected::Relocated => 5,
-        Rejected::TooLarge { .. } | Rejected::NoDisk { .. } => 6,
+        Rejected::TooLarge { .. } | Rejected::TooLargeForGpu { .. } | Rejected::NoDisk { .. } => 6,
         Rejected::NoMemoryNow { .. } | Rejected::Pressure(_) => 7,
     }
 }

@@ -64,6 +64,15 @@ pub enum Rejected {
         /// Bytes that nothing is planned for.
         room: u64,
     },
+    /// Not within the GPU's limit.
+    TooLargeForGpu {
+        /// Bytes that the weights take there.
+        need: u64,
+        /// Bytes that nothing is planned for.
+        room: u64,
+        /// The GPU's limit in bytes.
+        limit: u64,
+    },
     /// Its disk has no room for the weights.
     NoDisk {
         /// Bytes of the weights.
@@ -118,6 +127,13 @@ impl fmt::Display for Rejected {
             Rejected::TooLarge { need, room } => {
                 write!(f, "needs {}, room for {}", Gib(*need), Gib(*room))
             }
+            Rejected::TooLargeForGpu { need, room, limit } => write!(
+                f,
+                "needs {}, room for {} within the GPU's {}: on a Mac, `sysctl iogpu.wired_limit_mb` sets that limit",
+                Gib(*need),
+                Gib(*room),
+                Gib(*limit)
+            ),
             Rejected::NoDisk { need, room } => {
                 write!(f, "needs {} of disk, room for {}", Gib(*need), Gib(*room))
             }
@@ -231,9 +247,24 @@ impl<'a> Site<'a> {
         }
     }
 
+    /// Physical memory as far as the engine may use it. The reserve lies outside the engine's limit.
+    fn memory(&self) -> Option<u64> {
+        let limit = self.node.engine_limit.unwrap_or(u64::MAX);
+        Some(self.node.memory_total?.min(limit.saturating_add(RESERVE_BYTES)))
+    }
+
+    /// Names the GPU's limit if that is what weights exceed.
+    fn too_large(&self, need: u64, room: u64) -> Rejected {
+        let is_binding = self.node.is_gpu_limited && self.memory() < self.node.memory_total;
+        match self.node.engine_limit.filter(|_| is_binding) {
+            Some(limit) => Rejected::TooLargeForGpu { need, room, limit },
+            None => Rejected::TooLarge { need, room },
+        }
+    }
+
     /// Bytes of weights that nothing is planned for; `None` when the node cannot tell its memory.
     pub(crate) fn room(&self) -> Option<u64> {
-        let total = self.node.memory_total?;
+        let total = self.memory()?;
         Some(total.saturating_sub(self.spoken_for()))
     }
 
@@ -245,7 +276,7 @@ impl<'a> Site<'a> {
 
     /// Whether more is planned for it than it has memory for.
     pub(crate) fn is_overfull(&self) -> bool {
-        let total = self.node.memory_total;
+        let total = self.memory();
         self.planned > 0 && total.is_some_and(|total| total < self.spoken_for())
     }
 
@@ -356,11 +387,11 @@ impl<'a> Site<'a> {
             .iter()
             .fold(0u64, |freed, victim| freed.saturating_add(self.need(victim)));
         let is_loaded = self.node.loaded.contains(&model.name);
-        let room = self.node.memory_total;
+        let room = self.memory();
         let room = room.map(|total| total.saturating_add(freed).saturating_sub(self.spoken_for()));
         match room {
             None if !is_loaded => return Err(Rejected::UnknownMemory),
-            Some(room) if need > room => return Err(Rejected::TooLarge { need, room }),
+            Some(room) if need > room => return Err(self.too_large(need, room)),
             // Loaded models take no more memory.
             _ if is_loaded => return Ok(()),
             _ => {}
