@@ -26,6 +26,7 @@ pub(crate) use slo::SloCommand;
 use std::path::PathBuf;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
+use pomona_common::policy::timeouts::ProgressTimeouts;
 
 /// Turns a team's Macs into one inference service.
 ///
@@ -206,7 +207,17 @@ pub(crate) enum Command {
     ManPages { folder: PathBuf },
     /// Speak the engine protocol for a server of another program.
     #[command(hide = true)]
-    AdoptedEngine,
+    AdoptedEngine {
+        /// Seconds without progress after which an answer fails.
+        #[arg(long, default_value_t = ProgressTimeouts::default().progress_s)]
+        progress_s: u32,
+        /// The same for batch answers.
+        #[arg(long, default_value_t = ProgressTimeouts::default().batch_progress_s)]
+        batch_progress_s: u32,
+        /// Slowest prefill of a server, in tokens a second.
+        #[arg(long, default_value_t = ProgressTimeouts::default().min_prefill_tok_s)]
+        min_prefill_tok_s: u32,
+    },
     /// Speak the engine protocol with made-up tokens (benchmarks and tests).
     #[command(hide = true)]
     EchoEngine {

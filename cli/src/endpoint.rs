@@ -1,8 +1,9 @@
 //! The cluster's `/v1` on this machine, asked with the key of the environment where there is one.
 
+use std::time::Duration;
+
 use anyhow::{Context, bail};
 use pomona_cluster_config::{Config, STARTER_MODEL};
-use pomona_common::limits;
 use serde_json::Value;
 use ureq::http::{Response, StatusCode};
 use ureq::{Body, RequestBuilder};
@@ -11,6 +12,9 @@ use crate::{admin, tables};
 
 /// In the environment and not among the settings, which services are installed with.
 const API_KEY_VARIABLE: &str = "POMONA_API_KEY";
+
+/// Guards against a hung endpoint only: a running one ends stalled answers itself.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Clone)]
 pub(crate) struct Endpoint {
@@ -22,8 +26,7 @@ impl Endpoint {
     pub(crate) fn new(config: &Config) -> Self {
         let agent = ureq::Agent::config_builder()
             .http_status_as_error(false)
-            // The longest wait for a slot, and the longest answer.
-            .timeout_global(Some(2 * limits::BATCH_WALL_CLOCK))
+            .timeout_global(Some(REQUEST_TIMEOUT))
             .proxy(None);
         Self {
             agent: agent.build().into(),

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use pomona_cluster_config::{Config, EngineKind};
 use pomona_common::ModelName;
+use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::unit::{Bytes, Reading};
 use pomona_decide::planner::RESERVE_BYTES;
 use pomona_node::adopted::servers::{self, Found, KNOWN};
@@ -158,7 +159,8 @@ fn inspect_server(
 ) -> anyhow::Result<(String, ModelName, Memory)> {
     let address = local_address(url).map_err(|why| anyhow::anyhow!("{url}: {why}"))?;
     let port = address.port;
-    let client = servers::client(address, key_file).map_err(anyhow::Error::msg)?;
+    let client =
+        servers::client(address, key_file, ProgressTimeouts::default()).map_err(anyhow::Error::msg)?;
     let has = runtime()?.block_on(servers::models(&client)).with_context(|| {
         let key = if key_file.is_none() {
             " (one that asks for an API key: --key-file)"

@@ -45,6 +45,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
 use pomona_cluster_config::Config;
+use pomona_common::policy::timeouts::ProgressTimeouts;
 
 use arguments::{Arguments, Command, ModelCommand};
 use progress::Progress;
@@ -70,8 +71,17 @@ fn main() -> ExitCode {
     if let Command::EchoEngine { step_ms } = arguments.command {
         return finish(pomona_node::echo::run(std::time::Duration::from_millis(step_ms)).map_err(Into::into));
     }
-    if let Command::AdoptedEngine = arguments.command {
-        return finish(run::adopted_engine());
+    if let Command::AdoptedEngine {
+        progress_s,
+        batch_progress_s,
+        min_prefill_tok_s,
+    } = arguments.command
+    {
+        return finish(run::adopted_engine(ProgressTimeouts {
+            progress_s,
+            batch_progress_s,
+            min_prefill_tok_s,
+        }));
     }
     let config = match settings::load(arguments.config.as_deref(), &Process) {
         Ok(config) => config,
@@ -147,7 +157,7 @@ fn dispatch(config: &Config, arguments: Arguments, progress: &Progress) -> anyho
         }
         Command::PullForPage { model } => models::pull_for_page(config, &model),
         Command::ManPages { folder } => Ok(clap_mangen::generate_to(Arguments::command(), folder)?),
-        Command::EchoEngine { .. } | Command::AdoptedEngine => Ok(()),
+        Command::EchoEngine { .. } | Command::AdoptedEngine { .. } => Ok(()),
     }
 }
 

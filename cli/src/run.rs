@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use pomona_cluster_config::Config;
+use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::{ClusterId, limits};
 use pomona_coordinator::Coordinator;
 use pomona_link::Authority;
@@ -23,10 +24,10 @@ use crate::{first_model, store_node, tables};
 const WORKERS_MAX: usize = 4;
 
 /// Runs as an engine that forwards to an adopted server.
-pub(crate) fn adopted_engine() -> anyhow::Result<()> {
+pub(crate) fn adopted_engine(timeouts: ProgressTimeouts) -> anyhow::Result<()> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_all().build()?;
-    Ok(runtime.block_on(pomona_node::adopted::engine::run())?)
+    Ok(runtime.block_on(pomona_node::adopted::engine::run(timeouts))?)
 }
 
 /// What to run in this process.
@@ -47,7 +48,7 @@ pub(crate) fn run(
     pomona_probe::allow_open_files(limits::OPEN_FILES);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKERS_MAX.min(std::thread::available_parallelism().map_or(1, Into::into)))
-        .max_blocking_threads(8)
+        .max_blocking_threads(8 + pomona_api::TOKENIZER_THREADS)
         .enable_all()
         .build()?;
     runtime.block_on(run_parts(config, file, parts, progress))

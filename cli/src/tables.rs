@@ -202,6 +202,9 @@ pub(crate) fn models(config: &Config, json: bool) -> anyhow::Result<()> {
             vec![
                 text(&model["name"]),
                 gib(model["weight_bytes"].as_f64().unwrap_or(0.0)),
+                model["usable_context"]
+                    .as_u64()
+                    .map_or("-".into(), |tokens| tokens.to_string()),
                 model["context"].to_string(),
                 if nodes.is_empty() {
                     "not loaded".into()
@@ -211,7 +214,7 @@ pub(crate) fn models(config: &Config, json: bool) -> anyhow::Result<()> {
             ]
         })
         .collect();
-    table(&["MODEL", "SIZE", "CONTEXT", "LOADED ON"], rows);
+    table(&["MODEL", "SIZE", "CONTEXT", "TRAINED", "LOADED ON"], rows);
     Ok(())
 }
 

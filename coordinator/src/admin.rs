@@ -36,7 +36,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use pomona_api::Backend;
 use pomona_clocks::wall_s;
-use pomona_common::{ModelName, limits};
+use pomona_common::{ModelName, ModelRecord, limits};
 use pomona_decide::gates::GateOptions;
 use pomona_decide::{Audited, ClusterState, Command, Reply, presence, standing};
 use pomona_link::Authority;
@@ -172,6 +172,7 @@ async fn status(admin: AdminCaller) -> Json {
                 "version": connected.as_ref().map(|connected| connected.version.clone()),
                 "report_age_ms": report.as_ref().map(|(age, _)| age.as_millis() as u64),
                 "report": report.as_ref().map(|(_, report)| report),
+                "capacity": connected.as_ref().and_then(|connected| connected.capacity()),
                 "target": state.plan.nodes.get(id),
                 "kills_s": record.kills_s,
                 "availability": state.availability(*id, wall_s()),
@@ -208,11 +209,19 @@ async fn status(admin: AdminCaller) -> Json {
         "coordinators": coordinators::listed(&backend.replica, &admin.peers),
         "plan": state.plan.id,
         "nodes": nodes,
-        "models": state.catalogue.values().collect::<Vec<_>>(),
+        "models": state.catalogue.values().map(|model| model_json(backend, model)).collect::<Vec<_>>(),
         "loaded": backend.loaded(),
         "not_ready": backend.not_ready(),
     });
     Json(body)
+}
+
+/// A catalogue record with its largest usable context, which is null until a node reports one.
+fn model_json(backend: &CoordinatorBackend, model: &ModelRecord) -> Value {
+    let mut record = json!(model);
+    record["trained_context"] = json!(model.context);
+    record["usable_context"] = json!(backend.usable_context(model));
+    record
 }
 
 /// Removes a model from the catalogue. The leader adds it again if a connected node still stores it, so the store has

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use pomona_api::{Access, Backend, GenerationStream, IngressStats, Reported, TextCache, UsageLog};
+use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::{Aliases, Class, Failure, Generation, ModelName, ModelRecord, NodeId, Slo, TextRequest};
 use pomona_raft::Replica;
@@ -26,6 +27,7 @@ pub(crate) struct CoordinatorBackend {
     ingress_stats: Arc<IngressStats>,
     access: Access,
     usage: UsageLog,
+    timeouts: ProgressTimeouts,
 }
 
 impl CoordinatorBackend {
@@ -35,6 +37,7 @@ impl CoordinatorBackend {
         (access, usage): (Access, UsageLog),
         clouds: Arc<Clouds>,
         admin: PathBuf,
+        timeouts: ProgressTimeouts,
     ) -> Self {
         Self {
             admin,
@@ -46,6 +49,7 @@ impl CoordinatorBackend {
             ingress_stats: Arc::default(),
             access,
             usage,
+            timeouts,
         }
     }
 
@@ -106,6 +110,15 @@ impl Backend for CoordinatorBackend {
         self.replica.known().catalogue.get(&name).cloned()
     }
 
+    fn usable_context(&self, model: &ModelRecord) -> Option<u32> {
+        let usable = *self.sessions.contexts().get(&model.name)?;
+        Some(usable.min(model.context))
+    }
+
+    fn timeouts(&self) -> ProgressTimeouts {
+        self.timeouts
+    }
+
     fn aliases(&self) -> Aliases {
         self.replica.known().aliases.in_force()
     }
@@ -138,6 +151,7 @@ impl Backend for CoordinatorBackend {
                     shed_level: state.shedding(node).shed_level,
                     stalled_for: connected.stands_for(),
                     gates: Some(state.gates.stages(node)),
+                    capacity: connected.capacity().and_then(|capacity| capacity.engine.clone()),
                 })
             })
             .collect()

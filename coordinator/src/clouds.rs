@@ -15,11 +15,10 @@ use pomona_common::{
     Accounting, AnswerSource, CloudName, Failure, Fallback, FinishReason, ModelName, Money, Prices,
     TextRequest, Usage, limits,
 };
-use pomona_decide::clouds::MAX_SPILL_S;
 use pomona_decide::{AuditRecord, CloudUsage, Command, Reply, Reserved, Spill, SpillId};
 use pomona_dispatch::SPILL_TIMEOUT;
 use pomona_raft::Replica;
-use pomona_upstream::{Answer, Client, Piece, Rate, Settings, Turn, UpstreamError};
+use pomona_upstream::{Answer, Client, Piece, Rate, Settings, Timeouts, Turn, UpstreamError};
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
@@ -27,8 +26,6 @@ use crate::random::random;
 
 /// Attempts to record the cost of an answer. After that, the whole reservation counts as spent.
 const SETTLE_ATTEMPTS: u32 = 4;
-/// Time for all attempts.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 const SETTLE_BACKOFF: Duration = Duration::from_secs(3);
 
 /// The clouds that this coordinator is configured for.
@@ -243,7 +240,9 @@ fn client(config: &CloudConfig) -> Result<Client, String> {
         key,
         parallel: config.parallel,
         rate: Rate::new(config.requests_per_minute, config.tokens_per_minute),
-        first_text: config.first_text,
+        timeouts: Timeouts::Cloud {
+            first_text: config.first_text,
+        },
         left_alone: true,
         authorities: config.authorities.as_deref().map(read).transpose()?,
         max_tokens_field: config.max_tokens_field.clone(),
@@ -358,8 +357,6 @@ impl CloudRequest {
         began: Instant,
     ) -> Option<CloudUsage> {
         let first = began.elapsed();
-        // The reservation ends after `MAX_SPILL_S`, whatever the class allows.
-        let limit = limits::wall_clock(self.ask.class).min(Duration::from_secs(MAX_SPILL_S) - SETTLE_TIMEOUT);
         let mut tokens = 0u64;
         loop {
             let (event, took) = match piece {
@@ -395,13 +392,8 @@ impl CloudRequest {
             if !matches!(sent, Ok(Ok(()))) {
                 return None;
             }
-            let left = limit.saturating_sub(began.elapsed());
+            // The client bounds the wait for each piece. An answer that outlasts its reservation counts as all of it.
             let next = tokio::select! {
-                () = tokio::time::sleep(left) => {
-                    let limit_s = limit.as_secs();
-                    let _ = sender.try_send(GenerationEvent::Failed(Failure::TimedOut { limit_s }));
-                    return None;
-                }
                 next = answer.next() => next.and_then(|next| next.ok_or(UpstreamError::BrokeOff)),
                 () = sender.closed() => return None,
             };

@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::gate_counters::{GateCounters, Speeds};
-use pomona_common::machine::plausible::keep_short;
+use pomona_common::machine::plausible::{keep_plausible_capacity, keep_short};
 use pomona_common::machine::report::{ModelProgress, NodeReport};
 use pomona_common::policy::spending::Batch;
 use pomona_common::protocol::control::StreamRequest;
@@ -53,6 +54,8 @@ struct SoftState {
     /// `None` if it has not reported any.
     gate_counters: Option<Arc<GateCounters>>,
     speeds: Option<Speeds>,
+    /// `None` for nodes before protocol 18.
+    capacity: Option<Arc<NodeCapacity>>,
     /// Of the latest report.
     progress: Vec<ModelProgress>,
     /// Reported cause of the latest kill of its engine, by model.
@@ -115,6 +118,19 @@ impl Connected {
     pub(crate) fn set_gate_counters(&self, mut gate_counters: GateCounters) {
         gate_counters.keep_plausible();
         self.soft().gate_counters = Some(Arc::new(gate_counters));
+    }
+
+    /// Returns whether a usable context has changed.
+    pub(crate) fn set_capacity(&self, mut capacity: NodeCapacity) -> bool {
+        keep_plausible_capacity(&mut capacity);
+        let capacity = Arc::new(capacity);
+        let before = self.soft().capacity.replace(capacity.clone());
+        let before = before.as_ref().and_then(|before| before.engine.as_ref());
+        before.map(|engine| &engine.contexts) != capacity.engine.as_ref().map(|engine| &engine.contexts)
+    }
+
+    pub(crate) fn capacity(&self) -> Option<Arc<NodeCapacity>> {
+        self.soft().capacity.clone()
     }
 
     pub(crate) fn set_progress(&self, mut progress: Vec<ModelProgress>) {

@@ -89,6 +89,7 @@ async fn exchange_messages(
             .report()
             .filter(|_| !seen.has_removed_coordinator(replica.number()));
         updates.extend(report.and_then(|(_, report)| sent.comfort(&seen, id, &report.machine.chip)));
+        updates.extend(sent.contexts(&seen, &backend.sessions));
         let fetch_orders = sent.fetch_orders(&seen, id, &connected, &backend.sessions);
         for message in updates.into_iter().chain(fetch_orders) {
             send.send(&message).await?;
@@ -153,6 +154,11 @@ fn on_message(sessions: &Sessions, id: NodeId, connected: &Connected, message: N
             sessions.changed.notify_one();
         }
         NodeMessage::GateCounters(gate_counters) => connected.set_gate_counters(*gate_counters),
+        NodeMessage::Capacity(capacity) => {
+            if connected.set_capacity(*capacity) {
+                sessions.update_contexts();
+            }
+        }
         NodeMessage::Speeds(speeds) => connected.set_speeds(speeds),
         NodeMessage::Progress(progress) => connected.set_progress(progress),
         NodeMessage::KillCauses(causes) => connected.set_kill_causes(causes),

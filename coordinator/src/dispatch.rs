@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use pomona_api::GenerationStream;
 use pomona_clocks::wall_s;
+use pomona_common::machine::capacity::ContextFit;
 use pomona_common::{
     Accounting, Class, Failure, Generation, ModelName, NodeId, Pools, Seek, ShedLevel, TextRequest, limits,
 };
@@ -246,6 +247,9 @@ impl Dispatcher {
                 let of_class = class.map_or(0, |class| class.running + class.waiting);
                 let slots = engine.knobs.class(generation.class).max_slots;
                 let shed_level = state.shedding(*id).shed_level;
+                let context = connected
+                    .capacity()
+                    .and_then(|capacity| capacity.context(&generation.model));
                 Some(Candidate {
                     node: *id,
                     report_age: connected.report_age(),
@@ -266,6 +270,7 @@ impl Dispatcher {
                         slots,
                     ),
                     prefill_ms: prefills.ms_per_token(&generation.model, *id, now),
+                    context: ContextFit::of(generation, context),
                 })
             })
             .collect()
@@ -289,7 +294,9 @@ impl Dispatcher {
         }
         // Nodes that shed load refuse batch requests; other classes only try them last.
         let is_batch = generation.class == Class::Batch;
-        let is_no_use = |one: &Candidate| avoid.contains(&one.node) || (is_batch && one.is_shedding);
+        let is_no_use = |one: &Candidate| {
+            avoid.contains(&one.node) || (is_batch && one.is_shedding) || one.context.refusal().is_some()
+        };
         if candidates.iter().all(is_no_use) {
             let known: Vec<NodeId> = candidates.iter().map(|one| one.node).collect();
             let planned = self.planned(generation).into_iter();
@@ -322,6 +329,7 @@ impl Dispatcher {
                 full: false,
                 warm: PrefixHit::default(),
                 prefill_ms: None,
+                context: ContextFit::of(generation, None),
             })
             .collect()
     }
@@ -337,10 +345,12 @@ impl Targets for Dispatcher {
     ) -> Result<(NodeId, GrantedStream), Failure> {
         let hashes = PrefixHashes::of(generation);
         let candidates = self.worth_asking(generation, &hashes, avoid).await;
+        // Nodes that cannot hold the prompt are not asked, and count as having refused.
+        let too_small = candidates.iter().filter_map(|one| one.context.refusal());
+        let mut refusal = too_small.reduce(soonest_retry);
         let (others, fresh): (Vec<_>, Vec<_>) = candidates
             .into_iter()
             .partition(|candidate| avoid.contains(&candidate.node));
-        let mut refusal = None;
         // Pools are applied here, so nodes need not know of them.
         let chosen = Generation {
             pools: Pools::default(),

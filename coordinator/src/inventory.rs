@@ -20,10 +20,11 @@ pub(crate) fn inventory(sessions: &Sessions) -> Inventory {
                 serves: true,
                 disk_free: connected.disk_free(),
             };
-            Some((
-                *id,
-                NodeInventory::of(&report, connected.report_age(), store, joules),
-            ))
+            let mut node = NodeInventory::of(&report, connected.report_age(), store, joules);
+            if let Some(capacity) = connected.capacity() {
+                node.apply_capacity(&capacity);
+            }
+            Some((*id, node))
         })
         .collect()
 }
@@ -35,6 +36,9 @@ pub(crate) fn signals(sessions: &Sessions) -> BTreeMap<NodeId, NodeSignals> {
         .filter_map(|(id, connected)| {
             let (_, report) = connected.report()?;
             let mut signals = NodeSignals::of(&report, connected.gate_counters(), connected.report_age());
+            if let Some(capacity) = connected.capacity() {
+                signals.discount_cache(&report, &capacity);
+            }
             signals.speeds = connected.speeds();
             signals.kill_causes = connected.kill_causes();
             Some((id, signals))

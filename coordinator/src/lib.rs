@@ -248,6 +248,7 @@ impl Coordinator {
             (access, usage),
             clouds,
             self.socket.clone(),
+            config.timeouts,
         )))
     }
 

@@ -18,6 +18,8 @@ use crate::backend::CoordinatorBackend;
 
 /// Time limit for the request after a node has opened a stream.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit for a tokenizer or an admin query, the wait for a permit included.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 /// Concurrent answers per node and class: as many as the node's own queue would take.
 const MAX_ANSWERS: usize = limits::QUEUE.capacity;
 /// Tokenizers that one node fetches at once: they are megabytes, and the node keeps them.
@@ -58,14 +60,23 @@ impl Requests {
         }
     }
 
-    /// Serves one stream that the node opened, for no longer than a request of its class may take.
+    /// Serves one stream that the node opened. Answers have no time limit here: the node's endpoint drops the stream
+    /// when its own progress timeout expires.
     pub(crate) async fn serve(self: Arc<Self>, send: FrameSender, mut receive: FrameReceiver) {
         let request = match receive.expect::<StreamRequest>(REQUEST_TIMEOUT).await {
             Ok(request) => request.whole(),
             Err(error) => return tracing::debug!(%error, "a node opened a stream and asked for nothing"),
         };
-        let limit = limits::wall_clock(class_of(&request));
-        match tokio::time::timeout(limit, self.answer(request, (send, receive))).await {
+        let is_fetch = matches!(
+            request,
+            StreamRequest::FetchText(_) | StreamRequest::AdminQuery(_)
+        );
+        let answer = self.answer(request, (send, receive));
+        let outcome = match is_fetch {
+            true => tokio::time::timeout(FETCH_TIMEOUT, answer).await,
+            false => Ok(answer.await),
+        };
+        match outcome {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::debug!(%error, "stream of a node ended"),
             Err(_) => tracing::info!("an answer for a node took too long"),
@@ -85,6 +96,8 @@ impl Requests {
             | StreamRequest::GenerateBetter(generation, ..)
             | StreamRequest::GenerateWith(generation, _) => {
                 let permit = answers.try_acquire();
+                let model = self.backend.model(generation.model.as_str());
+                let kv_bytes_per_token = model.map_or(0, |model| model.kv_bytes_per_token);
                 let answer = match self.check(&generation) {
                     Err(failure) => Err(failure),
                     Ok(()) if permit.is_err() => Err(Failure::Overloaded {
@@ -97,7 +110,7 @@ impl Requests {
                         () = send.given_up() => return Ok(()),
                     },
                 };
-                pomona_dispatch::serve(answer, (send, receive)).await
+                pomona_dispatch::serve(answer, kv_bytes_per_token, (send, receive)).await
             }
             StreamRequest::Spill(ask) | StreamRequest::SpillWith(ask, _) => {
                 let permit = answers.try_acquire();
@@ -113,7 +126,8 @@ impl Requests {
                         () = send.given_up() => return Ok(()),
                     },
                 };
-                pomona_dispatch::serve(answer, (send, receive)).await
+                // Clouds refuse no request by a KV budget.
+                pomona_dispatch::serve(answer, 0, (send, receive)).await
             }
             StreamRequest::AdminQuery(path) => {
                 let _permit = self.texts.acquire().await;

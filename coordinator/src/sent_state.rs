@@ -33,6 +33,7 @@ pub(crate) struct SentState {
     /// Sent in every session, like the lease.
     shedding: Option<Shedding>,
     comfort: Option<Option<Watts>>,
+    contexts: BTreeMap<ModelName, u32>,
     keys: keys::SentKeys,
     /// Sources sent for each model, and whether it is relayed through here.
     sources: BTreeMap<ModelName, (Vec<SocketAddr>, bool)>,
@@ -114,6 +115,26 @@ impl SentState {
         self.comfort = Some(watts);
         let applied = state.recent.index();
         has_changed.then_some(CoordinatorMessage::Comfort { applied, watts })
+    }
+
+    /// Largest usable contexts, if they have changed since the last call. The catalogue bounds the message's size.
+    pub(crate) fn contexts(
+        &mut self,
+        state: &ClusterState,
+        sessions: &Sessions,
+    ) -> Option<CoordinatorMessage> {
+        let all = sessions.contexts();
+        let listed = || {
+            all.iter()
+                .filter(|(model, _)| state.catalogue.contains_key(*model))
+        };
+        if listed().eq(&self.contexts) {
+            return None;
+        }
+        self.contexts = listed()
+            .map(|(model, context)| (model.clone(), *context))
+            .collect();
+        Some(CoordinatorMessage::Contexts(self.contexts.clone()))
     }
 
     /// Has shedding and comfort sent again: another coordinator may have sent other values meanwhile, and be gone.

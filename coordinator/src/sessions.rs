@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use pomona_common::{KeyPrint, NodeId, limits};
+use pomona_common::{KeyPrint, ModelName, NodeId, limits};
 use pomona_link::LinkError;
 use pomona_raft::Replica;
 
@@ -14,6 +14,8 @@ use crate::telemetry::Collector;
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
     nodes: Mutex<BTreeMap<NodeId, Arc<Connected>>>,
+    /// Largest usable context of each model. Cached, because every session reads it after each message.
+    contexts: Mutex<Arc<BTreeMap<ModelName, u32>>>,
     /// History of the nodes' reports.
     pub(crate) collector: Collector,
     /// Notified when the planner has something new to consider.
@@ -27,6 +29,28 @@ impl Sessions {
 
     pub(crate) fn get(&self, id: NodeId) -> Option<Arc<Connected>> {
         self.lock().get(&id).cloned()
+    }
+
+    /// Largest usable context of each model on any connected node, in tokens.
+    pub(crate) fn contexts(&self) -> Arc<BTreeMap<ModelName, u32>> {
+        self.contexts
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
+    /// Recomputes the largest contexts after a node's have changed, or a node has left.
+    pub(crate) fn update_contexts(&self) {
+        // Held throughout, so that an older result cannot replace a newer one.
+        let mut contexts = self.contexts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut largest = BTreeMap::new();
+        for capacity in self.all().values().filter_map(|node| node.capacity()) {
+            for (model, context) in capacity.engine.iter().flat_map(|engine| &engine.contexts) {
+                let known = largest.entry(model.clone()).or_insert(*context);
+                *known = (*known).max(*context);
+            }
+        }
+        *contexts = Arc::new(largest);
     }
 
     /// Whether an answer of any node passes through here.
@@ -107,6 +131,8 @@ impl Drop for Registered<'_> {
         {
             nodes.remove(&self.id);
         }
+        drop(nodes);
+        self.sessions.update_contexts();
         self.sessions.changed.notify_one();
     }
 }

@@ -13,6 +13,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use pomona_cluster_config::server_address;
+use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::{ModelDigests, ModelName, ModelRecord, ServerAddress};
 use pomona_upstream::Client;
 use serde::{Deserialize, Serialize};
@@ -116,8 +117,8 @@ impl Adopted {
     ///
     /// # Errors
     /// The server is elsewhere, or its key cannot be read.
-    pub fn client(&self) -> Result<Client, String> {
-        servers::client(self.address()?, self.key_file.as_deref())
+    pub fn client(&self, timeouts: ProgressTimeouts) -> Result<Client, String> {
+        servers::client(self.address()?, self.key_file.as_deref(), timeouts)
     }
 
     /// The model's record for the cluster. Servers with a model of the same name are assumed to have the same contents.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use pomona_api::{Access, Backend, GenerationStream, IngressStats, Reported, TextCache, UsageLog};
+use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::{Aliases, Class, Failure, Generation, ModelName, ModelRecord, NodeId, Slo, TextRequest};
 use pomona_text::ModelText;
 
@@ -72,6 +73,15 @@ impl Backend for NodeBackend {
         self.ingress.model(name)
     }
 
+    fn usable_context(&self, model: &ModelRecord) -> Option<u32> {
+        let usable = self.ingress.usable_context(&model.name)?;
+        Some(usable.min(model.context))
+    }
+
+    fn timeouts(&self) -> ProgressTimeouts {
+        self.ingress.timeouts
+    }
+
     fn aliases(&self) -> Aliases {
         self.ingress.aliases()
     }
@@ -117,6 +127,7 @@ impl Backend for NodeBackend {
                 .stalled_since
                 .map(|since| since.elapsed()),
             gates: None,
+            capacity: self.supervisor.capacity().engine,
         }]
     }
 

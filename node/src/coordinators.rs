@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use pomona_common::ModelRecord;
+use pomona_common::{ModelName, ModelRecord};
 use pomona_link::{Contacts, FasterPath, Paths, Role, Session, Source};
 use pomona_node_decide::Reachable;
 use tokio::sync::Notify;
@@ -33,6 +33,8 @@ struct Inner {
     sessions: Mutex<BTreeMap<u64, Session>>,
     /// The cluster's models, by coordinator, with the index of its log.
     catalogues: Mutex<BTreeMap<u64, Catalogue>>,
+    /// Largest usable context of each model, by coordinator.
+    contexts: Mutex<BTreeMap<u64, BTreeMap<ModelName, u32>>>,
     contacts_changed: Notify,
     /// When the machine woke last, and after how long, in milliseconds.
     woke: Mutex<Option<(Instant, u64)>>,
@@ -64,6 +66,7 @@ impl Coordinators {
             paths: Mutex::default(),
             sessions: Mutex::default(),
             catalogues: Mutex::default(),
+            contexts: Mutex::default(),
             contacts_changed: Notify::new(),
             woke: Mutex::default(),
             is_revoked: AtomicBool::new(false),
@@ -204,6 +207,22 @@ impl Coordinators {
         newest.map(|(_, models)| models.clone()).unwrap_or_default()
     }
 
+    /// Records the largest usable contexts that a coordinator sees.
+    pub(crate) fn learn_contexts(&self, peer: Role, contexts: BTreeMap<ModelName, u32>) {
+        if let Some(number) = peer.coordinator() {
+            lock(&self.0.contexts).insert(number, contexts);
+        }
+    }
+
+    /// Largest usable context of a model in the cluster, in tokens, if a coordinator in reach knows one.
+    pub(crate) fn context(&self, model: &ModelName) -> Option<u32> {
+        let contexts = lock(&self.0.contexts);
+        contexts
+            .values()
+            .filter_map(|of_one| of_one.get(model).copied())
+            .max()
+    }
+
     /// Coordinators that can be asked now.
     pub(crate) fn reachable(&self) -> Vec<Reachable> {
         let sessions = lock(&self.0.sessions);
@@ -275,6 +294,7 @@ impl Drop for SessionGuard {
         if let Some(session) = self.accepted.take() {
             lock(&self.coordinators.0.sessions).remove(&self.peer);
             lock(&self.coordinators.0.catalogues).remove(&self.peer);
+            lock(&self.coordinators.0.contexts).remove(&self.peer);
             lock(&self.coordinators.0.paths).ended(self.peer);
             // Answers that come through the session hold handles of it.
             session.close("the node ends this session");

@@ -112,6 +112,9 @@ impl Echo {
             EngineCommand::Unload(model) => self.unload(model),
             EngineCommand::Start { sequence, generation }
             | EngineCommand::StartScoring { sequence, generation }
+            | EngineCommand::StartWithBoundaries {
+                sequence, generation, ..
+            }
             | EngineCommand::StartWithin {
                 sequence, generation, ..
             } => {
@@ -141,8 +144,10 @@ impl Echo {
                 self.pace = percent;
                 Ok(())
             }
-            // Nothing waits here.
-            EngineCommand::Slos(_) | EngineCommand::Short(_) => Ok(()),
+            // Nothing waits here, and nothing takes memory.
+            EngineCommand::Slos(_) | EngineCommand::Short(_) | EngineCommand::AutomaticBudget { .. } => {
+                Ok(())
+            }
             EngineCommand::Report => {
                 self.send(&EngineEvent::Progress(self.steps))?;
                 let report = self.report();

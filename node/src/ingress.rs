@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_api::GenerationStream;
+use pomona_common::machine::capacity::ContextFit;
+use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::{
     Accounting, Aliases, AnswerSource, Class, Failure, Fallback, Generation, ModelName, ModelRecord, NodeId,
@@ -39,6 +41,7 @@ pub(crate) struct Ingress {
     keys: Keys,
     migrations: Arc<Semaphore>,
     waiting: Arc<Waiting>,
+    pub(crate) timeouts: ProgressTimeouts,
 }
 
 impl Ingress {
@@ -48,6 +51,7 @@ impl Ingress {
         (supervisor, instructions): (Supervisor, watch::Receiver<Instructions>),
         coordinators: Coordinators,
         keys: Keys,
+        timeouts: ProgressTimeouts,
     ) -> Self {
         Self {
             id,
@@ -58,6 +62,7 @@ impl Ingress {
             keys,
             migrations: pomona_dispatch::migration_permits(),
             waiting: Arc::default(),
+            timeouts,
         }
     }
 
@@ -137,6 +142,13 @@ impl Ingress {
         })
     }
 
+    /// Largest usable context of a model on this node or any other, in tokens.
+    pub(crate) fn usable_context(&self, model: &ModelName) -> Option<u32> {
+        self.supervisor
+            .context(model)
+            .max(self.coordinators.context(model))
+    }
+
     pub(crate) fn aliases(&self) -> Aliases {
         self.instructions
             .borrow()
@@ -201,7 +213,13 @@ impl Ingress {
         let view = self.supervisor.view();
         let view = view.borrow();
         if view.loaded.contains(&generation.model) {
+            let context = view.capacity.context(&generation.model);
             drop(view);
+            if ContextFit::of(generation, context).is_poor()
+                && self.coordinators.context(&generation.model) > context
+            {
+                return LocalModel::Small;
+            }
             let slo = self.slo(generation.class);
             // A resumed answer continues wherever that is soonest, so only new ones count as late.
             let is_new = generation.resume.is_empty();
@@ -311,7 +329,10 @@ impl Targets for Ingress {
                 // Another target's refusal says more than the loss of a coordinator.
                 Err(Failure::NodeLost) => {}
                 Err(failure) => {
-                    let is_full = matches!(failure, Failure::Overloaded { .. });
+                    let is_full = matches!(
+                        failure,
+                        Failure::Overloaded { .. } | Failure::ContextExceeded { .. }
+                    );
                     if (is_full || seek == Seek::Better) && target != IngressTarget::Here {
                         refused.push(seek);
                     }

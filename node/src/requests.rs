@@ -62,13 +62,15 @@ impl Requests {
             | StreamRequest::GenerateText(generation, ..)
             | StreamRequest::GenerateBetter(generation, ..)
             | StreamRequest::GenerateWith(generation, _) => {
+                let model = self.ingress.model(generation.model.as_str());
+                let kv_bytes_per_token = model.map_or(0, |model| model.kv_bytes_per_token);
                 let answer = if self.drain.begun.is_cancelled() {
                     // The coordinator tries elsewhere.
                     Err(Failure::NodeLost)
                 } else {
                     self.ingress.generate_here(*generation).await
                 };
-                pomona_dispatch::serve(answer, (send, receive)).await
+                pomona_dispatch::serve(answer, kv_bytes_per_token, (send, receive)).await
             }
             StreamRequest::FetchText(model) => match spawn_blocking(move || self.store.text(&model)).await {
                 Ok(Ok(bundle)) => pomona_dispatch::send_last(send, &bundle).await,

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::{KnobSet, ModelRecord, NodeId, REVOKED, StoreKey};
 use pomona_link::{
@@ -96,6 +97,7 @@ impl SessionContext {
     ) -> Result<(), LinkError> {
         // A store that is not read yet looks empty, and the planner would act on that.
         self.store.scanned().await;
+        self.supervisor.probed().await;
         let identity = self.identity(address).await?;
         // Per session: its coordinator does not know of renewals by others.
         let renewed = self.credentials.are_fresh().then(pomona_clocks::wall);
@@ -227,7 +229,7 @@ impl SessionContext {
                         return Ok(());
                     }
                     let reported = reports.borrow_and_update().clone();
-                    send_report(send, &reported).await?;
+                    send_report(send, &reported, self.supervisor.capacity()).await?;
                 }
             }
         }
@@ -294,6 +296,9 @@ impl SessionContext {
             CoordinatorMessage::Catalogue { applied, models } => {
                 coordinators.learn_catalogue(session.peer().role, applied, models)
             }
+            CoordinatorMessage::Contexts(contexts) => {
+                coordinators.learn_contexts(session.peer().role, contexts)
+            }
             CoordinatorMessage::Members(members) => {
                 self.members.send_replace(Arc::new(members.into_iter().collect()));
             }
@@ -332,7 +337,13 @@ impl SessionContext {
     }
 }
 
-async fn send_report(send: &mut FrameSender, reported: &Reported) -> Result<(), LinkError> {
+async fn send_report(
+    send: &mut FrameSender,
+    reported: &Reported,
+    capacity: NodeCapacity,
+) -> Result<(), LinkError> {
+    // First, because the planner acts on a session's first report.
+    send.send(&NodeMessage::Capacity(Box::new(capacity))).await?;
     let mut report = (*reported.report).clone();
     // The report may be from before a sleep, and coordinators go by its clock.
     report.wall_ms = pomona_clocks::wall_ms();

@@ -126,7 +126,9 @@ impl Services {
             node: id,
             program: engine_program(config)?,
             knobs: config.knobs.clone(),
+            automatic_kv_budget: config.automatic_kv_budget,
             slos: config.slos.clone(),
+            timeouts: config.timeouts,
             folder: state.folder.clone(),
         };
         let name = default_name(config);
@@ -162,7 +164,14 @@ impl Services {
         );
         let coordinators = Coordinators::new(&state.coordinator_addresses(config)?);
         let engine = (supervisor.clone(), instructed.watch());
-        let ingress = Ingress::new(id, store.clone(), engine, coordinators.clone(), keys.clone());
+        let ingress = Ingress::new(
+            id,
+            store.clone(),
+            engine,
+            coordinators.clone(),
+            keys.clone(),
+            config.timeouts,
+        );
         Ok(Self {
             supervisor,
             lease,

@@ -2,6 +2,7 @@
 //! start again; the others end with an error.
 
 mod actor;
+mod capacity;
 mod instructed;
 mod last_run;
 mod machine_now;
@@ -17,9 +18,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_api::{StopHandle, StopSignal, stop_pair};
+use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::gate_counters::{FirstToken, Speeds};
 use pomona_common::machine::report::{EngineReport, MachineReport};
 use pomona_common::policy::plan::NodeTarget;
+use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
     Accounting, Class, EngineKnobs, Failure, Generation, ModelName, NodeId, Slo, SloSet, limits,
@@ -59,7 +62,10 @@ pub(crate) struct Setup {
     pub(crate) node: NodeId,
     pub(crate) program: EngineProgram,
     pub(crate) knobs: EngineKnobs,
+    /// Whether the engine derives its KV budget from the machine.
+    pub(crate) automatic_kv_budget: bool,
     pub(crate) slos: SloSet,
+    pub(crate) timeouts: ProgressTimeouts,
     /// The node's folder, with a record of the running engine.
     pub(crate) folder: PathBuf,
 }
@@ -81,8 +87,11 @@ pub(crate) struct EngineView {
     pub(crate) loading: BTreeMap<ModelName, (u64, u64)>,
     /// Models that could not be loaded, and why.
     pub(crate) failed: BTreeMap<ModelName, String>,
-    /// KV budget that the engine runs or will run with.
+    /// Configured KV budget. Under an automatic budget it is the default, which older coordinators reserve.
     pub(crate) kv_budget_bytes: u64,
+    pub(crate) capacity: NodeCapacity,
+    /// Whether the GPU's limit has been asked for.
+    is_probed: bool,
     /// Times that a signal has ended the engine.
     pub(crate) kills: u64,
     /// Kills by the system, by the model that is to blame.
@@ -232,6 +241,10 @@ impl Supervisor {
             } else {
                 setup.knobs.kv_budget_bytes
             },
+            capacity: NodeCapacity {
+                is_automatic: setup.automatic_kv_budget,
+                ..NodeCapacity::default()
+            },
             ..EngineView::default()
         });
         let (last_run, left) = LastRun::open(&setup.folder);
@@ -333,6 +346,23 @@ impl Supervisor {
         let mut steps = self.prompts.steps();
         // The sender lives as long as this does.
         while steps.changed().await.is_ok() && !self.is_late(generation, asked.elapsed(), slo) {}
+    }
+
+    /// Waits until the GPU's limit is known, if it can be.
+    pub(crate) async fn probed(&self) {
+        let mut view = self.view();
+        // Fails only when the node is stopping.
+        let _ = view.wait_for(|view| view.is_probed).await;
+    }
+
+    /// Memory of the engine, as it last reported it.
+    pub(crate) fn capacity(&self) -> NodeCapacity {
+        self.view.borrow().capacity.clone()
+    }
+
+    /// Usable context of a loaded model, in tokens.
+    pub(crate) fn context(&self, model: &ModelName) -> Option<u32> {
+        self.view.borrow().capacity.context(model)
     }
 
     /// Watches the engine's state.

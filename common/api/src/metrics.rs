@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use pomona_common::Histogram;
+use pomona_common::machine::capacity::EngineCapacity;
 use pomona_common::machine::conditions::{Conditions, Supply};
 use pomona_common::machine::report::{EngineReport, MachineReport};
 use pomona_common::policy::gate::Gate;
@@ -66,6 +67,9 @@ pub(crate) fn render(reports: &[Reported], ingress: &IngressStats, usage_lost: u
         );
         if let Some(report) = &report.engine {
             engine(&mut out, &node, report);
+        }
+        if let Some(reported) = &reported.capacity {
+            capacity(&mut out, &node, reported);
         }
     }
     out.finish()
@@ -212,6 +216,30 @@ fn engine(out: &mut Text, node: &str, engine: &EngineReport) {
             "gauge",
             &labels,
             loaded.weight_bytes as f64,
+        );
+    }
+}
+
+fn capacity(out: &mut Text, node: &str, capacity: &EngineCapacity) {
+    let bytes = [
+        ("pomona_engine_kv_budget_bytes", Some(capacity.budget.kv)),
+        ("pomona_engine_scratch_bytes", Some(capacity.budget.scratch)),
+        ("pomona_engine_kv_cached_bytes", Some(capacity.cached)),
+        ("pomona_engine_peak_memory_bytes", Some(capacity.peak)),
+        ("pomona_engine_gpu_limit_bytes", capacity.gpu_limit),
+    ];
+    for (name, bytes) in bytes {
+        if let Some(bytes) = bytes {
+            out.value(name, "gauge", node, bytes as f64);
+        }
+    }
+    for (model, tokens) in &capacity.contexts {
+        let labels = format!("{node},model=\"{model}\"");
+        out.value(
+            "pomona_model_usable_context_tokens",
+            "gauge",
+            &labels,
+            f64::from(*tokens),
         );
     }
 }

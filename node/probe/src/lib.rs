@@ -115,6 +115,18 @@ impl Probe {
     }
 }
 
+/// Bytes of physical memory, or the lower limit of a container; `None` if unknown.
+pub fn usable_memory() -> Option<u64> {
+    let kinds = RefreshKind::nothing().with_memory(MemoryRefreshKind::everything());
+    let system = System::new_with_specifics(kinds).ok()?;
+    let total = Some(system.total_memory()).filter(|total| *total > 0)?;
+    Some(
+        system
+            .cgroup_limits()
+            .map_or(total, |limits| limits.total_memory.min(total)),
+    )
+}
+
 /// The name of this machine, for people; `node` when it has none.
 pub fn host_name() -> String {
     System::host_name().unwrap_or_else(|_| "node".to_owned())

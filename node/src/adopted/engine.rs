@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use pomona_common::machine::report::ClassReport;
+use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
@@ -53,6 +54,7 @@ struct Running {
 struct Adapter {
     knobs: EngineKnobs,
     slos: SloSet,
+    timeouts: ProgressTimeouts,
     /// Percent of its slots that batch may have.
     pace: u32,
     /// Whether the system is short of memory.
@@ -77,7 +79,7 @@ struct Adapter {
 ///
 /// # Errors
 /// The pipes fail.
-pub async fn run() -> Result<(), WireError> {
+pub async fn run(timeouts: ProgressTimeouts) -> Result<(), WireError> {
     let (sender, mut commands) = mpsc::channel::<EngineCommand>(QUEUE_CAPACITY);
     let mut readers = JoinSet::new();
     readers.spawn(async move {
@@ -92,6 +94,7 @@ pub async fn run() -> Result<(), WireError> {
     let mut adapter = Adapter {
         knobs: EngineKnobs::default(),
         slos: SloSet::default(),
+        timeouts,
         pace: 100,
         is_short: false,
         servers: BTreeMap::new(),
@@ -147,6 +150,9 @@ impl Adapter {
             // The sender has the tokenizer of another model.
             EngineCommand::Start { sequence, generation }
             | EngineCommand::StartScoring { sequence, generation }
+            | EngineCommand::StartWithBoundaries {
+                sequence, generation, ..
+            }
             | EngineCommand::StartWithin {
                 sequence, generation, ..
             } => {
@@ -170,6 +176,8 @@ impl Adapter {
                 self.is_short = is_short;
                 Ok(())
             }
+            // Servers manage their own memory.
+            EngineCommand::AutomaticBudget { .. } => Ok(()),
             EngineCommand::Slos(slos) => {
                 self.slos = *slos;
                 Ok(())
@@ -214,7 +222,7 @@ impl Adapter {
                 None => Ok(()),
             };
         }
-        match Server::new(adopted, Path::new(folder)) {
+        match Server::new(adopted, Path::new(folder), self.timeouts) {
             Ok(server) => {
                 let monitor = server.monitor(model.clone(), self.updates.clone());
                 let monitor = self.tasks.spawn(monitor);

@@ -4,8 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::{ModelName, ServerAddress, TextPrompt, TextRequest};
-use pomona_upstream::{Client, Rate, Settings, UpstreamError};
+use pomona_upstream::{Client, Rate, Settings, Timeouts, UpstreamError};
 
 /// Default ports and the servers that use them.
 pub const KNOWN: &[(u16, &str)] = &[
@@ -17,8 +18,6 @@ pub const KNOWN: &[(u16, &str)] = &[
 ];
 /// Timeout for the list of models: a running server answers at once.
 const MODEL_LIST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for the first text, for a long prompt on a laptop.
-const FIRST_TEXT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A server that answers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,7 +32,11 @@ pub struct Found {
 ///
 /// # Errors
 /// The key file cannot be read, or is empty.
-pub fn client(address: ServerAddress, key_file: Option<&Path>) -> Result<Client, String> {
+pub fn client(
+    address: ServerAddress,
+    key_file: Option<&Path>,
+    timeouts: ProgressTimeouts,
+) -> Result<Client, String> {
     let key = key_file.map(|file| match fs::read_to_string(file) {
         Ok(key) if key.trim().is_empty() => Err(format!("{}: there is no API key in it", file.display())),
         Ok(key) => Ok(key),
@@ -44,7 +47,7 @@ pub fn client(address: ServerAddress, key_file: Option<&Path>) -> Result<Client,
         key: key.transpose()?,
         parallel: 1024,
         rate: Rate::default(),
-        first_text: FIRST_TEXT_TIMEOUT,
+        timeouts: Timeouts::Adopted(timeouts),
         // What it does is seen, and a restart must not keep it out for minutes.
         left_alone: false,
         authorities: None,
@@ -88,7 +91,7 @@ pub async fn detect(known: &[(u16, &'static str)]) -> Vec<Found> {
             base: "/v1".to_owned(),
         };
         let url = address.to_string();
-        let Ok(client) = client(address, None) else {
+        let Ok(client) = client(address, None, ProgressTimeouts::default()) else {
             continue;
         };
         if let Ok(models) = models(&client).await {

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_api::StopSignal;
+use pomona_common::machine::capacity::ContextFit;
 use pomona_common::policy::plan::NodeTarget;
+use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Class, EngineKnobs, Failure, Generation, ModelName, NodeId, SloSet, limits};
@@ -22,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use crate::adopted::GpuLease;
 use crate::instructions::Instructions;
 use crate::store::Store;
+use crate::supervisor::capacity::metal_limit;
 use crate::supervisor::last_run::LastRun;
 use crate::supervisor::machine_now::MachineNow;
 use crate::supervisor::process::EngineProcess;
@@ -52,6 +55,7 @@ pub(super) struct Actor {
     closing: bool,
     pub(super) knobs: EngineKnobs,
     pub(super) slos: SloSet,
+    timeouts: ProgressTimeouts,
     store: Store,
     pub(super) instructions: watch::Receiver<Instructions>,
     publish: watch::Sender<EngineView>,
@@ -94,7 +98,9 @@ impl Actor {
             program,
             knobs,
             slos,
+            timeouts,
             folder,
+            ..
         } = setup;
         let view = shared.publish.borrow().clone();
         Self {
@@ -110,6 +116,7 @@ impl Actor {
             folder,
             knobs,
             slos,
+            timeouts,
             store,
             instructions,
             publish: shared.publish,
@@ -135,6 +142,9 @@ impl Actor {
     }
 
     pub(super) async fn run(mut self, mut requests: mpsc::Receiver<Request>, stopped: CancellationToken) {
+        self.view.capacity.gpu_limit = metal_limit(&self.program_now()).await;
+        self.view.is_probed = true;
+        self.publish();
         let mut ticks = tokio::time::interval(REPORT_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -241,7 +251,9 @@ impl Actor {
             _ if !self.target.contains_key(model) => Some("it is not among this node's models".to_owned()),
             why => why.cloned(),
         };
+        let fit = ContextFit::of(&generation, self.view.capacity.context(model));
         let refused = match why_not {
+            None if let Some(refusal) = fit.refusal() => refusal,
             None if let Some(refusal) = self.shedding_refusal(&generation) => refusal,
             Some(detail) => Failure::ModelNotLoaded {
                 model: model.to_string(),
@@ -324,13 +336,14 @@ impl Actor {
 
     fn start_engine(&mut self) {
         self.born = Instant::now();
-        match EngineProcess::spawn(&self.program_now()) {
+        match EngineProcess::spawn(&self.program_now(), self.timeouts) {
             Ok(engine) => {
                 tracing::info!(pid = engine.pid(), "engine started");
                 (self.pace, self.is_short) = (100, false);
                 self.view.pid = engine.pid();
                 self.tally = engine.pid().map(KillTally::of).unwrap_or_default();
                 self.engine = Some(engine);
+                self.send_budget();
                 self.instruct();
                 self.spare_memory();
                 self.watchdog = Watchdog::default();
@@ -430,6 +443,7 @@ impl Actor {
                     let _ = active.events.try_send(GenerationEvent::Granted);
                 }
             }
+            EngineEvent::Capacity(capacity) => self.on_capacity(capacity),
             EngineEvent::Serves(pid) => self.on_serves(pid),
             EngineEvent::Sequence { sequence, event } => self.on_sequence_event(sequence, event),
             EngineEvent::Report(report) => {
@@ -448,6 +462,9 @@ impl Actor {
         let Some(active) = self.sequences.get_mut(sequence) else {
             return;
         };
+        if matches!(event, GenerationEvent::Failed(Failure::EngineLost)) && active.retry() {
+            return self.submit(sequence);
+        }
         let last = match &mut event {
             // An engine sends none of these.
             GenerationEvent::GrantedBy(_)
@@ -458,6 +475,9 @@ impl Actor {
                 active.granted = true;
                 false
             }
+            // Unread events signal progress as well, and the buffer is kept for tokens.
+            GenerationEvent::Progress if !active.granted || active.has_unread_events() => return,
+            GenerationEvent::Progress => false,
             // Another engine would send it again.
             GenerationEvent::Prompt(_) => false,
             GenerationEvent::Chunk(_) | GenerationEvent::Text(_) | GenerationEvent::Part(_) => {

@@ -2,6 +2,7 @@
 
 use std::process::{ExitStatus, Stdio};
 
+use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
@@ -32,7 +33,7 @@ pub(super) struct EngineProcess {
 }
 
 impl EngineProcess {
-    pub(super) fn spawn(program: &EngineProgram) -> std::io::Result<Self> {
+    pub(super) fn spawn(program: &EngineProgram, timeouts: ProgressTimeouts) -> std::io::Result<Self> {
         let mut command = match program {
             EngineProgram::Mlx(path) => {
                 let mut command = Command::new(path);
@@ -46,7 +47,11 @@ impl EngineProcess {
             }
             EngineProgram::Adopted => {
                 let mut command = Command::new(pomona_api::own_program()?);
-                command.arg("adopted-engine");
+                command.arg("adopted-engine").args([
+                    format!("--progress-s={}", timeouts.progress_s),
+                    format!("--batch-progress-s={}", timeouts.batch_progress_s),
+                    format!("--min-prefill-tok-s={}", timeouts.min_prefill_tok_s),
+                ]);
                 command
             }
             EngineProgram::None => return Err(std::io::Error::other("no engine is configured")),

@@ -39,6 +39,21 @@ impl Active {
         (self.events, _) = mpsc::channel(1);
     }
 
+    /// Parks it for another attempt after a failed step, unless it has answered or failed too often. Routers do not
+    /// fail over before the first token, because they rely on this retry. Requests to adopted servers are not repeated.
+    pub(super) fn retry(&mut self) -> bool {
+        self.restarts += 1;
+        let retries = !self.answered && self.generation.text.is_none() && self.restarts <= limits::RETRIES;
+        if retries {
+            self.parked = Some(Instant::now());
+        }
+        retries
+    }
+
+    pub(super) fn has_unread_events(&self) -> bool {
+        self.events.capacity() < self.events.max_capacity()
+    }
+
     /// Marks it as handed to the engine.
     pub(super) fn is_submitted(&mut self) {
         self.parked = None;
@@ -184,5 +199,29 @@ impl Sequences {
                 None => std::future::pending().await,
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pomona_api::stop_pair;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_failed_step_is_retried_a_bounded_number_of_times_and_only_before_the_first_token()
+    -> Result<(), Box<dyn std::error::Error>> {
+        let (events, _receiver) = mpsc::channel(1);
+        let mut sequences = Sequences::default();
+        for (answered, expected) in [(false, limits::RETRIES as usize), (true, 0)] {
+            let (_stop_handle, stop_signal) = stop_pair();
+            let added = sequences.add(Generation::canary("m".parse()?), &events, stop_signal);
+            let active = added
+                .and_then(|sequence| sequences.get_mut(sequence))
+                .ok_or("not added")?;
+            active.answered = answered;
+            assert_eq!((0..10).filter(|_| active.retry()).count(), expected);
+        }
+        Ok(())
     }
 }

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Accounting, Failure, FinishReason, ModelName, TextRequest, Usage};
@@ -53,9 +54,9 @@ impl Drop for Server {
 }
 
 impl Server {
-    pub(super) fn new(adopted: Adopted, folder: &Path) -> Result<Self, String> {
+    pub(super) fn new(adopted: Adopted, folder: &Path, timeouts: ProgressTimeouts) -> Result<Self, String> {
         Ok(Self {
-            client: adopted.client()?,
+            client: adopted.client(timeouts)?,
             adopted,
             folder: folder.to_owned(),
             is_up: false,
@@ -255,6 +256,7 @@ fn accounting(job: &Job, began: Instant, usage: Option<Usage>, knob_version: u64
 fn failure(error: &UpstreamError, job: &Job) -> Failure {
     let text = format!("the server of this model: {error}");
     match error {
+        _ if error.is_context_exceeded() => Failure::invalid("", InvalidCode::ContextLengthExceeded, text),
         UpstreamError::Refused {
             status: 400 | 413 | 422,
             ..

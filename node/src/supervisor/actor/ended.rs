@@ -63,6 +63,7 @@ impl Actor {
         self.view.serves = None;
         self.served = None;
         self.view.report = None;
+        self.view.capacity.engine = None;
         self.view.stalled_since = None;
         self.view.speeds.steps_percent = None;
         self.view.loaded.clear();
