@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use pomona_common::policy::timeouts::ProgressTimeouts;
+
 use crate::Config;
 use crate::file::{engine_kind, origin};
 
@@ -50,11 +52,23 @@ pub const VARIABLES: &[(&str, &str)] = &[
         "POMONA_FIRST_MODEL",
         "what `up` pulls for a cluster without models, or none",
     ),
-    ("POMONA_KV_BUDGET_MIB", "memory for KV caches (2048)"),
+    ("POMONA_KV_BUDGET_MIB", "memory for KV caches, or auto (auto)"),
     ("POMONA_TOTAL_SLOTS", "sequences that run at once (24)"),
     (
         "POMONA_WIRE_WEIGHTS",
         "true or false: keep large weights in a Mac's memory (true)",
+    ),
+    (
+        "POMONA_PROGRESS_TIMEOUT_S",
+        "time without progress that ends an answer (600)",
+    ),
+    (
+        "POMONA_BATCH_PROGRESS_TIMEOUT_S",
+        "the same for batch answers (3600)",
+    ),
+    (
+        "POMONA_MIN_PREFILL_TOK_S",
+        "slowest prefill of servers that report no progress (25)",
     ),
     ("POMONA_PROBE_INTERVAL_MS", "how often sensors are read (1000)"),
     ("POMONA_PROBE_POWER", "true or false: read power sensors (true)"),
@@ -124,9 +138,8 @@ pub(crate) fn apply(mut config: Config, environment: &dyn Environment, problems:
     }
     reader.first_model(&mut config.first_model);
     let number = "a whole number, not negative";
-    let mut mib = config.knobs.kv_budget_bytes / (1024 * 1024);
-    reader.parse("POMONA_KV_BUDGET_MIB", number, &mut mib);
-    config.knobs.kv_budget_bytes = mib.saturating_mul(1024 * 1024);
+    reader.kv_budget(&mut config);
+    reader.timeouts(number, &mut config.timeouts);
     reader.parse("POMONA_TOTAL_SLOTS", number, &mut config.knobs.total_slots);
     let batch = &mut config.knobs.batch;
     reader.parse("BATCH_WINDOW_MS", number, &mut batch.window_ms);
@@ -166,6 +179,31 @@ impl Reader<'_> {
             self.parse("POMONA_FIRST_MODEL", "a model of the hub, or none", model);
         }
         target.take_if(|model| model.as_str() == "none");
+    }
+
+    fn kv_budget(&mut self, config: &mut Config) {
+        let name = "POMONA_KV_BUDGET_MIB";
+        let Some(value) = self.text(name) else {
+            return;
+        };
+        match (value.trim(), value.trim().parse()) {
+            ("auto", _) => config.set_kv_budget(None),
+            (_, Ok(mib)) => config.set_kv_budget(Some(mib)),
+            (_, Err(_)) => {
+                let problem = format!("{name}: `{value}` is not auto or a whole number, not negative");
+                self.problems.push(problem);
+            }
+        }
+    }
+
+    fn timeouts(&mut self, expected: &str, timeouts: &mut ProgressTimeouts) {
+        for (name, target) in [
+            ("POMONA_PROGRESS_TIMEOUT_S", &mut timeouts.progress_s),
+            ("POMONA_BATCH_PROGRESS_TIMEOUT_S", &mut timeouts.batch_progress_s),
+            ("POMONA_MIN_PREFILL_TOK_S", &mut timeouts.min_prefill_tok_s),
+        ] {
+            self.parse(name, expected, target);
+        }
     }
 
     fn parse<T: std::str::FromStr>(&mut self, name: &str, expected: &str, target: &mut T) {

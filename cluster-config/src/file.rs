@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::{Class, ClassKnobs, EngineKnobs, Slo, SloSet};
 use toml::{Table, Value};
 
@@ -33,7 +34,9 @@ fn default() -> Config {
         engine: EngineKind::Mlx,
         engine_program: None,
         knobs: EngineKnobs::default(),
+        automatic_kv_budget: true,
         slos: SloSet::default(),
+        timeouts: ProgressTimeouts::default(),
         probe_interval: Duration::from_secs(1),
         probe_power: true,
         first_model: crate::STARTER_MODEL.parse().ok(),
@@ -92,6 +95,7 @@ pub(crate) fn parse(text: &str, problems: &mut Vec<String>) -> Config {
             }),
             "cloud" => config.clouds = cloud::clouds(reader, value),
             "engine" => engine(reader, value, &mut config),
+            "timeouts" => timeouts(reader, value, &mut config.timeouts),
             "probe" => probe(reader, value, &mut config),
             _ => return false,
         }
@@ -143,6 +147,18 @@ fn gates(reader: &mut Reader<'_>, value: &Value, config: &mut Config) {
     });
 }
 
+fn timeouts(reader: &mut Reader<'_>, value: &Value, timeouts: &mut ProgressTimeouts) {
+    reader.nested("timeouts", value, |reader, name, value| {
+        match name {
+            "timeouts.progress_s" => reader.number(name, value, &mut timeouts.progress_s),
+            "timeouts.batch_progress_s" => reader.number(name, value, &mut timeouts.batch_progress_s),
+            "timeouts.min_prefill_tok_s" => reader.number(name, value, &mut timeouts.min_prefill_tok_s),
+            _ => return false,
+        }
+        true
+    });
+}
+
 fn probe(reader: &mut Reader<'_>, value: &Value, config: &mut Config) {
     reader.nested("probe", value, |reader, name, value| {
         match name {
@@ -173,11 +189,13 @@ fn engine(reader: &mut Reader<'_>, value: &Value, config: &mut Config) {
             "engine.program" => reader.optional_path(name, value, &mut config.engine_program),
             "engine.total_slots" => reader.number(name, value, &mut config.knobs.total_slots),
             "engine.slice_ms" => reader.number(name, value, &mut config.knobs.slice_ms),
-            "engine.kv_budget_mib" => {
-                let mut mib: u64 = 0;
-                reader.number(name, value, &mut mib);
-                config.knobs.kv_budget_bytes = mib.saturating_mul(1024 * 1024);
-            }
+            "engine.kv_budget_mib" => match value {
+                Value::String(word) if word == "auto" => config.set_kv_budget(None),
+                Value::Integer(mib @ 0..) => config.set_kv_budget(Some(mib.unsigned_abs())),
+                _ => reader.problems.push(format!(
+                    "{name}: must be \"auto\" or a whole number, not negative"
+                )),
+            },
             _ => {
                 let class = Class::ALL
                     .into_iter()

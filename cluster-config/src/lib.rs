@@ -15,6 +15,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::{CloudName, EngineKnobs, ModelName, SloSet};
 
 pub use cloud::{CloudConfig, CloudKey, CloudModel, server_address};
@@ -58,8 +59,12 @@ pub struct Config {
     pub first_model: Option<ModelName>,
     /// Initial knobs of the engine.
     pub knobs: EngineKnobs,
+    /// Whether the engine derives its KV budget from the machine's memory, and ignores the one in `knobs`.
+    pub automatic_kv_budget: bool,
     /// Initial bounds of the engine's queues; the cluster sets the budgets.
     pub slos: SloSet,
+    /// Time without progress after which this process ends an answer.
+    pub timeouts: ProgressTimeouts,
     /// Power and memory are sampled this often.
     pub probe_interval: Duration,
     /// Whether power sensors are read at all: polling them was blamed for GPU aborts.
@@ -118,6 +123,8 @@ impl Config {
                 .chain(config.slos.problems())
                 .map(|problem| format!("engine: {problem}")),
         );
+        let of_timeouts = config.timeouts.problems().into_iter();
+        problems.extend(of_timeouts.map(|problem| format!("timeouts.{problem}")));
         if config.coordinator_http == config.node_http && config.node_http.port() != 0 {
             problems.push(format!(
                 "http.coordinator and http.node are both {}",
@@ -134,6 +141,15 @@ impl Config {
         } else {
             Err(ConfigError { problems })
         }
+    }
+
+    /// Sets the KV budget in MiB; `None` is `auto`.
+    fn set_kv_budget(&mut self, mib: Option<u64>) {
+        self.automatic_kv_budget = mib.is_none();
+        self.knobs.kv_budget_bytes = match mib {
+            Some(mib) => mib.saturating_mul(1024 * 1024),
+            None => EngineKnobs::default().kv_budget_bytes,
+        };
     }
 
     /// Address of this machine's coordinator.
@@ -205,6 +221,55 @@ mod tests {
             (config.knobs.batch.window_ms, config.knobs.batch.max_slots),
             (90, 12)
         );
+        Ok(())
+    }
+
+    #[test]
+    fn the_kv_budget_is_automatic_unless_a_number_is_set() -> Result<(), ConfigError> {
+        for (in_file, variable, fixed_mib) in [
+            (None, "", None),
+            (Some("\"auto\""), "", None),
+            (Some("2048"), "", Some(2048)),
+            (None, "2048", Some(2048)),
+            (Some("\"auto\""), "512", Some(512)),
+            (Some("4096"), "auto", None),
+        ] {
+            let file = in_file.map(|value| format!("[engine]\nkv_budget_mib = {value}\n"));
+            let config = load(&file.unwrap_or_default(), &[("POMONA_KV_BUDGET_MIB", variable)])?;
+            let mib = (!config.automatic_kv_budget).then_some(config.knobs.kv_budget_bytes >> 20);
+            assert_eq!(mib, fixed_mib, "{in_file:?} {variable}");
+        }
+        let refused = load(
+            "[engine]\nkv_budget_mib = \"all\"\n",
+            &[("POMONA_KV_BUDGET_MIB", "-1")],
+        );
+        let problems = refused.map_or_else(|error| error.problems, |_| Vec::new());
+        assert_eq!(problems.len(), 2, "{problems:?}");
+        assert!(problems.iter().all(|problem| problem.contains("auto")));
+        Ok(())
+    }
+
+    #[test]
+    fn timeouts_come_from_file_and_environment_and_are_checked() -> Result<(), ConfigError> {
+        let file = "[timeouts]\nprogress_s = 5\nbatch_progress_s = 6\nmin_prefill_tok_s = 7\n";
+        let values = |config: Config| {
+            let timeouts = config.timeouts;
+            [
+                timeouts.progress_s,
+                timeouts.batch_progress_s,
+                timeouts.min_prefill_tok_s,
+            ]
+        };
+        assert_eq!(values(load(file, &[])?), [5, 6, 7]);
+        let variables = [
+            ("POMONA_PROGRESS_TIMEOUT_S", "15"),
+            ("POMONA_BATCH_PROGRESS_TIMEOUT_S", "16"),
+            ("POMONA_MIN_PREFILL_TOK_S", "17"),
+        ];
+        assert_eq!(values(load(file, &variables)?), [15, 16, 17]);
+        let refused = load("[timeouts]\nprogress_s = 0\n", &[]);
+        let problems = refused.map_or_else(|error| error.problems, |_| Vec::new());
+        assert_eq!(problems, ["timeouts.progress_s: must be 1 to 86400"]);
         Ok(())
     }
 

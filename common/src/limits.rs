@@ -19,8 +19,8 @@ pub const URI_BYTES: usize = 4 * 1024;
 pub const JSON_DEPTH: usize = 32;
 /// Keys of one JSON object.
 pub const JSON_OBJECT_KEYS: usize = 1024;
-/// Messages in one chat request.
-pub const MESSAGES: usize = 1024;
+/// Messages in one chat request. An agent's tool call adds up to four, often for a few hundred tokens.
+pub const MESSAGES: usize = 4096;
 /// Tools of one request; agents with many extensions send a hundred.
 pub const TOOLS: usize = 256;
 /// Texts of one request for embeddings, as OpenAI's API has it.
@@ -60,18 +60,20 @@ pub const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
 pub const BODY_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// A client takes some of a response within this time, else its connection is closed.
 pub const IDLE_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time limit of interactive and background requests, queue included.
-pub const REQUEST_WALL_CLOCK: Duration = Duration::from_secs(600);
-/// Time limit of batch requests, which queue last and pause when their machine is needed. A limit of ten minutes wasted
+/// Longest wait of an interactive or background request that makes no progress, as in a queue. It is also the default
+/// of `timeouts.progress_s`. The total time of an answer has no limit.
+pub const MAX_WAIT: Duration = Duration::from_secs(600);
+/// The same for batch requests, which queue last and pause when their machine is needed. A limit of ten minutes wasted
 /// repeated prefills (`cargo xtask sim day`: half of all work at 70 % load).
-pub const BATCH_WALL_CLOCK: Duration = Duration::from_secs(3600);
-/// Time limit of requests of this class, queue included.
-pub const fn wall_clock(class: Class) -> Duration {
+pub const BATCH_MAX_WAIT: Duration = Duration::from_secs(3600);
+/// Longest wait without progress of a request of this class.
+pub const fn max_wait(class: Class) -> Duration {
     match class {
-        Class::Interactive | Class::Background => REQUEST_WALL_CLOCK,
-        Class::Batch => BATCH_WALL_CLOCK,
+        Class::Interactive | Class::Background => MAX_WAIT,
+        Class::Batch => BATCH_MAX_WAIT,
     }
 }
+pub use {BATCH_MAX_WAIT as BATCH_WALL_CLOCK, max_wait as wall_clock};
 
 /// An SSE comment goes out when nothing else did for this long.
 pub const SSE_KEEP_ALIVE: Duration = Duration::from_secs(5);

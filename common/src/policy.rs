@@ -11,5 +11,6 @@ pub mod plan;
 pub mod shedding;
 pub mod slo;
 pub mod spending;
+pub mod timeouts;
 pub mod trial;
 pub mod versioned;

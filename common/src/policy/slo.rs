@@ -51,10 +51,10 @@ impl Slo {
                 ttft_us_per_token: 1000,
                 tok_s: 0,
             },
-            // No person waits: it may queue for as long as a request may take.
+            // No person waits: it may queue for as long as any wait may take.
             Class::Batch => Self {
                 queue,
-                wait_s: limits::BATCH_WALL_CLOCK.as_secs() as u32,
+                wait_s: limits::BATCH_MAX_WAIT.as_secs() as u32,
                 ttft_ms: 0,
                 ttft_us_per_token: 0,
                 tok_s: 0,
@@ -96,7 +96,7 @@ impl Slo {
     }
 
     fn problems(&self, class: Class) -> Vec<String> {
-        let longest = limits::wall_clock(class).as_secs();
+        let longest = limits::max_wait(class).as_secs();
         let most = limits::QUEUE.capacity;
         let within = |value: u32, least: u64, most: u64| (least..=most).contains(&value.into());
         let checks = [
@@ -106,7 +106,7 @@ impl Slo {
             ),
             (
                 within(self.wait_s, 1, longest),
-                format!("wait_s must be 1 to {longest}: a request takes no longer"),
+                format!("wait_s must be 1 to {longest}: no request waits longer"),
             ),
             (
                 within(self.ttft_ms, 0, longest * 1000),
@@ -219,7 +219,7 @@ mod tests {
         let judged = [(101, 10_100.0), (101, 9900.0), (8, 1e6), (101, 0.0)]
             .map(|(tokens, ms)| promised.is_slow(tokens, ms));
         assert_eq!(judged, [Some(true), Some(false), None, None]);
-        assert_eq!(slos.batch.queue_bound().wait, limits::BATCH_WALL_CLOCK);
+        assert_eq!(slos.batch.queue_bound().wait, limits::BATCH_MAX_WAIT);
     }
 
     #[test]
