@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use crate::body::EMBEDDINGS;
-use crate::client::Turn;
+use crate::client::{Sent, Turn};
 use crate::error::{Phase, UpstreamError};
 use crate::events::Events;
 
@@ -66,10 +66,10 @@ impl Answer {
     /// # Errors
     /// It refuses, or sends something else.
     pub(crate) async fn of(
-        response: Response<Incoming>,
+        (response, connection): Sent,
         turn: Turn,
-        connection: JoinSet<()>,
         path: &str,
+        first_text: Duration,
     ) -> Result<Self, (Turn, UpstreamError)> {
         let status = response.status();
         if status.is_redirection() {
@@ -87,7 +87,7 @@ impl Answer {
             return Err((turn, error));
         }
         let mut body = response.into_body();
-        let deadline = Instant::now() + Phase::FirstText.limit(turn.first_text());
+        let deadline = Instant::now() + first_text;
         let ready = match is_document {
             true => match timeout_at(deadline, read_some(&mut body, EMBEDDINGS_BYTES)).await {
                 Ok(read) => embeddings(&read),
@@ -145,7 +145,7 @@ impl Answer {
     async fn piece(&mut self) -> Result<Piece, UpstreamError> {
         loop {
             if let Some(piece) = self.ready.pop_front() {
-                self.deadline = Instant::now() + Phase::Text.limit(self.turn.first_text());
+                self.deadline = Instant::now() + self.turn.timeouts().next_text();
                 return Ok(piece);
             }
             let phase = if self.begun { Phase::Text } else { Phase::FirstText };

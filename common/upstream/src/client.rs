@@ -27,6 +27,7 @@ use crate::breaker::Breaker;
 use crate::connect::{connect, connector};
 use crate::error::{Phase, UpstreamError};
 use crate::rate::Rate;
+use crate::timeouts::Timeouts;
 
 /// How a server is asked.
 pub struct Settings {
@@ -37,8 +38,7 @@ pub struct Settings {
     pub parallel: usize,
     /// Requests, and tokens of prompts and answers, in a minute.
     pub rate: Rate,
-    /// From the request to the first text, which some models think about for minutes.
-    pub first_text: Duration,
+    pub timeouts: Timeouts,
     /// Whether it is left alone for a while when it fails.
     pub left_alone: bool,
     /// Certificates (PEM) of authorities beside those that browsers trust.
@@ -61,7 +61,7 @@ struct Shared {
     slots: Arc<Semaphore>,
     tls: Option<TlsConnector>,
     max_tokens_field: String,
-    first_text: Duration,
+    timeouts: Timeouts,
     left_alone: bool,
     breaker: Mutex<Breaker>,
     rate: Mutex<Rate>,
@@ -94,7 +94,7 @@ impl Client {
             slots: Arc::new(Semaphore::new(settings.parallel)),
             tls,
             max_tokens_field: settings.max_tokens_field,
-            first_text: settings.first_text,
+            timeouts: settings.timeouts,
             left_alone: settings.left_alone,
             breaker: Mutex::default(),
             rate: Mutex::new(settings.rate),
@@ -134,7 +134,7 @@ impl Client {
             .request(Method::GET, path)
             .header(ACCEPT, "application/json");
         let request = request.body(Full::default());
-        let (response, _connection) = self.0.send(request).await?;
+        let (response, _connection) = self.0.send(request, self.0.timeouts.first_text(0)).await?;
         document(response).await
     }
 
@@ -193,7 +193,11 @@ impl Shared {
         }
     }
 
-    async fn send(&self, request: hyper::http::Result<Request<Full<Bytes>>>) -> Result<Sent, UpstreamError> {
+    async fn send(
+        &self,
+        request: hyper::http::Result<Request<Full<Bytes>>>,
+        limit: Duration,
+    ) -> Result<Sent, UpstreamError> {
         let unreachable = |error: &dyn std::fmt::Display| UpstreamError::Unreachable(error.to_string());
         let request = request.map_err(|error| unreachable(&error))?;
         let wire = connect(&self.address, self.tls.as_ref()).await?;
@@ -205,7 +209,6 @@ impl Shared {
             // The response reports its errors.
             let _ = connection.await;
         });
-        let limit = Phase::Status.limit(self.first_text);
         match timeout(limit, sender.send_request(request)).await {
             Ok(Ok(response)) => Ok((response, tasks)),
             Ok(Err(error)) if error.is_parse() => Err(UpstreamError::Garbage("what is no HTTP".to_owned())),
@@ -235,8 +238,9 @@ impl Turn {
     pub async fn ask(mut self, ask: &TextRequest, model: &str) -> Result<Answer, UpstreamError> {
         let server = &self.client.0;
         let (path, body) = body(ask, model, &server.max_tokens_field);
-        match self.response(path, &body).await {
-            Ok((response, connection)) => match Answer::of(response, self, connection, path).await {
+        let first_text = server.timeouts.first_text(ask.prompt_tokens);
+        match self.response(path, &body, first_text).await {
+            Ok(sent) => match Answer::of(sent, self, path, first_text).await {
                 Ok(answer) => Ok(answer),
                 Err((mut turn, error)) => {
                     turn.failed(&error);
@@ -250,7 +254,7 @@ impl Turn {
         }
     }
 
-    async fn response(&self, path: &str, body: &Value) -> Result<Sent, UpstreamError> {
+    async fn response(&self, path: &str, body: &Value, limit: Duration) -> Result<Sent, UpstreamError> {
         let server = &self.client.0;
         let accepted = match path {
             EMBEDDINGS => "application/json",
@@ -261,7 +265,7 @@ impl Turn {
             .header(ACCEPT, accepted)
             .header(CONTENT_TYPE, "application/json");
         server
-            .send(request.body(Full::new(Bytes::from(body.to_string()))))
+            .send(request.body(Full::new(Bytes::from(body.to_string()))), limit)
             .await
     }
 
@@ -270,9 +274,8 @@ impl Turn {
         self.client.0.rate().took(self.number, tokens);
     }
 
-    /// The timeout set by [`Settings::first_text`].
-    pub(crate) fn first_text(&self) -> Duration {
-        self.client.0.first_text
+    pub(crate) fn timeouts(&self) -> Timeouts {
+        self.client.0.timeouts
     }
 
     pub(crate) fn began(&mut self) {

@@ -14,6 +14,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 
 use crate::error::{Phase, UpstreamError};
+use crate::timeouts::CONNECT_TIMEOUT;
 
 /// Connection timeout of each address.
 const ADDRESS_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -84,7 +85,7 @@ pub(crate) async fn connect(
         let wire = tls.connect(name, socket).await?;
         Ok(Box::new(wire) as Box<dyn Transport>)
     };
-    match timeout(Phase::Connect.limit(Duration::ZERO), connecting).await {
+    match timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(dialled) => dialled.map_err(|error: io::Error| UpstreamError::Unreachable(error.to_string())),
         Err(_) => Err(UpstreamError::Silent(Phase::Connect)),
     }

@@ -17,18 +17,6 @@ pub enum Phase {
     Text,
 }
 
-impl Phase {
-    /// Its timeout, where the first text may take `first_text`.
-    pub const fn limit(self, first_text: Duration) -> Duration {
-        match self {
-            Phase::Connect => Duration::from_secs(5),
-            // Some servers say nothing before they have prefilled.
-            Phase::Status | Phase::FirstText => first_text,
-            Phase::Text => Duration::from_secs(30),
-        }
-    }
-}
-
 impl fmt::Display for Phase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -98,6 +86,12 @@ impl UpstreamError {
             | UpstreamError::Garbage(_)
             | UpstreamError::BrokeOff => true,
         }
+    }
+
+    /// Whether the prompt exceeds the server's context, by the codes of OpenAI and llama-server.
+    pub fn is_context_exceeded(&self) -> bool {
+        let codes = ["context_length_exceeded", "exceed_context_size_error"];
+        matches!(self, UpstreamError::Refused { code: Some(code), .. } if codes.contains(&code.as_str()))
     }
 
     /// Whether the server has surely generated nothing: it was not reached, or refused.

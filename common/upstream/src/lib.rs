@@ -11,6 +11,7 @@ mod connect;
 mod error;
 mod events;
 mod rate;
+mod timeouts;
 
 pub use answer::{Answer, Piece};
 pub use breaker::Breaker;
@@ -18,3 +19,4 @@ pub use client::{Client, Settings, Turn};
 pub use error::{Phase, UpstreamError};
 pub use events::Events;
 pub use rate::Rate;
+pub use timeouts::Timeouts;

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
+use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::{FinishReason, ServerAddress, TextPrompt, TextRequest};
-use pomona_upstream::{Answer, Client, Phase, Piece, Rate, Settings, UpstreamError};
+use pomona_upstream::{Answer, Client, Phase, Piece, Rate, Settings, Timeouts, UpstreamError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -33,6 +34,17 @@ struct Server {
 }
 
 async fn server(behaviour: Behaviour, parallel: usize) -> Server {
+    server_with(
+        behaviour,
+        parallel,
+        Timeouts::Cloud {
+            first_text: FIRST_TEXT,
+        },
+    )
+    .await
+}
+
+async fn server_with(behaviour: Behaviour, parallel: usize, timeouts: Timeouts) -> Server {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = ServerAddress {
         tls: false,
@@ -54,7 +66,7 @@ async fn server(behaviour: Behaviour, parallel: usize) -> Server {
         key: Some("sk-secret\n".into()),
         parallel,
         rate: Rate::default(),
-        first_text: FIRST_TEXT,
+        timeouts,
         left_alone: true,
         authorities: None,
         max_tokens_field: "max_tokens".into(),
@@ -196,10 +208,50 @@ async fn each_phase_has_its_time_and_silence_with_comments_is_silence() {
             "{sent}"
         );
         let took = began.elapsed();
-        assert!(
-            took >= phase.limit(FIRST_TEXT) && took < phase.limit(FIRST_TEXT) + Duration::from_secs(1),
-            "{phase}: {took:?}"
-        );
+        let limit_s = if phase == Phase::Text {
+            30
+        } else {
+            FIRST_TEXT.as_secs()
+        };
+        assert_eq!(took.as_secs(), limit_s, "{phase}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_adopted_server_has_time_to_prefill_and_to_hold_a_call_back() {
+    let long = TextRequest {
+        prompt_tokens: 100_000,
+        ..asked()
+    };
+    for (sent, phase, limit_s) in [
+        (String::new(), Phase::Status, 300 + 4000),
+        (HEAD.to_owned(), Phase::FirstText, 300 + 4000),
+        (format!("{HEAD}{TEXT}"), Phase::Text, 600),
+    ] {
+        let timeouts = Timeouts::Adopted(ProgressTimeouts::default());
+        let server = server_with(Behaviour::Hangs(sent), 2, timeouts).await;
+        let began = tokio::time::Instant::now();
+        let ended = async {
+            let mut answer = server.client.turn(12)?.ask(&long, "their-name").await?;
+            while answer.next().await?.is_some() {}
+            Ok::<_, UpstreamError>(())
+        };
+        assert_eq!(ended.await, Err(UpstreamError::Silent(phase)));
+        assert_eq!(began.elapsed().as_secs(), limit_s, "{phase}");
+    }
+}
+
+#[tokio::test]
+async fn context_errors_of_servers_are_recognised() {
+    for (error, expected) in [
+        (r#"{"code":"context_length_exceeded"}"#, true),
+        (r#"{"code":400,"type":"exceed_context_size_error"}"#, true),
+        (r#"{"code":"invalid_value"}"#, false),
+    ] {
+        let sent = format!("HTTP/1.1 400 No\r\n\r\n{{\"error\":{error}}}");
+        let server = server(Behaviour::Sends(sent), 2).await;
+        let refused = all(&server.client).await.unwrap_err();
+        assert_eq!(refused.is_context_exceeded(), expected, "{refused}");
     }
 }
 
@@ -272,7 +324,9 @@ async fn nobody_there_is_not_reached() {
         key: None,
         parallel: 1,
         rate: Rate::default(),
-        first_text: FIRST_TEXT,
+        timeouts: Timeouts::Cloud {
+            first_text: FIRST_TEXT,
+        },
         left_alone: true,
         authorities: None,
         max_tokens_field: "max_tokens".into(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_common::{ServerAddress, TextPrompt, TextRequest};
-use pomona_upstream::{Client, Phase, Piece, Rate, Settings, UpstreamError};
+use pomona_upstream::{Client, Phase, Piece, Rate, Settings, Timeouts, UpstreamError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -44,7 +44,9 @@ async fn ask(host: &str, port: u16, authorities: Option<&[u8]>) -> Result<Piece,
         key: None,
         parallel: 1,
         rate: Rate::default(),
-        first_text: FIRST_TEXT,
+        timeouts: Timeouts::Cloud {
+            first_text: FIRST_TEXT,
+        },
         left_alone: true,
         authorities: authorities.map(<[u8]>::to_vec),
         max_tokens_field: "max_tokens".into(),
@@ -110,7 +112,9 @@ async fn a_server_is_asked_when_its_certificate_is_its_own_and_by_an_authority_t
             key: Some("bad\nkey".into()),
             parallel: 1,
             rate: Rate::default(),
-            first_text: FIRST_TEXT,
+            timeouts: Timeouts::Cloud {
+                first_text: FIRST_TEXT
+            },
             left_alone: true,
             authorities: None,
             max_tokens_field: "max_tokens".into(),
