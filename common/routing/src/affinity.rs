@@ -11,13 +11,11 @@ use pomona_common::{Generation, NodeId};
 /// Tokens per prefix hash. Longer than the system prompt that a chat template puts before everything, which all
 /// conversations share.
 const BLOCK_TOKENS: usize = 64;
-/// Hashes of one prompt; later tokens are ignored.
-const MAX_PROMPT_HASHES: usize = 128;
 /// Time for which a prefix is taken to stay cached: enough for a person's next question. Later, engines will have used
 /// the room for others.
 const PREFIX_TTL: Duration = Duration::from_secs(15 * 60);
-/// Hashes in all, some megabytes. Beyond it the older half is forgotten.
-const MAX_HASHES: usize = 32_768;
+/// Hashes in all, enough for 80 conversations of 100,000 tokens. Beyond it the older half is forgotten.
+const MAX_HASHES: usize = 131_072;
 /// Nodes per hash, the latest ones: a shared system prompt is soon everywhere.
 const MAX_NODES_PER_HASH: usize = 4;
 /// Number of different continuations from which a prefix counts as shared by many conversations. A single one has
@@ -29,7 +27,7 @@ const SHARED_PREFIX_BRANCHES: usize = 4;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PrefixHashes {
     hashes: Vec<u64>,
-    /// Hash of what follows the last full block, at most one block.
+    /// Hash of what follows the last full block.
     end: u64,
 }
 
@@ -43,13 +41,10 @@ impl PrefixHashes {
             block.hash(&mut hasher);
             hasher.finish()
         };
-        let blocks = generation
-            .prompt
-            .chunks_exact(BLOCK_TOKENS)
-            .take(MAX_PROMPT_HASHES);
+        let blocks = generation.prompt.chunks_exact(BLOCK_TOKENS);
+        let rest = blocks.remainder();
         let hashes: Vec<u64> = blocks.map(&mut mark).collect();
-        let rest = &generation.prompt[hashes.len() * BLOCK_TOKENS..];
-        let end = mark(&rest[..rest.len().min(BLOCK_TOKENS)]);
+        let end = mark(rest);
         Self { hashes, end }
     }
 }
@@ -118,6 +113,8 @@ impl Affinity {
             if nodes.len() == MAX_NODES_PER_HASH {
                 nodes.remove(0);
             }
+            // Most hashes are of one conversation on one node.
+            nodes.reserve_exact(1);
             nodes.push((node, now));
         }
         if self.seen.len() > MAX_HASHES {
@@ -251,21 +248,33 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_bounded_and_the_newest() {
+    fn conversations_differ_after_a_long_system_prompt() {
         let mut affinity = Affinity::default();
-        let prompts = 2 * MAX_HASHES as u32 / MAX_PROMPT_HASHES as u32;
-        let prompt = |i: u32| {
-            PrefixHashes::of(&ask(
-                (0..(2 * MAX_PROMPT_HASHES * BLOCK_TOKENS) as u32).map(|token| token ^ (i << 16))
-            ))
+        let turn = |conversation: u32, tokens: u32| {
+            let own = (0..tokens - 12_800).map(|token| token + conversation * 1_000_000);
+            PrefixHashes::of(&ask((0..12_800).chain(own)))
         };
+        affinity.note(&turn(1, 96_000), node(1), SECOND);
+        affinity.note(&turn(2, 96_000), node(2), SECOND);
+        let warm = affinity.warm(&turn(2, 100_000), SECOND);
+        assert_eq!([1, 2].map(|bits| warm[&node(bits)].tokens), [12_800, 96_000]);
+    }
+
+    #[test]
+    fn what_is_kept_is_bounded_and_the_newest() {
+        const TOKENS: u32 = 1 << 18;
+        let mut affinity = Affinity::default();
+        let prompts = (MAX_HASHES * BLOCK_TOKENS) as u32 / TOKENS + 2;
+        let prompt = |i: u32| PrefixHashes::of(&ask(i * TOKENS..(i + 1) * TOKENS));
         for i in 0..prompts {
             affinity.note(&prompt(i), node(u128::from(i % 7)), SECOND * i);
-            assert!(affinity.seen.len() <= MAX_HASHES + MAX_PROMPT_HASHES);
+            assert!(affinity.seen.len() <= MAX_HASHES);
         }
-        let newest = affinity.warm(&prompt(prompts - 1), SECOND * prompts);
-        let most = newest.values().map(|warm| warm.tokens).max();
-        assert_eq!(most, Some((MAX_PROMPT_HASHES * BLOCK_TOKENS) as u32));
+        let longest_hit = |i: u32| {
+            let warm = affinity.warm(&prompt(i), SECOND * prompts);
+            warm.values().map(|warm| warm.tokens).max()
+        };
+        assert_eq!([0, prompts - 1].map(longest_hit), [None, Some(TOKENS)]);
         // A hash that all nodes have names only a few.
         let shared = PrefixHashes::of(&ask(0..64));
         for bits in 0..100 {

@@ -245,6 +245,15 @@ fn what_is_in_a_cache_is_not_computed() {
 }
 
 #[test]
+fn a_long_conversation_stays_with_its_cache() {
+    let mut promptness = usual();
+    steps(&mut promptness, 2, 2.0, WARM, at(10));
+    assert!(is_late(&mut promptness, 50_000, WARM, at(11)), "without a cache");
+    answer(&mut promptness, &ask(49_600), ME, 1.0, at(10));
+    assert!(!is_late(&mut promptness, 50_000, WARM, at(11)));
+}
+
+#[test]
 fn steps_of_just_before_a_machine_says_something_else_count_for_nothing() {
     let mut promptness = usual();
     // A build that is not told yet slows them down; it is told, and soon over, which is not told yet either.
