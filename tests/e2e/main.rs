@@ -21,6 +21,7 @@ mod command;
 mod coordinators;
 mod crash;
 mod crowd;
+mod deadlines;
 mod destinations;
 mod disk_full;
 mod fallback;

@@ -8,8 +8,8 @@ use clap::ValueEnum;
 use crate::commands::{CI, RELEASE, cargo_all, cargo_test, run};
 use crate::report::Report;
 use crate::{
-    darwin, dist, git_install, idle, mlx, model, node, page, prometheus, python, released, servers, up,
-    verify,
+    bench, darwin, dist, git_install, idle, mlx, model, node, page, prometheus, python, released, servers,
+    up, verify,
 };
 
 /// Longer tests than those of every submission.
@@ -37,10 +37,16 @@ pub(crate) enum Kind {
     Install,
     /// Repeated acceptance runs on a real engine.
     Accept,
+    /// Claude Code's recorded conversation at its real size, on a real Qwen with default settings.
+    Agent,
 }
 
 /// Tests that the usual run leaves out, with the reason.
-const LONG_TESTS: [(&str, &str); 6] = [
+const LONG_TESTS: [(&str, &str); 7] = [
+    (
+        "Claude Code's conversation on a real model",
+        "long; `cargo xtask test agent` runs it, conversations on scale models ran",
+    ),
     (
         "repeated acceptance runs",
         "long; `cargo xtask test accept` runs them, one short run on a real engine ran",
@@ -82,6 +88,7 @@ pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()
         Some(Kind::Install) => install(report),
         Some(Kind::Accept) => accept(report),
         Some(Kind::Models) => models(report),
+        Some(Kind::Agent) => agent(report),
     }
 }
 
@@ -126,6 +133,7 @@ fn all(full: bool, report: &mut Report) -> anyhow::Result<()> {
         },
     )?;
     chat_with_installed(prefix.path(), report)?;
+    report.step("agent's prefills", || bench::agent::check_counts(&programs))?;
     if full {
         // With the features that programs have by themselves, as people build them.
         report.step("product", || up::build().map(|_| ()))?;
@@ -190,6 +198,20 @@ fn models(report: &mut Report) -> anyhow::Result<()> {
             .env("POMONA_TEST_ORACLE", &oracle)
             .env("POMONA_TEST_FAMILIES", std::env::join_paths(&others)?);
         run("cargo test", &mut command)
+    })
+}
+
+fn agent(report: &mut Report) -> anyhow::Result<()> {
+    prepare(report)?;
+    report.step("agent's prefills", || {
+        bench::agent::check_counts(&crate::target().join(CI))
+    })?;
+    let qwen = model::qwen()?;
+    report.step("tests", || {
+        run(
+            "cargo test",
+            e2e(&["main_job::"])?.env("POMONA_TEST_AGENT_MODEL", qwen),
+        )
     })
 }
 
