@@ -64,10 +64,8 @@ async fn exchange_messages(
     let mut state = replica.state();
     let connected = Arc::new(Connected::new(session.clone(), hello));
     let _guard = backend.sessions.register(id, connected.clone())?;
-    let welcome = CoordinatorMessage::Welcome {
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-    };
-    send.send(&welcome).await?;
+    let version = env!("CARGO_PKG_VERSION").to_owned();
+    send.send(&CoordinatorMessage::Welcome { version }).await?;
     let role = replica.known().nodes.get(&id).map(|record| record.role);
     if role == Some(MachineRole::Rented) {
         let key = authority.store_key(id, key)?;
