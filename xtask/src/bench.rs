@@ -1,15 +1,19 @@
 //! `cargo xtask bench`: ratios against a named peer in one run. Raw samples are kept beside the
 //! table in `docs/benchmarks/`; the last line is one JSON object with every figure.
 
+pub(crate) mod agent;
+mod engine;
 mod families;
 mod gateway;
 mod gpu;
 mod idle;
 mod prompts;
 mod rivals;
+mod rounds;
 mod structured;
 mod viewer;
 
+use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -18,21 +22,24 @@ use anyhow::{Context, bail};
 use clap::ValueEnum;
 use serde_json::{Value, json};
 
+pub(crate) use self::gpu::Options as GpuOptions;
+use self::rounds::{Samples, quantile};
 use crate::commands::{cargo, output, run};
-use crate::load::{self, Server, closed_loop, mixed};
-use crate::{figures, mlx, up};
+use crate::{figures, load, mlx, up};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kind {
     /// Throughput and TTFT of the engine against mlx_lm.server on the same weights.
     Engine,
+    /// Prefix-cache hits and memory over the long conversations of a coding agent, against mlx_lm.server.
+    Agent,
     /// Throughput of tiny and real models of every family against mlx_lm.server, on the processor.
     Families,
     /// Short requests beside long prompts, and how long these take, against mlx_lm.server on the same weights.
     Prompts,
     /// Cost of answers that follow a JSON schema, against plain ones.
     Structured,
-    /// Pomona and mlx_lm.server on an NVIDIA GPU. Without one, packs a folder that measures on another machine, without
+    /// 4-bit models at real size against mlx-lm on an NVIDIA GPU. Without one, packs a folder that measures on another machine, without
     /// network and Rust.
     Gpu,
     /// Rewrite docs/benchmarks.md from the results in docs/benchmarks, such as those of another machine.
@@ -54,20 +61,19 @@ pub(crate) enum Kind {
 
 /// Threads of OpenBLAS on both sides.
 const THREADS: &str = "2";
-/// Mixed load per round.
-const MIXED: Duration = Duration::from_secs(20);
-/// Tokens per request of the closed loop.
-const LOOP_TOKENS: u32 = 64;
+const ROUNDS: usize = 5;
+/// For the benchmarks whose rounds take minutes.
+const LONG_ROUNDS: usize = 3;
 
-pub(crate) fn bench(kind: Kind, rounds: usize) -> anyhow::Result<()> {
+/// Runs a benchmark and keeps its results. A failed round fails it, after they are written.
+pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions) -> anyhow::Result<()> {
+    let rounds = match (rounds, kind) {
+        (Some(rounds), _) => rounds.get(),
+        (None, Kind::Gpu | Kind::Agent) => LONG_ROUNDS,
+        (None, _) => ROUNDS,
+    };
     match kind {
-        Kind::Gpu => return gpu::gpu(rounds.max(1)),
-        Kind::Page => return figures::write_page(),
-        _ => {}
-    }
-    let programs = crate::target().join("release");
-    match kind {
-        Kind::Engine | Kind::Families | Kind::Prompts | Kind::Structured => {
+        Kind::Engine | Kind::Agent | Kind::Families | Kind::Prompts | Kind::Structured => {
             mlx::ensure()?;
             up::build()?;
         }
@@ -77,49 +83,45 @@ pub(crate) fn bench(kind: Kind, rounds: usize) -> anyhow::Result<()> {
         }
         _ => {}
     }
-    let (name, result, raw) = match kind {
-        Kind::Engine => {
-            let (figures, raw) = engine(&programs, rounds.max(1))?;
-            ("engine", figures, raw)
-        }
-        Kind::Families => {
-            let (figures, raw) = families::families(&programs, rounds.max(1))?;
-            ("families", figures, raw)
-        }
-        Kind::Prompts => {
-            let (figures, raw) = prompts::prompts(&programs)?;
-            ("prompts", figures, raw)
-        }
-        Kind::Structured => {
-            let (figures, raw) = structured::structured(&programs, rounds.max(1))?;
-            ("structured", figures, raw)
-        }
-        Kind::Gateway => {
-            let (figures, raw) = gateway::gateway(&programs)?;
-            ("gateway", figures, raw)
-        }
-        Kind::Viewer => ("viewer", viewer::viewer(&programs)?, Value::Null),
-        Kind::Telemetry => of_crate("pomona-decide", "telemetry")?,
-        Kind::Planner => of_crate("pomona-decide", "planner")?,
-        Kind::Weights => of_crate("pomona-node", "weights")?,
-        Kind::Idle | Kind::Gpu | Kind::Page => {
-            let figures = idle::idle(&programs)?;
-            ("idle", figures.clone(), figures)
-        }
+    let programs = crate::target().join("release");
+    let (name, measured) = match kind {
+        Kind::Gpu => return gpu::gpu(gpu, rounds),
+        Kind::Page => return figures::write_page(),
+        Kind::Engine => ("engine", engine::engine(&programs, rounds)),
+        Kind::Agent => ("agent", agent::agent(rounds)),
+        Kind::Families => ("families", families::families(&programs, rounds)),
+        Kind::Prompts => ("prompts", prompts::prompts(&programs)),
+        Kind::Structured => ("structured", structured::structured(&programs, rounds)),
+        Kind::Gateway => ("gateway", gateway::gateway(&programs)),
+        Kind::Viewer => (
+            "viewer",
+            viewer::viewer(&programs).map(|figures| (figures, Value::Null)),
+        ),
+        Kind::Idle => (
+            "idle",
+            idle::idle(&programs).map(|figures| (figures, Value::Null)),
+        ),
+        Kind::Telemetry => ("telemetry", of_crate("pomona-decide", "telemetry")),
+        Kind::Planner => ("planner", of_crate("pomona-decide", "planner")),
+        Kind::Weights => ("weights", of_crate("pomona-node", "weights")),
     };
+    let (result, raw) = measured.unwrap_or_else(|error| {
+        let failed = Samples::from_iter([Err(error)]);
+        (json!({ "whole run": failed.cell() }), Value::Null)
+    });
     figures::keep(name, &result, &raw)?;
     println!("{}", json!({ "figures": result, "ran": [name], "skipped": [] }));
-    Ok(())
+    figures::verdict(&result)
 }
 
 /// A benchmark of one crate; its last line is a JSON object.
-fn of_crate(package: &str, name: &'static str) -> anyhow::Result<(&'static str, Value, Value)> {
+fn of_crate(package: &str, name: &str) -> anyhow::Result<(Value, Value)> {
     let mut bench = cargo();
     bench.args(["bench", "--locked", "-p", package, "--bench", name]);
     let text = output(name, &mut bench)?;
     let last = text.lines().last().context("the benchmark said nothing")?;
     let result: Value = serde_json::from_str(last)?;
-    Ok((name, result["figures"].clone(), result["raw"].clone()))
+    Ok((result["figures"].clone(), result["raw"].clone()))
 }
 
 /// A process that is ended with the benchmark.
@@ -196,87 +198,6 @@ fn work_folder(name: &str) -> anyhow::Result<PathBuf> {
     let _ = std::fs::remove_dir_all(&folder);
     std::fs::create_dir_all(&folder)?;
     Ok(folder)
-}
-
-fn engine(programs: &Path, rounds: usize) -> anyhow::Result<(Value, Value)> {
-    let work = work_folder("engine")?;
-    let rivals = rivals::in_f32(programs, &work, &["f32", "f32-editor"])?;
-    let (ours, theirs) = (&rivals.ours, &rivals.theirs);
-    let two_models = Server {
-        interactive_model: Some("f32-editor".into()),
-        ..ours.clone()
-    };
-    let mut raw = Vec::new();
-    for round in 0..rounds {
-        for (side, server) in [
-            ("pomona", ours),
-            ("mlx_lm", theirs),
-            ("pomona, two models", &two_models),
-        ] {
-            let mut entry = json!({ "round": round, "side": side });
-            if side != "pomona, two models" {
-                for streams in [1, 4, 8] {
-                    let figures = closed_loop(server, streams, streams * 2, LOOP_TOKENS)?;
-                    entry[format!("loop_{streams}")] =
-                        json!({ "tok_s": figures.tok_s, "ttft_s": figures.ttft_s });
-                }
-            }
-            let figures = mixed(server, 6, MIXED, Duration::from_secs(1))?;
-            entry["mixed"] = json!({
-                "unloaded_s": figures.unloaded_s, "loaded_s": figures.loaded_s, "aggregate_tok_s": figures.aggregate_tok_s,
-            });
-            println!("{entry}");
-            raw.push(entry);
-        }
-    }
-    Ok((engine_figures(&raw), json!({ "threads": THREADS, "rounds": raw })))
-}
-
-fn engine_figures(raw: &[Value]) -> Value {
-    let of = |side: &str, pointer: &str| -> Vec<f64> {
-        let rounds = raw.iter().filter(|entry| entry["side"] == side);
-        rounds
-            .filter_map(|entry| entry.pointer(pointer)?.as_f64())
-            .collect()
-    };
-    let samples = |side: &str, field: &str| -> Vec<f64> {
-        let rounds = raw.iter().filter(|entry| entry["side"] == side);
-        let lists = rounds.filter_map(|entry| entry["mixed"][field].as_array());
-        lists.flatten().filter_map(Value::as_f64).collect()
-    };
-    let mut figures = json!({});
-    for streams in [1, 4, 8] {
-        let pointer = format!("/loop_{streams}/tok_s");
-        let (ours, theirs) = (of("pomona", &pointer), of("mlx_lm", &pointer));
-        figures[format!("throughput_{streams}")] = json!({
-            "pomona_tok_s": quantile(&ours, 0.5), "mlx_lm_tok_s": quantile(&theirs, 0.5),
-            "pomona_spread": [quantile(&ours, 0.0), quantile(&ours, 1.0)],
-            "mlx_lm_spread": [quantile(&theirs, 0.0), quantile(&theirs, 1.0)],
-            "ratio": quantile(&ours, 0.5) / quantile(&theirs, 0.5),
-        });
-    }
-    for side in ["pomona", "pomona, two models", "mlx_lm"] {
-        let unloaded = quantile(&samples(side, "unloaded_s"), 0.5);
-        let loaded = samples(side, "loaded_s");
-        let aggregate = quantile(&of(side, "/mixed/aggregate_tok_s"), 0.5);
-        figures[format!("mixed: {side}")] = json!({
-            "unloaded_p50_s": unloaded, "loaded_p50_s": quantile(&loaded, 0.5), "loaded_p95_s": quantile(&loaded, 0.95),
-            "p95_over_unloaded": quantile(&loaded, 0.95) / unloaded, "aggregate_tok_s": aggregate,
-            "aggregate_ratio": aggregate / quantile(&of("mlx_lm", "/mixed/aggregate_tok_s"), 0.5),
-        });
-    }
-    figures
-}
-
-/// The value at a share of the sorted samples; not a number when there are none.
-fn quantile(samples: &[f64], q: f64) -> f64 {
-    let mut sorted = samples.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    let last = sorted.len().saturating_sub(1);
-    sorted
-        .get(((sorted.len() as f64 * q) as usize).min(last))
-        .copied()
-        .unwrap_or(f64::NAN)
 }
 
 /// Resident memory of a process.

@@ -40,6 +40,8 @@ pub(crate) struct Mixed {
 pub(crate) struct Answer {
     /// Seconds to the first content.
     pub(crate) first_s: f64,
+    /// Seconds to the last content.
+    pub(crate) last_s: f64,
     /// Seconds to the end.
     pub(crate) whole_s: f64,
     pub(crate) prompt_tokens: u64,
@@ -61,17 +63,21 @@ pub(crate) fn one(
     extra: &Value,
 ) -> anyhow::Result<Answer> {
     let mut body = json!({
-        "model": model, "stream": true, "max_tokens": max_tokens, "temperature": 0,
-        "stream_options": { "include_usage": true },
+        "model": model, "max_tokens": max_tokens, "temperature": 0,
         "messages": [{ "role": "user", "content": format!("{:016x} {prompt}", nonce()) }],
     });
     for (key, value) in extra.as_object().into_iter().flatten() {
         body[key] = value.clone();
     }
+    Ok(chat(agent, &server.base, body)?.0)
+}
+
+/// Streams one chat completion, and returns its times and text.
+pub(crate) fn chat(agent: &ureq::Agent, base: &str, mut body: Value) -> anyhow::Result<(Answer, String)> {
+    body["stream"] = json!(true);
+    body["stream_options"] = json!({ "include_usage": true });
     let began = Instant::now();
-    let mut response = agent
-        .post(format!("{}/chat/completions", server.base))
-        .send_json(&body)?;
+    let mut response = agent.post(format!("{base}/chat/completions")).send_json(&body)?;
     if !response.status().is_success() {
         bail!(
             "status {}: {}",
@@ -80,6 +86,7 @@ pub(crate) fn one(
         );
     }
     let (mut first, mut usage, mut done) = (None, None, false);
+    let (mut last_s, mut text) = (0.0, String::new());
     for line in BufReader::new(response.into_body().into_reader()).lines() {
         let line = line?;
         let Some(data) = line.strip_prefix("data: ") else {
@@ -90,22 +97,29 @@ pub(crate) fn one(
             continue;
         }
         let event: Value = serde_json::from_str(data)?;
+        if !event["error"].is_null() {
+            bail!("error in the stream: {}", event["error"]);
+        }
         let count = |field: &str| event["usage"][field].as_u64();
         usage = count("prompt_tokens").zip(count("completion_tokens")).or(usage);
         let content = event["choices"][0]["delta"]["content"].as_str();
-        if first.is_none() && content.is_some_and(|text| !text.is_empty()) {
-            first = Some(began.elapsed().as_secs_f64());
+        if let Some(content) = content.filter(|content| !content.is_empty()) {
+            last_s = began.elapsed().as_secs_f64();
+            first.get_or_insert(last_s);
+            text.push_str(content);
         }
     }
     let (prompt_tokens, tokens) = usage
         .filter(|_| done)
         .context("the stream ended without usage or [DONE]")?;
-    Ok(Answer {
+    let answer = Answer {
         first_s: first.context("no content")?,
+        last_s,
         whole_s: began.elapsed().as_secs_f64(),
         prompt_tokens,
         tokens,
-    })
+    };
+    Ok((answer, text))
 }
 
 /// `streams` clients that send one request after the other, `requests` in all.
@@ -221,15 +235,19 @@ pub(crate) fn mixed(
 
 /// An agent that waits long enough for a loaded server.
 pub(crate) fn agent() -> ureq::Agent {
+    agent_with_timeout(Duration::from_secs(900))
+}
+
+pub(crate) fn agent_with_timeout(timeout: Duration) -> ureq::Agent {
     ureq::Agent::config_builder()
         .http_status_as_error(false)
-        .timeout_global(Some(Duration::from_secs(900)))
+        .timeout_global(Some(timeout))
         .proxy(None)
         .build()
         .into()
 }
 
-fn nonce() -> u64 {
+pub(crate) fn nonce() -> u64 {
     use std::hash::{BuildHasher, RandomState};
     // Every RandomState is keyed afresh.
     RandomState::new().hash_one(std::process::id())

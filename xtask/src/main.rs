@@ -31,6 +31,7 @@ mod test;
 mod up;
 mod verify;
 
+use std::num::NonZero;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -68,14 +69,15 @@ enum Command {
     CheckDarwin,
     /// Format the sources of Rust and of the page.
     Fix,
-    /// Measure: engine (against mlx_lm.server), gateway, telemetry, planner,
-    /// weights or idle.
+    /// Run a benchmark, and write its results to `docs/benchmarks`.
     Bench {
         /// The benchmark to run.
         kind: bench::Kind,
-        /// Rounds; each measures both sides.
-        #[arg(long, default_value_t = 5)]
-        rounds: usize,
+        /// Rounds; each measures every side, and a median needs three [default: 5, for agent and gpu 3].
+        #[arg(long)]
+        rounds: Option<NonZero<usize>>,
+        #[command(flatten)]
+        gpu: bench::GpuOptions,
     },
     /// Fuzz the parsers of untrusted bytes with libFuzzer.
     Fuzz {
@@ -108,7 +110,7 @@ fn main() -> ExitCode {
         Command::Verify => mlx::ensure().and_then(|()| verify::verify(&mut report)),
         Command::CheckDarwin => mlx::ensure().and_then(|()| darwin::check(&mut report)),
         Command::Fix => commands::run("fmt", commands::cargo().arg("fmt")).and_then(|()| page::format()),
-        Command::Bench { kind, rounds } => bench::bench(kind, rounds),
+        Command::Bench { kind, rounds, gpu } => bench::bench(kind, rounds, &gpu),
         Command::Fuzz { target, seconds } => fuzz::fuzz(target.as_deref(), seconds),
         Command::Sim { arguments } => sim::sim(&arguments),
         Command::Setup => mlx::ensure(),

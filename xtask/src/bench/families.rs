@@ -3,11 +3,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::Context;
 use serde_json::{Value, json};
 
 use super::rivals::{self, Rivals, Terms};
-use super::{THREADS, quantile, work_folder};
+use super::rounds::{Samples, ratio};
+use super::{THREADS, work_folder};
 use crate::commands::run;
 use crate::load::closed_loop_with;
 use crate::{model, python};
@@ -48,20 +48,22 @@ pub(super) fn families(programs: &Path, rounds: usize) -> anyhow::Result<(Value,
     for ((name, source), tokens, extra) in tiny.into_iter().chain(real) {
         let rivals = start(programs, &packages, &source)?;
         for streams in STREAMS {
-            let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+            let (mut ours, mut theirs) = (Samples::default(), Samples::default());
             for _ in 0..rounds {
                 for (server, samples) in [(&rivals.ours, &mut ours), (&rivals.theirs, &mut theirs)] {
                     let measured = closed_loop_with(server, streams, streams, tokens, &extra);
-                    samples.push(
-                        measured
-                            .with_context(|| format!("{name} at {}", server.base))?
-                            .tok_s,
-                    );
+                    samples.push(measured.map(|measured| measured.tok_s));
                 }
             }
-            figures[&name][format!("tok_s_{streams}: times as fast")] =
-                json!(quantile(&ours, 0.5) / quantile(&theirs, 0.5));
-            raw[&name][format!("tok_s_{streams}")] = json!({ "pomona": ours, "mlx_lm": theirs });
+            let row = format!("tok_s_{streams}");
+            figures[&name][format!("{row}: Pomona's speedup")] = ratio(&ours, &theirs);
+            for (side, samples) in [("pomona", &ours), ("mlx_lm", &theirs)] {
+                let cell = samples.cell();
+                if cell["failures"] != 0 {
+                    figures[&name][format!("{row}: {side}")] = cell;
+                }
+                raw[&name][&row][side] = json!(samples.values());
+            }
         }
         println!("{name}: {}", figures[&name]);
     }

@@ -1,300 +1,250 @@
-//! Pomona and mlx_lm.server on an NVIDIA GPU, on the same weights. Where there is none, a folder is packed that measures on
-//! another machine: it needs neither network nor Rust there, but Python with transformers, and CUDA 13.
+//! Pomona with default settings against mlx-lm on an NVIDIA GPU, on random 4-bit weights in the shapes of real models.
 
-use std::ffi::OsString;
+mod folder;
+mod sides;
+mod summary;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::Instant;
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
+use clap::builder::PossibleValuesParser;
 use serde_json::{Value, json};
 
-use super::rivals::{self, Rivals, Terms};
-use super::{quantile, work_folder};
-use crate::commands::{output, run};
-use crate::load::{Server, agent, closed_loop, mixed, one, text};
-use crate::{figures, mlx, model, python, up};
+use self::folder::Folder;
+use self::sides::{Session, Side, Workload};
+use super::rounds::Samples;
+use crate::commands::run;
+use crate::figures;
 
-/// Version on the machine with the GPU.
-const PYTHON: &str = "3.12";
-/// The engine's libraries beside MLX, by the beginnings of their names.
-const LIBRARIES: [&str; 3] = ["libopenblas", "libgfortran", "libquadmath"];
-const SCRIPTS: [&str; 2] = ["dequantize.py", "random_model.py"];
-const MODELS: [&str; 4] = ["8b-bf16", "135m-bf16", "135m-4bit", "8b-4bit"];
-const STREAMS: [usize; 3] = [1, 8, 32];
-const TOKENS: u32 = 64;
-const PROMPTS: [usize; 2] = [512, 4096];
-/// Batch streams beside which short requests are measured.
-const CROWD: usize = 8;
-/// As many sequences as there are streams; the defaults are for laptops.
-const CONFIG: &str =
-    "[engine]\ntotal_slots = 40\nkv_budget_mib = 16384\n[engine.interactive]\nmax_slots = 36\n";
+/// The shapes of `xtask/mlx/gpu_model.py`.
+const MODELS: [&str; 4] = ["qwen3.5-9b", "qwen3-coder-30b", "gemma3-12b", "llama-8b"];
+const CONTEXTS: [usize; 2] = [13_000, 64_000];
+const DRY_RUN_CONTEXTS: [usize; 2] = [300, 600];
+
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Options of `bench gpu`")]
+pub(crate) struct Options {
+    /// Model shapes to measure.
+    #[arg(long, value_delimiter = ',', default_values = MODELS, value_parser = PossibleValuesParser::new(MODELS))]
+    models: Vec<String>,
+    /// Prompt lengths in tokens [default: 13000,64000].
+    #[arg(long, value_delimiter = ',')]
+    contexts: Vec<usize>,
+    /// Concurrent streams of the throughput row; 0 leaves it out.
+    #[arg(long, default_value_t = 8)]
+    streams: usize,
+    /// Sides to measure. Logits are compared when both `pomona` and `loop` are chosen.
+    #[arg(long, value_delimiter = ',', default_values = ["pomona", "server", "loop"])]
+    sides: Vec<Side>,
+    /// A request times out after 10 s plus its prompt at this many tokens a second.
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
+    min_prefill_rate: u32,
+    /// File of the results; a run resumes from it [default: gpu.json in the packed folder].
+    #[arg(long)]
+    out: Option<PathBuf>,
+    /// Repeat the chosen measurements even if the file has them.
+    #[arg(long)]
+    again: bool,
+    /// Try the benchmark on the CPU, with tiny shapes and the programs of this folder.
+    #[arg(long, value_name = "PROGRAMS")]
+    dry_run: Option<PathBuf>,
+}
 
 /// Packs the folder, or measures where it is.
-pub(super) fn gpu(rounds: usize) -> anyhow::Result<()> {
-    let program = std::env::current_exe()?;
-    let here = program.parent().context("no folder")?;
-    if here.join("python").exists() {
-        return measure(here, rounds);
+pub(super) fn gpu(options: &Options, rounds: usize) -> anyhow::Result<()> {
+    if let Some(programs) = &options.dry_run {
+        return measure(&Folder::dry_run(programs)?, options, rounds);
     }
-    let folder = pack(&program)?;
+    if let Some(folder) = Folder::packed()? {
+        return measure(&folder, options, rounds);
+    }
+    let packed = folder::pack()?;
     if figures::gpu().is_none() {
         println!(
-            "There is no NVIDIA GPU here. Copy {} to a machine that has one, with CUDA 13 and Python {PYTHON} with \
-             transformers, run `./xtask bench gpu` in it there, and bring its gpu.json to docs/benchmarks.",
-            folder.display()
+            "There is no NVIDIA GPU here. Copy {} to a machine that has one, with CUDA 13 and Python {} with \
+             transformers. Run `./xtask bench gpu` in it there, bring its gpu.json to docs/benchmarks, and run \
+             `cargo xtask bench page`.",
+            packed.display(),
+            folder::PYTHON
         );
         return Ok(());
     }
-    let mut packed = Command::new(folder.join("xtask"));
-    run(
-        "bench gpu",
-        packed.args(["bench", "gpu", "--rounds", &rounds.to_string()]),
-    )?;
-    fs::copy(
-        folder.join("gpu.json"),
-        crate::root().join("docs/benchmarks/gpu.json"),
-    )?;
-    figures::write_page()
+    let mut xtask = Command::new(packed.join("xtask"));
+    let verdict = run("bench gpu", xtask.args(std::env::args_os().skip(1)));
+    let results = packed.join("gpu.json");
+    if options.out.is_none() && results.exists() {
+        fs::copy(results, crate::root().join("docs/benchmarks/gpu.json"))?;
+        figures::write_page()?;
+    }
+    verdict
 }
 
-fn pack(program: &Path) -> anyhow::Result<PathBuf> {
-    mlx::ensure()?;
-    let programs = up::build()?;
-    let packages = python::install_alone_for("gpu", PYTHON)?;
-    let folder = work_folder("gpu")?;
-    let copy = |from: &Path| -> anyhow::Result<()> {
-        let name = from.file_name().context("no name")?;
-        fs::copy(from, folder.join(name)).with_context(|| format!("cannot copy {}", from.display()))?;
-        Ok(())
+/// A run and the results that it has so far, by model, side and workload.
+struct Run<'a> {
+    folder: &'a Folder,
+    options: &'a Options,
+    rounds: usize,
+    out: PathBuf,
+    commit: Option<String>,
+    began: Instant,
+    raw: Value,
+}
+
+fn measure(folder: &Folder, options: &Options, rounds: usize) -> anyhow::Result<()> {
+    let out = options.out.clone().unwrap_or_else(|| folder.results());
+    let mut run = Run {
+        folder,
+        options,
+        rounds,
+        raw: resume(&out)?,
+        out,
+        commit: figures::commit(),
+        began: Instant::now(),
     };
-    let engine = programs.join("pomona-engine");
-    copy(program)?;
-    copy(&programs.join("pomona"))?;
-    copy(&engine)?;
-    copy(&model::gguf()?)?;
-    for script in SCRIPTS {
-        copy(&crate::root().join("xtask/mlx").join(script))?;
-    }
-    let linked = output("ldd", Command::new("ldd").arg(&engine))?;
-    for line in linked.lines() {
-        let mut words = line.split_whitespace();
-        let name = words.next().unwrap_or_default();
-        // MLX for processors brings its own, by longer names.
-        if let Some(path) = words.nth(1)
-            && LIBRARIES
-                .iter()
-                .any(|library| name.starts_with(&format!("{library}.so")))
-        {
-            copy(Path::new(path))?;
-        }
-    }
-    run(
-        "copy",
-        Command::new("cp")
-            .arg("-r")
-            .arg(packages)
-            .arg(folder.join("python")),
-    )?;
-    Ok(folder)
-}
-
-fn measure(here: &Path, rounds: usize) -> anyhow::Result<()> {
-    let work = here.join("work");
-    let _ = fs::remove_dir_all(&work);
-    fs::create_dir_all(&work)?;
-    fs::write(work.join("pomona.toml"), CONFIG)?;
-    let environment = environment(here, &work)?;
-    let packages = here.join("python");
-    let script = |name: &str, arguments: &[&Path]| -> anyhow::Result<()> {
-        let mut python = python::python(&packages);
-        python
-            .arg(here.join(name))
-            .args(arguments)
-            .envs(environment.clone());
-        run(name, &mut python)
-    };
-    let small = import_small_model(here, &work)?;
-    // A machine that was taken away goes on where it stopped.
-    let kept = fs::read(here.join("gpu.json")).ok();
-    let kept: Value = kept
-        .and_then(|kept| serde_json::from_slice(&kept).ok())
-        .unwrap_or_default();
-    let object = |value: &Value| Value::Object(value.as_object().cloned().unwrap_or_default());
-    let (mut results, mut raw) = (object(&kept["figures"]), object(&kept["raw"]));
-    for name in MODELS {
-        let weights = work.join(name);
-        match name {
-            "135m-bf16" => script("dequantize.py", &[&small, &weights, Path::new("bfloat16")])?,
-            "8b-bf16" => script("random_model.py", &[&small, &weights])?,
-            _ => {
-                let whole = work.join(name.replace("4bit", "bf16"));
-                let mut convert = python::python(&packages);
-                convert
-                    .args(["-m", "mlx_lm", "convert", "-q", "--hf-path"])
-                    .arg(whole)
-                    .arg("--mlx-path")
-                    .arg(&weights)
-                    .envs(environment.clone());
-                run("mlx_lm convert", &mut convert)?;
-            }
-        }
-        if !results[name].is_null() {
-            continue;
-        }
-        let of_model = work.join(format!("of-{name}"));
-        fs::create_dir_all(&of_model)?;
-        let rivals = rivals::start(&Terms {
-            programs: here,
-            work: &of_model,
-            weights: &weights,
-            names: &[name],
-            packages: &packages,
-            environment: &environment,
-        })?;
-        let rounds = measured(&rivals, rounds)?;
-        results[name] = summary(&rounds);
-        let bytes = fs::metadata(weights.join("model.safetensors")).map_or(0, |file| file.len());
-        if let Some(tokens) = results[name]["tok_s_1: pomona"].as_f64() {
-            results[name]["weights read at one stream, GB/s: pomona"] = json!(tokens * bytes as f64 / 1e9);
-        }
-        results[name]["same_answers"] =
-            same_answers(&rivals).unwrap_or_else(|error| json!(format!("{error:#}")));
-        raw[name] = rounds.into();
-        // After each model, so that a machine that is taken away leaves something.
-        figures::write(&here.join("gpu.json"), "gpu", &results, &raw)?;
-        println!("{}", json!({ name: results[name] }));
-    }
-    Ok(())
-}
-
-/// Converts the packed GGUF file, and returns the model's folder.
-fn import_small_model(here: &Path, work: &Path) -> anyhow::Result<PathBuf> {
-    let file = fs::read_dir(here)?
-        .filter_map(|entry| Some(entry.ok()?.path()))
-        .find(|path| path.extension().is_some_and(|extension| extension == "gguf"))
-        .context("the folder has no GGUF file")?;
-    model::import(&here.join("pomona"), &work.join("smollm2"), "smollm2", &file)
-}
-
-/// What both sides run with: MLX's CUDA library and NVIDIA's, which Python packages bring, come first.
-fn environment(here: &Path, work: &Path) -> anyhow::Result<Vec<(&'static str, OsString)>> {
-    let find =
-        "import glob, sys; print(':'.join(d for p in sys.path for d in glob.glob(p + '/nvidia/*/lib')))";
-    let nvidia = output("python3", Command::new("python3").args(["-c", find]))?;
-    let mut path = OsString::new();
-    for folder in [
-        here.join("python/mlx/lib"),
-        here.join("python/mlx_cuda_13.libs"),
-        here.to_owned(),
-    ] {
-        path.push(folder);
-        path.push(":");
-    }
-    path.push(nvidia.trim());
-    path.push(":");
-    path.push(std::env::var_os("LD_LIBRARY_PATH").unwrap_or_default());
-    Ok(vec![
-        ("LD_LIBRARY_PATH", path),
-        ("POMONA_CONFIG", work.join("pomona.toml").into()),
-        ("HF_HUB_OFFLINE", "1".into()),
-    ])
-}
-
-fn measured(rivals: &Rivals, rounds: usize) -> anyhow::Result<Vec<Value>> {
-    let sides = [("pomona", &rivals.ours), ("mlx_lm", &rivals.theirs)];
-    // Kernels are compiled and planned when they are first used.
-    for (_, server) in sides {
-        closed_loop(server, 8, 8, 8)?;
-    }
-    let mut measured = Vec::new();
-    for round in 0..rounds {
-        for (side, server) in sides {
-            let mut entry = json!({ "round": round, "side": side });
-            if let Err(error) = measure_round(server, &mut entry) {
-                // mlx_lm.server's generation thread may die under load.
-                entry["error"] = json!(format!("{error:#}"));
-            }
-            println!("{entry}");
-            measured.push(entry);
-        }
-    }
-    Ok(measured)
-}
-
-fn measure_round(server: &Server, entry: &mut Value) -> anyhow::Result<()> {
-    for streams in STREAMS {
-        let result = closed_loop(server, streams, streams.max(2), TOKENS)?;
-        entry[format!("tok_s_{streams}")] = json!(result.tok_s);
-    }
-    for tokens in PROMPTS {
-        let answer = one(&agent(), server, &server.model, &text(tokens), 2, &json!({}))?;
-        entry[format!("read_{tokens}_s")] = json!(answer.first_s);
-    }
-    let pause = Duration::from_millis(100);
-    let result = mixed(server, CROWD, Duration::from_secs(3), pause)?;
-    entry["unloaded_s"] = json!(result.unloaded_s);
-    entry["loaded_s"] = json!(result.loaded_s);
-    Ok(())
-}
-
-/// Medians of the rounds, and Pomona's ratios to mlx_lm.server.
-fn summary(rounds: &[Value]) -> Value {
-    let of = |side: &str, field: &str| -> Vec<f64> {
-        let rounds = rounds.iter().filter(|round| round["side"] == side);
-        let numbers = rounds.flat_map(|round| match &round[field] {
-            Value::Array(numbers) => numbers.clone(),
-            number => vec![number.clone()],
-        });
-        numbers.filter_map(|number| number.as_f64()).collect()
-    };
-    let mut summary = json!({});
-    let fields = STREAMS.map(|streams| format!("tok_s_{streams}"));
-    for field in fields
-        .into_iter()
-        .chain(PROMPTS.map(|tokens| format!("read_{tokens}_s")))
-    {
-        let [ours, theirs] = ["pomona", "mlx_lm"].map(|side| quantile(&of(side, &field), 0.5));
-        summary[format!("{field}: pomona")] = json!(ours);
-        summary[format!("{field}: mlx_lm")] = json!(theirs);
-        let better = if field.starts_with("tok_s") {
-            ours / theirs
-        } else {
-            theirs / ours
-        };
-        summary[format!("{field}: times as fast")] = json!(better);
-    }
-    for side in ["pomona", "mlx_lm"] {
-        let unloaded = quantile(&of(side, "unloaded_s"), 0.5);
-        let loaded = quantile(&of(side, "loaded_s"), 0.95);
-        summary[format!("first token beside {CROWD} batch streams, p95: {side}")] = json!(loaded);
-        summary[format!("the same, of an idle server's median: {side}")] = json!(loaded / unloaded);
-    }
-    summary
-}
-
-/// Number of questions that both answer with the same words: other rounding may turn a near tie.
-fn same_answers(rivals: &Rivals) -> anyhow::Result<Value> {
-    let questions = [
-        "the sea", "copper", "Lisbon", "a violin", "bees", "rain", "chess", "bread",
-    ];
-    let mut same = 0;
-    for about in questions {
-        let answers = [&rivals.ours, &rivals.theirs].map(|server| answer(server, about));
-        let [ours, theirs] = answers;
-        same += usize::from(ours? == theirs?);
-    }
-    Ok(json!(format!("{same} of {}", questions.len())))
-}
-
-fn answer(server: &Server, about: &str) -> anyhow::Result<String> {
-    let body = json!({
-        "model": server.model, "max_tokens": 24, "temperature": 0,
-        "messages": [{ "role": "user", "content": format!("Tell me about {about}.") }],
+    let mut models: Vec<&str> = options.models.iter().map(String::as_str).collect();
+    models.retain(|model| {
+        options
+            .sides
+            .iter()
+            .any(|side| !run.pending(model, *side).is_empty())
     });
-    let url = format!("{}/chat/completions", server.base);
-    let answer: Value = agent().post(url).send_json(&body)?.body_mut().read_json()?;
-    let text = answer["choices"][0]["message"]["content"].as_str();
-    Ok(text.context("no answer")?.to_owned())
+    folder.prepare(&models)?;
+    run.log("weights are ready");
+    for model in models {
+        for side in &options.sides {
+            run.measure_side(model, *side)?;
+        }
+    }
+    let results = summary::figures(&run.raw);
+    println!("{}", figures::table(&results));
+    figures::verdict(&results)
+}
+
+fn resume(out: &Path) -> anyhow::Result<Value> {
+    if !out.exists() {
+        return Ok(json!({}));
+    }
+    let mut kept: Value =
+        serde_json::from_slice(&fs::read(out)?).with_context(|| format!("{} is damaged", out.display()))?;
+    let is_ours = |raw: &&mut Value| {
+        raw.as_object()
+            .is_some_and(|raw| raw.values().all(Value::is_object))
+    };
+    let raw = kept.get_mut("raw").filter(is_ours).map(Value::take);
+    raw.with_context(|| format!("{} has no results of this benchmark", out.display()))
+}
+
+impl Run<'_> {
+    fn log(&self, line: &str) {
+        println!("{:4} s  {line}", self.began.elapsed().as_secs());
+    }
+
+    /// Stored results are reused only when this is unchanged.
+    fn conditions(&self, side: Side, workload: Workload) -> Value {
+        match (side, workload) {
+            (_, Workload::Logits) => json!({ "commit": self.commit }),
+            (Side::Pomona, _) => json!({ "rounds": self.rounds, "commit": self.commit }),
+            _ => json!({ "rounds": self.rounds }),
+        }
+    }
+
+    fn pending(&self, model: &str, side: Side) -> Vec<Workload> {
+        let options = self.options;
+        let mut contexts = match (options.contexts.as_slice(), &options.dry_run) {
+            ([], None) => CONTEXTS.to_vec(),
+            ([], Some(_)) => DRY_RUN_CONTEXTS.to_vec(),
+            (chosen, _) => chosen.to_vec(),
+        };
+        contexts.sort_unstable();
+        let first = match side {
+            Side::Loop => options.sides.contains(&Side::Pomona).then_some(Workload::Logits),
+            _ => (options.streams > 0).then_some(Workload::Streams(options.streams)),
+        };
+        let workloads = first
+            .into_iter()
+            .chain(contexts.into_iter().map(Workload::Context));
+        workloads
+            .filter(|workload| {
+                let stored = &self.raw[model][side.name()][workload.name()];
+                options.again || stored["conditions"] != self.conditions(side, *workload)
+            })
+            .collect()
+    }
+
+    fn measure_side(&mut self, model: &str, side: Side) -> anyhow::Result<()> {
+        let mut session = None;
+        for workload in self.pending(model, side) {
+            let stored = &self.raw[model][side.name()];
+            let skipped = summary::skip_reason(stored, side, workload, self.options.min_prefill_rate);
+            let cells: Vec<Value> = match skipped {
+                Some(reason) => {
+                    self.log(&format!(
+                        "{model}, {}, {}: {reason}",
+                        side.name(),
+                        workload.name()
+                    ));
+                    vec![json!(reason); workload.rows().len()]
+                }
+                None => {
+                    let samples = self.measure_workload(&mut session, model, side, workload);
+                    samples.iter().map(Samples::cell).collect()
+                }
+            };
+            let rows: Value = workload.rows().into_iter().zip(cells).collect();
+            self.raw[model][side.name()][workload.name()] = json!({
+                "conditions": self.conditions(side, workload), "context": workload.context(), "rows": rows,
+            });
+            let results = summary::figures(&self.raw);
+            figures::write(&self.out, "gpu", summary::METHOD, &results, &self.raw)?;
+        }
+        Ok(())
+    }
+
+    /// Stops at the first failed round, and ends that side's process: it may still be busy.
+    fn measure_workload(
+        &self,
+        session: &mut Option<Session>,
+        model: &str,
+        side: Side,
+        workload: Workload,
+    ) -> Vec<Samples> {
+        let rows = workload.rows();
+        let mut samples = vec![Samples::default(); rows.len()];
+        let rounds = if workload == Workload::Logits {
+            1
+        } else {
+            self.rounds
+        };
+        for round in 1..=rounds {
+            let label = format!("{model}, {}, round {round}", side.name());
+            let running = session
+                .take()
+                .map_or_else(|| Session::start(self.folder, model, side), Ok);
+            let measured = running.and_then(|running| {
+                let running = session.insert(running);
+                running.measure(self.folder, model, workload, self.options.min_prefill_rate)
+            });
+            match measured {
+                Ok(values) => {
+                    for ((row, samples), value) in rows.iter().zip(&mut samples).zip(values) {
+                        self.log(&format!("{label}: {row}: {value:.3}"));
+                        samples.push(Ok(value));
+                    }
+                }
+                Err(error) => {
+                    *session = None;
+                    self.log(&format!("{label}: {} FAILED: {error:#}", workload.name()));
+                    self.folder.print_log_tail(model, side);
+                    for samples in &mut samples {
+                        samples.push(Err(anyhow!("{error:#}")));
+                    }
+                    break;
+                }
+            }
+        }
+        samples
+    }
 }

@@ -4,7 +4,8 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::{Running, cluster, quantile, wait_for, work_folder};
+use super::rounds::{Samples, ratio};
+use super::{Running, cluster, wait_for, work_folder};
 use crate::commands::{cargo, output};
 use crate::load::{Server, closed_loop_with};
 use crate::model;
@@ -33,26 +34,17 @@ pub(super) fn structured(programs: &Path, rounds: usize) -> anyhow::Result<(Valu
     let schema = json!({ "type": "object", "properties": { "story": story }, "required": ["story"] });
     let format = json!({ "type": "json_schema", "json_schema": { "name": "story", "schema": schema } });
     let sides = [
-        ("plain", json!({ "ignore_eos": true })),
-        ("structured", json!({ "response_format": format })),
+        json!({ "ignore_eos": true }),
+        json!({ "response_format": format }),
     ];
-    let mut raw = Vec::new();
-    for round in 0..rounds {
-        for (side, extra) in &sides {
-            let result = closed_loop_with(&server, STREAMS, REQUESTS, TOKENS, extra)?;
-            raw.push(json!({ "round": round, "side": side, "tok_s": result.tok_s }));
+    let mut samples = [Samples::default(), Samples::default()];
+    for _ in 0..rounds {
+        for (extra, samples) in sides.iter().zip(&mut samples) {
+            let measured = closed_loop_with(&server, STREAMS, REQUESTS, TOKENS, extra);
+            samples.push(measured.map(|measured| measured.tok_s));
         }
     }
-    let median = |side: &str| {
-        let samples = raw.iter().filter(|sample| sample["side"] == side);
-        quantile(
-            &samples
-                .filter_map(|sample| sample["tok_s"].as_f64())
-                .collect::<Vec<_>>(),
-            0.5,
-        )
-    };
-    let (plain, structured) = (median("plain"), median("structured"));
+    let [plain, structured] = samples;
     let mut masks = cargo();
     masks
         .args(["bench", "--locked", "-p", "pomona-grammar", "--bench", "mask"])
@@ -63,12 +55,12 @@ pub(super) fn structured(programs: &Path, rounds: usize) -> anyhow::Result<(Valu
     let masks = output("mask", &mut masks)?;
     let masks: Value = serde_json::from_str(masks.lines().last().unwrap_or_default())?;
     let mut figures = json!({
-        "tok/s at 8 streams, plain": plain,
-        "tok/s at 8 streams, structured": structured,
-        "structured, of plain": structured / plain,
+        "tok/s at 8 streams, plain": plain.cell(),
+        "tok/s at 8 streams, structured": structured.cell(),
+        "structured, of plain": ratio(&structured, &plain),
     });
     for (name, figure) in masks["figures"].as_object().into_iter().flatten() {
         figures[name] = figure.clone();
     }
-    Ok((figures, raw.into()))
+    Ok((figures, Value::Null))
 }

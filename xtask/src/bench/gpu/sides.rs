@@ -1,0 +1,324 @@
+//! The three sides of the comparison, and one round of each workload on them.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader, Write};
+use std::process::{ChildStdin, ChildStdout, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, anyhow, bail, ensure};
+use clap::ValueEnum;
+use serde_json::{Value, json};
+
+use super::folder::{Folder, PORTS};
+use super::summary::logit_difference;
+use crate::bench::Running;
+use crate::commands::output;
+use crate::load::{self, Answer};
+
+const PEER_PORT: u16 = 18080;
+const ANSWER_TOKENS: usize = 128;
+/// New tokens of the next turn, as of a tool's result.
+const NEXT_TURN_TOKENS: usize = 300;
+const SHORT_PROMPT_TOKENS: usize = 40;
+/// More than one prefill chunk of either side.
+const WARM_UP_TOKENS: usize = 2200;
+const WARM_UP_ANSWER_TOKENS: usize = 8;
+/// More than Gemma's sliding window.
+const LOGITS_PROMPT_TOKENS: usize = 1200;
+/// Covers loading the weights and compiling kernels.
+const START_TIMEOUT: Duration = Duration::from_secs(90);
+const STREAMS_TIMEOUT: Duration = Duration::from_secs(40);
+const DECODE_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Side {
+    Pomona,
+    Server,
+    Loop,
+}
+
+impl Side {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Pomona => "Pomona",
+            Self::Server => "mlx_lm.server",
+            Self::Loop => "mlx-lm loop",
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Workload {
+    /// This many short requests at once.
+    Streams(usize),
+    /// A prompt of this many tokens, its answer, and the next turn.
+    Context(usize),
+    /// The logits of Pomona's engine against those of the loop.
+    Logits,
+}
+
+impl Workload {
+    pub(super) fn name(self) -> String {
+        match self {
+            Self::Streams(streams) => format!("{streams} streams"),
+            Self::Context(tokens) => format!("context {tokens}"),
+            Self::Logits => "logits".into(),
+        }
+    }
+
+    pub(super) fn context(self) -> Option<usize> {
+        match self {
+            Self::Context(tokens) => Some(tokens),
+            _ => None,
+        }
+    }
+
+    /// Names of the figures that [`Session::measure`] returns, in its order.
+    pub(super) fn rows(self) -> Vec<String> {
+        match self {
+            Self::Streams(streams) => vec![format!("{streams} streams, tok/s")],
+            Self::Context(tokens) => vec![
+                format!("prefill of {tokens}, tok/s"),
+                format!("decode at {tokens}, tok/s"),
+                format!("next turn's TTFT at {tokens}, s"),
+            ],
+            Self::Logits => vec!["relative difference of Pomona's logits".into()],
+        }
+    }
+}
+
+/// The running process of one side, on one model.
+pub(super) struct Session {
+    client: Client,
+    is_warm: bool,
+    _process: Running,
+}
+
+enum Client {
+    Http(Endpoint),
+    Loop(Pipes),
+}
+
+impl Session {
+    pub(super) fn start(folder: &Folder, model: &str, side: Side) -> anyhow::Result<Self> {
+        let (log, weights) = (folder.log(model, side), folder.weights(model));
+        let serve = |command: &mut Command, port: u16, ready: &str, name: String| {
+            let mut process = Running::start(command, &log)?;
+            let base = format!("http://127.0.0.1:{port}/v1");
+            wait_until_ready(&mut process, &format!("{base}/{ready}"))?;
+            anyhow::Ok((Client::Http(Endpoint { base, model: name }), process))
+        };
+        let mut peer = folder.script("gpu_peer.py");
+        let (client, process) = match side {
+            Side::Pomona => serve(
+                folder.pomona(model).arg("up"),
+                PORTS[1],
+                "ready",
+                model.to_owned(),
+            )?,
+            Side::Server => {
+                peer.args(["server", "--port", &PEER_PORT.to_string(), "--model"]);
+                serve(
+                    peer.arg(&weights),
+                    PEER_PORT,
+                    "models",
+                    weights.display().to_string(),
+                )?
+            }
+            Side::Loop => {
+                peer.arg("loop").arg(&weights).stderr(File::create(&log)?);
+                let mut process = Running(peer.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
+                let pipes = Pipes {
+                    input: process.0.stdin.take().context("no pipe")?,
+                    output: BufReader::new(process.0.stdout.take().context("no pipe")?),
+                };
+                (Client::Loop(pipes), process)
+            }
+        };
+        Ok(Self {
+            client,
+            is_warm: false,
+            _process: process,
+        })
+    }
+
+    /// Measures one round, after a warm-up if it is the first.
+    pub(super) fn measure(
+        &mut self,
+        folder: &Folder,
+        model: &str,
+        workload: Workload,
+        min_prefill_rate: u32,
+    ) -> anyhow::Result<Vec<f64>> {
+        if !self.is_warm && workload != Workload::Logits {
+            self.warm_up(workload).context("warm-up")?;
+            self.is_warm = true;
+        }
+        match (&mut self.client, workload) {
+            (client, Workload::Context(tokens)) => {
+                let prefill = Duration::from_secs_f64(tokens as f64 / f64::from(min_prefill_rate));
+                client.conversation(tokens, ANSWER_TOKENS, DECODE_TIMEOUT + prefill)
+            }
+            (Client::Http(endpoint), Workload::Streams(streams)) => {
+                Ok(vec![endpoint.streams(streams, ANSWER_TOKENS, STREAMS_TIMEOUT)?])
+            }
+            (Client::Loop(pipes), Workload::Logits) => Ok(vec![compare_logits(folder, model, pipes)?]),
+            _ => bail!("this side cannot measure {}", workload.name()),
+        }
+    }
+
+    fn warm_up(&mut self, workload: Workload) -> anyhow::Result<()> {
+        self.client
+            .conversation(WARM_UP_TOKENS, WARM_UP_ANSWER_TOKENS, START_TIMEOUT)?;
+        if let (Client::Http(endpoint), Workload::Streams(streams)) = (&self.client, workload) {
+            endpoint.streams(streams, WARM_UP_ANSWER_TOKENS, START_TIMEOUT)?;
+        }
+        Ok(())
+    }
+}
+
+impl Client {
+    fn conversation(&mut self, context: usize, tokens: usize, timeout: Duration) -> anyhow::Result<Vec<f64>> {
+        match self {
+            Self::Http(endpoint) => endpoint.conversation(context, tokens, timeout),
+            Self::Loop(pipes) => {
+                let request = json!({ "context": context, "tokens": tokens, "next_turn": NEXT_TURN_TOKENS, "sampling": sampling() });
+                let answer = pipes.ask(request, timeout)?;
+                ["prefill_tok_s", "decode_tok_s", "next_turn_s"]
+                    .iter()
+                    .map(|field| answer[*field].as_f64().with_context(|| format!("no {field}")))
+                    .collect()
+            }
+        }
+    }
+}
+
+/// The settings that Qwen recommends for its coding models.
+fn sampling() -> Value {
+    json!({ "temperature": 0.7, "top_p": 0.8, "top_k": 20 })
+}
+
+fn wait_until_ready(process: &mut Running, url: &str) -> anyhow::Result<()> {
+    let agent = load::agent_with_timeout(Duration::from_secs(5));
+    let deadline = Instant::now() + START_TIMEOUT;
+    while !agent
+        .get(url)
+        .call()
+        .is_ok_and(|response| response.status().is_success())
+    {
+        if let Some(status) = process.0.try_wait()? {
+            bail!("the server ended with {status}");
+        }
+        ensure!(Instant::now() < deadline, "{url} does not become ready");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    Ok(())
+}
+
+struct Endpoint {
+    base: String,
+    model: String,
+}
+
+impl Endpoint {
+    fn ask(&self, messages: &[Value], tokens: usize, timeout: Duration) -> anyhow::Result<(Answer, String)> {
+        let mut body = sampling();
+        body["model"] = json!(self.model);
+        body["messages"] = json!(messages);
+        body["max_tokens"] = json!(tokens);
+        let (answer, text) = load::chat(&load::agent_with_timeout(timeout), &self.base, body)
+            .with_context(|| format!("request with a timeout of {} s", timeout.as_secs()))?;
+        ensure!(
+            answer.tokens == tokens as u64,
+            "the answer has {} of {tokens} tokens",
+            answer.tokens
+        );
+        Ok((answer, text))
+    }
+
+    fn conversation(&self, context: usize, tokens: usize, timeout: Duration) -> anyhow::Result<Vec<f64>> {
+        let mut messages = vec![user_message(context)];
+        let (first, text) = self.ask(&messages, tokens, timeout)?;
+        messages.push(json!({ "role": "assistant", "content": text }));
+        messages.push(user_message(NEXT_TURN_TOKENS));
+        let (next, _) = self.ask(&messages, 1, timeout).context("next turn")?;
+        Ok(vec![
+            first.prompt_tokens as f64 / first.first_s,
+            (tokens - 1) as f64 / (first.last_s - first.first_s),
+            next.first_s,
+        ])
+    }
+
+    /// Aggregate tokens a second, from the first request to the end of the last answer.
+    fn streams(&self, streams: usize, tokens: usize, timeout: Duration) -> anyhow::Result<f64> {
+        let began = Instant::now();
+        std::thread::scope(|scope| -> anyhow::Result<()> {
+            let mut clients = Vec::new();
+            for _ in 0..streams {
+                clients.push(scope.spawn(|| self.ask(&[user_message(SHORT_PROMPT_TOKENS)], tokens, timeout)));
+                // mlx_lm.server accepts few connections at once.
+                std::thread::sleep(Duration::from_millis(5));
+            }
+            for client in clients {
+                client.join().map_err(|_| anyhow!("a client panicked"))??;
+            }
+            Ok(())
+        })?;
+        Ok((streams * tokens) as f64 / began.elapsed().as_secs_f64())
+    }
+}
+
+/// Random words of three letters, one token each, so that no earlier prompt is a prefix.
+fn user_message(tokens: usize) -> Value {
+    let word = |_| {
+        let letters = load::nonce().to_le_bytes().into_iter().take(3);
+        letters
+            .map(|byte| char::from(b'a' + byte % 26))
+            .collect::<String>()
+    };
+    json!({ "role": "user", "content": (0..tokens).map(word).collect::<Vec<_>>().join(" ") })
+}
+
+/// The line protocol of `gpu_peer.py loop`, which ends itself at a timeout.
+struct Pipes {
+    input: ChildStdin,
+    output: BufReader<ChildStdout>,
+}
+
+impl Pipes {
+    fn ask(&mut self, mut request: Value, timeout: Duration) -> anyhow::Result<Value> {
+        request["timeout_s"] = json!(timeout.as_secs_f64());
+        self.input.write_all(format!("{request}\n").as_bytes())?;
+        let mut line = String::new();
+        self.output.read_line(&mut line)?;
+        ensure!(
+            !line.is_empty(),
+            "the loop crashed or exceeded its timeout of {} s",
+            timeout.as_secs()
+        );
+        serde_json::from_str(&line).context("the loop's answer is not JSON")
+    }
+}
+
+fn compare_logits(folder: &Folder, model: &str, pipes: &mut Pipes) -> anyhow::Result<f64> {
+    let tokens: Vec<usize> = (0..LOGITS_PROMPT_TOKENS)
+        .map(|nth| 1000 + nth * 7919 % 17_000)
+        .collect();
+    let list: Vec<String> = tokens.iter().map(ToString::to_string).collect();
+    let mut engine = folder.engine(START_TIMEOUT.as_secs());
+    engine.args([
+        "greedy",
+        "--count",
+        "1",
+        "--chunk",
+        "512",
+        "--tokens",
+        &list.join(","),
+    ]);
+    engine.arg("--model").arg(folder.weights(model));
+    let mut ours: Value = serde_json::from_str(&output("pomona-engine", &mut engine)?)?;
+    let mut theirs = pipes.ask(json!({ "logits_of": tokens }), START_TIMEOUT)?;
+    let ours: Vec<f64> = serde_json::from_value(ours["logits"].take()).context("Pomona's logits")?;
+    let theirs: Vec<f64> = serde_json::from_value(theirs["logits"].take()).context("mlx-lm's logits")?;
+    logit_difference(&ours, &theirs)
+}
