@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod answer;
+mod boundaries;
 mod braces;
 mod call_format;
 mod calls;
@@ -23,6 +24,7 @@ use serde_json::Value;
 use tokenizers::Tokenizer;
 
 pub use answer::{AnswerText, Piece};
+pub use boundaries::EncodedChat;
 pub use calls::Part;
 pub use conversation::{AnswerStart, Conversation, Image, Message, Rendered, RequiredTool, ToolCall};
 pub use parser::AnswerParser;
@@ -97,15 +99,19 @@ impl ModelText {
     /// The model has no template, or it refuses the conversation.
     pub fn render_chat(&self, conversation: &Conversation<'_>) -> Result<Rendered, TemplateError> {
         let template = self.template.as_ref().map_err(Clone::clone)?;
-        let mut messages = conversation.messages.to_vec();
+        template.render(&Conversation {
+            messages: &self.as_plain_messages(conversation.messages),
+            ..*conversation
+        })
+    }
+
+    fn as_plain_messages(&self, messages: &[Message]) -> Vec<Message> {
+        let mut messages = messages.to_vec();
         for message in &mut messages {
             message.content = self.as_plain_text(&message.content);
             message.reasoning_content = self.as_plain_text(&message.reasoning_content);
         }
-        template.render(&Conversation {
-            messages: &messages,
-            ..*conversation
-        })
+        messages
     }
 
     /// Breaks up names of special tokens, so that a message cannot begin or end a turn.

@@ -2,12 +2,13 @@
 //! (`models/templates`).
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test")]
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 
 use pomona_common::protocol::control::TextBundle;
-use pomona_text::{Call, Conversation, Message, ModelText, ToolCall};
-use serde_json::{Map, json};
+use pomona_text::{Call, Conversation, EncodedChat, Message, ModelText, ToolCall};
+use serde_json::{Map, Value, json};
 
 const TOKENIZER: &str = r#"{"version":"1.0","truncation":null,"padding":null,"normalizer":null,"pre_tokenizer":null,"decoder":null,
     "added_tokens":[],"post_processor":null,"model":{"type":"BPE","vocab":{"a":0},"merges":[]}}"#;
@@ -53,18 +54,27 @@ fn agent_messages() -> [Message; 5] {
     ]
 }
 
-#[test]
-fn agents_are_understood_in_every_template() {
+fn read_file() -> Value {
+    json!({ "type": "function", "function": { "name": "read_file", "description": "Reads a file.", "parameters": {
+        "type": "object", "properties": { "path": { "type": "string", "description": "Which." } }, "required": ["path"],
+    } } })
+}
+
+fn templates() -> Option<PathBuf> {
     let Some(folder) = std::env::var_os("POMONA_TEST_VOCABULARIES").map(PathBuf::from) else {
         println!("SKIPPED templates: POMONA_TEST_VOCABULARIES is not set, run `cargo xtask test`");
-        return;
+        return None;
     };
-    let tool = json!({ "type": "function", "function": { "name": "read_file", "description": "Reads a file.", "parameters": {
-        "type": "object", "properties": { "path": { "type": "string", "description": "Which." } }, "required": ["path"],
-    } } });
+    Some(folder.join("templates"))
+}
+
+#[test]
+fn agents_are_understood_in_every_template() {
+    let Some(folder) = templates() else { return };
+    let tool = read_file();
     let messages = agent_messages();
     let (mut failed, mut rendered_ones) = (Vec::new(), 0);
-    for entry in fs::read_dir(folder.join("templates")).unwrap() {
+    for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         let Some(name) = name
@@ -117,4 +127,87 @@ fn agents_are_understood_in_every_template() {
     failed.sort();
     assert!(failed.is_empty(), "{}", failed.join("\n"));
     assert!(rendered_ones > 40, "{rendered_ones}");
+}
+
+/// A model with one token for each character.
+fn with_template(chat_template: String) -> ModelText {
+    let characters: BTreeSet<char> = ('\0'..='~').chain(chat_template.chars()).collect();
+    let numbered = characters.iter().zip(0u32..);
+    let vocab: Map<String, Value> = numbered
+        .map(|(character, id)| (character.to_string(), id.into()))
+        .collect();
+    let tokenizer = json!({ "version": "1.0", "decoder": { "type": "Fuse" },
+        "model": { "type": "BPE", "vocab": vocab, "merges": [] } });
+    ModelText::new(TextBundle {
+        tokenizer_json: tokenizer.to_string().into_bytes(),
+        chat_template,
+        stop_tokens: Vec::new(),
+        bos_token: "<s>".into(),
+        eos_token: "</s>".into(),
+        add_bos: false,
+        vocab: characters.len() as u32,
+    })
+    .unwrap()
+}
+
+fn encode(model: &ModelText, messages: &[Message]) -> EncodedChat {
+    let conversation = Conversation {
+        messages,
+        tools: &[read_file()],
+        required: None,
+        variables: &Map::new(),
+        grammar: None,
+    };
+    let rendered = model.render_chat(&conversation).unwrap();
+    model.encode_chat(&conversation, &rendered.text).unwrap()
+}
+
+#[test]
+fn later_prompts_share_the_boundaries_of_real_templates() {
+    let Some(folder) = templates() else { return };
+    let mut tool_loop = agent_messages();
+    tool_loop[0].content = "Rules of the orchard. ".repeat(20);
+    let other_conversation = [tool_loop[0].clone(), Message::new("user", "And apples?")];
+    let answered = [Message::new("assistant", "Both."), Message::new("user", "Sure?")];
+    let next_question = [&tool_loop[..], &answered].concat();
+    let next_call = [&tool_loop[..], &tool_loop[2..]].concat();
+    for (name, answer_start, generation_prompt) in [
+        (
+            "Qwen3.5-4B",
+            "<|im_start|>assistant",
+            "<|im_start|>assistant\n<think>\n",
+        ),
+        ("Qwen3-Coder", "<|im_start|>assistant", "<|im_start|>assistant\n"),
+        ("openai-gpt-oss-120b", "<|start|>assistant", "<|start|>assistant"),
+        // It folds the system prompt into the first user turn.
+        (
+            "google-gemma-2-2b-it",
+            "<start_of_turn>model",
+            "<start_of_turn>model\n",
+        ),
+        // Its turn goes on after a result, so only the last token is left.
+        ("google-gemma-4-31B-it", "<|turn>model", ">"),
+    ] {
+        let model = with_template(fs::read_to_string(folder.join(format!("{name}.jinja"))).unwrap());
+        let EncodedChat { ids, boundaries } = encode(&model, &tool_loop);
+        assert_eq!(boundaries.len(), 3, "{name}: {boundaries:?}");
+        let after = |nth: usize| model.text_of(&ids[boundaries[nth] as usize..]);
+        assert!(
+            after(0).trim_start().starts_with("Which pears"),
+            "{name}: {}",
+            after(0)
+        );
+        assert!(after(1).starts_with(answer_start), "{name}: {}", after(1));
+        assert_eq!(after(2), generation_prompt, "{name}");
+        let later: [&[Message]; 3] = [&other_conversation, &next_question, &next_call];
+        for (boundary, later) in boundaries.iter().zip(later) {
+            let prefix = &ids[..*boundary as usize];
+            assert!(
+                encode(&model, later).ids.starts_with(prefix),
+                "{name}: {boundary}"
+            );
+        }
+        let first_turn = encode(&model, &tool_loop[..2]);
+        assert_eq!(first_turn.boundaries, boundaries[..2], "{name}");
+    }
 }

@@ -1,0 +1,228 @@
+//! Finds the prefixes of a chat prompt that later prompts will share, as hints for the prefix cache.
+//!
+//! Only the template knows where a message ends. So shorter or altered conversations (probes) are rendered and compared
+//! with the prompt's text. The prompt alone is tokenised, once, with byte offsets.
+
+use crate::conversation::{Conversation, Message};
+use crate::template::Template;
+use crate::{ModelText, TOKEN_SEPARATOR, TextError};
+
+/// Shorter prompts are prefilled in a step or two, and get no boundaries.
+const MIN_PROMPT_TOKENS: usize = 256;
+/// Shorter prefixes, such as a template's header, are not worth a checkpoint.
+const MIN_PREFIX_TOKENS: usize = 64;
+/// Content of a probe's own messages: a noncharacter, which differs from every real message at once.
+const PROBE_TEXT: &str = "\u{fdd1}";
+
+/// A chat prompt as token ids.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EncodedChat {
+    pub ids: Vec<u32>,
+    /// Strictly ascending token counts, below the prompt's: the ends of system prompt and tools, of the last user
+    /// message, and of the last message.
+    pub boundaries: Vec<u32>,
+}
+
+impl ModelText {
+    /// Tokenises `text`, which [`ModelText::render_chat`] made of `conversation`, and finds its boundaries.
+    ///
+    /// # Errors
+    /// As [`ModelText::encode`]. A template that fails for a probe only loses that boundary.
+    pub fn encode_chat(&self, conversation: &Conversation<'_>, text: &str) -> Result<EncodedChat, TextError> {
+        let (ids, ends) = if text.len() < MIN_PROMPT_TOKENS {
+            (self.encode(text)?, Vec::new())
+        } else {
+            self.encode_with_ends(text)?
+        };
+        let boundaries = match &self.template {
+            Ok(template) if ends.len() >= MIN_PROMPT_TOKENS => {
+                let probes = Probes {
+                    template,
+                    conversation,
+                    text,
+                };
+                let messages = self.as_plain_messages(conversation.split_continued().0);
+                token_counts(probes.offsets(&messages), &ends)
+            }
+            _ => Vec::new(),
+        };
+        Ok(EncodedChat { ids, boundaries })
+    }
+
+    /// As [`ModelText::encode`], with the byte offset of each token's end.
+    fn encode_with_ends(&self, text: &str) -> Result<(Vec<u32>, Vec<usize>), TextError> {
+        let (mut ids, mut ends, mut start) = (Vec::new(), Vec::new(), 0);
+        for part in text.split(TOKEN_SEPARATOR) {
+            let encoding = self.tokenizer.encode(part, false);
+            let encoding = encoding.map_err(|error| TextError::Tokenizer(error.to_string()))?;
+            ids.extend_from_slice(encoding.get_ids());
+            ends.extend(encoding.get_offsets().iter().map(|(_, end)| start + end));
+            start += part.len() + TOKEN_SEPARATOR.len_utf8();
+        }
+        Ok((ids, ends))
+    }
+}
+
+struct Probes<'a> {
+    template: &'a Template,
+    conversation: &'a Conversation<'a>,
+    /// The prompt that probes are compared with.
+    text: &'a str,
+}
+
+impl Probes<'_> {
+    /// Byte offsets of the three boundaries.
+    fn offsets(&self, messages: &[Message]) -> [Option<usize>; 3] {
+        let system = messages.iter().take_while(|message| message.role == "system");
+        let (system, turns) = messages.split_at(system.count());
+        // Later system messages reach many templates as user messages.
+        let is_question = |message: &Message| matches!(message.role.as_str(), "user" | "system");
+        let question = turns.iter().rposition(is_question);
+        [
+            self.end_of_system(system),
+            question.and_then(|at| self.end_of_question(&messages[..=system.len() + at])),
+            self.shared(messages, false),
+        ]
+    }
+
+    fn end_of_system(&self, system: &[Message]) -> Option<usize> {
+        let shared = self.shared(&followed_by(system, &["user"]), true)?;
+        // White space may join the first word of another conversation in one token.
+        Some(self.text.as_bytes()[..shared].trim_ascii_end().len())
+    }
+
+    /// Stops before the generation prompt, so that all turns of a tool loop name the same position.
+    fn end_of_question(&self, asked: &[Message]) -> Option<usize> {
+        let with_next_question = self.shared(&followed_by(asked, &["assistant", "user"]), true)?;
+        Some(with_next_question.min(self.shared(asked, false)?))
+    }
+
+    /// Bytes at the start of the prompt that these messages render to as well.
+    fn shared(&self, messages: &[Message], add_generation_prompt: bool) -> Option<usize> {
+        let probe = self
+            .template
+            .render_messages(self.conversation, messages, add_generation_prompt);
+        let probe = probe.ok()?;
+        let pairs = probe.bytes().zip(self.text.bytes());
+        Some(pairs.take_while(|(probe, prompt)| probe == prompt).count())
+    }
+}
+
+fn followed_by(messages: &[Message], roles: &[&str]) -> Vec<Message> {
+    let probes = roles.iter().map(|role| Message::new(role, PROBE_TEXT));
+    messages.iter().cloned().chain(probes).collect()
+}
+
+/// Counts the tokens that lie wholly before each offset. The last token is left out, since the engine computes it for
+/// its logits.
+fn token_counts(offsets: [Option<usize>; 3], ends: &[usize]) -> Vec<u32> {
+    let ends = &ends[..ends.len().saturating_sub(1)];
+    let before = |offset: usize| ends.iter().take_while(|end| **end <= offset).count();
+    let counts = offsets.into_iter().flatten().map(before);
+    let counts = counts.filter(|count| *count >= MIN_PREFIX_TOKENS);
+    let mut counts: Vec<u32> = counts.map(|count| count as u32).collect();
+    counts.sort_unstable();
+    counts.dedup();
+    counts
+}
+
+#[cfg(test)]
+mod tests {
+    use pomona_common::protocol::control::TextBundle;
+    use serde_json::{Map, Value, json};
+
+    use super::*;
+
+    const TURNS: &str = "{% for m in messages %}<s>{{ m.role }}:{{ m.content }};{% endfor %}";
+    const GENERATION_PROMPT: &str = "{% if add_generation_prompt %}<s>assistant:{% endif %}";
+
+    /// One token for each printable ASCII character, and for `é`, `<s>` and `:Q`.
+    fn model(template: &str) -> ModelText {
+        let singles = (' '..='~').chain(['é']).map(String::from);
+        let tokens = ["<s>".to_owned(), ":Q".to_owned()].into_iter().chain(singles);
+        let vocab: Map<String, Value> = tokens.zip(0u32..).map(|(token, id)| (token, id.into())).collect();
+        let special = json!({ "id": 0, "content": "<s>", "single_word": false, "lstrip": false, "rstrip": false,
+            "normalized": false, "special": true });
+        let tokenizer = json!({ "version": "1.0", "added_tokens": [special], "decoder": { "type": "Fuse" },
+            "model": { "type": "BPE", "vocab": vocab, "merges": [": Q"] } });
+        let bundle = TextBundle {
+            tokenizer_json: tokenizer.to_string().into_bytes(),
+            chat_template: template.into(),
+            stop_tokens: Vec::new(),
+            bos_token: String::new(),
+            eos_token: String::new(),
+            add_bos: false,
+            vocab: 98,
+        };
+        ModelText::new(bundle).unwrap()
+    }
+
+    /// The text after each boundary.
+    fn suffixes(template: &str, turns: &[(&str, &str)]) -> Vec<String> {
+        let model = model(template);
+        let messages: Vec<Message> = turns
+            .iter()
+            .map(|(role, text)| Message::new(role, *text))
+            .collect();
+        let conversation = Conversation {
+            messages: &messages,
+            tools: &[],
+            required: None,
+            variables: &Map::new(),
+            grammar: None,
+        };
+        let text = model.render_chat(&conversation).unwrap().text;
+        let EncodedChat { ids, boundaries } = model.encode_chat(&conversation, &text).unwrap();
+        assert_eq!(ids, model.encode(&text).unwrap());
+        let after = |boundary: &u32| model.text_of(&ids[*boundary as usize..]);
+        boundaries.iter().map(after).collect()
+    }
+
+    #[test]
+    fn boundaries_count_tokens_after_wide_characters_and_escaped_special_tokens() {
+        // `tools` keeps tool results as they are.
+        let template = format!("{{# tools #}}{TURNS}{GENERATION_PROMPT}");
+        let rules = "é <s> ".repeat(60);
+        let turns = [
+            ("system", &*rules),
+            ("user", "a"),
+            ("assistant", "b"),
+            ("tool", "c"),
+        ];
+        let expected = [
+            "a;<s>assistant:b;<s>tool:c;<s>assistant:",
+            "<s>assistant:b;<s>tool:c;<s>assistant:",
+            "<s>assistant:",
+        ];
+        assert_eq!(suffixes(&template, &turns), expected);
+    }
+
+    #[test]
+    fn a_token_across_a_boundary_is_not_shared() {
+        let (template, rules) = (format!("{TURNS}{GENERATION_PROMPT}"), "r".repeat(300));
+        let turns = [("system", &*rules), ("user", "Q"), ("assistant", "begun")];
+        assert_eq!(
+            suffixes(&template, &turns),
+            [":Q;<s>assistant:begun", "<s>assistant:begun"]
+        );
+    }
+
+    #[test]
+    fn a_failed_probe_loses_only_its_boundary() {
+        let picky = "{% if messages | length > 2 %}{{ raise_exception('no') }}{% endif %}";
+        let broken = "{% if not add_generation_prompt %}{{ missing() }}{% endif %}";
+        let rules = "r".repeat(300);
+        let turns = [("system", &*rules), ("user", "a")];
+        let with = |check: &str| suffixes(&format!("{check}{TURNS}{GENERATION_PROMPT}"), &turns);
+        assert_eq!(with(picky), ["a;<s>assistant:", "<s>assistant:"]);
+        assert_eq!(with(broken), ["a;<s>assistant:"]);
+    }
+
+    #[test]
+    fn short_prompts_short_prefixes_and_whole_prompts_are_no_boundaries() {
+        let (short, long) = ("r".repeat(100), "é".repeat(300));
+        assert!(suffixes(TURNS, &[("system", &short), ("user", "a")]).is_empty());
+        assert!(suffixes(TURNS, &[("user", &long[..400])]).is_empty());
+        assert_eq!(suffixes(TURNS, &[("user", &long)]), [";"]);
+    }
+}

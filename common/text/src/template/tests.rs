@@ -1,0 +1,213 @@
+use super::*;
+use crate::{Call, RequiredTool, ToolCall};
+
+fn template(source: &str, special: &[&str]) -> Result<Template, TemplateError> {
+    let bundle = TextBundle {
+        tokenizer_json: Vec::new(),
+        chat_template: source.into(),
+        stop_tokens: Vec::new(),
+        bos_token: "<s>".into(),
+        eos_token: "</s>".into(),
+        add_bos: false,
+        vocab: 1,
+    };
+    let special: Vec<String> = special.iter().map(|text| (*text).to_owned()).collect();
+    Template::new(&bundle, &special)
+}
+
+/// The prompt for a conversation.
+fn render(source: &str, messages: &[Message], tools: &[serde_json::Value]) -> Result<String, TemplateError> {
+    let conversation = Conversation {
+        messages,
+        tools,
+        required: None,
+        variables: &Map::new(),
+        grammar: None,
+    };
+    Ok(template(source, &[])?.render(&conversation)?.text)
+}
+
+fn hello() -> Vec<Message> {
+    vec![Message::new("user", "hi <b>")]
+}
+
+#[test]
+fn chatml_renders_without_escapes() -> Result<(), TemplateError> {
+    let source = "{% for m in messages %}{{ m.role + ': ' + m['content'].strip() + eos_token }}\n{% endfor %}{% if add_generation_prompt %}assistant:{% endif %}";
+    assert_eq!(render(source, &hello(), &[])?, "user: hi <b></s>\nassistant:");
+    Ok(())
+}
+
+#[test]
+fn tools_and_calls_reach_every_template() -> Result<(), TemplateError> {
+    let tools = [serde_json::json!({ "type": "function", "function": { "name": "read" } })];
+    let call = ToolCall {
+        id: "1".into(),
+        kind: "function",
+        function: Call {
+            name: "read".into(),
+            arguments: serde_json::json!({ "path": "a" }),
+        },
+    };
+    let asked = Message {
+        tool_calls: vec![call],
+        ..Message::new("assistant", "")
+    };
+    let messages = [
+        Message::new("user", "hi"),
+        asked,
+        Message::new("tool", "text of a"),
+        Message::new("user", "and?"),
+    ];
+    let knows = "{{ tools[0].function.name }}{% for m in messages %}|{{ m.role }}{% for c in m.tool_calls %} {{ c.function.arguments | tojson }}{% endfor %}{% endfor %}";
+    assert_eq!(
+        render(knows, &messages, &tools)?,
+        "read|user|assistant {\"path\": \"a\"}|tool|user"
+    );
+    let plain = "{% for m in messages %}|{{ m.role }}: {{ m.content }}{% endfor %}";
+    let rendered = render(plain, &messages, &tools)?;
+    let mut turns = rendered.split('|').skip(1);
+    assert!(
+        turns
+            .next()
+            .is_some_and(|turn| turn.starts_with("system: ") && turn.contains("{\"name\": \"read\"}"))
+    );
+    assert_eq!(turns.next(), Some("user: hi"));
+    assert!(turns.next().is_some_and(|turn| turn.contains("<tool_call>\n{")));
+    assert!(
+        turns
+            .next()
+            .is_some_and(|turn| turn.contains("text of a") && turn.ends_with("\n\nand?"))
+    );
+    let strict = "{% for m in messages %}{% if m.tool_calls | length > 1 %}{{ raise_exception('one call') }}{% endif %}{{ m.tool_calls | length }}{% endfor %}{{ tools | length }}";
+    let twice = Message {
+        tool_calls: [&messages[1].tool_calls[..], &messages[1].tool_calls[..]].concat(),
+        ..Message::new("assistant", "")
+    };
+    assert_eq!(render(strict, &[twice], &tools)?, "111");
+    Ok(())
+}
+
+#[test]
+fn models_reason_before_typed_answers_and_right_calls() -> Result<(), Box<dyn std::error::Error>> {
+    let thinks = "{{ tools }}hi{% if enable_thinking is not defined %}<think>{% endif %}";
+    let asks = "{{ tools }}hi{{ '</think>' if false }}";
+    let bare = "{{ tools }}hi {\"name\": \"read\"}";
+    let typed = pomona_grammar::regex("[0-9]");
+    let tool = serde_json::json!({ "type": "function", "function": { "name": "read", "strict": true } });
+    for (source, special, grammar, tools, is_reasoning, has_grammar) in [
+        (
+            &*format!("{thinks}{{# </think> #}}"),
+            None,
+            Some(&*typed),
+            0,
+            true,
+            true,
+        ),
+        (
+            &*format!("{thinks}{{# </think> #}}"),
+            Some("</think>"),
+            Some(&*typed),
+            0,
+            false,
+            true,
+        ),
+        (asks, None, Some(&*typed), 1, false, true),
+        (asks, None, None, 1, false, true),
+        (asks, Some("<tool_call>"), None, 1, false, false),
+        (&*format!("{thinks}{{# </think> #}}"), None, None, 1, true, true),
+        (bare, None, None, 1, false, true),
+        (bare, None, None, 0, false, false),
+    ] {
+        let tools = vec![tool.clone(); tools];
+        let conversation = Conversation {
+            messages: &hello(),
+            tools: &tools,
+            required: None,
+            variables: &Map::new(),
+            grammar,
+        };
+        let special: Vec<&str> = special.into_iter().collect();
+        let rendered = template(source, &special)?.render(&conversation)?;
+        assert_eq!(rendered.start.is_reasoning, is_reasoning, "{source}");
+        assert_eq!(rendered.grammar.is_some(), has_grammar, "{source}");
+        if let Some(grammar) = rendered.grammar {
+            pomona_grammar::check(&grammar).map_err(|error| format!("{grammar}: {error}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// As gpt-oss's template has them.
+#[test]
+fn typed_answers_are_on_the_channel_for_readers() -> Result<(), Box<dyn std::error::Error>> {
+    let source = "{{ tools }}<|start|>assistant{{ '' and '<|channel|>final<|message|>' }}";
+    let tool = serde_json::json!({ "type": "function", "function": { "name": "read" } });
+    let typed = pomona_grammar::regex("[0-9]");
+    let (named, any) = (RequiredTool::Named("read".into()), RequiredTool::Any);
+    let mut continued = hello();
+    continued.push(Message::new("assistant", "It is"));
+    for (messages, tools, grammar, required, end) in [
+        (hello(), 0, None, None, "assistant"),
+        (hello(), 0, Some(&*typed), None, "<|channel|>final<|message|>"),
+        (hello(), 1, Some(&*typed), None, "assistant"),
+        (continued, 1, None, None, "<|channel|>final<|message|>It is"),
+        (hello(), 1, None, Some(&any), "commentary to=functions."),
+        (
+            hello(),
+            1,
+            None,
+            Some(&named),
+            "to=functions.read <|constrain|>json<|message|>",
+        ),
+    ] {
+        let tools = vec![tool.clone(); tools];
+        let rendered = template(source, &[])?.render(&Conversation {
+            messages: &messages,
+            tools: &tools,
+            required,
+            variables: &Map::new(),
+            grammar,
+        })?;
+        assert!(rendered.text.ends_with(end), "{}", rendered.text);
+        assert_eq!(rendered.start.is_call, required.is_some());
+        assert_eq!(
+            rendered.grammar.is_some(),
+            grammar.is_some() || required.is_some()
+        );
+        if let Some(grammar) = rendered.grammar {
+            pomona_grammar::check(&grammar).map_err(|error| format!("{grammar}: {error}"))?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn tags_of_training_do_nothing() -> Result<(), TemplateError> {
+    let source =
+        "{% for m in messages %}\n{%- generation -%}\n{{ m.content }}\n{% endgeneration %}!{% endfor %}";
+    assert_eq!(render(source, &hello(), &[])?, "hi <b>\n!");
+    Ok(())
+}
+
+#[test]
+fn a_template_that_raises_refuses_the_conversation() {
+    let refused = render("{{ raise_exception('roles must alternate') }}", &hello(), &[]);
+    assert!(matches!(refused, Err(TemplateError::Refused(why)) if why == "roles must alternate"));
+}
+
+#[test]
+fn an_endless_template_runs_out_of_fuel() {
+    let source = "{% for a in range(9999) %}{% for b in range(9999) %}{% for c in range(9999) %}x{% endfor %}{% endfor %}{% endfor %}";
+    assert!(matches!(
+        render(source, &hello(), &[]),
+        Err(TemplateError::Broken(_))
+    ));
+}
+
+#[test]
+fn days_become_dates() {
+    assert_eq!(civil_from_days(0), (1970, 1, 1));
+    assert_eq!(civil_from_days(20_779), (2026, 11, 22));
+    assert_eq!(civil_from_days(19_782), (2024, 2, 29));
+}
