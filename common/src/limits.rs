@@ -73,7 +73,6 @@ pub const fn max_wait(class: Class) -> Duration {
         Class::Batch => BATCH_MAX_WAIT,
     }
 }
-pub use {BATCH_MAX_WAIT as BATCH_WALL_CLOCK, max_wait as wall_clock};
 
 /// An SSE comment goes out when nothing else did for this long.
 pub const SSE_KEEP_ALIVE: Duration = Duration::from_secs(5);

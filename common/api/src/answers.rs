@@ -12,7 +12,9 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::completions::Running;
+use crate::context_limit::in_tokens;
 use crate::conversation::arguments as arguments_of;
+use crate::deadline::Deadline;
 use crate::error;
 use crate::stop_handle::StopHandle;
 
@@ -90,7 +92,7 @@ pub(crate) struct Answers {
     choices: Vec<Choice>,
     /// Events that were not returned yet.
     ready: VecDeque<Event>,
-    deadline: Instant,
+    deadline: Deadline,
     has_slot: bool,
     has_text: bool,
     is_done: bool,
@@ -117,8 +119,9 @@ impl Answers {
                 accounting: None,
             });
         }
+        let detectors = (0..choices.len()).map(|index| running.stall_detector(index));
         Self {
-            deadline: Instant::now() + limits::wall_clock(running.class),
+            deadline: Deadline::new(detectors, running.waits + REFUSAL_DELAY),
             running,
             events,
             choices,
@@ -179,18 +182,23 @@ impl Answers {
             tokio::select! {
                 // Received events go before late ones.
                 biased;
-                () = tokio::time::sleep_until(self.deadline) => {
-                    let limit_s = limits::wall_clock(self.running.class).as_secs();
-                    self.fail(Failure::TimedOut { limit_s });
-                }
                 event = self.events.next() => match event {
-                    Some((index, event)) => self.on_event(index, event),
+                    Some((index, event)) => {
+                        if let Some(event) = &event {
+                            self.deadline.observe(index, event);
+                        }
+                        self.on_event(index, event);
+                    }
                     None => self.fail(Failure::NodeLost),
                 },
                 () = until(accounting_deadline) => {
                     if let Some((_, index)) = accounting_deadline {
                         self.end_cut(index, None);
                     }
+                }
+                () = tokio::time::sleep_until(self.deadline.at()) => {
+                    let limit_s = self.deadline.limit().as_secs();
+                    self.fail(Failure::TimedOut { limit_s });
                 }
                 () = tokio::time::sleep_until(keep_alive) => return Some(Event::KeepAlive),
             }
@@ -216,7 +224,9 @@ impl Answers {
                 self.has_slot = true;
                 self.ready.push_back(Event::KeepAlive);
             }
-            Some(GenerationEvent::Granted | GenerationEvent::GrantedByCloud(_)) => {}
+            Some(
+                GenerationEvent::Granted | GenerationEvent::GrantedByCloud(_) | GenerationEvent::Progress,
+            ) => {}
             Some(GenerationEvent::Text(text)) => {
                 // Few servers send more than one token at a time; their final count replaces this.
                 self.running.tally.took(1);
@@ -257,7 +267,10 @@ impl Answers {
                 };
                 self.end(index, &rest, ending);
             }
-            Some(GenerationEvent::Failed(failure)) => self.fail(failure),
+            Some(GenerationEvent::Failed(failure)) => {
+                let tokens = self.running.prompt(index).tokens + choice.tokens;
+                self.fail(in_tokens(failure, tokens));
+            }
             None => self.fail(Failure::NodeLost),
         }
     }

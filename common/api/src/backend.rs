@@ -5,8 +5,10 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pomona_common::machine::capacity::EngineCapacity;
 use pomona_common::machine::report::NodeReport;
 use pomona_common::policy::gate::{Gate, Stage};
+use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
     Aliases, AnswerSource, Class, Failure, Generation, ModelName, ModelRecord, NodeId, ShedLevel, Slo,
@@ -38,6 +40,8 @@ pub struct Reported {
     pub name: String,
     pub age: Duration,
     pub report: Arc<NodeReport>,
+    /// Memory of its engine; `None` for older nodes and engines without a KV cache.
+    pub capacity: Option<EngineCapacity>,
     /// How much batch work the node sheds.
     pub shed_level: ShedLevel,
     /// For how long its batch work has had no time.
@@ -57,6 +61,10 @@ pub trait Backend: Send + Sync + 'static {
 
     fn model(&self, name: &str) -> Option<ModelRecord>;
 
+    /// Largest usable context of a model on any node behind this endpoint, in tokens of prompt and answer. `None`
+    /// when no node has reported one.
+    fn usable_context(&self, model: &ModelRecord) -> Option<u32>;
+
     fn aliases(&self) -> Aliases;
 
     /// The text side of a model, loaded on first use.
@@ -75,6 +83,9 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Service level of a class.
     fn slo(&self, class: Class) -> Slo;
+
+    /// Time without progress after which this endpoint ends an answer.
+    fn timeouts(&self) -> ProgressTimeouts;
 
     fn ingress_stats(&self) -> &Arc<IngressStats>;
 

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use pomona_common::policy::class::{Hints, classify};
 use pomona_common::policy::cloud::SPILLED_HEADER;
 use pomona_common::policy::key::KeyLimits;
+use pomona_common::policy::timeouts::{ProgressTimeouts, StallDetector};
 use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::{
     Accounting, AnswerSource, Class, ClassReason, Energy, Failure, Generation, ModelRecord, NodeId, Pools,
@@ -22,6 +23,7 @@ use crate::access::{Caller, Ticket};
 use crate::as_text::{Context, as_text};
 use crate::backend::{Backend, GenerationStream, Reported};
 use crate::chat::{ChatFormat, parse_chat, parse_text};
+use crate::context_limit::in_tokens;
 use crate::embeddings::{self, EmbeddingsFormat};
 use crate::error::{Dialect, ErrorReply, Refusal};
 use crate::ingress_stats::{IngressStats, RequestPermit};
@@ -53,6 +55,7 @@ pub(crate) struct Running {
     pub(crate) tally: Tally,
     /// Time limit for getting a slot.
     pub(crate) waits: Duration,
+    timeouts: ProgressTimeouts,
     /// Its place among the concurrent requests.
     _permit: RequestPermit,
     reports: Box<dyn Fn() -> Vec<Reported> + Send + Sync>,
@@ -80,8 +83,12 @@ impl Running {
     }
 
     /// The prompt of one of the answers.
-    fn prompt(&self, choice: usize) -> &ResolvedPrompt {
+    pub(crate) fn prompt(&self, choice: usize) -> &ResolvedPrompt {
         &self.prompts[choice / self.request.choices as usize]
+    }
+
+    pub(crate) fn stall_detector(&self, choice: usize) -> StallDetector {
+        StallDetector::new(self.timeouts, self.class, self.prompt(choice).tokens)
     }
 
     /// The first token of its prompt, where that is scored.
@@ -170,7 +177,7 @@ pub(crate) async fn complete<B: Backend>(
     let mut classified = None;
     let begun = match parse(endpoint.protocol, &body) {
         Ok((request, format)) => {
-            let asked = (id, endpoint, request);
+            let asked = (id, endpoint, request, body.len());
             let begun = begin(backend, asked, caller, headers, &mut classified).await;
             begun.map(|running| (running, format))
         }
@@ -233,7 +240,9 @@ pub(crate) async fn count_tokens<B: Backend>(
         let (model, _) = find_model(&**backend, &request.model)?;
         caller.may_ask(&model.name)?;
         let _ticket = backend.access().begin(caller, &model.name)?;
-        let (_, resolved) = resolve(&**backend, request, &model).await?;
+        let _permit = backend.ingress_stats().permit(Class::Background)?;
+        let lane = (Class::Background, body.len());
+        let (_, resolved) = resolve(&**backend, request, &model, lane).await?;
         Ok(resolved.prompts.iter().map(|prompt| prompt.tokens).sum())
     };
     let counted: Result<u32, Refusal> = count.await;
@@ -249,7 +258,7 @@ pub(crate) async fn count_tokens<B: Backend>(
 /// Starts the answers; `classified` is what is known of the class, also when nothing comes of it.
 async fn begin<B: Backend>(
     backend: &Arc<B>,
-    (id, endpoint, request): (RequestId, Endpoint, CompletionRequest),
+    (id, endpoint, request, body_bytes): (RequestId, Endpoint, CompletionRequest, usize),
     caller: &Caller,
     headers: &HeaderMap,
     classified: &mut Option<(Class, ClassReason)>,
@@ -276,7 +285,7 @@ async fn begin<B: Backend>(
     let permit = permit.map_err(Refusal::from).inspect_err(note_refusal)?;
     ingress_stats.count(class, class_reason);
     tracing::debug!(%id, %class, reason = class_reason.as_str(), model = %model.name, "request");
-    let resolved = resolve(&**backend, request, &model).await;
+    let resolved = resolve(&**backend, request, &model, (class, body_bytes)).await;
     let (request, resolved) = resolved.inspect_err(note_refusal)?;
     let start = Start {
         id,
@@ -291,8 +300,7 @@ async fn begin<B: Backend>(
     };
     let streams = start.generate(&**backend, ticket.as_ref()).await;
     let streams = streams.inspect_err(note_refusal)?;
-    let source = streams.first().map(|stream| stream.source.clone());
-    let source = source.unwrap_or(AnswerSource::Node(NodeId::from_bits(0)));
+    let source = first_source(&streams);
     let asked = RequestInfo {
         request: id,
         source: source.clone(),
@@ -308,6 +316,7 @@ async fn begin<B: Backend>(
     let reporter = backend.clone();
     Ok(Running {
         waits: backend.slo(class).queue_bound().wait,
+        timeouts: backend.timeouts(),
         _permit: permit,
         reports: Box::new(move || reporter.reports()),
         id,
@@ -323,6 +332,11 @@ async fn begin<B: Backend>(
         streams,
         tally: Tally::new(asked, ticket, ingress_stats.clone(), backend.usage().clone()),
     })
+}
+
+fn first_source(streams: &[GenerationStream]) -> AnswerSource {
+    let source = streams.first().map(|stream| stream.source.clone());
+    source.unwrap_or(AnswerSource::Node(NodeId::from_bits(0)))
 }
 
 /// A resolved request, before its answers are started.
@@ -372,7 +386,8 @@ impl Start<'_> {
                     Ok(text) => Ok(text),
                     Err(why) => Err(*why),
                 };
-                streams.push(backend.generate(generation, for_clouds).await?);
+                let stream = backend.generate(generation, for_clouds).await;
+                streams.push(stream.map_err(|failure| in_tokens(failure, prompt.tokens))?);
                 // Its answers share the prompt, which is computed once unless it is scored.
                 if let Some(ticket) = ticket.filter(|_| choice == 0 || self.request.scores_prompt()) {
                     ticket.took(prompt.tokens.into());
@@ -485,6 +500,7 @@ impl Start<'_> {
             seek: Seek::Any,
             grammar: prompt.grammar.clone(),
             scores_prompt: self.request.scores_prompt(),
+            boundaries: prompt.boundaries.clone(),
         }
     }
 }

@@ -2,20 +2,22 @@
 
 use axum::body::Body;
 use axum::http::{HeaderValue, Response, StatusCode, header};
+use pomona_common::Failure;
 use pomona_common::protocol::failure::InvalidCode;
-use pomona_common::{Failure, ModelName};
 use pomona_keys::Denied;
 use serde_json::{Value, json};
+
+use crate::context_limit;
 
 /// Why a request is not answered.
 #[derive(Debug)]
 pub(crate) enum Refusal {
     Failed(Failure),
     Denied(Denied),
-    /// The prompt does not fit the context.
+    /// The prompt exceeds the trained context, so no target is asked.
     TooLong {
-        model: ModelName,
-        tokens: usize,
+        tokens: u32,
+        /// The usable context, to which the client has to shorten it.
         context: u32,
         parameter: &'static str,
     },
@@ -27,7 +29,10 @@ impl Refusal {
         let is_invalid = |failure: &Failure| {
             matches!(
                 failure,
-                Failure::Invalid { .. } | Failure::UnknownModel { .. } | Failure::TooLarge { .. }
+                Failure::Invalid { .. }
+                    | Failure::UnknownModel { .. }
+                    | Failure::TooLarge { .. }
+                    | Failure::ContextExceeded { .. }
             )
         };
         matches!(self, Refusal::Failed(failure) if !is_invalid(failure))
@@ -91,6 +96,15 @@ impl ErrorReply {
         }
     }
 
+    /// A failure of `read_body`, whose timeout limits the whole body.
+    pub(crate) fn of_body(failure: &Failure) -> Self {
+        let mut reply = Self::from(failure);
+        if let Failure::TimedOut { limit_s } = failure {
+            reply.message = format!("the body did not arrive within {limit_s} s");
+        }
+        reply
+    }
+
     pub(crate) fn body(&self, dialect: Dialect) -> Value {
         let Self { kind, code, .. } = self;
         match dialect {
@@ -143,11 +157,26 @@ impl From<&Failure> for ErrorReply {
             Failure::Overloaded { retry_after_s, .. } => Some((*retry_after_s).into()),
             _ => None,
         };
+        let (message, anthropic_message) = match *failure {
+            Failure::ContextExceeded { tokens, context } => (
+                context_limit::openai_message(tokens, context),
+                Some(context_limit::anthropic_message(tokens, context)),
+            ),
+            Failure::Invalid {
+                code: InvalidCode::ContextLengthExceeded,
+                ..
+            } => (
+                failure.to_string(),
+                Some(format!("prompt is too long: {failure}")),
+            ),
+            _ => (failure.to_string(), None),
+        };
         Self {
             kind,
             parameter,
+            anthropic_message,
             retry_after_s,
-            ..Self::new(status, code, failure.to_string())
+            ..Self::new(status, code, message)
         }
     }
 }
@@ -197,22 +226,13 @@ impl From<&Refusal> for ErrorReply {
         match refusal {
             Refusal::Failed(failure) => failure.into(),
             Refusal::Denied(denied) => denied.into(),
-            Refusal::TooLong {
-                model,
+            &Refusal::TooLong {
                 tokens,
                 context,
                 parameter,
             } => Self {
-                parameter: Some((*parameter).to_owned()),
-                // Claude Code compacts the conversation when it reads this.
-                anthropic_message: Some(format!("prompt is too long: {tokens} tokens > {context} maximum")),
-                ..Self::new(
-                    StatusCode::BAD_REQUEST,
-                    InvalidCode::ContextLengthExceeded.as_str(),
-                    format!(
-                        "the prompt has {tokens} tokens and the context of `{model}` is {context}: shorten it"
-                    ),
-                )
+                parameter: Some(parameter.to_owned()),
+                ..Self::from(&Failure::ContextExceeded { tokens, context })
             },
         }
     }
@@ -231,10 +251,10 @@ fn classify(failure: &Failure) -> (StatusCode, &'static str, &'static str) {
         ),
         Failure::Invalid { code, .. } => (StatusCode::BAD_REQUEST, "invalid_request_error", code.as_str()),
         Failure::UnknownModel { .. } => (StatusCode::NOT_FOUND, "invalid_request_error", "model_not_found"),
-        Failure::TooLarge { .. } => (
+        Failure::TooLarge { .. } | Failure::ContextExceeded { .. } => (
             StatusCode::BAD_REQUEST,
             "invalid_request_error",
-            "kv_budget_exceeded",
+            InvalidCode::ContextLengthExceeded.as_str(),
         ),
         Failure::ModelNotLoaded { .. } => (
             StatusCode::SERVICE_UNAVAILABLE,
@@ -279,4 +299,52 @@ pub(crate) fn json_response(status: StatusCode, body: &Value) -> Response<Body> 
         .headers_mut()
         .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn context_errors_have_the_wording_of_each_protocol() {
+        let (tokens, context) = (70_000, 61_440);
+        let beyond_training = Refusal::TooLong {
+            tokens,
+            context,
+            parameter: "messages",
+        };
+        for refusal in [
+            beyond_training,
+            Failure::ContextExceeded { tokens, context }.into(),
+        ] {
+            let reply = ErrorReply::from(&refusal);
+            assert!(reply.status == StatusCode::BAD_REQUEST && !refusal.is_outage());
+            let error = &reply.body(Dialect::OpenAi)["error"];
+            assert_eq!(error["code"], "context_length_exceeded");
+            let numbers =
+                "maximum context length is 61440 tokens. However, your messages resulted in 70000 tokens";
+            assert!(reply.message.contains(numbers), "{error}");
+            let message = "prompt is too long: 70000 tokens > 61440 maximum";
+            assert_eq!(
+                reply.body(Dialect::Anthropic)["error"],
+                json!({ "type": "invalid_request_error", "message": message })
+            );
+        }
+    }
+
+    #[test]
+    fn anthropic_clients_recognise_full_contexts_and_refusals_of_servers() {
+        let full = Failure::ContextExceeded {
+            tokens: 8,
+            context: 8,
+        };
+        let of_server = Failure::invalid("", InvalidCode::ContextLengthExceeded, "it refuses");
+        for (failure, message) in [
+            (full, "prompt is too long: 9 tokens > 8 maximum"),
+            (of_server, "prompt is too long: it refuses"),
+        ] {
+            let body = ErrorReply::from(&failure).body(Dialect::Anthropic);
+            assert_eq!(body["error"]["message"], message);
+        }
+    }
 }

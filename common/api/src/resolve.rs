@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use pomona_common::protocol::failure::InvalidCode;
-use pomona_common::{Failure, ModelRecord};
-use pomona_text::{AnswerStart, Conversation, Message, ModelText, Rendered};
+use pomona_common::{Class, Failure, ModelRecord};
+use pomona_text::{AnswerStart, Conversation, EncodedChat, Message, ModelText, Rendered, ToolCall};
 
 use crate::backend::Backend;
+use crate::context_limit::usable_context;
 use crate::conversation::without_images;
 use crate::error::Refusal;
+use crate::lanes::LANES;
 use crate::request::{CompletionRequest, Prompt};
 
 /// Rough bytes per token where no tokenizer is available: English in current ones.
@@ -27,6 +29,8 @@ pub(crate) struct ResolvedPrompt {
     pub(crate) ids: Arc<[u32]>,
     /// Number of tokens, or an estimate.
     pub(crate) tokens: u32,
+    /// Hints for the prefix cache, see [`pomona_common::Generation::boundaries`].
+    pub(crate) boundaries: Vec<u32>,
     /// The prompt's text, where it is to be echoed.
     pub(crate) echo: String,
     pub(crate) start: AnswerStart,
@@ -34,21 +38,23 @@ pub(crate) struct ResolvedPrompt {
     pub(crate) grammar: Option<Arc<str>>,
 }
 
-/// Resolves a request; prompts for another program's server stay text.
+/// Resolves a request; prompts for another program's server stay text. `lane` is its class and the size of its body.
 pub(crate) async fn resolve<B: Backend>(
     backend: &B,
     mut request: CompletionRequest,
     model: &ModelRecord,
+    lane: (Class, usize),
 ) -> Result<(CompletionRequest, Resolved), Refusal> {
     if model.digests.is_adopted() {
         let estimated = |prompt| ResolvedPrompt {
-            tokens: estimate(prompt),
+            tokens: estimate(prompt, &request.tools.definitions),
             ..ResolvedPrompt::default()
         };
         let prompts = request.prompts.iter().map(estimated).collect();
         return Ok((request, Resolved { text: None, prompts }));
     }
     let text = backend.text(model).await?;
+    let usable = usable_context(backend, model);
     let (reader, model) = (text.clone(), model.clone());
     // Megabytes of text take a second: not on the threads that keep sessions alive.
     let resolve = move || -> Result<_, Refusal> {
@@ -58,15 +64,11 @@ pub(crate) async fn resolve<B: Backend>(
             }
         }
         let prompts = request.prompts.iter();
-        let prompts = prompts.map(|prompt| resolve_one(&reader, &request, prompt, &model));
+        let prompts = prompts.map(|prompt| resolve_one(&reader, &request, prompt, &model, usable));
         let prompts = prompts.collect::<Result<Vec<_>, Refusal>>()?;
         Ok((request, prompts))
     };
-    let resolved = tokio::task::spawn_blocking(resolve).await;
-    let resolved = resolved.map_err(|error| Failure::Internal {
-        detail: error.to_string(),
-    })?;
-    let (request, prompts) = resolved?;
+    let (request, prompts) = LANES.run(lane, resolve).await??;
     Ok((
         request,
         Resolved {
@@ -76,12 +78,18 @@ pub(crate) async fn resolve<B: Backend>(
     ))
 }
 
-fn estimate(prompt: &Prompt) -> u32 {
+/// Counts tools and calls too: they are most of an agent's prompt, whose size sets the time for its prefill.
+fn estimate(prompt: &Prompt, tools: &[serde_json::Value]) -> u32 {
+    let of_call = |call: &ToolCall| call.function.arguments.to_string().len();
+    let of_message = |message: &Message| {
+        let calls: usize = message.tool_calls.iter().map(of_call).sum();
+        message.content.len() + calls + TOKEN_BYTES
+    };
     let bytes = match prompt {
-        Prompt::Chat(messages) => messages
-            .iter()
-            .map(|message| message.content.len() + TOKEN_BYTES)
-            .sum(),
+        Prompt::Chat(messages) => {
+            let tools = tools.iter().map(|tool| tool.to_string().len());
+            messages.iter().map(of_message).chain(tools).sum()
+        }
         Prompt::Text(text) => text.len(),
         Prompt::Tokens(ids) => ids.len() * TOKEN_BYTES,
         Prompt::Input(input) => input.to_string().len(),
@@ -97,18 +105,18 @@ fn resolve_one(
     request: &CompletionRequest,
     prompt: &Prompt,
     model: &ModelRecord,
+    usable_context: u32,
 ) -> Result<ResolvedPrompt, Refusal> {
     let parameter = prompt.field();
     let invalid = |message: String| Failure::invalid(parameter, InvalidCode::InvalidValue, message);
     let encode_error = |error: pomona_text::TextError| invalid(error.to_string());
-    let (mut echo, mut start) = (String::new(), AnswerStart::default());
+    let (mut echo, mut start, mut boundaries) = (String::new(), AnswerStart::default(), Vec::new());
     let mut grammar = request.output.as_ref().map(|output| output.grammar.clone());
     let ids = match prompt {
         Prompt::Chat(messages) => {
-            let rendered = render_chat(text, request, messages).map_err(invalid)?;
-            start = rendered.start;
-            grammar = rendered.grammar;
-            text.encode(&rendered.text).map_err(encode_error)?
+            let (rendered, encoded) = encode_chat(text, request, messages).map_err(invalid)?;
+            (start, grammar, boundaries) = (rendered.start, rendered.grammar, encoded.boundaries);
+            encoded.ids
         }
         Prompt::Text(plain) => {
             if request.echo {
@@ -136,30 +144,32 @@ fn resolve_one(
     if ids.is_empty() {
         return Err(invalid("the prompt is empty".into()).into());
     }
-    if ids.len() as u64 >= u64::from(model.context) {
+    let tokens = u32::try_from(ids.len()).unwrap_or(u32::MAX);
+    // Between the usable and the trained context, routing decides: a cloud may take the prompt.
+    if tokens >= model.context {
         return Err(Refusal::TooLong {
-            model: model.name.clone(),
-            tokens: ids.len(),
-            context: model.context,
+            tokens,
+            context: usable_context,
             parameter,
         });
     }
     check_grammar(request, prompt, grammar.as_deref())?;
     Ok(ResolvedPrompt {
-        tokens: ids.len() as u32,
+        tokens,
         ids: ids.into(),
+        boundaries,
         echo,
         start,
         grammar: grammar.map(Arc::from),
     })
 }
 
-/// Applies the chat template; an error is a message for the client.
-fn render_chat(
+/// Applies the chat template and tokenises; an error is a message for the client.
+fn encode_chat(
     text: &ModelText,
     request: &CompletionRequest,
     messages: &[Message],
-) -> Result<Rendered, String> {
+) -> Result<(Rendered, EncodedChat), String> {
     let required = request.tools.required.as_ref();
     let mut variables = request.variables.clone();
     if let Some(effort) = &request.effort {
@@ -174,7 +184,11 @@ fn render_chat(
         variables: &variables,
         grammar: request.output.as_ref().map(|output| output.grammar.as_str()),
     };
-    text.render_chat(&conversation).map_err(|error| error.to_string())
+    let rendered = text
+        .render_chat(&conversation)
+        .map_err(|error| error.to_string())?;
+    let encoded = text.encode_chat(&conversation, &rendered.text);
+    Ok((rendered, encoded.map_err(|error| error.to_string())?))
 }
 
 /// Refuses structured output for a prefilled answer, and grammars that do not compile.

@@ -15,6 +15,10 @@ use crate::answers::{Answers, Ending, Event, Piece, Scored};
 use crate::completions::Running;
 use crate::error::{Dialect, ErrorReply, json_response};
 
+/// Every so many keep-alives in a row also carry an event of the protocol, if it has one. Comments do not reach a client
+/// that times the events of its SSE parser, and it would give up during a long prefill.
+const KEEP_ALIVES_PER_EVENT: u32 = 12;
+
 #[derive(Debug)]
 pub(crate) struct WholeAnswer {
     /// Neighbours are of different kinds, calls excepted.
@@ -113,19 +117,26 @@ async fn whole(mut answers: Answers, format: &dyn Format, dialect: Dialect) -> R
 /// Headers now, events as they come. Dropping the body cancels everything.
 fn streamed(answers: Answers, format: Box<dyn Format>) -> Response<Body> {
     let body = stream::unfold(
-        (answers, format, false),
-        |(mut answers, mut format, has_begun)| async move {
+        (answers, format, false, 0),
+        |(mut answers, mut format, has_begun, mut keep_alives)| async move {
             let mut text = String::new();
             if !has_begun {
                 text = format.begin(&answers.running);
             }
             while text.is_empty() {
-                text = match answers.next().await? {
-                    Event::KeepAlive => answers.running.keep_alive(),
-                    event => format.event(&answers, event),
-                };
+                let event = answers.next().await?;
+                if matches!(event, Event::KeepAlive) {
+                    text = answers.running.keep_alive();
+                    keep_alives += 1;
+                    if keep_alives < KEEP_ALIVES_PER_EVENT {
+                        continue;
+                    }
+                }
+                keep_alives = 0;
+                text.push_str(&format.event(&answers, event));
             }
-            Some((Ok::<_, Infallible>(Bytes::from(text)), (answers, format, true)))
+            let state = (answers, format, true, keep_alives);
+            Some((Ok::<_, Infallible>(Bytes::from(text)), state))
         },
     );
     event_stream(Body::from_stream(body))

@@ -17,6 +17,7 @@ use crate::access::Caller;
 use crate::backend::Backend;
 use crate::body::read_body;
 use crate::completions::{complete, count_tokens};
+use crate::context_limit::usable_context;
 use crate::error::{Dialect, ErrorReply, json_response};
 use crate::naming::{find_model, listed};
 use crate::request::{Endpoint, Protocol};
@@ -90,7 +91,7 @@ fn generating<B: Backend>(protocol: Protocol) -> MethodRouter<Arc<B>> {
             let class = class.map(|Extension(class)| class);
             match read_body(&headers, body).await {
                 Ok(body) => complete(&backend, Endpoint { protocol, class }, &caller, &headers, body).await,
-                Err(failure) => ErrorReply::from(&failure).respond(protocol.dialect()),
+                Err(failure) => ErrorReply::of_body(&failure).respond(protocol.dialect()),
             }
         },
     )
@@ -104,7 +105,7 @@ async fn count<B: Backend>(
 ) -> Response<Body> {
     match read_body(&headers, body).await {
         Ok(body) => count_tokens(&backend, &caller, &body).await,
-        Err(failure) => ErrorReply::from(&failure).respond(Dialect::Anthropic),
+        Err(failure) => ErrorReply::of_body(&failure).respond(Dialect::Anthropic),
     }
 }
 
@@ -223,7 +224,9 @@ async fn models<B: Backend>(
     let allowed = models
         .iter()
         .filter(|(_, model)| caller.may_ask(&model.name).is_ok());
-    let data: Vec<Value> = allowed.map(|(id, model)| model_json(id, model)).collect();
+    let data: Vec<Value> = allowed
+        .map(|(id, model)| model_json(&*backend, id, model))
+        .collect();
     json_response(StatusCode::OK, &json!({ "object": "list", "data": data }))
 }
 
@@ -234,20 +237,21 @@ async fn model<B: Backend>(
 ) -> Response<Body> {
     match find_model(&*backend, &id) {
         Ok((record, _)) => match caller.may_ask(&record.name) {
-            Ok(()) => json_response(StatusCode::OK, &model_json(&id, &record)),
+            Ok(()) => json_response(StatusCode::OK, &model_json(&*backend, &id, &record)),
             Err(denied) => ErrorReply::from(&denied).respond(Dialect::OpenAi),
         },
         Err(failure) => ErrorReply::from(&failure).respond(Dialect::OpenAi),
     }
 }
 
-fn model_json(id: &str, record: &pomona_common::ModelRecord) -> Value {
+pub(crate) fn model_json<B: Backend>(backend: &B, id: &str, record: &pomona_common::ModelRecord) -> Value {
     json!({
         "id": id,
         "object": "model",
         "created": record.created_s,
         "owned_by": "pomona",
-        "context_window": record.context,
+        "context_window": usable_context(backend, record),
+        "trained_context_window": record.context,
     })
 }
 

@@ -79,7 +79,7 @@ impl Format for MessagesFormat {
                 let body = ErrorReply::from(&failure).body(Dialect::Anthropic);
                 format!("event: error\ndata: {body}\n\n")
             }
-            Event::KeepAlive => String::new(),
+            Event::KeepAlive => event("ping", json!({})),
         }
     }
 }

@@ -112,7 +112,10 @@ impl Format for ResponsesFormat {
                 response["error"] = json!({ "code": error.code, "message": error.message });
                 self.event("response.failed", json!({ "response": response }))
             }
-            Event::KeepAlive => String::new(),
+            Event::KeepAlive => {
+                let response = self.response(running, "in_progress", &self.output);
+                self.event("response.in_progress", json!({ "response": response }))
+            }
         }
     }
 }

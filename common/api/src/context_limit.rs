@@ -1,0 +1,65 @@
+//! The usable context of a model, and the errors that name it.
+
+use pomona_common::{Failure, ModelRecord};
+
+use crate::backend::Backend;
+
+/// Smallest KV row of a node before protocol 18. Larger ones are powers of two.
+const MIN_LEGACY_ROW_TOKENS: u64 = 256;
+
+/// Tokens of prompt and answer that some node holds; the trained context until a node reports.
+pub(crate) fn usable_context<B: Backend>(backend: &B, model: &ModelRecord) -> u32 {
+    let reported = backend.usable_context(model);
+    reported.map_or(model.context, |usable| usable.min(model.context))
+}
+
+/// Converts an older node's refusal of `tokens` from bytes to tokens, on which clients act. The context is an
+/// estimate: the refusal does not say how much of a row is recurrent state.
+pub(crate) fn in_tokens(failure: Failure, tokens: u32) -> Failure {
+    let Failure::TooLarge { needed, budget } = failure else {
+        return failure;
+    };
+    let refused_row = (u64::from(tokens) + 1).next_power_of_two();
+    let refused_row = refused_row.max(MIN_LEGACY_ROW_TOKENS);
+    let fitting = refused_row.saturating_mul(budget) / needed.max(1);
+    let fitting = fitting.min(tokens.into());
+    let context = fitting.checked_ilog2().map_or(0, |log| 1 << log);
+    Failure::ContextExceeded { tokens, context }
+}
+
+/// OpenAI's wording, which LiteLLM and other clients match on.
+pub(crate) fn openai_message(tokens: u32, context: u32) -> String {
+    format!(
+        "This model's maximum context length is {context} tokens. However, your messages resulted in {tokens} tokens. \
+         Please reduce the length of the messages."
+    )
+}
+
+/// Anthropic's wording: Claude Code reads both numbers and compacts the conversation.
+pub(crate) fn anthropic_message(tokens: u32, context: u32) -> String {
+    // A prompt that fills the context is too long by the answer's first token.
+    let needed = tokens.saturating_add(u32::from(tokens == context));
+    format!("prompt is too long: {needed} tokens > {context} maximum")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_in_bytes_name_the_largest_row_that_fits() {
+        const TOKEN_BYTES: u64 = 96 << 10;
+        const BUDGET: u64 = 1792 << 20;
+        for (tokens, needed, budget, context) in [
+            (16_384, 32_768 * TOKEN_BYTES, BUDGET, 16_384),
+            (16_500, 32_768 * TOKEN_BYTES, BUDGET, 16_384),
+            (100_000, 131_072 * TOKEN_BYTES, BUDGET, 16_384),
+            (5000, 0, u64::MAX, 4096),
+            (10, u64::MAX, 1, 0),
+        ] {
+            let failure = in_tokens(Failure::TooLarge { needed, budget }, tokens);
+            assert_eq!(failure, Failure::ContextExceeded { tokens, context });
+        }
+        assert_eq!(in_tokens(Failure::NodeLost, 5), Failure::NodeLost);
+    }
+}

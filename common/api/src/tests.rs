@@ -1,0 +1,295 @@
+//! Requests in every protocol, against a backend that plays a script.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::http::HeaderMap;
+use pomona_common::policy::timeouts::ProgressTimeouts;
+use pomona_common::protocol::control::TextBundle;
+use pomona_common::{
+    Accounting, Aliases, AnswerSource, Class, Failure, FinishReason, Generation, GenerationEvent,
+    ModelDigests, ModelName, ModelRecord, NodeId, Slo, TextRequest,
+};
+use pomona_text::ModelText;
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+use crate::access::Caller;
+use crate::completions::complete;
+use crate::request::{Endpoint, Protocol};
+use crate::{Access, Backend, GenerationStream, IngressStats, Reported, UsageLog, stop_pair};
+
+/// Events, each after so many seconds of silence. The target hangs after the last one.
+type Script = Vec<(u64, GenerationEvent)>;
+
+/// One token for each `a`; other characters do not occur in its prompts.
+const TOKENIZER: &str = r#"{"version":"1.0","model":{"type":"BPE","vocab":{"a":0},"merges":[]}}"#;
+const TEMPLATE: &str =
+    "{% for m in messages %}{{ m.content }}{% endfor %}{% if add_generation_prompt %}aaaa{% endif %}";
+const CHATS: [Protocol; 3] = [Protocol::Chat, Protocol::Responses, Protocol::Messages];
+
+struct Scripted {
+    script: Result<Script, Failure>,
+    boundaries: Mutex<Vec<u32>>,
+    tasks: Mutex<JoinSet<()>>,
+    access: Access,
+    usage: UsageLog,
+    stats: Arc<IngressStats>,
+    _folder: tempfile::TempDir,
+}
+
+impl Backend for Scripted {
+    fn access(&self) -> &Access {
+        &self.access
+    }
+
+    fn usage(&self) -> &UsageLog {
+        &self.usage
+    }
+
+    fn models(&self) -> Vec<ModelRecord> {
+        self.model("m").into_iter().collect()
+    }
+
+    fn model(&self, name: &str) -> Option<ModelRecord> {
+        Some(ModelRecord {
+            name: name.parse().ok()?,
+            digests: ModelDigests::default(),
+            weight_bytes: 1,
+            dequantized_bytes: 1,
+            kv_bytes_per_token: 1,
+            context: 2048,
+            created_s: 0,
+        })
+    }
+
+    fn usable_context(&self, _: &ModelRecord) -> Option<u32> {
+        Some(512)
+    }
+
+    fn aliases(&self) -> Aliases {
+        Aliases::default()
+    }
+
+    async fn text(&self, _: &ModelRecord) -> Result<Arc<ModelText>, Failure> {
+        let text = ModelText::new(TextBundle {
+            tokenizer_json: TOKENIZER.into(),
+            chat_template: TEMPLATE.into(),
+            stop_tokens: Vec::new(),
+            bos_token: String::new(),
+            eos_token: String::new(),
+            add_bos: false,
+            vocab: 1,
+        });
+        Ok(Arc::new(text.unwrap()))
+    }
+
+    async fn generate(
+        &self,
+        generation: Generation,
+        _: Result<&TextRequest, &'static str>,
+    ) -> Result<GenerationStream, Failure> {
+        *self.boundaries.lock().unwrap() = generation.boundaries;
+        let script = self.script.clone()?;
+        let (sender, events) = tokio::sync::mpsc::channel(1);
+        self.tasks.lock().unwrap().spawn(async move {
+            for (silence_s, event) in script {
+                tokio::time::sleep(Duration::from_secs(silence_s)).await;
+                let _ = sender.send(event).await;
+            }
+            sender.closed().await;
+        });
+        Ok(GenerationStream {
+            source: AnswerSource::Node(NodeId::from_bits(1)),
+            events,
+            stop_handle: stop_pair().0,
+        })
+    }
+
+    fn reports(&self) -> Vec<Reported> {
+        Vec::new()
+    }
+
+    fn slo(&self, class: Class) -> Slo {
+        Slo::of(class)
+    }
+
+    fn timeouts(&self) -> ProgressTimeouts {
+        ProgressTimeouts {
+            progress_s: 100,
+            batch_progress_s: 100,
+            min_prefill_tok_s: 2,
+        }
+    }
+
+    fn ingress_stats(&self) -> &Arc<IngressStats> {
+        &self.stats
+    }
+
+    fn not_ready(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn loaded(&self) -> Vec<ModelName> {
+        Vec::new()
+    }
+}
+
+fn scripted(script: Result<Script, Failure>) -> Arc<Scripted> {
+    let folder = tempfile::tempdir().unwrap();
+    Arc::new(Scripted {
+        script,
+        boundaries: Mutex::default(),
+        tasks: Mutex::default(),
+        access: Access::new(false, 1),
+        usage: UsageLog::start(folder.path()).unwrap(),
+        stats: Arc::default(),
+        _folder: folder,
+    })
+}
+
+/// A request whose prompt has so many tokens. Chats have a system prompt of 200.
+fn body(protocol: Protocol, tokens: usize, stream: bool) -> Value {
+    let (system, user) = ("a".repeat(200), "a".repeat(tokens - 204));
+    let mut body = match protocol {
+        Protocol::Chat => {
+            json!({ "messages": [{ "role": "system", "content": system }, { "role": "user", "content": user }] })
+        }
+        Protocol::Messages => {
+            json!({ "system": system, "messages": [{ "role": "user", "content": user }], "max_tokens": 9 })
+        }
+        Protocol::Responses => json!({ "instructions": system, "input": user }),
+        Protocol::Text | Protocol::Embeddings => json!({ "prompt": "a".repeat(tokens) }),
+    };
+    body["model"] = "m".into();
+    body["stream"] = stream.into();
+    body
+}
+
+/// Status and text of the response. Each test has a lane to itself or a free thread in it, since a paused clock would
+/// jump over a wait for another test.
+async fn ask(backend: &Arc<Scripted>, protocol: Protocol, class: Class, body: &Value) -> (u16, String) {
+    let class = Some(class);
+    let (caller, headers) = (Caller::default(), HeaderMap::new());
+    let response = complete(
+        backend,
+        Endpoint { protocol, class },
+        &caller,
+        &headers,
+        body.to_string().into(),
+    );
+    let response = Box::pin(response).await;
+    let status = response.status().as_u16();
+    let bytes = axum::body::to_bytes(response.into_body(), usize::MAX)
+        .await
+        .unwrap();
+    (status, String::from_utf8_lossy(&bytes).into_owned())
+}
+
+fn finished() -> GenerationEvent {
+    GenerationEvent::Finished {
+        reason: FinishReason::Stop,
+        accounting: Accounting::default(),
+    }
+}
+
+#[tokio::test]
+async fn every_protocol_gets_its_context_error_in_tokens() {
+    let (tokens, context) = (600, 512);
+    let exceeded = Failure::ContextExceeded { tokens, context };
+    let in_bytes = Failure::TooLarge {
+        needed: 1024,
+        budget: 1000,
+    };
+    let after_grant = |failure| {
+        Ok(vec![
+            (0, GenerationEvent::Granted),
+            (0, GenerationEvent::Failed(failure)),
+        ])
+    };
+    for (script, tokens) in [
+        (Err(exceeded.clone()), 600),
+        (Err(in_bytes.clone()), 600),
+        (after_grant(exceeded), 600),
+        (after_grant(in_bytes), 600),
+        // Beyond the trained context.
+        (Err(Failure::NodeLost), 3000),
+    ] {
+        let backend = scripted(script);
+        for protocol in CHATS.into_iter().chain([Protocol::Text]) {
+            let parts = match protocol {
+                Protocol::Messages => [
+                    "invalid_request_error",
+                    &format!("prompt is too long: {tokens} tokens > 512 maximum"),
+                ]
+                .map(String::from),
+                _ => [
+                    "context_length_exceeded",
+                    &format!("is 512 tokens. However, your messages resulted in {tokens} tokens"),
+                ]
+                .map(String::from),
+            };
+            for stream in [false, true] {
+                let body = body(protocol, tokens, stream);
+                let (status, text) = ask(&backend, protocol, Class::Interactive, &body).await;
+                let has_begun = stream && backend.script.is_ok();
+                assert_eq!(status, if has_begun { 200 } else { 400 }, "{text}");
+                assert!(
+                    parts.iter().all(|part| text.contains(part)),
+                    "{protocol:?}: {text}"
+                );
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn chats_of_every_protocol_carry_their_boundaries() {
+    for protocol in CHATS {
+        let backend = scripted(Ok(vec![(0, finished())]));
+        let (status, text) = ask(
+            &backend,
+            protocol,
+            Class::Interactive,
+            &body(protocol, 400, false),
+        )
+        .await;
+        assert_eq!(status, 200, "{text}");
+        assert_eq!(*backend.boundaries.lock().unwrap(), [200, 396], "{protocol:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_time_without_progress_ends_a_request() {
+    let granted = (0, GenerationEvent::Granted);
+    let prefill = vec![(99, GenerationEvent::Progress); 50];
+    for (events, last_silence_s, expected) in [
+        (prefill.clone(), 99, 200),
+        (prefill, 101, 408),
+        // An older node is silent while it prefills 400 tokens.
+        (Vec::new(), 299, 200),
+        (Vec::new(), 301, 408),
+    ] {
+        let script = [vec![granted.clone()], events, vec![(last_silence_s, finished())]].concat();
+        let body = body(Protocol::Chat, 400, false);
+        let (status, text) = ask(&scripted(Ok(script)), Protocol::Chat, Class::Batch, &body).await;
+        assert_eq!(status, expected, "{last_silence_s}: {text}");
+    }
+    // Clients that ignore comments get an event each minute; a response also begins with one.
+    for (protocol, event, count) in [
+        (Protocol::Messages, "event: ping\n", 3),
+        (Protocol::Responses, "event: response.in_progress\n", 4),
+    ] {
+        let backend = scripted(Ok(vec![granted.clone(), (200, finished())]));
+        let (_, text) = ask(&backend, protocol, Class::Batch, &body(protocol, 400, true)).await;
+        assert_eq!(text.matches(event).count(), count, "{text}");
+    }
+}
+
+#[test]
+fn models_show_the_usable_and_the_trained_context() {
+    let backend = scripted(Ok(Vec::new()));
+    let listed = crate::router::model_json(&*backend, "m", &backend.models()[0]);
+    assert_eq!(listed["context_window"], 512);
+    assert_eq!(listed["trained_context_window"], 2048);
+}
