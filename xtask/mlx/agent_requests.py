@@ -32,10 +32,8 @@ SHORT = 40
 SHORT_TURN = 150
 
 Message = dict[str, Any]
-PATH = dict(type="string", description="Path of the file.")
-TOOLS = [dict(type="function", function=dict(
-    name="read", description="Reads a file.", parameters=dict(type="object", properties=dict(path=PATH), required=["path"]),
-))]
+PARAMETERS = dict(type="object", properties=dict(path=dict(type="string", description="A file.")), required=["path"])
+TOOLS = [dict(type="function", function=dict(name="read", description="Reads a file.", parameters=PARAMETERS))]
 
 
 class Prompts:
