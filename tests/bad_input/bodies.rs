@@ -1,5 +1,6 @@
 //! The table of bad bodies.
 
+use pomona_common::limits;
 use pomona_tests::MODEL;
 use serde_json::{Value, json};
 
@@ -307,7 +308,10 @@ fn messages(cases: &mut Vec<Case>) {
         ("messages empty", with(json!([])), "invalid_value"),
         (
             "too many messages",
-            with(json!(vec![json!({ "role": "user", "content": "a" }); 1025])),
+            with(json!(vec![
+                json!({ "role": "user", "content": "a" });
+                limits::MESSAGES + 1
+            ])),
             "invalid_value",
         ),
         ("message string", one(json!("hi")), "invalid_type"),

@@ -76,9 +76,10 @@ fn events(cluster: &Cluster, path: &str, body: &Value) -> Vec<(String, Value)> {
         assert_eq!(data["type"], name.as_str());
         (name, data)
     };
+    // Keep-alives come only where the machine is slow.
     let events = text
         .split_terminator("\n\n")
-        .filter(|event| !event.starts_with(':'));
+        .filter(|event| !event.starts_with(':') && !event.starts_with("event: ping"));
     events.map(event).collect()
 }
 

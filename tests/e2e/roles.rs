@@ -84,6 +84,7 @@ fn of_nodes(own_key: &[u8]) -> Vec<(NodeMessage, bool)> {
         (hello(), true),
         (NodeMessage::Store { models: Vec::new() }, true),
         (NodeMessage::Report(Box::default()), true),
+        (NodeMessage::Capacity(Box::default()), true),
         (NodeMessage::Serves { port: 1 }, true),
         (NodeMessage::Woke { slept_ms: u64::MAX }, true),
         // It was not told to: it stays a member.
@@ -123,6 +124,7 @@ fn of_coordinators() -> Vec<CoordinatorMessage> {
             ends_s: Some(1),
         },
         CoordinatorMessage::Evict,
+        CoordinatorMessage::Contexts(Default::default()),
     ]
 }
 
