@@ -51,11 +51,11 @@ fn prompts_go_where_they_fit_and_are_refused_with_the_largest_context() {
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
     eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
-    let small = start_node(&coordinator, "small", "8");
-    let _large = start_node(&coordinator, "large", "32");
+    let small = start_node(&coordinator, "small", "16");
+    let _large = start_node(&coordinator, "large", "64");
     let [of_small, of_large] =
         ["small", "large"].map(|name| loaded(&coordinator, |node| node["name"] == name));
-    assert_eq!(of_small["capacity"]["engine"]["budget"]["kv"], 8 * MIB);
+    assert_eq!(of_small["capacity"]["engine"]["budget"]["kv"], 16 * MIB);
     let (least, largest) = (context(&of_small).unwrap(), context(&of_large).unwrap());
     assert!(0 < least && least + 1 < largest, "{least} and {largest}");
 
