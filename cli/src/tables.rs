@@ -204,17 +204,17 @@ pub(crate) fn models(config: &Config, json: bool) -> anyhow::Result<()> {
                 gib(model["weight_bytes"].as_f64().unwrap_or(0.0)),
                 model["usable_context"]
                     .as_u64()
-                    .map_or("-".into(), |tokens| tokens.to_string()),
-                model["context"].to_string(),
+                    .map_or_else(|| model["context"].to_string(), |tokens| tokens.to_string()),
                 if nodes.is_empty() {
                     "not loaded".into()
                 } else {
                     nodes.join(", ")
                 },
+                model["context"].to_string(),
             ]
         })
         .collect();
-    table(&["MODEL", "SIZE", "CONTEXT", "TRAINED", "LOADED ON"], rows);
+    table(&["MODEL", "SIZE", "CONTEXT", "LOADED ON", "TRAINED"], rows);
     Ok(())
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use pomona_api::GenerationStream;
 use pomona_clocks::wall_s;
-use pomona_common::machine::capacity::ContextFit;
+use pomona_common::machine::capacity::{ContextFit, waits_for_memory};
 use pomona_common::{
     Accounting, Class, Failure, Generation, ModelName, NodeId, Pools, Seek, ShedLevel, TextRequest, limits,
 };
@@ -250,6 +250,21 @@ impl Dispatcher {
                 let context = connected
                     .capacity()
                     .and_then(|capacity| capacity.context(&generation.model));
+                let record = state.catalogue.get(&generation.model);
+                let bytes = |tokens: usize| {
+                    record
+                        .map_or(0, |record| record.kv_bytes_per_token)
+                        .saturating_mul(tokens as u64)
+                };
+                let cached = bytes(warm.get(id).map_or(0, |hit| hit.tokens as usize));
+                let prompt = bytes(generation.prompt.len() + generation.resume.len());
+                // Batch is preempted for other classes, so memory that it holds does not count.
+                let holds_batch = engine
+                    .classes
+                    .get(&Class::Batch)
+                    .is_some_and(|batch| batch.running > 0);
+                let lacks_memory = !holds_batch
+                    && waits_for_memory(engine.knobs.kv_budget_bytes, engine.kv_used, prompt, cached);
                 Some(Candidate {
                     node: *id,
                     report_age: connected.report_age(),
@@ -261,7 +276,7 @@ impl Dispatcher {
                     rank,
                     is_personal: state.is_personal(*id),
                     slots,
-                    full: of_class >= slots,
+                    full: of_class >= slots || (context.is_some() && lacks_memory),
                     warm: Candidate::warmth(
                         warm.get(id),
                         generation.class,

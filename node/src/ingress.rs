@@ -287,6 +287,7 @@ impl Targets for Ingress {
         let mut refusal: Option<Failure> = None;
         // Searches that a coordinator made in vain: another one would ask the same machines.
         let mut refused: Vec<Seek> = Vec::new();
+        let mut is_coordinator_lost = false;
         let attempts = self.attempts(generation.class, self.here(generation), avoid);
         let is_wanted = |ask: &Attempt| generation.seek == Seek::Any || !avoid.contains(&ask.target);
         for Attempt { target, seek, why } in attempts.into_iter().filter(is_wanted) {
@@ -327,7 +328,7 @@ impl Targets for Ingress {
                 Err(failure) if fails_everywhere(&failure) => return Err(failure),
                 Err(_) if is_try => refused.push(seek),
                 // Another target's refusal says more than the loss of a coordinator.
-                Err(Failure::NodeLost) => {}
+                Err(Failure::NodeLost) => is_coordinator_lost = true,
                 Err(failure) => {
                     let is_full = matches!(
                         failure,
@@ -340,7 +341,13 @@ impl Targets for Ingress {
                 }
             }
         }
-        Err(refusal.unwrap_or_else(|| self.not_answered(generation)))
+        Err(match refusal {
+            // No coordinator has said that the cluster is too small as well.
+            Some(Failure::ContextExceeded { .. }) if is_coordinator_lost && refused.is_empty() => {
+                Failure::NodeLost
+            }
+            refusal => refusal.unwrap_or_else(|| self.not_answered(generation)),
+        })
     }
 
     fn tries_others(target: IngressTarget) -> bool {

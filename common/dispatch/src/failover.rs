@@ -262,8 +262,9 @@ async fn find_replacement<T: Targets>(
     let attempt = || async {
         let selected = targets.select(failover.rest(), failover.failed()).await;
         selected.map_err(|failure| match failure {
-            // A begun answer had room on a node that may return; a new prompt is refused at once.
-            Failure::ContextExceeded { .. } if failover.is_silent() => Refused::Final(failure),
+            Failure::ContextExceeded { .. } if failover.was_too_small() => Refused::Final(failure),
+            // It had room on the lost node. A context error would make an agent shorten a healthy conversation.
+            Failure::ContextExceeded { .. } => Refused::until(Failure::NodeLost, deadline),
             failure => Refused::until(failure, deadline),
         })
     };

@@ -37,6 +37,8 @@ pub struct FailoverStream<P> {
     /// Targets that failed it; asked again when no others are left.
     failed: Vec<P>,
     failovers: u32,
+    /// Whether the last target left because the request exceeds its context.
+    was_too_small: bool,
     /// Whether the current target has sent a token, known before or not.
     has_begun: bool,
     /// Whether the current target has generated it from its first token on.
@@ -66,6 +68,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
             node,
             failed: Vec::new(),
             failovers: 0,
+            was_too_small: false,
             has_begun: false,
             said_text: false,
             migrations: 0,
@@ -85,6 +88,11 @@ impl<P: Copy + Eq> FailoverStream<P> {
 
     pub fn has_begun(&self) -> bool {
         self.has_begun
+    }
+
+    /// Whether the last target left because the request exceeds its context.
+    pub fn was_too_small(&self) -> bool {
+        self.was_too_small
     }
 
     /// Whether no target has sent any token yet.
@@ -218,6 +226,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
     }
 
     fn leave(&mut self, failure: Failure) -> Next {
+        self.was_too_small = matches!(failure, Failure::ContextExceeded { .. });
         let emitted = self.generation.resume.len() as u32;
         if emitted >= self.generation.max_tokens {
             // Only the last event is missing.

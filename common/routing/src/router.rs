@@ -27,7 +27,7 @@ pub struct Candidate {
     pub is_personal: bool,
     /// Slots for this class.
     pub slots: u32,
-    /// Whether all of them are taken.
+    /// Whether all of them are taken, or the memory that the prompt needs.
     pub full: bool,
     /// Cached prefix of the prompt, as far as known (see [`Affinity`](crate::Affinity)).
     pub warm: PrefixHit,

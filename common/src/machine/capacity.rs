@@ -45,10 +45,24 @@ impl MemoryBudget {
         }
     }
 
-    /// Smallest automatic budget that placement leaves within an engine's `limit`; less on small machines.
-    pub fn floor(limit: u64) -> Self {
-        Self::fixed(KV_FLOOR_BYTES.min(limit / 4))
+    /// Raises an automatic budget to the [floor](kv_floor) as far as `room` bytes allow. A model that takes most of a
+    /// machine then still runs, with a short context.
+    #[must_use]
+    pub fn at_least(self, floor: u64, room: u64) -> Self {
+        let kv = floor.min(room.saturating_sub(MIN_SCRATCH_BYTES));
+        match kv > self.kv {
+            true => Self {
+                kv,
+                scratch: Self::fixed(kv).scratch.min(room - kv),
+            },
+            false => self,
+        }
     }
+}
+
+/// Bytes of KV cache that placement keeps free under an automatic budget, on a machine with this `memory`.
+pub fn kv_floor(memory: u64) -> u64 {
+    KV_FLOOR_BYTES.min(memory / 4)
 }
 
 /// Bytes that an engine may take of a machine's `memory`, within the working set of a GPU that shares it.
@@ -91,6 +105,12 @@ impl NodeCapacity {
     pub fn evictable(&self) -> u64 {
         self.engine.as_ref().map_or(0, |engine| engine.cached)
     }
+}
+
+/// Whether a prompt would wait for memory under a KV `budget`, all in bytes. The `running` rows of the last report may
+/// include the prompt's own last turn, so its `cached` part counts once.
+pub fn waits_for_memory(budget: u64, running: u64, prompt: u64, cached: u64) -> bool {
+    running > 0 && running.saturating_add(prompt.saturating_sub(cached)) > budget
 }
 
 /// Fit of a request in a node's usable context, best first.
@@ -145,14 +165,23 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn weights_that_leave_the_floor_get_at_least_its_kv_budget() {
-        for limit in [GIB, 3 * GIB, 8 * GIB, 21 * GIB, 400 * GIB] {
-            let floor = MemoryBudget::floor(limit);
-            let weights = limit - floor.kv - floor.scratch;
-            assert!(weights >= limit / 2, "{limit}");
-            assert!(MemoryBudget::automatic(limit, weights).kv >= floor.kv, "{limit}");
-        }
-        assert_eq!(MemoryBudget::floor(21 * GIB).kv, 2 * GIB);
+    fn a_model_that_takes_most_of_a_machine_keeps_the_floor() {
+        let (memory, limit) = (64 * GIB, engine_limit(64 * GIB, None));
+        let budget =
+            |weights| MemoryBudget::automatic(limit, weights).at_least(kv_floor(memory), memory - weights);
+        assert_eq!(budget(20 * GIB), MemoryBudget::automatic(limit, 20 * GIB));
+        assert_eq!(budget(60 * GIB), MemoryBudget::fixed(2 * GIB));
+        assert_eq!(budget(63 * GIB).kv + budget(63 * GIB).scratch, GIB);
+    }
+
+    #[test]
+    fn a_prompt_waits_for_memory_that_other_conversations_hold() {
+        let waits = |running, prompt, cached| waits_for_memory(60_000, running, prompt, cached);
+        assert!(waits(60_000, 14_000, 13_000) && !waits(30_000, 14_000, 0));
+        assert!(
+            !waits(55_000, 56_000, 55_000),
+            "the report is of its own last turn"
+        );
     }
 
     #[test]

@@ -666,10 +666,26 @@ fn automatic(gpu_gib: Option<u64>, cached_gib: u64) -> NodeCapacity {
 #[test]
 fn an_automatic_budget_reserves_only_its_floor() {
     let capacity = automatic(None, 0);
-    assert_eq!(unplaced_with(22, (32, 32), &capacity), None);
-    let why = unplaced_with(23, (32, 32), &capacity).unwrap();
-    assert!(why.contains("room for 22.3 GiB") && !why.contains("GPU"), "{why}");
+    assert_eq!(unplaced_with(28, (32, 32), &capacity), None);
+    let why = unplaced_with(29, (32, 32), &capacity).unwrap();
+    assert!(why.contains("room for 28.0 GiB") && !why.contains("GPU"), "{why}");
     assert_eq!(unplaced_with(1, (5, 5), &capacity), None, "a small machine");
+}
+
+#[test]
+fn a_stored_model_takes_an_agents_context_only_when_it_is_requested() {
+    let mut world = World::new(&[16, 3]);
+    let coder = world.state.catalogue.get_mut(&name(0)).unwrap();
+    (coder.kv_bytes_per_token, coder.context) = (96 << 10, 262_144);
+    world.add(0, MachineRole::Laptop, 32, [0, 1]);
+    let inventory = world.inventory.get_mut(&node(0)).unwrap();
+    inventory.apply_capacity(&automatic(Some(24), 0));
+    world.step();
+    assert_eq!((world.holders(0), world.holders(1)), (vec![0], vec![]));
+    assert!(world.plan().unplaced[&name(1)].contains("the next request loads it"));
+    world.used(1, 0);
+    world.step();
+    assert_eq!((world.holders(0), world.holders(1)), (vec![0], vec![0]));
 }
 
 #[test]
@@ -678,7 +694,7 @@ fn weights_stay_within_the_limit_of_the_gpu() {
         is_automatic: false,
         ..automatic(Some(21), 0)
     };
-    for (capacity, most_gib) in [(automatic(Some(21), 0), 18), (configured, 20)] {
+    for (capacity, most_gib) in [(automatic(Some(21), 0), 19), (configured, 20)] {
         assert_eq!(unplaced_with(most_gib, (32, 32), &capacity), None);
         let why = unplaced_with(most_gib + 1, (32, 32), &capacity).unwrap();
         assert!(why.contains("iogpu.wired_limit_mb"), "{why}");

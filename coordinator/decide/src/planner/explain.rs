@@ -117,6 +117,6 @@ pub(crate) fn rank(rejected: &Rejected) -> u8 {
         Rejected::Draining | Rejected::Cordoned | Rejected::LeaseEnds => 4,
         Rejected::UnknownMemory | Rejected::Suspected | Rejected::Quarantined | Rejected::Relocated => 5,
         Rejected::TooLarge { .. } | Rejected::TooLargeForGpu { .. } | Rejected::NoDisk { .. } => 6,
-        Rejected::NoMemoryNow { .. } | Rejected::Pressure(_) => 7,
+        Rejected::NoMemoryNow { .. } | Rejected::Pressure(_) | Rejected::ShortensContext => 7,
     }
 }

@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
 
+use pomona_common::machine::capacity::{MemoryBudget, engine_limit};
 use pomona_common::machine::conditions::PRESSURE_MAX;
 use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
 use crate::planner::inventory::NodeInventory;
-use crate::records::clouds::CloudBook;
-use crate::records::gates::GateBook;
 use crate::records::lease::Phase;
 use crate::records::placement::{Availability, ModelPolicy, Replicas};
 use crate::state::{ClusterState, NodeRecord};
@@ -22,6 +21,10 @@ pub const RESERVE_BYTES: u64 = 2 * 1024 * 1024 * 1024;
 pub const RESERVE_NOW_BYTES: u64 = RESERVE_BYTES / 4;
 /// Room that stays on a disk: the system swaps there, and a Mac whose disk is full stops.
 const RESERVE_DISK_BYTES: u64 = 4 * 1024 * 1024 * 1024;
+/// Tokens of context that a loaded model keeps from models that are only stored.
+const AGENT_CONTEXT: u32 = 100_000;
+/// Seconds after its last request for which a model may take context from others.
+const REQUESTED_S: u64 = 3600;
 
 /// Why a node does not take a model.
 #[derive(Debug, Clone, PartialEq)]
@@ -87,6 +90,8 @@ pub enum Rejected {
         /// Bytes to be had.
         available: u64,
     },
+    /// It was not requested, and would take KV memory that a loaded model needs.
+    ShortensContext,
     /// The system is short of memory.
     Pressure(f32),
 }
@@ -122,6 +127,9 @@ impl fmt::Display for Rejected {
             }
             Rejected::NotCopied => {
                 f.write_str("not in its store: a number of replicas, or a pin, copies it there")
+            }
+            Rejected::ShortensContext => {
+                f.write_str("it would shorten the context of a loaded model; the next request loads it")
             }
             Rejected::OtherContents => f.write_str("other contents under this name"),
             Rejected::TooLarge { need, room } => {
@@ -162,9 +170,7 @@ pub(crate) struct Site<'a> {
     pub(crate) availability: Availability,
     /// Whether its lease is why.
     lease_ends: bool,
-    /// How far its gates have acted.
-    gates: &'a GateBook,
-    clouds: &'a CloudBook,
+    state: &'a ClusterState,
     now_s: u64,
     /// Models that no other node can take.
     pub(crate) homeless: BTreeSet<&'a ModelName>,
@@ -199,8 +205,7 @@ impl<'a> Site<'a> {
             record,
             availability: state.availability(id, now_s),
             lease_ends: !matches!(state.lease_phase(id, now_s), None | Some(Phase::Running)),
-            gates: &state.gates,
-            clouds: &state.clouds,
+            state,
             now_s,
             homeless: BTreeSet::new(),
             stored,
@@ -247,16 +252,16 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Physical memory as far as the engine may use it. The reserve lies outside the engine's limit.
+    /// Physical memory as far as the engine may use it. The reserve lies outside the GPU's limit.
     fn memory(&self) -> Option<u64> {
-        let limit = self.node.engine_limit.unwrap_or(u64::MAX);
+        let limit = self.node.gpu_limit.unwrap_or(u64::MAX);
         Some(self.node.memory_total?.min(limit.saturating_add(RESERVE_BYTES)))
     }
 
     /// Names the GPU's limit if that is what weights exceed.
     fn too_large(&self, need: u64, room: u64) -> Rejected {
-        let is_binding = self.node.is_gpu_limited && self.memory() < self.node.memory_total;
-        match self.node.engine_limit.filter(|_| is_binding) {
+        let is_binding = self.memory() < self.node.memory_total;
+        match self.node.gpu_limit.filter(|_| is_binding) {
             Some(limit) => Rejected::TooLargeForGpu { need, room, limit },
             None => Rejected::TooLarge { need, room },
         }
@@ -291,7 +296,7 @@ impl<'a> Site<'a> {
         if self.node.lent && !model.digests.is_adopted() {
             return Err(Rejected::Lent);
         }
-        if self.record.role == MachineRole::Rented && self.clouds.is_private(&model.name) {
+        if self.record.role == MachineRole::Rented && self.state.clouds.is_private(&model.name) {
             return Err(Rejected::Private);
         }
         match self.stored(model) {
@@ -305,18 +310,18 @@ impl<'a> Site<'a> {
 
     /// Whether the engine was killed with a model too often.
     pub(crate) fn quarantines(&self, model: &ModelName) -> bool {
-        self.gates.quarantines(self.id, model)
+        self.state.gates.quarantines(self.id, model)
     }
 
     /// Whether a model is to move elsewhere when it can; not when it is pinned here.
     pub(crate) fn relocates(&self, model: &ModelName, policy: &ModelPolicy) -> bool {
-        !policy.pins.contains(&self.id) && self.gates.relocates(self.id, model, self.now_s)
+        !policy.pins.contains(&self.id) && self.state.gates.relocates(self.id, model, self.now_s)
     }
 
     /// Whether a model that was moved away may come back, since no other node can take it.
     fn is_taken_back(&self, model: &ModelRecord) -> bool {
         self.homeless.contains(&model.name)
-            && self.gates.stage(self.id, &(Gate::Residency, None)) == Stage::Clear
+            && self.state.gates.stage(self.id, &(Gate::Residency, None)) == Stage::Clear
     }
 
     /// What is in its store under the name of a model.
@@ -330,7 +335,39 @@ impl<'a> Site<'a> {
     /// Whether it could be given a model that it does not hold.
     pub(crate) fn could_take(&self, model: &ModelRecord, policy: &ModelPolicy) -> Result<(), Rejected> {
         self.may_take(model, policy)?;
-        self.fits(model, &[])
+        self.fits(model, &[])?;
+        let is_requested = self
+            .now_s
+            .saturating_sub(self.state.placement.used_s(&model.name))
+            <= REQUESTED_S;
+        let is_wanted =
+            is_requested || policy.replicas != Replicas::Everywhere || policy.pins.contains(&self.id);
+        match is_wanted || !self.shortens_context(model) {
+            true => Ok(()),
+            false => Err(Rejected::ShortensContext),
+        }
+    }
+
+    /// Whether a further model would leave one that it holds less context than an agent needs.
+    fn shortens_context(&self, model: &ModelRecord) -> bool {
+        let (need, node) = (self.need(model), self.node);
+        let Some(total) = node
+            .memory_total
+            .filter(|_| node.has_automatic_budget && need > 0)
+        else {
+            return false;
+        };
+        let limit = engine_limit(total, node.gpu_limit);
+        let left = MemoryBudget::automatic(limit, self.planned.saturating_add(need)).kv;
+        let mut held = self
+            .holds
+            .iter()
+            .filter_map(|name| self.state.catalogue.get(*name));
+        held.any(|held| {
+            held.kv_bytes_per_token
+                .saturating_mul(held.context.min(AGENT_CONTEXT).into())
+                > left
+        })
     }
 
     /// Whether it may be given a model that it does not hold, memory aside.

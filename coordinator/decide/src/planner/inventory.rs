@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pomona_common::machine::capacity::{MemoryBudget, NodeCapacity, engine_limit};
+use pomona_common::machine::capacity::{NodeCapacity, kv_floor};
 use pomona_common::machine::conditions::Supply;
 use pomona_common::machine::report::{ADOPTED_BACKEND, NodeReport, Thermal};
 use pomona_common::{ModelName, ModelRecord, NodeId};
@@ -21,12 +21,12 @@ pub struct NodeInventory {
     pub memory_available: Option<u64>,
     /// Memory pressure in percent.
     pub pressure: Option<f32>,
-    /// Bytes reserved beside the weights: a configured KV budget, or the floor of an automatic one with its scratch.
+    /// Bytes reserved beside the weights: a configured KV budget, or the floor of an automatic one.
     pub kv_budget: u64,
-    /// Bytes that its engine may take in all, if less than physical memory.
-    pub engine_limit: Option<u64>,
-    /// Whether that limit is the GPU's.
-    pub is_gpu_limited: bool,
+    /// Whether further weights take memory from its KV budget.
+    pub has_automatic_budget: bool,
+    /// Bytes that its GPU can work with.
+    pub gpu_limit: Option<u64>,
     /// Whether its back end turns all weights into 32-bit floats.
     pub dequantizes: bool,
     /// Whether its engine is a server of another program.
@@ -92,8 +92,8 @@ impl NodeInventory {
             memory_available: machine.memory_available.value().map(|bytes| bytes.get()),
             pressure: machine.pressure.value().map(|percent| percent.get()),
             kv_budget: report.kv_budget_bytes,
-            engine_limit: None,
-            is_gpu_limited: false,
+            has_automatic_budget: false,
+            gpu_limit: None,
             lacks_engine: report.kv_budget_bytes == 0,
             lent: report
                 .engine
@@ -117,14 +117,10 @@ impl NodeInventory {
         let Some(total) = self.memory_total.filter(|_| !self.lacks_engine) else {
             return;
         };
-        self.engine_limit = capacity.gpu_limit;
+        (self.has_automatic_budget, self.gpu_limit) = (capacity.is_automatic, capacity.gpu_limit);
         if capacity.is_automatic {
-            let limit = engine_limit(total, capacity.gpu_limit);
-            let floor = MemoryBudget::floor(limit);
-            self.engine_limit = Some(limit);
-            self.kv_budget = floor.kv + floor.scratch;
+            self.kv_budget = kv_floor(total);
         }
-        self.is_gpu_limited = capacity.gpu_limit.is_some() && self.engine_limit == capacity.gpu_limit;
         let with_cache = |available: u64| available.saturating_add(capacity.evictable()).min(total);
         self.memory_available = self.memory_available.map(with_cache);
     }
