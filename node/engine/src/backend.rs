@@ -3,7 +3,8 @@
 use mlx_rs::Dtype;
 use pomona_common::EngineKnobs;
 use pomona_common::machine::report::EngineBuild;
-use pomona_store::ModelFolder;
+use pomona_sched::PrefillCost;
+use pomona_store::{DecoderConfig, ModelFolder};
 
 use crate::device::DeviceKind;
 
@@ -29,13 +30,23 @@ pub struct Backend {
     /// Prompt chunks with at most so many pairs of query and key are attended to without the fused kernel, for the same
     /// reason.
     pub small_attention: i32,
-    /// The next decode step is queued before the tokens of the last one are read, if that copies at most so many bytes of
-    /// KV slabs: a GPU would idle for about as long. 0 on CPUs, where a new request would wait for two long steps.
-    pub queued_copy_bytes: u64,
+    /// From this many keys on, rows of equal length get a mask too. Without one, `sdpa_vector_2pass_1_gqa` of MLX 0.32.2
+    /// lets all rows attend to the first (mlx#4431, right in 0.32.3).
+    pub max_unmasked_batch_keys: i32,
+    /// Whether tokens are drawn on the device, and the next decode step is queued before they are read. Not on CPUs,
+    /// where a new request would wait for two long steps.
+    pub pipelines: bool,
+    /// Whether kernels of our own can run.
+    pub has_kernels: bool,
 }
 
 /// Factor for the prefill chunks of the knobs, whose defaults are tuned for CPUs.
 const GPU_CHUNK_FACTOR: u32 = 8;
+/// Slices that a layer may take on an idle GPU. With one, a Mac's chunks have 128 to 256 tokens, at which models with
+/// experts prefill a sixth slower or more.
+const GPU_IDLE_SLICES: u32 = 4;
+/// Widest head that Metal before M5 and CUDA prefill without a whole matrix of scores.
+const MAX_FUSED_HEAD: u32 = 128;
 
 impl Backend {
     /// The back end that MLX finds here.
@@ -49,15 +60,24 @@ impl Backend {
                 length_step: 1,
                 prompt_padding: 1,
                 small_attention: 0,
-                queued_copy_bytes: 0,
+                max_unmasked_batch_keys: i32::MAX,
+                pipelines: false,
+                has_kernels: false,
             },
-            DeviceKind::Metal => Self::gpu("metal"),
+            DeviceKind::Metal => Self::metal(),
             DeviceKind::Cuda => Self {
                 prompt_padding: 64,
                 small_attention: 1 << 18,
-                queued_copy_bytes: 512 << 20,
                 ..Self::gpu("cuda")
             },
+        }
+    }
+
+    /// The rules of Apple's GPUs.
+    pub(crate) fn metal() -> Self {
+        Self {
+            max_unmasked_batch_keys: 8192,
+            ..Self::gpu("metal")
         }
     }
 
@@ -70,7 +90,9 @@ impl Backend {
             length_step: 64,
             prompt_padding: 1,
             small_attention: 0,
-            queued_copy_bytes: 64 << 20,
+            max_unmasked_batch_keys: i32::MAX,
+            pipelines: true,
+            has_kernels: true,
         }
     }
 
@@ -103,8 +125,56 @@ impl Backend {
                 (None, None) => self.prompt_padding,
                 _ => 1,
             },
+            // MLX's fallback for wider heads reads the keys once for each query head.
+            fused_attention: self.fused_attention
+                && (self.name != "cuda" || widest_head(&folder.config) <= MAX_FUSED_HEAD),
             ..self.clone()
         }
+    }
+
+    /// Time and temporary memory of a model's prefill, from its shape.
+    pub fn prefill_cost(&self, config: &DecoderConfig) -> PrefillCost {
+        let [hidden, heads, dim] =
+            [config.hidden_size, config.num_attention_heads, config.head_dim].map(u64::from);
+        let number = self.kv_number_bytes();
+        let experts = config.experts.as_ref();
+        let routed = experts.map_or(0, |experts| {
+            u64::from(experts.active) * (2 * hidden + 3 * u64::from(experts.width))
+        });
+        let dense = 4 * u64::from(config.intermediate_size) + 16 * hidden;
+        let delta = config
+            .delta
+            .as_ref()
+            .map_or(0, |delta| 32 * u64::from(delta.channels()));
+        let has_score_matrix = !self.fused_attention || widest_head(config) > MAX_FUSED_HEAD;
+        let cost = PrefillCost {
+            token_bytes: (dense + routed) * number + delta,
+            // Scores and their softmax for each head, and the mask.
+            pair_bytes: if has_score_matrix {
+                (2 * heads + 2) * number
+            } else {
+                0
+            },
+            ..PrefillCost::default()
+        };
+        if !self.is_gpu() {
+            return cost;
+        }
+        let is_full =
+            |layer: &u32| !(config.has_window(*layer) || config.is_delta(*layer) || config.is_conv(*layer));
+        let full_layers = (0..config.num_hidden_layers).filter(is_full).count().max(1) as u64;
+        // A layer has about 12 × hidden² active weights.
+        let unit = 6 * hidden * hidden * u64::from(config.num_hidden_layers) / (heads * dim * full_layers);
+        PrefillCost {
+            context_unit: unit.try_into().unwrap_or(u32::MAX),
+            idle_slices: GPU_IDLE_SLICES,
+            ..cost
+        }
+    }
+
+    /// Bytes that the GPU can work with; `None` on a CPU.
+    pub fn gpu_limit(&self) -> Option<u64> {
+        self.is_gpu().then(crate::device::gpu_memory).flatten()
     }
 
     /// Bytes of one number in the KV cache.
@@ -138,6 +208,13 @@ impl Backend {
             scheduler: pomona_sched::REVISION.to_owned(),
         }
     }
+}
+
+fn widest_head(config: &DecoderConfig) -> u32 {
+    let layers = 0..config.num_hidden_layers;
+    layers
+        .map(|layer| config.keys_and_values(layer).dim)
+        .fold(0, u32::max)
 }
 
 /// Threads that OpenBLAS uses: its environment variable, or every processor.

@@ -4,6 +4,7 @@ pub mod activation;
 pub mod attention;
 pub mod experts;
 pub mod linear;
+pub mod mask;
 pub mod quantized;
 pub mod rope;
 

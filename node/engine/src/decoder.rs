@@ -16,6 +16,7 @@ use crate::delta::GatedDelta;
 use crate::kv::KvSlabs;
 use crate::pass::{Feed, Pass, Span, Window};
 use crate::self_attention::SelfAttention;
+use crate::states::States;
 
 /// Layers after which a CPU starts to compute. A GPU gets its pass as a whole: more starts cost more than they gain.
 const LAYERS_PER_EVAL: usize = 4;
@@ -196,10 +197,16 @@ impl Decoder {
     /// MLX fails.
     pub fn advance(&self, pass: &mut Pass, kv: &mut KvSlabs, layers: usize) -> Result<(), Exception> {
         let until = (pass.layer + layers).min(self.layers.len());
+        let mut deferred = std::mem::take(&mut pass.deferred);
         for (i, layer) in self.layers.iter().enumerate().take(until).skip(pass.layer) {
+            let mut states = States {
+                kv,
+                layer: i,
+                deferred: &mut deferred,
+            };
             let x = &pass.x;
             let normed = rms_norm(x, Some(&layer.input_norm), self.config.rms_norm_eps)?;
-            let mut attended = self.mix(layer, &normed, pass, i, kv)?;
+            let mut attended = self.mix(layer, &normed, pass, &mut states)?;
             if let Some([norm, _]) = &layer.output_norms {
                 attended = rms_norm(attended, Some(norm), self.config.rms_norm_eps)?;
             }
@@ -229,7 +236,7 @@ impl Decoder {
                 async_eval([&pass.x])?;
             }
         }
-        pass.layer = until;
+        (pass.layer, pass.deferred) = (until, deferred);
         Ok(())
     }
 
@@ -285,6 +292,7 @@ impl Decoder {
     pub fn step(&self, feeds: Vec<Feed>, kv: &mut KvSlabs) -> Result<Option<Array>, Exception> {
         let mut pass = self.begin(feeds)?;
         self.advance(&mut pass, kv, self.layers.len())?;
+        pass.commit(kv)?;
         self.logits(&pass)
     }
 
@@ -293,13 +301,12 @@ impl Decoder {
         layer: &Layer,
         x: &Array,
         pass: &Pass,
-        index: usize,
-        kv: &mut KvSlabs,
+        states: &mut States<'_>,
     ) -> Result<Array, Exception> {
         match &layer.mixer {
-            Mixer::Attention(attention) => attention.apply(x, pass, kv, &self.ropes, &self.backend),
-            Mixer::Delta(delta) => delta.apply(x, pass, index, kv),
-            Mixer::Conv(conv) => conv.apply(x, pass, index, kv),
+            Mixer::Attention(attention) => attention.apply(x, pass, states.kv, &self.ropes, &self.backend),
+            Mixer::Delta(delta) => delta.apply(x, pass, states, &self.backend),
+            Mixer::Conv(conv) => conv.apply(x, pass, states),
         }
     }
 

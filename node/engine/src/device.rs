@@ -33,6 +33,17 @@ impl DeviceKind {
     }
 }
 
+/// Makes MLX multiply f32 in full precision. On M5 and CUDA it would keep 10 bits (TF32), with which the chunked delta
+/// rule is off by orders of magnitude.
+///
+/// # Safety
+/// No other thread may be running, since this changes the environment.
+#[expect(clippy::disallowed_methods, reason = "see the contract")]
+pub unsafe fn disable_tf32() {
+    // SAFETY: the caller's promise.
+    unsafe { std::env::set_var("MLX_ENABLE_TF32", "0") };
+}
+
 fn gpus() -> i32 {
     let mut count = 0;
     // SAFETY: the pointer is valid for the write; nothing else is touched.

@@ -6,7 +6,6 @@ use pomona_common::protocol::generation::Chunk;
 use pomona_common::{Accounting, ClassReason, Failure, Generation};
 
 use pomona_grammar::{Constraint, GrammarError, Vocabulary};
-use pomona_sched::RowCost;
 
 use crate::decoder::Decoder;
 use crate::kv::KvSlabs;
@@ -16,7 +15,6 @@ use crate::kv::KvSlabs;
 pub(crate) struct Lane {
     pub(crate) decoder: Decoder,
     pub(crate) kv: KvSlabs,
-    pub(crate) cost: RowCost,
     pub(crate) weight_bytes: u64,
     pub(crate) vocab: u32,
     /// For answers that keep to a grammar.
@@ -37,9 +35,8 @@ pub(crate) struct Sequence {
     pub(crate) step_share_ms: f64,
     /// Prompt tokens taken from a kept prefix.
     pub(crate) cached: u32,
-    /// Lengths of the prompt's beginnings to cache once they are prefilled.
-    pub(crate) keep: Vec<u32>,
-    pub(crate) admitted_before: bool,
+    /// Its next token, if a step that was queued ahead has computed it.
+    pub(crate) next_token: Option<u32>,
     pub(crate) constraint: Option<Constraint>,
     /// Log-probabilities of prompt tokens that are not sent yet.
     pub(crate) scores: Vec<Chunk>,
@@ -60,18 +57,12 @@ impl Sequence {
             last_token: None,
             step_share_ms: 0.0,
             cached: 0,
-            keep: Vec::new(),
-            admitted_before: false,
+            next_token: None,
             constraint: None,
             scores: Vec::new(),
             scored: 1,
             failure: None,
         }
-    }
-
-    /// Whether the next token is the likeliest one, whatever the answer is: then the device chooses it.
-    pub(crate) fn is_plain_greedy(&self) -> bool {
-        self.constraint.is_none() && self.generation.sampling.is_plain_greedy()
     }
 
     /// Whether log-probabilities of the prompt are still wanted: then it is read as a whole.
@@ -82,11 +73,6 @@ impl Sequence {
     /// Whether this is a probe of the node itself, which is not counted.
     pub(crate) fn is_canary(&self) -> bool {
         self.generation.class_reason == ClassReason::Canary
-    }
-
-    /// Prompt and answer so far.
-    pub(crate) fn known(&self) -> Vec<u32> {
-        [&self.generation.prompt[..], &self.answer].concat()
     }
 
     /// `len` known tokens from `start` on.

@@ -22,21 +22,22 @@
 //! MLX selects `cpu`, `metal` or `cuda` at start.
 //!
 //! - **GPUs**: MLX needs some 10 µs of host time for each operation, so there are few: joined matrices for Q, K and V
-//!   and for gate and up, fused rotation and attention, one write for keys and values. The next greedy step is queued
-//!   before the tokens of the last one are read. Chunks are eight times as long as the knobs say.
+//!   and for gate and up, fused rotation and attention, one kernel for the delta rule. Tokens are drawn on the device,
+//!   and the next step is queued before they are read. Chunks are eight times as long as the knobs say.
 //! - **CUDA**: chunks are padded to multiples of 64 tokens, since cuDNN builds a plan for each new length.
 //! - **CPUs**: exponentials are computed as powers of e. MLX's `exp` calls a function for each fused multiply-add
 //!   there, and takes three times as long.
 //!
 //! # KV cache
 //!
-//! Each model has slabs for capacities of 256 tokens times a power of two. Rows have no holes between them: the last
-//! one moves into a hole. Updates happen in place, except in a step that is queued ahead on a GPU.
+//! Short rows share slabs with capacities of 256 to 4,096 tokens, without holes: the last row moves into one. A longer
+//! row is a slab of its own, and stays as the cache entry of its conversation. Steps update keys and values in place.
 //!
-//! Recurrent layers keep a state of one size beside the rows. Layers with a window have room for its tokens and 1,024
-//! more, of which later ones replace the first. So a row is valid for its present length or a few shorter ones. Steps
-//! end where the next turn of a conversation will begin, which is kept; no step runs twice on a row, and none is
-//! queued ahead.
+//! Recurrent layers keep a state of one size beside the rows. Layers with a window have a ring for its tokens and 1,024
+//! more. Such rows go back to checkpoints, at which the scheduler ends prefill steps. No step runs twice on a row.
+//!
+//! A failed step drops the whole KV cache of its model, and its answers continue elsewhere. After an error of the GPU
+//! itself the process ends, and the node starts a new one.
 //!
 //! # Models
 //!
@@ -44,24 +45,28 @@
 //! makes a model of each kind with mlx-lm's logits. Rotary pairs are permuted at load, so that one code path rotates
 //! by halves.
 //!
-//! Sampling runs on the host, and depends on seed, position and token (the Gumbel-max trick). Greedy rows use the
-//! device's argmax. Grammars mask the logits first; where an answer continues elsewhere, their state is built from
-//! its text.
+//! Sampling depends on seed, position and token (the Gumbel-max trick). It runs on the host for CPUs, penalties,
+//! log-probabilities and grammars. Grammars mask the logits first; where an answer continues elsewhere, their state is
+//! built from its text.
 
 pub mod backend;
 pub mod blocks;
 mod conv;
 pub mod decoder;
 mod delta;
-mod device;
+pub mod device;
+mod kernel;
 pub mod kv;
 mod lane;
 pub mod loader;
 mod memory;
+#[cfg(test)]
+mod metal_rules;
 mod ops;
 pub mod pace;
 pub mod pass;
 pub mod sampler;
 mod self_attention;
+mod states;
 pub mod stats;
 pub mod worker;

@@ -8,11 +8,13 @@ use std::sync::mpsc;
 
 use anyhow::Context;
 use clap::{Parser, Subcommand};
+use mlx_rs::transforms::eval;
 use pomona_common::protocol::engine::{CANNOT_LOAD, EngineCommand, EngineEvent};
 use pomona_engine::backend::Backend;
 use pomona_engine::loader::{self, LoadError};
 use pomona_engine::pass::Feed;
 use pomona_engine::worker::Worker;
+use pomona_sched::{KvOp, KvSlot};
 use pomona_store::ModelFolder;
 
 /// Commands that may wait for the engine's thread; the node keeps its own queue.
@@ -30,7 +32,7 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Print the back end, precision, threads and build, as JSON.
+    /// Print the back end, precision, threads, build and GPU memory, as JSON.
     Info,
     /// Check that a model could be loaded, without reading its weights.
     Check {
@@ -56,6 +58,11 @@ enum Command {
 }
 
 fn main() -> anyhow::Result<ExitCode> {
+    #[expect(unsafe_code, reason = "MLX takes this setting from the environment only")]
+    // SAFETY: no other thread exists yet.
+    unsafe {
+        pomona_engine::device::disable_tf32();
+    }
     tracing_subscriber::fmt()
         .with_env_filter(
             tracing_subscriber::EnvFilter::try_from_env("POMONA_LOG")
@@ -70,7 +77,11 @@ fn main() -> anyhow::Result<ExitCode> {
     match Args::parse().command {
         None => serve(backend),
         Some(Command::Check { model }) => return check(&model, &backend),
-        Some(Command::Info) => write_line(&serde_json::to_string(&backend.build())?)?,
+        Some(Command::Info) => {
+            let mut info = serde_json::to_value(backend.build())?;
+            info["gpu_limit"] = backend.gpu_limit().into();
+            write_line(&info.to_string())?;
+        }
         Some(Command::Greedy {
             model,
             tokens,
@@ -174,22 +185,26 @@ fn greedy(
     let folder = ModelFolder::open(folder)?;
     let model = loader::load(&folder, backend)?;
     let mut kv = model.new_slabs();
-    let capacity = pomona_sched::kv_pool::capacity_for(tokens.len() as u32 + count);
-    kv.resize(capacity, 1)?;
+    let slot = KvSlot::shared((tokens.len() as u32 + count).next_multiple_of(256), 0);
+    kv.apply(KvOp::Resize {
+        slab: slot.slab,
+        rows: 1,
+        capacity: slot.capacity,
+    })?;
     let mut first_logits = Vec::new();
     let mut fed = 0;
     let prompt = tokens.len();
     while tokens.len() < prompt + count as usize {
         let end = tokens.len().min(fed + chunk.max(1));
         let feed = Feed {
-            capacity,
-            row: 0,
+            slot,
             start: fed as u32,
             tokens: tokens[fed..end].to_vec(),
             wants_logits: end == tokens.len(),
         };
         fed = end;
         let Some(logits) = model.step(vec![feed], &mut kv)? else {
+            eval(kv.arrays_of(slot.slab))?;
             continue;
         };
         logits.eval()?;

@@ -1,46 +1,105 @@
-//! Limits for MLX's buffer cache and for wired weights, and whether a model fits the GPU.
+//! The engine's memory budget, whether a model fits it, and MLX's limits for buffers and wired weights.
+
+use pomona_common::machine::capacity::{MemoryBudget, engine_limit, kv_floor};
+use pomona_sched::{RowCost, budget_for_context, usable_context};
 
 use crate::backend::Backend;
-use crate::device;
 
 /// Set to `false`, weights are never wired.
 const WIRING_VARIABLE: &str = "POMONA_WIRE_WEIGHTS";
-/// Divisor of the KV budget that limits MLX's cache of freed buffers. MLX's own limit is nearly all memory, which gates
-/// then take for the engine's.
-const CACHE_LIMIT_DIVISOR: u64 = 4;
+/// Most bytes of freed buffers that MLX keeps on a CPU, and on a GPU. Its own limit is nearly all memory.
+const MAX_BUFFER_CACHE_BYTES: [u64; 2] = [512 << 20, 2 << 30];
 /// Weights above this part of the GPU's memory, as a divisor, are wired. Near the limit macOS pages them out between
 /// steps, which then take 10 to 40 times as long (mlx-lm#652); small ones are left alone.
 const WIRING_THRESHOLD_DIVISOR: u64 = 2;
 
+/// Source of the KV budget.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BudgetRule {
+    /// What the weights leave of the engine's share of this many bytes of RAM.
+    Automatic { memory: u64 },
+    /// Bytes that a user has set.
+    Fixed(u64),
+}
+
+impl BudgetRule {
+    /// The budget beside `weights` bytes of models.
+    pub(crate) fn budget(self, gpu: Option<GpuMemory>, weights: u64) -> MemoryBudget {
+        match self {
+            Self::Fixed(kv) => MemoryBudget::fixed(kv),
+            Self::Automatic { memory } => {
+                let (limit, physical) = limits(memory, gpu);
+                MemoryBudget::automatic(limit, weights)
+                    .at_least(kv_floor(physical), physical.saturating_sub(weights))
+            }
+        }
+    }
+
+    /// Checks that a model with `weights` bytes has room for a sequence beside the `loaded` ones.
+    pub(crate) fn check(
+        self,
+        gpu: Option<GpuMemory>,
+        cost: RowCost,
+        weights: u64,
+        loaded: u64,
+    ) -> Result<(), String> {
+        let has_row = usable_context(cost, self.budget(gpu, weights + loaded).kv) > 0;
+        let gib = |bytes: u64| bytes as f64 / f64::from(1 << 30);
+        let taken = format!(
+            "its weights take {:.1} GiB and other models {:.1}",
+            gib(weights),
+            gib(loaded)
+        );
+        let raise = match gpu.is_some_and(|gpu| gpu.is_metal) {
+            true => ", or raise the GPU's limit with `sysctl iogpu.wired_limit_mb`",
+            false => "",
+        };
+        match (self, gpu) {
+            (Self::Automatic { memory }, _) if !has_row => Err(format!(
+                "{taken}, which leaves no KV cache within {:.1} GiB: pull it with fewer bits{raise}",
+                gib(limits(memory, gpu).1)
+            )),
+            (Self::Fixed(_), _) if !has_row => {
+                let [least, usual] =
+                    [1, 8192].map(|tokens| budget_for_context(cost, tokens).div_ceil(1 << 20));
+                Err(format!(
+                    "engine.kv_budget_mib holds no sequence of this model: it needs {least} at least, and {usual} for \
+                     8,192 tokens"
+                ))
+            }
+            (Self::Fixed(kv), Some(gpu)) if weights + loaded + kv > gpu.bytes => Err(format!(
+                "{taken}, with {:.1} for KV caches more than the {:.1} of the GPU: pull it with fewer bits, lower \
+                 engine.kv_budget_mib{raise}",
+                gib(kv),
+                gib(gpu.bytes)
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Bytes that the engine should take, and that it can take at all. A CUDA device has memory of its own.
+fn limits(memory: u64, gpu: Option<GpuMemory>) -> (u64, u64) {
+    match gpu {
+        Some(gpu) if gpu.is_metal => (engine_limit(memory, Some(gpu.bytes)), gpu.bytes),
+        Some(gpu) => (engine_limit(gpu.bytes, None), gpu.bytes),
+        None => (engine_limit(memory, None), memory),
+    }
+}
+
 /// The memory of this machine's GPU, and what is done with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct GpuMemory {
-    bytes: u64,
-    is_metal: bool,
+    pub(crate) bytes: u64,
+    pub(crate) is_metal: bool,
 }
 
 impl GpuMemory {
     /// `None` on a CPU, or where MLX does not say.
     pub(crate) fn of(backend: &Backend) -> Option<Self> {
-        let bytes = backend.is_gpu().then(device::gpu_memory).flatten()?;
+        let bytes = backend.gpu_limit()?;
         let is_metal = backend.name == "metal";
         Some(Self { bytes, is_metal })
-    }
-
-    /// Checks that these weights fit beside those that are loaded and the KV budget, all in bytes.
-    pub(crate) fn check(self, weights: u64, loaded: u64, kv_budget: u64) -> Result<(), String> {
-        if weights + loaded + kv_budget <= self.bytes {
-            return Ok(());
-        }
-        let gib = |bytes: u64| bytes as f64 / f64::from(1 << 30);
-        Err(format!(
-            "its weights take {:.1} GiB, with {:.1} of other models and {:.1} for KV caches more than the {:.1} of the GPU: \
-             pull it with fewer bits, or lower engine.kv_budget_mib",
-            gib(weights),
-            gib(loaded),
-            gib(kv_budget),
-            gib(self.bytes)
-        ))
     }
 
     /// Bytes to wire when weights of this size are loaded. No more than these: with room for more, concurrent work
@@ -69,27 +128,55 @@ impl GpuMemory {
     }
 }
 
-/// Bounds what MLX keeps of freed buffers.
-pub(crate) fn limit_cache(kv_budget: u64) {
-    // Back ends without such a cache refuse, and need none.
-    let _ = mlx_rs::memory::set_cache_limit((kv_budget / CACHE_LIMIT_DIVISOR) as usize);
+/// Keeps MLX within the scratch memory: half of it for freed buffers, half for the temporary arrays of queued work.
+pub(crate) fn limit_mlx(budget: MemoryBudget, weights: u64, is_gpu: bool) {
+    let half = budget.scratch / 2;
+    // Back ends without such limits refuse, and need none.
+    let _ = mlx_rs::memory::set_cache_limit(half.min(MAX_BUFFER_CACHE_BYTES[usize::from(is_gpu)]) as usize);
+    // Above this limit MLX waits for the device before it queues more.
+    let _ = mlx_rs::memory::set_memory_limit((weights + budget.kv + half) as usize);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const GIB: u64 = 1 << 30;
+
+    fn gpu(bytes: u64, is_metal: bool) -> GpuMemory {
+        GpuMemory { bytes, is_metal }
+    }
+
     #[test]
     fn only_large_weights_are_wired_and_nothing_beside_them() {
-        let gpu = GpuMemory {
-            bytes: 100,
-            is_metal: true,
-        };
         assert_eq!(
-            [10, 50, 51, 100, 101].map(|weights| gpu.wired(weights)),
+            [10, 50, 51, 100, 101].map(|weights| gpu(100, true).wired(weights)),
             [0, 0, 51, 100, 0]
         );
-        assert!(gpu.check(70, 20, 10).is_ok());
-        assert!(gpu.check(71, 20, 10).is_err_and(|why| why.contains("fewer bits")));
+    }
+
+    #[test]
+    fn the_automatic_budget_follows_the_memory_that_the_device_computes_in() {
+        let rule = BudgetRule::Automatic { memory: 32 * GIB };
+        let kv_gib = |gpu| rule.budget(gpu, 16 * GIB).kv / GIB;
+        let gpus = [None, Some(gpu(20 * GIB, true)), Some(gpu(100 * GIB, false))];
+        assert_eq!(gpus.map(kv_gib), [6, 3, 54]);
+    }
+
+    #[test]
+    fn a_refused_model_is_told_what_would_help() {
+        let metal = Some(gpu(20 * GIB, true));
+        let cost = RowCost {
+            state: 700 << 20,
+            ..1.into()
+        };
+        let automatic = BudgetRule::Automatic { memory: 32 * GIB };
+        assert_eq!(automatic.check(metal, cost, 18 * GIB, 0), Ok(()));
+        let refused = automatic.check(metal, cost, 18 * GIB, 2 * GIB);
+        assert!(refused.is_err_and(|why| why.contains("iogpu.wired_limit_mb")));
+        let fixed = |mib: u64, weights| BudgetRule::Fixed(mib << 20).check(metal, cost, weights, 0);
+        assert!(fixed(746, 0).is_err_and(|why| why.contains("needs 747 at least")));
+        assert_eq!(fixed(747, 0), Ok(()));
+        assert!(fixed(2048, 19 * GIB).is_err_and(|why| why.contains("lower engine.kv_budget_mib")));
     }
 }

@@ -104,6 +104,16 @@ pub(crate) fn scatter_rows(a: &Array, i0: &Array, i2: &Array, updates: &Array) -
     })
 }
 
+pub(crate) fn bitwise_xor(a: &Array, b: &Array) -> Result<Array, Exception> {
+    // SAFETY: both arrays live until the call returns.
+    call(|result, stream| unsafe { mlx_sys::mlx_bitwise_xor(result, a.as_ptr(), b.as_ptr(), stream) })
+}
+
+pub(crate) fn right_shift(a: &Array, bits: &Array) -> Result<Array, Exception> {
+    // SAFETY: both arrays live until the call returns.
+    call(|result, stream| unsafe { mlx_sys::mlx_right_shift(result, a.as_ptr(), bits.as_ptr(), stream) })
+}
+
 /// Multiplies by the transposed weight: `x Wᵀ`.
 pub(crate) fn quantized_matmul(x: &Array, weight: &Quantized) -> Result<Array, Exception> {
     let arguments = Arguments::of(weight);
@@ -124,8 +134,13 @@ pub(crate) fn quantized_matmul(x: &Array, weight: &Quantized) -> Result<Array, E
     })
 }
 
-/// `x[n] W[chosen[n]]ᵀ` for every `n`, where `chosen` ascends.
-pub(crate) fn gather_qmm(x: &Array, weight: &Quantized, chosen: &Array) -> Result<Array, Exception> {
+/// `x[n] W[chosen[n]]ᵀ` for every `n`; `is_sorted` promises that `chosen` ascends.
+pub(crate) fn gather_qmm(
+    x: &Array,
+    weight: &Quantized,
+    chosen: &Array,
+    is_sorted: bool,
+) -> Result<Array, Exception> {
     let arguments = Arguments::of(weight);
     // SAFETY: as in `quantized_matmul`; an empty array stands for one that is not given.
     call(|result, stream| unsafe {
@@ -141,7 +156,7 @@ pub(crate) fn gather_qmm(x: &Array, weight: &Quantized, chosen: &Array) -> Resul
             arguments.group_size,
             arguments.bits,
             arguments.mode.as_ptr(),
-            true,
+            is_sorted,
             stream,
         )
     })

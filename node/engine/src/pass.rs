@@ -1,14 +1,18 @@
 //! One pass of some tokens through a model's layers: what is fed, and how far it is.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
+use pomona_sched::{KvSlot, SlabId};
 
 use crate::backend::Backend;
-use crate::blocks::attention::{Mask, causal_mask, ring_mask};
+use crate::blocks::mask::{Mask, causal_mask, ring_mask};
 use crate::blocks::rope::{Rope, Rotation};
+use crate::kv::KvSlabs;
 use crate::ops;
+use crate::states::StateWrite;
 
 /// A pass, which may rest between two layers while others run.
 #[derive(Debug)]
@@ -23,6 +27,8 @@ pub struct Pass {
     /// Per-layer embeddings, `[tokens, layers, width]`.
     pub(crate) per_layer_embeddings: Option<Array>,
     pub(crate) groups: Vec<Group>,
+    /// New states of chunks, until [`Pass::commit`].
+    pub(crate) deferred: Vec<StateWrite>,
     /// Window of sliding-window layers.
     window: Option<Window>,
     /// Index of the next layer to run.
@@ -39,10 +45,7 @@ pub(crate) struct Window {
 /// Position of one sequence's tokens in the KV cache.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Span {
-    /// Row length in tokens, which identifies the slab.
-    pub(crate) capacity: u32,
-    /// Row of the slab.
-    pub(crate) row: u32,
+    pub(crate) slot: KvSlot,
     /// Position of the first token.
     pub(crate) start: u32,
     /// Tokens of the sequence.
@@ -56,10 +59,7 @@ pub(crate) struct Span {
 /// Tokens of one sequence that are fed in a step, with their position in the KV cache.
 #[derive(Debug, Clone)]
 pub struct Feed {
-    /// Row length in tokens, which identifies the slab.
-    pub capacity: u32,
-    /// Row of the slab.
-    pub row: u32,
+    pub slot: KvSlot,
     /// Position of the first token.
     pub start: u32,
     pub tokens: Vec<u32>,
@@ -70,7 +70,9 @@ pub struct Feed {
 /// Rows that attend together: consecutive single-token rows of one slab, or one chunk.
 #[derive(Debug)]
 pub(crate) struct Group {
-    pub(crate) capacity: u32,
+    pub(crate) slab: SlabId,
+    /// Index of its first feed in the pass.
+    pub(crate) feed: usize,
     pub(crate) row: i32,
     pub(crate) rows: i32,
     pub(crate) len: i32,
@@ -117,6 +119,7 @@ impl Pass {
             query_scales: None,
             per_layer_embeddings: None,
             groups: groups(&spans, window, backend)?,
+            deferred: Vec::new(),
             window,
             layer: 0,
             spans,
@@ -160,20 +163,34 @@ impl Pass {
         self.layer == 0
     }
 
-    /// The slabs it touches.
-    pub fn capacities(&self) -> std::collections::BTreeSet<u32> {
-        self.spans.iter().map(|span| span.capacity).collect()
+    /// The KV and states that it has written, to evaluate them.
+    pub fn written<'a>(&'a self, kv: &'a KvSlabs) -> impl Iterator<Item = &'a Array> {
+        let slabs: BTreeSet<SlabId> = self.spans.iter().map(|span| span.slot.slab).collect();
+        let deferred = self.deferred.iter().map(|write| &write.state);
+        slabs
+            .into_iter()
+            .flat_map(|slab| kv.arrays_of(slab))
+            .chain(deferred)
     }
 
-    /// Moves an interrupted pass to `places`, the slab and row of each feed. Feeds without a place have ended: their
+    /// Writes the new states of chunks into their rows, after the last layer. A pass that is dropped before that leaves
+    /// them valid for the tokens before it.
+    ///
+    /// # Errors
+    /// MLX fails.
+    pub fn commit(&mut self, kv: &mut KvSlabs) -> Result<(), Exception> {
+        let mut deferred = self.deferred.drain(..);
+        deferred.try_for_each(|write| write.apply(kv, self.spans[write.feed].slot))
+    }
+
+    /// Moves an interrupted pass to `places`, the row of each feed. Feeds without a place have ended: their
     /// activations are dropped.
     ///
     /// # Errors
     /// MLX fails.
-    pub fn relocate(&mut self, places: &[Option<(u32, u32)>], backend: &Backend) -> Result<(), Exception> {
+    pub fn relocate(&mut self, places: &[Option<KvSlot>], backend: &Backend) -> Result<(), Exception> {
         assert_eq!(places.len(), self.spans.len(), "one place a feed");
-        let unmoved =
-            |(span, kv_slot): (&Span, &Option<(u32, u32)>)| *kv_slot == Some((span.capacity, span.row));
+        let unmoved = |(span, slot): (&Span, &Option<KvSlot>)| *slot == Some(span.slot);
         if self.spans.iter().zip(places).all(unmoved) {
             return Ok(());
         }
@@ -181,8 +198,8 @@ impl Pass {
         let mut spans = Vec::new();
         let mut first = 0;
         for (mut span, kv_slot) in std::mem::take(&mut self.spans).into_iter().zip(places) {
-            if let Some((capacity, row)) = *kv_slot {
-                (span.capacity, span.row) = (capacity, row);
+            if let Some(slot) = *kv_slot {
+                span.slot = slot;
                 kept.extend(first..first + span.padded_len);
                 spans.push(span);
             }
@@ -200,6 +217,10 @@ impl Pass {
             for rotation in &mut self.rotations {
                 *rotation = rotation.take(&kept, first as i32)?;
             }
+        }
+        self.deferred.retain(|write| places[write.feed].is_some());
+        for write in &mut self.deferred {
+            write.feed = places[..write.feed].iter().flatten().count();
         }
         self.groups = groups(&spans, self.window, backend)?;
         self.spans = spans;
@@ -238,10 +259,9 @@ impl Feed {
     pub(crate) fn span(&self, padding: u32) -> Span {
         let len = self.tokens.len() as u32;
         let padded = len.next_multiple_of(padding);
-        let fits = len > 1 && self.start + padded <= self.capacity;
+        let fits = len > 1 && self.start + padded <= self.slot.capacity;
         Span {
-            capacity: self.capacity,
-            row: self.row,
+            slot: self.slot,
             start: self.start,
             len,
             padded_len: if fits { padded } else { len },
@@ -257,16 +277,16 @@ fn groups(spans: &[Span], window: Option<Window>, backend: &Backend) -> Result<V
     while let Some(head) = rest.first() {
         let run = if head.padded_len == 1 {
             rest.iter()
-                .zip(head.row..)
+                .zip(head.slot.row..)
                 .take_while(|(span, row)| {
-                    span.padded_len == 1 && span.capacity == head.capacity && span.row == *row
+                    span.padded_len == 1 && span.slot.slab == head.slot.slab && span.slot.row == *row
                 })
                 .count()
         } else {
             1
         };
         let (members, tail) = rest.split_at(run);
-        let group = group(members, first, window, backend)?;
+        let group = group(members, spans.len() - rest.len(), first, window, backend)?;
         first += group.rows * group.len;
         groups.push(group);
         rest = tail;
@@ -276,6 +296,7 @@ fn groups(spans: &[Span], window: Option<Window>, backend: &Backend) -> Result<V
 
 fn group(
     members: &[Span],
+    feed: usize,
     first: i32,
     window: Option<Window>,
     backend: &Backend,
@@ -285,9 +306,13 @@ fn group(
     let starts: Vec<u32> = members.iter().map(|span| span.start).collect();
     let longest = starts.iter().max().map_or(0, |start| *start as i32) + len;
     let is_even = starts.iter().all(|start| *start == head.start);
-    // Uneven rows need a mask anyway.
-    let step = if is_even { 1 } else { backend.length_step };
-    let seen = ((longest + step - 1) / step * step).min(head.capacity as i32);
+    // Only fused kernels gain from exact lengths, by needing no mask.
+    let step = if is_even && backend.fused_attention {
+        1
+    } else {
+        backend.length_step
+    };
+    let seen = ((longest + step - 1) / step * step).min(head.slot.capacity as i32);
     let earliest = starts.iter().min().map_or(0, |start| *start as i32);
     let ring = window.filter(|window| longest > window.room);
     let windowed = match window {
@@ -305,7 +330,7 @@ fn group(
         _ => None,
     };
     let targets = (len == 1 && members.len() > 1).then(|| {
-        let rows: Vec<u32> = members.iter().map(|span| span.row).collect();
+        let rows: Vec<u32> = members.iter().map(|span| span.slot.row).collect();
         let shape = [members.len() as i32];
         (
             Array::from_slice(&rows, &shape),
@@ -322,8 +347,9 @@ fn group(
         )
     });
     Ok(Group {
-        capacity: head.capacity,
-        row: head.row as i32,
+        slab: head.slot.slab,
+        feed,
+        row: head.slot.row as i32,
         rows: members.len() as i32,
         len,
         first,
@@ -345,7 +371,14 @@ impl Group {
         windowed.unwrap_or(&self.view)
     }
 
-    /// Writes new keys and values, `[rows·len, 2 * kv_heads, dim]`, to their places in a layer with a window, or without.
+    /// A view of the keys or values that it attends to, `[rows, kv_heads, seen, dim]`.
+    pub(crate) fn read(&self, slab: &Array, has_window: bool) -> Result<Array, Exception> {
+        let keys = &self.view(has_window).keys;
+        let stop = [self.row + self.rows, slab.dim(1), keys.end, slab.dim(3)];
+        ops::slice(slab, &[self.row, 0, keys.start, 0], &stop)
+    }
+
+    /// Writes new keys or values, `[rows·len, kv_heads, dim]`, to their places in a layer with a window, or without.
     pub(crate) fn write(&self, slab: &mut Array, new: &Array, has_window: bool) -> Result<(), Exception> {
         let (heads, dim) = (new.dim(1), new.dim(2));
         let ring = self.ring.as_ref().filter(|_| has_window);

@@ -1,5 +1,6 @@
 //! The choice of the next token: a pure function of logits, parameters, history and position.
 
+pub(crate) mod device;
 mod draw;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -11,7 +11,7 @@ use crate::blocks::linear::Joined;
 use crate::blocks::{Attend, Linear, Rope, attend};
 use crate::kv::KvSlabs;
 use crate::ops;
-use crate::pass::Pass;
+use crate::pass::{Group, Pass};
 
 #[derive(Debug)]
 pub(crate) struct SelfAttention {
@@ -67,31 +67,32 @@ impl SelfAttention {
         if let Some(scales) = &pass.query_scales {
             queries = queries.multiply(scales)?;
         }
-        let new = ops::slice(&qkv, &[0, heads, 0], &[count, qkv.dim(1), dim])?;
+        // The tokens of a group, and `count` of their heads.
+        let part = |array: &Array, group: &Group, first: i32, count: i32| {
+            let end = group.first + group.rows * group.len;
+            ops::slice(array, &[group.first, first, 0], &[end, first + count, dim])
+        };
+        let layer = self.kept.layer as usize;
+        // All writes come first: a write after a read of the same slab would copy it.
+        for group in pass.groups.iter().filter(|_| self.values != Values::Shared) {
+            for (slab, first) in kv
+                .layer(group.slab, layer)
+                .iter_mut()
+                .zip([heads, heads + kv_heads])
+            {
+                group.write(slab, &part(&qkv, group, first, kv_heads)?, self.has_window)?;
+            }
+        }
         let mut attended = Vec::with_capacity(pass.groups.len());
         for group in &pass.groups {
-            let [slab] = kv.layer(group.capacity, self.kept.layer as usize) else {
+            let [keys, values] = kv.layer(group.slab, layer) else {
                 return Err(Exception::custom("a layer without its KV cache"));
             };
-            let tokens = group.rows * group.len;
-            let part = |array: &Array| {
-                let (from, to) = (group.first, group.first + tokens);
-                ops::slice(array, &[from, 0, 0], &[to, array.dim(1), dim])
-            };
-            if self.values != Values::Shared {
-                group.write(slab, &part(&new)?, self.has_window)?;
-            }
-            let view = group.view(self.has_window);
-            let seen = |first: i32| {
-                let start = [group.row, first, view.keys.start, 0];
-                let stop = [group.row + group.rows, first + kv_heads, view.keys.end, dim];
-                ops::slice(slab, &start, &stop)
-            };
             let input = Attend {
-                queries: &part(&queries)?,
-                keys: &seen(0)?,
-                values: &seen(kv_heads)?,
-                mask: &view.mask,
+                queries: &part(&queries, group, 0, heads)?,
+                keys: &group.read(keys, self.has_window)?,
+                values: &group.read(values, self.has_window)?,
+                mask: &group.view(self.has_window).mask,
                 sinks: self.sinks.as_ref(),
                 len: group.len,
             };

@@ -105,7 +105,7 @@ impl Stats {
             knobs: scheduler.paced_knobs(),
             models,
             classes: self.classes.clone(),
-            kv_used: scheduler.kv_allocated(),
+            kv_used: scheduler.kv_running(),
             steps: self.steps,
             step_ms: Some(self.step_ms.clone()),
         }

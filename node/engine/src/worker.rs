@@ -1,9 +1,10 @@
 //! The engine's one thread: commands in, steps, events out.
 
 mod answers;
+mod budget;
+mod failure;
 mod loads;
 mod lookahead;
-mod prefixes;
 mod scores;
 mod steps;
 
@@ -17,14 +18,11 @@ use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Class, EngineKnobs, Failure, FinishReason, Generation, ModelName};
 use pomona_grammar::{Constraint, GrammarError};
-use pomona_sched::{
-    NewSequence, PrefixScope, Prefixes, Refusal, Scheduler, SequenceId, Steadiness, with_prefix_share,
-};
+use pomona_sched::{Caching, NewSequence, Refusal, Scheduler, SequenceId, Steadiness};
 
 use crate::backend::Backend;
-use crate::kv::SavedKv;
 use crate::lane::{Lane, Sequence};
-use crate::memory::{self, GpuMemory};
+use crate::memory::{BudgetRule, GpuMemory};
 use crate::pace::Pace;
 use crate::stats::Stats;
 use crate::worker::loads::Loads;
@@ -37,10 +35,10 @@ const MAX_IDLE_SLEEP: Duration = Duration::from_secs(1);
 pub struct Worker {
     backend: Backend,
     gpu_memory: Option<GpuMemory>,
+    budget_rule: BudgetRule,
     build: EngineBuild,
     scheduler: Scheduler,
     lanes: BTreeMap<ModelName, Lane>,
-    prefixes: Prefixes<SavedKv>,
     sequences: BTreeMap<SequenceId, Sequence>,
     loads: Loads,
     /// Whether MLX should return unused memory to the system.
@@ -51,7 +49,9 @@ pub struct Worker {
     interactive_steps: u32,
     /// Passes of interrupted steps.
     passes: BTreeMap<Class, Running>,
-    queued: BTreeMap<ModelName, QueuedStep>,
+    queued: Option<QueuedStep>,
+    /// When sequences without tokens were last told of progress.
+    progress_sent: Duration,
     pace: Pace,
     steadiness: Steadiness,
     /// Measurement of interactive prompts that is not reported yet.
@@ -71,16 +71,17 @@ impl Worker {
         Self {
             build: backend.build(),
             gpu_memory: GpuMemory::of(&backend),
-            scheduler: Scheduler::new(backend.knobs(with_prefix_share(EngineKnobs::default()))),
+            scheduler: Scheduler::new(backend.knobs(EngineKnobs::default())),
             lanes: BTreeMap::new(),
-            prefixes: Prefixes::default(),
+            budget_rule: BudgetRule::Fixed(EngineKnobs::default().kv_budget_bytes),
             sequences: BTreeMap::new(),
             loads: Loads::default(),
             frees: false,
             progress: 0,
             interactive_steps: 0,
             passes: BTreeMap::new(),
-            queued: BTreeMap::new(),
+            queued: None,
+            progress_sent: Duration::ZERO,
             pace: Pace::default(),
             steadiness: Steadiness::default(),
             prompt: None,
@@ -149,6 +150,15 @@ impl Worker {
                 generation.grammar = Some(grammar.into());
                 self.start(sequence, *generation)
             }
+            EngineCommand::StartWithBoundaries {
+                sequence,
+                mut generation,
+                boundaries,
+                grammar,
+            } => {
+                (generation.boundaries, generation.grammar) = (boundaries, grammar.map(Into::into));
+                self.start(sequence, *generation)
+            }
             EngineCommand::StartScoring {
                 sequence,
                 mut generation,
@@ -162,10 +172,12 @@ impl Worker {
             }
             EngineCommand::Cancel { sequence } => self.cancel(sequence),
             EngineCommand::Knobs(knobs) => {
-                self.frees |= knobs.batch.max_slots == 0;
-                memory::limit_cache(knobs.kv_budget_bytes);
-                let knobs = self.backend.knobs(with_prefix_share(knobs));
-                self.scheduler.set_knobs(knobs);
+                self.set_knobs(knobs);
+                Ok(())
+            }
+            EngineCommand::AutomaticBudget { memory_bytes } => {
+                self.budget_rule = BudgetRule::Automatic { memory: memory_bytes };
+                self.update_budget();
                 Ok(())
             }
             EngineCommand::Pace(percent) => {
@@ -173,6 +185,7 @@ impl Worker {
                 Ok(())
             }
             EngineCommand::Short(is_short) => {
+                self.frees |= is_short;
                 self.scheduler.set_memory_pressure(is_short);
                 Ok(())
             }
@@ -180,23 +193,26 @@ impl Worker {
                 self.scheduler.set_slos(&slos);
                 Ok(())
             }
-            EngineCommand::Report => {
-                self.send(EngineEvent::Progress(self.progress))?;
-                let weights = self
-                    .lanes
-                    .iter()
-                    .map(|(model, lane)| (model.clone(), lane.weight_bytes))
-                    .collect();
-                let canary = self.sequences.values().find(|sequence| sequence.is_canary());
-                let canary = canary.map(|canary| (canary.generation.class, &canary.generation.model));
-                let report = self
-                    .stats
-                    .report(&self.build, &mut self.scheduler, &weights, canary);
-                self.send(EngineEvent::Report(Box::new(report)))?;
-                let percent = self.steadiness.percent(self.now());
-                self.send(EngineEvent::Steadiness(percent))
-            }
+            EngineCommand::Report => self.report(),
         }
+    }
+
+    fn report(&mut self) -> Result<(), Disconnected> {
+        self.send(EngineEvent::Progress(self.progress))?;
+        self.send_capacity()?;
+        let weights = self
+            .lanes
+            .iter()
+            .map(|(model, lane)| (model.clone(), lane.weight_bytes))
+            .collect();
+        let canary = self.sequences.values().find(|sequence| sequence.is_canary());
+        let canary = canary.map(|canary| (canary.generation.class, &canary.generation.model));
+        let report = self
+            .stats
+            .report(&self.build, &mut self.scheduler, &weights, canary);
+        self.send(EngineEvent::Report(Box::new(report)))?;
+        let percent = self.steadiness.percent(self.now());
+        self.send(EngineEvent::Steadiness(percent))
     }
 
     fn start(&mut self, id: SequenceId, generation: Generation) -> Result<(), Disconnected> {
@@ -236,7 +252,6 @@ impl Worker {
                 detail: "this engine does not hold it".into(),
             });
         };
-        let known = generation.prompt.len() + generation.resume.len();
         let invalid =
             |parameter, message: &str| Failure::invalid(parameter, InvalidCode::InvalidValue, message);
         if generation.prompt.is_empty() {
@@ -250,54 +265,25 @@ impl Worker {
         {
             return Err(invalid("prompt", "the prompt has a token beyond the vocabulary"));
         }
-        if known as u64 >= u64::from(lane.decoder.config.context) {
-            return Err(Failure::invalid(
-                "prompt",
-                InvalidCode::ContextLengthExceeded,
-                format!(
-                    "the prompt has {known} tokens, the context {}",
-                    lane.decoder.config.context
-                ),
-            ));
-        }
         let now = self.started.elapsed();
         let new = NewSequence {
             id,
             model: generation.model.clone(),
             class: generation.class,
-            prompt: known as u32,
+            tokens: [&generation.prompt[..], &generation.resume].concat(),
             max_new: generation
                 .max_tokens
                 .saturating_sub(generation.resume.len() as u32),
             begun: !generation.resume.is_empty(),
-            kept: match generation.scores_prompt {
-                true => 0,
-                false => self
-                    .prefixes
-                    .kept(PrefixScope::of(generation), &generation.prompt),
-            },
+            caching: Caching::of(generation),
         };
         if new.max_new == 0 {
             return Err(invalid("max_tokens", "nothing is left to generate"));
         }
-        self.scheduler.submit(new, now).map_err(|refusal| match refusal {
-            Refusal::UnknownModel => Failure::EngineLost,
-            Refusal::TooLarge { needed, budget } => Failure::TooLarge { needed, budget },
-            Refusal::QueueFull {
-                capacity,
-                retry_after_s,
-            } => Failure::Overloaded {
-                detail: format!("{capacity} requests are waiting on this node"),
-                retry_after_s,
-            },
-        })?;
-        self.prefixes
-            .await_use(PrefixScope::of(generation), &generation.prompt, now);
-        Ok(())
+        self.scheduler.submit(new, now).map_err(refused)
     }
 
     fn cancel(&mut self, id: SequenceId) -> Result<(), Disconnected> {
-        self.keep_answer(id)?;
         self.scheduler.end(id);
         let Some(sequence) = self.sequences.remove(&id) else {
             return Ok(());
@@ -320,6 +306,20 @@ impl Worker {
 
     fn now(&self) -> Duration {
         self.started.elapsed()
+    }
+}
+
+fn refused(refusal: Refusal) -> Failure {
+    match refusal {
+        Refusal::UnknownModel => Failure::EngineLost,
+        Refusal::ContextExceeded { tokens, context } => Failure::ContextExceeded { tokens, context },
+        Refusal::QueueFull {
+            capacity,
+            retry_after_s,
+        } => Failure::Overloaded {
+            detail: format!("{capacity} requests are waiting on this node"),
+            retry_after_s,
+        },
     }
 }
 

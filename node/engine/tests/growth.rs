@@ -10,7 +10,7 @@ use pomona_common::{Accounting, EngineKnobs, FinishReason, Generation, Sampling}
 
 use harness::{EVENT_TIMEOUT, Engine};
 
-/// More than rows are made for from the start; the first one has 2,048.
+/// The first row has 2,048 tokens, the second 4,096, and the third is a slab of its own.
 const TOKENS: u32 = 4200;
 
 /// What follows these tokens of an answer.
@@ -53,8 +53,11 @@ fn answer(engine: &Engine, resume: &[u32]) -> (Vec<u32>, Accounting) {
 /// The second model keeps states, which are good for one position.
 #[test]
 fn an_answer_goes_on_in_a_larger_row() {
-    for tiny in ["plain", "qwen3_5"] {
-        let engine = Engine::start(tiny, EngineKnobs::default());
+    let pipelined = |tiny| Engine::start_on(tiny, EngineKnobs::default(), true);
+    for (tiny, engine) in [
+        ("plain", Engine::start("plain", EngineKnobs::default())),
+        ("qwen3_5", pipelined("qwen3_5")),
+    ] {
         let (whole, accounting) = answer(&engine, &[]);
         assert_eq!(
             (whole.len() as u32, accounting.completion_tokens),

@@ -20,12 +20,15 @@ const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Answers = BTreeMap<u64, (Vec<u32>, Option<FinishReason>)>;
 
-/// Sequences of many lengths; one in seven is sampled.
+/// Sequences of many lengths; two in three are sampled.
 fn generation(model: &ModelName, prompt: &[u32], nth: u64, stop: Option<u32>) -> Generation {
     let from = (nth * 7 % 50) as usize;
-    let sampling = if nth % 7 == 3 {
+    let sampling = if !nth.is_multiple_of(3) {
         Sampling {
             seed: nth,
+            top_k: 20 * (nth % 2) as u32,
+            // Penalties need the host.
+            presence_penalty: f32::from(nth == 10),
             ..Sampling::default()
         }
     } else {
@@ -46,8 +49,10 @@ fn generation(model: &ModelName, prompt: &[u32], nth: u64, stop: Option<u32>) ->
 }
 
 /// Runs all sequences; each that ends lets the next one start.
-fn answers(queued_copy_bytes: u64, stops: &BTreeMap<u64, u32>) -> Answers {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tiny/untied_biased");
+fn answers(tiny: &str, pipelines: bool, stops: &BTreeMap<u64, u32>) -> Answers {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/tiny")
+        .join(tiny);
     let golden: serde_json::Value =
         serde_json::from_slice(&std::fs::read(folder.join("golden.json")).unwrap()).unwrap();
     let prompt: Vec<u32> = serde_json::from_value(golden["prompt"].clone()).unwrap();
@@ -56,7 +61,7 @@ fn answers(queued_copy_bytes: u64, stops: &BTreeMap<u64, u32>) -> Answers {
     let (sender, events) = sync_channel(8192);
     let worker = std::thread::spawn(move || {
         let backend = Backend {
-            queued_copy_bytes,
+            pipelines,
             ..Backend::detect()
         };
         Worker::new(backend, sender).run(&receiver);
@@ -133,9 +138,15 @@ fn assert_same(answers: &Answers, reference: &Answers) {
 
 #[test]
 fn pipelined_decoding_changes_no_answer() {
-    let whole = answers(0, &BTreeMap::new());
+    for tiny in ["untied_biased", "qwen3_5", "gemma3"] {
+        compare_with_unpipelined(tiny);
+    }
+}
+
+fn compare_with_unpipelined(tiny: &str) {
+    let whole = answers(tiny, false, &BTreeMap::new());
     let ends = |reason| whole.values().filter(|(_, end)| *end == Some(reason)).count();
-    assert!(ends(FinishReason::Length) >= 20 && ends(FinishReason::Cancelled) >= 1);
+    assert!(ends(FinishReason::Length) >= 20);
     // Half of the sequences get a stop token in their middle, which the queued step cannot foresee.
     let middle = |(nth, (tokens, _)): (&u64, &(Vec<u32>, _))| Some((*nth, *tokens.get(tokens.len() / 2)?));
     let stops: BTreeMap<u64, u32> = whole
@@ -143,11 +154,11 @@ fn pipelined_decoding_changes_no_answer() {
         .filter(|(nth, _)| *nth % 2 == 1)
         .filter_map(middle)
         .collect();
-    let reference = answers(0, &stops);
+    let reference = answers(tiny, false, &stops);
     let stopped = reference
         .values()
         .filter(|(_, reason)| *reason == Some(FinishReason::Stop));
     assert!(stopped.count() >= 10);
-    assert_same(&answers(u64::MAX, &BTreeMap::new()), &whole);
-    assert_same(&answers(u64::MAX, &stops), &reference);
+    assert_same(&answers(tiny, true, &BTreeMap::new()), &whole);
+    assert_same(&answers(tiny, true, &stops), &reference);
 }

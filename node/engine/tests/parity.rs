@@ -10,11 +10,21 @@ use pomona_engine::decoder::Decoder;
 use pomona_engine::kv::KvSlabs;
 use pomona_engine::loader;
 use pomona_engine::pass::Feed;
+use pomona_sched::{KvOp, KvSlot, SlabId};
 use pomona_store::ModelFolder;
 
 /// The bar: largest difference of any logit.
 const TOLERANCE: f32 = 1e-3;
 const CAPACITY: u32 = 256;
+
+fn slot(row: u32) -> KvSlot {
+    KvSlot::shared(CAPACITY, row)
+}
+
+fn resize(kv: &mut KvSlabs, rows: u32) {
+    let (slab, capacity) = (SlabId::Shared(CAPACITY), CAPACITY);
+    kv.apply(KvOp::Resize { slab, rows, capacity }).unwrap();
+}
 
 struct Tiny {
     name: String,
@@ -87,14 +97,13 @@ fn logits_are_mlx_lms_whatever_the_chunks() {
     for tiny in tiny_models().into_iter().chain(tiny_models_like_cuda()) {
         for chunk in [1, 7, 64, tiny.prompt.len()] {
             let mut kv = KvSlabs::new(&tiny.folder.config, Backend::detect().dtype);
-            kv.resize(CAPACITY, 1).unwrap();
+            resize(&mut kv, 1);
             let mut last = Vec::new();
             for (i, tokens) in tiny.prompt.chunks(chunk).enumerate() {
                 let start = (i * chunk) as u32;
                 let wants_logits = start as usize + tokens.len() == tiny.prompt.len();
                 let feed = Feed {
-                    capacity: CAPACITY,
-                    row: 0,
+                    slot: slot(0),
                     start,
                     tokens: tokens.to_vec(),
                     wants_logits,
@@ -125,15 +134,14 @@ fn windows_need_room_for_their_last_tokens_only() {
             for chunk in [1, 7, 48] {
                 let mut kv = tiny.model.new_slabs();
                 // Two rows at different positions, so that they are written and seen together as well.
-                kv.resize(CAPACITY, 2).unwrap();
+                resize(&mut kv, 2);
                 let mut last = Vec::new();
                 for start in (0..tiny.prompt.len()).step_by(chunk) {
                     let feed = |row: u32, behind: usize| {
                         let end = (start + chunk).min(tiny.prompt.len());
                         let (start, end) = (start.checked_sub(behind)?, end - behind);
                         Some(Feed {
-                            capacity: CAPACITY,
-                            row,
+                            slot: slot(row),
                             start: start as u32,
                             tokens: tiny.prompt[start..end].to_vec(),
                             wants_logits: end == tiny.prompt.len(),
@@ -162,12 +170,11 @@ fn a_row_in_a_ragged_batch_gets_the_logits_it_gets_alone() {
     for tiny in tiny_models().into_iter().chain(tiny_models_like_cuda()) {
         let lengths = [3usize, 50, 17, 99, 64];
         let mut kv = KvSlabs::new(&tiny.folder.config, Backend::detect().dtype);
-        kv.resize(CAPACITY, 6).unwrap();
+        resize(&mut kv, 6);
         for (row, len) in lengths.iter().enumerate() {
             let tokens = tiny.prompt[..*len].to_vec();
             let feed = Feed {
-                capacity: CAPACITY,
-                row: row as u32,
+                slot: slot(row as u32),
                 start: 0,
                 tokens,
                 wants_logits: false,
@@ -178,16 +185,14 @@ fn a_row_in_a_ragged_batch_gets_the_logits_it_gets_alone() {
             .iter()
             .enumerate()
             .map(|(row, len)| Feed {
-                capacity: CAPACITY,
-                row: row as u32,
+                slot: slot(row as u32),
                 start: *len as u32,
                 tokens: vec![tiny.prompt[*len]],
                 wants_logits: true,
             })
             .collect();
         feeds.push(Feed {
-            capacity: CAPACITY,
-            row: 5,
+            slot: slot(5),
             start: 0,
             tokens: tiny.prompt.clone(),
             wants_logits: true,
@@ -203,11 +208,10 @@ fn a_row_in_a_ragged_batch_gets_the_logits_it_gets_alone() {
         );
         for (row, len) in lengths.iter().enumerate() {
             let mut alone = KvSlabs::new(&tiny.folder.config, Backend::detect().dtype);
-            alone.resize(CAPACITY, 1).unwrap();
+            resize(&mut alone, 1);
             let tokens = tiny.prompt[..=*len].to_vec();
             let feed = Feed {
-                capacity: CAPACITY,
-                row: 0,
+                slot: slot(0),
                 start: 0,
                 tokens,
                 wants_logits: true,
@@ -226,15 +230,14 @@ fn a_row_in_a_ragged_batch_gets_the_logits_it_gets_alone() {
 fn a_pass_that_rested_gives_the_logits_it_gives_in_one_go() {
     for tiny in tiny_models() {
         let feed = |row: u32, start: usize, tokens: &[u32], wants_logits: bool| Feed {
-            capacity: CAPACITY,
-            row,
+            slot: slot(row),
             start: start as u32,
             tokens: tokens.to_vec(),
             wants_logits,
         };
         let (prompt, model) = (&tiny.prompt, &tiny.model);
         let mut kv = KvSlabs::new(&tiny.folder.config, Backend::detect().dtype);
-        kv.resize(CAPACITY, 3).unwrap();
+        resize(&mut kv, 3);
         for (row, len) in [(0, 50), (2, 17)] {
             model
                 .step(vec![feed(row, 0, &prompt[..len], false)], &mut kv)
@@ -251,13 +254,18 @@ fn a_pass_that_rested_gives_the_logits_it_gives_in_one_go() {
         eval([pass.x()]).unwrap();
 
         // The first sequence ends; the last row fills its place, another sequence takes the last.
-        kv.copy_row(CAPACITY, 2, 0, CAPACITY).unwrap();
-        kv.resize(CAPACITY, 5).unwrap();
-        kv.clear(CAPACITY, 2).unwrap();
+        kv.apply(KvOp::Copy {
+            from: slot(2),
+            to: slot(0),
+            tokens: CAPACITY,
+        })
+        .unwrap();
+        resize(&mut kv, 2);
+        resize(&mut kv, 5);
         model
             .step(vec![feed(2, 0, &prompt[..40], false)], &mut kv)
             .unwrap();
-        let places = [None, Some((CAPACITY, 1)), Some((CAPACITY, 0))];
+        let places = [None, Some(slot(1)), Some(slot(0))];
         pass.relocate(&places, &Backend::detect()).unwrap();
 
         let left = model.layers_left(&pass);
@@ -268,7 +276,7 @@ fn a_pass_that_rested_gives_the_logits_it_gives_in_one_go() {
         let difference = largest_difference(rows[0], &tiny.logits);
         assert!(difference < TOLERANCE, "{}: {difference}", tiny.name);
         let mut alone = KvSlabs::new(&tiny.folder.config, Backend::detect().dtype);
-        alone.resize(CAPACITY, 1).unwrap();
+        resize(&mut alone, 1);
         let logits = model
             .step(vec![feed(0, 0, &prompt[..18], true)], &mut alone)
             .unwrap();
@@ -300,10 +308,9 @@ fn a_head_that_is_there_is_used() {
         .unwrap();
     let model = loader::load(&ModelFolder::open(folder.path()).unwrap(), &Backend::detect()).unwrap();
     let mut kv = model.new_slabs();
-    kv.resize(CAPACITY, 1).unwrap();
+    resize(&mut kv, 1);
     let feed = Feed {
-        capacity: CAPACITY,
-        row: 0,
+        slot: slot(0),
         start: 0,
         tokens: tiny.prompt,
         wants_logits: true,
@@ -351,26 +358,66 @@ fn a_missing_expert_is_named() {
     assert!(refused.contains(missing), "{refused}");
 }
 
-/// Rows survive the growth of their slab, and a saved prefix gives what computing it gives.
+/// Rows survive resizing and copies, and a checkpoint takes a row back to its position.
 #[test]
 fn kv_rows_survive_growth_moves_and_restoring() {
     for tiny in tiny_models() {
         let mut kv = KvSlabs::new(&tiny.folder.config, Backend::detect().dtype);
-        kv.resize(CAPACITY, 1).unwrap();
+        resize(&mut kv, 1);
         let split = 100;
         let feed = |row: u32, start: usize, tokens: &[u32]| Feed {
-            capacity: CAPACITY,
-            row,
+            slot: slot(row),
             start: start as u32,
             tokens: tokens.to_vec(),
             wants_logits: start > 0,
         };
         let (head, tail) = tiny.prompt.split_at(split);
         tiny.model.step(vec![feed(0, 0, head)], &mut kv).unwrap();
-        kv.resize(CAPACITY, 3).unwrap();
-        kv.copy_row(CAPACITY, 0, 2, split as u32).unwrap();
-        let saved = kv.save(CAPACITY, 2, split as u32).unwrap();
-        kv.restore(CAPACITY, 1, &saved, split as u32).unwrap();
+        resize(&mut kv, 3);
+        let (own, tokens) = (
+            KvSlot {
+                slab: SlabId::Own(1),
+                capacity: 128,
+                row: 0,
+            },
+            split as u32,
+        );
+        let resize_own = |capacity| KvOp::Resize {
+            slab: own.slab,
+            rows: 1,
+            capacity,
+        };
+        for op in [
+            KvOp::Copy {
+                from: slot(0),
+                to: slot(2),
+                tokens,
+            },
+            resize_own(128),
+            KvOp::Copy {
+                from: slot(2),
+                to: own,
+                tokens,
+            },
+            resize_own(512),
+            resize_own(128),
+            KvOp::Copy {
+                from: own,
+                to: slot(1),
+                tokens,
+            },
+            KvOp::SaveCheckpoint {
+                id: 1,
+                from: slot(0),
+                position: tokens,
+            },
+        ] {
+            kv.apply(op).unwrap();
+        }
+        tiny.model
+            .step(vec![feed(0, split, &head[..30])], &mut kv)
+            .unwrap();
+        kv.apply(KvOp::RestoreCheckpoint { id: 1, to: slot(0) }).unwrap();
         for row in 0..3 {
             let logits = tiny.model.step(vec![feed(row, split, tail)], &mut kv).unwrap();
             let logits = logits.unwrap();

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Accounting, Class, EngineKnobs, Generation, Sampling};
+use pomona_common::{Accounting, Class, ClassReason, EngineKnobs, Generation, Sampling};
 
 use harness::{EVENT_TIMEOUT, Engine};
 
@@ -41,6 +41,7 @@ fn generation(engine: &Engine, id: u64, cache_salt: u64, longer: u64) -> Generat
             ..Sampling::default()
         },
         cache_salt,
+        class_reason: ClassReason::Default,
         ..Generation::canary(engine.model.clone())
     }
 }

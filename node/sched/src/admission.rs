@@ -1,38 +1,71 @@
 //! Admits sequences to slots: by urgency of the class, then by queue key, as far as slots and the KV budget allow. An
 //! idle class with a batch window first collects requests; while it runs, new ones join at once.
+//!
+//! A sequence that waits for memory is overtaken only by those that fit beside it, so it gets its row at the latest when
+//! the sequences that ran before it have ended.
 
 use std::time::Duration;
 
-use pomona_common::{Class, ModelName, limits};
+use pomona_common::{Class, ModelName};
 
+use crate::kv_cache::RowSize;
 use crate::scheduler::Scheduler;
-use crate::sequence::{Phase, RESUMED_QUEUE_KEY, SequenceId};
+use crate::sequence::{Phase, RESUMED_QUEUE_KEY, Sequence, SequenceId};
 
-pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<SequenceId> {
+/// Longest wait of a long prompt for memory. The answer of another agent can hold it for many minutes.
+const MAX_MEMORY_WAIT: Duration = Duration::from_secs(3600);
+/// Least number of tokens that a batch prompt shares with others for its row to be cached.
+const MIN_SHARED_TOKENS: u32 = 16;
+
+/// A sequence that got a slot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Admission {
+    pub id: SequenceId,
+    /// Number of its tokens that come from the prefix cache.
+    pub cached: u32,
+}
+
+/// What a sequence lacks to enter.
+enum Shortage {
+    Slot,
+    Memory,
+}
+
+pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> {
     let mut admitted = Vec::new();
+    // The first sequence that waits for memory.
+    let mut blocked = None;
     let paced = scheduler.paced_knobs();
     for class in Class::ALL {
         if scheduler.knobs.class(class).is_paused() || window_left(scheduler, class, now).is_some() {
             continue;
         }
         let before = admitted.len();
-        let queue: Vec<(Duration, SequenceId)> = scheduler.waiting[class].iter().copied().collect();
+        let queue: Vec<SequenceId> = scheduler.waiting[class].iter().map(|(_, id)| *id).collect();
         let idle = scheduler.population(Some(class), None).1 == 0;
-        for (queue_key, id) in queue {
+        for id in queue {
             if scheduler.population(Some(class), None).1 >= paced.class(class).max_slots {
                 // The limit of this class does not block the others.
                 break;
             }
-            if !make_room(scheduler, class, id) {
-                // The head of the queue is not overtaken, by its own class or a less urgent one: that would take the
-                // memory that it waits for.
-                return admitted;
+            let Some(size) = row_size(scheduler, id) else {
+                continue;
+            };
+            let room = match blocked.is_none_or(|head| fits_beside(scheduler, head, size)) {
+                true => make_room(scheduler, class, size),
+                false => Err(Shortage::Memory),
+            };
+            match room {
+                Ok(()) => admitted.extend(enter(scheduler, id, size, blocked, now)),
+                Err(Shortage::Slot) => return admitted,
+                Err(Shortage::Memory) => {
+                    wait_for_memory(scheduler, id, size, now);
+                    blocked.get_or_insert(id);
+                }
             }
-            enter(scheduler, class, id, queue_key, now);
-            admitted.push(id);
         }
         if admitted.len() > before && idle {
-            let arrived = |id: &SequenceId| scheduler.sequences[id].arrived;
+            let arrived = |one: &Admission| scheduler.sequences[&one.id].arrived;
             let held = admitted[before..].iter().map(arrived).min().unwrap_or(now);
             let stats = &mut scheduler.stats[class];
             stats.batches += 1;
@@ -71,27 +104,63 @@ fn batch_is_running(scheduler: &Scheduler, class: Class, model: &ModelName) -> b
     scheduler.population(Some(class), Some(model)).1 > 0
 }
 
-/// Preempts less urgent sequences if that lets this one in, and returns whether it may enter. Preempted ones lose their
-/// KV row and are prefilled again later: no token is lost.
-fn make_room(scheduler: &mut Scheduler, class: Class, id: SequenceId) -> bool {
+/// Size of the row that a waiting sequence needs; `None` if it exceeds the usable context.
+fn row_size(scheduler: &Scheduler, id: SequenceId) -> Option<RowSize> {
     let sequence = &scheduler.sequences[&id];
-    let (model, need) = (sequence.model.clone(), sequence.need());
+    let context = scheduler.usable_context(&sequence.model)?;
+    let tokens = sequence.need().min(context);
+    (sequence.known() < context).then(|| scheduler.cache.size_for(&sequence.model, tokens))
+}
+
+/// Sizes of the rows of running sequences that meet a condition.
+fn running_sizes(
+    scheduler: &Scheduler,
+    counts: impl Fn(SequenceId, &Sequence) -> bool,
+) -> impl Iterator<Item = RowSize> {
+    let counted = scheduler.running().filter(move |(id, one)| counts(**id, one));
+    counted.filter_map(|(_, one)| Some(scheduler.cache.size_of(one.row?)))
+}
+
+/// Whether a row fits beside that of the blocked `head` and of all sequences that have overtaken it.
+fn fits_beside(scheduler: &Scheduler, head: SequenceId, size: RowSize) -> bool {
+    let overtaking = running_sizes(scheduler, |_, one| one.overtook == Some(head));
+    // Long rows that have grown since must not keep a short one out.
+    let overtaking = overtaking.filter(|other| size.is_own || !other.is_own);
+    let sizes = overtaking.chain(row_size(scheduler, head)).chain([size]);
+    scheduler.cache.holds(sizes.collect())
+}
+
+fn wait_for_memory(scheduler: &mut Scheduler, id: SequenceId, size: RowSize, now: Duration) {
+    let sequence = scheduler.sequences.get_mut(&id);
+    if let Some(sequence) = sequence.filter(|sequence| !sequence.is_blocked) {
+        sequence.is_blocked = true;
+        if size.is_own {
+            sequence.expires = sequence.expires.max(now + MAX_MEMORY_WAIT);
+        }
+    }
+}
+
+/// Preempts less urgent sequences if that lets a row of this size in. They lose no token, and their KV stays cached as
+/// far as memory allows.
+fn make_room(scheduler: &mut Scheduler, class: Class, size: RowSize) -> Result<(), Shortage> {
     let mut victims = Vec::new();
     let mut candidates = preemption_order(scheduler, class);
     loop {
-        let slots = free_slots(scheduler, class) + victims.len() as u32;
-        if slots > 0 && scheduler.pool.would_fit(&model, need, &victims) {
+        let staying = running_sizes(scheduler, |id, _| !victims.contains(&id));
+        let usage = staying.chain([size]).collect();
+        let shortage = if free_slots(scheduler, class) + victims.len() as u32 == 0 {
+            Shortage::Slot
+        } else if !scheduler.cache.holds(usage) {
+            Shortage::Memory
+        } else {
             break;
-        }
-        let Some(victim) = candidates.pop() else {
-            return false;
         };
-        victims.push(victim);
+        victims.push(candidates.pop().ok_or(shortage)?);
     }
     for victim in victims {
         preempt(scheduler, victim);
     }
-    true
+    Ok(())
 }
 
 /// Slots this class may still take: those that are free and not reserved for another class.
@@ -142,49 +211,63 @@ fn preemption_order(scheduler: &Scheduler, class: Class) -> Vec<SequenceId> {
     order.into_iter().map(|(_, id)| id).collect()
 }
 
-/// Preempts the batch sequences beyond the slots of their class, the latest admitted ones. Without any slots, memory is
-/// short: then unused rows are freed as well.
+/// Preempts the batch sequences beyond the slots of their class, the latest admitted ones.
 pub(crate) fn give_back(scheduler: &mut Scheduler) {
     let slots = scheduler.knobs.batch.max_slots as usize;
     let order = preemption_order(scheduler, Class::Interactive);
     for id in order.into_iter().skip(slots) {
         preempt(scheduler, id);
     }
-    if slots == 0 {
-        scheduler.pool.shrink();
-    }
 }
 
 fn preempt(scheduler: &mut Scheduler, id: SequenceId) {
-    scheduler.vacate(id);
+    // Without any slots, batch gives its memory back.
+    scheduler.vacate(id, scheduler.knobs.batch.max_slots > 0);
     if let Some(sequence) = scheduler.sequences.get_mut(&id) {
-        sequence.requeue();
+        sequence.requeue(scheduler.now);
         scheduler.waiting[sequence.class].insert((sequence.queue_key, id));
     }
 }
 
 /// Sends a sequence back to the queue for a larger KV row.
 pub(crate) fn outgrow(scheduler: &mut Scheduler, id: SequenceId) {
-    scheduler.vacate(id);
+    scheduler.vacate(id, true);
     if let Some(sequence) = scheduler.sequences.get_mut(&id) {
-        sequence.outgrows_row();
+        sequence.outgrows_row(scheduler.now);
         scheduler.waiting[sequence.class].insert((sequence.queue_key, id));
     }
 }
 
-fn enter(scheduler: &mut Scheduler, class: Class, id: SequenceId, queue_key: Duration, now: Duration) {
-    scheduler.waiting[class].remove(&(queue_key, id));
+fn enter(
+    scheduler: &mut Scheduler,
+    id: SequenceId,
+    size: RowSize,
+    blocked: Option<SequenceId>,
+    now: Duration,
+) -> Option<Admission> {
+    let sequence = scheduler.sequences.get_mut(&id)?;
+    let (class, cache) = (sequence.class, &mut scheduler.cache);
+    scheduler.waiting[class].remove(&(sequence.queue_key, id));
     scheduler.turnover[class].left(now);
-    scheduler.admissions += 1;
-    let order = scheduler.admissions;
-    let Some(sequence) = scheduler.sequences.get_mut(&id) else {
-        return;
+    let prompt = sequence.caching.prompt(&sequence.model, &sequence.tokens);
+    let is_first = sequence.admitted == 0;
+    let branch = if is_first { cache.branch_point(prompt) } else { 0 };
+    let (row, cached) = cache.place(prompt, size, now);
+    if is_first {
+        // Most batch work has no next turn, but it may share a prefix.
+        let is_reused = class != Class::Batch || cached.max(branch) >= MIN_SHARED_TOKENS;
+        sequence.keeps_row = is_reused && !sequence.caching.is_one_off;
+    }
+    let lengths = (sequence.known(), sequence.known() + sequence.left);
+    sequence.cuts = match sequence.keeps_row || size.is_own {
+        true => cache.plan_cuts(row, lengths, prompt.boundaries, branch),
+        false => Vec::new(),
     };
-    let (model, need) = (sequence.model.clone(), sequence.need());
-    sequence.phase = Phase::Prefill { done: 0 };
-    sequence.admitted = order;
-    // The queue timeout covers the wait for the first slot only.
-    sequence.expires = now + limits::wall_clock(class);
-    let taken = scheduler.pool.take(id, &model, need);
-    assert!(taken.is_ok(), "make_room checked that the row fits");
+    scheduler.admissions += 1;
+    sequence.admitted = scheduler.admissions;
+    sequence.row = Some(row);
+    sequence.is_blocked = false;
+    sequence.overtook = blocked.or(sequence.overtook);
+    sequence.phase = Phase::Prefill { done: cached };
+    Some(Admission { id, cached })
 }

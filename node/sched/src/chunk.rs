@@ -1,44 +1,74 @@
-//! Sizes prompt chunks so that one layer fits a slice. Attention costs more per token as the context grows: a chunk
-//! that is quick at the beginning of a long prompt would delay other requests near its end.
+//! Sizes prompt chunks so that one layer fits a slice, and its temporary arrays the scratch memory. Attention costs more
+//! per token as the context grows: a chunk that is quick and small at the beginning of a long prompt is not at its end.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pomona_common::{Class, ModelName};
+use pomona_common::Class;
 
-use crate::scheduler::RowWork;
+use crate::step::RowWork;
 
-/// Context length at which attention costs as much as the weights: 900 tokens for SmolLM2-135M on a CPU. For other
-/// models the moving average makes up for the difference.
-const CONTEXT_UNIT: f64 = 1000.0;
 /// Smallest chunk. With fewer tokens a matrix product is hardly faster.
 const MIN_CHUNK_TOKENS: u32 = 16;
 /// The same for interactive prompts without context, even beyond a slice. Where one layer fills a slice, as with 0.5B
 /// parameters on two cores, chunks of 16 halved the throughput and delayed first tokens ninefold.
 const MIN_INTERACTIVE_TOKENS: f64 = 288.0;
 
-/// Measured seconds per layer for a token without context, by model.
+/// Cost of prefill on one model and back end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PrefillCost {
+    /// Context length at which attention costs as much as the weights.
+    pub context_unit: u32,
+    /// Temporary bytes of a layer for each token.
+    pub token_bytes: u64,
+    /// Temporary bytes for each pair of a token and its context; 0 with a fused attention kernel.
+    pub pair_bytes: u64,
+    /// Slices that a layer may take while one sequence has the engine to itself.
+    pub idle_slices: u32,
+}
+
+impl Default for PrefillCost {
+    /// That of a CPU: attention equals the weights at 900 tokens for SmolLM2-135M.
+    fn default() -> Self {
+        Self {
+            context_unit: 1000,
+            token_bytes: 0,
+            pair_bytes: 0,
+            idle_slices: 1,
+        }
+    }
+}
+
+impl PrefillCost {
+    /// Time of a token with this context, in tokens without context.
+    fn relative(self, context: u32) -> f64 {
+        1.0 + f64::from(context) / f64::from(self.context_unit.max(1))
+    }
+}
+
+/// Chunk sizes of one model.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ChunkSizes(BTreeMap<ModelName, f64>);
+pub(crate) struct ChunkSizes {
+    pub(crate) cost: PrefillCost,
+    /// Measured seconds per layer for a token without context.
+    seconds: Option<f64>,
+}
 
 impl ChunkSizes {
     /// Learns from the time of one layer, if all of these rows are prompts.
-    pub(crate) fn note(&mut self, model: &ModelName, rows: &[RowWork], layer: Duration) {
+    pub(crate) fn note(&mut self, rows: &[RowWork], layer: Duration) {
         let weighed = rows
             .iter()
-            .map(|row| f64::from(row.len) * cost(row.start + row.len));
+            .map(|row| f64::from(row.len) * self.cost.relative(row.start + row.len));
         let tokens: f64 = weighed.sum();
         if tokens > 0.0 && rows.iter().all(|row| row.len >= MIN_CHUNK_TOKENS) {
             let seen = layer.as_secs_f64() / tokens;
-            let known = self.0.entry(model.clone()).or_insert(seen);
-            *known = (*known * 3.0 + seen) / 4.0;
+            self.seconds = Some((self.seconds.unwrap_or(seen) * 3.0 + seen) / 4.0);
         }
     }
 
-    /// Number of tokens that a layer reads in `time` after `context` others; no bound before the first measurement. A
-    /// power of two, so that steps of the same size repeat and their times can be compared.
-    pub(crate) fn fitting(&self, model: &ModelName, class: Class, context: u32, time: Duration) -> u32 {
-        let Some(seconds) = self.0.get(model) else {
+    /// Number of tokens that a layer reads in `time` after `context` others; no bound before the first measurement.
+    pub(crate) fn within_time(&self, class: Class, context: u32, time: Duration) -> u32 {
+        let Some(seconds) = self.seconds else {
             return u32::MAX;
         };
         let least = if class == Class::Interactive {
@@ -46,19 +76,21 @@ impl ChunkSizes {
         } else {
             0.0
         };
-        let tokens = (time.as_secs_f64() / seconds.max(1e-12)).max(least) / cost(context);
-        let fitting = (tokens as u32).clamp(MIN_CHUNK_TOKENS, 1 << 16);
-        1 << fitting.ilog2()
+        let tokens = (time.as_secs_f64() / seconds.max(1e-12)).max(least);
+        round_down((tokens / self.cost.relative(context)) as u64)
     }
 
-    pub(crate) fn forget(&mut self, model: &ModelName) {
-        self.0.remove(model);
+    /// Number of tokens, up to `most`, whose temporary arrays take half of `scratch` bytes: those of the next layer are
+    /// made before they are freed.
+    pub(crate) fn within_memory(&self, context: u32, most: u32, scratch: u64) -> u32 {
+        let token = self.cost.token_bytes + self.cost.pair_bytes * (u64::from(context) + u64::from(most));
+        most.min(round_down(scratch / 2 / token.max(1)))
     }
 }
 
-/// Cost of a token with this context, in tokens without context.
-fn cost(context: u32) -> f64 {
-    1.0 + f64::from(context) / CONTEXT_UNIT
+/// A power of two, so that steps of the same size repeat and their times can be compared.
+fn round_down(tokens: u64) -> u32 {
+    1 << tokens.clamp(MIN_CHUNK_TOKENS.into(), 1 << 16).ilog2()
 }
 
 #[cfg(test)]
@@ -67,35 +99,36 @@ mod tests {
     use crate::KvSlot;
 
     #[test]
-    fn chunks_shrink_as_the_context_grows() -> Result<(), pomona_common::id::IdError> {
-        let (model, slice): (ModelName, _) = ("m".parse()?, Duration::from_millis(30));
+    fn chunks_shrink_as_the_context_grows() {
+        let slice = Duration::from_millis(30);
         let mut sizes = ChunkSizes::default();
-        assert_eq!(sizes.fitting(&model, Class::Batch, 0, slice), u32::MAX);
+        assert_eq!(sizes.within_time(Class::Batch, 0, slice), u32::MAX);
         let row = |start, len| RowWork {
             id: 1,
-            kv_slot: KvSlot {
-                model: model.clone(),
-                capacity: 8192,
-                row: 0,
-            },
+            kv_slot: KvSlot::shared(8192, 0),
             start,
             len,
             emits: false,
         };
         // A decoding row says nothing of prompts.
-        sizes.note(&model, &[row(100, 1)], slice);
-        assert_eq!(sizes.fitting(&model, Class::Batch, 0, slice), u32::MAX);
-        sizes.note(&model, &[row(0, 256)], Duration::from_millis(40));
-        assert_eq!(sizes.fitting(&model, Class::Batch, 0, slice), 128);
-        assert_eq!(sizes.fitting(&model, Class::Batch, 3000, slice), 32);
-        assert_eq!(
-            sizes.fitting(&model, Class::Batch, 60_000, slice),
-            MIN_CHUNK_TOKENS
-        );
-        sizes.note(&model, &[row(0, 16)], 10 * slice);
-        assert_eq!(sizes.fitting(&model, Class::Batch, 0, slice), MIN_CHUNK_TOKENS);
-        assert_eq!(sizes.fitting(&model, Class::Interactive, 0, slice), 256);
-        assert_eq!(sizes.fitting(&model, Class::Interactive, 3000, slice), 64);
-        Ok(())
+        sizes.note(&[row(100, 1)], slice);
+        assert_eq!(sizes.within_time(Class::Batch, 0, slice), u32::MAX);
+        sizes.note(&[row(0, 256)], Duration::from_millis(40));
+        assert_eq!(sizes.within_time(Class::Batch, 0, slice), 128);
+        assert_eq!(sizes.within_time(Class::Batch, 3000, slice), 32);
+        assert_eq!(sizes.within_time(Class::Batch, 60_000, slice), MIN_CHUNK_TOKENS);
+        sizes.note(&[row(0, 16)], 10 * slice);
+        assert_eq!(sizes.within_time(Class::Batch, 0, slice), MIN_CHUNK_TOKENS);
+        assert_eq!(sizes.within_time(Class::Interactive, 0, slice), 256);
+        assert_eq!(sizes.within_time(Class::Interactive, 3000, slice), 64);
+    }
+
+    /// Qwen3.5-27B on Metal: 24 heads of 256, whose scores are whole matrices.
+    #[test]
+    fn score_matrices_fit_the_scratch_memory() {
+        let mut sizes = ChunkSizes::default();
+        sizes.cost.pair_bytes = 24 * 2;
+        let chunk = |context| sizes.within_memory(context, 2048, 2 << 30);
+        assert_eq!([0, 13_000, 100_000].map(chunk), [2048, 1024, 128]);
     }
 }

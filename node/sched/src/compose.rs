@@ -6,8 +6,9 @@ use std::time::Duration;
 use pomona_common::{Class, ModelName};
 
 use crate::admission::window_left;
-use crate::scheduler::{Decision, RowWork, Scheduler, Step};
+use crate::scheduler::{Decision, Scheduler};
 use crate::sequence::{Sequence, SequenceId};
+use crate::step::{RowWork, Step};
 use crate::tier::Tier;
 use crate::turns::{self, Turn};
 
@@ -57,7 +58,7 @@ fn begin(scheduler: &Scheduler, tier: Tier, model: ModelName, rides: [bool; 4]) 
                 left: s.readable(done),
                 chunk: scheduler.chunk(s),
             };
-            Some(((s.known - done).saturating_sub(s.passed), prompt))
+            Some(((s.known() - done).saturating_sub(s.passed), prompt))
         })
         .collect();
     if tier == Tier::LongPrompts {
@@ -71,16 +72,16 @@ fn begin(scheduler: &Scheduler, tier: Tier, model: ModelName, rides: [bool; 4]) 
     for (id, sequence) in running {
         let span = match sequence.prefilled() {
             Some(done) => chunks.get(&id).map(|len| (done, *len)),
-            None => takes_part(id, sequence).then_some((sequence.known - 1, 1)),
+            None => takes_part(id, sequence).then_some((sequence.known() - 1, 1)),
         };
         let work =
-            span.and_then(|(start, len)| row(scheduler, id, start, len, start + len == sequence.known));
+            span.and_then(|(start, len)| row(scheduler, id, start, len, start + len == sequence.known()));
         match work {
             Some(work) => rows.push(work),
             None => paused.push(id),
         }
     }
-    rows.sort_by(|a, b| a.kv_slot.cmp(&b.kv_slot));
+    rows.sort_by_key(|row| row.kv_slot);
     Step {
         class: tier.class(),
         tier,
@@ -137,7 +138,7 @@ fn in_order_of_admission<'a>(scheduler: &'a Scheduler, model: &ModelName) -> Vec
 }
 
 fn row(scheduler: &Scheduler, id: SequenceId, start: u32, len: u32, emits: bool) -> Option<RowWork> {
-    let kv_slot = scheduler.pool.kv_slot(id)?;
+    let kv_slot = scheduler.kv_slot(id)?;
     Some(RowWork {
         id,
         kv_slot,

@@ -1,428 +1,280 @@
-//! Where KV caches lie: slabs of equal rows per model and capacity, under one budget. The pool
-//! decides; the engine carries out [`KvOp`]s in order and holds the memory.
+//! Slabs of KV rows. The pool keeps the books; the engine carries out [`KvOp`]s in order and holds the memory.
 
 use std::collections::BTreeMap;
 
 use pomona_common::ModelName;
 
-use crate::row_cost::{CAPACITY_STEP, RowCost};
-use crate::sequence::SequenceId;
+use crate::row_cost::RowCost;
+
+/// Number of a row, never reused within one engine.
+pub(crate) type RowId = u64;
+/// Number of a checkpoint, never reused within one engine.
+pub type CheckpointId = u64;
+
+/// Identifies the arrays that hold one or more rows of a model.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SlabId {
+    /// Running rows of this capacity, which attend together.
+    Shared(u32),
+    /// One long or cached row.
+    Own(RowId),
+}
 
 /// A row of a slab.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KvSlot {
-    pub model: ModelName,
+    pub slab: SlabId,
     /// Tokens a row of this slab holds.
     pub capacity: u32,
     /// Index of the row.
     pub row: u32,
 }
 
-/// A change of the slabs, to be carried out in order before the next step.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum KvOp {
-    /// Give the slab this many rows, keeping the contents of those that stay; 0 frees it.
-    Resize {
-        model: ModelName,
-        /// Row length in tokens, which identifies the slab.
-        capacity: u32,
-        /// New number of rows.
-        rows: u32,
-    },
-    /// Copy a row over another; the source is free afterwards.
-    Move {
-        model: ModelName,
-        /// Row length in tokens, which identifies the slab.
-        capacity: u32,
-        from: u32,
-        to: u32,
-    },
+impl KvSlot {
+    /// A row of the shared slab with this capacity.
+    pub const fn shared(capacity: u32, row: u32) -> Self {
+        Self {
+            slab: SlabId::Shared(capacity),
+            capacity,
+            row,
+        }
+    }
 }
 
-#[derive(Debug, Clone, Default)]
+/// A change of one model's KV memory, to be carried out in order before the next step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KvOp {
+    /// Give a slab this shape, keeping the contents that fit; no rows frees it. New parts are zero.
+    Resize {
+        slab: SlabId,
+        rows: u32,
+        capacity: u32,
+    },
+    /// Copy the KV of a row's first tokens, with its windows and states, over another row.
+    Copy {
+        from: KvSlot,
+        to: KvSlot,
+        tokens: u32,
+    },
+    /// Save the states of a row, and its windows before `position`.
+    SaveCheckpoint {
+        id: CheckpointId,
+        from: KvSlot,
+        position: u32,
+    },
+    /// Write a checkpoint into a row.
+    RestoreCheckpoint {
+        id: CheckpointId,
+        to: KvSlot,
+    },
+    DropCheckpoint(CheckpointId),
+}
+
+#[derive(Debug, Clone)]
 struct Slab {
     rows: u32,
-    /// The sequence in each occupied row, without gaps.
-    used: Vec<SequenceId>,
+    capacity: u32,
+    row_bytes: u64,
+    /// The occupied rows, without gaps.
+    used: Vec<RowId>,
 }
 
-/// The slabs of all models. Invariant: bytes of all allocated rows never exceed the budget.
+impl Slab {
+    fn spare_bytes(&self) -> u64 {
+        u64::from(self.rows - self.used.len() as u32) * self.row_bytes
+    }
+}
+
+/// The slabs and checkpoints of all models, with the bytes that they take.
 #[derive(Debug, Clone, Default)]
-pub struct KvPool {
-    budget: u64,
-    /// Bytes of the budget that cached prefixes take until a row needs them.
-    kept: u64,
-    costs: BTreeMap<ModelName, RowCost>,
-    slabs: BTreeMap<(ModelName, u32), Slab>,
-    places: BTreeMap<SequenceId, (ModelName, u32, u32)>,
-    ops: Vec<KvOp>,
+pub(crate) struct KvPool {
+    slabs: BTreeMap<(ModelName, SlabId), Slab>,
+    /// Bytes of each checkpoint, and the number of rows that refer to it.
+    checkpoints: BTreeMap<CheckpointId, (u64, u32)>,
+    last_checkpoint: CheckpointId,
+    allocated: u64,
+    ops: Vec<(ModelName, KvOp)>,
 }
 
 impl KvPool {
-    /// An empty pool under a budget in bytes.
-    pub fn new(budget: u64) -> Self {
-        Self {
-            budget,
-            ..Self::default()
-        }
+    /// Bytes of all slabs and checkpoints.
+    pub(crate) fn allocated(&self) -> u64 {
+        self.allocated
     }
 
-    /// Changes the budget. Rows in use stay; nothing new fits until they are under it.
-    pub fn set_budget(&mut self, budget: u64) {
-        self.budget = budget;
+    /// Numbers of allocated and of occupied rows of a slab.
+    pub(crate) fn rows(&self, model: &ModelName, slab: SlabId) -> (u32, u32) {
+        let slab = self.slabs.get(&(model.clone(), slab));
+        slab.map_or((0, 0), |slab| (slab.rows, slab.used.len() as u32))
     }
 
-    /// Sets the bytes of the budget that cached prefixes take until a row needs them. Only what they leave is used to
-    /// grow a slab by more than it needs.
-    pub fn set_kept(&mut self, bytes: u64) {
-        self.kept = bytes;
+    pub(crate) fn resize(&mut self, model: &ModelName, id: SlabId, rows: u32, capacity: u32, cost: RowCost) {
+        self.reshape((model.clone(), id), rows, capacity, cost.of(capacity.into()));
     }
 
-    /// The budget in bytes.
-    pub fn budget(&self) -> u64 {
-        self.budget
-    }
-
-    /// Makes a model known.
-    pub fn add_model(&mut self, model: ModelName, cost: impl Into<RowCost>) {
-        self.costs.insert(model, cost.into());
-    }
-
-    /// Forgets a model whose sequences are all released.
-    pub fn remove_model(&mut self, model: &ModelName) {
-        self.costs.remove(model);
-        self.slabs.retain(|(owner, _), _| owner != model);
-    }
-
-    /// Bytes of all allocated rows.
-    pub fn allocated(&self) -> u64 {
-        self.slabs
-            .iter()
-            .map(|((model, capacity), slab)| u64::from(slab.rows) * self.row_bytes(model, *capacity))
-            .sum()
-    }
-
-    /// Bytes that a sequence of this many tokens takes.
-    pub fn bytes_for(&self, model: &ModelName, tokens: u32) -> u64 {
-        self.row_bytes(model, capacity_for(tokens))
-    }
-
-    /// Tokens of the longest row that the budget allows.
-    pub fn longest_row(&self, model: &ModelName) -> u32 {
-        let lengths = (0..=20).map(|doublings| CAPACITY_STEP << doublings);
-        let fitting = lengths.take_while(|length| self.row_bytes(model, *length) <= self.budget);
-        fitting.last().unwrap_or(0)
-    }
-
-    /// Whether a row would fit after everything in use by `without` is given back.
-    pub fn would_fit(&self, model: &ModelName, tokens: u32, without: &[SequenceId]) -> bool {
-        let freed: u64 = without
-            .iter()
-            .filter_map(|id| self.places.get(id))
-            .map(|(model, capacity, _)| self.row_bytes(model, *capacity))
-            .sum();
-        self.in_use() - freed + self.bytes_for(model, tokens) <= self.budget
-    }
-
-    /// Takes a row for a sequence.
-    ///
-    /// # Errors
-    /// The budget does not allow one.
-    pub fn take(&mut self, id: SequenceId, model: &ModelName, tokens: u32) -> Result<(), NoRoom> {
-        if !self.would_fit(model, tokens, &[]) {
-            return Err(NoRoom);
-        }
-        let capacity = capacity_for(tokens);
-        let key = (model.clone(), capacity);
-        let slab = self.slabs.get(&key).cloned().unwrap_or_default();
-        if slab.used.len() as u32 == slab.rows {
-            self.grow(&key, slab.rows)?;
-        }
-        let slab = self.slabs.entry(key).or_default();
-        let row = slab.used.len() as u32;
-        slab.used.push(id);
-        self.places.insert(id, (model.clone(), capacity, row));
-        Ok(())
-    }
-
-    /// Gives a row back; the last row of the slab moves into the hole.
-    pub fn release(&mut self, id: SequenceId) {
-        let Some((model, capacity, row)) = self.places.remove(&id) else {
-            return;
-        };
-        let Some(slab) = self.slabs.get_mut(&(model.clone(), capacity)) else {
-            return;
-        };
-        slab.used.swap_remove(row as usize);
-        if let Some(moved) = slab.used.get(row as usize) {
-            let from = slab.used.len() as u32;
-            self.places.insert(*moved, (model.clone(), capacity, row));
-            self.ops.push(KvOp::Move {
-                model,
+    fn reshape(&mut self, key: (ModelName, SlabId), rows: u32, capacity: u32, row_bytes: u64) {
+        let old = self.slabs.remove(&key);
+        self.allocated -= old.as_ref().map_or(0, |old| u64::from(old.rows) * old.row_bytes);
+        self.allocated += u64::from(rows) * row_bytes;
+        let slab = key.1;
+        self.push(&key.0, KvOp::Resize { slab, rows, capacity });
+        if rows > 0 {
+            let used = old.map_or_else(Vec::new, |old| old.used);
+            let slab = Slab {
+                rows,
                 capacity,
-                from,
-                to: row,
-            });
+                row_bytes,
+                used,
+            };
+            self.slabs.insert(key, slab);
         }
     }
 
-    /// The row of a sequence.
-    pub fn kv_slot(&self, id: SequenceId) -> Option<KvSlot> {
-        self.places.get(&id).map(|(model, capacity, row)| KvSlot {
-            model: model.clone(),
-            capacity: *capacity,
-            row: *row,
-        })
+    /// Takes the first free row of a slab that has one.
+    pub(crate) fn occupy(&mut self, model: &ModelName, id: SlabId, row: RowId) -> KvSlot {
+        let slab = self.slabs.get_mut(&(model.clone(), id));
+        let Some(slab) = slab.filter(|slab| slab.spare_bytes() > 0) else {
+            unreachable!("the slab was given a free row");
+        };
+        slab.used.push(row);
+        KvSlot {
+            slab: id,
+            capacity: slab.capacity,
+            row: slab.used.len() as u32 - 1,
+        }
+    }
+
+    /// Frees a row. The last row of a shared slab moves into the hole, and is returned.
+    pub(crate) fn vacate(&mut self, model: &ModelName, slot: KvSlot) -> Option<RowId> {
+        let key = (model.clone(), slot.slab);
+        if matches!(slot.slab, SlabId::Own(_)) {
+            self.reshape(key, 0, 0, 0);
+            return None;
+        }
+        let slab = self.slabs.get_mut(&key)?;
+        slab.used.swap_remove(slot.row as usize);
+        let moved = *slab.used.get(slot.row as usize)?;
+        let copy = KvOp::Copy {
+            from: KvSlot::shared(slot.capacity, slab.used.len() as u32),
+            to: slot,
+            tokens: slot.capacity,
+        };
+        self.push(model, copy);
+        Some(moved)
+    }
+
+    /// Frees the spare rows of slabs of which at most `used_percent` are occupied, if they take more than `min_bytes`.
+    /// Returns whether there were any.
+    pub(crate) fn shrink(&mut self, used_percent: u32, min_bytes: u64) -> bool {
+        let is_idle = |slab: &Slab| {
+            slab.spare_bytes() > min_bytes && 100 * slab.used.len() as u32 <= used_percent * slab.rows
+        };
+        let idle = self.slabs.iter().filter(|(_, slab)| is_idle(slab));
+        let idle: Vec<_> = idle.map(|(key, slab)| (key.clone(), slab.clone())).collect();
+        for (key, slab) in &idle {
+            self.reshape(key.clone(), slab.used.len() as u32, slab.capacity, slab.row_bytes);
+        }
+        !idle.is_empty()
+    }
+
+    pub(crate) fn save_checkpoint(
+        &mut self,
+        model: &ModelName,
+        from: KvSlot,
+        position: u32,
+        bytes: u64,
+    ) -> CheckpointId {
+        self.last_checkpoint += 1;
+        let id = self.last_checkpoint;
+        self.checkpoints.insert(id, (bytes, 1));
+        self.allocated += bytes;
+        self.push(model, KvOp::SaveCheckpoint { id, from, position });
+        id
+    }
+
+    /// Counts one more row that refers to a checkpoint.
+    pub(crate) fn share_checkpoint(&mut self, id: CheckpointId) {
+        self.checkpoints.entry(id).and_modify(|(_, rows)| *rows += 1);
+    }
+
+    /// Counts one row less that refers to a checkpoint, and frees it after the last.
+    pub(crate) fn release_checkpoint(&mut self, model: &ModelName, id: CheckpointId) {
+        let Some((bytes, rows)) = self.checkpoints.get_mut(&id) else {
+            return;
+        };
+        *rows -= 1;
+        if *rows == 0 {
+            self.allocated -= *bytes;
+            self.checkpoints.remove(&id);
+            self.push(model, KvOp::DropCheckpoint(id));
+        }
+    }
+
+    /// Forgets the slabs of a model without rows, and its pending changes: the engine drops its memory as a whole.
+    pub(crate) fn remove_model(&mut self, model: &ModelName) {
+        for (_, slab) in self.slabs.extract_if(.., |(owner, _), _| owner == model) {
+            self.allocated -= u64::from(slab.rows) * slab.row_bytes;
+        }
+        self.ops.retain(|(owner, _)| owner != model);
+    }
+
+    pub(crate) fn push(&mut self, model: &ModelName, op: KvOp) {
+        self.ops.push((model.clone(), op));
+    }
+
+    pub(crate) fn has_ops(&self) -> bool {
+        !self.ops.is_empty()
     }
 
     /// The changes since the last call.
-    pub fn drain_ops(&mut self) -> Vec<KvOp> {
+    pub(crate) fn drain_ops(&mut self) -> Vec<(ModelName, KvOp)> {
         std::mem::take(&mut self.ops)
     }
-
-    fn in_use(&self) -> u64 {
-        self.places
-            .values()
-            .map(|(model, capacity, _)| self.row_bytes(model, *capacity))
-            .sum()
-    }
-
-    fn row_bytes(&self, model: &ModelName, capacity: u32) -> u64 {
-        self.cost(model).of(capacity.into())
-    }
-
-    /// What a model's sequences take.
-    pub(crate) fn cost(&self, model: &ModelName) -> RowCost {
-        self.costs.get(model).copied().unwrap_or_else(|| 1.into())
-    }
-
-    /// Doubles a slab where the budget allows it, else adds one row; idle rows of other slabs
-    /// are given back first when they are in the way.
-    fn grow(&mut self, key: &(ModelName, u32), rows: u32) -> Result<(), NoRoom> {
-        let row = self.row_bytes(&key.0, key.1);
-        let wanted = (rows * 2).clamp(1, 64.max(rows + 1));
-        let fits = |pool: &Self, rows_new: u32, budget: u64| {
-            pool.allocated() + u64::from(rows_new - rows) * row <= budget
-        };
-        let new_rows = if fits(self, wanted, self.budget.saturating_sub(self.kept)) {
-            wanted
-        } else {
-            self.trim(Some(key));
-            if !fits(self, rows + 1, self.budget) {
-                return Err(NoRoom);
-            }
-            rows + 1
-        };
-        self.slabs.entry(key.clone()).or_default().rows = new_rows;
-        self.resize(key, new_rows);
-        Ok(())
-    }
-
-    /// Queues a resize. It rewrites the whole slab, so it replaces one that would directly precede it.
-    fn resize(&mut self, key: &(ModelName, u32), rows: u32) {
-        let is_its = |op: &KvOp| match op {
-            KvOp::Resize { model, capacity, .. } | KvOp::Move { model, capacity, .. } => {
-                (model, *capacity) == (&key.0, key.1)
-            }
-        };
-        if let Some(last) = self.ops.iter().rposition(is_its)
-            && matches!(self.ops[last], KvOp::Resize { .. })
-        {
-            self.ops.remove(last);
-        }
-        self.ops.push(KvOp::Resize {
-            model: key.0.clone(),
-            capacity: key.1,
-            rows,
-        });
-    }
-
-    /// Frees all unused rows.
-    pub fn shrink(&mut self) {
-        self.trim(None);
-    }
-
-    /// Frees the unused rows of slabs that are at most half full. Fuller slabs stay, which saves rewriting them.
-    pub fn shrink_idle(&mut self) {
-        let idle: Vec<(ModelName, u32)> = self
-            .slabs
-            .iter()
-            .filter(|(_, slab)| slab.rows >= 2 * slab.used.len() as u32)
-            .map(|(key, _)| key.clone())
-            .collect();
-        self.fit(idle);
-    }
-
-    fn trim(&mut self, keep: Option<&(ModelName, u32)>) {
-        let is_idle = |(key, slab): &(&(ModelName, u32), &Slab)| {
-            Some(*key) != keep && slab.rows > slab.used.len() as u32
-        };
-        let idle: Vec<(ModelName, u32)> = self
-            .slabs
-            .iter()
-            .filter(is_idle)
-            .map(|(key, _)| key.clone())
-            .collect();
-        self.fit(idle);
-    }
-
-    /// Frees the unused rows of these slabs.
-    fn fit(&mut self, slabs: Vec<(ModelName, u32)>) {
-        for key in slabs {
-            let slab = self.slabs.entry(key.clone()).or_default();
-            slab.rows = slab.used.len() as u32;
-            let rows = slab.rows;
-            self.resize(&key, rows);
-        }
-        self.slabs.retain(|_, slab| slab.rows > 0);
-    }
-}
-
-/// The budget allows no further row.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the KV budget allows no further row")]
-pub struct NoRoom;
-
-/// Tokens of the row that a sequence of `tokens` gets.
-pub fn capacity_for(tokens: u32) -> u32 {
-    let steps = tokens.div_ceil(CAPACITY_STEP).max(1);
-    steps.next_power_of_two() * CAPACITY_STEP
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::row_cost::WindowCost;
 
-    fn model() -> Result<ModelName, pomona_common::id::IdError> {
-        "m".parse()
-    }
-
-    #[test]
-    fn capacities_are_powers_of_two_of_the_step() {
-        assert_eq!(
-            [0, 1, 256, 257, 513, 1025].map(capacity_for),
-            [256, 256, 256, 512, 1024, 2048]
-        );
-    }
-
-    #[test]
-    fn a_released_row_is_filled_by_the_last_one() -> Result<(), Box<dyn std::error::Error>> {
-        let mut pool = KvPool::new(1 << 20);
-        pool.add_model(model()?, 1);
-        for id in 0..3 {
-            pool.take(id, &model()?, 100)?;
+    fn pool_of(rows: u32, used: u64) -> (ModelName, KvPool) {
+        let (model, mut pool) = ("m".parse().unwrap(), KvPool::default());
+        pool.resize(&model, SlabId::Shared(256), rows, 256, 1.into());
+        for row in 0..used {
+            pool.occupy(&model, SlabId::Shared(256), row);
         }
         pool.drain_ops();
-        pool.release(0);
-        let expected = KvOp::Move {
-            model: model()?,
-            capacity: 256,
-            from: 2,
-            to: 0,
+        (model, pool)
+    }
+
+    #[test]
+    fn the_last_row_fills_a_hole() {
+        let (model, mut pool) = pool_of(4, 3);
+        assert_eq!(pool.vacate(&model, KvSlot::shared(256, 0)), Some(2));
+        let copy = KvOp::Copy {
+            from: KvSlot::shared(256, 2),
+            to: KvSlot::shared(256, 0),
+            tokens: 256,
         };
-        assert_eq!(pool.drain_ops(), [expected]);
-        assert_eq!(pool.kv_slot(2).map(|kv_slot| kv_slot.row), Some(0));
-        Ok(())
+        assert_eq!(pool.drain_ops(), [(model.clone(), copy)]);
+        assert_eq!(pool.vacate(&model, KvSlot::shared(256, 1)), None);
     }
 
     #[test]
-    fn a_slab_grows_by_no_more_than_it_needs_where_others_keep_the_room()
-    -> Result<(), Box<dyn std::error::Error>> {
-        let mut pool = KvPool::new(256 * 6);
-        pool.add_model(model()?, 1);
-        pool.take(0, &model()?, 256)?;
-        pool.take(1, &model()?, 256)?;
-        pool.set_kept(256 * 3);
-        pool.take(2, &model()?, 256)?;
-        assert_eq!(pool.allocated(), 256 * 3, "not doubled");
-        for id in 3..6 {
-            pool.take(id, &model()?, 256)?;
-        }
-        assert_eq!(
-            pool.allocated(),
-            256 * 6,
-            "what others keep is theirs only until a row needs it"
-        );
-        Ok(())
+    fn only_slabs_that_are_idle_enough_shrink() {
+        let (_, mut pool) = pool_of(16, 12);
+        assert!(!pool.shrink(50, 0) && !pool.shrink(100, 4 * 256));
+        assert!(pool.shrink(100, 0));
+        assert_eq!(pool.allocated(), 12 * 256);
     }
 
     #[test]
-    fn a_slab_is_written_anew_once_whatever_comes_at_once() -> Result<(), Box<dyn std::error::Error>> {
-        let mut pool = KvPool::new(256 * 64);
-        pool.add_model(model()?, 1);
-        pool.set_kept(256 * 64);
-        for id in 0..16 {
-            pool.take(id, &model()?, 256)?;
-        }
-        assert_eq!(pool.drain_ops().len(), 1);
-        (0..4).for_each(|id| pool.release(id));
-        pool.drain_ops();
-        pool.shrink_idle();
-        assert_eq!(pool.drain_ops(), [], "twelve of sixteen are in use");
-        (4..10).for_each(|id| pool.release(id));
-        pool.drain_ops();
-        pool.shrink_idle();
-        assert_eq!((pool.drain_ops().len(), pool.allocated()), (1, 256 * 6));
-        Ok(())
-    }
-
-    #[test]
-    fn a_state_is_paid_for_once_a_row() -> Result<(), Box<dyn std::error::Error>> {
-        let mut pool = KvPool::new(2000);
-        pool.add_model(
-            model()?,
-            RowCost {
-                state: 700,
-                ..1.into()
-            },
-        );
-        assert_eq!(
-            (pool.bytes_for(&model()?, 300), pool.longest_row(&model()?)),
-            (1212, 1024)
-        );
-        pool.take(0, &model()?, 256)?;
-        pool.take(1, &model()?, 256)?;
-        assert_eq!(
-            (pool.allocated(), pool.take(2, &model()?, 1)),
-            (1912, Err(NoRoom))
-        );
-        Ok(())
-    }
-
-    #[test]
-    fn windows_have_room_for_some_tokens() {
-        let window = WindowCost {
-            token: 10,
-            room: 300,
-            tokens: 100,
-        };
-        let cost = RowCost {
-            window: Some(window),
-            ..1.into()
-        };
-        assert_eq!([256, 1024].map(|tokens| cost.of(tokens)), [2816, 4024]);
-        assert_eq!(cost.step(), 200);
-        let cuts = [(236, 1), (1000, 1000), (1000, 864), (1000, 863)];
-        assert_eq!(
-            cuts.map(|(from, to)| cost.can_cut(from, to)),
-            [true, true, true, false]
-        );
-    }
-
-    #[test]
-    fn idle_rows_of_another_slab_make_room() -> Result<(), Box<dyn std::error::Error>> {
-        let mut pool = KvPool::new(1024);
-        pool.add_model(model()?, 1);
-        for id in 0..4 {
-            pool.take(id, &model()?, 256)?;
-        }
-        for id in 0..4 {
-            pool.release(id);
-        }
-        pool.take(9, &model()?, 1024)?;
-        assert_eq!(pool.allocated(), 1024);
-        assert_eq!(pool.take(10, &model()?, 1), Err(NoRoom));
-        Ok(())
+    fn a_shared_checkpoint_counts_once_until_its_last_row_is_gone() {
+        let (model, mut pool) = pool_of(1, 1);
+        let id = pool.save_checkpoint(&model, KvSlot::shared(256, 0), 100, 1000);
+        pool.share_checkpoint(id);
+        pool.release_checkpoint(&model, id);
+        assert_eq!(pool.allocated(), 1256);
+        pool.release_checkpoint(&model, id);
+        assert_eq!(pool.allocated(), 256);
     }
 }

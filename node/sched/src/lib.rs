@@ -23,34 +23,37 @@
 //! get the turns that their knobs name. Property tests hold this. A part of a model that is being
 //! loaded comes on top, see the engine.
 //!
-//! **Admission** reserves a row for the prompt and the longest answer, or for the next 1,024 tokens where that is
-//! longer than 4,096. An answer that fills its row is kept like a prefix, and gets a row of twice the size before
-//! anything else does. When a more urgent class needs their slot, batch sequences return to the queue. They are
-//! prefilled again later and lose nothing.
+//! **Admission** reserves a row for the prompt and the next 1,024 tokens. An answer that fills its row is cached, and
+//! continued in a larger one before anything else is admitted. When a more urgent class needs their slot or memory,
+//! batch sequences return to the queue; they lose no token. Small sequences overtake one that waits for memory.
 //!
-//! **Prefixes** and whole answers stay in the cache, for prompts with the same salt only. They may use an eighth of the
-//! KV budget, plus what no running row uses. The least recently used one is evicted first; reused ones live longer.
+//! **The KV cache** (`kv_cache.rs`) holds running and cached rows under one budget. It decides every allocation, copy
+//! and checkpoint, which the engine carries out as [`KvOp`]s.
 #![forbid(unsafe_code)]
 
 mod admission;
 mod chunk;
 mod compose;
-pub mod kv_pool;
+mod kv_cache;
+mod kv_pool;
 mod pace;
-mod prefixes;
 mod row_cost;
 pub mod scheduler;
 pub mod sequence;
 mod steadiness;
+mod step;
 mod tier;
 mod turns;
 
-pub use kv_pool::{KvOp, KvPool, KvSlot};
-pub use prefixes::{PrefixScope, Prefixes, check_budget, should_cache_answer, with_prefix_share};
+pub use admission::Admission;
+pub use chunk::PrefillCost;
+pub use kv_cache::{budget_for_context, usable_context};
+pub use kv_pool::{CheckpointId, KvOp, KvSlot, SlabId};
 pub use row_cost::{RowCost, WindowCost};
-pub use scheduler::{Decision, Refusal, RowWork, Scheduler, Step};
-pub use sequence::{NewSequence, SequenceId};
+pub use scheduler::{Decision, Refusal, Scheduler};
+pub use sequence::{Caching, NewSequence, SequenceId};
 pub use steadiness::Steadiness;
+pub use step::{RowWork, Step};
 
 /// Revision of the scheduling rules; reported with every engine.
-pub const REVISION: &str = "sched-3";
+pub const REVISION: &str = "sched-4";

@@ -93,10 +93,10 @@ mod tests {
                 .parse()
                 .map_err(|error| TestCaseError::fail(format!("{error}")))?,
             class,
-            prompt: 300,
+            tokens: vec![0; 300],
             max_new: 4000,
             begun: false,
-            kept: 0,
+            caching: crate::Caching::default(),
         };
         scheduler
             .submit(new, now)
@@ -121,7 +121,7 @@ mod tests {
                 match scheduler.compose(now) {
                     Decision::Begin(step) | Decision::Resume(step) => {
                         (now, busy) = (now + takes, busy + takes);
-                        scheduler.complete(&step);
+                        scheduler.complete(&step, |_| 0);
                     }
                     Decision::WaitUntil(at, _) => now = at,
                     Decision::Idle => prop_assert!(false, "there is work"),
@@ -165,7 +165,7 @@ mod tests {
                 match scheduler.compose(now) {
                     Decision::Begin(step) | Decision::Resume(step) => {
                         now += Duration::from_millis(20);
-                        scheduler.complete(&step);
+                        scheduler.complete(&step, |_| 0);
                     }
                     other => prop_assert!(false, "an interactive answer waits: {other:?}"),
                 }

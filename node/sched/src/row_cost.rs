@@ -1,15 +1,7 @@
 //! The memory that one sequence takes, with full attention, sliding windows and recurrent states.
 
-/// Rows hold a power-of-two multiple of this many tokens, so that shapes repeat (mlx-lm grows
-/// its caches in steps of 256 as well).
+/// Rows hold a multiple of this many tokens, so that shapes repeat. cuDNN decodes only over such rows.
 pub(crate) const CAPACITY_STEP: u32 = 256;
-
-/// Places behind a row's last token that padding and a token queued ahead may have taken.
-const TRAILING_POSITIONS: u32 = 64;
-/// Least number of new tokens worth a saved state.
-const MIN_SNAPSHOT_TOKENS: u32 = 256;
-/// Tokens with which templates begin an answer, at most: the next turn of a conversation may have others there.
-const ANSWER_START: u32 = 16;
 
 /// KV cache cost of a sequence in bytes, by kind of layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,36 +42,58 @@ impl RowCost {
         (tokens * self.token).max(tokens) + self.window.map_or(0, in_window) + self.state
     }
 
-    /// Where to save a prompt for the next turn of its conversation, if its row cannot be truncated to that later.
-    /// `cached` tokens of it are saved already.
-    pub fn snapshot_for_next_turn(self, prompt: u32, cached: u32, max_tokens: u32) -> Option<u32> {
-        let shared = prompt.saturating_sub(ANSWER_START);
-        (shared >= cached + MIN_SNAPSHOT_TOKENS && !self.can_cut(prompt + max_tokens, shared))
-            .then_some(shared)
+    /// Bytes of a checkpoint at this position: the states, and one window.
+    pub fn checkpoint(self, position: u32) -> u64 {
+        let in_window = |window: WindowCost| u64::from(position.min(window.tokens)) * window.token;
+        self.state + self.window.map_or(0, in_window)
     }
 
-    /// Whether a row with `from` tokens can be truncated to its first `to`.
-    pub fn can_cut(self, from: u32, to: u32) -> bool {
-        let is_there = |window: WindowCost| {
-            from + TRAILING_POSITIONS <= window.room
-                || from.saturating_sub(to) + TRAILING_POSITIONS <= window.step()
-        };
-        from == to || (self.state == 0 && self.window.is_none_or(is_there))
+    /// Whether a row of up to `tokens` tokens can be truncated anywhere, without a checkpoint.
+    pub(crate) fn is_truncatable(self, tokens: u32) -> bool {
+        self.state == 0 && self.window.is_none_or(|window| tokens <= window.room)
     }
 
-    /// Whether some rows cannot be truncated.
-    pub fn is_of_one_length(self) -> bool {
-        self.state > 0 || self.window.is_some()
+    /// Capacity of the longest row within `bytes`; 0 if none fits.
+    pub(crate) fn longest(self, bytes: u64) -> u32 {
+        let (mut fitting, mut beyond) = (0, u32::MAX / CAPACITY_STEP);
+        while beyond - fitting > 1 {
+            let middle = fitting.midpoint(beyond);
+            match self.of((middle * CAPACITY_STEP).into()) <= bytes {
+                true => fitting = middle,
+                false => beyond = middle,
+            }
+        }
+        fitting * CAPACITY_STEP
     }
 
     /// Tokens that one step may add to a row.
     pub(crate) fn step(self) -> u32 {
-        self.window.map_or(u32::MAX, WindowCost::step)
+        let spare = |window: WindowCost| window.room - window.tokens.min(window.room);
+        self.window.map_or(u32::MAX, spare)
     }
 }
 
-impl WindowCost {
-    fn step(self) -> u32 {
-        self.room - self.tokens.min(self.room)
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn states_and_windows_have_a_bounded_size() {
+        let cost = RowCost {
+            token: 1,
+            state: 700,
+            window: Some(WindowCost {
+                token: 10,
+                room: 300,
+                tokens: 100,
+            }),
+        };
+        assert_eq!([256, 1024].map(|tokens| cost.of(tokens)), [3516, 4724]);
+        assert_eq!([50, 1024].map(|at| cost.checkpoint(at)), [1200, 1700]);
+        assert_eq!(
+            [3515, 3516, 4723, 4724].map(|bytes| cost.longest(bytes)),
+            [0, 256, 768, 1024]
+        );
+        assert_eq!(cost.step(), 200);
     }
 }

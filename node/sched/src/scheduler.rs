@@ -4,16 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pomona_common::limits::{self, QueueBound};
-use pomona_common::protocol::engine::PromptStep;
+use pomona_common::machine::capacity::MemoryBudget;
 use pomona_common::{Class, EngineKnobs, ModelName, PerClass, Slo, SloSet, Turnover};
 
-use crate::chunk::ChunkSizes;
-use crate::kv_pool::{KvOp, KvPool, KvSlot};
+use crate::admission::Admission;
+use crate::chunk::{ChunkSizes, PrefillCost};
+use crate::kv_cache::{KvCache, usable_context};
+use crate::kv_pool::{KvOp, KvSlot};
 use crate::pace::Pace;
 use crate::row_cost::RowCost;
-use crate::sequence::{NewSequence, Phase, Sequence, SequenceId};
+use crate::sequence::{Caching, NewSequence, Phase, Sequence, SequenceId};
+use crate::step::Step;
 use crate::tier::Tier;
 use crate::turns::Turns;
+
+/// Time after sequences last ran together during which chunks stay small for the next one.
+const CONTENTION_MEMORY: Duration = Duration::from_secs(60);
 
 /// Why a sequence is not taken.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -21,13 +27,8 @@ pub enum Refusal {
     /// The model is not loaded.
     #[error("model is not loaded")]
     UnknownModel,
-    /// It could never fit.
-    #[error("sequence needs {needed} bytes of KV cache, the budget is {budget}")]
-    TooLarge {
-        /// Bytes it would take.
-        needed: u64,
-        budget: u64,
-    },
+    #[error("{tokens} tokens exceed the usable context of {context}")]
+    ContextExceeded { tokens: u32, context: u32 },
     #[error("queue of {capacity} is full")]
     QueueFull {
         /// Number of sequences that may wait.
@@ -49,75 +50,21 @@ pub enum Decision {
     Resume(Step),
 }
 
-/// One pass of one model over some rows.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Step {
-    /// The most urgent class among its rows.
-    pub class: Class,
-    pub(crate) tier: Tier,
-    pub model: ModelName,
-    /// Ordered by slab and row.
-    pub rows: Vec<RowWork>,
-    /// Running sequences of this model that take no part.
-    pub paused: Vec<SequenceId>,
-}
-
-impl Step {
-    /// Whether the engine should check for more urgent work during the step, see [`Scheduler::interrupt`].
-    pub fn is_interruptible(&self) -> bool {
-        self.tier != Tier::Interactive
-    }
-
-    /// Prompt tokens in it.
-    pub fn prefill(&self) -> u32 {
-        self.rows.iter().map(|row| row.len).filter(|len| *len > 1).sum()
-    }
-
-    /// Tokens that are attended to.
-    pub fn context(&self) -> u64 {
-        self.rows.iter().map(|row| u64::from(row.start + row.len)).sum()
-    }
-
-    /// Measurement to report for a step with interactive prompt tokens that took this long on the device.
-    pub fn prompt(&self, took: Duration) -> Option<PromptStep> {
-        let tokens = self.prefill();
-        (self.class == Class::Interactive && tokens > 0).then(|| PromptStep {
-            model: self.model.clone(),
-            tokens,
-            context: self.context(),
-            took_us: took.as_micros().try_into().unwrap_or(u64::MAX),
-        })
-    }
-}
-
-/// One row of a step.
-#[derive(Debug, Clone, PartialEq)]
-pub struct RowWork {
-    pub id: SequenceId,
-    pub kv_slot: KvSlot,
-    /// Position of the first token that is fed.
-    pub start: u32,
-    /// Tokens that are fed.
-    pub len: u32,
-    /// Whether the step yields a new token: the last known token is fed.
-    pub emits: bool,
-}
-
-impl RowWork {
-    /// Whether its KV row has no room for another token after it.
-    pub fn fills_place(&self) -> bool {
-        self.start + self.len >= self.kv_slot.capacity
-    }
-}
-
 /// See the crate's documentation.
 #[derive(Debug, Clone)]
 pub struct Scheduler {
     pub(crate) knobs: EngineKnobs,
     /// Limits for new sequences, by class.
     queues: PerClass<QueueBound>,
-    pub(crate) pool: KvPool,
-    pub(crate) contexts: BTreeMap<ModelName, u32>,
+    pub(crate) cache: KvCache,
+    /// Bytes for the temporary arrays of steps.
+    scratch: u64,
+    /// Trained contexts, in tokens.
+    contexts: BTreeMap<ModelName, u32>,
+    /// The latest time that the caller gave.
+    pub(crate) now: Duration,
+    /// Time until which sequences are expected to compete for steps.
+    contended_until: Duration,
     pub(crate) sequences: BTreeMap<SequenceId, Sequence>,
     /// Waiting sequences by class, with their queue keys.
     pub(crate) waiting: PerClass<BTreeSet<(Duration, SequenceId)>>,
@@ -126,7 +73,7 @@ pub struct Scheduler {
     pub(crate) turnover: PerClass<Turnover>,
     pub(crate) turns: Turns,
     pub(crate) pace: Pace,
-    chunks: ChunkSizes,
+    chunks: BTreeMap<ModelName, ChunkSizes>,
     /// Whether the system is short of memory.
     is_short: bool,
     /// Interrupted steps, at most one a tier; steps of the most urgent one are never interrupted.
@@ -146,8 +93,13 @@ pub struct ClassStats {
 impl Scheduler {
     /// Empty, with these knobs.
     pub fn new(knobs: EngineKnobs) -> Self {
+        let mut cache = KvCache::default();
+        cache.set_budget(knobs.kv_budget_bytes, Duration::ZERO);
         Self {
-            pool: KvPool::new(knobs.kv_budget_bytes),
+            cache,
+            scratch: MemoryBudget::fixed(knobs.kv_budget_bytes).scratch,
+            now: Duration::ZERO,
+            contended_until: Duration::ZERO,
             knobs,
             queues: PerClass::from_fn(|class| Slo::of(class).queue_bound()),
             contexts: BTreeMap::new(),
@@ -157,7 +109,7 @@ impl Scheduler {
             turnover: Default::default(),
             turns: Turns::default(),
             pace: Pace::default(),
-            chunks: ChunkSizes::default(),
+            chunks: BTreeMap::new(),
             is_short: false,
             parked: BTreeMap::new(),
             stats: Default::default(),
@@ -166,9 +118,21 @@ impl Scheduler {
 
     /// Replaces the knobs. Running sequences keep their slots, except batch beyond its new limit.
     pub fn set_knobs(&mut self, knobs: EngineKnobs) {
-        self.pool.set_budget(knobs.kv_budget_bytes);
+        self.cache.set_budget(knobs.kv_budget_bytes, self.now);
         self.knobs = knobs;
         crate::admission::give_back(self);
+        self.update_pressure();
+    }
+
+    /// Sets the bytes that the temporary arrays of steps may take.
+    pub fn set_scratch(&mut self, bytes: u64) {
+        self.scratch = bytes;
+    }
+
+    fn update_pressure(&mut self) {
+        // Batch loses all its slots when its memory is needed.
+        let is_under_pressure = self.is_short || self.knobs.batch.max_slots == 0;
+        self.cache.set_pressure(is_under_pressure, self.now);
     }
 
     /// Sets how many sequences of each class may wait, and for how long. Those that wait already keep their old
@@ -188,9 +152,10 @@ impl Scheduler {
         self.pace.is_throttled()
     }
 
-    /// While the system is short of memory, only interactive sequences are admitted.
+    /// While the system is short of memory, only interactive sequences are admitted, and most cached rows are freed.
     pub fn set_memory_pressure(&mut self, is_short: bool) {
         self.is_short = is_short;
+        self.update_pressure();
     }
 
     /// The knobs in force, with slots for new sequences reduced by the pace of batch and by a shortage of memory.
@@ -206,8 +171,27 @@ impl Scheduler {
 
     /// Adds a model with the KV cache cost of its sequences.
     pub fn add_model(&mut self, model: ModelName, cost: impl Into<RowCost>, context: u32) {
-        self.pool.add_model(model.clone(), cost);
+        self.cache.add_model(model.clone(), cost.into());
+        self.chunks.insert(model.clone(), ChunkSizes::default());
         self.contexts.insert(model, context);
+    }
+
+    /// Replaces the default cost of a model's prefill.
+    pub fn set_prefill_cost(&mut self, model: &ModelName, cost: PrefillCost) {
+        if let Some(chunks) = self.chunks.get_mut(model) {
+            chunks.cost = cost;
+        }
+    }
+
+    /// Tokens of prompt and answer that one sequence of a model can hold.
+    pub fn usable_context(&self, model: &ModelName) -> Option<u32> {
+        let held = usable_context(self.cache.cost(model), self.knobs.kv_budget_bytes);
+        self.contexts.get(model).map(|trained| held.min(*trained))
+    }
+
+    /// Number of a prompt's first tokens that are in the prefix cache.
+    pub fn cached_prefix(&self, model: &ModelName, tokens: &[u32], caching: &Caching) -> u32 {
+        self.cache.cached_prefix(caching.prompt(model, tokens))
     }
 
     /// Forgets a model; its sequences end and are returned.
@@ -219,12 +203,12 @@ impl Scheduler {
             .map(|(id, _)| *id)
             .collect();
         for id in &ended {
-            self.end(*id);
+            self.discard(*id);
         }
-        self.pool.remove_model(model);
+        self.cache.remove_model(model);
         self.contexts.remove(model);
         self.turns.forget(model);
-        self.chunks.forget(model);
+        self.chunks.remove(model);
         ended
     }
 
@@ -233,9 +217,12 @@ impl Scheduler {
     /// # Errors
     /// It cannot fit, or the queue is full.
     pub fn submit(&mut self, new: NewSequence, now: Duration) -> Result<(), Refusal> {
-        let Some(context) = self.contexts.get(&new.model) else {
-            return Err(Refusal::UnknownModel);
-        };
+        self.now = now;
+        let context = self.usable_context(&new.model).ok_or(Refusal::UnknownModel)?;
+        let tokens = new.tokens.len() as u32;
+        if tokens >= context {
+            return Err(Refusal::ContextExceeded { tokens, context });
+        }
         // Less urgent sequences do not count: they may stand still for long.
         let ahead = self.waiting.up_to(new.class);
         let waiting: usize = ahead.iter().map(BTreeSet::len).sum();
@@ -243,7 +230,7 @@ impl Scheduler {
         let queue = match new.begun {
             true => QueueBound {
                 capacity: limits::QUEUE.capacity,
-                wait: limits::wall_clock(new.class),
+                wait: limits::max_wait(new.class),
             },
             false => self.queues[new.class],
         };
@@ -255,15 +242,13 @@ impl Scheduler {
                 retry_after_s: self.turnover[new.class].seconds_for(1, now),
             });
         }
-        let left = new.max_new.min(context.saturating_sub(new.prompt));
-        let needed = self.pool.bytes_for(&new.model, new.prompt + left.min(1));
-        let budget = self.pool.budget();
-        if needed > budget {
-            return Err(Refusal::TooLarge { needed, budget });
+        let cached = self
+            .cache
+            .expect(new.caching.prompt(&new.model, &new.tokens), now);
+        let queue_key = new.queue_key(now, self.queues[new.class].wait, cached);
+        if !self.sequences.is_empty() {
+            self.contended_until = now + CONTENTION_MEMORY;
         }
-        let longest = self.pool.longest_row(&new.model);
-        let left = left.min(longest.saturating_sub(new.prompt));
-        let queue_key = new.queue_key(now, self.queues[new.class].wait);
         let waiting = &mut self.waiting[new.class];
         if waiting.is_empty() {
             self.turnover[new.class].begins();
@@ -272,8 +257,14 @@ impl Scheduler {
         let sequence = Sequence {
             model: new.model,
             class: new.class,
-            known: new.prompt,
-            left,
+            tokens: new.tokens,
+            caching: new.caching,
+            row: None,
+            keeps_row: false,
+            is_ahead: false,
+            is_blocked: false,
+            overtook: None,
+            left: new.max_new.min(context - tokens),
             phase: Phase::Waiting,
             queue_key,
             arrived: now,
@@ -292,39 +283,62 @@ impl Scheduler {
         self.turnover[class].seconds_for(waiting + 1, now)
     }
 
-    /// Ends a sequence, wherever it is, and frees its slot and KV row at once.
+    /// Ends a sequence, wherever it is, and frees its slot at once. Its KV stays cached if a later prompt may use it.
     pub fn end(&mut self, id: SequenceId) {
-        let Some(sequence) = self.sequences.remove(&id) else {
-            return;
-        };
-        self.waiting[sequence.class].remove(&(sequence.queue_key, id));
-        self.vacate(id);
+        let keeps_row = self.sequences.get(&id).is_some_and(|sequence| sequence.keeps_row);
+        self.vacate(id, keeps_row);
+        if let Some(sequence) = self.sequences.remove(&id) {
+            self.waiting[sequence.class].remove(&(sequence.queue_key, id));
+        }
+    }
+
+    /// Ends a sequence whose KV may be damaged: nothing of its row is cached.
+    pub fn discard(&mut self, id: SequenceId) {
+        self.vacate(id, false);
+        self.end(id);
     }
 
     /// Takes a sequence out of its slot, its KV row and the interrupted step it is in.
-    pub(crate) fn vacate(&mut self, id: SequenceId) {
-        self.pool.release(id);
+    pub(crate) fn vacate(&mut self, id: SequenceId, keeps_row: bool) {
+        let Some(sequence) = self.sequences.get_mut(&id) else {
+            return;
+        };
+        let Some(row) = sequence.row.take() else {
+            return;
+        };
+        let mut interrupted = None;
         for step in self.parked.values_mut() {
-            step.rows.retain(|row| row.id != id);
+            interrupted = step
+                .rows
+                .extract_if(.., |work| work.id == id)
+                .last()
+                .or(interrupted);
         }
         self.parked.retain(|_, step| !step.rows.is_empty());
-    }
-
-    /// The engine found the first `tokens` tokens of a just admitted sequence in a shared prefix
-    /// and copied their KV; at least one token is always left to feed.
-    pub fn skip_prefix(&mut self, id: SequenceId, tokens: u32) {
-        if let Some(sequence) = self.sequences.get_mut(&id)
-            && let Phase::Prefill { done } = &mut sequence.phase
-        {
-            *done = (*done).max(tokens.min(sequence.known.saturating_sub(1)));
+        if std::mem::take(&mut sequence.is_ahead) {
+            self.cache.advance(row, &sequence.tokens);
+        } else if let Some(work) = interrupted {
+            self.cache.abandon_step(row, work.len);
+        }
+        match keeps_row {
+            true => self.cache.keep(row, self.now),
+            false => self.cache.remove(row),
         }
     }
 
-    /// Makes steps that read a sequence's prompt end at these positions, so that its KV can be cached there.
-    pub fn cut_at(&mut self, id: SequenceId, positions: Vec<u32>) {
+    /// Records that the engine has fed a sequence's last token already, in a step that was queued ahead.
+    pub fn note_ahead(&mut self, id: SequenceId) {
         if let Some(sequence) = self.sequences.get_mut(&id) {
-            sequence.cuts = positions;
+            sequence.is_ahead = sequence.phase == Phase::Decode;
         }
+    }
+
+    /// Whether a sequence depends on the steps that run: it is in a slot, or waits for memory.
+    pub fn is_served(&self, id: SequenceId) -> bool {
+        self.sequences.get(&id).is_some_and(|sequence| {
+            let is_paused = self.knobs.class(sequence.class).is_paused();
+            !is_paused && (sequence.is_running() || sequence.is_blocked)
+        })
     }
 
     /// Tokens that a sequence may still add.
@@ -332,30 +346,33 @@ impl Scheduler {
         self.sequences.get(&id).map_or(0, |sequence| sequence.left)
     }
 
-    /// How many tokens of a sequence are in its KV row.
-    pub fn cached(&self, id: SequenceId) -> u32 {
-        self.sequences.get(&id).map_or(0, Sequence::cached)
-    }
-
-    /// Records a step that was carried out. Rows that emitted have one more known token; where a KV row is full, its sequence
-    /// waits for a larger one.
-    pub fn complete(&mut self, step: &Step) {
+    /// Records a step that was carried out, with the token of each row that `emitted` one. Where a KV row is full, its
+    /// sequence waits for a larger one.
+    pub fn complete(&mut self, step: &Step, emitted: impl Fn(SequenceId) -> u32) {
         self.note_passed(step);
-        for row in &step.rows {
-            let Some(sequence) = self.sequences.get_mut(&row.id) else {
+        for work in &step.rows {
+            let Some(sequence) = self.sequences.get_mut(&work.id) else {
                 continue;
             };
-            if row.emits {
+            let Some(row) = sequence.row else {
+                continue;
+            };
+            let done = work.start + work.len;
+            self.cache.advance(row, &sequence.tokens[..done as usize]);
+            sequence.is_ahead = false;
+            if work.emits {
                 sequence.phase = Phase::Decode;
-                sequence.known += 1;
+                sequence.tokens.push(emitted(work.id));
                 sequence.left = sequence.left.saturating_sub(1);
-                if row.fills_place() && sequence.left > 0 {
-                    crate::admission::outgrow(self, row.id);
+                sequence.caching.scores_prompt = false;
+                if work.fills_place() && sequence.left > 0 {
+                    crate::admission::outgrow(self, work.id);
                 }
             } else {
-                sequence.phase = Phase::Prefill {
-                    done: row.start + row.len,
-                };
+                sequence.phase = Phase::Prefill { done };
+                if let Some(cut) = sequence.cuts.iter().find(|cut| cut.position == done) {
+                    self.cache.save_checkpoint(row, *cut, self.now);
+                }
             }
         }
     }
@@ -379,22 +396,28 @@ impl Scheduler {
 
     /// Records the time of one layer of a step: later chunks are sized so that no layer takes longer than a slice.
     pub fn note_layer(&mut self, step: &Step, took: Duration) {
-        self.chunks.note(&step.model, &step.rows, took);
+        if let Some(chunks) = self.chunks.get_mut(&step.model) {
+            chunks.note(&step.rows, took);
+        }
     }
 
     /// Tokens of a sequence's prompt that one step may read.
     pub(crate) fn chunk(&self, sequence: &Sequence) -> u32 {
-        let slice = Duration::from_millis(self.knobs.slice_ms.into());
+        let most = self.knobs.class(sequence.class).prefill_chunk;
+        let Some(chunks) = self.chunks.get(&sequence.model) else {
+            return most;
+        };
+        let is_alone = self.sequences.len() == 1 && self.now >= self.contended_until;
+        let slices = match sequence.class {
+            Class::Interactive if is_alone => chunks.cost.idle_slices,
+            _ => 1,
+        };
+        let time = slices * Duration::from_millis(self.knobs.slice_ms.into());
         let context = sequence.prefilled().unwrap_or(0);
-        let fitting = self
-            .chunks
-            .fitting(&sequence.model, sequence.class, context, slice);
-        let step = self.pool.cost(&sequence.model).step();
-        self.knobs
-            .class(sequence.class)
-            .prefill_chunk
-            .min(fitting)
-            .min(step)
+        let most = most
+            .min(chunks.within_time(sequence.class, context, time))
+            .min(self.cache.cost(&sequence.model).step());
+        chunks.within_memory(context, most, self.scratch)
     }
 
     pub(crate) fn tier(&self, sequence: &Sequence) -> Tier {
@@ -407,9 +430,9 @@ impl Scheduler {
         sequences.any(|sequence| self.tier(sequence) < step.tier)
     }
 
-    /// Admits waiting sequences to free slots. The caller may then look up cached prefixes ([`Scheduler::skip_prefix`])
-    /// before it asks for the next step.
-    pub fn admit(&mut self, now: Duration) -> Vec<SequenceId> {
+    /// Admits waiting sequences to free slots, each with the longest cached prefix of its tokens.
+    pub fn admit(&mut self, now: Duration) -> Vec<Admission> {
+        self.now = now;
         crate::admission::admit(self, now)
     }
 
@@ -436,7 +459,7 @@ impl Scheduler {
     pub(crate) fn unpark(&mut self, tier: Tier) -> Option<Step> {
         let mut step = self.parked.remove(&tier)?;
         for row in &mut step.rows {
-            if let Some(kv_slot) = self.pool.kv_slot(row.id) {
+            if let Some(kv_slot) = self.kv_slot(row.id) {
                 row.kv_slot = kv_slot;
             }
         }
@@ -473,46 +496,42 @@ impl Scheduler {
         expired
     }
 
-    /// The changes of KV slabs since the last call, to be carried out before the next step.
-    pub fn kv_ops(&mut self) -> Vec<KvOp> {
-        self.pool.drain_ops()
+    /// Ends the waiting sequences that no longer fit since the KV budget has shrunk, and returns them with the reason.
+    pub fn evict_oversized(&mut self) -> Vec<(SequenceId, Refusal)> {
+        let refusal = |id: SequenceId| {
+            let sequence = &self.sequences[&id];
+            let (tokens, context) = (sequence.known(), self.usable_context(&sequence.model)?);
+            (tokens >= context).then_some((id, Refusal::ContextExceeded { tokens, context }))
+        };
+        let waiting = self.waiting.iter().flatten();
+        let oversized: Vec<_> = waiting.filter_map(|(_, id)| refusal(*id)).collect();
+        oversized.iter().for_each(|(id, _)| self.end(*id));
+        oversized
+    }
+
+    /// Whether [`Scheduler::kv_ops`] has any changes.
+    pub fn has_kv_ops(&self) -> bool {
+        self.cache.has_ops()
+    }
+
+    /// The changes of KV memory since the last call, to be carried out before the next step.
+    pub fn kv_ops(&mut self) -> Vec<(ModelName, KvOp)> {
+        self.cache.drain_ops()
     }
 
     /// The KV row of a running sequence.
     pub fn kv_slot(&self, id: SequenceId) -> Option<KvSlot> {
-        self.pool.kv_slot(id)
+        Some(self.cache.slot(self.sequences.get(&id)?.row?))
     }
 
-    /// Budget of cached prefixes in bytes: their own share, and what KV slabs leave of the rest. Their share alone
-    /// while batch has no slots, since memory may be why.
-    pub fn prefix_budget(&self) -> u64 {
-        let rows = self.pool.budget();
-        let idle = match self.knobs.batch.max_slots {
-            0 => 0,
-            _ => rows.saturating_sub(self.kv_allocated()),
-        };
-        crate::prefixes::prefix_share(rows) + idle
-    }
-
-    /// Sets the bytes that cached prefixes take.
-    pub fn set_prefix_bytes(&mut self, bytes: u64) {
-        let theirs = crate::prefixes::prefix_share(self.pool.budget());
-        self.pool.set_kept(bytes.saturating_sub(theirs));
-    }
-
-    /// Frees unused rows of mostly idle slabs if prefixes of this size exceed their budget, and returns whether they
-    /// do.
-    pub fn make_room_for_prefixes(&mut self, bytes: u64) -> bool {
-        let is_tight = bytes > self.prefix_budget();
-        if is_tight {
-            self.pool.shrink_idle();
-        }
-        is_tight
-    }
-
-    /// Bytes of KV slabs.
+    /// Bytes of all KV rows and checkpoints.
     pub fn kv_allocated(&self) -> u64 {
-        self.pool.allocated()
+        self.cache.allocated()
+    }
+
+    /// Bytes of the rows of running sequences; the rest of what is allocated can be evicted.
+    pub fn kv_running(&self) -> u64 {
+        self.cache.running_bytes()
     }
 
     /// Sequences of a class and, if given, a model: waiting and running.

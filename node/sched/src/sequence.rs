@@ -1,8 +1,11 @@
-//! One sequence as the scheduler sees it: counts, never contents.
+//! One sequence as the scheduler sees it.
 
 use std::time::Duration;
 
-use pomona_common::{Class, ModelName};
+use pomona_common::{Class, ClassReason, Generation, ModelName, limits};
+
+use crate::kv_cache::{Cut, Prompt};
+use crate::kv_pool::RowId;
 
 /// Number of a sequence, chosen by the caller, never reused within one engine.
 pub type SequenceId = u64;
@@ -13,15 +16,49 @@ pub struct NewSequence {
     pub id: SequenceId,
     pub model: ModelName,
     pub class: Class,
-    /// Number of tokens to prefill.
-    pub prompt: u32,
+    /// The prompt, with the part of the answer that was made elsewhere.
+    pub tokens: Vec<u32>,
     /// Tokens it may add.
     pub max_new: u32,
     /// Whether it was started on another node that was lost, so that its client has part of the answer. It goes first
     /// in its class, and may wait for as long as a request may take.
     pub begun: bool,
-    /// Number of leading prompt tokens with cached KV (see [`Prefixes::kept`](crate::Prefixes::kept)).
-    pub kept: u32,
+    pub caching: Caching,
+}
+
+/// How a sequence uses the prefix cache.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Caching {
+    /// Only sequences with the same salt share prefixes.
+    pub salt: u64,
+    /// See [`Generation::boundaries`].
+    pub boundaries: Vec<u32>,
+    /// Whether the whole prompt has to be computed, for its log-probabilities.
+    pub scores_prompt: bool,
+    /// Whether no later prompt will continue it.
+    pub is_one_off: bool,
+}
+
+impl Caching {
+    /// The use that a request makes of the cache.
+    pub fn of(generation: &Generation) -> Self {
+        Self {
+            salt: generation.cache_salt,
+            boundaries: generation.boundaries.clone(),
+            scores_prompt: generation.scores_prompt,
+            is_one_off: generation.class_reason == ClassReason::Canary,
+        }
+    }
+
+    pub(crate) fn prompt<'a>(&'a self, model: &'a ModelName, tokens: &'a [u32]) -> Prompt<'a> {
+        Prompt {
+            model,
+            salt: self.salt,
+            tokens,
+            boundaries: &self.boundaries,
+            reads_cache: !self.scores_prompt,
+        }
+    }
 }
 
 /// Head start in the queue for batch requests with a mostly cached prompt: no user waits for them, and the cached part
@@ -36,16 +73,14 @@ const HEAD_START_MIN_TOKENS: u32 = 256;
 /// Queue key of sequences that continue an answer: it sorts before all arrival times.
 pub(crate) const RESUMED_QUEUE_KEY: Duration = Duration::ZERO;
 const MIN_ARRIVAL_QUEUE_KEY: Duration = Duration::from_nanos(1);
-/// Longest answer, in tokens, for which the whole KV row is reserved. Few answers get as long as a higher limit allows.
-const MAX_FULLY_RESERVED_TOKENS: u32 = 4096;
-/// Tokens reserved beyond the known ones for longer answers. An answer that fills its row moves to a larger one.
+/// Tokens of an answer for which a row is reserved. An answer that fills its row gets a larger one.
 const RESERVE_AHEAD_TOKENS: u32 = 1024;
 
 impl NewSequence {
     /// Queue key of a sequence that arrives `now`: the lowest one of a class goes first. `wait` is the longest queue
-    /// wait of the class.
-    pub(crate) fn queue_key(&self, now: Duration, wait: Duration) -> Duration {
-        let is_mostly_kept = self.kept >= HEAD_START_MIN_TOKENS && self.kept >= self.prompt.div_ceil(2);
+    /// wait of the class; `cached` tokens of its prompt are in the prefix cache.
+    pub(crate) fn queue_key(&self, now: Duration, wait: Duration, cached: u32) -> Duration {
+        let is_mostly_kept = cached >= HEAD_START_MIN_TOKENS && 2 * cached as usize >= self.tokens.len();
         let head_start = HEAD_START.min(wait / HEAD_START_DIVISOR);
         match self.class {
             _ if self.begun => RESUMED_QUEUE_KEY,
@@ -74,7 +109,18 @@ pub(crate) struct Sequence {
     pub(crate) model: ModelName,
     pub(crate) class: Class,
     /// Known tokens: the prompt, and what was emitted so far.
-    pub(crate) known: u32,
+    pub(crate) tokens: Vec<u32>,
+    pub(crate) caching: Caching,
+    /// Its KV row, while it runs.
+    pub(crate) row: Option<RowId>,
+    /// Whether its row is cached when it ends.
+    pub(crate) keeps_row: bool,
+    /// Whether the engine has fed its last known token already, in a step that was queued ahead.
+    pub(crate) is_ahead: bool,
+    /// Whether it waits for memory.
+    pub(crate) is_blocked: bool,
+    /// The sequence that waited for memory when this one was admitted.
+    pub(crate) overtook: Option<SequenceId>,
     /// Tokens it may still add.
     pub(crate) left: u32,
     pub(crate) phase: Phase,
@@ -88,31 +134,32 @@ pub(crate) struct Sequence {
     /// Tokens of other long prompts that were read while this one waited in its slot.
     pub(crate) passed: u32,
     /// Positions at which a step has to end.
-    pub(crate) cuts: Vec<u32>,
+    pub(crate) cuts: Vec<Cut>,
 }
 
 impl Sequence {
+    pub(crate) fn known(&self) -> u32 {
+        self.tokens.len() as u32
+    }
+
     /// Returns a preempted sequence to the queue, before new arrivals, cached or not.
-    pub(crate) fn requeue(&mut self) {
+    pub(crate) fn requeue(&mut self, now: Duration) {
         self.phase = Phase::Waiting;
+        // The queue timeout covers the wait for the first slot only.
+        self.expires = now + limits::max_wait(self.class);
         let before_others = self.arrived.saturating_sub(HEAD_START).max(MIN_ARRIVAL_QUEUE_KEY);
         self.queue_key = self.queue_key.min(before_others);
     }
 
     /// Returns a sequence that has filled its KV row to the queue, before all others, for a larger row.
-    pub(crate) fn outgrows_row(&mut self) {
-        self.phase = Phase::Waiting;
+    pub(crate) fn outgrows_row(&mut self, now: Duration) {
+        self.requeue(now);
         self.queue_key = RESUMED_QUEUE_KEY;
     }
 
     /// Tokens its KV row must hold.
     pub(crate) fn need(&self) -> u32 {
-        self.known
-            + if self.left > MAX_FULLY_RESERVED_TOKENS {
-                RESERVE_AHEAD_TOKENS
-            } else {
-                self.left
-            }
+        self.known() + self.left.min(RESERVE_AHEAD_TOKENS)
     }
 
     /// Tokens in the KV cache while it prefills.
@@ -125,18 +172,8 @@ impl Sequence {
 
     /// Known tokens that one step may read after the first `done`.
     pub(crate) fn readable(&self, done: u32) -> u32 {
-        let next = self.cuts.iter().filter(|cut| **cut > done).min();
-        next.map_or(self.known, |cut| self.known.min(*cut)) - done
-    }
-
-    /// Tokens in the KV cache.
-    pub(crate) fn cached(&self) -> u32 {
-        match self.phase {
-            Phase::Waiting => 0,
-            Phase::Prefill { done } => done,
-            // The last one was not fed yet.
-            Phase::Decode => self.known - 1,
-        }
+        let cuts = self.cuts.iter().map(|cut| cut.position);
+        cuts.filter(|cut| *cut > done).fold(self.known(), u32::min) - done
     }
 
     pub(crate) fn is_running(&self) -> bool {

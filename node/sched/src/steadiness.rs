@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pomona_common::{Class, ModelName};
 
-use crate::scheduler::Step;
+use crate::step::Step;
 
 /// Period that the reported speed covers.
 const SPEED_WINDOW: Duration = Duration::from_secs(30);
@@ -189,11 +189,7 @@ mod tests {
         let model: ModelName = "m".parse().ok()?;
         let row = |i| RowWork {
             id: i,
-            kv_slot: KvSlot {
-                model: model.clone(),
-                capacity: 4096,
-                row: i as u32,
-            },
+            kv_slot: KvSlot::shared(4096, i as u32),
             start,
             len,
             emits: true,

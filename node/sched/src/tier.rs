@@ -32,7 +32,7 @@ impl Tier {
     pub(crate) fn of(sequence: &Sequence, chunk: u32) -> Self {
         match (sequence.class, sequence.phase) {
             (Class::Interactive, Phase::Prefill { done })
-                if sequence.known - done > chunk.min(MAX_SHARED_PREFILL_TOKENS) / 2 =>
+                if sequence.known() - done > chunk.min(MAX_SHARED_PREFILL_TOKENS) / 2 =>
             {
                 Self::LongPrompts
             }

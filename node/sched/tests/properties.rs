@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pomona_common::{Class, EngineKnobs, ModelName, ShedLevel, Shedding, SloSet};
-use pomona_sched::{Decision, KvOp, NewSequence, Refusal, Scheduler, SequenceId, Step};
+use pomona_sched::{Caching, Decision, NewSequence, Refusal, Scheduler, SequenceId, Step};
 use proptest::prelude::*;
 
 #[derive(Debug, Clone)]
@@ -64,30 +64,55 @@ fn knobs() -> impl Strategy<Value = EngineKnobs> {
     )
 }
 
-/// Positions at which the second model, which has a recurrent state, is saved.
-const SNAPSHOTS: [u32; 2] = [70, 333];
-
 fn name(model: u8) -> ModelName {
     format!("m{model}").parse().unwrap()
 }
 
-/// A short one, of a prompt of ten tokens.
-fn sequence(id: SequenceId, class: Class) -> NewSequence {
+/// A sequence that shares no prefix with others.
+fn request(id: SequenceId, class: Class, prompt: u32, max_new: u32) -> NewSequence {
     NewSequence {
         id,
         model: name(0),
         class,
-        prompt: 10,
-        max_new: 50,
+        tokens: vec![id as u32; prompt as usize],
+        max_new,
         begun: false,
-        kept: 0,
+        caching: Caching::default(),
     }
 }
 
-/// A naive engine: what each sequence has in its KV row, and which rows exist.
+fn sequence(id: SequenceId, class: Class) -> NewSequence {
+    request(id, class, 10, 50)
+}
+
+fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<SequenceId> {
+    scheduler
+        .admit(now)
+        .iter()
+        .map(|admission| admission.id)
+        .collect()
+}
+
+/// Caches `len` tokens that are all `token`, by answering such a prompt.
+fn cache(scheduler: &mut Scheduler, token: SequenceId, len: u32) {
+    let id = 1000 + token;
+    let new = NewSequence {
+        id,
+        ..request(token, Class::Interactive, len, 1)
+    };
+    scheduler.submit(new, Duration::ZERO).unwrap();
+    scheduler.admit(Duration::ZERO);
+    while scheduler.left(id) > 0 {
+        if let Decision::Begin(step) = scheduler.compose(Duration::ZERO) {
+            scheduler.complete(&step, |_| 0);
+        }
+    }
+    scheduler.end(id);
+}
+
+/// A naive engine: how many tokens each sequence has in its KV row. `kv_cache.rs` checks their contents.
 #[derive(Default)]
 struct Engine {
-    slabs: BTreeMap<(ModelName, u32), Vec<Option<SequenceId>>>,
     in_cache: BTreeMap<SequenceId, u32>,
     budget_left: BTreeMap<SequenceId, (Class, u32, u32)>,
 }
@@ -145,13 +170,8 @@ impl World {
                 let id = self.next;
                 self.next += 1;
                 let new = NewSequence {
-                    id,
                     model: name(*model),
-                    class: *class,
-                    prompt: *prompt,
-                    max_new: *max_new,
-                    begun: false,
-                    kept: 0,
+                    ..request(id, *class, *prompt, *max_new)
                 };
                 if self.scheduler.submit(new, self.now).is_ok() {
                     let context = if *model == 0 { 4096 } else { 1024 };
@@ -202,7 +222,7 @@ impl World {
         if keeps_none {
             let all = self.scheduler.population(None, None).1;
             assert!(
-                all > 0 || self.scheduler.kv_allocated() == 0,
+                all > 0 || self.scheduler.kv_allocated() <= self.knobs.kv_budget_bytes / 16,
                 "memory is not given back"
             );
             let batch = self.log.iter().filter(|(_, class)| *class == Class::Batch);
@@ -222,21 +242,14 @@ impl World {
 
     fn step(&mut self) -> bool {
         let admitted = self.scheduler.admit(self.now);
-        for id in &admitted {
+        for admission in &admitted {
+            let id = &admission.id;
             let is_urgent = self.engine.budget_left[id].0 == Class::Interactive;
             assert!(is_urgent || !self.is_short, "it begins where memory is short");
-            self.engine.in_cache.insert(*id, 0);
-            if self
-                .scheduler
-                .kv_slot(*id)
-                .is_some_and(|slot| slot.model == name(1))
-            {
-                self.scheduler.cut_at(*id, SNAPSHOTS.to_vec());
-            }
-            // Prefilled anew if it was sent back: what it decoded before does not count.
+            self.engine.in_cache.insert(*id, admission.cached);
             self.unserved.remove(id);
         }
-        self.follow_kv_ops();
+        self.scheduler.kv_ops();
         let scheduler = &self.scheduler;
         self.interrupted
             .retain(|class, _| scheduler.is_interrupted(*class));
@@ -276,8 +289,8 @@ impl World {
         self.check_waits(&step);
         for row in &step.rows {
             assert_eq!(
-                self.scheduler.kv_slot(row.id).as_ref(),
-                Some(&row.kv_slot),
+                self.scheduler.kv_slot(row.id),
+                Some(row.kv_slot),
                 "rows are where they are"
             );
         }
@@ -300,13 +313,7 @@ impl World {
         for row in &step.rows {
             let taken = self.interrupted.values().any(|ids| ids.contains(&row.id));
             assert!(!taken, "a row is in two steps at once");
-            let slab = &self.engine.slabs[&(row.kv_slot.model.clone(), row.kv_slot.capacity)];
-            let occupied = slab[row.kv_slot.row as usize] == Some(row.id);
-            let have = if occupied {
-                self.engine.in_cache[&row.id]
-            } else {
-                0
-            };
+            let have = self.engine.in_cache[&row.id];
             assert_eq!(row.start, have, "fed tokens do not follow what is in the cache");
             assert!(row.start + row.len <= row.kv_slot.capacity, "row overflows");
             let (class, known, _) = self.engine.budget_left[&row.id];
@@ -341,17 +348,10 @@ impl World {
 
     fn complete(&mut self, step: &Step) {
         for row in &step.rows {
-            let slab = (row.kv_slot.model.clone(), row.kv_slot.capacity);
-            self.engine.slabs.get_mut(&slab).unwrap()[row.kv_slot.row as usize] = Some(row.id);
             let before = self.engine.in_cache.insert(row.id, row.start + row.len);
             assert_eq!(before, Some(row.start), "a chunk runs twice on a row");
-            let skips = |at: &u32| (row.start + 1..row.start + row.len).contains(at);
-            assert!(
-                row.kv_slot.model == name(0) || !SNAPSHOTS.iter().any(skips),
-                "a chunk passes a snapshot"
-            );
         }
-        self.scheduler.complete(step);
+        self.scheduler.complete(step, |_| 0);
         for row in step.rows.iter().filter(|row| row.emits) {
             let (class, known, left) = self.engine.budget_left.get_mut(&row.id).unwrap();
             *known += 1;
@@ -366,30 +366,6 @@ impl World {
             if *left == 0 || self.scheduler.left(row.id) == 0 {
                 self.scheduler.end(row.id);
                 self.forget(row.id);
-            }
-        }
-    }
-
-    fn follow_kv_ops(&mut self) {
-        for op in self.scheduler.kv_ops() {
-            match op {
-                KvOp::Resize {
-                    model,
-                    capacity,
-                    rows,
-                } => {
-                    let slab = self.engine.slabs.entry((model, capacity)).or_default();
-                    slab.resize(rows as usize, None);
-                }
-                KvOp::Move {
-                    model,
-                    capacity,
-                    from,
-                    to,
-                } => {
-                    let slab = self.engine.slabs.get_mut(&(model, capacity)).unwrap();
-                    slab[to as usize] = slab[from as usize].take();
-                }
             }
         }
     }
@@ -424,20 +400,20 @@ proptest! {
         let mut scheduler = Scheduler::new(EngineKnobs::default());
         scheduler.add_model(name(0), 1, 4096);
         for id in 0..batch {
-            let new = NewSequence { id: u64::from(id), model: name(0), class: Class::Batch, prompt: 300, max_new: 100, begun: false, kept: 0 };
+            let new = request(u64::from(id), Class::Batch, 300, 100);
             prop_assert!(scheduler.submit(new, Duration::ZERO).is_ok());
         }
         let mut now = Duration::from_millis(60);
         for i in 0..steps {
             scheduler.admit(now);
             match scheduler.compose(now) {
-                Decision::Begin(step) | Decision::Resume(step) if i % slices == 0 => scheduler.complete(&step),
+                Decision::Begin(step) | Decision::Resume(step) if i % slices == 0 => scheduler.complete(&step, |_| 0),
                 Decision::Begin(step) | Decision::Resume(step) => scheduler.interrupt(step),
                 Decision::Idle | Decision::WaitUntil(..) => {}
             }
             now += Duration::from_millis(50);
         }
-        let new = NewSequence { id: 99, model: name(0), class: Class::Interactive, prompt, max_new: 8, begun: false, kept: 0 };
+        let new = request(99, Class::Interactive, prompt, 8);
         prop_assert!(scheduler.submit(new, now).is_ok());
         scheduler.admit(now);
         let Decision::Begin(step) = scheduler.compose(now) else {
@@ -453,7 +429,7 @@ proptest! {
     fn a_long_prompt_is_not_felt(long in 600..8000u32, short in 1..=128u32, slices in 1..9u32, answer in 2..40u32) {
         let mut scheduler = Scheduler::new(EngineKnobs::default());
         scheduler.add_model(name(0), 1, 16384);
-        let new = |id, prompt, max_new| NewSequence { id, model: name(0), class: Class::Interactive, prompt, max_new, begun: false, kept: 0 };
+        let new = |id, prompt, max_new| request(id, Class::Interactive, prompt, max_new);
         let now = Duration::ZERO;
         prop_assert!(scheduler.submit(new(1, long, 8), now).is_ok());
         scheduler.admit(now);
@@ -471,7 +447,7 @@ proptest! {
                 Decision::Begin(step) if step.rows.iter().any(|row| row.id == 2) => {
                     prop_assert!(written > 0 || slices == 0, "the first token waits");
                     prop_assert_eq!(step.rows.len(), 1);
-                    scheduler.complete(&step);
+                    scheduler.complete(&step, |_| 0);
                     written += 1;
                 }
                 Decision::Begin(step) | Decision::Resume(step) => {
@@ -493,14 +469,14 @@ proptest! {
         let now = Duration::ZERO;
         let mut last = None;
         for (id, prompt) in [(0, long), (1, later)] {
-            let new = NewSequence { id, model: name(0), class: Class::Interactive, prompt, max_new: 1, begun: false, kept: 0 };
+            let new = request(id, Class::Interactive, prompt, 1);
             prop_assert!(scheduler.submit(new, now).is_ok());
             scheduler.admit(now);
             for _ in 0..if id == 0 { steps } else { 100 } {
                 let (Decision::Begin(step) | Decision::Resume(step)) = scheduler.compose(now) else {
                     break;
                 };
-                scheduler.complete(&step);
+                scheduler.complete(&step, |_| 0);
                 for row in step.rows.iter().filter(|row| row.emits) {
                     last.get_or_insert(row.id);
                     scheduler.end(row.id);
@@ -519,7 +495,7 @@ proptest! {
         scheduler.add_model(name(0), 1, 16384);
         let now = Duration::ZERO;
         let submit = |scheduler: &mut Scheduler, id: u64, prompt| {
-            let new = NewSequence { id, model: name(0), class: Class::Interactive, prompt, max_new: 1, begun: false, kept: 0 };
+            let new = request(id, Class::Interactive, prompt, 1);
             scheduler.submit(new, now).is_ok()
         };
         prop_assert!(submit(&mut scheduler, 1000, long));
@@ -534,7 +510,7 @@ proptest! {
             let (Decision::Begin(step) | Decision::Resume(step)) = scheduler.compose(now) else {
                 return Err(TestCaseError::fail("no step"));
             };
-            scheduler.complete(&step);
+            scheduler.complete(&step, |_| 0);
             for row in &step.rows {
                 is_read |= row.id == 1000 && row.emits;
                 passed += if row.id == 1000 { 0 } else { row.len };
@@ -551,7 +527,7 @@ proptest! {
     fn a_short_prompt_does_not_wait_for_a_long_one(long in 300..4000u32, short in 1..=128u32, steps in 0..8u32) {
         let mut scheduler = Scheduler::new(EngineKnobs::default());
         scheduler.add_model(name(0), 1, 8192);
-        let new = |id, prompt| NewSequence { id, model: name(0), class: Class::Interactive, prompt, max_new: 8, begun: false, kept: 0 };
+        let new = |id, prompt| request(id, Class::Interactive, prompt, 8);
         let now = Duration::ZERO;
         for id in 0..3 {
             prop_assert!(scheduler.submit(new(id, long), now).is_ok());
@@ -559,7 +535,7 @@ proptest! {
         scheduler.admit(now);
         for _ in 0..steps {
             if let Decision::Begin(step) = scheduler.compose(now) {
-                scheduler.complete(&step);
+                scheduler.complete(&step, |_| 0);
             }
         }
         prop_assert!(scheduler.submit(new(9, short), now).is_ok());
@@ -584,18 +560,21 @@ proptest! {
         }
         let mut scheduler = Scheduler::new(knobs);
         scheduler.add_model(name(0), 1, 4096);
+        for (id, (_, prompt, kept)) in asked.iter().enumerate().filter(|(_, (.., kept))| *kept > 0) {
+            cache(&mut scheduler, id as u64, *kept.min(prompt));
+        }
         let (mut now, mut came) = (Duration::ZERO, Vec::new());
         for (id, (after, prompt, kept)) in asked.into_iter().enumerate() {
             now += Duration::from_millis(after);
-            let kept = kept.min(prompt);
-            let new = NewSequence { id: id as u64, model: name(0), class, prompt, max_new: 1, begun: false, kept };
+            let kept = kept.min(prompt - 1);
+            let new = request(id as u64, class, prompt, 1);
             prop_assert!(scheduler.submit(new, now).is_ok());
             came.push((now, class == Class::Batch && kept >= 256 && 2 * kept >= prompt));
         }
         now += Duration::from_secs(60);
         let mut entered: Vec<u64> = Vec::new();
         while entered.len() < came.len() {
-            let admitted = scheduler.admit(now);
+            let admitted = admit(&mut scheduler, now);
             prop_assert_eq!(admitted.len(), 1);
             scheduler.end(admitted[0]);
             entered.extend(admitted);
@@ -617,7 +596,7 @@ proptest! {
         knobs.batch.step_share = share;
         let mut scheduler = Scheduler::new(knobs);
         scheduler.add_model(name(0), 1, 4096);
-        let new = |id, class, prompt| NewSequence { id, model: name(0), class, prompt, max_new: 2000, begun: false, kept: 0 };
+        let new = |id, class, prompt| request(id, class, prompt, 2000);
         prop_assert!(scheduler.submit(new(1, Class::Interactive, 1), Duration::ZERO).is_ok());
         prop_assert!(scheduler.submit(new(2, Class::Batch, 2000), Duration::ZERO).is_ok());
         let now = Duration::from_secs(1);
@@ -632,7 +611,7 @@ proptest! {
                 }
                 Decision::Begin(step) => {
                     urgent += 1;
-                    scheduler.complete(&step);
+                    scheduler.complete(&step, |_| 0);
                 }
                 _ => return Err(TestCaseError::fail("no step")),
             }
@@ -653,9 +632,9 @@ fn a_batch_window_holds_the_first_and_lets_later_arrivals_join() {
     submit(&mut scheduler, 1, 0);
     assert!(scheduler.admit(Duration::from_millis(10)).is_empty());
     submit(&mut scheduler, 2, 20);
-    assert_eq!(scheduler.admit(Duration::from_millis(50)), [1, 2]);
+    assert_eq!(admit(&mut scheduler, Duration::from_millis(50)), [1, 2]);
     submit(&mut scheduler, 3, 60);
-    assert_eq!(scheduler.admit(Duration::from_millis(61)), [3]);
+    assert_eq!(admit(&mut scheduler, Duration::from_millis(61)), [3]);
 }
 
 #[test]
@@ -667,7 +646,7 @@ fn a_full_window_closes_at_once() {
             .submit(sequence(id, Class::Batch), Duration::ZERO)
             .unwrap();
     }
-    assert_eq!(scheduler.admit(Duration::from_millis(1)).len(), 10);
+    assert_eq!(admit(&mut scheduler, Duration::from_millis(1)).len(), 10);
 }
 
 #[test]
@@ -711,7 +690,7 @@ fn an_answer_begun_elsewhere_goes_first_and_is_not_turned_away() {
     }
     assert_eq!(scheduler.expire(at(60)), [2], "the new one waited for too long");
     scheduler.end(1);
-    assert_eq!(scheduler.admit(at(61)), [3]);
+    assert_eq!(admit(&mut scheduler, at(61)), [3]);
 }
 
 /// Preempted sequences go before later arrivals, cached or not. Where requests wait for a minute at most, none is
@@ -727,35 +706,36 @@ fn who_is_kept_passes_nobody_that_was_begun_or_soon_waits_in_vain() {
     }
     let mut scheduler = Scheduler::new(knobs);
     scheduler.add_model(name(0), 1, 4096);
+    for id in [3, 5] {
+        cache(&mut scheduler, id, 500);
+    }
     // The engine has just started: queue keys are near zero.
     let at = |seconds: u64| Duration::from_secs(10 + seconds);
-    let submit = |scheduler: &mut Scheduler, id: u64, class, (kept, begun), seconds| {
+    let submit = |scheduler: &mut Scheduler, id: u64, class, begun, seconds| {
         let new = NewSequence {
-            prompt: 500,
             begun,
-            kept,
-            ..sequence(id, class)
+            ..request(id, class, 500, 50)
         };
         scheduler.submit(new, at(seconds)).unwrap();
     };
-    submit(&mut scheduler, 1, Class::Batch, (0, false), 0);
-    assert_eq!(scheduler.admit(at(0)), [1]);
-    submit(&mut scheduler, 2, Class::Interactive, (0, false), 1);
-    assert_eq!(scheduler.admit(at(1)), [2], "the first one is sent back");
-    submit(&mut scheduler, 3, Class::Batch, (500, false), 2);
-    submit(&mut scheduler, 6, Class::Batch, (0, true), 2);
+    submit(&mut scheduler, 1, Class::Batch, false, 0);
+    assert_eq!(admit(&mut scheduler, at(0)), [1]);
+    submit(&mut scheduler, 2, Class::Interactive, false, 1);
+    assert_eq!(admit(&mut scheduler, at(1)), [2], "the first one is sent back");
+    submit(&mut scheduler, 3, Class::Batch, false, 2);
+    submit(&mut scheduler, 6, Class::Batch, true, 2);
     for (seconds, ended, next) in [(3, 2, 6), (4, 6, 1)] {
         scheduler.end(ended);
-        assert_eq!(scheduler.admit(at(seconds)), [next]);
+        assert_eq!(admit(&mut scheduler, at(seconds)), [next]);
     }
     let mut slos = SloSet::default();
     slos.batch.wait_s = 60;
     scheduler.set_slos(&slos);
-    submit(&mut scheduler, 4, Class::Batch, (0, false), 10);
-    submit(&mut scheduler, 5, Class::Batch, (500, false), 26);
+    submit(&mut scheduler, 4, Class::Batch, false, 10);
+    submit(&mut scheduler, 5, Class::Batch, false, 26);
     for (seconds, next) in [(27, 3), (28, 4), (29, 5)] {
         scheduler.end(if next == 3 { 1 } else { next - 1 });
-        assert_eq!(scheduler.admit(at(seconds)), [next]);
+        assert_eq!(admit(&mut scheduler, at(seconds)), [next]);
     }
 }
 
@@ -783,7 +763,7 @@ fn a_queue_takes_what_its_service_level_says() {
     };
     assert_eq!(refused, full(5));
     submit(&mut scheduler, 5, Class::Interactive).unwrap();
-    assert_eq!(scheduler.admit(Duration::from_secs(1)), [5, 1]);
+    assert_eq!(admit(&mut scheduler, Duration::from_secs(1)), [5, 1]);
     assert_eq!(scheduler.expire(Duration::from_secs(6)), []);
     assert_eq!(scheduler.expire(Duration::from_secs(8)), [2, 3]);
     // A place came free a second after the last one did, and nothing since.
@@ -821,7 +801,7 @@ fn classes_enter_by_their_urgency() {
     }
     let mut entered = Vec::new();
     for second in 1..=3 {
-        let admitted = scheduler.admit(Duration::from_secs(second));
+        let admitted = admit(&mut scheduler, Duration::from_secs(second));
         assert_eq!(admitted.len(), 1, "one slot");
         scheduler.end(admitted[0]);
         entered.extend(admitted);

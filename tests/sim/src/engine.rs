@@ -4,7 +4,6 @@
 //! Its clock stops while the machine is halted. It is lazy: all steps between two external events run at once.
 
 mod copies;
-mod prefixes;
 mod reported;
 mod sequence;
 mod wedged;
@@ -19,10 +18,7 @@ use pomona_common::{
     Accounting, Class, EngineKnobs, Failure, FinishReason, Generation, ModelName, ModelRecord, PerClass,
     limits,
 };
-use pomona_sched::{
-    Decision, NewSequence, PrefixScope, Prefixes, Refusal, Scheduler, SequenceId, Steadiness, Step,
-    with_prefix_share,
-};
+use pomona_sched::{Caching, Decision, NewSequence, Refusal, Scheduler, SequenceId, Steadiness, Step};
 use pomona_tests::Random;
 
 use crate::mac::{Mac, Work};
@@ -64,7 +60,6 @@ struct Running {
 /// Times are in microseconds.
 pub struct Engine {
     scheduler: Scheduler,
-    prefixes: Prefixes<()>,
     copies: Copies,
     sequences: BTreeMap<SequenceId, Sequence>,
     ids: BTreeMap<(Requester, u64), SequenceId>,
@@ -108,8 +103,7 @@ fn not_begun(generation: &Generation) -> GenerationEvent {
 impl Engine {
     pub fn new(knobs: EngineKnobs, now: u64) -> Self {
         Self {
-            scheduler: Scheduler::new(with_prefix_share(knobs)),
-            prefixes: Prefixes::default(),
+            scheduler: Scheduler::new(knobs),
             copies: Copies::default(),
             sequences: BTreeMap::new(),
             ids: BTreeMap::new(),
@@ -144,7 +138,6 @@ impl Engine {
         self.models.insert(record.name.clone(), record.clone());
         let kv = row_cost(record);
         self.scheduler.add_model(record.name.clone(), kv, record.context);
-        self.prefixes.add_model(record.name.clone(), kv);
     }
 
     pub fn has(&self, model: &ModelName) -> bool {
@@ -161,7 +154,6 @@ impl Engine {
             return Vec::new();
         }
         let ended = self.scheduler.remove_model(model);
-        self.prefixes.remove_model(model);
         self.copies.forget(model);
         self.steadiness.forget(model);
         let failed = |sequence: Sequence| {
@@ -190,10 +182,6 @@ impl Engine {
             self.next_knobs = Some(knobs);
             return;
         }
-        if knobs.batch.max_slots == 0 {
-            self.trim_prefixes(0);
-        }
-        let knobs = with_prefix_share(knobs);
         if *self.scheduler.knobs() != knobs {
             self.scheduler.set_knobs(knobs);
             self.reschedule();
@@ -244,14 +232,16 @@ impl Engine {
         let emitted = (generation.resume.len() as u32).saturating_sub(again);
         let id = self.last_id + 1;
         let now = Duration::from_micros(self.now);
+        let seed = tokens::seed(&generation.prompt);
+        let answer = (0..emitted).map(|position| tokens::token(seed, position));
         let new = NewSequence {
             id,
             model: generation.model.clone(),
             class: generation.class,
-            prompt: generation.prompt.len() as u32 + emitted,
+            tokens: generation.prompt.iter().copied().chain(answer).collect(),
             max_new: generation.max_tokens.saturating_sub(emitted),
             begun: !generation.resume.is_empty(),
-            kept: self.kept(&generation),
+            caching: Caching::of(&generation),
         };
         if let Err(refusal) = self.scheduler.submit(new, now) {
             return GenerationEvent::Failed(match refusal {
@@ -259,26 +249,23 @@ impl Engine {
                     model: generation.model.to_string(),
                     detail: "not here".into(),
                 },
-                Refusal::TooLarge { needed, budget } => Failure::TooLarge { needed, budget },
+                Refusal::ContextExceeded { tokens, context } => Failure::ContextExceeded { tokens, context },
                 Refusal::QueueFull { retry_after_s, .. } => Failure::Overloaded {
                     detail: "queue is full".into(),
                     retry_after_s,
                 },
             });
         }
-        self.prefixes
-            .await_use(PrefixScope::of(&generation), &generation.prompt, now);
         self.last_id = id;
         self.interrupt();
         let sequence = Sequence {
             asked,
-            seed: tokens::seed(&generation.prompt),
+            seed,
             emitted,
             arrived: self.now,
             started: None,
             began: None,
             cached: None,
-            keep: Vec::new(),
             unsent: Vec::new(),
             generation,
         };
@@ -323,7 +310,6 @@ impl Engine {
     pub fn cancel(&mut self, asked: (Requester, u64)) {
         self.forget_waiting(|one| one == asked);
         if let Some(id) = self.ids.get(&asked).copied() {
-            self.keep_answer(id);
             self.scheduler.end(id);
             if let Some(sequence) = self.forget(id).filter(|sequence| sequence.began.is_none()) {
                 self.note(sequence.first(self.now, true));
@@ -408,11 +394,7 @@ impl Engine {
             }
             let now = Duration::from_micros(self.now);
             self.expire(now, &mut out);
-            let admitted = self.scheduler.admit(now);
-            if self.follow_kv_ops() {
-                self.trim_prefixes(self.scheduler.prefix_budget());
-            }
-            self.use_prefixes(&admitted);
+            self.admit(now);
             match self.scheduler.compose(now) {
                 Decision::Idle => {
                     self.now = to.max(self.now);
@@ -453,6 +435,21 @@ impl Engine {
         out
     }
 
+    fn admit(&mut self, now: Duration) {
+        for admission in self.scheduler.admit(now) {
+            let Some(sequence) = self.sequences.get_mut(&admission.id) else {
+                continue;
+            };
+            self.cached[sequence.generation.class] += u64::from(admission.cached);
+            sequence.started.get_or_insert(self.now);
+            let prompt = sequence.generation.prompt.len() as u32;
+            sequence.cached.get_or_insert(admission.cached.min(prompt));
+        }
+        for (model, op) in self.scheduler.kv_ops() {
+            self.copies.follow(&model, op, row_cost(&self.models[&model]));
+        }
+    }
+
     /// Seeds the noise of step times.
     pub fn seed_noise(&mut self, noise: Random) {
         self.noise = noise;
@@ -460,7 +457,8 @@ impl Engine {
 
     /// Prompt tokens in the prefix cache.
     pub fn kept(&self, asked: &Generation) -> u32 {
-        self.prefixes.kept(PrefixScope::of(asked), &asked.prompt)
+        self.scheduler
+            .cached_prefix(&asked.model, &asked.prompt, &Caching::of(asked))
     }
 
     /// Random factor on a step's duration, in permille; one step in fifty is disturbed by other work.
@@ -575,11 +573,9 @@ impl Engine {
             .map(|row| row.id)
             .collect();
         self.prefilled[step.class] += u64::from(step.prefill());
-        self.scheduler.complete(&step);
+        let next = |id| tokens::token(self.sequences[&id].seed, self.sequences[&id].emitted);
+        self.scheduler.complete(&step, next);
         self.steps += 1;
-        for row in &step.rows {
-            self.keep_prefix(row);
-        }
         for id in emits {
             self.emit(id, out);
         }
@@ -605,7 +601,6 @@ impl Engine {
         if !is_done {
             return;
         }
-        self.keep_answer(id);
         self.scheduler.end(id);
         let Some(mut sequence) = self.forget(id) else {
             return;

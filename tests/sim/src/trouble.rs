@@ -40,7 +40,7 @@ pub fn record(i: usize) -> ModelRecord {
         weight_bytes: 2 * GIB,
         dequantized_bytes: 2 * GIB,
         kv_bytes_per_token: 1,
-        context: 4096,
+        context: 32_768,
         created_s: 0,
     }
 }

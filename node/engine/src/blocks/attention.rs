@@ -1,7 +1,5 @@
 //! Grouped-query attention of rows of equal length over their KV slab.
 
-use std::ops::Range;
-
 use mlx_rs::error::Exception;
 use mlx_rs::fast::{ScaledDotProductAttentionMask, scaled_dot_product_attention};
 use mlx_rs::ops::{broadcast_to, max_axis, maximum, softmax_axis, sum_axis};
@@ -9,16 +7,7 @@ use mlx_rs::{Array, Dtype};
 
 use crate::backend::Backend;
 use crate::blocks::activation::exp;
-
-#[derive(Debug, Clone)]
-pub enum Mask {
-    /// Every query sees every key.
-    All,
-    /// Causal, aligned at the last query and key. Fused kernels only.
-    Causal,
-    /// Added to the scores: `[rows, 1, len, seen]` or broadcastable to it.
-    Scores(Array),
-}
+use crate::blocks::mask::Mask;
 
 /// Queries of `rows` rows with `len` tokens each, and the keys they see.
 #[derive(Debug)]
@@ -103,7 +92,7 @@ pub fn attend(input: &Attend<'_>, scale: f32, backend: &Backend) -> Result<Array
         Some(sinks) => {
             let (scores, sinks) = (scores.as_dtype(Dtype::Float32)?, sinks.as_dtype(Dtype::Float32)?);
             let highest = maximum(max_axis(&scores, -1, true)?, &sinks)?;
-            let weights = scores.subtract(&highest)?.exp()?;
+            let weights = exp(&scores.subtract(&highest)?)?;
             let all = sum_axis(&weights, -1, true)?.add(sinks.subtract(highest)?.exp()?)?;
             let weights = weights.divide(all)?.as_dtype(input.values.dtype())?;
             weights.matmul(input.values)?
@@ -115,86 +104,12 @@ pub fn attend(input: &Attend<'_>, scale: f32, backend: &Backend) -> Result<Array
         .reshape(&[rows * len, heads * dim])
 }
 
-/// Causal mask of rows with `len` queries each, from the positions `starts` on, over the keys of these positions. With
-/// a `window` each query sees at most that many of them.
-///
-/// Rows of equal length need no mask array; the fast kernels of CUDA take none.
-///
-/// # Errors
-/// MLX refuses the conversion.
-pub fn causal_mask(
-    starts: &[u32],
-    len: i32,
-    keys: Range<i32>,
-    window: Option<i32>,
-    backend: &Backend,
-) -> Result<Mask, Exception> {
-    let seen = |token: i32| {
-        let first = window.map_or(0, |window| token + 1 - window);
-        first.max(keys.start)..(token + 1).min(keys.end)
-    };
-    let is_last = |start: &u32| *start as i32 + len == keys.end;
-    if starts.iter().all(is_last) {
-        if len == 1 && seen(keys.end - 1) == keys {
-            return Ok(Mask::All);
-        }
-        if len > 1 && window.is_none() && backend.fused_attention && len * keys.end > backend.small_attention
-        {
-            return Ok(Mask::Causal);
-        }
-    }
-    let sees = |_: i32, token: i32, key: i32| seen(token).contains(&key);
-    scores(starts, len, keys.clone(), sees, backend)
-}
-
-/// As [`causal_mask`] with a window, over a ring of `places` keys, in which later keys replace the first.
-///
-/// # Errors
-/// MLX refuses the conversion.
-pub fn ring_mask(
-    starts: &[u32],
-    len: i32,
-    places: i32,
-    window: i32,
-    backend: &Backend,
-) -> Result<Mask, Exception> {
-    let sees = |start: i32, token: i32, kv_slot: i32| {
-        let last = start + len - 1;
-        let key = last - (last - kv_slot).rem_euclid(places);
-        (0..=token).contains(&key) && key > token - window
-    };
-    scores(starts, len, 0..places, sees, backend)
-}
-
-/// A mask by whether a token sees a key, given the first token of its row.
-fn scores(
-    starts: &[u32],
-    len: i32,
-    keys: Range<i32>,
-    sees: impl Fn(i32, i32, i32) -> bool,
-    backend: &Backend,
-) -> Result<Mask, Exception> {
-    let mut mask = Vec::with_capacity(starts.len() * len as usize * keys.len());
-    for start in starts.iter().map(|start| *start as i32) {
-        for token in start..start + len {
-            let score = |key| match sees(start, token, key) {
-                true => 0.0,
-                false => f32::NEG_INFINITY,
-            };
-            mask.extend(keys.clone().map(score));
-        }
-    }
-    let shape = [starts.len() as i32, 1, len, keys.len() as i32];
-    Ok(Mask::Scores(
-        Array::from_slice(&mask, &shape).as_dtype(backend.dtype)?,
-    ))
-}
-
 #[cfg(test)]
 mod tests {
     use mlx_rs::ops::ones_dtype;
 
     use super::*;
+    use crate::blocks::mask::causal_mask;
 
     #[test]
     fn attention_keeps_the_precision_of_its_queries() {

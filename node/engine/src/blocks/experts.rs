@@ -11,6 +11,9 @@ use crate::blocks::activation::gated;
 use crate::blocks::linear::{Joined, Linear};
 use crate::ops;
 
+/// Fewer choices of experts are not sorted: hardly any expert repeats, and sorting takes six operations.
+const MIN_SORTED_CHOICES: i32 = 128;
+
 /// The experts of one layer. Their matrices lie behind each other, `[experts, out, in]`.
 #[derive(Debug, Clone)]
 pub struct Experts {
@@ -74,7 +77,7 @@ impl Experts {
     pub fn apply(&self, x: &Array, router_input: &Array, backend: &Backend) -> Result<Array, Exception> {
         let shared = self.shared.as_ref();
         let shared = shared.map(|shared| shared.apply(x, self.activation, backend));
-        let (tokens, hidden) = (x.dim(0), x.dim(1));
+        let tokens = x.dim(0);
         let router_input = match &self.router_scales {
             Some(scales) => &rms_norm(router_input, Some(&scales.norm), scales.eps)?,
             None => router_input,
@@ -117,25 +120,35 @@ impl Experts {
         if let Some(scales) = &self.router_scales {
             shares = shares.multiply(scales.of_experts.take_axis(&chosen, 0)?)?;
         }
-        // Tokens of one expert follow each other, so that its weights are read once.
-        let chosen = chosen.reshape(&[tokens * self.active])?;
-        let order = argsort(&chosen)?;
-        let experts = chosen.take_axis(&order, 0)?;
-        let token = order.floor_divide(Array::from_slice(&[self.active as u32], &[1]))?;
-        let x = x.take_axis(&token, 0)?.expand_dims(1)?;
-        let gate = self.gate.apply_chosen(&x, &experts)?;
-        let up = self.up.apply_chosen(&x, &experts)?;
-        let y = self
-            .down
-            .apply_chosen(&gated(&gate, &up, self.activation, backend)?, &experts)?;
-        let y = y.take_axis(argsort(&order)?, 0)?;
-        let y = y.reshape(&[tokens, self.active, hidden])?;
+        let y = self.outputs(x, &chosen, backend)?;
         let y = y.multiply(shares.expand_dims(-1)?)?.sum_axis(1, false)?;
         let y = match shared.transpose()? {
             Some(shared) => y.add(shared)?,
             None => y,
         };
         y.as_dtype(x.dtype())
+    }
+
+    /// What each token's `chosen` experts give, `[tokens, active, hidden]`.
+    fn outputs(&self, x: &Array, chosen: &Array, backend: &Backend) -> Result<Array, Exception> {
+        let (tokens, hidden) = (x.dim(0), x.dim(1));
+        let mlp = |x: &Array, experts: &Array, is_sorted: bool| {
+            let gate = self.gate.apply_chosen(x, experts, is_sorted)?;
+            let up = self.up.apply_chosen(x, experts, is_sorted)?;
+            self.down
+                .apply_chosen(&gated(&gate, &up, self.activation, backend)?, experts, is_sorted)
+        };
+        let y = if tokens * self.active < MIN_SORTED_CHOICES {
+            mlp(&x.reshape(&[tokens, 1, 1, hidden])?, chosen, false)?
+        } else {
+            // Tokens of one expert follow each other, so that its weights are read once.
+            let chosen = chosen.reshape(&[tokens * self.active])?;
+            let order = argsort(&chosen)?;
+            let token = order.floor_divide(Array::from_slice(&[self.active as u32], &[1]))?;
+            let x = x.take_axis(&token, 0)?.expand_dims(1)?;
+            mlp(&x, &chosen.take_axis(&order, 0)?, true)?.take_axis(argsort(&order)?, 0)?
+        };
+        y.reshape(&[tokens, self.active, hidden])
     }
 
     /// All arrays, to evaluate them.

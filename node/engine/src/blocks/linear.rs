@@ -134,17 +134,18 @@ impl Linear {
         }
     }
 
-    /// Applies one of many layers to each row of `[N, 1, in]`: `chosen` has their numbers, in ascending order.
+    /// Applies one of many layers to each row of `[…, 1, in]`: `chosen` has their numbers, and `is_sorted` promises that
+    /// they ascend.
     ///
     /// # Errors
     /// MLX refuses the shapes.
-    pub fn apply_chosen(&self, x: &Array, chosen: &Array) -> Result<Array, Exception> {
+    pub fn apply_chosen(&self, x: &Array, chosen: &Array, is_sorted: bool) -> Result<Array, Exception> {
         let y = match &self.weight {
-            Weight::Dense(weight) => gather_mm(x, weight.swap_axes(-1, -2)?, None, chosen, true)?,
-            Weight::Quantized(quantized) => ops::gather_qmm(x, quantized, chosen)?,
+            Weight::Dense(weight) => gather_mm(x, weight.swap_axes(-1, -2)?, None, chosen, is_sorted)?,
+            Weight::Quantized(quantized) => ops::gather_qmm(x, quantized, chosen, is_sorted)?,
         };
         match &self.bias {
-            Some(bias) => y.add(bias.take_axis(chosen, 0)?.expand_dims(1)?),
+            Some(bias) => y.add(bias.take_axis(chosen, 0)?.expand_dims(-2)?),
             None => Ok(y),
         }
     }

@@ -6,7 +6,7 @@ use super::{LoadError, Source, permuted, shape_error};
 use crate::blocks::linear::Joined;
 use crate::blocks::{Linear, Rope};
 use crate::conv::ShortConv;
-use crate::delta::GatedDelta;
+use crate::delta::{GatedDelta, Recurrence};
 use crate::self_attention::{SelfAttention, Values};
 
 impl Source {
@@ -126,15 +126,19 @@ impl Source {
             .as_dtype(Dtype::Float32)?
             .exp()?
             .negative()?;
+        let decay_bias = self.vector(&of("dt_bias"), heads)?.as_dtype(Dtype::Float32)?;
+        let norm = self.vector(&of("norm.weight"), config.value_dim)?;
+        let mut recurrence = Recurrence::new(config, decay, decay_bias);
+        if self.reads {
+            recurrence.fuse(&self.backend);
+        }
         Ok(GatedDelta {
             input: Joined::new(input, self.backend.dtype)?,
             conv,
-            decay,
-            decay_bias: self.vector(&of("dt_bias"), heads)?.as_dtype(Dtype::Float32)?,
-            norm: self.vector(&of("norm.weight"), config.value_dim)?,
+            recurrence,
+            norm,
             norm_eps: self.config.rms_norm_eps,
             out: self.linear(&of("out_proj"), hidden, values)?,
-            config,
         })
     }
 }

@@ -83,9 +83,9 @@ struct Gumbel {
 
 impl Gumbel {
     fn new(seed: u64, position: u32) -> Self {
-        let keyed = mix(seed.wrapping_add(GAMMA));
-        let key = mix(keyed.wrapping_add(GAMMA.wrapping_mul(u64::from(position) + 1)));
-        Self { key }
+        Self {
+            key: noise_key(seed, position),
+        }
     }
 
     /// The noise of a token, if it may exceed `least`. It does so with probability below exp(-least), and only if the random
@@ -104,12 +104,21 @@ impl Gumbel {
 }
 
 /// The golden ratio in 64 bits, SplitMix64's increment.
-const GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
+pub(super) const GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
+/// Shifts and factors of SplitMix64's output function, and its last shift.
+pub(super) const MIX_ROUNDS: [(u32, u64); 2] = [(30, 0xbf58_476d_1ce4_e5b9), (27, 0x94d0_49bb_1331_11eb)];
+pub(super) const MIX_SHIFT: u32 = 31;
+
+pub(super) fn noise_key(seed: u64, position: u32) -> u64 {
+    let keyed = mix(seed.wrapping_add(GAMMA));
+    mix(keyed.wrapping_add(GAMMA.wrapping_mul(u64::from(position) + 1)))
+}
 
 fn mix(mut z: u64) -> u64 {
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
+    for (shift, factor) in MIX_ROUNDS {
+        z = (z ^ (z >> shift)).wrapping_mul(factor);
+    }
+    z ^ (z >> MIX_SHIFT)
 }
 
 #[cfg(test)]

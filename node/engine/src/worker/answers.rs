@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mlx_rs::error::Exception;
+use pomona_common::FinishReason;
 use pomona_common::protocol::generation::{Chunk, GenerationEvent};
-use pomona_common::{Failure, FinishReason};
 use pomona_grammar::Constraint;
 use pomona_sched::{SequenceId, Step};
 
 use crate::worker::steps::Emitted;
 use crate::worker::{Disconnected, Worker, unconstrained};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Worker {
     pub(super) fn finish_step(
@@ -20,14 +21,10 @@ impl Worker {
         took: Duration,
     ) -> Result<(), Disconnected> {
         let now = self.now();
-        for row in step.rows.iter().filter(|row| row.emits && row.fills_place()) {
-            // The answer goes on in a larger row.
-            self.keep(row.id, row.start + row.len)?;
-        }
-        self.scheduler.complete(step);
+        self.scheduler.complete(step, |id| emitted[&id].token);
+        self.note_queued();
         self.count_step(step, took);
         for row in &step.rows {
-            self.keep_prefix(row)?;
             let scores = self.sequences.get_mut(&row.id);
             for scores in scores.map_or_else(Vec::new, |sequence| std::mem::take(&mut sequence.scores)) {
                 self.send_event(row.id, GenerationEvent::Prompt(scores))?;
@@ -108,7 +105,6 @@ impl Worker {
             } else {
                 FinishReason::Length
             };
-            self.keep_answer(id)?;
             self.finish(id, reason, now)?;
         }
         Ok(())
@@ -126,16 +122,17 @@ impl Worker {
         self.send_event(id, GenerationEvent::Finished { reason, accounting })
     }
 
-    /// MLX refused the step: its sequences end, the others go on.
-    pub(super) fn fail_step(&mut self, step: &Step, error: &Exception) -> Result<(), Disconnected> {
-        tracing::error!(model = %step.model, error = %error.what(), rows = step.rows.len(), "step failed");
-        for row in &step.rows {
-            self.scheduler.end(row.id);
-            self.sequences.remove(&row.id);
-            let failure = Failure::Internal {
-                detail: "the engine could not compute this step".into(),
-            };
-            self.send_event(row.id, GenerationEvent::Failed(failure))?;
+    /// Tells the sequences that get no tokens that the engine is working toward them, so that they do not time out.
+    pub(super) fn send_progress(&mut self, now: Duration) -> Result<(), Disconnected> {
+        if now < self.progress_sent + PROGRESS_INTERVAL {
+            return Ok(());
+        }
+        self.progress_sent = now;
+        for (id, sequence) in &self.sequences {
+            let is_silent = sequence.last_token.unwrap_or(sequence.arrived) + PROGRESS_INTERVAL <= now;
+            if is_silent && self.scheduler.is_served(*id) {
+                self.send_event(*id, GenerationEvent::Progress)?;
+            }
         }
         Ok(())
     }

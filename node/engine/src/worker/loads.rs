@@ -6,8 +6,7 @@ use std::collections::VecDeque;
 use std::path::Path;
 
 use pomona_common::protocol::engine::EngineEvent;
-use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Failure, ModelName};
+use pomona_common::{Class, Failure, ModelName};
 use pomona_grammar::{GrammarError, Vocabulary};
 use pomona_store::ModelFolder;
 
@@ -22,7 +21,11 @@ const STEPS_PER_LOAD_PART: u32 = 4;
 
 /// Pending loads; the first may have begun. The node asks for each model of its target once, which bounds it.
 #[derive(Debug, Default)]
-pub(crate) struct Loads(VecDeque<Load>);
+pub(crate) struct Loads {
+    queue: VecDeque<Load>,
+    /// Bytes that the load which has begun is expected to take.
+    pub(super) reserved_bytes: u64,
+}
 
 #[derive(Debug)]
 struct Load {
@@ -41,7 +44,7 @@ struct Begun {
 
 impl Loads {
     pub(crate) fn are_done(&self) -> bool {
-        self.0.is_empty()
+        self.queue.is_empty()
     }
 }
 
@@ -50,8 +53,8 @@ impl Worker {
         if self.lanes.contains_key(&model) {
             return self.send(EngineEvent::Loaded { model });
         }
-        if !self.loads.0.iter().any(|load| load.model == model) {
-            self.loads.0.push_back(Load {
+        if !self.loads.queue.iter().any(|load| load.model == model) {
+            self.loads.queue.push_back(Load {
                 model,
                 folder,
                 begun: None,
@@ -68,7 +71,16 @@ impl Worker {
             return Ok(());
         }
         self.interactive_steps = 0;
-        let Some(mut load) = self.loads.0.pop_front() else {
+        // A running answer keeps the memory that the load has reserved, until it ends.
+        let is_memory_held = self.scheduler.population(Some(Class::Interactive), None).1 > 0
+            && self.scheduler.kv_running() > self.scheduler.knobs().kv_budget_bytes;
+        if self.loads.are_done() || is_memory_held {
+            return Ok(());
+        }
+        // So that the memory of a queued step is not counted.
+        self.wait_for_device()?;
+        self.apply_kv_ops()?;
+        let Some(mut load) = self.loads.queue.pop_front() else {
             return Ok(());
         };
         match self.advance_load(&mut load) {
@@ -77,41 +89,41 @@ impl Worker {
                     model, vocabulary, ..
                 } = load;
                 let unread = || Err(GrammarError::Tokenizer("it was not read".to_owned()));
-                self.open_lane(
-                    model.clone(),
-                    decoder,
-                    weight_bytes,
-                    vocabulary.unwrap_or_else(unread),
-                );
+                self.open_lane(&model, decoder, weight_bytes, vocabulary.unwrap_or_else(unread));
+                self.send_capacity()?;
                 self.send(EngineEvent::Loaded { model })
             }
             Ok(None) => {
                 self.progress += 1;
-                self.loads.0.push_front(load);
+                self.loads.queue.push_front(load);
                 Ok(())
             }
-            Err(error) => self.send(EngineEvent::LoadFailed {
-                model: load.model,
-                reason: format!("{error:#}"),
-            }),
+            Err(error) => {
+                self.reserve_weights(0);
+                self.send(EngineEvent::LoadFailed {
+                    model: load.model,
+                    reason: format!("{error:#}"),
+                })
+            }
         }
+    }
+
+    /// Takes memory for a load from an automatic budget, before the load needs it.
+    fn reserve_weights(&mut self, bytes: u64) {
+        self.loads.reserved_bytes = bytes;
+        self.update_budget();
     }
 
     /// Gives the model with the bytes it takes when this was its last part.
     fn advance_load(&mut self, load: &mut Load) -> anyhow::Result<Option<(Decoder, u64)>> {
-        // So that the memory of queued steps is not counted.
-        self.wait_for_queued()?;
-        self.start_queued(None);
         let before = memory();
         let Some(begun) = &mut load.begun else {
             let folder = ModelFolder::open(Path::new(&load.folder))?;
-            let kv_budget = self.scheduler.knobs().kv_budget_bytes;
-            let cost = KvSlabs::new(&folder.config, self.backend.dtype).cost(&folder.config);
-            pomona_sched::check_budget(cost, kv_budget).map_err(anyhow::Error::msg)?;
-            if let Some(gpu) = self.gpu_memory {
-                gpu.check(folder.weight_bytes(), self.loaded_bytes(), kv_budget)
-                    .map_err(anyhow::Error::msg)?;
-            }
+            let cost = KvSlabs::new(&folder.config, self.backend.dtype).cost();
+            self.budget_rule
+                .check(self.gpu_memory, cost, folder.weight_bytes(), self.loaded_bytes())
+                .map_err(anyhow::Error::msg)?;
+            self.reserve_weights(folder.weight_bytes());
             let tokenizer = std::fs::read(Path::new(&load.folder).join("tokenizer.json"));
             let tokenizer = tokenizer.map_err(|error| GrammarError::Tokenizer(error.to_string()));
             load.vocabulary = Some(tokenizer.and_then(|tokenizer| Vocabulary::new(&tokenizer)));
@@ -128,6 +140,8 @@ impl Worker {
             return Ok(Some((decoder, begun.memory.max(0) as u64)));
         }
         let (done, total) = begun.loading.progress();
+        // A CPU dequantises the weights, which then take more than their files.
+        self.reserve_weights(self.loads.reserved_bytes.max(begun.memory.max(0) as u64));
         // Progress is a courtesy: dropped when the node is busy.
         let _ = self.events.try_send(EngineEvent::Loading {
             model: load.model.clone(),
@@ -139,26 +153,33 @@ impl Worker {
 
     fn open_lane(
         &mut self,
-        model: ModelName,
+        model: &ModelName,
         decoder: Decoder,
         weight_bytes: u64,
         vocabulary: Result<Vocabulary, GrammarError>,
     ) {
-        let config = &decoder.config;
-        let kv = decoder.new_slabs();
-        let cost = kv.cost(config);
-        self.scheduler.add_model(model.clone(), cost, config.context);
-        self.prefixes.add_model(model.clone(), cost);
         let lane = Lane {
-            kv,
-            cost,
+            kv: decoder.new_slabs(),
             weight_bytes,
-            vocab: config.vocab_size,
+            vocab: decoder.config.vocab_size,
             vocabulary,
             decoder,
         };
-        self.lanes.insert(model, lane);
+        self.lanes.insert(model.clone(), lane);
+        self.schedule_lane(model);
+        self.reserve_weights(0);
         self.wire_weights();
+        let _ = mlx_rs::memory::reset_peak_memory();
+    }
+
+    /// Makes a loaded model known to the scheduler.
+    pub(super) fn schedule_lane(&mut self, model: &ModelName) {
+        if let Some(Lane { decoder, kv, .. }) = self.lanes.get(model) {
+            self.scheduler
+                .add_model(model.clone(), kv.cost(), decoder.config.context);
+            self.scheduler
+                .set_prefill_cost(model, decoder.backend.prefill_cost(&decoder.config));
+        }
     }
 
     fn wire_weights(&self) {
@@ -167,28 +188,23 @@ impl Worker {
         }
     }
 
-    fn loaded_bytes(&self) -> u64 {
-        self.lanes.values().map(|lane| lane.weight_bytes).sum()
-    }
-
     pub(super) fn unload(&mut self, model: ModelName) -> Result<(), Disconnected> {
-        self.loads.0.retain(|load| load.model != model);
-        for id in self.scheduler.remove_model(&model) {
-            self.sequences.remove(&id);
-            let failure = Failure::ModelNotLoaded {
-                model: model.to_string(),
-                detail: "it was unloaded".into(),
-            };
-            self.send_event(id, GenerationEvent::Failed(failure))?;
+        if self.loads.queue.front().is_some_and(|load| load.model == model) {
+            self.loads.reserved_bytes = 0;
         }
-        self.drop_ended_passes();
+        self.loads.queue.retain(|load| load.model != model);
+        let failure = Failure::ModelNotLoaded {
+            model: model.to_string(),
+            detail: "it was unloaded".into(),
+        };
+        self.close_lane(&model, &failure)?;
         self.lanes.remove(&model);
-        self.queued.remove(&model);
-        self.prefixes.remove_model(&model);
+        self.update_budget();
         self.pace.forget(&model);
         self.steadiness.forget(&model);
         self.wire_weights();
         let _ = mlx_rs::memory::clear_cache();
+        self.send_capacity()?;
         self.send(EngineEvent::Unloaded(model))
     }
 }

@@ -1,9 +1,9 @@
 //! Pipelined decoding: a GPU computes the next step while the tokens of the last one are read and sent.
 //!
-//! It has a price. MLX writes to a KV slab in place only when no unfinished operation reads the slab, so the queued step
-//! copies the slabs that it writes to.
+//! MLX writes to a KV slab in place only when no unfinished operation reads it. So a step is queued in two halves of its
+//! layers, each when the same half of the step before has finished: the device stays busy, and no KV is copied.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mlx_rs::Array;
@@ -13,58 +13,22 @@ use pomona_common::{Class, ModelName};
 use pomona_sched::{RowWork, SequenceId, Step};
 
 use crate::pass::Span;
+use crate::sampler::device::{self, Draw};
 use crate::worker::Worker;
-use crate::worker::steps::{Emitted, Outcome, likeliest};
+use crate::worker::steps::{Emitted, Outcome};
 
-/// A decode step that was queued before the scheduler asked for it. A sequence has only one greedy next token, so the result
-/// stays valid until a step uses it.
+/// A decode step that was queued before the scheduler asked for it. A token depends on seed and position only, so its
+/// results stay valid until a step uses them. It has changed the rows' states, and is never repeated.
 #[derive(Debug)]
 pub(crate) struct QueuedStep {
-    /// Sequence and position of each fed token.
-    rows: Vec<(SequenceId, u32)>,
-    /// Has the shape `[rows]`.
+    pub(super) model: ModelName,
+    ids: Vec<SequenceId>,
+    /// Activations after the first half of the layers.
+    halfway: Array,
+    /// The next token of each sequence, `[rows]`.
     tokens: Array,
-    /// Start of the device's work on it; `None` when other work came in between.
+    /// Start of the device's work on it; `None` when the engine rested in between.
     started: Option<Duration>,
-}
-
-impl QueuedStep {
-    fn index(&self, row: &RowWork) -> Option<usize> {
-        let is_decode = row.emits && row.len == 1;
-        let mut rows = self.rows.iter();
-        is_decode
-            .then(|| rows.position(|fed| *fed == (row.id, row.start)))
-            .flatten()
-    }
-
-    /// Whether it computes the next token of this row.
-    pub(super) fn has(&self, row: &RowWork) -> bool {
-        self.index(row).is_some()
-    }
-
-    /// The tokens in the order of a step's rows, still on the device.
-    fn tokens_of(&self, step: &Step) -> Result<Array, Exception> {
-        let indices = step.rows.iter().filter_map(|row| self.index(row));
-        select(&self.tokens, &indices.collect::<Vec<_>>())
-    }
-
-    /// Forgets when it started: the step was interrupted.
-    pub(super) fn interrupt(&mut self) {
-        self.started = None;
-    }
-
-    /// Waits until the device is done with it.
-    pub(super) fn wait(&self) -> Result<(), Exception> {
-        self.tokens.eval()
-    }
-
-    /// Waits for the tokens of a step's rows.
-    pub(super) fn read(&self, step: &Step) -> Result<BTreeMap<SequenceId, Emitted>, Exception> {
-        self.wait()?;
-        let tokens = self.tokens.as_slice::<u32>();
-        let of_row = |row: &RowWork| Some((row.id, Emitted::greedy(tokens[self.index(row)?])));
-        Ok(step.rows.iter().filter_map(of_row).collect())
-    }
 }
 
 /// Elements of a vector; the vector itself when all are selected in order.
@@ -78,115 +42,134 @@ fn select(array: &Array, indices: &[usize]) -> Result<Array, Exception> {
 }
 
 impl Worker {
-    /// The queued step, if it has tokens for this one.
-    pub(super) fn take_queued(&mut self, step: &Step) -> Option<QueuedStep> {
-        let queued = self.queued.get(&step.model)?;
-        let is_used = step.rows.iter().any(|row| queued.has(row));
-        is_used.then(|| self.queued.remove(&step.model)).flatten()
+    /// Whether the queued step is this one, but for sequences that have ended.
+    pub(super) fn is_queued(&self, step: &Step) -> bool {
+        self.queued.as_ref().is_some_and(|queued| {
+            let left = queued.ids.iter().filter(|id| self.sequences.contains_key(id));
+            left.eq(step.rows.iter().map(|row| &row.id))
+        })
     }
 
-    /// Drops queued steps with a sequence that was preempted and is admitted again: its new KV row lacks the queued token.
-    pub(super) fn drop_queued(&mut self, admitted: &[SequenceId]) {
-        self.queued
-            .retain(|_, queued| !queued.rows.iter().any(|(id, _)| admitted.contains(id)));
-    }
-
-    /// Waits for all queued steps.
-    pub(super) fn wait_for_queued(&self) -> Result<(), Exception> {
-        self.queued.values().try_for_each(QueuedStep::wait)
-    }
-
-    /// Whether the step after this one is to be queued before the tokens of this one are known on the host.
-    pub(super) fn queues_next(&self, step: &Step) -> bool {
-        let limit = self.backend.queued_copy_bytes;
-        let is_greedy = |row: &RowWork| self.sequences[&row.id].is_plain_greedy();
-        let is_decode = |row: &RowWork| row.emits && row.len == 1 && is_greedy(row);
-        if limit == 0 || !step.rows.iter().all(is_decode) {
-            return false;
+    /// Waits for the queued step, and leaves its tokens with their sequences for later steps.
+    pub(super) fn settle_queued(&mut self) -> Result<(), Exception> {
+        let Some(queued) = &self.queued else {
+            return Ok(());
+        };
+        queued.tokens.eval()?;
+        for (id, token) in queued.ids.iter().zip(queued.tokens.as_slice::<u32>()) {
+            if let Some(sequence) = self.sequences.get_mut(id) {
+                sequence.next_token = Some(*token);
+            }
         }
-        // A row that is not in the next step would repeat this one, and a recurrent state would take its token twice.
-        let Some(lane) = self.lanes.get(&step.model).filter(|lane| lane.cost.state == 0) else {
+        self.queued = None;
+        Ok(())
+    }
+
+    /// Tells the scheduler which rows the queued step has written to.
+    pub(super) fn note_queued(&mut self) {
+        for id in self.queued.iter().flat_map(|queued| &queued.ids) {
+            self.scheduler.note_ahead(*id);
+        }
+    }
+
+    /// Forgets when the queued step started, since it is not read when it ends.
+    pub(super) fn stop_timing_queued(&mut self) {
+        if let Some(queued) = &mut self.queued {
+            queued.started = None;
+        }
+    }
+
+    /// How the device draws the tokens of these rows, `ahead` positions after their next one; `None` if one of them
+    /// needs the host.
+    pub(super) fn draws<'a>(&self, rows: impl Iterator<Item = &'a RowWork>, ahead: u32) -> Option<Vec<Draw>> {
+        let draw = |row: &RowWork| {
+            let sequence = &self.sequences[&row.id];
+            let sampling = &sequence.generation.sampling;
+            let is_allowed = self.backend.pipelines || sampling.temperature == 0.0;
+            let draw = Draw::of(sampling, sequence.answer.len() as u32 + ahead);
+            draw.filter(|_| is_allowed && sequence.constraint.is_none())
+        };
+        rows.map(draw).collect()
+    }
+
+    /// Whether the step after this one is to be queued before the scheduler asks for it.
+    fn queues_next(&self, step: &Step) -> bool {
+        let Some(lane) = self.lanes.get(&step.model).filter(|_| self.backend.pipelines) else {
             return false;
         };
-        let slabs: BTreeSet<u32> = step.rows.iter().map(|row| row.kv_slot.capacity).collect();
-        let copied: usize = slabs
-            .iter()
-            .flat_map(|slab| lane.kv.arrays_of(*slab))
-            .map(Array::nbytes)
-            .sum();
         // More urgent work waits for the whole queued step, and a throttled machine rests after each.
         let is_short = !step.is_interruptible()
             || self.layers_of_slice(&step.model, step.rows.len()) >= lane.decoder.layer_count();
         let rests = step.class == Class::Batch && self.scheduler.is_throttled();
-        copied as u64 <= limit && is_short && !rests
+        step.rows.iter().all(|row| row.emits && row.len == 1) && is_short && !rests
     }
 
-    /// Queues the step after this one; `tokens` are this one's results on the device.
-    pub(super) fn queue_next(&mut self, step: &Step, tokens: &Array) -> Result<(), Exception> {
-        let should_cache_answer =
-            |(_, row): &(usize, &RowWork)| self.scheduler.left(row.id) > 1 && !row.fills_place();
-        let rows: Vec<(usize, &RowWork)> = step.rows.iter().enumerate().filter(should_cache_answer).collect();
-        let Some(lane) = self.lanes.get_mut(&step.model).filter(|_| !rows.is_empty()) else {
+    /// Queues the step after this one where that helps. `tokens` are this one's results, and `halfway` its activations
+    /// if the device may still be computing them.
+    pub(super) fn queue_next(
+        &mut self,
+        step: &Step,
+        tokens: &Array,
+        halfway: Option<&Array>,
+    ) -> Result<(), Exception> {
+        if !self.queues_next(step) {
+            return Ok(());
+        }
+        let goes_on = |(_, row): &(usize, &RowWork)| self.scheduler.left(row.id) > 1 && !row.fills_place();
+        let (indices, rows): (Vec<usize>, Vec<&RowWork>) =
+            step.rows.iter().enumerate().filter(goes_on).unzip();
+        let draws = self
+            .draws(rows.iter().copied(), 1)
+            .filter(|draws| !draws.is_empty());
+        let (Some(draws), Some(lane)) = (draws, self.lanes.get_mut(&step.model)) else {
             return Ok(());
         };
-        let tokens = select(tokens, &rows.iter().map(|(i, _)| *i).collect::<Vec<_>>())?;
-        let span = |(_, row): &(usize, &RowWork)| Span {
-            capacity: row.kv_slot.capacity,
-            row: row.kv_slot.row,
+        let spans = rows.iter().map(|row| Span {
+            slot: row.kv_slot,
             start: row.start + 1,
             len: 1,
             padded_len: 1,
             wants_logits: true,
-        };
-        let mut pass = lane
-            .decoder
-            .begin_with(rows.iter().map(span).collect(), &tokens)?;
-        let layers = lane.decoder.layers_left(&pass);
-        lane.decoder.advance(&mut pass, &mut lane.kv, layers)?;
-        let Some(logits) = lane.decoder.logits(&pass)? else {
+        });
+        let (decoder, kv) = (&lane.decoder, &mut lane.kv);
+        let mut pass = decoder.begin_with(spans.collect(), &select(tokens, &indices)?)?;
+        halfway.map(Array::eval).transpose()?;
+        decoder.advance(&mut pass, kv, decoder.layer_count() / 2)?;
+        let halfway = pass.x().clone();
+        async_eval(pass.written(kv).chain([&halfway]))?;
+        tokens.eval()?;
+        decoder.advance(&mut pass, kv, decoder.layer_count())?;
+        let Some(logits) = decoder.logits(&pass)? else {
             return Ok(());
         };
-        let tokens = likeliest(&logits)?;
-        let slabs = pass.capacities();
-        let written = slabs.iter().flat_map(|slab| lane.kv.arrays_of(*slab));
-        async_eval(written.chain([&tokens]))?;
-        let queued = QueuedStep {
-            rows: rows.iter().map(|(_, row)| (row.id, row.start + 1)).collect(),
+        let tokens = device::choose(&logits, &draws)?;
+        async_eval(pass.written(kv).chain([&tokens]))?;
+        self.queued = Some(QueuedStep {
+            model: step.model.clone(),
+            ids: rows.iter().map(|row| row.id).collect(),
+            halfway,
             tokens,
-            started: None,
-        };
-        self.queued.insert(step.model.clone(), queued);
+            started: Some(self.now()),
+        });
         Ok(())
     }
 
-    /// Ends a step whose tokens were all queued.
-    pub(super) fn finish_queued(
-        &mut self,
-        step: &Step,
-        queued: Option<QueuedStep>,
-    ) -> Result<Outcome, Exception> {
-        let queued = queued.ok_or_else(|| Exception::custom("a step without rows"))?;
-        let tokens = queued.tokens_of(step)?;
-        if self.queues_next(step) {
-            self.queue_next(step, &tokens)?;
-        }
-        let emitted = queued.read(step)?;
+    /// Ends a step that [was queued](Worker::is_queued), after queueing the next.
+    pub(super) fn finish_queued(&mut self, step: &Step) -> Result<Outcome, Exception> {
+        let queued = self.queued.take();
+        let queued = queued.ok_or_else(|| Exception::custom("no step is queued"))?;
+        let index = |row: &RowWork| queued.ids.iter().position(|id| *id == row.id);
+        let indices: Vec<usize> = step.rows.iter().filter_map(index).collect();
+        self.queue_next(step, &select(&queued.tokens, &indices)?, Some(&queued.halfway))?;
+        queued.tokens.eval()?;
+        let tokens = queued.tokens.as_slice::<u32>();
+        let of_row = |(row, index): (&RowWork, usize)| (row.id, Emitted::plain(tokens[index]));
+        let emitted: BTreeMap<_, _> = step.rows.iter().zip(indices).map(of_row).collect();
         let took = queued.started.map(|started| self.now() - started);
-        self.start_queued(Some(&step.model));
         Ok(Outcome::Done {
             emitted,
             computed: took.unwrap_or_default(),
             is_whole: took.is_some(),
         })
-    }
-
-    /// Notes that the device now works on the queued step of this model, or on none. With other steps in its queue it is not
-    /// known when it starts.
-    pub(super) fn start_queued(&mut self, model: Option<&ModelName>) {
-        let now = self.now();
-        let is_alone = self.queued.len() == 1;
-        for (name, queued) in &mut self.queued {
-            queued.started = (is_alone && Some(name) == model).then_some(now);
-        }
     }
 }

@@ -5,18 +5,16 @@ use std::time::Duration;
 
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
-use mlx_rs::ops::indexing::argmax_axis;
-use mlx_rs::transforms::{async_eval, eval};
+use mlx_rs::transforms::eval;
 use pomona_common::protocol::engine::{EngineEvent, PromptStep};
 use pomona_common::protocol::generation::{GenerationEvent, TokenLogprob};
 use pomona_common::{Class, Failure, ModelName};
-use pomona_sched::{Decision, KvOp, RowWork, SequenceId, Step};
+use pomona_sched::{Decision, RowWork, SequenceId, Step};
 
 use crate::lane::Sequence;
 use crate::pass::{Feed, Pass};
-use crate::sampler;
-use crate::worker::lookahead::QueuedStep;
-use crate::worker::{Disconnected, MAX_IDLE_SLEEP, Worker, unconstrained};
+use crate::sampler::{self, device};
+use crate::worker::{Disconnected, MAX_IDLE_SLEEP, Worker, refused, unconstrained};
 
 /// Least number of prompt tokens to report: with fewer, the fixed cost of a step dominates.
 const MIN_REPORTED_TOKENS: u32 = 128;
@@ -26,9 +24,8 @@ const MIN_REPORTED_TOKENS: u32 = 128;
 pub(crate) struct Running {
     /// Sequences of the pass, in the order of its feeds.
     pub(super) ids: Vec<SequenceId>,
-    /// `None` when all rows are in `queued`.
+    /// `None` when a queued step has computed all rows.
     pub(super) pass: Option<Pass>,
-    queued: Option<QueuedStep>,
     /// Time in earlier slices.
     spent: Duration,
     /// Part of that on the device.
@@ -57,7 +54,7 @@ pub(super) struct Emitted {
 }
 
 impl Emitted {
-    pub(super) fn greedy(token: u32) -> Self {
+    pub(super) fn plain(token: u32) -> Self {
         Self { token, logprob: None }
     }
 }
@@ -67,41 +64,32 @@ impl Worker {
     pub(super) fn work(&mut self) -> Result<Duration, Disconnected> {
         let now = self.now();
         self.expire(now)?;
-        let admitted = self.scheduler.admit(now);
-        admitted
-            .iter()
-            .try_for_each(|id| self.send(EngineEvent::Admitted(*id)))?;
-        self.drop_queued(&admitted);
-        if let Err(error) = self.apply_kv_ops().and_then(|_| self.use_prefixes(&admitted)) {
-            return Err(lost_rows(&error));
-        }
+        self.admit(now)?;
         self.drop_ended_passes();
         if std::mem::take(&mut self.frees) {
-            self.trim_prefixes(0);
             let _ = mlx_rs::memory::clear_cache();
         }
         let (step, running) = match self.scheduler.compose(now) {
-            Decision::Idle => {
-                self.start_queued(None);
-                self.interactive_steps = 0;
-                return Ok(MAX_IDLE_SLEEP);
-            }
-            Decision::WaitUntil(at, _) => {
-                self.start_queued(None);
-                self.interactive_steps = 0;
-                return Ok(at.saturating_sub(now).min(MAX_IDLE_SLEEP));
-            }
+            Decision::Idle => return Ok(self.rest(MAX_IDLE_SLEEP)),
+            Decision::WaitUntil(at, _) => return Ok(self.rest(at.saturating_sub(now))),
+            Decision::Begin(step) if self.is_queued(&step) => (step, None),
             Decision::Begin(step) => {
                 let running = self.begin(&step);
-                (step, running)
+                (step, Some(running))
             }
             Decision::Resume(step) => {
                 let running = self.resume(&step);
-                (step, running)
+                (step, Some(running))
             }
         };
-        let spent = running.as_ref().map_or(Duration::ZERO, |running| running.spent);
-        let outcome = running.and_then(|running| self.slice(&step, running));
+        let mut spent = Duration::ZERO;
+        let outcome = match running {
+            Some(running) => running.and_then(|running| {
+                spent = running.spent;
+                self.slice(&step, running)
+            }),
+            None => self.finish_queued(&step),
+        };
         self.progress += u64::from(outcome.is_ok());
         self.interactive_steps = match (step.class, &outcome) {
             // A long prompt is one step, however many slices it takes.
@@ -128,9 +116,52 @@ impl Worker {
                 self.passes.insert(step.class, running);
                 self.scheduler.interrupt(step);
             }
-            Err(error) => self.fail_step(&step, &error)?,
+            Err(error) => {
+                // Where waiting for a queued step has failed, that one is still there.
+                let failed = self.queued.as_ref().map(|queued| queued.model.clone());
+                for model in failed.iter().chain([&step.model]) {
+                    self.fail_model(model, &error)?;
+                }
+            }
         }
+        self.send_progress(now)?;
         Ok(Duration::ZERO)
+    }
+
+    /// Returns how long to wait for commands while there is no step for `time`.
+    fn rest(&mut self, time: Duration) -> Duration {
+        self.stop_timing_queued();
+        self.interactive_steps = 0;
+        time.min(MAX_IDLE_SLEEP)
+    }
+
+    /// Admits waiting sequences, and prepares their rows.
+    fn admit(&mut self, now: Duration) -> Result<(), Disconnected> {
+        let admitted = self.scheduler.admit(now);
+        if !admitted.is_empty() {
+            self.wait_for_device()?;
+        }
+        for admission in admitted {
+            let Some(sequence) = self.sequences.get_mut(&admission.id) else {
+                continue;
+            };
+            // After a preemption its row lacks what a queued step wrote.
+            sequence.next_token = None;
+            if sequence.prefill_started.is_none() {
+                sequence.prefill_started = Some(now);
+                sequence.cached = admission.cached.min(sequence.generation.prompt.len() as u32);
+            }
+            self.send(EngineEvent::Admitted(admission.id))?;
+        }
+        self.apply_kv_ops()
+    }
+
+    /// Waits for the queued step, if there is one.
+    pub(super) fn wait_for_device(&mut self) -> Result<(), Disconnected> {
+        match (self.settle_queued(), &self.queued) {
+            (Err(error), Some(queued)) => self.fail_model(&queued.model.clone(), &error),
+            _ => Ok(()),
+        }
     }
 
     /// Reports the speed of reading prompts, with small chunks of one added up.
@@ -151,6 +182,10 @@ impl Worker {
     }
 
     fn expire(&mut self, now: Duration) -> Result<(), Disconnected> {
+        for (id, refusal) in self.scheduler.evict_oversized() {
+            self.sequences.remove(&id);
+            self.send_event(id, GenerationEvent::Failed(refused(refusal)))?;
+        }
         for id in self.scheduler.expire(now) {
             let class = self
                 .sequences
@@ -171,49 +206,30 @@ impl Worker {
         self.passes.retain(|class, _| scheduler.is_interrupted(*class));
     }
 
-    /// Changes the KV slabs as the scheduler decided; returns whether there was anything to do.
-    pub(super) fn apply_kv_ops(&mut self) -> Result<bool, Exception> {
-        let ops = self.scheduler.kv_ops();
-        let any = !ops.is_empty();
-        if any {
-            // Prefixes give up the memory that rows take.
-            self.trim_prefixes(self.scheduler.prefix_budget());
+    /// Changes the KV memory as the scheduler decided.
+    pub(super) fn apply_kv_ops(&mut self) -> Result<(), Disconnected> {
+        if self.scheduler.has_kv_ops() {
+            self.wait_for_device()?;
         }
-        for op in ops {
-            match op {
-                KvOp::Resize {
-                    model,
-                    capacity,
-                    rows,
-                } => {
-                    if let Some(lane) = self.lanes.get_mut(&model) {
-                        lane.kv.resize(capacity, rows)?;
-                    }
-                }
-                KvOp::Move {
-                    model,
-                    capacity,
-                    from,
-                    to,
-                } => {
-                    if let Some(lane) = self.lanes.get_mut(&model) {
-                        lane.kv.copy_row(capacity, from, to, capacity)?;
-                    }
-                }
+        let mut failed = Vec::new();
+        for (model, op) in self.scheduler.kv_ops() {
+            if let Some(lane) = self.lanes.get_mut(&model).filter(|_| !failed.contains(&model))
+                && let Err(error) = lane.kv.apply(op)
+            {
+                self.fail_model(&model, &error)?;
+                failed.push(model);
             }
         }
-        Ok(any)
+        Ok(())
     }
 
     fn begin(&mut self, step: &Step) -> Result<Running, Exception> {
-        let queued = self.take_queued(step);
-        let is_fed = |row: &&RowWork| !queued.as_ref().is_some_and(|queued| queued.has(row));
+        self.settle_queued()?;
+        let is_fed = |row: &&RowWork| self.sequences[&row.id].next_token.is_none();
         let fed: Vec<&RowWork> = step.rows.iter().filter(is_fed).collect();
-        let lane = self.lanes.get(&step.model);
-        let lane = lane.ok_or_else(|| Exception::custom("step of a model that is not loaded"))?;
+        let lane = self.lanes.get(&step.model).ok_or_else(not_loaded)?;
         let feed = |row: &&RowWork| Feed {
-            capacity: row.kv_slot.capacity,
-            row: row.kv_slot.row,
+            slot: row.kv_slot,
             start: row.start,
             tokens: self.sequences[&row.id].span(row.start, row.len),
             wants_logits: row.emits,
@@ -224,33 +240,23 @@ impl Worker {
             pass: (!feeds.is_empty())
                 .then(|| lane.decoder.begin(feeds))
                 .transpose()?,
-            queued,
             spent: Duration::ZERO,
             computed: Duration::ZERO,
         })
     }
 
     fn resume(&mut self, step: &Step) -> Result<Running, Exception> {
+        self.settle_queued()?;
         let running = self.passes.remove(&step.class);
         let mut running = running.ok_or_else(|| Exception::custom("an interrupted step has no pass"))?;
-        let places: BTreeMap<SequenceId, (u32, u32)> = step
-            .rows
-            .iter()
-            .map(|row| (row.id, (row.kv_slot.capacity, row.kv_slot.row)))
-            .collect();
-        let of_feeds: Vec<_> = running.ids.iter().map(|id| places.get(id).copied()).collect();
-        let lane = self.lanes.get(&step.model);
-        let lane = lane.ok_or_else(|| Exception::custom("step of a model that is not loaded"))?;
-        if of_feeds.iter().all(Option::is_none) {
-            running.pass = None;
-        }
-        if let Some(queued) = &mut running.queued {
-            queued.interrupt();
-        }
+        let slot = |id: &SequenceId| step.rows.iter().find(|row| row.id == *id).map(|row| row.kv_slot);
+        let slots: Vec<_> = running.ids.iter().map(slot).collect();
+        let lane = self.lanes.get(&step.model).ok_or_else(not_loaded)?;
+        running.ids.retain(|id| slot(id).is_some());
+        running.pass.take_if(|_| running.ids.is_empty());
         if let Some(pass) = &mut running.pass {
-            pass.relocate(&of_feeds, &lane.decoder.backend)?;
+            pass.relocate(&slots, &lane.decoder.backend)?;
         }
-        running.ids.retain(|id| places.contains_key(id));
         Ok(running)
     }
 
@@ -262,21 +268,20 @@ impl Worker {
 
     /// Runs the step on the device, to its end or for a slice.
     fn slice(&mut self, step: &Step, mut running: Running) -> Result<Outcome, Exception> {
-        let Some(pass) = &mut running.pass else {
-            return self.finish_queued(step, running.queued);
-        };
-        // The step is timed alone.
-        self.wait_for_queued()?;
-        if let Some(queued) = &running.queued {
-            queued.wait()?;
-        }
         let began = self.now();
-        let queues_next = running.queued.is_none() && self.queues_next(step);
+        let emitting: Vec<&RowWork> = step
+            .rows
+            .iter()
+            .filter(|row| row.emits && running.ids.contains(&row.id))
+            .collect();
+        let draws = self.draws(emitting.iter().copied(), 0);
+        let is_scored = running.ids.iter().any(|id| self.sequences[id].is_scored());
+        let Some(pass) = &mut running.pass else {
+            return Ok(self.done(step, BTreeMap::new(), &running));
+        };
         let tokens = pass.tokens();
         let slice = self.layers_of_slice(&step.model, tokens);
-        let Some(lane) = self.lanes.get_mut(&step.model) else {
-            return Err(Exception::custom("step of a model that is not loaded"));
-        };
+        let lane = self.lanes.get_mut(&step.model).ok_or_else(not_loaded)?;
         let left = lane.decoder.layers_left(pass);
         let layers = if step.is_interruptible() {
             slice.min(left)
@@ -288,25 +293,25 @@ impl Worker {
         // The head takes as long as several layers: after more than one slice it gets its own.
         let head_is_next = layers > 0 && !is_first_slice && pass.wants_logits();
         let rests = layers < left || (step.is_interruptible() && head_is_next);
-        let logits = if rests { None } else { lane.decoder.logits(pass)? };
-        let greedy = logits.as_ref().map(likeliest).transpose()?;
-        // Where all take the likeliest token, the logits stay on the device.
-        let is_drawn = |row: &RowWork| !self.sequences[&row.id].is_plain_greedy();
-        let logits = logits.filter(|_| step.rows.iter().any(|row| row.emits && is_drawn(row)));
-        let slabs = pass.capacities();
-        let written = slabs.iter().flat_map(|slab| lane.kv.arrays_of(*slab));
-        let outputs = || [pass.x()].into_iter().chain(&logits).chain(&greedy);
-        if let Some(tokens) = greedy.as_ref().filter(|_| queues_next) {
-            async_eval(written.chain(outputs()))?;
-            self.queue_next(step, tokens)?;
-            eval(outputs())?;
-        } else {
-            eval(written.chain(outputs()))?;
+        if !rests {
+            pass.commit(&mut lane.kv)?;
         }
-        self.start_queued(queues_next.then_some(&step.model));
+        let logits = if rests { None } else { lane.decoder.logits(pass)? };
+        let on_device = logits.as_ref().zip(draws.as_ref());
+        let drawn = on_device
+            .map(|(logits, draws)| device::choose(logits, draws))
+            .transpose()?;
+        // Without logits, the last layer only has to write its KV.
+        let x = (rests || is_scored).then(|| pass.x());
+        eval(
+            pass.written(&lane.kv)
+                .chain(x)
+                .chain(drawn.as_ref().or(logits.as_ref())),
+        )?;
         let took = self.now() - began;
         running.computed += took;
-        if layers > 0 && !queues_next {
+        // A slice of the last layer alone may have computed nearly nothing.
+        if layers > usize::from(!rests && logits.is_none()) {
             // With the head, where the whole step fitted one slice: that errs on the safe side.
             self.pace.record(&step.model, tokens, layers, took);
             self.scheduler.note_layer(step, took / layers as u32);
@@ -315,45 +320,52 @@ impl Worker {
             return Ok(Outcome::Interrupted(running));
         }
         self.score_prompts(step, &running)?;
-        let mut emitted = match &running.queued {
-            Some(queued) => queued.read(step)?,
-            None => BTreeMap::new(),
+        let ids = emitting.iter().map(|row| row.id);
+        let emitted = match (&drawn, &logits) {
+            (Some(drawn), _) => ids
+                .zip(drawn.as_slice::<u32>().iter().copied().map(Emitted::plain))
+                .collect(),
+            (None, Some(logits)) => self.sample(ids, logits),
+            (None, None) => BTreeMap::new(),
         };
-        if let Some(greedy) = greedy {
-            let fed = step.rows.iter().filter(|row| !emitted.contains_key(&row.id));
-            let chosen = self.sample(fed, logits.as_ref(), &greedy);
-            emitted.extend(chosen);
+        if let Some(drawn) = drawn.filter(|_| emitting.len() == step.rows.len()) {
+            self.queue_next(step, &drawn, None)?;
         }
-        Ok(Outcome::Done {
-            emitted,
-            computed: running.computed,
-            is_whole: running.queued.is_none(),
-        })
+        Ok(self.done(step, emitted, &running))
     }
 
-    /// Chooses the next token of every row that emits, from `[emitting, vocab]` logits where any is drawn.
-    fn sample<'a>(
+    /// The outcome of a finished step, with the tokens that were computed ahead.
+    fn done(
         &mut self,
-        rows: impl Iterator<Item = &'a RowWork>,
-        logits: Option<&Array>,
-        greedy: &Array,
-    ) -> Vec<(SequenceId, Emitted)> {
-        let greedy = greedy.as_slice::<u32>();
-        let numbers = logits.map_or(&[][..], |logits| logits.as_slice::<f32>());
-        let vocab = logits.map_or(0, |logits| logits.dim(-1) as usize);
-        let mut chosen = Vec::new();
-        for (i, row) in rows.filter(|row| row.emits).enumerate() {
-            let Some(sequence) = self.sequences.get_mut(&row.id) else {
-                continue;
-            };
-            let emitted = if sequence.is_plain_greedy() {
-                Emitted::greedy(greedy[i])
-            } else {
-                sequence.choose(&mut numbers[i * vocab..(i + 1) * vocab].to_vec())
-            };
-            chosen.push((row.id, emitted));
+        step: &Step,
+        mut emitted: BTreeMap<SequenceId, Emitted>,
+        running: &Running,
+    ) -> Outcome {
+        for row in &step.rows {
+            let token = self
+                .sequences
+                .get_mut(&row.id)
+                .and_then(|one| one.next_token.take());
+            emitted.extend(token.map(|token| (row.id, Emitted::plain(token))));
         }
-        chosen
+        Outcome::Done {
+            emitted,
+            computed: running.computed,
+            is_whole: running.ids.len() == step.rows.len(),
+        }
+    }
+
+    /// Chooses the next token of these sequences on the host, from `[sequences, vocab]` logits.
+    fn sample(
+        &mut self,
+        ids: impl Iterator<Item = SequenceId>,
+        logits: &Array,
+    ) -> BTreeMap<SequenceId, Emitted> {
+        let rows = logits.as_slice::<f32>().chunks(logits.dim(-1) as usize);
+        let choose = |(id, logits): (SequenceId, &[f32])| {
+            Some((id, self.sequences.get_mut(&id)?.choose(&mut logits.to_vec())))
+        };
+        ids.zip(rows).filter_map(choose).collect()
     }
 }
 
@@ -376,13 +388,6 @@ impl Sequence {
     }
 }
 
-/// The likeliest token of each row of `[rows, vocab]` logits.
-pub(super) fn likeliest(logits: &Array) -> Result<Array, Exception> {
-    argmax_axis(logits, -1, false)
-}
-
-/// Rows would no longer be where the scheduler thinks: the node starts a new engine.
-pub(super) fn lost_rows(error: &Exception) -> Disconnected {
-    tracing::error!(error = %error.what(), "kv cache cannot be rearranged, engine ends");
-    Disconnected
+fn not_loaded() -> Exception {
+    Exception::custom("step of a model that is not loaded")
 }

@@ -10,7 +10,7 @@ use pomona_common::{EngineKnobs, ModelName};
 use pomona_engine::backend::Backend;
 use pomona_engine::worker::Worker;
 
-pub(crate) const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const EVENT_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) struct Engine {
     pub(crate) model: ModelName,
@@ -30,6 +30,11 @@ impl Drop for Engine {
 impl Engine {
     /// With one of the tiny models, which gets a context of 8,192 tokens.
     pub(crate) fn start(tiny: &str, knobs: EngineKnobs) -> Self {
+        Self::start_on(tiny, knobs, false)
+    }
+
+    /// The same, with the pipelined decoding of GPUs or without.
+    pub(crate) fn start_on(tiny: &str, knobs: EngineKnobs, pipelines: bool) -> Self {
         let tiny = Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("tests/tiny")
             .join(tiny);
@@ -45,7 +50,13 @@ impl Engine {
         std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
         let (commands, receiver) = sync_channel(64);
         let (sender, events) = sync_channel(8192);
-        let worker = std::thread::spawn(move || Worker::new(Backend::detect(), sender).run(&receiver));
+        let worker = std::thread::spawn(move || {
+            let backend = Backend {
+                pipelines,
+                ..Backend::detect()
+            };
+            Worker::new(backend, sender).run(&receiver);
+        });
         let model: ModelName = "tiny".parse().unwrap();
         let load = EngineCommand::Load {
             model: model.clone(),

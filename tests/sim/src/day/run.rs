@@ -361,7 +361,7 @@ mod tests {
         let ours = morning(Policy::Pomona);
         let again = serde_json::to_string(&morning(Policy::Pomona)).unwrap();
         assert_eq!(serde_json::to_string(&ours).unwrap(), again);
-        assert_eq!(ours.broken, 0);
+        assert_eq!(ours.broken, 0, "{:?}", ours.first_broken);
         assert!(
             ours.aggregate_tok_s > 0.0 && ours.asked_minutes > 10.0,
             "{ours:?}"

@@ -1,55 +1,42 @@
-//! KV-cache copies beside an engine's steps: moved rows, rewritten slabs, saved and restored prefixes, with as many
-//! reads and writes as `node/engine/src/kv.rs` causes in MLX.
+//! KV-cache copies beside an engine's steps: moved rows, resized slabs and checkpoints, with as many reads and writes as
+//! `node/engine/src/kv.rs` causes in MLX.
 
 use std::collections::BTreeMap;
 
 use pomona_common::ModelName;
-use pomona_sched::{KvOp, RowCost};
+use pomona_sched::{KvOp, RowCost, SlabId};
 
 #[derive(Default)]
 pub(super) struct Copies {
-    /// Rows of each slab.
-    rows: BTreeMap<(ModelName, u32), u32>,
+    /// Bytes of each slab.
+    slabs: BTreeMap<(ModelName, SlabId), u64>,
     bytes: u64,
 }
 
 impl Copies {
-    /// Carries out what the scheduler wants of the slabs.
-    pub(super) fn follow(&mut self, ops: &[KvOp], cost: impl Fn(&ModelName) -> RowCost) {
-        for op in ops {
-            match op {
-                KvOp::Resize {
-                    model,
-                    capacity,
-                    rows,
-                } => {
-                    let key = (model.clone(), *capacity);
-                    let had = self.rows.insert(key, *rows).unwrap_or(0);
-                    // All of the new slab is written, and what stays of the old one read and written.
-                    let moved = u64::from(*rows) + 2 * u64::from(had.min(*rows));
-                    self.bytes += moved * cost(model).of((*capacity).into());
-                }
-                KvOp::Move { model, capacity, .. } => {
-                    self.save(*capacity, cost(model));
-                    self.restore(*capacity, cost(model));
-                }
+    /// Counts a change that the scheduler has decided.
+    pub(super) fn follow(&mut self, model: &ModelName, op: KvOp, cost: RowCost) {
+        self.bytes += match op {
+            KvOp::Resize { slab, rows, capacity } => {
+                let (key, new) = ((model.clone(), slab), u64::from(rows) * cost.of(capacity.into()));
+                let old = match rows {
+                    0 => self.slabs.remove(&key),
+                    _ => self.slabs.insert(key, new),
+                };
+                // All of the new slab is written, and what stays of the old one read and written.
+                new + 2 * old.unwrap_or(0).min(new)
             }
-        }
-    }
-
-    /// So many tokens are taken out of a slab, and out of what MLX makes of that.
-    pub(super) fn save(&mut self, tokens: u32, cost: RowCost) {
-        self.bytes += 4 * cost.of(tokens.into());
-    }
-
-    /// So many tokens are written into a row.
-    pub(super) fn restore(&mut self, tokens: u32, cost: RowCost) {
-        self.bytes += 2 * cost.of(tokens.into());
+            // Within a slab, through a temporary array.
+            KvOp::Copy { from, to, tokens } if from.slab == to.slab => 4 * cost.of(tokens.into()),
+            KvOp::Copy { tokens, .. } => 2 * cost.of(tokens.into()),
+            KvOp::SaveCheckpoint { .. } | KvOp::RestoreCheckpoint { .. } => 2 * cost.checkpoint(u32::MAX),
+            KvOp::DropCheckpoint(_) => 0,
+        };
     }
 
     /// Forgets an unloaded model.
     pub(super) fn forget(&mut self, model: &ModelName) {
-        self.rows.retain(|(of, _), _| of != model);
+        self.slabs.retain(|(of, _), _| of != model);
     }
 
     /// Bytes read and written since the last call.
@@ -60,34 +47,28 @@ impl Copies {
 
 #[cfg(test)]
 mod tests {
+    use pomona_sched::KvSlot;
+
     use super::*;
 
     #[test]
-    fn what_is_read_and_written_counts() {
+    fn reads_and_writes_are_counted() {
         let model: ModelName = "m".parse().unwrap();
         let resize = |rows| KvOp::Resize {
-            model: model.clone(),
-            capacity: 256,
+            slab: SlabId::Shared(256),
             rows,
-        };
-        let moved = KvOp::Move {
-            model: model.clone(),
             capacity: 256,
-            from: 1,
-            to: 0,
+        };
+        let moved = KvOp::Copy {
+            from: KvSlot::shared(256, 1),
+            to: KvSlot::shared(256, 0),
+            tokens: 256,
         };
         let mut copies = Copies::default();
-        copies.follow(&[resize(1), resize(2), moved, resize(1), resize(0)], |_| {
-            10.into()
-        });
+        for op in [resize(1), resize(2), moved, resize(1), resize(0)] {
+            copies.follow(&model, op, 10.into());
+        }
         // One new; two, of which one stays; a move; one that stays; none.
-        assert_eq!(copies.take(), (1 + 4 + 6 + 3) * 2560);
-        copies.save(100, 10.into());
-        copies.restore(100, 10.into());
-        assert_eq!((copies.take(), copies.take()), (6000, 0));
-        copies.follow(&[resize(1)], |_| 10.into());
-        copies.forget(&model);
-        copies.follow(&[resize(1)], |_| 10.into());
-        assert_eq!(copies.take(), 2 * 2560);
+        assert_eq!((copies.take(), copies.take()), ((1 + 4 + 4 + 3) * 2560, 0));
     }
 }

@@ -35,7 +35,7 @@ impl Engine {
             knobs: self.scheduler.paced_knobs(),
             models,
             classes: classes.into(),
-            kv_used: self.scheduler.kv_allocated(),
+            kv_used: self.scheduler.kv_running(),
             ..EngineReport::default()
         }
     }
@@ -55,7 +55,7 @@ impl Engine {
 
     /// Bytes of KV cache: of rows, and of cached prefixes.
     pub fn kv_bytes(&self) -> u64 {
-        self.scheduler.kv_allocated() + self.prefixes.bytes()
+        self.scheduler.kv_allocated()
     }
 
     /// Sequences of a class in slots.

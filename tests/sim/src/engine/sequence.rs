@@ -5,12 +5,11 @@ use pomona_common::protocol::generation::{Chunk, GenerationEvent};
 use pomona_common::{Class, Generation};
 
 use super::{EngineEvent, Requester};
-use crate::tokens;
 
 pub(super) struct Sequence {
     pub(super) asked: (Requester, u64),
     pub(super) generation: Generation,
-    /// Of its prompt, see [`tokens`].
+    /// Of its prompt, see [`tokens`](crate::tokens).
     pub(super) seed: u32,
     /// Tokens of the whole answer that are made.
     pub(super) emitted: u32,
@@ -20,22 +19,11 @@ pub(super) struct Sequence {
     pub(super) began: Option<u64>,
     /// Prompt tokens from the prefix cache, once it has a slot.
     pub(super) cached: Option<u32>,
-    /// Prompt tokens to keep once they are in the cache.
-    pub(super) keep: Vec<u32>,
     /// Tokens not sent yet.
     pub(super) unsent: Vec<u32>,
 }
 
 impl Sequence {
-    /// The first `len` of prompt and answer so far.
-    pub(super) fn known(&self, len: u32) -> Vec<u32> {
-        let prompt = &self.generation.prompt;
-        let prompt_len = prompt.len() as u32;
-        let answer = (0..len.saturating_sub(prompt_len)).map(|i| tokens::token(self.seed, i));
-        let prompt = &prompt[..len.min(prompt_len) as usize];
-        prompt.iter().copied().chain(answer).collect()
-    }
-
     pub(super) fn first(&self, now: u64, given_up: bool) -> Option<FirstToken> {
         let took = now - self.arrived;
         (self.generation.class == Class::Interactive).then(|| FirstToken {

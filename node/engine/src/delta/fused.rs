@@ -1,0 +1,92 @@
+//! The delta rule as one GPU kernel. It is used only where it gives the results of the plain operations.
+
+use mlx_rs::error::Exception;
+use mlx_rs::{Array, Dtype};
+
+use super::Recurrence;
+use crate::backend::Backend;
+use crate::kernel::{Kernel, Launch, Source};
+
+const SOURCE: Source = Source {
+    name: c"pomona_gated_delta",
+    inputs: &[c"mixed", c"rates", c"decay", c"decay_bias", c"before"],
+    outputs: &[c"output", c"after"],
+    body: include_str!("recurrence.inc"),
+};
+/// Lanes of a SIMD group, and such groups in a thread group.
+const GROUP: [i32; 3] = [32, 4, 1];
+/// Largest difference from the plain operations, relative to the largest number: a few roundings of bf16.
+const TOLERANCE: f32 = 0.02;
+
+/// The kernel, if this back end has one and it passes a comparison on a small input.
+pub(super) fn checked_kernel(recurrence: &Recurrence, backend: &Backend) -> Option<Kernel> {
+    let config = &recurrence.config;
+    let fits =
+        config.key_dim.is_multiple_of(GROUP[0] as u32) && config.value_dim.is_multiple_of(GROUP[1] as u32);
+    if !backend.has_kernels || !fits {
+        return None;
+    }
+    let kernel = Kernel::new(SOURCE, backend.name == "metal")?;
+    match difference(recurrence, &kernel, backend.dtype) {
+        Ok(difference) if difference <= TOLERANCE => return Some(kernel),
+        Ok(difference) => tracing::warn!(difference, "delta kernel differs, using plain operations"),
+        Err(error) => tracing::warn!(error = %error.what(), "delta kernel failed, using plain operations"),
+    }
+    None
+}
+
+fn difference(recurrence: &Recurrence, kernel: &Kernel, dtype: Dtype) -> Result<f32, Exception> {
+    let config = &recurrence.config;
+    let [heads, value_dim, key_dim] =
+        [config.value_heads, config.value_dim, config.key_dim].map(|dim| dim as i32);
+    let numbers = |shape: &[i32]| {
+        let count: i32 = shape.iter().product();
+        Array::from_iter((0..count).map(|i| (i as f32 * 0.731).sin()), shape)
+    };
+    let mixed = numbers(&[2, 3, config.channels() as i32]).as_dtype(dtype)?;
+    let rates = numbers(&[2, 3, 2 * heads]).as_dtype(dtype)?;
+    let state = numbers(&[2, heads, value_dim, key_dim]);
+    let fused = run(recurrence, kernel, &mixed, &rates, &state)?;
+    let plain = recurrence.plain(&mixed, &rates, &state)?;
+    let mut sum = 0.0;
+    for (fused, plain) in [(fused.0, plain.0), (fused.1, plain.1)] {
+        let largest = fused.subtract(&plain)?.abs()?.max(None)?;
+        let relative = largest
+            .divide(plain.abs()?.max(None)?)?
+            .as_dtype(Dtype::Float32)?;
+        relative.eval()?;
+        // A sum keeps NaN, which a maximum would drop.
+        sum += relative.item_exact::<f32>();
+    }
+    Ok(sum)
+}
+
+/// As [`Recurrence::plain`].
+pub(super) fn run(
+    recurrence: &Recurrence,
+    kernel: &Kernel,
+    mixed: &Array,
+    rates: &Array,
+    state: &Array,
+) -> Result<(Array, Array), Exception> {
+    let config = &recurrence.config;
+    let (rows, heads, dim) = (mixed.dim(0), config.value_heads as i32, config.value_dim as i32);
+    let outputs = kernel.apply(&Launch {
+        inputs: &[mixed, rates, &recurrence.decay, &recurrence.decay_bias, state],
+        outputs: &[
+            (&[rows, mixed.dim(1), heads, dim], mixed.dtype()),
+            (state.shape(), Dtype::Float32),
+        ],
+        dtype: mixed.dtype(),
+        constants: &[
+            (c"HEADS", heads),
+            (c"KEY_HEADS", config.key_heads as i32),
+            (c"KEY_DIM", config.key_dim as i32),
+            (c"VALUE_DIM", dim),
+        ],
+        grid: [GROUP[0], dim, rows * heads],
+        group: GROUP,
+    })?;
+    let pair = <[Array; 2]>::try_from(outputs).map(Into::into);
+    pair.map_err(|_| Exception::custom("the delta kernel has two outputs"))
+}

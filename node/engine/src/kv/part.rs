@@ -1,0 +1,129 @@
+//! One array of a layer in a slab: its shape, and access to its rows.
+
+use std::ops::Range;
+
+use mlx_rs::error::Exception;
+use mlx_rs::{Array, Dtype};
+use pomona_store::DecoderConfig;
+
+use crate::ops;
+
+/// Axis of the positions of keys and values.
+const POSITION_AXIS: usize = 2;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// Keys or values of all tokens.
+    Full,
+    /// Those of the last `room` tokens, each at its position modulo `room`.
+    Ring { room: u32, window: u32 },
+    /// A recurrent state, without positions.
+    State,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Part {
+    pub(super) kind: Kind,
+    /// Shape of one row with one position.
+    unit: Vec<i32>,
+    pub(super) dtype: Dtype,
+}
+
+impl Part {
+    /// The arrays of a layer; none where it uses the keys and values of another.
+    pub(super) fn of_layer(config: &DecoderConfig, layer: u32, dtype: Dtype) -> Vec<Self> {
+        let part = |kind, row: &[u32], dtype| Self {
+            kind,
+            unit: [1].iter().chain(row).map(|dim| *dim as i32).collect(),
+            dtype,
+        };
+        if let Some(delta) = config.delta.as_ref().filter(|_| config.is_delta(layer)) {
+            let state = [delta.value_heads, delta.value_dim, delta.key_dim];
+            return vec![
+                part(Kind::State, &[delta.kernel - 1, delta.channels()], dtype),
+                part(Kind::State, &state, Dtype::Float32),
+            ];
+        }
+        if let Some(conv) = config.short_conv.as_ref().filter(|_| config.is_conv(layer)) {
+            return vec![part(Kind::State, &[conv.kernel - 1, config.hidden_size], dtype)];
+        }
+        let windows = config.windows.as_ref().filter(|_| config.has_window(layer));
+        let kind = windows.map_or(Kind::Full, |windows| Kind::Ring {
+            room: windows.room,
+            window: windows.tokens,
+        });
+        match config.keys_and_values(layer) {
+            kept if kept.layer == layer => vec![part(kind, &[kept.heads, 1, kept.dim], dtype); 2],
+            _ => Vec::new(),
+        }
+    }
+
+    /// Bytes of one position of one row, or of its state.
+    pub(super) fn unit_bytes(&self) -> u64 {
+        let numbers: u64 = self.unit.iter().map(|dim| *dim as u64).product();
+        numbers * if self.dtype == Dtype::Float32 { 4 } else { 2 }
+    }
+
+    /// Number of positions that it stores of a row with this many tokens.
+    pub(super) fn stored(&self, tokens: u32) -> u32 {
+        match self.kind {
+            Kind::Ring { room, .. } => tokens.min(room),
+            Kind::Full | Kind::State => tokens,
+        }
+    }
+
+    pub(super) fn shape(&self, rows: u32, capacity: u32) -> Vec<i32> {
+        let mut shape = self.unit.clone();
+        shape[0] = rows as i32;
+        if self.kind != Kind::State {
+            shape[POSITION_AXIS] = self.stored(capacity) as i32;
+        }
+        shape
+    }
+
+    /// The places of a row that a checkpoint at `position` holds, in the order of their tokens.
+    pub(super) fn checkpoint_ranges(&self, position: u32) -> Vec<Range<u32>> {
+        let ranges = match self.kind {
+            Kind::Full => [0..0, 0..0],
+            Kind::State => [0..1, 0..0],
+            Kind::Ring { room, window } => {
+                let len = position.min(window);
+                let first = (position - len) % room;
+                [
+                    first..room.min(first + len),
+                    0..(first + len).saturating_sub(room),
+                ]
+            }
+        };
+        ranges.into_iter().filter(|range| !range.is_empty()).collect()
+    }
+
+    fn bounds(&self, row: u32, places: Range<u32>) -> [Vec<i32>; 2] {
+        let (mut start, mut stop) = (vec![0; self.unit.len()], self.unit.clone());
+        (start[0], stop[0]) = (row as i32, row as i32 + 1);
+        if self.kind != Kind::State {
+            (start[POSITION_AXIS], stop[POSITION_AXIS]) = (places.start as i32, places.end as i32);
+        }
+        [start, stop]
+    }
+
+    /// A view of some places of a row; of a state, the whole row.
+    pub(super) fn read(&self, array: &Array, row: u32, places: Range<u32>) -> Result<Array, Exception> {
+        let [start, stop] = self.bounds(row, places);
+        ops::slice(array, &start, &stop)
+    }
+
+    /// Writes what [`Part::read`] gave into a row, from place `first` on.
+    pub(super) fn write(
+        &self,
+        array: &mut Array,
+        row: u32,
+        first: u32,
+        new: &Array,
+    ) -> Result<(), Exception> {
+        let [start, stop] = self.bounds(row, first..first + new.dim(POSITION_AXIS as i32) as u32);
+        // An update of everything gives `new` itself, which may be a view that keeps a larger array alive.
+        *array = ops::slice_update(array, new, &start, &stop)?.contiguous()?;
+        Ok(())
+    }
+}

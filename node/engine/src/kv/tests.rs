@@ -1,0 +1,93 @@
+use pomona_common::machine::capacity::kv_floor;
+use pomona_sched::usable_context;
+
+use super::*;
+use crate::memory::{BudgetRule, GpuMemory};
+
+const GIB: u64 = 1 << 30;
+
+fn cost(config: &str) -> RowCost {
+    KvSlabs::new(&DecoderConfig::parse(config.as_bytes()).unwrap(), Dtype::Bfloat16).cost()
+}
+
+fn qwen35(layers: u32, value_heads: u32, kv_heads: u32) -> RowCost {
+    cost(&format!(
+        r#"{{"model_type":"qwen3_5_text","hidden_size":4096,"num_hidden_layers":{layers},"intermediate_size":12288,
+        "num_attention_heads":16,"num_key_value_heads":{kv_heads},"head_dim":256,"linear_num_value_heads":{value_heads},
+        "linear_num_key_heads":16,"linear_key_head_dim":128,"linear_value_head_dim":128,"linear_conv_kernel_dim":4,
+        "full_attention_interval":4,"rms_norm_eps":1e-6,"vocab_size":248320,"max_position_embeddings":262144}}"#
+    ))
+}
+
+fn coder_30b() -> RowCost {
+    cost(
+        r#"{"model_type":"qwen3_moe","hidden_size":2048,"num_hidden_layers":48,"intermediate_size":6144,
+        "num_attention_heads":32,"num_key_value_heads":4,"head_dim":128,"num_experts":128,"num_experts_per_tok":8,
+        "moe_intermediate_size":768,"rms_norm_eps":1e-6,"vocab_size":151936,"max_position_embeddings":262144}"#,
+    )
+}
+
+fn gemma4_31b() -> RowCost {
+    cost(
+        r#"{"model_type":"gemma4_text","hidden_size":5376,"num_hidden_layers":60,"intermediate_size":21504,
+        "num_attention_heads":32,"num_key_value_heads":16,"head_dim":256,"num_global_key_value_heads":4,"global_head_dim":512,
+        "sliding_window":1024,"sliding_window_pattern":6,"attention_k_eq_v":true,"num_kv_shared_layers":0,
+        "hidden_size_per_layer_input":0,"rms_norm_eps":1e-6,"vocab_size":262144,"max_position_embeddings":262144}"#,
+    )
+}
+
+/// Usable context on a Mac whose GPU may take `gpu_limit` bytes, with weights of 4.5 bits for each parameter.
+fn context(cost: RowCost, billions: f64, memory: u64, gpu_limit: u64) -> u32 {
+    let weights = (billions * 1e9 * 4.5 / 8.0) as u64;
+    let gpu = GpuMemory {
+        bytes: gpu_limit,
+        is_metal: true,
+    };
+    let budget = BudgetRule::Automatic { memory }.budget(Some(gpu), weights);
+    // Placement needs room for the floor.
+    if weights + kv_floor(memory) > gpu_limit {
+        return 0;
+    }
+    usable_context(cost, budget.kv).min(262_144)
+}
+
+#[test]
+fn rings_keep_32k_tokens_of_gemma_4_31b_in_4_gib() {
+    let cost = gemma4_31b();
+    let without_rings = 32_768 * (cost.token + cost.window.unwrap().token);
+    assert_eq!((cost.of(32_768) >> 30, without_rings >> 30), (4, 27));
+}
+
+#[test]
+fn a_32_gb_mac_holds_an_agents_conversation_by_default() {
+    assert!(context(qwen35(64, 48, 4), 26.9, 32 * GIB, 24 * GIB) >= 100_000);
+    assert!(context(coder_30b(), 30.5, 32 * GIB, 24 * GIB) >= 60_000);
+}
+
+#[test]
+fn the_manual_has_the_usable_contexts_of_this_rule() {
+    let manual = include_str!("../../../../docs/models.md");
+    let mut missing = Vec::new();
+    for (name, cost, billions) in [
+        ("Qwen3.5-9B", qwen35(32, 32, 4), 9.0),
+        ("Qwen3.5-27B", qwen35(64, 48, 4), 26.9),
+        ("Qwen3.5-35B-A3B", qwen35(40, 32, 2), 34.7),
+        ("Qwen3-Coder-30B-A3B", coder_30b(), 30.5),
+        ("Gemma 4 31B", gemma4_31b(), 30.7),
+    ] {
+        let macs = [(16, 9), (24, 9), (32, 8), (32, 9), (48, 9), (64, 9)];
+        let cells = macs.map(|(memory, twelfths)| {
+            match context(cost, billions, memory * GIB, memory * GIB * twelfths / 12) / 1000 {
+                0 => "–".to_owned(),
+                thousands => format!("{thousands}k"),
+            }
+        });
+        let row = format!("| {name} | {} |", cells.join(" | "));
+        missing.extend((!manual.contains(&row)).then_some(row));
+    }
+    assert!(
+        missing.is_empty(),
+        "docs/models.md lacks:\n{}",
+        missing.join("\n")
+    );
+}

@@ -1,0 +1,57 @@
+//! Applies the memory budget as knobs and loaded weights change, and reports it.
+
+use pomona_common::EngineKnobs;
+use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget};
+use pomona_common::protocol::engine::EngineEvent;
+
+use crate::memory::{self, BudgetRule};
+use crate::worker::{Disconnected, Worker};
+
+impl Worker {
+    pub(super) fn set_knobs(&mut self, knobs: EngineKnobs) {
+        self.frees |= knobs.batch.max_slots == 0;
+        if let BudgetRule::Fixed(bytes) = &mut self.budget_rule {
+            *bytes = knobs.kv_budget_bytes;
+        }
+        self.apply_budget(self.backend.knobs(knobs));
+    }
+
+    /// Recomputes the budget; the next KV changes evict what it no longer holds.
+    pub(super) fn update_budget(&mut self) {
+        self.apply_budget(self.scheduler.knobs().clone());
+    }
+
+    fn apply_budget(&mut self, knobs: EngineKnobs) {
+        let budget = self.budget();
+        memory::limit_mlx(budget, self.weight_bytes(), self.backend.is_gpu());
+        self.scheduler.set_scratch(budget.scratch);
+        self.scheduler.set_knobs(EngineKnobs {
+            kv_budget_bytes: budget.kv,
+            ..knobs
+        });
+    }
+
+    fn budget(&self) -> MemoryBudget {
+        self.budget_rule.budget(self.gpu_memory, self.weight_bytes())
+    }
+
+    /// Bytes of the models that are loaded or being loaded.
+    fn weight_bytes(&self) -> u64 {
+        self.loaded_bytes() + self.loads.reserved_bytes
+    }
+
+    pub(super) fn loaded_bytes(&self) -> u64 {
+        self.lanes.values().map(|lane| lane.weight_bytes).sum()
+    }
+
+    pub(super) fn send_capacity(&self) -> Result<(), Disconnected> {
+        let context = |model| Some((Clone::clone(model), self.scheduler.usable_context(model)?));
+        self.send(EngineEvent::Capacity(EngineCapacity {
+            budget: self.budget(),
+            gpu_limit: self.gpu_memory.map(|gpu| gpu.bytes),
+            cached: self.scheduler.kv_allocated() - self.scheduler.kv_running(),
+            peak: mlx_rs::memory::peak_memory().unwrap_or(0) as u64,
+            contexts: self.lanes.keys().filter_map(context).collect(),
+        }))
+    }
+}

@@ -1,0 +1,106 @@
+//! KV memory as MLX counts it. MLX has one counter for the process, so this is one test in a program of its own.
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
+
+use std::path::Path;
+use std::time::Duration;
+
+use mlx_rs::memory::{active_memory, peak_memory, reset_peak_memory};
+use mlx_rs::transforms::eval;
+use pomona_engine::backend::Backend;
+use pomona_engine::decoder::Decoder;
+use pomona_engine::kv::KvSlabs;
+use pomona_engine::loader;
+use pomona_engine::pass::Feed;
+use pomona_sched::{KvOp, KvSlot, SlabId};
+use pomona_store::ModelFolder;
+
+const CAPACITY: u32 = 32_768;
+
+/// Active memory once MLX's threads have dropped the arrays of finished work.
+fn settled_memory() -> usize {
+    // The stream holds the arrays of its last operation until the next one.
+    mlx_rs::Array::from_f32(1.0).square().unwrap().eval().unwrap();
+    let mut last = usize::MAX;
+    for _ in 0..100 {
+        let now = active_memory().unwrap();
+        if std::mem::replace(&mut last, now) == now {
+            break;
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    last
+}
+
+fn resize(kv: &mut KvSlabs, slab: SlabId, rows: u32, capacity: u32) {
+    kv.apply(KvOp::Resize { slab, rows, capacity }).unwrap();
+    eval(kv.arrays_of(slab)).unwrap();
+}
+
+/// Rows 0 and 2 decode while row 1 prefills: three groups write to one slab and read from it.
+fn a_step_copies_no_kv(model: &Decoder, kv: &mut KvSlabs) {
+    let slab = SlabId::Shared(CAPACITY);
+    resize(kv, slab, 3, CAPACITY);
+    let smallest = kv.arrays_of(slab).map(mlx_rs::Array::nbytes).min().unwrap();
+    let before = settled_memory();
+    reset_peak_memory().unwrap();
+    let feeds = [1, 9, 1].into_iter().zip(0..).map(|(len, row)| Feed {
+        slot: KvSlot::shared(CAPACITY, row),
+        start: 100,
+        tokens: vec![5; len],
+        wants_logits: true,
+    });
+    let logits = model.step(feeds.collect(), kv).unwrap();
+    eval(kv.arrays_of(slab).chain(&logits)).unwrap();
+    let added = peak_memory().unwrap() - before;
+    assert!(added < smallest / 2, "{added} bytes beside arrays of {smallest}");
+    resize(kv, slab, 0, 0);
+}
+
+/// A view that is kept in place of a copy would hold its whole source.
+fn rows_take_what_the_scheduler_counts(kv: &mut KvSlabs) {
+    let (cost, empty) = (kv.cost(), settled_memory());
+    let own = |id, capacity| KvSlot {
+        slab: SlabId::Own(id),
+        capacity,
+        row: 0,
+    };
+    let (long, short) = (own(1, CAPACITY), own(2, 3000));
+    resize(kv, long.slab, 1, long.capacity);
+    resize(kv, short.slab, 1, short.capacity);
+    kv.apply(KvOp::Copy {
+        from: long,
+        to: short,
+        tokens: 3000,
+    })
+    .unwrap();
+    kv.apply(KvOp::SaveCheckpoint {
+        id: 1,
+        from: long,
+        position: 9000,
+    })
+    .unwrap();
+    resize(kv, long.slab, 1, 4096);
+    let (counted, taken) = (
+        cost.of(3000) + cost.of(4096) + cost.checkpoint(9000),
+        settled_memory() - empty,
+    );
+    // Whole rings and states are shared until one of their rows changes them.
+    assert!(
+        (counted / 2..=counted + counted / 50).contains(&(taken as u64)),
+        "{taken} bytes, counted as {counted}"
+    );
+}
+
+#[test]
+fn kv_is_updated_in_place_and_counted_truly() {
+    for tiny in ["plain", "qwen3_5", "gemma3"] {
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("tests/tiny")
+            .join(tiny);
+        let model = loader::load(&ModelFolder::open(&folder).unwrap(), &Backend::detect()).unwrap();
+        if tiny == "plain" {
+            a_step_copies_no_kv(&model, &mut model.new_slabs());
+        }
+        rows_take_what_the_scheduler_counts(&mut model.new_slabs());
+    }
+}

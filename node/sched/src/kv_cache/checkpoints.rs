@@ -1,0 +1,157 @@
+//! Checkpoints of recurrent states and sliding windows: where they are taken, and which are dropped first.
+
+use std::time::Duration;
+
+use super::eviction::Reclaim;
+use super::row::Row;
+use super::{KvCache, MIN_STATE_TOKENS};
+use crate::kv_pool::{CheckpointId, RowId};
+
+const MAX_CHECKPOINTS_PER_ROW: usize = 8;
+/// Divisor of the budget beyond which a row keeps only the checkpoints at its boundaries.
+const CHECKPOINT_BUDGET_DIVISOR: u64 = 4;
+/// Distance of periodic checkpoints, in tokens. They bound what an edited history or a trimmed row loses.
+const CHECKPOINT_INTERVAL: u32 = 8192;
+/// A checkpoint serves the positions up to this far behind it: computing them is cheaper than another one.
+const MIN_CHECKPOINT_DISTANCE: u32 = 32;
+/// Tokens with which templates begin an answer, at most: the next turn may have others there.
+const GENERATION_PROMPT_TOKENS: u32 = 16;
+
+/// Reason for a checkpoint, the least valuable first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Rank {
+    /// A periodic one, or the boundary of an earlier turn.
+    Periodic,
+    /// End of a prefix that another conversation shares.
+    Branch,
+    /// A message boundary of the latest prompt.
+    Boundary,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Checkpoint {
+    pub(super) id: CheckpointId,
+    pub(super) position: u32,
+    pub(super) rank: Rank,
+}
+
+/// A position at which a prefill step has to end, for a checkpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Cut {
+    pub(crate) position: u32,
+    rank: Rank,
+}
+
+fn serves(checkpoint: u32, position: u32) -> bool {
+    (checkpoint..=checkpoint + MIN_CHECKPOINT_DISTANCE).contains(&position)
+}
+
+impl Row {
+    /// Ranks inherited checkpoints by the boundaries of a new prompt.
+    pub(super) fn rank_checkpoints(&mut self, boundaries: &[u32]) {
+        for checkpoint in &mut self.checkpoints {
+            if boundaries.iter().any(|at| serves(checkpoint.position, *at)) {
+                checkpoint.rank = Rank::Boundary;
+            } else if checkpoint.rank == Rank::Boundary {
+                checkpoint.rank = Rank::Periodic;
+            }
+        }
+    }
+
+    /// Index of the checkpoint to drop first, up to a rank. Periodic ones are thinned out evenly; of others the earliest
+    /// goes, since the next turn needs the last.
+    pub(super) fn least_checkpoint(&self, up_to: Rank) -> Option<usize> {
+        let key = |index: &usize| {
+            let Checkpoint { position, rank, .. } = self.checkpoints[*index];
+            let before = index.checked_sub(1).map_or(0, |i| self.checkpoints[i].position);
+            (rank, position - if rank == Rank::Periodic { before } else { 0 })
+        };
+        let indices = (0..self.checkpoints.len()).filter(|i| self.checkpoints[*i].rank <= up_to);
+        indices.min_by_key(key)
+    }
+
+    /// Bytes of its checkpoints up to a rank.
+    pub(super) fn checkpoint_bytes(&self, up_to: Rank) -> u64 {
+        let counted = self.checkpoints.iter().filter(|saved| saved.rank <= up_to);
+        counted.map(|saved| self.cost.checkpoint(saved.position)).sum()
+    }
+}
+
+impl KvCache {
+    /// Plans the checkpoints of a row that prefills `prompt` tokens and may grow to `longest`.
+    pub(crate) fn plan_cuts(
+        &self,
+        id: RowId,
+        (prompt, longest): (u32, u32),
+        boundaries: &[u32],
+        branch: u32,
+    ) -> Vec<Cut> {
+        let row = &self.rows[&id];
+        if row.cost.is_truncatable(longest) {
+            return Vec::new();
+        }
+        let guessed = [prompt.saturating_sub(GENERATION_PROMPT_TOKENS)];
+        let boundaries = if boundaries.is_empty() {
+            &guessed
+        } else {
+            boundaries
+        };
+        let cut = |rank| move |position| Cut { position, rank };
+        let periodic = (CHECKPOINT_INTERVAL..prompt.saturating_sub(CHECKPOINT_INTERVAL / 4))
+            .step_by(CHECKPOINT_INTERVAL as usize);
+        let wanted = boundaries.iter().copied().map(cut(Rank::Boundary));
+        let wanted = wanted
+            .chain(
+                (branch >= row.len() + MIN_STATE_TOKENS)
+                    .then_some(branch)
+                    .map(cut(Rank::Branch)),
+            )
+            .chain(periodic.map(cut(Rank::Periodic)));
+        let mut cuts: Vec<Cut> = Vec::new();
+        for cut in wanted.filter(|cut| (row.len().max(MIN_STATE_TOKENS)..prompt).contains(&cut.position)) {
+            let saved = row.checkpoints.iter().map(|saved| saved.position);
+            let mut others = saved.chain(cuts.iter().map(|other| other.position));
+            if !others.any(|other| serves(other, cut.position)) {
+                cuts.push(cut);
+            }
+        }
+        cuts
+    }
+
+    /// Takes the checkpoint of a cut that a row has reached, if memory allows.
+    pub(crate) fn save_checkpoint(&mut self, id: RowId, cut: Cut, now: Duration) {
+        let bytes = self.rows[&id].cost.checkpoint(cut.position);
+        loop {
+            let row = &self.rows[&id];
+            let is_over_budget =
+                row.checkpoint_bytes(Rank::Boundary) + bytes > self.budget / CHECKPOINT_BUDGET_DIVISOR;
+            let is_full = row.checkpoints.len() >= MAX_CHECKPOINTS_PER_ROW;
+            let up_to = if is_full { cut.rank } else { Rank::Periodic };
+            match row.least_checkpoint(up_to) {
+                _ if !is_full && !is_over_budget => break,
+                Some(index) => self.drop_checkpoint(id, index),
+                None if is_full || cut.rank == Rank::Periodic => return,
+                None => break,
+            }
+        }
+        let reclaim = match cut.rank {
+            Rank::Periodic => Reclaim::Cold { source: None },
+            Rank::Branch | Rank::Boundary => Reclaim::All { source: None },
+        };
+        if !self.reclaim(bytes, reclaim, now) {
+            return;
+        }
+        if let Some(row) = self.rows.get_mut(&id) {
+            let Cut { position, rank } = cut;
+            let id = self.pool.save_checkpoint(&row.model, row.slot, position, bytes);
+            row.checkpoints.push(Checkpoint { id, position, rank });
+        }
+    }
+
+    pub(super) fn drop_checkpoint(&mut self, id: RowId, index: usize) {
+        if let Some(row) = self.rows.get_mut(&id) {
+            let checkpoint = row.checkpoints.remove(index);
+            self.pool.release_checkpoint(&row.model, checkpoint.id);
+        }
+    }
+}

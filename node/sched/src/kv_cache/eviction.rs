@@ -1,0 +1,148 @@
+//! Frees cached rows and checkpoints, the least valuable first. A long row loses its end before it is dropped.
+
+use std::time::Duration;
+
+use super::checkpoints::Rank;
+use super::row::Row;
+use super::{KvCache, LONG_CAPACITY_STEP, SHORT_RESERVE_DIVISOR};
+use crate::kv_pool::RowId;
+use crate::row_cost::CAPACITY_STEP;
+
+/// Cached rows at most: every prompt is compared with each, and Metal limits the number of buffers.
+const MAX_CACHED_ROWS: usize = 256;
+/// Bytes of cached short rows at most, so that an editor's completions do not fill a large budget.
+const MAX_SHORT_BYTES: u64 = 2 << 30;
+
+/// What may be freed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reclaim {
+    /// Rows past their [expiry](Row::expiry), but for the source of a copy.
+    Cold { source: Option<RowId> },
+    /// Everything but running rows; the source of a copy last.
+    All { source: Option<RowId> },
+}
+
+impl KvCache {
+    /// Frees memory until `bytes` more fit the budget, and returns whether they do.
+    pub(super) fn reclaim(&mut self, bytes: u64, reclaim: Reclaim, now: Duration) -> bool {
+        if bytes > 0 && self.running_bytes() + bytes > self.budget {
+            return false;
+        }
+        loop {
+            let deficit = (self.allocated() + bytes).saturating_sub(self.budget);
+            if deficit == 0 {
+                return true;
+            }
+            if !self.free_some(deficit, reclaim, now) {
+                return false;
+            }
+        }
+    }
+
+    fn free_some(&mut self, deficit: u64, reclaim: Reclaim, now: Duration) -> bool {
+        let (Reclaim::Cold { source } | Reclaim::All { source }) = reclaim;
+        let evict = |cache: &mut Self, may_go: &dyn Fn(RowId, &Row) -> bool| {
+            let victim = cache.least_valuable(may_go);
+            victim.map(|victim| cache.evict(victim, deficit, now)).is_some()
+        };
+        let is_other = |id| Some(id) != source;
+        if self.pool.shrink(50, 0) || evict(self, &|id, row| is_other(id) && row.expiry() <= now) {
+            return true;
+        }
+        match reclaim {
+            Reclaim::Cold { .. } => false,
+            Reclaim::All { .. } => {
+                self.pool.shrink(100, 0)
+                    || self.drop_running_checkpoint(Rank::Periodic)
+                    || evict(self, &|id, row| is_other(id) && !row.is_long())
+                    || evict(self, &|id, _| is_other(id))
+                    || evict(self, &|_, _| true)
+                    || self.drop_running_checkpoint(Rank::Boundary)
+            }
+        }
+    }
+
+    fn cached(&self) -> impl Iterator<Item = (RowId, &Row)> {
+        let cached = self.rows.iter().filter(|(_, row)| !row.is_running);
+        cached.map(|(id, row)| (*id, row))
+    }
+
+    fn least_valuable(&self, may_go: &dyn Fn(RowId, &Row) -> bool) -> Option<RowId> {
+        let candidates = self.cached().filter(|(id, row)| may_go(*id, row));
+        candidates.min_by_key(|(_, row)| row.expiry()).map(|(id, _)| id)
+    }
+
+    fn drop_running_checkpoint(&mut self, up_to: Rank) -> bool {
+        let running = self.rows.iter().filter(|(_, row)| row.is_running);
+        let most = running
+            .filter_map(|(id, row)| Some((row.checkpoints.len(), *id, row.least_checkpoint(up_to)?)))
+            .max();
+        most.map(|(_, id, index)| self.drop_checkpoint(id, index))
+            .is_some()
+    }
+
+    /// Takes about `deficit` bytes from a cached row, or all of it.
+    fn evict(&mut self, id: RowId, deficit: u64, now: Duration) {
+        let row = &self.rows[&id];
+        if !row.is_long() || row.is_superseded {
+            return self.remove(id);
+        }
+        if row.checkpoint_bytes(Rank::Periodic) >= deficit
+            && let Some(index) = row.least_checkpoint(Rank::Periodic)
+        {
+            return self.drop_checkpoint(id, index);
+        }
+        // Trimming copies the row, so a cold one loses enough to make that rare.
+        let least = match row.expiry() <= now {
+            true => row.slot.capacity / 4,
+            false => LONG_CAPACITY_STEP / 2,
+        };
+        let fitting = row.cost.longest(row.size().bytes.saturating_sub(deficit));
+        let capacity = fitting.min((row.slot.capacity - least) / CAPACITY_STEP * CAPACITY_STEP);
+        let len = row.reusable(capacity.min(row.len()));
+        if len < LONG_CAPACITY_STEP {
+            return self.remove(id);
+        }
+        self.rewind(id, len);
+        self.resize(id, len.next_multiple_of(CAPACITY_STEP));
+    }
+
+    /// While the system needs memory back, only the latest and the longest warm row stay cached, such as a sub-agent and
+    /// its parent, and the reserve of short ones.
+    pub(crate) fn set_pressure(&mut self, is_under_pressure: bool, now: Duration) {
+        self.is_under_pressure = is_under_pressure;
+        self.limit_cached(now);
+    }
+
+    pub(super) fn limit_cached(&mut self, now: Duration) {
+        let mut short_limit = MAX_SHORT_BYTES;
+        if self.is_under_pressure {
+            short_limit = short_limit.min(self.budget / SHORT_RESERVE_DIVISOR);
+            let long = || self.cached().filter(|(_, row)| row.is_long());
+            let warm = || long().filter(|(_, row)| row.expiry() > now);
+            let kept = [
+                warm().max_by_key(|(_, row)| row.used),
+                warm().max_by_key(|(_, row)| row.len()),
+            ];
+            let is_kept = |id: &RowId| kept.iter().flatten().any(|(kept, _)| kept == id);
+            let older: Vec<RowId> = long().map(|(id, _)| id).filter(|id| !is_kept(id)).collect();
+            older.into_iter().for_each(|id| self.remove(id));
+            self.pool.shrink(100, 0);
+        }
+        loop {
+            let short = self.cached().filter(|(_, row)| !row.is_long());
+            let bytes = |(_, row): (RowId, &Row)| row.size().bytes + row.checkpoint_bytes(Rank::Boundary);
+            let victim = if short.map(bytes).sum::<u64>() > short_limit {
+                self.least_valuable(&|_, row| !row.is_long())
+            } else if self.cached().count() > MAX_CACHED_ROWS {
+                self.least_valuable(&|_, _| true)
+            } else {
+                None
+            };
+            match victim {
+                Some(victim) => self.remove(victim),
+                None => return,
+            }
+        }
+    }
+}

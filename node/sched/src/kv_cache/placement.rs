@@ -1,0 +1,240 @@
+//! Gives an admitted sequence its row, with the longest cached prefix of its tokens.
+
+use std::time::Duration;
+
+use pomona_common::ModelName;
+
+use super::eviction::Reclaim;
+use super::row::{Row, common_prefix};
+use super::{KvCache, LONG_CAPACITY_STEP, MIN_PREFIX_TOKENS, RowSize, has_spare_rows};
+use crate::kv_pool::{KvOp, KvSlot, RowId, SlabId};
+
+/// Recent prompts that new ones are compared with.
+const HISTORY_PROMPTS: usize = 64;
+/// Tokens of a prompt that are remembered for comparison. Longer prefixes are found in rows.
+const HISTORY_TOKENS: usize = 4096;
+/// Rows by which a shared slab grows at most.
+const MAX_SLAB_GROWTH: u32 = 32;
+
+/// The tokens of a sequence, as the cache sees them.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Prompt<'a> {
+    pub(crate) model: &'a ModelName,
+    pub(crate) salt: u64,
+    pub(crate) tokens: &'a [u32],
+    /// Ascending lengths of prefixes that later prompts are expected to share.
+    pub(crate) boundaries: &'a [u32],
+    /// Whether a cached prefix may take the place of computing it.
+    pub(crate) reads_cache: bool,
+}
+
+impl Prompt<'_> {
+    /// Values of [`Row::question_end`] and [`Row::last_message_end`].
+    fn message_ends(&self) -> (u32, u32) {
+        let nearly_all = (self.tokens.len() - self.tokens.len() / 16) as u32;
+        let last = self.boundaries.last().copied().unwrap_or(nearly_all);
+        (self.boundaries.get(1).copied().unwrap_or(last), last)
+    }
+}
+
+/// A row with a prefix of a prompt.
+#[derive(Debug, Clone, Copy)]
+struct Hit {
+    row: RowId,
+    /// Number of equal tokens.
+    common: u32,
+    /// Those of them that can be continued.
+    reusable: u32,
+    is_next_turn: bool,
+}
+
+impl KvCache {
+    /// Rows in the scope of a prompt. One token is always left to compute.
+    fn hits(&self, prompt: Prompt<'_>) -> impl Iterator<Item = Hit> {
+        let tokens = &prompt.tokens[..prompt.tokens.len().saturating_sub(1)];
+        let is_peer = move |row: &Row| prompt.reads_cache && row.is_in_scope(prompt.model, prompt.salt);
+        let rows = self.rows.iter().filter(move |(_, row)| is_peer(row));
+        rows.map(move |(id, row)| {
+            let common = common_prefix(&row.tokens, tokens);
+            Hit {
+                row: *id,
+                common,
+                reusable: row.reusable(common),
+                is_next_turn: row.is_continued_by(common),
+            }
+        })
+    }
+
+    fn best_hit(&self, prompt: Prompt<'_>) -> Option<Hit> {
+        let hits = self.hits(prompt).filter(|hit| hit.reusable >= MIN_PREFIX_TOKENS);
+        hits.max_by_key(|hit| (hit.reusable, hit.is_next_turn, hit.common))
+    }
+
+    /// Number of a prompt's first tokens that are cached.
+    pub(crate) fn cached_prefix(&self, prompt: Prompt<'_>) -> u32 {
+        self.best_hit(prompt).map_or(0, |hit| hit.reusable)
+    }
+
+    /// As [`KvCache::cached_prefix`], and keeps the last turn of a waiting prompt from early eviction.
+    pub(crate) fn expect(&mut self, prompt: Prompt<'_>, now: Duration) -> u32 {
+        let Some(hit) = self.best_hit(prompt) else {
+            return 0;
+        };
+        if let Some(row) = self.rows.get_mut(&hit.row).filter(|_| hit.is_next_turn) {
+            (row.used, row.was_continued, row.is_superseded) = (now, true, false);
+        }
+        hit.reusable
+    }
+
+    /// Remembers a new prompt, and returns the longest prefix that it shares with another conversation: a system prompt
+    /// or template, found without configuration.
+    pub(crate) fn branch_point(&mut self, prompt: Prompt<'_>) -> u32 {
+        let in_rows = self.hits(prompt).max_by_key(|hit| hit.common);
+        let Some(model) = self.models.get_mut(prompt.model) else {
+            return 0;
+        };
+        let head = &prompt.tokens[..prompt.tokens.len().saturating_sub(1).min(HISTORY_TOKENS)];
+        let recent = model.history.iter().filter(|(salt, _)| *salt == prompt.salt);
+        let in_history = recent.map(|(_, tokens)| common_prefix(tokens, head)).max();
+        if model.history.len() == HISTORY_PROMPTS {
+            model.history.pop_front();
+        }
+        model.history.push_back((prompt.salt, head.to_vec()));
+        match in_rows {
+            Some(hit) if hit.is_next_turn && hit.reusable > 0 => 0,
+            _ => in_history.max(in_rows.map(|hit| hit.common)).unwrap_or(0),
+        }
+    }
+
+    /// Gives a prompt a row of a size that the cache [holds](KvCache::holds) beside the running ones. Returns the row,
+    /// and the number of tokens that are in it already.
+    pub(crate) fn place(&mut self, prompt: Prompt<'_>, size: RowSize, now: Duration) -> (RowId, u32) {
+        let hit = self.best_hit(prompt);
+        let id = match hit.filter(|hit| self.should_take_over(*hit, size)) {
+            Some(hit) => self.take_over(hit, size, now),
+            None => {
+                let is_large = |hit: &Hit| hit.reusable as usize >= prompt.tokens.len() / 8;
+                self.new_row(prompt, size, hit.filter(is_large).map(|hit| hit.row), now)
+            }
+        };
+        let Some(row) = self.rows.get_mut(&id) else {
+            unreachable!("running rows are not evicted");
+        };
+        (row.question_end, row.last_message_end) = prompt.message_ends();
+        row.was_continued = hit.is_some_and(|hit| hit.is_next_turn);
+        row.is_superseded = false;
+        row.rank_checkpoints(prompt.boundaries);
+        (id, row.len())
+    }
+
+    /// Whether a sequence continues in a cached row itself, which loses what follows the prefix, instead of a copy.
+    fn should_take_over(&self, hit: Hit, size: RowSize) -> bool {
+        let row = &self.rows[&hit.row];
+        if !size.is_own || row.is_running {
+            return false;
+        }
+        let is_same_conversation = hit.common >= row.question_end;
+        let copy_evicts = self.allocated() + size.bytes > self.budget;
+        let left_to_source = self.budget.saturating_sub(self.running_bytes() + size.bytes);
+        let worth_keeping = row.size().bytes.min(2 * row.cost.of(hit.reusable.into()));
+        hit.is_next_turn
+            || (is_same_conversation && copy_evicts)
+            || left_to_source < worth_keeping + row.cost.checkpoint(hit.reusable)
+    }
+
+    fn take_over(&mut self, hit: Hit, size: RowSize, now: Duration) -> RowId {
+        self.rewind(hit.row, hit.reusable);
+        self.rows.entry(hit.row).and_modify(|row| row.is_running = true);
+        let had = self.size_of(hit.row);
+        // Admission has counted `size`, so a row that is somewhat larger is copied only if its memory is missed.
+        let is_spare =
+            had.capacity <= size.capacity + LONG_CAPACITY_STEP && 2 * self.running_bytes() <= self.budget;
+        if had.capacity < size.capacity || !is_spare {
+            let growth = size.bytes.saturating_sub(had.bytes);
+            self.reclaim(growth, Reclaim::All { source: None }, now);
+            self.resize(hit.row, size.capacity);
+        }
+        hit.row
+    }
+
+    /// Allocates a row, evicting `source` last, and copies the prefix that is cached then.
+    fn new_row(&mut self, prompt: Prompt<'_>, size: RowSize, source: Option<RowId>, now: Duration) -> RowId {
+        self.last_row += 1;
+        let id = self.last_row;
+        let slot = self.allocate(prompt.model, id, size, source, now);
+        let mut row = Row {
+            model: prompt.model.clone(),
+            cost: self.cost(prompt.model),
+            salt: prompt.salt,
+            slot,
+            tokens: Vec::new(),
+            ring_start: 0,
+            has_valid_state: true,
+            checkpoints: Vec::new(),
+            is_running: true,
+            last_message_end: 0,
+            question_end: 0,
+            used: now,
+            was_continued: false,
+            is_superseded: false,
+        };
+        let hit = self.best_hit(prompt);
+        // Rows with states are always new, and so are zero.
+        if let Some(hit) = hit {
+            self.copy_prefix(hit, &mut row);
+        }
+        self.rows.insert(id, row);
+        if let Some(hit) = hit.filter(|hit| hit.is_next_turn) {
+            self.remove(hit.row);
+        }
+        id
+    }
+
+    fn allocate(
+        &mut self,
+        model: &ModelName,
+        id: RowId,
+        size: RowSize,
+        source: Option<RowId>,
+        now: Duration,
+    ) -> KvSlot {
+        let slab = match size.is_own {
+            true => SlabId::Own(id),
+            false => SlabId::Shared(size.capacity),
+        };
+        let (rows, used) = self.pool.rows(model, slab);
+        if rows == used {
+            // Growing rewrites the slab, so it doubles where that costs no warm row.
+            let doubled = rows.clamp(1, MAX_SLAB_GROWTH);
+            let has_room = has_spare_rows(self.cost(model))
+                && doubled > 1
+                && self.reclaim(u64::from(doubled) * size.bytes, Reclaim::Cold { source }, now);
+            let added = if has_room { doubled } else { 1 };
+            self.reclaim(u64::from(added) * size.bytes, Reclaim::All { source }, now);
+            self.pool
+                .resize(model, slab, rows + added, size.capacity, self.cost(model));
+        }
+        self.pool.occupy(model, slab, id)
+    }
+
+    fn copy_prefix(&mut self, hit: Hit, row: &mut Row) {
+        let Some(source) = self.rows.get_mut(&hit.row) else {
+            return;
+        };
+        let (from, to, tokens) = (source.slot, row.slot, hit.reusable);
+        self.pool.push(&row.model, KvOp::Copy { from, to, tokens });
+        row.tokens = source.tokens[..tokens as usize].to_vec();
+        row.ring_start = source.ring_start;
+        let shared = source.checkpoints.iter().filter(|saved| saved.position <= tokens);
+        row.checkpoints = shared.copied().collect();
+        for checkpoint in &row.checkpoints {
+            self.pool.share_checkpoint(checkpoint.id);
+        }
+        if let Some(checkpoint) = row.checkpoints.last().filter(|_| !source.can_truncate(tokens)) {
+            let id = checkpoint.id;
+            self.pool.push(&row.model, KvOp::RestoreCheckpoint { id, to });
+            row.note_restore(tokens);
+        }
+        source.is_superseded |= !source.is_running && hit.common >= source.question_end;
+    }
+}

@@ -1,0 +1,71 @@
+//! The unit of work that the scheduler hands to the engine.
+
+use std::time::Duration;
+
+use pomona_common::protocol::engine::PromptStep;
+use pomona_common::{Class, ModelName};
+
+use crate::kv_pool::KvSlot;
+use crate::sequence::SequenceId;
+use crate::tier::Tier;
+
+/// One pass of one model over some rows.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Step {
+    /// The most urgent class among its rows.
+    pub class: Class,
+    pub(crate) tier: Tier,
+    pub model: ModelName,
+    /// Ordered by slab and row.
+    pub rows: Vec<RowWork>,
+    /// Running sequences of this model that take no part.
+    pub paused: Vec<SequenceId>,
+}
+
+impl Step {
+    /// Whether the engine should check for more urgent work during the step, see [`Scheduler::interrupt`](crate::Scheduler::interrupt).
+    pub fn is_interruptible(&self) -> bool {
+        self.tier != Tier::Interactive
+    }
+
+    /// Prompt tokens in it.
+    pub fn prefill(&self) -> u32 {
+        self.rows.iter().map(|row| row.len).filter(|len| *len > 1).sum()
+    }
+
+    /// Tokens that are attended to.
+    pub fn context(&self) -> u64 {
+        self.rows.iter().map(|row| u64::from(row.start + row.len)).sum()
+    }
+
+    /// Measurement to report for a step with interactive prompt tokens that took this long on the device.
+    pub fn prompt(&self, took: Duration) -> Option<PromptStep> {
+        let tokens = self.prefill();
+        (self.class == Class::Interactive && tokens > 0).then(|| PromptStep {
+            model: self.model.clone(),
+            tokens,
+            context: self.context(),
+            took_us: took.as_micros().try_into().unwrap_or(u64::MAX),
+        })
+    }
+}
+
+/// One row of a step.
+#[derive(Debug, Clone, PartialEq)]
+pub struct RowWork {
+    pub id: SequenceId,
+    pub kv_slot: KvSlot,
+    /// Position of the first token that is fed.
+    pub start: u32,
+    /// Tokens that are fed.
+    pub len: u32,
+    /// Whether the step yields a new token: the last known token is fed.
+    pub emits: bool,
+}
+
+impl RowWork {
+    /// Whether its KV row has no room for another token after it.
+    pub fn fills_place(&self) -> bool {
+        self.start + self.len >= self.kv_slot.capacity
+    }
+}
