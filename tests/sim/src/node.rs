@@ -235,7 +235,7 @@ impl Node {
                     let is_made_here = self.engine.makes((Requester::Here, number)).is_some();
                     if generation.class == Class::Interactive
                         && is_made_here
-                        && !self.may_leave(&generation, now)
+                        && !self.may_leave(number, &generation, now)
                     {
                         effects.push(Effect::Strays(number));
                     }
@@ -262,7 +262,7 @@ impl Node {
         let (class, model) = (generation.class, generation.model.clone());
         let hold = Fallback::of(class).hold().as_millis() as u64;
         let view = self.view(Some(&generation), now);
-        let may_leave = self.may_leave(&generation, now);
+        let may_leave = self.may_leave(number, &generation, now);
         self.answers.ask(number, generation, hold, now);
         let next = self.answers.advance_one(number, &view, now);
         let strays = class == Class::Interactive

@@ -8,6 +8,7 @@ use pomona_common::{Generation, Slo};
 use pomona_node_decide::{IngressTarget, Strain};
 
 use super::Node;
+use crate::engine::Requester;
 
 /// Milliseconds for which steps count while the Mac reports heat, as in docs/routing.md.
 const SLOW_STEPS: u64 = 300_000;
@@ -39,7 +40,7 @@ impl Node {
 
     /// Whether a request may leave although the node is awake and has the model: by the Mac's true speed its prefill
     /// takes over `SLOWED_MS` longer than usual, now or when the steps ran that the node goes by.
-    pub(super) fn may_leave(&self, asked: &Generation, now: u64) -> bool {
+    pub(super) fn may_leave(&self, number: u64, asked: &Generation, now: u64) -> bool {
         let running = self.machine.running(now);
         let counts = if Strain::of(&self.mac.report()).is_warm {
             SLOW_STEPS
@@ -49,7 +50,9 @@ impl Node {
         let lately = self.slowed.filter(|(at, _)| running - at <= counts);
         let times = lately.map_or(1.0, |(_, times)| times).max(self.mac.times());
         let record = self.engine.models().find(|record| record.name == asked.model);
-        let kept = self.engine.kept(asked);
+        // Once it runs, its own row counts as cached.
+        let admitted = self.engine.cached_of((Requester::Here, number));
+        let kept = admitted.unwrap_or_else(|| self.engine.kept(asked));
         let tokens = (asked.prompt.len() as u32).saturating_sub(kept);
         let usual_ms = record.map_or(0.0, |record| self.mac.usual_ms(record.weight_bytes, tokens));
         usual_ms * (times - 1.0) > SLOWED_MS
