@@ -148,7 +148,7 @@ fn the_debian_package_is_installed_into_an_empty_root() {
 #[test]
 fn programs_from_a_git_url_answer() {
     let Some(prefix) = std::env::var_os("POMONA_TEST_INSTALLED") else {
-        println!("SKIPPED for now: `cargo xtask test` runs this last, once they are built");
+        println!("SKIPPED installation from a git URL: run `cargo xtask test install`");
         return;
     };
     first_start(&fs::canonicalize(prefix).unwrap());

@@ -7,13 +7,7 @@ use anyhow::ensure;
 
 use crate::commands::run;
 
-/// Settings for a quick build.
-pub(crate) const UNOPTIMISED: [(&str, &str); 2] = [
-    ("CARGO_PROFILE_RELEASE_OPT_LEVEL", "0"),
-    ("CARGO_PROFILE_RELEASE_DEBUG", "false"),
-];
-
-pub(crate) fn install(prefix: &Path, settings: &[(&str, &str)]) -> anyhow::Result<()> {
+pub(crate) fn install(prefix: &Path) -> anyhow::Result<()> {
     let repository = tempfile::tempdir()?;
     for arguments in [
         "init -q",
@@ -33,7 +27,6 @@ pub(crate) fn install(prefix: &Path, settings: &[(&str, &str)]) -> anyhow::Resul
         .arg(crate::root().join("install.sh"))
         .args(["--git", &url, "--prefix", "."])
         .current_dir(prefix)
-        .envs(settings.iter().copied())
         .output()?;
     ensure!(
         output.status.success(),

@@ -42,7 +42,11 @@ pub(crate) enum Kind {
 }
 
 /// Tests that the usual run leaves out, with the reason.
-const LONG_TESTS: [(&str, &str); 7] = [
+const LONG_TESTS: [(&str, &str); 8] = [
+    (
+        "installation from a git URL",
+        "builds everything again; `cargo xtask test install` runs it, archive and package were installed",
+    ),
     (
         "Claude Code's conversation on a real model",
         "long; `cargo xtask test agent` runs it, conversations on scale models ran",
@@ -119,24 +123,19 @@ fn all(full: bool, report: &mut Report) -> anyhow::Result<()> {
         .envs(browser)
         .envs(prometheus.map(|program| ("POMONA_TEST_PROMETHEUS", program)))
         .envs(servers);
-    let prefix = tempfile::tempdir()?;
     idle::beside(
         report,
         |report| report.step("tests", || run("cargo test", &mut command)),
         |report| {
-            // First, since the others would keep `cargo test` from the lock of the build folder.
-            report.step("install from git", || {
-                git_install::install(prefix.path(), &git_install::UNOPTIMISED)
-            })?;
             verify::verify(report)?;
             darwin::check(report)
         },
     )?;
-    chat_with_installed(prefix.path(), report)?;
     report.step("agent's prefills", || bench::agent::check_counts(&programs))?;
     if full {
         // With the features that programs have by themselves, as people build them.
         report.step("product", || up::build().map(|_| ()))?;
+        install(report)?;
     } else {
         for (name, why) in LONG_TESTS {
             report.skip(name, why);
@@ -218,15 +217,11 @@ fn agent(report: &mut Report) -> anyhow::Result<()> {
 fn install(report: &mut Report) -> anyhow::Result<()> {
     prepare(report)?;
     let prefix = tempfile::tempdir()?;
-    report.step("install from git", || git_install::install(prefix.path(), &[]))?;
-    chat_with_installed(prefix.path(), report)
-}
-
-fn chat_with_installed(prefix: &Path, report: &mut Report) -> anyhow::Result<()> {
+    report.step("install from git", || git_install::install(prefix.path()))?;
     report.step("installed programs", || {
         run(
             "cargo test",
-            e2e(&["a_git_url"])?.env("POMONA_TEST_INSTALLED", prefix),
+            e2e(&["a_git_url"])?.env("POMONA_TEST_INSTALLED", prefix.path()),
         )
     })
 }
