@@ -6,7 +6,7 @@ use pomona_common::ModelName;
 
 use super::eviction::Reclaim;
 use super::row::{Row, common_prefix};
-use super::{KvCache, LONG_CAPACITY_STEP, MIN_PREFIX_TOKENS, RowSize, has_spare_rows};
+use super::{KvCache, LONG_CAPACITY_STEP, MAX_SHARED_CAPACITY, MIN_PREFIX_TOKENS, RowSize, has_spare_rows};
 use crate::kv_pool::{KvOp, KvSlot, RowId, SlabId};
 
 /// Recent prompts that new ones are compared with.
@@ -66,7 +66,10 @@ impl KvCache {
     }
 
     fn best_hit(&self, prompt: Prompt<'_>) -> Option<Hit> {
-        let hits = self.hits(prompt).filter(|hit| hit.reusable >= MIN_PREFIX_TOKENS);
+        // Beside a long prefill the fixed cost of a copy does not matter.
+        let is_long = prompt.tokens.len() > MAX_SHARED_CAPACITY as usize;
+        let least = if is_long { 1 } else { MIN_PREFIX_TOKENS };
+        let hits = self.hits(prompt).filter(|hit| hit.reusable >= least);
         hits.max_by_key(|hit| (hit.reusable, hit.is_next_turn, hit.common))
     }
 
