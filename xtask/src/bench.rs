@@ -109,7 +109,8 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
         let failed = Samples::from_iter([Err(error)]);
         (json!({ "whole run": failed.cell() }), Value::Null)
     });
-    figures::keep(name, &result, &raw)?;
+    let notes: &[&str] = if name == "agent" { &agent::NOTES } else { &[] };
+    figures::keep(name, notes, &result, &raw)?;
     println!("{}", json!({ "figures": result, "ran": [name], "skipped": [] }));
     figures::verdict(&result)
 }

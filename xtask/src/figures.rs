@@ -35,10 +35,10 @@ Every figure comes from the command of its section. `cargo xtask bench page` wri
 ";
 
 /// Keeps a result with its raw samples, and writes the page anew.
-pub(crate) fn keep(name: &str, figures: &Value, raw: &Value) -> anyhow::Result<()> {
+pub(crate) fn keep(name: &str, notes: &[&str], figures: &Value, raw: &Value) -> anyhow::Result<()> {
     let folder = crate::root().join("docs/benchmarks");
     fs::create_dir_all(&folder)?;
-    write(&folder.join(format!("{name}.json")), name, &[], figures, raw)?;
+    write(&folder.join(format!("{name}.json")), name, notes, figures, raw)?;
     write_page()
 }
 

@@ -25,6 +25,13 @@ const PARTS_VARIABLE: &str = "POMONA_BENCH_AGENT";
 const EDITOR: &str = "editor";
 const PEER: &str = "peer";
 
+pub(super) const NOTES: [&str; 2] = [
+    "Scale models have real token counts and chat templates, and 1/256 of the KV bytes under 1/256 of a 32 GB Mac's budget. \
+     The attention model stops at its usable context.",
+    "Scratch memory and time slices are not scaled. With one layer of full attention, a row that grows is in memory twice; a \
+     real model copies it layer by layer. The editor has a model of its own.",
+];
+
 /// Returns the figures and the raw samples. Counts are deterministic, so only times take `rounds`.
 pub(super) fn agent(rounds: usize) -> anyhow::Result<(Value, Value)> {
     let selection = std::env::var(PARTS_VARIABLE).ok();
