@@ -210,7 +210,10 @@ impl Echo {
             | EngineCommand::Short(_)
             | EngineCommand::AutomaticBudget { .. }
             | EngineCommand::Speculation(_)
-            | EngineCommand::DiskCache(_) => Ok(()),
+            | EngineCommand::DiskCache(_)
+            | EngineCommand::FetchKv { .. }
+            | EngineCommand::ServeKv { .. }
+            | EngineCommand::ModelOptions { .. } => Ok(()),
             EngineCommand::Report => {
                 self.send(&EngineEvent::Progress(self.steps))?;
                 let report = self.report();

@@ -329,6 +329,7 @@ mod tests {
             scores_prompt: false,
             boundaries: Vec::new(),
             encoding: None,
+            kv_source: None,
         })
     }
 
@@ -462,6 +463,7 @@ mod tests {
             disk_tokens,
             drafted_tokens: 4,
             accepted_tokens,
+            peer_tokens: 0,
         };
         let accounting = Accounting {
             cached_tokens: 2,

@@ -25,7 +25,7 @@ use crate::policy::spending::{Account, Batch, Charged, Windows};
 use crate::policy::trial::Trial;
 use crate::protocol::admin::AdminCall;
 use crate::protocol::encoding::{ENCODINGS_SINCE, Encoding};
-use crate::protocol::generation::{Generation, Seek};
+use crate::protocol::generation::{Generation, REUSE_SINCE, Seek};
 use crate::protocol::store::{STORE_REQUESTS_SINCE, StoreRequest};
 use crate::protocol::text_request::TextRequest;
 use crate::store_key::StoreKey;
@@ -268,6 +268,8 @@ pub enum Extension {
     Boundaries(Vec<u32>),
     /// Carries the field [`Generation::encoding`].
     Encoding(Encoding),
+    /// Carries the field [`Generation::kv_source`]. It is a hint, so older peers get the request without it.
+    KvSource(NodeId),
 }
 
 /// Version of the protocol that brought [`Extension`].
@@ -287,6 +289,7 @@ impl Extension {
             Extension::ScoresPrompt => PROMPT_SCORES_SINCE,
             Extension::Boundaries(_) => CONTEXTS_SINCE,
             Extension::Encoding(_) => ENCODINGS_SINCE,
+            Extension::KvSource(_) => REUSE_SINCE,
             _ => EXTENSIONS_SINCE,
         }
     }
@@ -314,7 +317,8 @@ impl StreamRequest {
         let has_boundaries = protocol >= CONTEXTS_SINCE && !generation.boundaries.is_empty();
         let encoding = generation.encoding.as_deref().cloned();
         let changes_answer = generation.grammar.is_some() || generation.scores_prompt || encoding.is_some();
-        if changes_answer || body.is_some() || has_boundaries {
+        let kv_source = generation.kv_source.filter(|_| protocol >= REUSE_SINCE);
+        if changes_answer || body.is_some() || has_boundaries || kv_source.is_some() {
             let mut extensions = Vec::new();
             let grammar = generation.grammar.as_deref().map(str::to_owned);
             extensions.extend(grammar.map(Extension::Grammar));
@@ -325,6 +329,7 @@ impl StreamRequest {
             extensions.extend(generation.scores_prompt.then_some(Extension::ScoresPrompt));
             extensions.extend(has_boundaries.then(|| Extension::Boundaries(generation.boundaries.clone())));
             extensions.extend(encoding.map(Extension::Encoding));
+            extensions.extend(kv_source.map(Extension::KvSource));
             return StreamRequest::GenerateWith(Box::new(generation), extensions);
         }
         if generation.seek == Seek::Better {
@@ -366,6 +371,7 @@ impl StreamRequest {
                         Extension::Grammar(grammar) => generation.grammar = Some(grammar.into()),
                         Extension::ScoresPrompt => generation.scores_prompt = true,
                         Extension::Encoding(encoding) => generation.encoding = Some(Arc::new(encoding)),
+                        Extension::KvSource(node) => generation.kv_source = Some(node),
                         Extension::Boundaries(boundaries) => {
                             generation.boundaries = valid_boundaries(boundaries, generation.prompt.len());
                         }
@@ -480,6 +486,20 @@ mod tests {
                 );
             }
         }
+        Ok(())
+    }
+
+    #[test]
+    fn released_peers_get_a_request_without_its_kv_source() -> Result<(), crate::id::IdError> {
+        let generation = Generation {
+            kv_source: Some(NodeId::from_bits(7)),
+            ..Generation::canary("m".parse()?)
+        };
+        for protocol in OLDEST_PROTOCOL..REUSE_SINCE {
+            let request = StreamRequest::generate(generation.clone(), protocol);
+            assert_eq!(request.since(), OLDEST_PROTOCOL, "{protocol}");
+        }
+        assert_eq!(StreamRequest::generate(generation, PROTOCOL).since(), REUSE_SINCE);
         Ok(())
     }
 

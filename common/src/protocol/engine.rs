@@ -93,6 +93,36 @@ pub enum EngineCommand {
     Speculation(bool),
     /// Where and for which keys to keep KV on disk; sent again after every change. No disk is used until this is sent.
     DiskCache(DiskCacheSettings),
+    /// Sent just before the sequence's start. The engine connects when the sequence is admitted, and only if memory and
+    /// disk lack enough of its KV.
+    FetchKv {
+        sequence: u64,
+        /// A Unix socket on which the node listens, for this one transfer.
+        socket: String,
+    },
+    /// Connect to the socket at once, and serve KV of only this model and salt.
+    ServeKv {
+        /// A Unix socket on which the node listens, for this one transfer.
+        socket: String,
+        model: ModelName,
+        /// Digest of the model's weights.
+        weights: String,
+        salt: u64,
+    },
+    /// Applies to the model's next `Load` only. Not sent for the default options.
+    ModelOptions {
+        model: ModelName,
+        options: ModelOptions,
+    },
+}
+
+/// How an engine runs one model.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ModelOptions {
+    /// Bits of a quantised KV cache; `None` keeps the type of the model's activations.
+    pub kv_bits: Option<u8>,
+    /// Folder of a smaller model with the same tokenizer that drafts tokens.
+    pub draft_folder: Option<String>,
 }
 
 impl EngineCommand {

@@ -62,6 +62,9 @@ pub struct Generation {
     /// Asks for vectors of the prompt's inputs instead of tokens. Sent beside the generation as well.
     #[serde(skip)]
     pub encoding: Option<Arc<Encoding>>,
+    /// A node that probably has KV of `prompt` and `resume`. Sent beside the generation as well.
+    #[serde(skip)]
+    pub kv_source: Option<NodeId>,
 }
 
 /// Acceptable targets for an answer.
@@ -98,6 +101,7 @@ impl Generation {
             scores_prompt: false,
             boundaries: Vec::new(),
             encoding: None,
+            kv_source: None,
         }
     }
 
@@ -226,14 +230,14 @@ pub enum GenerationEvent {
     Progress,
     /// The vectors of all inputs of an [encoding](Generation::encoding), once, instead of chunks.
     Vectors(Vectors),
-    /// Work that the disk cache and speculation saved, if any. Sent once, before `Finished`.
+    /// Work that the disk cache, other nodes and speculation saved, if any. Sent once, before `Finished`.
     Reuse(Reuse),
 }
 
 /// Version of the protocol that brought [`Reuse`], and the engine's commands for it.
 pub const REUSE_SINCE: u16 = 21;
 
-/// Tokens of one answer that came from the disk cache or from drafts.
+/// Tokens of one answer that came from the disk cache, another node or drafts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reuse {
     /// Prompt tokens that were read from disk; part of [`Accounting::cached_tokens`].
@@ -241,6 +245,8 @@ pub struct Reuse {
     pub drafted_tokens: u32,
     /// Drafted tokens that became part of the answer.
     pub accepted_tokens: u32,
+    /// Prompt tokens whose KV came from another node; part of [`Accounting::cached_tokens`], beside `disk_tokens`.
+    pub peer_tokens: u32,
 }
 
 impl Reuse {
@@ -251,8 +257,10 @@ impl Reuse {
     /// Limits each part to its whole, since a peer may report anything.
     #[must_use]
     pub fn within(self, accounting: &Accounting) -> Self {
+        let disk_tokens = self.disk_tokens.min(accounting.cached_tokens);
         Self {
-            disk_tokens: self.disk_tokens.min(accounting.cached_tokens),
+            disk_tokens,
+            peer_tokens: self.peer_tokens.min(accounting.cached_tokens - disk_tokens),
             accepted_tokens: self.accepted_tokens.min(self.drafted_tokens),
             ..self
         }

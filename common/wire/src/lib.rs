@@ -279,6 +279,7 @@ mod tests {
             scores_prompt: false,
             boundaries: Vec::new(),
             encoding: None,
+            kv_source: None,
         })
     }
 
@@ -432,15 +433,23 @@ mod tests {
     }
 
     #[test]
-    fn golden_frames_of_reuse_still_decode() -> Result<(), WireError> {
+    fn golden_frames_of_reuse_still_decode() -> Result<(), Box<dyn std::error::Error>> {
         let reuse = GenerationEvent::Reuse(pomona_common::Reuse {
             disk_tokens: 1,
             drafted_tokens: 3,
             accepted_tokens: 2,
+            peer_tokens: 4,
         });
-        assert_eq!(hex::encode(encode(&reuse)?), "0600000004010c010302");
+        assert_eq!(hex::encode(encode(&reuse)?), "0700000004010c01030204");
         assert_eq!(reuse.since(), Some(21));
         assert!(hex::encode(encode(&EngineCommand::Speculation(true))?).ends_with("1001"));
+        let moved = Generation {
+            kv_source: Some(pomona_common::NodeId::from_bits(7)),
+            ..generation()?
+        };
+        let frame = encode(&StreamRequest::generate(moved.clone(), 21))?;
+        let read = decode_body::<StreamRequest>(&frame[4..])?;
+        assert_eq!(read.whole(), StreamRequest::Generate(Box::new(moved)));
         Ok(())
     }
 

@@ -10,7 +10,7 @@ use pomona_common::protocol::admin::{AdminCall, AdminFrame};
 use pomona_common::protocol::control::{
     CoordinatorMessage, NodeMessage, PROTOCOL, StreamRequest, TextBundle,
 };
-use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand, EngineEvent};
+use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand, EngineEvent, ModelOptions};
 use pomona_common::protocol::generation::{Chunk, TokenLogprob};
 use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
 use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
@@ -325,6 +325,7 @@ fn reuse_messages() -> Vec<Vec<u8>> {
         disk_tokens: 1,
         drafted_tokens: 3,
         accepted_tokens: 2,
+        peer_tokens: 4,
     };
     let settings = DiskCacheSettings {
         folder: "f".into(),
@@ -335,7 +336,26 @@ fn reuse_messages() -> Vec<Vec<u8>> {
         daily_write_bytes: 4,
         scopes: [0, 5].into(),
     };
+    let (model, socket) = (model().name, String::from("s"));
+    let moved = Generation {
+        kv_source: Some(NodeId::from_bits(2)),
+        ..Generation::canary(model.clone())
+    };
+    let serve = EngineCommand::ServeKv {
+        socket: socket.clone(),
+        model: model.clone(),
+        weights: "w".into(),
+        salt: 5,
+    };
+    let options = ModelOptions {
+        kv_bits: Some(8),
+        draft_folder: Some("d".into()),
+    };
     vec![
+        framed(2, &StreamRequest::generate(moved, PROTOCOL)),
+        framed(5, &EngineCommand::FetchKv { sequence: 1, socket }),
+        framed(5, &serve),
+        framed(5, &EngineCommand::ModelOptions { model, options }),
         framed(3, &GenerationEvent::Reuse(reuse)),
         framed(5, &EngineCommand::Speculation(true)),
         framed(5, &EngineCommand::DiskCache(settings)),

@@ -182,7 +182,10 @@ impl Adapter {
             // Servers manage their own memory, cache and decoding.
             EngineCommand::AutomaticBudget { .. }
             | EngineCommand::Speculation(_)
-            | EngineCommand::DiskCache(_) => Ok(()),
+            | EngineCommand::DiskCache(_)
+            | EngineCommand::FetchKv { .. }
+            | EngineCommand::ServeKv { .. }
+            | EngineCommand::ModelOptions { .. } => Ok(()),
             EngineCommand::Slos(slos) => {
                 self.slos = *slos;
                 Ok(())

@@ -78,6 +78,7 @@ impl Request {
             scores_prompt: false,
             boundaries: Vec::new(),
             encoding: None,
+            kv_source: None,
         }
     }
 }

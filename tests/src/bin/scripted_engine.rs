@@ -128,6 +128,9 @@ impl<W: Write> Scripted<W> {
             | EngineCommand::Slos(_)
             | EngineCommand::Speculation(_)
             | EngineCommand::DiskCache(_)
+            | EngineCommand::FetchKv { .. }
+            | EngineCommand::ServeKv { .. }
+            | EngineCommand::ModelOptions { .. }
             | EngineCommand::Short(_) => Ok(()),
         }
     }

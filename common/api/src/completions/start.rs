@@ -213,6 +213,7 @@ impl Start<'_> {
             scores_prompt: self.request.scores_prompt(),
             boundaries: prompt.boundaries.clone(),
             encoding: None,
+            kv_source: None,
         }
     }
 }

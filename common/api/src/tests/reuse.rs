@@ -13,6 +13,7 @@ const REUSE: Reuse = Reuse {
     disk_tokens: 3,
     drafted_tokens: 5,
     accepted_tokens: 2,
+    peer_tokens: 0,
 };
 
 fn reuse_of(entry: &Value) -> [&Value; 3] {
@@ -109,6 +110,7 @@ async fn reported_reuse_is_limited_to_the_prompt_and_the_answer() {
         disk_tokens: u32::MAX,
         drafted_tokens: 100,
         accepted_tokens: u32::MAX,
+        peer_tokens: u32::MAX,
     };
     let model = Reciter::speculating("abcdef", 4, impossible);
     let answer = model

@@ -40,6 +40,7 @@ impl Cost {
         let (first, rest) = (self.reuse, second.reuse);
         let reuse = Reuse {
             disk_tokens: first.disk_tokens,
+            peer_tokens: first.peer_tokens,
             drafted_tokens: first.drafted_tokens.saturating_add(rest.drafted_tokens),
             accepted_tokens: first.accepted_tokens.saturating_add(rest.accepted_tokens),
         };
