@@ -5,7 +5,8 @@
 mod precision;
 
 use std::collections::BTreeMap;
-use std::sync::mpsc::sync_channel;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use mlx_rs::Dtype;
@@ -60,10 +61,15 @@ fn generation(tiny: &str, nth: u64, stops: &Stops) -> Generation {
     }
 }
 
-/// Runs all sequences; each that ends lets the next one start.
-fn answers(tiny: &str, dtype: Dtype, pipelines: bool, stops: &Stops) -> Answers {
+/// Starts a worker that loads a tiny model. It waits while `buffered_events` are unread.
+fn spawn_worker(
+    (tiny, dtype): (&str, Dtype),
+    pipelines: bool,
+    total_slots: u32,
+    buffered_events: usize,
+) -> (SyncSender<EngineCommand>, Receiver<EngineEvent>, JoinHandle<()>) {
     let (commands, receiver) = sync_channel(64);
-    let (sender, events) = sync_channel(8192);
+    let (sender, events) = sync_channel(buffered_events);
     let worker = std::thread::spawn(move || {
         let backend = Backend {
             dtype,
@@ -72,25 +78,26 @@ fn answers(tiny: &str, dtype: Dtype, pipelines: bool, stops: &Stops) -> Answers 
         };
         Worker::new(backend, sender).run(&receiver);
     });
-    let start = |nth: u64| {
-        let generation = Box::new(generation(tiny, nth, stops));
-        commands
-            .send(EngineCommand::Start {
-                sequence: nth,
-                generation,
-            })
-            .unwrap();
-    };
     let load = EngineCommand::Load {
         model: model(),
         folder: tiny_path(tiny).display().to_string(),
     };
     commands.send(load).unwrap();
     let knobs = EngineKnobs {
-        total_slots: SLOTS,
+        total_slots,
         ..EngineKnobs::default()
     };
     commands.send(EngineCommand::Knobs(knobs)).unwrap();
+    (commands, events, worker)
+}
+
+/// Runs all sequences; each that ends lets the next one start.
+fn answers(tiny: &str, dtype: Dtype, pipelines: bool, stops: &Stops) -> Answers {
+    let (commands, events, worker) = spawn_worker((tiny, dtype), pipelines, SLOTS, 8192);
+    let start = |nth: u64| {
+        let start = EngineCommand::start(nth, &generation(tiny, nth, stops));
+        commands.send(start).unwrap();
+    };
     let mut answers = Answers::new();
     let (mut begun, mut ended) = (0, 0);
     while ended < ALL {
@@ -178,6 +185,41 @@ fn pipelined_decoding_changes_no_answer() {
         for dtype in dtypes(tiny) {
             compare_with_unpipelined(tiny, dtype);
         }
+    }
+}
+
+#[test]
+fn cancelled_sequence_frees_its_slot_within_a_step() {
+    for pipelines in [false, true] {
+        // Without a buffer the worker cannot run ahead of this thread, so steps can be counted.
+        let (commands, events, worker) = spawn_worker(("plain", Dtype::Float32), pipelines, 1, 0);
+        let long = Generation {
+            max_tokens: 40,
+            ..generation("plain", 3, &Stops::new())
+        };
+        let mut abandoned_tokens = 0;
+        loop {
+            match events.recv_timeout(EVENT_TIMEOUT).unwrap() {
+                EngineEvent::Loaded { .. } => commands.send(EngineCommand::start(0, &long)).unwrap(),
+                EngineEvent::Sequence {
+                    sequence,
+                    event: GenerationEvent::Chunk(chunk),
+                } => {
+                    if sequence == 1 {
+                        break;
+                    }
+                    abandoned_tokens += chunk.tokens.len();
+                    if abandoned_tokens == 3 {
+                        commands.send(EngineCommand::Cancel { sequence }).unwrap();
+                        commands.send(EngineCommand::start(1, &long)).unwrap();
+                    }
+                }
+                _ => {}
+            }
+        }
+        assert!((3..=4).contains(&abandoned_tokens), "{abandoned_tokens}");
+        drop((commands, events));
+        worker.join().unwrap();
     }
 }
 
