@@ -1,7 +1,7 @@
 //! Rules that all fill-in-the-middle requests share, whatever route they came by.
 
 use pomona_common::protocol::failure::InvalidCode;
-use pomona_common::{Class, ClassReason, Failure, ModelRecord};
+use pomona_common::{Class, ClassReason, Failure, ModelRecord, TextRequest};
 use pomona_text::{EncodedFill, Fill, ModelText, has_fill_marks};
 use serde_json::{Map, Value};
 
@@ -46,6 +46,16 @@ pub(crate) fn is_fill(request: &CompletionRequest) -> bool {
         Some(Prompt::Text(text)) => has_fill_marks(text),
         _ => false,
     }
+}
+
+/// The body of a request for an adopted server, if that fills in the middle.
+pub fn fill_body(request: &TextRequest) -> Option<Map<String, Value>> {
+    let body = request
+        .body
+        .as_deref()
+        .filter(|body| body.contains("\"suffix\":"))?;
+    let body: Map<String, Value> = serde_json::from_str(body).ok()?;
+    body.contains_key("suffix").then_some(body)
 }
 
 /// Whether a request only brings its prompt into the cache, for later keystrokes.

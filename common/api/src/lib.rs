@@ -97,6 +97,7 @@ pub fn own_program() -> std::io::Result<std::path::PathBuf> {
 
 pub use access::Access;
 pub use backend::{Backend, GenerationStream, Reported};
+pub use fill::fill_body;
 pub use ingress_stats::{Budget, IngressStats};
 pub use lanes::TOKENIZER_THREADS;
 pub use naming::resolve_model;

@@ -2,10 +2,12 @@
 
 use pomona_common::protocol::control::StreamRequest;
 use pomona_common::protocol::encoding::ENCODINGS_SINCE;
-use pomona_common::{Failure, Generation, ModelName, limits};
+use pomona_common::{Failure, Generation, limits};
 
 /// Version of the protocol that brought frames of [`limits::REQUEST_FRAME_BYTES`].
 const LARGE_REQUESTS_SINCE: u16 = 19;
+/// Version of the protocol whose nodes translate `suffix` for an adopted server, which might ignore it otherwise.
+const FILL_SINCE: u16 = 21;
 
 /// Whether a peer with this version of the protocol knows a request, and reads a frame of its size.
 pub(crate) fn is_understood(request: &StreamRequest, protocol: u16) -> bool {
@@ -14,20 +16,28 @@ pub(crate) fn is_understood(request: &StreamRequest, protocol: u16) -> bool {
         && (protocol >= LARGE_REQUESTS_SINCE || pomona_wire::encode(request).is_ok_and(is_small))
 }
 
-/// Whether a peer with this version of the protocol knows the request's encoding, if it has one.
-pub(crate) fn knows_encoding_of(generation: &Generation, protocol: u16) -> bool {
-    generation.encoding.is_none() || protocol >= ENCODINGS_SINCE
-}
-
-/// The refusal of an encoding for an older peer.
-pub(crate) fn too_old_for_encodings(model: &ModelName) -> Failure {
-    Failure::ModelNotLoaded {
-        model: model.to_string(),
-        detail:
-            "its nodes or the coordinator are too old for embeddings and reranking: `pomona doctor` names \
-                 the machines to update"
-                .to_owned(),
-    }
+/// Refuses a request that a peer with this version of the protocol would reject, or answer without one of its fields.
+pub(crate) fn check_features(generation: &Generation, protocol: u16) -> Result<(), Failure> {
+    let has_suffix = || {
+        generation
+            .text
+            .as_deref()
+            .and_then(pomona_api::fill_body)
+            .is_some()
+    };
+    let missing = if protocol < ENCODINGS_SINCE && generation.encoding.is_some() {
+        "embeddings and reranking"
+    } else if protocol < FILL_SINCE && has_suffix() {
+        "`suffix`"
+    } else {
+        return Ok(());
+    };
+    Err(Failure::ModelNotLoaded {
+        model: generation.model.to_string(),
+        detail: format!(
+            "its nodes or the coordinator are too old for {missing}: `pomona doctor` names the machines to update"
+        ),
+    })
 }
 
 #[cfg(test)]
@@ -47,7 +57,27 @@ mod tests {
         for protocol in OLDEST_PROTOCOL..=PROTOCOL {
             let request = StreamRequest::generate(generation.clone(), protocol);
             assert_eq!(is_understood(&request, protocol), protocol >= 21, "{protocol}");
-            assert_eq!(knows_encoding_of(&generation, protocol), protocol >= 21);
+            assert_eq!(check_features(&generation, protocol).is_ok(), protocol >= 21);
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn released_peers_get_no_suffix() -> Result<(), Box<dyn std::error::Error>> {
+        for (body, protocol, is_sent) in [
+            (r#"{"prompt":"a","suffix":"b"}"#, 17, false),
+            (r#"{"prompt":"a","suffix":"b"}"#, PROTOCOL, true),
+            (r#"{"prompt":"a","metadata":{"suffix":"b"}}"#, 17, true),
+        ] {
+            let text = TextRequest {
+                body: Some(body.into()),
+                ..TextRequest::new("m".parse()?, TextPrompt::Text("a".into()), 1)
+            };
+            let generation = Generation {
+                text: Some(text.into()),
+                ..Generation::canary("m".parse()?)
+            };
+            assert_eq!(check_features(&generation, protocol).is_ok(), is_sent, "{body}");
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use pomona_common::{Failure, Generation, ModelName, NodeId, SamplingDefaults};
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
 use tokio::sync::mpsc;
 
-use crate::compatibility::{is_understood, knows_encoding_of, too_old_for_encodings};
+use crate::compatibility::{check_features, is_understood};
 
 /// An answer that a target has granted. Dropping it cancels the answer there.
 pub struct GrantedStream {
@@ -128,9 +128,7 @@ async fn request_grant(
         tracing::debug!(%error, "stream to peer failed");
         Failure::NodeLost
     };
-    if !knows_encoding_of(&generation, session.version()) {
-        return Err(too_old_for_encodings(&generation.model));
-    }
+    check_features(&generation, session.version())?;
     let request = StreamRequest::generate(generation, session.version());
     if !is_understood(&request, session.version()) {
         // The peer is too old for such a request.

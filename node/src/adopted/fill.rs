@@ -48,13 +48,6 @@ pub async fn probe(client: &Client, name: ModelName, there: &str) -> FillSupport
     }
 }
 
-/// The body of a request, if that fills in the middle.
-pub(super) fn body_of(ask: &TextRequest) -> Option<Map<String, Value>> {
-    let body = ask.body.as_deref().filter(|body| body.contains("\"suffix\":"))?;
-    let body: Map<String, Value> = serde_json::from_str(body).ok()?;
-    body.contains_key("suffix").then_some(body)
-}
-
 /// The body as a server with `context` tokens takes it; `None` if it would ignore the suffix.
 pub(super) fn translate(mut body: Map<String, Value>, support: FillSupport, context: u32) -> Option<Value> {
     let (prefix, suffix) = (body.remove("prompt")?, body.remove("suffix")?);
@@ -113,7 +106,7 @@ mod tests {
     fn translated(body: &Value, support: FillSupport) -> Option<Value> {
         let mut ask = TextRequest::new("m".parse().unwrap(), TextPrompt::Text(String::new()), 9);
         ask.body = Some(body.to_string().into());
-        translate(body_of(&ask)?, support, 4096)
+        translate(pomona_api::fill_body(&ask)?, support, 4096)
     }
 
     #[test]

@@ -156,7 +156,7 @@ impl Server {
     ) -> impl Future<Output = ()> + Send + use<> {
         let (client, adopted) = (self.client.clone(), self.adopted.clone());
         async move {
-            let ended = match fill::body_of(&ask) {
+            let ended = match pomona_api::fill_body(&ask) {
                 Some(body) => make_fill(&client, (ask, body), &adopted, sequence, &updates).await,
                 None => make(&client, &ask, &adopted, sequence, &updates).await,
             };
