@@ -3,6 +3,7 @@
 
 mod facts;
 mod findings;
+mod model_settings;
 
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
@@ -93,6 +94,7 @@ fn facts(config: &Config) -> Facts {
         disk_free: pomona_node::disk_free(&config.state),
         engine: engine(config),
         selftest: selftest(config),
+        model_problems: model_settings::problems(config),
         servers: crate::engines::not_adopted(config),
         ports: ports.into(),
         tls: config.tls.source().map(|source| certificate(config, source)),

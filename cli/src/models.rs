@@ -150,7 +150,7 @@ pub(crate) fn wait_until(
     Ok(())
 }
 
-fn folder(config: &Config) -> PathBuf {
+pub(crate) fn folder(config: &Config) -> PathBuf {
     config.state.join("node").join("models")
 }
 

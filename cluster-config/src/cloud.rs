@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use pomona_common::{CloudName, ModelName, Money, Prices, ServerAddress, limits};
+use pomona_common::{CloudName, ModelName, Money, Prices, ServerAddress};
 use toml::Value;
 use url::{Host, Url};
 
@@ -146,28 +146,10 @@ fn cloud(reader: &mut Reader<'_>, section: &str, value: &Value) -> Option<CloudC
 }
 
 fn models_of(reader: &mut Reader<'_>, section: &str, value: &Value) -> BTreeMap<ModelName, CloudModel> {
-    let mut models = BTreeMap::new();
-    let Some(table) = value.as_table() else {
-        reader.problems.push(format!("{section}: must be a table"));
-        return models;
-    };
-    if table.len() > limits::MODELS {
-        reader
-            .problems
-            .push(format!("{section}: has more models than the catalogue can hold"));
-        return models;
-    }
-    for (model, value) in table {
-        let section = format!("{section}.{model}");
-        let Ok(model) = model.parse::<ModelName>() else {
-            reader
-                .problems
-                .push(format!("{section}: is not a valid model name"));
-            continue;
-        };
+    reader.by_model(section, value, |reader, section, _, value| {
         let (mut name, mut input, mut output) = (String::new(), None, None);
-        reader.nested(&section, value, |reader, field, value| {
-            match field.strip_prefix(&section).unwrap_or_default() {
+        reader.nested(section, value, |reader, field, value| {
+            match field.strip_prefix(section).unwrap_or_default() {
                 ".name" => reader.text(field, value, &mut name),
                 ".input" => input = money(reader, field, value),
                 ".output" => output = money(reader, field, value),
@@ -185,9 +167,8 @@ fn models_of(reader: &mut Reader<'_>, section: &str, value: &Value) -> BTreeMap<
             ));
         }
         let prices = input.zip(output).map(|(input, output)| Prices { input, output });
-        models.insert(model, CloudModel { name, prices });
-    }
-    models
+        CloudModel { name, prices }
+    })
 }
 
 fn money(reader: &mut Reader<'_>, name: &str, value: &Value) -> Option<Money> {

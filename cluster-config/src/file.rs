@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use pomona_common::policy::timeouts::ProgressTimeouts;
-use pomona_common::{Class, ClassKnobs, EngineKnobs, Slo, SloSet};
+use pomona_common::{Class, ClassKnobs, EngineKnobs, ModelName, Slo, SloSet, limits};
 use toml::{Table, Value};
 
 use crate::disk_cache::DiskCacheConfig;
 use crate::tls::TlsConfig;
-use crate::{Config, EngineKind, cloud};
+use crate::{Config, EngineKind, cloud, model};
 
 fn loopback(port: u16) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)
@@ -42,6 +42,7 @@ fn default() -> Config {
         automatic_kv_budget: true,
         disk_cache: DiskCacheConfig::default(),
         speculation: true,
+        models: BTreeMap::new(),
         slos: SloSet::default(),
         timeouts: ProgressTimeouts::default(),
         probe_interval: Duration::from_secs(1),
@@ -105,6 +106,7 @@ pub(crate) fn parse(text: &str, problems: &mut Vec<String>) -> Config {
             }),
             "cloud" => config.clouds = cloud::clouds(reader, value),
             "engine" => engine(reader, value, &mut config),
+            "models" => config.models = model::models(reader, value),
             "disk_cache" => disk_cache(reader, value, &mut config.disk_cache),
             "timeouts" => timeouts(reader, value, &mut config.timeouts),
             "probe" => probe(reader, value, &mut config),
@@ -344,7 +346,37 @@ impl Reader<'_> {
         }
     }
 
-    fn expect<T>(&mut self, name: &str, value: Option<T>, expected: &str, target: &mut T) {
+    /// Reads a table whose keys are names of models. `entry` gets the full name of each model's section.
+    pub(crate) fn by_model<T>(
+        &mut self,
+        section: &str,
+        value: &Value,
+        mut entry: impl FnMut(&mut Self, &str, &ModelName, &Value) -> T,
+    ) -> BTreeMap<ModelName, T> {
+        let mut models = BTreeMap::new();
+        if value.as_table().is_some_and(|table| table.len() > limits::MODELS) {
+            self.problems
+                .push(format!("{section}: has more models than the catalogue can hold"));
+            return models;
+        }
+        self.nested(section, value, |reader, name, value| {
+            match name
+                .get(section.len() + 1..)
+                .unwrap_or_default()
+                .parse::<ModelName>()
+            {
+                Ok(model) => {
+                    let read = entry(reader, name, &model, value);
+                    models.insert(model, read);
+                }
+                Err(_) => reader.problems.push(format!("{name}: is not a valid model name")),
+            }
+            true
+        });
+        models
+    }
+
+    pub(crate) fn expect<T>(&mut self, name: &str, value: Option<T>, expected: &str, target: &mut T) {
         match value {
             Some(value) => *target = value,
             None => self.problems.push(format!("{name}: must be {expected}")),

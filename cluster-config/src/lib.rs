@@ -10,6 +10,7 @@ mod disk_cache;
 mod environment;
 mod file;
 pub mod litellm;
+mod model;
 mod tls;
 
 use std::collections::BTreeMap;
@@ -23,6 +24,7 @@ use pomona_common::{CloudName, EngineKnobs, ModelName, SloSet};
 pub use cloud::{CloudConfig, CloudKey, CloudModel, server_address};
 pub use disk_cache::DiskCacheConfig;
 pub use environment::{Environment, VARIABLES};
+pub use model::ModelConfig;
 pub use tls::{TlsConfig, TlsSource};
 
 /// Small enough for a first answer within a minute, on any machine.
@@ -73,6 +75,7 @@ pub struct Config {
     pub disk_cache: DiskCacheConfig,
     /// Whether the engine drafts tokens and verifies several in one step.
     pub speculation: bool,
+    pub models: BTreeMap<ModelName, ModelConfig>,
     /// Initial bounds of the engine's queues; the cluster sets the budgets.
     pub slos: SloSet,
     /// Time without progress after which this process ends an answer.

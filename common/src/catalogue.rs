@@ -65,6 +65,11 @@ impl ModelRecord {
         (!self.digests.is_adopted()).then(|| self.task())
     }
 
+    /// Whether it is a chat model whose weights Pomona has, as a draft model must be.
+    pub fn can_draft(&self) -> bool {
+        self.known_task() == Some(ModelTask::Chat)
+    }
+
     /// Whether digests and sizes are possible: the sender may be wrong.
     pub fn is_plausible(&self) -> bool {
         let digests = [

@@ -345,7 +345,7 @@ fn supervisor_setup(config: &Config, state: &LocalState, disk_cache: &Keeper) ->
         program: engine_program(config)?,
         knobs: config.knobs.clone(),
         automatic_kv_budget: config.automatic_kv_budget,
-        features: Features::new(config.speculation, disk_cache.settings()),
+        features: Features::new(config, disk_cache.settings()),
         slos: config.slos.clone(),
         timeouts: config.timeouts,
         folder: state.folder.clone(),

@@ -7,6 +7,7 @@ mod features;
 mod instructed;
 mod last_run;
 mod machine_now;
+mod model_options;
 mod process;
 mod prompts;
 mod sequences;

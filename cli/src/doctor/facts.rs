@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use pomona_admin::status::Status;
-use pomona_common::NodeId;
+use pomona_common::{ModelName, NodeId};
 use pomona_node::engine_check::Outcome;
 
 pub(super) const NODE_PORT: &str = "node's HTTP port";
@@ -23,6 +23,7 @@ pub(super) struct Facts {
     pub(super) engine: Option<Result<String, String>>,
     /// Result of the short self-test; `None` until the node has started this build of the engine.
     pub(super) selftest: Option<Outcome>,
+    pub(super) model_problems: Vec<ModelProblem>,
     /// Inference servers that no node has adopted: probable program, and URL.
     pub(super) servers: Vec<(&'static str, String)>,
     pub(super) ports: Vec<(&'static str, SocketAddr, Port)>,
@@ -59,6 +60,14 @@ impl Facts {
     pub(super) fn is_plain_node(&self) -> bool {
         self.node.is_some() && !self.is_coordinator
     }
+}
+
+/// A setting under `[models]` that has no effect on this machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum ModelProblem {
+    NotStored(ModelName),
+    DraftNotStored { model: ModelName, draft: ModelName },
+    CannotDraft { model: ModelName, draft: ModelName },
 }
 
 /// The certificate of the HTTP endpoints.

@@ -10,7 +10,7 @@ use pomona_common::machine::selftest::FastPath;
 use pomona_node::engine_check::Outcome;
 use serde::{Serialize, Serializer};
 
-use super::facts::{COORDINATOR_PORT, Facts, Port};
+use super::facts::{COORDINATOR_PORT, Facts, ModelProblem, Port};
 use crate::format::counted;
 
 /// A model of a useful size, with something to spare.
@@ -90,6 +90,7 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     let mut all = vec![state(facts), disk(facts)];
     all.extend(engine(facts));
     all.extend(selftest(facts));
+    all.extend(facts.model_problems.iter().map(model_setting));
     all.extend(sleep(facts));
     all.extend(facts.servers.iter().map(server));
     all.extend(ports(facts));
@@ -228,6 +229,26 @@ fn selftest(facts: &Facts) -> Vec<Finding> {
         all.push(good(what, "passed on this build"));
     }
     all
+}
+
+fn model_setting(problem: &ModelProblem) -> Finding {
+    let (found, advice) = match problem {
+        ModelProblem::NotStored(model) => (
+            format!("{model} has settings, but is not stored here"),
+            "they apply once it is; `pomona model list` shows the names of stored models".to_owned(),
+        ),
+        ModelProblem::DraftNotStored { model, draft } => (
+            format!("{model} runs without its draft model {draft}, which is not stored here"),
+            format!("pomona model pull {draft}"),
+        ),
+        ModelProblem::CannotDraft { model, draft } => (
+            format!(
+                "{model} runs without its draft model {draft}, which is an encoder or on an adopted server"
+            ),
+            "set draft_model to a small chat model with the same tokenizer".to_owned(),
+        ),
+    };
+    finding(Level::Warning, "model settings", found, advice)
 }
 
 fn backlog(facts: &Facts) -> Option<Finding> {

@@ -1,11 +1,13 @@
-//! Sends the settings of speculation and of the disk cache to engines that know them.
+//! Sends the settings of speculation, of the disk cache and of models to engines that know them.
 
 use std::time::Duration;
 
+use pomona_cluster_config::Config;
 use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand};
 use pomona_common::protocol::generation::REUSE_SINCE;
 use tokio::sync::watch;
 
+use crate::supervisor::model_options::ModelSettings;
 use crate::supervisor::process::EngineProcess;
 
 /// Time for a stopping engine to write its last blocks; less than the node waits for its tasks.
@@ -14,6 +16,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone)]
 pub(crate) struct Features {
     speculation: bool,
+    pub(super) models: ModelSettings,
     /// `None` until the cache is first allowed.
     disk_cache: watch::Receiver<Option<DiskCacheSettings>>,
     /// Whether the running engine knows the commands. An older one exits on them.
@@ -23,25 +26,33 @@ pub(crate) struct Features {
 }
 
 impl Features {
-    pub(crate) fn new(speculation: bool, disk_cache: watch::Receiver<Option<DiskCacheSettings>>) -> Self {
+    pub(crate) fn new(config: &Config, disk_cache: watch::Receiver<Option<DiskCacheSettings>>) -> Self {
         Self {
-            speculation,
+            speculation: config.speculation,
+            models: ModelSettings::new(config),
             disk_cache,
             is_supported: false,
             is_sent: false,
         }
     }
 
-    /// Configures a new engine. `protocol` is `None` for stand-ins and proxies, which have neither feature.
+    /// Configures a new engine. `protocol` is `None` for stand-ins and proxies, which have none of the features.
     pub(super) fn start(&mut self, engine: &EngineProcess, protocol: Option<u16>) {
         self.is_supported = protocol.is_some_and(|protocol| protocol >= REUSE_SINCE);
         self.is_sent = false;
         if self.is_supported {
             engine.send(EngineCommand::Speculation(self.speculation));
         } else if protocol.is_some() {
-            tracing::warn!("the engine reports no support for the disk cache and speculation: both are off");
+            tracing::warn!(
+                "the engine is older than this node: the disk cache, KV transfer, speculation and settings of models are off"
+            );
         }
         self.send_pending(Some(engine));
+    }
+
+    /// Whether the running engine knows the commands of [`REUSE_SINCE`].
+    pub(super) fn is_supported(&self) -> bool {
+        self.is_supported
     }
 
     /// Ends an engine. One with a disk cache may finish its writes before it is dropped, which kills it.

@@ -1,9 +1,13 @@
+use std::collections::BTreeMap;
+
 use pomona_admin::placement::LastCopy;
 use pomona_admin::readiness::UnavailableModel;
+use pomona_cluster_config::Config;
 use pomona_common::NodeId;
 
 use super::*;
 use crate::doctor::facts::Certificate;
+use crate::doctor::model_settings;
 use crate::status::fixtures::{model, node};
 
 fn healthy() -> Facts {
@@ -61,6 +65,27 @@ fn a_missing_expired_or_expiring_certificate_is_reported() {
             Vec::from_iter(level.map(|level| (level, "TLS certificate")))
         );
     }
+}
+
+#[test]
+fn a_missing_draft_model_is_reported_with_its_pull_command() {
+    let state = tempfile::tempdir().unwrap();
+    let advice = |file: &str| {
+        let variables = BTreeMap::from([("POMONA_STATE".to_owned(), state.path().display().to_string())]);
+        let facts = Facts {
+            model_problems: model_settings::problems(&Config::load(file, &variables).unwrap()),
+            ..healthy()
+        };
+        Vec::from_iter(findings(&facts).into_iter().filter_map(|one| one.advice))
+    };
+    let file = "[models.large]\ndraft_model = 'a/small'\n";
+    let with_speculation = advice(file);
+    assert!(with_speculation[0].contains("pomona model list"));
+    assert_eq!(with_speculation[1..], ["pomona model pull a/small"]);
+    assert_eq!(
+        advice(&format!("{file}[engine]\nspeculation = false")),
+        with_speculation[..1]
+    );
 }
 
 fn machine_troubles() -> [(Facts, Level, &'static str); 6] {
