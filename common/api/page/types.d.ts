@@ -56,7 +56,7 @@ interface UsageRecord {
   first_token_ms?: number;
   missed?: string[];
   /** Of each finished answer; only the endpoint that served the request has it. */
-  reuse?: { disk_tokens: number; drafted_tokens: number; accepted_tokens: number }[];
+  reuse?: { disk_tokens: number; peer_tokens: number; drafted_tokens: number; accepted_tokens: number }[];
   answers: {
     prompt_tokens: number;
     cached_tokens?: number;

@@ -45,6 +45,7 @@ struct Counted {
 pub(crate) struct TokenCounts {
     pub(crate) memory: u64,
     pub(crate) disk: u64,
+    pub(crate) peer: u64,
     pub(crate) prefill: u64,
     pub(crate) drafted: u64,
     pub(crate) accepted: u64,
@@ -110,8 +111,13 @@ impl IngressStats {
         let cached = accounting.cached_tokens.min(accounting.prompt_tokens);
         let mut counted = self.counted();
         let tokens = &mut counted.tokens;
-        tokens.memory += u64::from(cached.saturating_sub(reuse.disk_tokens));
+        tokens.memory += u64::from(
+            cached
+                .saturating_sub(reuse.disk_tokens)
+                .saturating_sub(reuse.peer_tokens),
+        );
         tokens.disk += u64::from(reuse.disk_tokens);
+        tokens.peer += u64::from(reuse.peer_tokens);
         tokens.prefill += u64::from(accounting.prompt_tokens - cached);
         tokens.drafted += u64::from(reuse.drafted_tokens);
         tokens.accepted += u64::from(reuse.accepted_tokens);

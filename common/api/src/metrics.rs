@@ -65,6 +65,7 @@ fn token_counts(out: &mut Samples, tokens: TokenCounts) {
     let sources = [
         ("memory", tokens.memory),
         ("disk", tokens.disk),
+        ("peer", tokens.peer),
         ("prefill", tokens.prefill),
     ];
     for (source, count) in sources {

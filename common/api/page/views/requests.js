@@ -60,8 +60,14 @@ function prompt({ answers, reuse }) {
   const answer = answers.at(0);
   if (!answer?.cached_tokens) return number(answer?.prompt_tokens);
   const cached = Math.min(answer.cached_tokens, answer.prompt_tokens);
-  const disk = reuse?.at(0)?.disk_tokens;
-  const tiers = disk === undefined ? { cached } : { "from memory": cached - disk, "from disk": disk };
+  const saved = reuse?.at(0);
+  const tiers = saved
+    ? {
+        "from memory": cached - saved.disk_tokens - saved.peer_tokens,
+        "from disk": saved.disk_tokens,
+        "from another Mac": saved.peer_tokens,
+      }
+    : { cached };
   const sources = Object.entries({ ...tiers, prefilled: answer.prompt_tokens - cached });
   return [
     number(answer.prompt_tokens),

@@ -233,6 +233,7 @@ fn accounting_json(answers: &Answers) -> Value {
     for (index, accounting) in answers.accountings().into_iter().enumerate() {
         let (mut entry, reuse) = (json!(accounting), answers.reuse(index));
         entry["disk_tokens"] = reuse.disk_tokens.into();
+        entry["peer_tokens"] = reuse.peer_tokens.into();
         entry["drafted_tokens"] = reuse.drafted_tokens.into();
         entry["accepted_tokens"] = reuse.accepted_tokens.into();
         entries.push(entry);

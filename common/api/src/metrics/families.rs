@@ -33,7 +33,7 @@ families! {
     SLO_MISSED_TOTAL = COUNTER "pomona_slo_missed_total" [class budget]
         "Requests that missed this budget.";
     PROMPT_TOKENS_TOTAL = COUNTER "pomona_prompt_tokens_total" [source]
-        "Prompt tokens of this endpoint's answers, by source: memory, disk or prefill.";
+        "Prompt tokens of this endpoint's answers, by source: memory, disk, peer (another Mac) or prefill.";
     DRAFTED_TOKENS_TOTAL = COUNTER "pomona_drafted_tokens_total" []
         "Tokens that speculation drafted for this endpoint's answers.";
     ACCEPTED_TOKENS_TOTAL = COUNTER "pomona_accepted_tokens_total" []

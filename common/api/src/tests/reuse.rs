@@ -1,4 +1,4 @@
-//! Chunks of several tokens, and the accounting of the disk cache and of speculation.
+//! Chunks of several tokens, and the accounting of cache tiers and of speculation.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ const REUSE: Reuse = Reuse {
     disk_tokens: 3,
     drafted_tokens: 5,
     accepted_tokens: 2,
-    peer_tokens: 0,
+    peer_tokens: 1,
 };
 
-fn reuse_of(entry: &Value) -> [&Value; 3] {
-    ["disk_tokens", "drafted_tokens", "accepted_tokens"].map(|name| &entry[name])
+fn reuse_of(entry: &Value) -> [&Value; 4] {
+    ["disk_tokens", "peer_tokens", "drafted_tokens", "accepted_tokens"].map(|name| &entry[name])
 }
 
 fn assert_metrics(model: &Reciter, lines: &[&str]) {
@@ -49,7 +49,7 @@ async fn events_and_usage_do_not_depend_on_the_tokens_in_a_chunk() {
             let events = model.ask(Protocol::Text, &fields).await;
             let last = events.last().unwrap();
             assert_eq!(last["usage"]["completion_tokens"], 7, "{last}");
-            assert_eq!(reuse_of(&last["pomona"][0]), [3, 5, 2]);
+            assert_eq!(reuse_of(&last["pomona"][0]), [3, 1, 5, 2]);
             answers.push(Vec::from_iter(
                 events.iter().map(|event| event["choices"].clone()),
             ));
@@ -85,7 +85,7 @@ async fn reasoning_budget_ends_inside_a_chunk_and_drafts_of_both_parts_add_up() 
     assert!((20..=21).contains(&reasoning.len()), "{reasoning}");
     let resumed = text_of(&model.generations.lock().unwrap()[1].resume);
     assert_eq!(resumed, format!("<think>{reasoning}</think>"));
-    assert_eq!(reuse_of(&shown_record(&model)["reuse"][0]), [3, 10, 4]);
+    assert_eq!(reuse_of(&shown_record(&model)["reuse"][0]), [3, 1, 10, 4]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -95,7 +95,8 @@ async fn metrics_count_prompt_tokens_by_source_and_drafts() {
         .ask(Protocol::Text, &json!({ "prompt": "0123456789", "n": 2 }))
         .await;
     let expected = [
-        r#"pomona_prompt_tokens_total{source="memory"} 12"#,
+        r#"pomona_prompt_tokens_total{source="memory"} 10"#,
+        r#"pomona_prompt_tokens_total{source="peer"} 2"#,
         r#"pomona_prompt_tokens_total{source="disk"} 6"#,
         r#"pomona_prompt_tokens_total{source="prefill"} 2"#,
         "pomona_drafted_tokens_total 10",
@@ -106,16 +107,18 @@ async fn metrics_count_prompt_tokens_by_source_and_drafts() {
 
 #[tokio::test(start_paused = true)]
 async fn reported_reuse_is_limited_to_the_prompt_and_the_answer() {
-    let impossible = Reuse {
-        disk_tokens: u32::MAX,
-        drafted_tokens: 100,
-        accepted_tokens: u32::MAX,
-        peer_tokens: u32::MAX,
-    };
-    let model = Reciter::speculating("abcdef", 4, impossible);
-    let answer = model
-        .ask(Protocol::Text, &json!({ "prompt": "0123456789" }))
-        .await;
-    assert_eq!(reuse_of(&answer[0]["pomona"][0]), [9, 100, 6]);
-    assert_metrics(&model, &[r#"pomona_prompt_tokens_total{source="memory"} 0"#]);
+    for (disk_tokens, expected) in [(u32::MAX, [9, 0, 100, 6]), (2, [2, 7, 100, 6])] {
+        let impossible = Reuse {
+            disk_tokens,
+            drafted_tokens: 100,
+            accepted_tokens: u32::MAX,
+            peer_tokens: u32::MAX,
+        };
+        let model = Reciter::speculating("abcdef", 4, impossible);
+        let answer = model
+            .ask(Protocol::Text, &json!({ "prompt": "0123456789" }))
+            .await;
+        assert_eq!(reuse_of(&answer[0]["pomona"][0]), expected);
+        assert_metrics(&model, &[r#"pomona_prompt_tokens_total{source="memory"} 0"#]);
+    }
 }

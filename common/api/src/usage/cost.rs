@@ -13,6 +13,9 @@ impl Cost {
     pub(crate) fn new(accounting: Accounting, energy: Option<Energy>, reuse: Reuse) -> Self {
         let mut reuse = reuse.within(&accounting);
         reuse.disk_tokens = reuse.disk_tokens.min(accounting.prompt_tokens);
+        reuse.peer_tokens = reuse
+            .peer_tokens
+            .min(accounting.prompt_tokens - reuse.disk_tokens);
         // The engine also counts drafts that followed a stop string.
         reuse.accepted_tokens = reuse.accepted_tokens.min(accounting.completion_tokens);
         Self {
