@@ -13,12 +13,12 @@ use tokio::time::Instant;
 
 use crate::backend::GenerationStream;
 use crate::choice::{Choice, Cut};
-use crate::completions::{Resuming, Running};
 use crate::context_limit::in_tokens;
 use crate::conversation::arguments as arguments_of;
 use crate::deadline::Deadline;
 use crate::error;
 use crate::reader::Delta;
+use crate::running::{Resuming, Running};
 
 /// Time to wait for the accounting of a stopped generation: an engine notices the stop after its current step.
 const ACCOUNTING_TIMEOUT: Duration = Duration::from_millis(500);

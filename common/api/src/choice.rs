@@ -7,8 +7,8 @@ use tokio::time::Instant;
 
 use crate::answer_check::AnswerCheck;
 use crate::budget::ReasoningBudget;
-use crate::completions::Running;
 use crate::reader::{Delta, Reader};
+use crate::running::Running;
 use crate::stop_handle::StopHandle;
 use crate::usage::Cost;
 

@@ -3,20 +3,16 @@
 mod start;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Response, StatusCode};
-use futures_util::future::BoxFuture;
 use pomona_common::policy::class::{Hints, classify};
 use pomona_common::policy::cloud::SPILLED_HEADER;
-use pomona_common::policy::timeouts::{ProgressTimeouts, StallDetector};
 use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::{
-    Accounting, AnswerSource, Class, ClassReason, Failure, Generation, ModelRecord, NodeId, RequestId,
-    Sampling,
+    AnswerSource, Class, ClassReason, Failure, Generation, ModelRecord, NodeId, RequestId, Sampling,
 };
-use pomona_text::{AnswerParser, ModelText};
 use serde_json::json;
 use tracing::field::display;
 use tracing::{Instrument, Span};
@@ -28,154 +24,16 @@ use crate::body::{Lease, RequestBody};
 use crate::chat::{ChatFormat, parse_chat, parse_text};
 use crate::embeddings::{self, EmbeddingsFormat};
 use crate::error::{Dialect, ErrorReply, Refusal};
-use crate::ingress_stats::{IngressStats, RequestPermit};
 use crate::labels::Labels;
 use crate::messages::{self, MessagesFormat};
 use crate::naming::find_model;
-use crate::request::{CompletionRequest, Endpoint, Prompt, Protocol};
-use crate::resolve::{ResolvedPrompt, resolve};
+use crate::request::{CompletionRequest, Endpoint, Protocol};
+use crate::resolve::resolve;
 use crate::respond::{Format, respond};
 use crate::responses::CallerStore;
-use crate::stall::Stall;
-use crate::usage::{Cost, Tally};
+use crate::running::{Resuming, Running};
+use crate::usage::Tally;
 use crate::{error, fill, infill, responses};
-
-/// An answer that is being started again.
-pub(crate) type Resuming = BoxFuture<'static, Result<GenerationStream, Failure>>;
-
-/// A request whose answers are being made.
-pub(crate) struct Running {
-    pub(crate) id: RequestId,
-    pub(crate) request: CompletionRequest,
-    pub(crate) prompts: Vec<ResolvedPrompt>,
-    /// When the request was read.
-    pub(crate) began: Instant,
-    pub(crate) ingress_stats: Arc<IngressStats>,
-    pub(crate) created_s: u64,
-    pub(crate) class: Class,
-    /// Source of the first answer, or of the one that moved last.
-    pub(crate) source: AnswerSource,
-    pub(crate) model: ModelRecord,
-    /// None of a model that takes text.
-    pub(crate) text: Option<Arc<ModelText>>,
-    pub(crate) streams: Vec<GenerationStream>,
-    /// What the first answer was started with.
-    pub(crate) first_generation: Option<Generation>,
-    /// Starts the rest of an answer.
-    pub(crate) resume: Box<dyn Fn(Generation) -> Resuming + Send + Sync>,
-    pub(crate) tally: Tally,
-    /// Time limit for getting a slot.
-    pub(crate) waits: Duration,
-    timeouts: ProgressTimeouts,
-    /// Its place among the concurrent requests.
-    _permit: RequestPermit,
-    /// Memory of a large request.
-    lease: Lease,
-    reports: Box<dyn Fn() -> Vec<Reported> + Send + Sync>,
-}
-
-impl Running {
-    /// The comment that keeps a silent stream open.
-    pub(crate) fn keep_alive(&self) -> String {
-        let reports = if self.class == Class::Batch {
-            (self.reports)()
-        } else {
-            Vec::new()
-        };
-        let reported = reports
-            .iter()
-            .find(|reported| Some(reported.node) == self.source.node());
-        match reported.and_then(Stall::of) {
-            Some(stall) => format!(": keep-alive: {stall}\n\n"),
-            None => ": keep-alive\n\n".to_owned(),
-        }
-    }
-
-    pub(crate) fn prompt_tokens(&self) -> u32 {
-        self.prompts.iter().map(|prompt| prompt.tokens).sum()
-    }
-
-    /// The prompt of one of the answers.
-    pub(crate) fn prompt(&self, choice: usize) -> &ResolvedPrompt {
-        &self.prompts[choice / self.request.choices as usize]
-    }
-
-    pub(crate) fn stall_detector(&self, choice: usize) -> StallDetector {
-        StallDetector::new(self.timeouts, self.class, self.prompt(choice).tokens)
-    }
-
-    /// The first token of its prompt, where that is scored.
-    pub(crate) fn first_scored(&self, choice: usize) -> Option<u32> {
-        let first = self.prompt(choice).ids.first().copied();
-        first.filter(|_| self.request.scores_prompt())
-    }
-
-    /// Text of its prompt, where it is to be echoed.
-    pub(crate) fn echo(&self, choice: usize) -> &str {
-        &self.prompt(choice).echo
-    }
-
-    /// The id of a call, in nine letters and digits: Mistral's templates take no other.
-    pub(crate) fn call_id(&self, choice: usize, nth: usize) -> String {
-        format!("{:06x}{choice:x}{:02x}", self.id.bits() & 0xff_ffff, nth & 0xff)
-    }
-
-    /// Records the wait for the first byte.
-    pub(crate) fn has_first_text(&self) {
-        if self.request.stream {
-            self.ingress_stats
-                .record_first_byte(self.class, self.began.elapsed());
-        }
-    }
-
-    /// Accounts a finished answer, of which `counted` tokens are counted. Text answers count the rest now.
-    pub(crate) fn finished(&self, cost: Cost, counted: u32) {
-        let accounting = &cost.accounting;
-        if self.text.is_none() || accounting.node.is_none() {
-            self.tally
-                .took(accounting.completion_tokens.saturating_sub(counted) as usize);
-        } else if !accounting.build.is_empty() {
-            // Without an engine's own accounting, the sources are unknown.
-            self.ingress_stats.count_tokens(accounting, cost.reuse);
-        }
-        self.tally.finished(cost);
-    }
-
-    /// Separates the parts of one of the answers.
-    pub(crate) fn parser(&self, choice: usize) -> AnswerParser {
-        let is_chat = matches!(self.request.prompts.first(), Some(Prompt::Chat(_)));
-        match &self.text {
-            Some(text) if is_chat => {
-                text.parser(&self.prompt(choice).start, self.request.tools.definitions.clone())
-            }
-            // Servers that know no tools pass a model's calls on as text.
-            None if is_chat => {
-                let is_typed = self.request.output.is_some();
-                AnswerParser::of_text(self.request.tools.definitions.clone(), is_typed)
-            }
-            _ => AnswerParser::default(),
-        }
-    }
-
-    /// Accounting of an answer that the endpoint stopped after so many tokens, as the engine reports it or as known
-    /// here. Later tokens are not counted.
-    pub(crate) fn cut(
-        &self,
-        choice: usize,
-        reported: Option<Accounting>,
-        completion_tokens: u32,
-    ) -> Accounting {
-        let known = || Accounting {
-            prompt_tokens: self.prompt(choice).tokens,
-            node: self.source.node(),
-            ..Accounting::default()
-        };
-        Accounting {
-            completion_tokens,
-            ..reported.unwrap_or_else(known)
-        }
-    }
-}
 
 /// Answers a request for completions.
 pub(crate) async fn complete<B: Backend>(

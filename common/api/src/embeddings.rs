@@ -4,10 +4,10 @@ use pomona_common::{Failure, limits};
 use serde_json::{Map, Value};
 
 use crate::answers::{Answers, Event};
-use crate::completions::Running;
 use crate::fields::{asks, missing, object, out_of_range, text, wrong_type};
 use crate::request::{CompletionRequest, Prompt};
 use crate::respond::{Format, WholeAnswer};
+use crate::running::Running;
 
 /// Fields that control the embeddings.
 const FORWARDED_FIELDS: [&str; 3] = ["dimensions", "encoding_format", "input_type"];

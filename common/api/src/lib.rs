@@ -55,6 +55,7 @@ mod respond;
 mod responses;
 mod router;
 mod routes;
+mod running;
 mod sampling_cache;
 mod serve;
 mod stall;

@@ -15,9 +15,9 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::answers::{Answers, Ending, Event, Scored};
 use crate::body::Size;
-use crate::completions::Running;
 use crate::error::{Dialect, ErrorReply, json_response};
 use crate::reader::{Delta, Piece};
+use crate::running::Running;
 use crate::tools::arguments_text;
 
 #[derive(Debug)]

@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 
 use super::cursor::{RawCalls, raw_text};
 use crate::answers::{Answers, Ending, Event, Scored};
-use crate::completions::Running;
 use crate::error::{Dialect, ErrorReply};
 use crate::reader::{Delta, Piece};
 use crate::respond::{Format, WholeAnswer};
+use crate::running::Running;
 use crate::tools::arguments_text;
 use crate::usage::total;
 

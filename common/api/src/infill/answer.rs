@@ -7,11 +7,11 @@ use serde_json::{Map, Value, json};
 
 use crate::answers::{Answers, Ending, Event};
 use crate::body::Size;
-use crate::completions::Running;
 use crate::error::{Dialect, ErrorReply};
 use crate::fill::is_cache_fill;
 use crate::reader::{Delta, Piece};
 use crate::respond::{Format, WholeAnswer};
+use crate::running::Running;
 
 #[derive(Debug)]
 pub(crate) struct InfillFormat {

@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use crate::answers::{Answers, Ending, Event};
-use crate::completions::Running;
 use crate::error::{Dialect, ErrorReply};
 use crate::reader::{Delta, Piece};
 use crate::respond::{Format, WholeAnswer};
+use crate::running::Running;
 use crate::tools::arguments_text;
 use crate::usage::total;
 

@@ -6,11 +6,11 @@ use serde_json::{Value, json};
 use super::timestamp;
 use crate::answers::{Answers, Ending, Event, Scored};
 use crate::chat::chat_logprobs;
-use crate::completions::Running;
 use crate::conversation::as_object;
 use crate::error::{Dialect, ErrorReply};
 use crate::reader::{Delta, Piece};
 use crate::respond::{Format, WholeAnswer};
+use crate::running::Running;
 
 #[derive(Debug)]
 pub(crate) struct OllamaFormat {

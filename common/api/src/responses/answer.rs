@@ -8,10 +8,10 @@ use super::object::{Item, Kind, finished, repeated, response, response_id, statu
 use super::tools::{ClientTool, ClientTools, InputDecoder};
 use crate::answers::{Answers, Ending, Event};
 use crate::body::Size;
-use crate::completions::Running;
 use crate::error::ErrorReply;
 use crate::reader::{Delta, Piece};
 use crate::respond::{Format, WholeAnswer};
+use crate::running::Running;
 use crate::tools::arguments_text;
 
 /// Writes the one answer of a request.

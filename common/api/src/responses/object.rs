@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 
 use super::tools::{ClientTool, ClientTools};
 use crate::answers::{Answers, Ending};
-use crate::completions::Running;
+use crate::running::Running;
 use crate::usage::total;
 
 /// The fields of a response that repeat its request, with their defaults.
