@@ -13,9 +13,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::body::Body;
-use axum::extract::{Extension, State};
 use axum::http::{HeaderMap, HeaderValue, Response, header};
-use axum::routing::{MethodRouter, post};
+use axum::routing::MethodRouter;
 use pomona_common::{Class, ClassReason, Failure, Generation, ModelRecord, ModelTask, Pools, RequestId};
 use tracing::field::display;
 use tracing::{Instrument, Span};
@@ -36,6 +35,7 @@ use crate::labels::Labels;
 use crate::lanes::LANES;
 use crate::model_task::{require_task, task_mismatch};
 use crate::naming::find_model;
+use crate::posted::{Posted, post_route};
 use crate::request::{Endpoint, Protocol};
 use crate::respond::collect;
 use crate::usage::{RequestInfo, Tally};
@@ -54,6 +54,18 @@ pub(crate) struct Call<'a> {
     pub(crate) headers: &'a HeaderMap,
 }
 
+impl<'a> Call<'a> {
+    pub(crate) fn of<B>(posted: &'a Posted<B>, route: &'static str, dialect: Dialect) -> Self {
+        Self {
+            route,
+            dialect,
+            class: posted.class,
+            caller: &posted.caller,
+            headers: &posted.headers,
+        }
+    }
+}
+
 type Parsed = Result<(EncodeRequest, Writer), Failure>;
 
 pub(crate) fn embeddings_route<B: Backend>() -> MethodRouter<Arc<B>> {
@@ -70,25 +82,15 @@ pub(crate) fn check_rerank(body: &[u8]) -> Result<(), Failure> {
 }
 
 fn route<B: Backend>(route: &'static str, parse: fn(&[u8]) -> Parsed) -> MethodRouter<Arc<B>> {
-    post(
-        move |State(backend): State<Arc<B>>,
-              Extension(caller): Extension<Caller>,
-              class: Option<Extension<Class>>,
-              headers: HeaderMap,
-              body: Body| async move {
-            let call = Call {
-                route,
-                dialect: Dialect::OpenAi,
-                class: class.map(|Extension(class)| class),
-                caller: &caller,
-                headers: &headers,
-            };
-            match RequestBody::read(&headers, body).await {
-                Ok(body) => serve(&backend, call, body, parse).await,
-                Err(failure) => ErrorReply::of_body(&failure).respond(call.dialect),
-            }
-        },
-    )
+    post_route(Dialect::OpenAi, move |posted: Posted<B>, body| async move {
+        serve(
+            &posted.backend,
+            Call::of(&posted, route, Dialect::OpenAi),
+            body,
+            parse,
+        )
+        .await
+    })
 }
 
 /// Answers another protocol's request for embeddings. `write` may run on a blocking thread.

@@ -47,6 +47,7 @@ mod operators;
 mod output;
 mod page;
 mod pools;
+mod posted;
 mod prompt_size;
 mod reader;
 mod request;

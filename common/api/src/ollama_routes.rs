@@ -7,8 +7,8 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Extension, State};
-use axum::http::{HeaderMap, Response, StatusCode};
-use axum::routing::{MethodFilter, MethodRouter, get, on, post};
+use axum::http::{Response, StatusCode};
+use axum::routing::{MethodFilter, MethodRouter, get, on};
 use pomona_common::{Class, ModelRecord};
 use serde_json::{Map, Value, json};
 
@@ -21,6 +21,7 @@ use crate::error::{Dialect, ErrorReply, Refusal, json_response};
 use crate::fields::{asks, object, unsupported};
 use crate::naming::find_model;
 use crate::ollama::{self, empty_answer, models};
+use crate::posted::{Posted, post_route};
 use crate::request::{Endpoint, Protocol};
 
 /// The release of Ollama whose API this is. Clients compare it with a minimum, so it cannot be Pomona's.
@@ -69,7 +70,7 @@ pub(crate) fn routes<B: Backend>() -> Router<Arc<B>> {
         .route("/api/version", get(version))
         .route("/api/tags", listing(models::tags::<B>))
         .route("/api/ps", listing(models::loaded::<B>))
-        .route("/api/show", post(show::<B>))
+        .route("/api/show", post_route(Dialect::Ollama, show::<B>))
         .route("/api/chat", running::<B>(Route::Chat))
         .route("/api/generate", running::<B>(Route::Generate))
         .route("/api/embed", running::<B>(Route::Embed))
@@ -90,26 +91,13 @@ fn listing<B: Backend>(list: fn(&B, &Caller) -> Value) -> MethodRouter<Arc<B>> {
 }
 
 fn running<B: Backend>(route: Route) -> MethodRouter<Arc<B>> {
-    post(
-        move |State(backend): State<Arc<B>>,
-              Extension(caller): Extension<Caller>,
-              headers: HeaderMap,
-              body: Body| async move {
-            match RequestBody::read(&headers, body).await {
-                Ok(body) => run(&backend, route, &caller, &headers, body).await,
-                Err(failure) => ErrorReply::of_body(&failure).respond(Dialect::Ollama),
-            }
-        },
-    )
+    post_route(Dialect::Ollama, move |posted: Posted<B>, body| {
+        run(route, posted, body)
+    })
 }
 
-async fn run<B: Backend>(
-    backend: &Arc<B>,
-    route: Route,
-    caller: &Caller,
-    headers: &HeaderMap,
-    body: RequestBody,
-) -> Response<Body> {
+async fn run<B: Backend>(route: Route, posted: Posted<B>, body: RequestBody) -> Response<Body> {
+    let (backend, caller, headers) = (&posted.backend, &posted.caller, &posted.headers);
     let fields = body
         .peek(EMPTY_REQUEST_BYTES)
         .and_then(|bytes| object(bytes).ok());
@@ -120,13 +108,7 @@ async fn run<B: Backend>(
         protocol,
         class: None,
     };
-    let call = |route| Call {
-        route,
-        dialect: Dialect::Ollama,
-        class: None,
-        caller,
-        headers,
-    };
+    let call = |route| Call::of(&posted, route, Dialect::Ollama);
     match route {
         Route::Chat => complete(backend, endpoint(Protocol::OllamaChat), caller, headers, body).await,
         Route::Generate => complete(backend, endpoint(Protocol::OllamaGenerate), caller, headers, body).await,
@@ -159,16 +141,8 @@ fn answer_without_work(route: Route, fields: &Map<String, Value>) -> Option<(Str
     Some((model, answer))
 }
 
-async fn show<B: Backend>(
-    State(backend): State<Arc<B>>,
-    Extension(caller): Extension<Caller>,
-    headers: HeaderMap,
-    body: Body,
-) -> Response<Body> {
-    let body = match RequestBody::read(&headers, body).await {
-        Ok(body) => body,
-        Err(failure) => return ErrorReply::of_body(&failure).respond(Dialect::Ollama),
-    };
+async fn show<B: Backend>(posted: Posted<B>, body: RequestBody) -> Response<Body> {
+    let Posted { backend, caller, .. } = posted;
     let shown = async {
         let (name, _) = body.parse(models::parse_show).await?;
         let record = authorize(&*backend, &caller, &name)?;

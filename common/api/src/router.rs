@@ -8,7 +8,7 @@ use axum::extract::{Extension, Path, Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::IntoResponse;
-use axum::routing::{MethodRouter, get, post};
+use axum::routing::{MethodRouter, get};
 use pomona_common::{Class, limits};
 use serde_json::{Value, json};
 use tower_http::cors::{AllowHeaders, Any, CorsLayer};
@@ -20,6 +20,7 @@ use crate::completions::{complete, count_tokens};
 use crate::context_limit::usable_context;
 use crate::error::{Dialect, ErrorReply, json_response};
 use crate::naming::{find_model, listed};
+use crate::posted::{Posted, post_route};
 use crate::request::{Endpoint, Protocol};
 use crate::routes::{METRICS, is_open};
 use crate::serve::OverTls;
@@ -87,35 +88,24 @@ fn answering<B: Backend>() -> Router<Arc<B>> {
         .route("/rerank", crate::encode::rerank_route::<B>())
         .route("/responses", generating::<B>(Protocol::Responses))
         .route("/messages", generating::<B>(Protocol::Messages))
-        .route("/messages/count_tokens", post(count::<B>))
+        .route(
+            "/messages/count_tokens",
+            post_route(Dialect::Anthropic, count::<B>),
+        )
 }
 
 fn generating<B: Backend>(protocol: Protocol) -> MethodRouter<Arc<B>> {
-    post(
-        move |State(backend): State<Arc<B>>,
-              Extension(caller): Extension<Caller>,
-              class: Option<Extension<Class>>,
-              headers: HeaderMap,
-              body: Body| async move {
-            let class = class.map(|Extension(class)| class);
-            match RequestBody::read(&headers, body).await {
-                Ok(body) => complete(&backend, Endpoint { protocol, class }, &caller, &headers, body).await,
-                Err(failure) => ErrorReply::of_body(&failure).respond(protocol.dialect()),
-            }
-        },
-    )
+    post_route(protocol.dialect(), move |posted: Posted<B>, body| async move {
+        let endpoint = Endpoint {
+            protocol,
+            class: posted.class,
+        };
+        complete(&posted.backend, endpoint, &posted.caller, &posted.headers, body).await
+    })
 }
 
-async fn count<B: Backend>(
-    State(backend): State<Arc<B>>,
-    Extension(caller): Extension<Caller>,
-    headers: HeaderMap,
-    body: Body,
-) -> Response<Body> {
-    match RequestBody::read(&headers, body).await {
-        Ok(body) => count_tokens(&backend, &caller, body).await,
-        Err(failure) => ErrorReply::of_body(&failure).respond(Dialect::Anthropic),
-    }
+async fn count<B: Backend>(posted: Posted<B>, body: RequestBody) -> Response<Body> {
+    count_tokens(&posted.backend, &posted.caller, body).await
 }
 
 async fn not_found(headers: HeaderMap, uri: Uri, tls: Option<Extension<OverTls>>) -> Response<Body> {
