@@ -2,6 +2,7 @@
 
 mod cursor;
 mod encoders;
+mod fake;
 mod fill;
 mod limits;
 mod ollama;
@@ -14,20 +15,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::http::HeaderMap;
-use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::control::TextBundle;
-use pomona_common::{
-    Accounting, Aliases, AnswerSource, Class, Failure, FinishReason, Generation, GenerationEvent,
-    ModelDigests, ModelName, ModelRecord, NodeId, Slo, TextRequest,
-};
-use pomona_text::ModelText;
+use pomona_common::{Accounting, Class, Failure, FinishReason, Generation, GenerationEvent, ModelRecord};
 use serde_json::{Value, json};
-use tokio::task::JoinSet;
 
+use self::fake::{Base, Events, Fake, bundle};
+use crate::Backend;
 use crate::access::Caller;
 use crate::completions::complete;
 use crate::request::{Endpoint, Protocol};
-use crate::{Access, Backend, GenerationStream, IngressStats, Reported, UsageLog, stop_pair};
 
 /// Events, each after so many seconds of silence. The target hangs after the last one.
 type Script = Vec<(u64, GenerationEvent)>;
@@ -41,120 +37,38 @@ const CHATS: [Protocol; 3] = [Protocol::Chat, Protocol::Responses, Protocol::Mes
 struct Scripted {
     script: Result<Script, Failure>,
     boundaries: Mutex<Vec<u32>>,
-    tasks: Mutex<JoinSet<()>>,
-    access: Access,
-    usage: UsageLog,
-    stats: Arc<IngressStats>,
-    _folder: tempfile::TempDir,
+    base: Base,
 }
 
-impl Backend for Scripted {
-    fn access(&self) -> &Access {
-        &self.access
+impl Fake for Scripted {
+    const USABLE_CONTEXT: Option<u32> = Some(512);
+
+    fn base(&self) -> &Base {
+        &self.base
     }
 
-    fn usage(&self) -> &UsageLog {
-        &self.usage
+    fn text_bundle(&self, _: &ModelRecord) -> TextBundle {
+        bundle(TOKENIZER, TEMPLATE, 1)
     }
 
-    fn models(&self) -> Vec<ModelRecord> {
-        self.model("m").into_iter().collect()
-    }
-
-    fn model(&self, name: &str) -> Option<ModelRecord> {
-        Some(ModelRecord {
-            name: name.parse().ok()?,
-            digests: ModelDigests::default(),
-            weight_bytes: 1,
-            dequantized_bytes: 1,
-            kv_bytes_per_token: 1,
-            context: 2048,
-            created_s: 0,
-        })
-    }
-
-    fn usable_context(&self, _: &ModelRecord) -> Option<u32> {
-        Some(512)
-    }
-
-    fn aliases(&self) -> Aliases {
-        Aliases::default()
-    }
-
-    async fn text(&self, _: &ModelRecord) -> Result<Arc<ModelText>, Failure> {
-        let text = ModelText::new(TextBundle {
-            tokenizer_json: TOKENIZER.into(),
-            chat_template: TEMPLATE.into(),
-            stop_tokens: Vec::new(),
-            bos_token: String::new(),
-            eos_token: String::new(),
-            add_bos: false,
-            vocab: 1,
-        });
-        Ok(Arc::new(text.unwrap()))
-    }
-
-    async fn generate(
-        &self,
-        generation: Generation,
-        _: Result<&TextRequest, &'static str>,
-    ) -> Result<GenerationStream, Failure> {
+    fn start(&self, generation: Generation, _: bool) -> Result<Events, Failure> {
         *self.boundaries.lock().unwrap() = generation.boundaries;
         let script = self.script.clone()?;
-        let (sender, events) = tokio::sync::mpsc::channel(1);
-        self.tasks.lock().unwrap().spawn(async move {
+        Ok(self.base.spawn(1, |sender| async move {
             for (silence_s, event) in script {
                 tokio::time::sleep(Duration::from_secs(silence_s)).await;
                 let _ = sender.send(event).await;
             }
             sender.closed().await;
-        });
-        Ok(GenerationStream {
-            source: AnswerSource::Node(NodeId::from_bits(1)),
-            events,
-            stop_handle: stop_pair().0,
-        })
-    }
-
-    fn reports(&self) -> Vec<Reported> {
-        Vec::new()
-    }
-
-    fn slo(&self, class: Class) -> Slo {
-        Slo::of(class)
-    }
-
-    fn timeouts(&self) -> ProgressTimeouts {
-        ProgressTimeouts {
-            progress_s: 100,
-            batch_progress_s: 100,
-            min_prefill_tok_s: 2,
-        }
-    }
-
-    fn ingress_stats(&self) -> &Arc<IngressStats> {
-        &self.stats
-    }
-
-    fn not_ready(&self) -> Vec<String> {
-        Vec::new()
-    }
-
-    fn loaded(&self) -> Vec<ModelName> {
-        Vec::new()
+        }))
     }
 }
 
 fn scripted(script: Result<Script, Failure>) -> Arc<Scripted> {
-    let folder = tempfile::tempdir().unwrap();
     Arc::new(Scripted {
         script,
         boundaries: Mutex::default(),
-        tasks: Mutex::default(),
-        access: Access::new(false, 1),
-        usage: UsageLog::start(folder.path()).unwrap(),
-        stats: Arc::default(),
-        _folder: folder,
+        base: Base::new(),
     })
 }
 

@@ -9,27 +9,25 @@ use axum::body::Body;
 use axum::http::{HeaderMap, Request};
 use base64::Engine;
 use pomona_common::policy::key::KeyRecord;
-use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::{
-    Accounting, Aliases, AnswerSource, Class, EncoderSpec, Failure, FinishReason, Generation,
-    GenerationEvent, KeyId, ModelDigests, ModelName, ModelRecord, ModelTask, NodeId, Slo, TextRequest,
-    Vectors, limits,
+    Accounting, EncoderSpec, Failure, FinishReason, Generation, GenerationEvent, KeyId, ModelDigests,
+    ModelRecord, ModelTask, NodeId, Vectors, limits,
 };
 use pomona_keys::KeySecret;
-use pomona_text::ModelText;
 use serde_json::{Value, json};
 use tower_service::Service;
 
-use super::{Scripted, finished, scripted};
-use crate::{Access, Backend, GenerationStream, IngressStats, Reported, UsageLog, stop_pair};
+use super::fake::{Base, Events, Fake, bundle};
+use super::{TOKENIZER, finished};
+use crate::Backend;
 
 const MAX_TOKENS: u32 = 512;
 const ADOPTED_ANSWER: &str = r#"{"data":[{"index":0,"embedding":[3,4],"relevance_score":0.5}],"more":1}"#;
 
 /// Its models are `embedding`, `rerank`, `chat` and `adopted`. Each `a` is a token, and there are no special ones.
 struct Encoders {
-    base: Arc<Scripted>,
+    base: Base,
     generations: Mutex<Vec<Generation>>,
     /// Outcomes of the next generations: `Err` is a refusal, and `Ok` a failure after the grant.
     faults: Mutex<VecDeque<Result<Failure, Failure>>>,
@@ -58,39 +56,23 @@ fn events(generation: &Generation) -> Vec<GenerationEvent> {
     ]
 }
 
-impl Backend for Encoders {
-    fn access(&self) -> &Access {
-        self.base.access()
+impl Fake for Encoders {
+    const LISTED: &'static [&'static str] = &[];
+
+    fn base(&self) -> &Base {
+        &self.base
     }
 
-    fn usage(&self) -> &UsageLog {
-        self.base.usage()
-    }
-
-    fn models(&self) -> Vec<ModelRecord> {
-        Vec::new()
-    }
-
-    fn model(&self, name: &str) -> Option<ModelRecord> {
-        let mut model = self.base.model(name)?;
-        model.digests.weights = match name {
+    fn weights_digest(model: &str) -> String {
+        match model {
             "embedding" => ModelDigests::of_weights(ModelTask::Embedding, "00"),
             "rerank" => ModelDigests::of_weights(ModelTask::Rerank, "00"),
             "adopted" => "adopted:00".to_owned(),
             _ => String::new(),
-        };
-        Some(model)
+        }
     }
 
-    fn usable_context(&self, _: &ModelRecord) -> Option<u32> {
-        None
-    }
-
-    fn aliases(&self) -> Aliases {
-        Aliases::default()
-    }
-
-    async fn text(&self, model: &ModelRecord) -> Result<Arc<ModelText>, Failure> {
+    fn text_bundle(&self, model: &ModelRecord) -> TextBundle {
         let spec = EncoderSpec {
             task: model.task(),
             width: if model.task() == ModelTask::Rerank { 1 } else { 4 },
@@ -99,25 +81,12 @@ impl Backend for Encoders {
             has_sigmoid: true,
             ..EncoderSpec::default()
         };
-        let text = ModelText::new(TextBundle {
-            tokenizer_json: super::TOKENIZER.into(),
-            chat_template: spec.as_template(),
-            stop_tokens: Vec::new(),
-            bos_token: String::new(),
-            eos_token: String::new(),
-            add_bos: false,
-            vocab: 1,
-        });
-        Ok(Arc::new(text.unwrap()))
+        bundle(TOKENIZER, &spec.as_template(), 1)
     }
 
-    async fn generate(
-        &self,
-        generation: Generation,
-        text: Result<&TextRequest, &'static str>,
-    ) -> Result<GenerationStream, Failure> {
+    fn start(&self, generation: Generation, may_spill: bool) -> Result<Events, Failure> {
         if let Some(encoding) = &generation.encoding {
-            assert!(text.is_err(), "no cloud may answer");
+            assert!(!may_spill, "no cloud may answer");
             encoding.check(generation.prompt.len())?;
         }
         let fault = self.faults.lock().unwrap().pop_front().transpose()?;
@@ -131,50 +100,20 @@ impl Backend for Encoders {
         let in_flight = self.in_flight.clone();
         let now = in_flight.fetch_add(1, Ordering::Relaxed) + 1;
         self.most_in_flight.fetch_max(now, Ordering::Relaxed);
-        let (sender, events) = tokio::sync::mpsc::channel(2);
-        self.base.tasks.lock().unwrap().spawn(async move {
+        Ok(self.base.spawn(2, |sender| async move {
             tokio::time::sleep(delay).await;
             in_flight.fetch_sub(1, Ordering::Relaxed);
             for event in script {
                 let _ = sender.send(event).await;
             }
-        });
-        Ok(GenerationStream {
-            source: AnswerSource::Node(NodeId::from_bits(1)),
-            events,
-            stop_handle: stop_pair().0,
-        })
-    }
-
-    fn reports(&self) -> Vec<Reported> {
-        Vec::new()
-    }
-
-    fn slo(&self, class: Class) -> Slo {
-        Slo::of(class)
-    }
-
-    fn timeouts(&self) -> ProgressTimeouts {
-        self.base.timeouts()
-    }
-
-    fn ingress_stats(&self) -> &Arc<IngressStats> {
-        self.base.ingress_stats()
-    }
-
-    fn not_ready(&self) -> Vec<String> {
-        Vec::new()
-    }
-
-    fn loaded(&self) -> Vec<ModelName> {
-        Vec::new()
+        }))
     }
 }
 
 impl Encoders {
     fn new() -> Arc<Self> {
         Arc::new(Self {
-            base: scripted(Ok(Vec::new())),
+            base: Base::new(),
             generations: Mutex::default(),
             faults: Mutex::default(),
             in_flight: Arc::default(),

@@ -15,7 +15,7 @@ use crate::Access;
 async fn without_keys_only_local_pages_applications_and_listed_origins_are_served() {
     let mut backend = scripted(Ok(Vec::new()));
     let access = Access::new(false, 1).with_origins(&["https://listed.test".to_owned()]);
-    Arc::get_mut(&mut backend).unwrap().access = access.clone();
+    Arc::get_mut(&mut backend).unwrap().base.access = access.clone();
     let mut router = crate::router(backend, Path::new("unused"), Router::new());
     for (origin, is_key_required, status) in [
         ("http://other.test", false, 403),

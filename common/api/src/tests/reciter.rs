@@ -5,22 +5,18 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Response};
-use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::generation::{Chunk, TokenLogprob};
 use pomona_common::{
-    Accounting, Aliases, AnswerSource, Class, Failure, FinishReason, Generation, GenerationEvent, ModelName,
-    ModelRecord, NodeId, Reuse, Slo, TextRequest,
+    Accounting, Failure, FinishReason, Generation, GenerationEvent, ModelRecord, NodeId, Reuse,
 };
-use pomona_text::ModelText;
 use serde_json::{Map, Value, json};
 use tokio::sync::mpsc::Sender;
 
-use super::{Scripted, scripted};
+use super::fake::{Base, Events, Fake, bundle};
 use crate::access::Caller;
 use crate::completions::complete;
 use crate::request::{Endpoint, Protocol};
-use crate::{Access, Backend, GenerationStream, IngressStats, Reported, UsageLog, stop_pair};
 
 const TEMPLATE: &str =
     "{% for m in messages %}({{ m.role }}){{ m.content }}{% endfor %}{# </think> #}(assistant)";
@@ -40,7 +36,7 @@ pub(super) struct Reciter {
     /// Reported before each end, with the whole prompt but one token as cached.
     reuse: Option<Reuse>,
     pub(super) generations: Mutex<Vec<Generation>>,
-    base: Arc<Scripted>,
+    base: Base,
 }
 
 pub(super) fn text_of(tokens: &[u32]) -> String {
@@ -73,7 +69,7 @@ impl Reciter {
             width: 1,
             reuse: None,
             generations: Mutex::default(),
-            base: scripted(Ok(Vec::new())),
+            base: Base::new(),
         }
     }
 
@@ -186,32 +182,12 @@ fn logprob_of(token: u32) -> TokenLogprob {
     }
 }
 
-impl Backend for Reciter {
-    fn access(&self) -> &Access {
-        self.base.access()
+impl Fake for Reciter {
+    fn base(&self) -> &Base {
+        &self.base
     }
 
-    fn usage(&self) -> &UsageLog {
-        self.base.usage()
-    }
-
-    fn models(&self) -> Vec<ModelRecord> {
-        self.base.models()
-    }
-
-    fn model(&self, name: &str) -> Option<ModelRecord> {
-        self.base.model(name)
-    }
-
-    fn usable_context(&self, _: &ModelRecord) -> Option<u32> {
-        None
-    }
-
-    fn aliases(&self) -> Aliases {
-        Aliases::default()
-    }
-
-    async fn text(&self, _: &ModelRecord) -> Result<Arc<ModelText>, Failure> {
+    fn text_bundle(&self, _: &ModelRecord) -> TextBundle {
         let entry = |id: u8| (char::from(id).to_string(), json!(id));
         let vocab: Map<String, Value> = (0..128).map(entry).collect();
         let model = json!({ "type": "BPE", "vocab": vocab, "merges": [] });
@@ -224,62 +200,17 @@ impl Backend for Reciter {
         let tokenizer = json!({
             "version": "1.0", "decoder": { "type": "Fuse" }, "model": model, "added_tokens": added.collect::<Value>(),
         });
-        let text = ModelText::new(TextBundle {
-            tokenizer_json: tokenizer.to_string().into(),
-            chat_template: TEMPLATE.into(),
-            stop_tokens: Vec::new(),
-            bos_token: String::new(),
-            eos_token: String::new(),
-            add_bos: false,
-            vocab: 128 + self.added.len() as u32,
-        });
-        Ok(Arc::new(text.unwrap()))
+        bundle(&tokenizer.to_string(), TEMPLATE, 128 + self.added.len() as u32)
     }
 
-    async fn generate(
-        &self,
-        generation: Generation,
-        _: Result<&TextRequest, &'static str>,
-    ) -> Result<GenerationStream, Failure> {
+    fn start(&self, generation: Generation, _: bool) -> Result<Events, Failure> {
         self.generations.lock().unwrap().push(generation.clone());
         let say = match generation.resume.is_empty() {
             true => self.say.clone(),
             false => RESUMED.to_owned(),
         };
-        let (sender, events) = tokio::sync::mpsc::channel(1);
-        self.base
-            .tasks
-            .lock()
-            .unwrap()
-            .spawn(recite(say, self.width, self.reuse, generation, sender));
-        Ok(GenerationStream {
-            source: AnswerSource::Node(NodeId::from_bits(1)),
-            events,
-            stop_handle: stop_pair().0,
-        })
-    }
-
-    fn reports(&self) -> Vec<Reported> {
-        Vec::new()
-    }
-
-    fn slo(&self, class: Class) -> Slo {
-        Slo::of(class)
-    }
-
-    fn timeouts(&self) -> ProgressTimeouts {
-        self.base.timeouts()
-    }
-
-    fn ingress_stats(&self) -> &Arc<IngressStats> {
-        self.base.ingress_stats()
-    }
-
-    fn not_ready(&self) -> Vec<String> {
-        Vec::new()
-    }
-
-    fn loaded(&self) -> Vec<ModelName> {
-        Vec::new()
+        Ok(self.base.spawn(1, |sender| {
+            recite(say, self.width, self.reuse, generation, sender)
+        }))
     }
 }
