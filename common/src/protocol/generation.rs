@@ -105,6 +105,11 @@ impl Generation {
         }
     }
 
+    /// Whether nothing chose its class, as for most agents' requests.
+    pub fn has_default_class(&self) -> bool {
+        self.class_reason == ClassReason::Default
+    }
+
     /// Checks the encoding of a peer's request, if it has one.
     ///
     /// # Errors

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use pomona_common::machine::report::EngineReport;
-use pomona_common::{Class, ClassReason, Generation, NodeId, RequestId, ShedLevel};
+use pomona_common::{Class, Generation, NodeId, RequestId, ShedLevel};
 use pomona_routing::PromptMemory;
 
 use conversations::{Conversations, Outcome, Turn};
@@ -259,9 +259,7 @@ impl Offloader {
 }
 
 pub fn is_unmarked(generation: &Generation) -> bool {
-    generation.class_reason == ClassReason::Default
-        && generation.pools.is_any()
-        && generation.encoding.is_none()
+    generation.has_default_class() && generation.pools.is_any() && generation.encoding.is_none()
 }
 
 fn new_entry(generation: &Generation, engine: Option<LocalEngine<'_>>) -> Entry {

@@ -19,7 +19,7 @@ use pomona_common::machine::report::EngineBuild;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent, PromptStep};
 use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{ClassReason, EngineKnobs, Failure, FinishReason, Generation, ModelName};
+use pomona_common::{EngineKnobs, Failure, FinishReason, Generation, ModelName};
 use pomona_grammar::{Constraint, GrammarError};
 use pomona_sched::{Caching, NewSequence, Refusal, Scheduler, SequenceId, Steadiness, Tier};
 
@@ -292,7 +292,7 @@ impl Worker {
             id,
             model: generation.model.clone(),
             class: generation.class,
-            is_unmarked: generation.class_reason == ClassReason::Default,
+            is_unmarked: generation.has_default_class(),
             tokens: [&generation.prompt[..], &generation.resume].concat(),
             max_new: generation
                 .max_tokens

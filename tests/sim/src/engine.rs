@@ -15,7 +15,7 @@ use pomona_common::machine::gate_counters::FirstToken;
 use pomona_common::protocol::engine::PromptStep;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
-    Accounting, Class, ClassReason, EngineKnobs, Failure, FinishReason, Generation, ModelName, ModelRecord,
+    Accounting, Class, EngineKnobs, Failure, FinishReason, Generation, ModelName, ModelRecord,
     PerClass, limits,
 };
 use pomona_sched::{Caching, Decision, NewSequence, Refusal, Scheduler, SequenceId, Steadiness, Step, Tier};
@@ -238,7 +238,7 @@ impl Engine {
             id,
             model: generation.model.clone(),
             class: generation.class,
-            is_unmarked: generation.class_reason == ClassReason::Default,
+            is_unmarked: generation.has_default_class(),
             tokens: generation.prompt.iter().copied().chain(answer).collect(),
             max_new: generation.max_tokens.saturating_sub(emitted),
             begun: !generation.resume.is_empty(),

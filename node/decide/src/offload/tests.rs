@@ -1,5 +1,5 @@
 use pomona_common::machine::report::EngineBuild;
-use pomona_common::{EngineKnobs, MachineRole, Pools, Watts};
+use pomona_common::{ClassReason, EngineKnobs, MachineRole, Pools, Watts};
 use proptest::prelude::*;
 
 use super::*;
