@@ -196,6 +196,26 @@ pub const KV_BLOCK_BYTES: usize = 1024 * 1024 * 1024;
 pub const KV_FILES: usize = 16_384;
 /// Wait of the engine for the disk cache to open or close: far below its watchdog.
 pub const KV_STORE_WAIT: Duration = Duration::from_secs(2);
+/// Wait for a KV block from disk, after which its tokens are prefilled.
+pub const KV_READ_WAIT: Duration = Duration::from_secs(10);
+/// An engine's request for another's KV: two million tokens as JSON.
+pub const KV_REQUEST_BYTES: usize = 16 * 1024 * 1024;
+/// KV on its way to another engine, for each transfer: half a second of a gigabit link, which outlasts a step.
+pub const KV_UPLOAD_QUEUE_BYTES: usize = 64 * 1024 * 1024;
+/// Transfers of KV that a node sends at once, and that it receives: they share one link, so more would finish no sooner.
+pub const KV_TRANSFERS: usize = 8;
+/// Sequences of a node that may still fetch KV, each with an open socket; also its unused permits.
+pub const KV_PENDING_TRANSFERS: usize = 64;
+/// Longest silence of a source of KV: far more than a step of its engine.
+pub const KV_TRANSFER_STALL: Duration = Duration::from_secs(60);
+/// Longest transfer of KV: 7 GB at 4 MB/s.
+pub const KV_TRANSFER_TIME: Duration = Duration::from_secs(1800);
+/// Shortest context whose KV follows it to another node. A Mac prefills a shorter one within a few seconds.
+pub const KV_TRANSFER_TOKENS: usize = 1024;
+/// Warm-ups before one move of an answer: the first copies the context, and each further one is far shorter.
+pub const WARM_UPS: u32 = 3;
+/// One warm-up. A target that cannot fetch KV prefills 100,000 tokens in about ten minutes.
+pub const WARM_UP_WAIT: Duration = Duration::from_secs(15 * 60);
 /// Raft log entries between snapshots (openraft's own default).
 pub const RAFT_LOG_ENTRIES: u64 = 5000;
 pub const RAFT_SNAPSHOT_BYTES: usize = 64 * 1024 * 1024;

@@ -9,6 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use pomona_api::GenerationStream;
 use pomona_clocks::wall_s;
 use pomona_common::machine::capacity::ContextFit;
+use pomona_common::machine::report::EngineReport;
 use pomona_common::{
     Accounting, Class, Failure, Generation, ModelName, NodeId, Pools, Seek, ShedLevel, TextRequest, limits,
 };
@@ -23,6 +24,7 @@ use tokio::sync::Semaphore;
 use crate::clouds::Clouds;
 use crate::connected::InFlight;
 use crate::inventory::{inventory, is_stale};
+use crate::kv_permits;
 use crate::moves::Moves;
 use crate::sessions::Sessions;
 
@@ -37,6 +39,8 @@ const PLAN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which the reasons of unplaced models are cached.
 const UNPLACED_TTL: Duration = Duration::from_millis(500);
 const REPLICA_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A lease's drain begins by the clock, without a change of the state.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends requests to nodes; clones share the sessions.
 #[derive(Clone)]
@@ -99,7 +103,8 @@ impl Dispatcher {
     pub(crate) async fn generate(&self, generation: Generation) -> Result<GenerationStream, Failure> {
         let stream = pomona_dispatch::generate(self, &generation).await?;
         // A node hands over an answer that began at its own endpoint.
-        if let (Seek::Better, Some(from), Some(to)) = (generation.seek, self.asker, stream.source.node())
+        if let (Seek::Better | Seek::At(_), Some(from), Some(to)) =
+            (generation.seek, self.asker, stream.source.node())
             && !generation.resume.is_empty()
         {
             self.moved(&generation, from, to);
@@ -250,23 +255,15 @@ impl Dispatcher {
                 let in_flight = connected.in_flight.load(Ordering::Relaxed);
                 let class = engine.classes.get(&generation.class);
                 let of_class = class.map_or(0, |class| class.running + class.waiting);
+                // The report may still count the warm-up that has just ended.
+                let of_class = of_class.saturating_sub(generation.seek.node().is_some().into());
                 let slots = engine.knobs.class(generation.class).max_slots;
                 let shed_level = state.shedding(*id).shed_level;
                 let context = connected
                     .capacity()
                     .and_then(|capacity| capacity.context(&generation.model));
                 let cached = warm.get(id).map_or(0, |hit| hit.tokens);
-                // A laptop hands over many answers within one report's interval.
-                let (unreported, queued) = match (generation.seek, generation.class) {
-                    (Seek::Better, Class::Interactive | Class::Background) => {
-                        let reported = engine.classes.values().map(|class| class.running + class.waiting);
-                        (
-                            in_flight.saturating_sub(reported.sum()),
-                            class.map_or(0, |class| class.waiting),
-                        )
-                    }
-                    _ => (0, 0),
-                };
+                let (unreported, queued) = requests_ahead(generation, engine, in_flight);
                 let lacks_memory = memory
                     .behind(unreported + queued)
                     .would_wait(engine, context, cached);
@@ -306,8 +303,20 @@ impl Dispatcher {
         hashes: &PrefixHashes,
         avoid: &[NodeId],
     ) -> Vec<Candidate> {
-        let mut candidates = self.candidates(generation, hashes);
-        if generation.seek == Seek::Better {
+        let mut candidates = match generation.seek {
+            Seek::WarmUp { max_tokens, .. } => {
+                let answer = Generation {
+                    max_tokens,
+                    ..generation.clone()
+                };
+                self.candidates(&answer, hashes)
+            }
+            Seek::Any | Seek::Better | Seek::At(_) => self.candidates(generation, hashes),
+        };
+        if let Some(node) = generation.seek.node() {
+            candidates.retain(|one| one.node == node);
+        }
+        if generation.seek.is_optional() {
             // A node that would queue or pause the request is no better.
             let is_asked = |node: NodeId| self.asker != Some(node) && !avoid.contains(&node);
             candidates.retain(|one| one.is_better(generation.class) && is_asked(one.node));
@@ -327,6 +336,36 @@ impl Dispatcher {
             candidates.extend(planned.filter(|one| !known.contains(&one.node)));
         }
         candidates
+    }
+
+    /// The request as `target` gets it, with the best node from which it may fetch KV.
+    fn request_for(&self, generation: &Generation, hashes: &PrefixHashes, target: NodeId) -> Generation {
+        let now = self.began.elapsed();
+        let sources = self
+            .affinity()
+            .kv_sources((generation, hashes), Some(target), now);
+        let state = self.replica.known();
+        let mut request = Generation {
+            seek: Seek::Any,
+            ..generation.clone()
+        };
+        for source in sources {
+            request.kv_source = Some(source);
+            // The target would wait for a silent node.
+            let is_alive = self
+                .sessions
+                .get(source)
+                .is_some_and(|node| !node.report_age().is_late());
+            if is_alive && kv_permits::is_allowed(&state, &self.sessions, &request, self.asker, target) {
+                return request;
+            }
+        }
+        // Pools are applied here, so nodes need them only to ask for KV.
+        Generation {
+            pools: Pools::default(),
+            kv_source: None,
+            ..request
+        }
     }
 
     /// Connected nodes that are planned to have the model, loaded or not. One that restarts its engine keeps the
@@ -359,6 +398,20 @@ impl Dispatcher {
     }
 }
 
+/// Requests at a node that its report lacks, and those of the same class that wait. They count only against a handover:
+/// a laptop hands over many answers within one report's interval.
+fn requests_ahead(generation: &Generation, engine: &EngineReport, in_flight: u32) -> (u32, u32) {
+    if !generation.seek.is_optional() || generation.class == Class::Batch {
+        return (0, 0);
+    }
+    let reported = engine.classes.values().map(|class| class.running + class.waiting);
+    let waiting = engine
+        .classes
+        .get(&generation.class)
+        .map_or(0, |class| class.waiting);
+    (in_flight.saturating_sub(reported.sum()), waiting)
+}
+
 impl Targets for Dispatcher {
     type Target = NodeId;
 
@@ -375,12 +428,6 @@ impl Targets for Dispatcher {
         let (others, fresh): (Vec<_>, Vec<_>) = candidates
             .into_iter()
             .partition(|candidate| avoid.contains(&candidate.node));
-        // Pools are applied here, so nodes need not know of them.
-        let chosen = Generation {
-            pools: Pools::default(),
-            seek: Seek::Any,
-            ..generation.clone()
-        };
         let tries = 1 + limits::RETRIES as usize;
         let class = generation.class;
         let order = route(&fresh, class).into_iter().chain(route(&others, class));
@@ -389,15 +436,11 @@ impl Targets for Dispatcher {
                 continue;
             };
             tracing::debug!(node = %route.node, reason = route.reason, request = %generation.request, "routed");
+            let request = self.request_for(generation, &hashes, route.node);
             // Counted before the node is asked, so that simultaneous requests spread.
-            let in_flight = InFlight::new(connected.clone());
-            match pomona_dispatch::request_from_node(
-                &connected.session,
-                route.node,
-                chosen.clone(),
-                GRANT_TIMEOUT,
-            )
-            .await
+            let in_flight = InFlight::new(connected.clone()).vouching_for(&request);
+            match pomona_dispatch::request_from_node(&connected.session, route.node, request, GRANT_TIMEOUT)
+                .await
             {
                 Ok(granted) => {
                     self.affinity().note(&hashes, route.node, self.began.elapsed());
@@ -433,6 +476,12 @@ impl Targets for Dispatcher {
         let _ = state
             .wait_for(|state| state.shedding(node).shed_level >= from)
             .await;
+    }
+
+    async fn drains(&self, node: NodeId) {
+        while !self.replica.known().availability(node, wall_s()).is_draining() {
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+        }
     }
 
     fn ended(&self, generation: &Generation, accounting: &Accounting) {

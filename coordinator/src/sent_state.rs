@@ -35,6 +35,7 @@ pub(crate) struct SentState {
     sampling: Option<u64>,
     /// Sent in every session, like the lease.
     shedding: Option<Shedding>,
+    is_draining: Option<bool>,
     comfort: Option<Option<Watts>>,
     contexts: BTreeMap<ModelName, u32>,
     keys: keys::SentKeys,
@@ -99,6 +100,10 @@ impl SentState {
                 self.shedding = Some(shedding);
                 updates.push(CoordinatorMessage::Shedding { applied, shedding });
             }
+            let is_draining = state.availability(node, pomona_clocks::wall_s()).is_draining();
+            if self.is_draining.replace(is_draining) != Some(is_draining) {
+                updates.push(CoordinatorMessage::Draining { applied, is_draining });
+            }
             updates.extend(self.keys.updates(state, node, applied));
         }
         if !self.members.iter().eq(state.nodes.keys()) {
@@ -148,9 +153,10 @@ impl SentState {
         Some(CoordinatorMessage::Contexts(self.contexts.clone()))
     }
 
-    /// Has shedding and comfort sent again: another coordinator may have sent other values meanwhile, and be gone.
+    /// Has shedding, drain and comfort sent again: another coordinator may have sent other values, and be gone.
     pub(crate) fn repeat_shedding(&mut self) {
         self.shedding = None;
+        self.is_draining = None;
         self.comfort = None;
     }
 

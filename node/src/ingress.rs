@@ -1,6 +1,7 @@
 //! Answers requests to the node's own endpoint: from the local engine, or from any other node through a coordinator,
 //! with failover between them.
 
+mod kv_sources;
 mod refusals;
 
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use crate::keys::Keys;
 use crate::offload::{EntryGuard, Offload};
 use crate::store::Store;
 use crate::supervisor::Supervisor;
+use kv_sources::KvSources;
 use refusals::Refusals;
 
 /// Rounds through the coordinators for one request, while they restart in turn.
@@ -50,6 +52,7 @@ pub(crate) struct Ingress {
     pub(crate) offload: Offload,
     coordinators: Coordinators,
     keys: Keys,
+    kv_sources: Arc<KvSources>,
     migrations: Arc<Semaphore>,
     waiting: Arc<Waiting>,
     pub(crate) timeouts: ProgressTimeouts,
@@ -72,6 +75,7 @@ impl Ingress {
             offload,
             coordinators,
             keys,
+            kv_sources: Arc::new(KvSources::new()),
             migrations: pomona_dispatch::migration_permits(),
             waiting: Arc::default(),
             timeouts,
@@ -279,11 +283,20 @@ impl Ingress {
             kv_bytes_per_token,
         });
         let could_start = matches!(here, LocalModel::Loaded | LocalModel::Late);
-        if !could_start || generation.seek == Seek::Better {
+        if !could_start || generation.seek.is_optional() {
             return (self.offload.track(generation, engine), here);
         }
         let (entry, leaves) = self.offload.admit(generation, engine);
-        (entry, if leaves { LocalModel::Busy } else { here })
+        // It would have to move at once.
+        let is_drained = self.instructions.borrow().is_draining && generation.has_long_context();
+        (
+            entry,
+            if leaves || is_drained {
+                LocalModel::Busy
+            } else {
+                here
+            },
+        )
     }
 
     /// Asks the targets until one grants; `None` if none does.
@@ -300,7 +313,7 @@ impl Ingress {
             // While the current target keeps generating, only look for a better one.
             let (seek, is_try) = match generation.seek {
                 Seek::Any => (seek, seek == Seek::Better),
-                Seek::Better => (Seek::Better, false),
+                optional => (optional, false),
             };
             if refusals.rules_out(target, seek) {
                 continue;
@@ -324,8 +337,11 @@ impl Ingress {
             };
             match asked {
                 // No node is better than this one, which generates it or will.
-                Ok(granted) if seek == Seek::Better && granted.node == self.id => refusals.note_search(seek),
+                Ok(granted) if seek.is_optional() && granted.node == self.id => refusals.note_search(seek),
+                // The answer stays here until the switch.
+                Ok(granted) if seek.is_warm_up() => return Ok(Some((target, granted))),
                 Ok(granted) => {
+                    self.kv_sources.note(generation, granted.node);
                     entry.locate(match granted.node {
                         node if node == self.id => Location::Local,
                         node => Location::Remote(node),
@@ -344,9 +360,11 @@ impl Ingress {
     async fn ask(
         &self,
         target: IngressTarget,
-        generation: Generation,
+        mut generation: Generation,
         timeout: Duration,
     ) -> Option<Result<GrantedStream, Failure>> {
+        let node = (target == IngressTarget::Here).then_some(self.id);
+        generation.kv_source = self.kv_sources.best(&generation, node);
         Some(match target {
             IngressTarget::Here => {
                 let answer = self.generate_here(generation).await;
@@ -412,7 +430,8 @@ impl Targets for Ingress {
         avoid: &[IngressTarget],
     ) -> Result<(IngressTarget, GrantedStream), Failure> {
         let mut refusals = Refusals::default();
-        if generation.seek == Seek::Better && !self.offload.wait_for_shorter(generation).await {
+        let is_search = generation.seek.is_optional() && generation.seek.node().is_none();
+        if is_search && !self.offload.wait_for_shorter(generation).await {
             return Err(self.not_answered(generation));
         }
         let (entry, here) = self.register(generation);
@@ -466,6 +485,21 @@ impl Targets for Ingress {
             IngressTarget::Here => self.offload.becomes_surplus(generation).await,
             IngressTarget::Coordinator(_) => std::future::pending().await,
         }
+    }
+
+    async fn drains(&self, target: IngressTarget) {
+        match target {
+            IngressTarget::Here => {
+                let mut instructions = self.instructions.clone();
+                // Fails only when this node ends.
+                let _ = instructions.wait_for(|now| now.is_draining).await;
+            }
+            IngressTarget::Coordinator(_) => std::future::pending().await,
+        }
+    }
+
+    fn moved(&self, rest: &Generation, _from: NodeId, to: NodeId) {
+        self.kv_sources.note(rest, to);
     }
 
     fn ended(&self, generation: &Generation, accounting: &Accounting) {

@@ -19,6 +19,7 @@ const CONTACT_POLL_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Instructions {
     pub(crate) shedding: Shedding,
+    pub(crate) is_draining: bool,
     /// Power up to which the machine is comfortable for its user, if that matters.
     pub(crate) comfort: Option<Watts>,
     pub(crate) agreed: Agreed,
@@ -50,6 +51,7 @@ struct ReceivedState {
     /// Log index of the coordinator that said so.
     applied: u64,
     comfort_applied: u64,
+    draining_applied: u64,
     /// When a coordinator was last in reach.
     reached: Instant,
     /// Settings from disk that no coordinator has replaced or confirmed since.
@@ -64,6 +66,7 @@ impl Instructed {
             received: Arc::new(Mutex::new(ReceivedState {
                 applied: 0,
                 comfort_applied: 0,
+                draining_applied: 0,
                 reached: Instant::now(),
                 from_disk: Agreed::default(),
                 trial: None,
@@ -98,6 +101,17 @@ impl Instructed {
         received.comfort_applied = applied;
         self.now
             .send_if_modified(|now| std::mem::replace(&mut now.comfort, watts) != watts);
+    }
+
+    /// Applies the begin or end of a drain, as said by a coordinator that knows the log up to `applied`.
+    pub(crate) fn set_draining(&self, applied: u64, is_draining: bool) {
+        let mut received = self.received();
+        if applied < received.draining_applied {
+            return;
+        }
+        received.draining_applied = applied;
+        self.now
+            .send_if_modified(|now| std::mem::replace(&mut now.is_draining, is_draining) != is_draining);
     }
 
     /// Starts with the settings on disk.

@@ -334,6 +334,9 @@ impl SessionContext {
             CoordinatorMessage::Shedding { applied, shedding } => {
                 self.instructed.shed_work(applied, shedding)
             }
+            CoordinatorMessage::Draining { applied, is_draining } => {
+                self.instructed.set_draining(applied, is_draining);
+            }
             CoordinatorMessage::Comfort { applied, watts } => self.instructed.set_comfort(applied, watts),
             CoordinatorMessage::Knobs(set) => self.instructed.agree(|agreed| &mut agreed.knobs, *set),
             CoordinatorMessage::Fallbacks(set) => self.instructed.agree(|agreed| &mut agreed.fallbacks, *set),

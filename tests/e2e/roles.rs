@@ -123,6 +123,10 @@ fn of_coordinators() -> Vec<CoordinatorMessage> {
         CoordinatorMessage::Evict,
         CoordinatorMessage::Contexts(Default::default()),
         CoordinatorMessage::Sampling(Default::default()),
+        CoordinatorMessage::Draining {
+            applied: u64::MAX,
+            is_draining: true,
+        },
     ]
 }
 

@@ -1,17 +1,17 @@
 //! Starts an answer, and fails it over from target to target.
 
-use std::pin::Pin;
 use std::time::Duration;
 
 use pomona_api::{GenerationStream, StopSignal, stop_pair};
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{AnswerSource, Class, Failure, Generation, Seek, ShedLevel, limits};
-use pomona_routing::{FailoverStream, Next};
+use pomona_common::{AnswerSource, Class, Failure, Generation, Seek, limits};
+use pomona_routing::{FailoverStream, Handover, Next};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::Instrument;
 
 use crate::granted_stream::GrantedStream;
+use crate::migration::{Found, Grant, Migration, Search, should_migrate};
 use crate::retry::{Refused, max_backoff, retry};
 use crate::targets::Targets;
 
@@ -26,19 +26,6 @@ const BATCH_FAILOVER_TIMEOUT: Duration = Duration::from_secs(300);
 const FAILOVER_BACKOFF: Duration = Duration::from_millis(200);
 /// Wait between two searches for a better target.
 const MIGRATION_INTERVAL: Duration = Duration::from_secs(2);
-
-type Grant<T> = (<T as Targets>::Target, GrantedStream);
-/// A running search for a better target.
-type Search<'a, T> = Pin<Box<dyn Future<Output = Option<Grant<T>>> + Send + 'a>>;
-
-/// Reason for leaving a target that still generates.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Migration {
-    /// The first token is late.
-    Late,
-    /// The target sheds work.
-    Shed,
-}
 
 /// Starts an answer for another ingress, which holds the request itself when all targets are full.
 ///
@@ -76,6 +63,7 @@ pub(crate) async fn start<T: Targets>(
     let (stop_handle, stop_signal) = stop_pair();
     let forwarder = Forwarder {
         failover: FailoverStream::new(generation.clone(), target, node),
+        handover: Handover::default(),
         stream,
         client,
     };
@@ -91,6 +79,7 @@ pub(crate) async fn start<T: Targets>(
 /// Forwards the events of one answer. Dropping it cancels the answer at its target.
 struct Forwarder<T: Targets> {
     failover: FailoverStream<T::Target>,
+    handover: Handover,
     stream: GrantedStream,
     client: mpsc::Sender<GenerationEvent>,
 }
@@ -105,6 +94,7 @@ impl<T: Targets> Forwarder<T> {
         let mut not_before = asked;
         let mut is_stopped = false;
         loop {
+            let held_until = search.as_ref().and_then(|search| search.held_until);
             let next = tokio::select! {
                 // Events come before a search's result.
                 biased;
@@ -115,20 +105,16 @@ impl<T: Targets> Forwarder<T> {
                     self.stream.stop();
                     continue;
                 }
-                event = self.stream.next() => self.on_event(event),
-                found = outcome::<T>(&mut search) => {
-                    if let Some(grant) = found {
-                        self.failover.migrate();
-                        self.switch_to(targets, grant);
-                    }
+                event = next_event(&mut self.stream, held_until) => self.on_event(targets, event),
+                found = Search::outcome(&mut search) => {
                     search = None;
-                    not_before = Instant::now() + MIGRATION_INTERVAL;
+                    not_before = Instant::now() + self.on_found(targets, found);
                     continue;
                 }
                 reason = should_migrate(targets, &self.failover, asked, not_before), if search.is_none() && !is_stopped => {
                     migration = reason;
-                    let (rest, current) = (self.failover.rest().clone(), self.failover.target());
-                    search = Some(Box::pin(find_better(targets, rest, current)));
+                    let request = self.handover.next_request(self.failover.rest());
+                    search = Some(Search::start(targets, request, self.failover.target()));
                     continue;
                 }
             };
@@ -165,8 +151,35 @@ impl<T: Targets> Forwarder<T> {
         }
     }
 
-    fn on_event(&mut self, event: Option<GenerationEvent>) -> Next {
+    /// Returns the wait before the next search.
+    fn on_found(&mut self, targets: &T, found: Found<T>) -> Duration {
+        match found {
+            Found::Target(grant) => {
+                self.failover.migrate();
+                self.switch_to(targets, grant);
+            }
+            Found::Warmed(warm_up) => {
+                tracing::info!(
+                    node = %warm_up.node, request = %self.failover.rest().request,
+                    peer_tokens = warm_up.reuse.peer_tokens, "warmed up another target"
+                );
+                self.handover.on_warmed(warm_up);
+                return Duration::ZERO;
+            }
+            Found::WarmUpFailed => self.handover.on_failed(),
+            Found::Nothing => self.handover.on_refused(),
+        }
+        MIGRATION_INTERVAL
+    }
+
+    fn on_event(&mut self, targets: &T, event: Option<GenerationEvent>) -> Next {
         match event {
+            Some(GenerationEvent::GrantedBy(node)) if T::tries_others(self.failover.target()) => {
+                let from = std::mem::replace(&mut self.stream.node, node);
+                targets.moved(self.failover.rest(), from, node);
+                self.failover.forwarded_to(node);
+                Next::Wait
+            }
             // The target has tried others. A request that crashes engines must not do so at every target.
             Some(event @ GenerationEvent::Failed(Failure::EngineLost | Failure::ContextExceeded { .. }))
                 if T::tries_others(self.failover.target()) =>
@@ -198,6 +211,8 @@ impl<T: Targets> Forwarder<T> {
         );
         targets.moved(rest, self.stream.node, stream.node);
         self.failover.failed_over(target, stream.node);
+        let handover = std::mem::take(&mut self.handover);
+        self.failover.warmed_up(handover.reuse_at(stream.node));
         // A full buffer is noticed at the next token.
         let _ = self.client.try_send(GenerationEvent::GrantedBy(stream.node));
         self.stream = stream;
@@ -225,50 +240,12 @@ impl<T: Targets> Forwarder<T> {
     }
 }
 
-/// Waits until an answer should leave its current target.
-async fn should_migrate<T: Targets>(
-    targets: &T,
-    failover: &FailoverStream<T::Target>,
-    asked: Instant,
-    not_before: Instant,
-) -> Migration {
-    if !failover.may_migrate() {
-        return std::future::pending().await;
+/// The next event of a stream, but not before `held_until`. Cancel-safe.
+async fn next_event(stream: &mut GrantedStream, held_until: Option<Instant>) -> Option<GenerationEvent> {
+    if let Some(held_until) = held_until {
+        tokio::time::sleep_until(held_until).await;
     }
-    tokio::time::sleep_until(not_before).await;
-    let (target, rest) = (failover.target(), failover.rest());
-    if rest.class == Class::Batch {
-        let from = match failover.has_begun() {
-            true => ShedLevel::MoveRunning,
-            false => ShedLevel::MoveQueued,
-        };
-        targets.sheds(target, from).await;
-        return Migration::Shed;
-    }
-    tokio::select! {
-        biased;
-        () = targets.offloads(target, rest) => Migration::Shed,
-        () = targets.comes_late(target, rest, asked), if failover.is_silent() => Migration::Late,
-    }
-}
-
-/// Finds a better target for the rest of an answer. The current one goes on until then.
-async fn find_better<T: Targets>(targets: &T, mut rest: Generation, current: T::Target) -> Option<Grant<T>> {
-    // People wait for other classes.
-    let _permit = match rest.class {
-        Class::Batch => Some(targets.migrations().try_acquire().ok()?),
-        Class::Interactive | Class::Background => None,
-    };
-    rest.seek = Seek::Better;
-    targets.select(&rest, &[current]).await.ok()
-}
-
-/// Waits for the result of a search; for ever without one. Cancel-safe.
-async fn outcome<T: Targets>(search: &mut Option<Search<'_, T>>) -> Option<Grant<T>> {
-    match search {
-        Some(search) => search.as_mut().await,
-        None => std::future::pending().await,
-    }
+    stream.next().await
 }
 
 /// Finds another target for an answer, or the same one again when no other accepts and it is back in time.
@@ -294,10 +271,13 @@ async fn find_replacement<T: Targets>(
 }
 
 #[cfg(test)]
+mod handover_tests;
+
+#[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
-    use pomona_common::NodeId;
+    use pomona_common::{NodeId, ShedLevel};
     use tokio::sync::Semaphore;
 
     use super::*;

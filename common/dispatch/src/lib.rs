@@ -4,7 +4,7 @@
 //! `FailoverStream` decides how an answer survives the loss of a target. It keeps what was emitted; another target continues
 //! at the next position, or the same one when it is back within twelve seconds. Repeated tokens are dropped, and a
 //! gap counts as a loss. An answer moves three times at most, and not at all when it kills engines before its first
-//! token.
+//! token. `Handover` decides how it leaves a target that still generates.
 //!
 //! - A coordinator asks nodes for models that they have, so requests never go in circles.
 //! - A node's endpoint asks its own engine, then the coordinators.
@@ -16,6 +16,7 @@ mod compatibility;
 mod failover;
 mod granted_stream;
 mod hold;
+mod migration;
 mod retry;
 mod serve;
 mod spill;

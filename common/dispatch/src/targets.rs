@@ -49,6 +49,11 @@ pub trait Targets: Clone + Send + Sync + 'static {
         std::future::pending()
     }
 
+    /// Waits until a target is drained, by a command or for its lease. Cancel-safe.
+    fn drains(&self, _target: Self::Target) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+
     /// Notes an answer that finished, and that one machine generated from the first token on.
     fn ended(&self, _generation: &Generation, _accounting: &Accounting) {}
 

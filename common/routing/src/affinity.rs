@@ -2,11 +2,12 @@
 //! is. This is a guess of one process: engines keep what they have room for. A wrong guess costs the prefill that any
 //! other node would need.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
-use pomona_common::{Generation, NodeId};
+use pomona_common::{Generation, NodeId, limits};
 
 /// Tokens per prefix hash. Longer than the system prompt that a chat template puts before everything, which all
 /// conversations share.
@@ -100,6 +101,38 @@ impl Affinity {
             warm.extend(fresh.map(|(node, _)| (*node, PrefixHit { tokens, own })));
         }
         warm
+    }
+
+    /// Nodes from which `target` could fetch KV of a request, best first: the one that the request names, then those
+    /// with the longest prefix, of equal ones the latest. A node with only as much as the target counts too, since the
+    /// target may have been interrupted. Its engine fetches only what it lacks.
+    pub fn kv_sources(
+        &self,
+        (generation, hashes): (&Generation, &PrefixHashes),
+        target: Option<NodeId>,
+        now: Duration,
+    ) -> Vec<NodeId> {
+        let warm = match generation.has_long_context() {
+            true => self.warm(hashes, now),
+            false => BTreeMap::new(),
+        };
+        let at_target = target.and_then(|target| warm.get(&target));
+        let least = at_target
+            .map_or(0, |hit| hit.tokens as usize)
+            .max(limits::KV_TRANSFER_TOKENS);
+        let mut holders: Vec<(NodeId, usize)> = warm
+            .into_iter()
+            .map(|(node, hit)| (node, hit.tokens as usize))
+            .filter(|(_, tokens)| *tokens >= least)
+            .collect();
+        holders.sort_by_key(|(node, tokens)| {
+            let record = self.seen.get(&hashes.hashes[tokens / BLOCK_TOKENS - 1]);
+            let recency = record.and_then(|record| record.nodes.iter().position(|(other, _)| other == node));
+            Reverse((*tokens, recency))
+        });
+        let holders = holders.into_iter().map(|(node, _)| node);
+        let sources = generation.kv_source.into_iter().chain(holders);
+        sources.filter(|node| Some(*node) != target).collect()
     }
 
     /// A node has taken a prompt.
@@ -275,6 +308,40 @@ mod tests {
         affinity.note(&turn(2, 96_000), node(2), SECOND);
         let warm = affinity.warm(&turn(2, 100_000), SECOND);
         assert_eq!([1, 2].map(|bits| warm[&node(bits)].tokens), [12_800, 96_000]);
+    }
+
+    #[test]
+    fn kv_sources_have_a_long_prefix_and_no_less_than_the_target() {
+        let mut affinity = Affinity::default();
+        for (bits, tokens) in [(1, 960), (2, 12_000), (4, 96_000), (3, 96_000)] {
+            affinity.note(&PrefixHashes::of(&ask(0..tokens)), node(bits), SECOND);
+        }
+        let sources = |generation: &Generation, target: Option<u128>| -> Vec<u128> {
+            let request = (generation, &PrefixHashes::of(generation));
+            let sources = affinity.kv_sources(request, target.map(node), SECOND);
+            sources.into_iter().map(NodeId::bits).collect()
+        };
+        let next = ask(0..100_000);
+        assert_eq!(sources(&next, None), [3, 4, 2]);
+        assert_eq!(sources(&next, Some(2)), [3, 4]);
+        assert_eq!(sources(&next, Some(3)), [4]);
+        let naming = |bits| Generation {
+            kv_source: Some(node(bits)),
+            ..next.clone()
+        };
+        assert_eq!(sources(&naming(9), Some(3)), [9, 4]);
+        assert_eq!(sources(&naming(3), Some(3)), [4]);
+        let other_key = Generation {
+            cache_salt: 1,
+            ..next.clone()
+        };
+        let scored = Generation {
+            scores_prompt: true,
+            ..next.clone()
+        };
+        for without_source in [other_key, scored, ask(0..1000)] {
+            assert!(sources(&without_source, None).is_empty());
+        }
     }
 
     #[test]

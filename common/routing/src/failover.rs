@@ -15,6 +15,8 @@ use pomona_common::{
     Accounting, Energy, Failure, FinishReason, Generation, NodeId, Reuse, Seek, Vectors, limits,
 };
 
+use crate::handover::with_restored;
+
 /// Limit on failovers of one answer. More of them mean that something is wrong with the request itself.
 pub const MAX_FAILOVERS: u32 = 3;
 
@@ -38,6 +40,8 @@ pub struct FailoverStream<P> {
     target: P,
     /// Node that generates the answer now.
     node: NodeId,
+    /// The same, unless the target has moved the answer on by itself.
+    latest_node: NodeId,
     /// Targets that failed it; asked again when no others are left.
     failed: Vec<P>,
     failovers: u32,
@@ -55,7 +59,9 @@ pub struct FailoverStream<P> {
     migrations: u32,
     /// Energy that the current target has reported for it.
     energy: Option<Energy>,
-    reuse: Option<Reuse>,
+    reuse: Reuse,
+    /// Reuse of the warm-ups at the current target.
+    warm_up_reuse: Reuse,
     /// Tokens of the prompt whose log-probabilities were passed on; the first has none.
     scored: u32,
 }
@@ -64,6 +70,12 @@ impl<P: Copy + Eq> FailoverStream<P> {
     /// An answer that `target` has granted and `node` generates. Tokens that another router has emitted are in
     /// `generation.resume` already.
     pub fn new(generation: Generation, target: P, node: NodeId) -> Self {
+        // A warm-up is of no use at an arbitrary node, so its sender decides what follows a failure.
+        let moves = if generation.seek.is_warm_up() {
+            MAX_FAILOVERS
+        } else {
+            0
+        };
         Self {
             is_whole: generation.resume.is_empty(),
             generation: Generation {
@@ -73,20 +85,22 @@ impl<P: Copy + Eq> FailoverStream<P> {
             },
             target,
             node,
+            latest_node: node,
             failed: Vec::new(),
-            failovers: 0,
+            failovers: moves,
             was_too_small: false,
             has_begun: false,
             said_text: false,
             has_vectors: false,
-            migrations: 0,
+            migrations: moves,
             energy: None,
-            reuse: None,
+            reuse: Reuse::default(),
+            warm_up_reuse: Reuse::default(),
             scored: 1,
         }
     }
 
-    /// What is to be generated; the answer so far is in `resume`.
+    /// What is to be generated; the answer so far is in `resume`, and the node with its KV in `kv_source`.
     pub fn rest(&self) -> &Generation {
         &self.generation
     }
@@ -134,10 +148,22 @@ impl<P: Copy + Eq> FailoverStream<P> {
     pub fn failed_over(&mut self, target: P, node: NodeId) {
         self.target = target;
         self.node = node;
+        self.latest_node = node;
         self.has_begun = false;
         self.is_whole = self.generation.resume.is_empty();
         self.energy = None;
-        self.reuse = None;
+        self.reuse = Reuse::default();
+        self.warm_up_reuse = Reuse::default();
+    }
+
+    /// The current target has moved the answer to this node by itself.
+    pub fn forwarded_to(&mut self, node: NodeId) {
+        self.latest_node = node;
+    }
+
+    /// Records where the warm-ups at the current target found their KV. The answer itself finds it in memory.
+    pub fn warmed_up(&mut self, reuse: Reuse) {
+        self.warm_up_reuse = reuse;
     }
 
     /// Energy that the last target reported, to be sent before the last event.
@@ -145,9 +171,9 @@ impl<P: Copy + Eq> FailoverStream<P> {
         self.energy.take()
     }
 
-    /// Reuse that the last target reported, to be sent before its accounting.
-    pub fn reuse(&mut self, accounting: &Accounting) -> Option<Reuse> {
-        let reuse = self.reuse.take()?.within(accounting);
+    /// Reuse that the last target reported, with that of its warm-ups, to be sent before its accounting.
+    pub fn reuse(&self, accounting: &Accounting) -> Option<Reuse> {
+        let reuse = with_restored(self.reuse, self.warm_up_reuse).within(accounting);
         (!reuse.is_empty()).then_some(reuse)
     }
 
@@ -175,7 +201,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
                 Next::Wait
             }
             GenerationEvent::Reuse(reuse) => {
-                self.reuse = Some(reuse);
+                self.reuse = reuse;
                 Next::Wait
             }
             GenerationEvent::Finished {
@@ -224,6 +250,9 @@ impl<P: Copy + Eq> FailoverStream<P> {
             logprob.top.truncate(limits::TOP_LOGPROBS as usize);
         }
         self.generation.resume.extend(&chunk.tokens);
+        if self.generation.has_long_context() {
+            self.generation.kv_source = Some(self.latest_node);
+        }
         Next::Pass(GenerationEvent::Chunk(chunk))
     }
 
@@ -297,270 +326,4 @@ impl<P: Copy + Eq> FailoverStream<P> {
 }
 
 #[cfg(test)]
-mod tests {
-    use pomona_common::protocol::generation::TokenLogprob;
-    use pomona_common::{Class, ClassReason, EncoderInput, Encoding, ModelDigests, RequestId, Sampling};
-    use proptest::prelude::*;
-
-    use super::*;
-
-    fn generation(max_tokens: u32) -> Result<Generation, pomona_common::id::IdError> {
-        Ok(Generation {
-            request: RequestId::from_bits(1),
-            choice: 0,
-            model: "m".parse()?,
-            digests: ModelDigests {
-                weights: "w".into(),
-                tokenizer: "t".into(),
-                template: "c".into(),
-            },
-            class: Class::Interactive,
-            class_reason: ClassReason::Default,
-            prompt: [1, 2, 3].into(),
-            resume: Vec::new(),
-            max_tokens,
-            stop_tokens: Vec::new(),
-            sampling: Sampling::greedy(),
-            cache_salt: 0,
-            pools: pomona_common::Pools::default(),
-            text: None,
-            seek: pomona_common::Seek::Any,
-            grammar: None,
-            scores_prompt: false,
-            boundaries: Vec::new(),
-            encoding: None,
-            kv_source: None,
-        })
-    }
-
-    /// Token at a position: what every replica agrees on.
-    fn token(position: u32) -> u32 {
-        1000 + position * 7
-    }
-
-    fn chunk(position: u32, len: u32) -> GenerationEvent {
-        GenerationEvent::Chunk(Chunk {
-            position,
-            tokens: (position..position + len).map(token).collect(),
-            logprobs: Vec::new(),
-        })
-    }
-
-    proptest! {
-        /// However nodes die, repeat themselves, skip tokens or refuse, the client gets the
-        /// tokens of an undisturbed run from the first on, each once, and exactly one end.
-        #[test]
-        fn no_token_is_lost_or_repeated(
-            max_tokens in 1..60u32,
-            script in prop::collection::vec((0..8u8, 1..5u32, 0..4u32), 1..200),
-        ) {
-            let mut relay = FailoverStream::new(generation(max_tokens).map_err(|e| TestCaseError::fail(e.to_string()))?, 0, NodeId::from_bits(0));
-            let (mut got, mut ended, mut failovers) = (Vec::new(), false, 0u32);
-            let (mut at, mut spoke) = (0, false);
-            for (what, len, back) in script {
-                let len = len.min(max_tokens - at.min(max_tokens));
-                let without_a_token = what == 1 && !spoke;
-                let next = match what {
-                    0 => relay.on_lost(),
-                    1 => relay.on_event(GenerationEvent::Failed(Failure::EngineLost)),
-                    2 => relay.on_event(chunk(at + 1 + back, 1)),
-                    3 => relay.on_event(GenerationEvent::Granted),
-                    4 => {
-                        spoke |= back.min(at) > 0;
-                        relay.on_event(chunk(at.saturating_sub(back), back.min(at)))
-                    }
-                    _ if at == max_tokens => relay.on_event(GenerationEvent::Finished {
-                        reason: FinishReason::Length,
-                        accounting: Accounting::default(),
-                    }),
-                    _ => {
-                        let from = at.saturating_sub(back);
-                        spoke |= at - from + len > 0;
-                        relay.on_event(chunk(from, at - from + len))
-                    }
-                };
-                match next {
-                    Next::Pass(GenerationEvent::Chunk(chunk)) => {
-                        prop_assert_eq!(chunk.position as usize, got.len());
-                        got.extend(chunk.tokens);
-                    }
-                    Next::Pass(other) => return Err(TestCaseError::fail(format!("{other:?} passed"))),
-                    Next::Last(GenerationEvent::Finished { accounting, .. }) => {
-                        if accounting.completion_tokens > 0 {
-                            prop_assert_eq!(accounting.completion_tokens, max_tokens);
-                        }
-                        prop_assert_eq!(got.len() as u32, max_tokens);
-                        ended = true;
-                    }
-                    Next::Last(_) => {
-                        prop_assert!(failovers == MAX_FAILOVERS || without_a_token, "given up before its time");
-                        ended = true;
-                    }
-                    Next::Wait => {}
-                    Next::Move => {
-                        failovers += 1;
-                        prop_assert_eq!(relay.rest().resume.len(), got.len());
-                        prop_assert!(!without_a_token, "it would kill another engine");
-                        relay.failed_over(failovers, NodeId::from_bits(failovers.into()));
-                        spoke = false;
-                    }
-                }
-                at = got.len() as u32;
-                if ended {
-                    break;
-                }
-            }
-            prop_assert!(failovers <= MAX_FAILOVERS);
-            let undisturbed: Vec<u32> = (0..got.len() as u32).map(token).collect();
-            prop_assert_eq!(got, undisturbed);
-        }
-    }
-
-    #[test]
-    fn a_target_that_exceeds_max_tokens_is_abandoned() -> Result<(), pomona_common::id::IdError> {
-        let mut relay = FailoverStream::new(generation(3)?, 0, NodeId::from_bits(0));
-        assert!(matches!(relay.on_event(chunk(0, 2)), Next::Pass(_)));
-        assert_eq!(relay.on_event(chunk(2, 2)), Next::Move);
-        assert_eq!(relay.rest().resume.len(), 2);
-        Ok(())
-    }
-
-    #[test]
-    fn prompt_logprobs_are_not_repeated_after_failover() -> Result<(), pomona_common::id::IdError> {
-        let asked = Generation {
-            prompt: [5, 6, 7, 8].into(),
-            scores_prompt: true,
-            ..generation(3)?
-        };
-        let scores = |position: u32, tokens: &[u32]| {
-            let logprob = |token: &u32| TokenLogprob {
-                logprob: -(*token as f32),
-                top: Vec::new(),
-            };
-            GenerationEvent::Prompt(Chunk {
-                position,
-                tokens: tokens.to_vec(),
-                logprobs: tokens.iter().map(logprob).collect(),
-            })
-        };
-        let mut relay = FailoverStream::new(asked, 0, NodeId::from_bits(0));
-        assert_eq!(relay.on_event(scores(1, &[6, 7])), Next::Pass(scores(1, &[6, 7])));
-        assert_eq!(relay.on_lost(), Next::Move);
-        assert!(relay.rest().scores_prompt);
-        relay.failed_over(1, NodeId::from_bits(1));
-        assert_eq!(relay.on_event(scores(1, &[6])), Next::Wait);
-        assert_eq!(relay.on_event(scores(2, &[7, 8])), Next::Pass(scores(3, &[8])));
-        assert!(!relay.rest().scores_prompt, "nobody else is asked again");
-        let mut relay = FailoverStream::new(relay.rest().clone(), 0, NodeId::from_bits(0));
-        assert_eq!(relay.on_event(scores(1, &[6])), Next::Wait, "nobody asked");
-        Ok(())
-    }
-
-    #[test]
-    fn reuse_is_that_of_the_last_target_and_within_its_accounting() -> Result<(), pomona_common::id::IdError>
-    {
-        let reuse = |disk_tokens, accepted_tokens| Reuse {
-            disk_tokens,
-            drafted_tokens: 4,
-            accepted_tokens,
-            peer_tokens: 0,
-        };
-        let accounting = Accounting {
-            cached_tokens: 2,
-            ..Accounting::default()
-        };
-        let mut relay = FailoverStream::new(generation(9)?, 0, NodeId::from_bits(0));
-        assert_eq!(relay.on_event(GenerationEvent::Reuse(reuse(1, 1))), Next::Wait);
-        relay.failed_over(1, NodeId::from_bits(1));
-        assert_eq!(relay.reuse(&accounting), None);
-        assert_eq!(relay.on_event(GenerationEvent::Reuse(reuse(9, 9))), Next::Wait);
-        assert_eq!(relay.reuse(&accounting), Some(reuse(2, 4)));
-        Ok(())
-    }
-
-    /// The stream of an encoding of two inputs.
-    fn encoding_stream() -> Result<FailoverStream<u8>, pomona_common::id::IdError> {
-        let inputs = [1, 2].map(EncoderInput::single).into();
-        let asked = Generation {
-            encoding: Some(Encoding { inputs }.into()),
-            ..generation(1)?
-        };
-        Ok(FailoverStream::new(asked, 0, NodeId::from_bits(0)))
-    }
-
-    fn vectors_of(values: &[f32]) -> GenerationEvent {
-        GenerationEvent::Vectors(Vectors {
-            width: 1,
-            values: values.to_vec(),
-        })
-    }
-
-    #[test]
-    fn an_encoding_is_repeated_until_its_vectors_are_passed_on_once() -> Result<(), pomona_common::id::IdError>
-    {
-        let (mut stream, vectors) = (encoding_stream()?, vectors_of(&[0.5, 0.25]));
-        assert_eq!(stream.on_lost(), Next::Move);
-        assert!(stream.rest().encoding.is_some());
-        stream.failed_over(1, NodeId::from_bits(1));
-        assert_eq!(stream.on_event(vectors.clone()), Next::Pass(vectors.clone()));
-        assert!(!stream.may_migrate());
-        assert_eq!(stream.on_event(vectors), Next::Wait);
-        let finished = GenerationEvent::Finished {
-            reason: FinishReason::Stop,
-            accounting: Accounting {
-                prompt_tokens: 3,
-                node: Some(NodeId::from_bits(1)),
-                ..Accounting::default()
-            },
-        };
-        assert_eq!(stream.on_lost(), Next::Last(finished));
-        Ok(())
-    }
-
-    #[test]
-    fn a_target_without_valid_vectors_is_abandoned() -> Result<(), pomona_common::id::IdError> {
-        let finished = GenerationEvent::Finished {
-            reason: FinishReason::Stop,
-            accounting: Accounting::default(),
-        };
-        for event in [
-            vectors_of(&[0.5]),
-            vectors_of(&[0.5, f32::NAN]),
-            chunk(0, 1),
-            finished,
-        ] {
-            assert_eq!(
-                encoding_stream()?.on_event(event.clone()),
-                Next::Move,
-                "{event:?}"
-            );
-        }
-        let mut chat = FailoverStream::new(generation(5)?, 0, NodeId::from_bits(0));
-        assert_eq!(chat.on_event(vectors_of(&[0.5])), Next::Move);
-        Ok(())
-    }
-
-    #[test]
-    fn client_errors_are_passed_through() -> Result<(), pomona_common::id::IdError> {
-        let mut relay = FailoverStream::new(generation(5)?, 0, NodeId::from_bits(0));
-        let failed = GenerationEvent::Failed(Failure::TooLarge { needed: 2, budget: 1 });
-        assert_eq!(relay.on_event(failed.clone()), Next::Last(failed));
-        Ok(())
-    }
-
-    #[test]
-    fn progress_is_not_output_and_context_overflow_fails_over() -> Result<(), pomona_common::id::IdError> {
-        let mut relay = FailoverStream::new(generation(5)?, 0, NodeId::from_bits(0));
-        assert_eq!(
-            relay.on_event(GenerationEvent::Progress),
-            Next::Pass(GenerationEvent::Progress)
-        );
-        assert!(relay.is_silent());
-        let exceeded = Failure::ContextExceeded {
-            tokens: 3,
-            context: 2,
-        };
-        assert_eq!(relay.on_event(GenerationEvent::Failed(exceeded)), Next::Move);
-        Ok(())
-    }
-}
+mod tests;

@@ -3,6 +3,7 @@
 
 pub mod affinity;
 pub mod failover;
+pub mod handover;
 pub mod prefills;
 mod prompt_memory;
 pub mod recent_samples;
@@ -11,6 +12,7 @@ pub mod router;
 
 pub use affinity::{Affinity, PrefixHashes, PrefixHit};
 pub use failover::{FailoverStream, Next};
+pub use handover::{Handover, WarmUp};
 pub use prefills::Prefills;
 pub use prompt_memory::PromptMemory;
 pub use report_age::ReportAge;

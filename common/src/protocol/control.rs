@@ -26,6 +26,7 @@ use crate::policy::trial::Trial;
 use crate::protocol::admin::AdminCall;
 use crate::protocol::encoding::{ENCODINGS_SINCE, Encoding};
 use crate::protocol::generation::{Generation, REUSE_SINCE, Seek};
+use crate::protocol::kv_permit::{KV_TRANSFERS_SINCE, KvPermit, KvRequest};
 use crate::protocol::store::{STORE_REQUESTS_SINCE, StoreRequest};
 use crate::protocol::text_request::TextRequest;
 use crate::store_key::StoreKey;
@@ -200,6 +201,12 @@ pub enum CoordinatorMessage {
     Contexts(BTreeMap<ModelName, u32>),
     /// Sampling defaults that operators have set, sent like the knobs.
     Sampling(Box<SamplingOverrides>),
+    /// Whether the node is drained, by a command or for its lease; sent like the shedding.
+    Draining {
+        /// Raft log index that the sender has applied: the highest one wins.
+        applied: u64,
+        is_draining: bool,
+    },
 }
 
 impl CoordinatorMessage {
@@ -209,6 +216,7 @@ impl CoordinatorMessage {
             CoordinatorMessage::Aliases(_) => Some(15),
             CoordinatorMessage::Contexts(_) => Some(CONTEXTS_SINCE),
             CoordinatorMessage::Sampling(_) => Some(SAMPLING_SINCE),
+            CoordinatorMessage::Draining { .. } => Some(REUSE_SINCE),
             _ => None,
         }
     }
@@ -247,6 +255,10 @@ pub enum StreamRequest {
     Admin(Box<AdminCall>),
     /// Download or delete a model: a [`StoreReply`](super::store::StoreReply) follows, as JSON.
     Store(Box<StoreRequest>),
+    /// Authorise the sender to fetch this KV: a [`KvVerdict`](super::kv_permit::KvVerdict) follows, as JSON.
+    PermitKv(Box<KvRequest>),
+    /// Serve KV for this permit. One byte follows: 0 if the node listens on loopback only, else 1.
+    ExpectKv(Box<KvPermit>),
 }
 
 /// An optional part of a generation request. Peers that do not know it are not sent the request.
@@ -270,6 +282,8 @@ pub enum Extension {
     Encoding(Encoding),
     /// Carries the field [`Generation::kv_source`]. It is a hint, so older peers get the request without it.
     KvSource(NodeId),
+    /// Carries the field [`Generation::seek`] after `Better`, which is all that older peers get.
+    Seek(Seek),
 }
 
 /// Version of the protocol that brought [`Extension`].
@@ -289,7 +303,7 @@ impl Extension {
             Extension::ScoresPrompt => PROMPT_SCORES_SINCE,
             Extension::Boundaries(_) => CONTEXTS_SINCE,
             Extension::Encoding(_) => ENCODINGS_SINCE,
-            Extension::KvSource(_) => REUSE_SINCE,
+            Extension::KvSource(_) | Extension::Seek(_) => REUSE_SINCE,
             _ => EXTENSIONS_SINCE,
         }
     }
@@ -318,21 +332,24 @@ impl StreamRequest {
         let encoding = generation.encoding.as_deref().cloned();
         let changes_answer = generation.grammar.is_some() || generation.scores_prompt || encoding.is_some();
         let kv_source = generation.kv_source.filter(|_| protocol >= REUSE_SINCE);
-        if changes_answer || body.is_some() || has_boundaries || kv_source.is_some() {
+        let seek = generation.seek;
+        let has_seek = protocol >= REUSE_SINCE && !matches!(seek, Seek::Any | Seek::Better);
+        if changes_answer || body.is_some() || has_boundaries || kv_source.is_some() || has_seek {
             let mut extensions = Vec::new();
             let grammar = generation.grammar.as_deref().map(str::to_owned);
             extensions.extend(grammar.map(Extension::Grammar));
             extensions.extend((!pools.is_any()).then_some(Extension::Pools(pools)));
             extensions.extend(text.map(Extension::Text));
             extensions.extend(body);
-            extensions.extend((generation.seek == Seek::Better).then_some(Extension::Better));
+            extensions.extend(seek.is_optional().then_some(Extension::Better));
+            extensions.extend(has_seek.then_some(Extension::Seek(seek)));
             extensions.extend(generation.scores_prompt.then_some(Extension::ScoresPrompt));
             extensions.extend(has_boundaries.then(|| Extension::Boundaries(generation.boundaries.clone())));
             extensions.extend(encoding.map(Extension::Encoding));
             extensions.extend(kv_source.map(Extension::KvSource));
             return StreamRequest::GenerateWith(Box::new(generation), extensions);
         }
-        if generation.seek == Seek::Better {
+        if seek.is_optional() {
             StreamRequest::GenerateBetter(Box::new(generation), pools, text)
         } else if let Some(text) = text {
             StreamRequest::GenerateText(Box::new(generation), pools, text)
@@ -368,6 +385,7 @@ impl StreamRequest {
                         Extension::Pools(pools) => generation.pools = pools,
                         Extension::Text(text) => generation.text = Some(Arc::new(*text)),
                         Extension::Better => generation.seek = Seek::Better,
+                        Extension::Seek(seek) => generation.seek = seek,
                         Extension::Grammar(grammar) => generation.grammar = Some(grammar.into()),
                         Extension::ScoresPrompt => generation.scores_prompt = true,
                         Extension::Encoding(encoding) => generation.encoding = Some(Arc::new(encoding)),
@@ -423,6 +441,7 @@ impl StreamRequest {
             StreamRequest::Store(_) => STORE_REQUESTS_SINCE,
             StreamRequest::FetchSampling(_) => SAMPLING_SINCE,
             StreamRequest::Admin(_) => 20,
+            StreamRequest::PermitKv(_) | StreamRequest::ExpectKv(_) => KV_TRANSFERS_SINCE,
         }
     }
 }
@@ -484,6 +503,32 @@ mod tests {
                     matches!(request, StreamRequest::GenerateBetter(..)),
                     "{class} {protocol}"
                 );
+            }
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn released_peers_get_a_warm_up_and_its_switch_as_seek_better() -> Result<(), crate::id::IdError> {
+        let warm_up = Seek::WarmUp {
+            max_tokens: 9,
+            node: None,
+        };
+        let canary = Generation::canary("m".parse()?);
+        let with = |seek| Generation {
+            seek,
+            ..canary.clone()
+        };
+        for seek in [warm_up, Seek::At(NodeId::from_bits(7))] {
+            for protocol in OLDEST_PROTOCOL..=PROTOCOL {
+                let request = StreamRequest::generate(with(seek), protocol);
+                assert!(request.since() <= protocol, "{protocol}");
+                let known = if protocol < REUSE_SINCE {
+                    Seek::Better
+                } else {
+                    seek
+                };
+                assert_eq!(request.whole(), StreamRequest::Generate(Box::new(with(known))));
             }
         }
         Ok(())

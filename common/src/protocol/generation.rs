@@ -68,7 +68,7 @@ pub struct Generation {
 }
 
 /// Acceptable targets for an answer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum Seek {
     /// Any target that accepts the request.
     #[default]
@@ -76,6 +76,35 @@ pub enum Seek {
     /// One that starts at once and is not shedding, draining or excluded; for non-batch work not a personal machine
     /// either. Otherwise the current target keeps the answer.
     Better,
+    /// As `Better`, for a request that only fills the target's cache before an answer moves there.
+    WarmUp {
+        /// Of the answer, which has to fit the target's context.
+        max_tokens: u32,
+        /// The target of the previous warm-up, if any: no other is acceptable.
+        node: Option<NodeId>,
+    },
+    /// As `Better`, but only this node, which was warmed up.
+    At(NodeId),
+}
+
+impl Seek {
+    /// Whether the request has a target already, which keeps it unless a better one is found.
+    pub fn is_optional(self) -> bool {
+        self != Seek::Any
+    }
+
+    pub fn is_warm_up(self) -> bool {
+        matches!(self, Seek::WarmUp { .. })
+    }
+
+    /// The only acceptable node, if there is just one.
+    pub fn node(self) -> Option<NodeId> {
+        match self {
+            Seek::Any | Seek::Better => None,
+            Seek::WarmUp { node, .. } => node,
+            Seek::At(node) => Some(node),
+        }
+    }
 }
 
 impl Generation {
@@ -108,6 +137,12 @@ impl Generation {
     /// Whether nothing chose its class, as for most agents' requests.
     pub fn has_default_class(&self) -> bool {
         self.class_reason == ClassReason::Default
+    }
+
+    /// Whether its KV is worth copying to another node. Text, encodings and scored prompts use no cached KV.
+    pub fn has_long_context(&self) -> bool {
+        let uses_cache = self.text.is_none() && self.encoding.is_none() && !self.scores_prompt;
+        uses_cache && self.prompt.len() + self.resume.len() >= crate::limits::KV_TRANSFER_TOKENS
     }
 
     /// Checks the encoding of a peer's request, if it has one.

@@ -339,6 +339,7 @@ fn reuse_messages() -> Vec<Vec<u8>> {
     let (model, socket) = (model().name, String::from("s"));
     let moved = Generation {
         kv_source: Some(NodeId::from_bits(2)),
+        seek: pomona_common::Seek::At(NodeId::from_bits(3)),
         ..Generation::canary(model.clone())
     };
     let serve = EngineCommand::ServeKv {
@@ -353,6 +354,13 @@ fn reuse_messages() -> Vec<Vec<u8>> {
     };
     vec![
         framed(2, &StreamRequest::generate(moved, PROTOCOL)),
+        framed(
+            1,
+            &CoordinatorMessage::Draining {
+                applied: 1,
+                is_draining: true,
+            },
+        ),
         framed(5, &EngineCommand::FetchKv { sequence: 1, socket }),
         framed(5, &serve),
         framed(5, &EngineCommand::ModelOptions { model, options }),

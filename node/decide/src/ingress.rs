@@ -12,6 +12,7 @@
 //! | is pressured (hot, short of memory, busy with a person) | here, cluster | cluster, here | cluster, here (which refuses) |
 //! | is asleep soon (on its battery) | here, cluster | cluster, here | cluster, here (which refuses) |
 //! | is drained, and still has the model | here, cluster | here, cluster | cluster, here |
+//! | is drained, and the context is long | cluster if it begins at once, here, cluster | as interactive | cluster, here |
 //! | is drained, and the model has gone elsewhere | cluster | cluster | cluster |
 //! | has little or no room for the prompt, and another machine has more | cluster, here | cluster, here | cluster, here |
 //! | loads the model, or loads it again | cluster, here (which waits) | cluster, here | cluster, here |
@@ -39,7 +40,8 @@ pub enum LocalModel {
     Loaded,
     /// Loaded, but this machine is slowed down so that the prompt comes late (see [`Promptness`](crate::Promptness)).
     Late,
-    /// Loaded, but the request should leave (see [`Offloader`](crate::offload::Offloader)).
+    /// Loaded, but the request should leave (see [`Offloader`](crate::offload::Offloader)), or is long and this node
+    /// drained.
     Busy,
     /// Loaded, but the prompt leaves little or no room for an answer, and another node has a larger context.
     Small,

@@ -32,7 +32,7 @@ impl Refusals {
             failure,
             Failure::Overloaded { .. } | Failure::ContextExceeded { .. }
         );
-        if (is_full || seek == Seek::Better) && target != IngressTarget::Here {
+        if (is_full || seek.is_optional()) && target != IngressTarget::Here {
             self.note_search(seek);
         }
         self.soonest = Some(match self.soonest.take() {

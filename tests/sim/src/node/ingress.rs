@@ -81,7 +81,7 @@ impl Targets<IngressTarget> for View {
     fn grant(&self, seek: Seek) -> u64 {
         match seek {
             Seek::Any => GRANT_TIMEOUT_MS,
-            Seek::Better => MIGRATION_GRANT_TIMEOUT_MS,
+            Seek::Better | Seek::WarmUp { .. } | Seek::At(_) => MIGRATION_GRANT_TIMEOUT_MS,
         }
     }
 }

@@ -1,0 +1,149 @@
+//! Looks for a better target while the current one generates: the shell around `pomona_routing`'s `Handover`.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::{Class, FinishReason, Generation, Reuse, Seek, ShedLevel, limits};
+use pomona_routing::{FailoverStream, WarmUp};
+use tokio::time::Instant;
+
+use crate::granted_stream::GrantedStream;
+use crate::targets::Targets;
+
+/// Longest time for which the source's tokens are held back while a warmed node is asked to take over.
+const SWITCH_HOLD: Duration = Duration::from_secs(1);
+/// Interval between checks that a warm-up is still needed, and time for which its reason has to be absent.
+const REASON_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) type Grant<T> = (<T as Targets>::Target, GrantedStream);
+
+/// Reason for leaving a target that still generates.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Migration {
+    /// The first token is late.
+    Late,
+    /// The target sheds work, or is drained.
+    Shed,
+}
+
+/// Result of a search.
+pub(crate) enum Found<T: Targets> {
+    /// This target has granted the rest of the answer.
+    Target(Grant<T>),
+    Warmed(WarmUp),
+    WarmUpFailed,
+    /// No target took the request, or the reason to move is gone.
+    Nothing,
+}
+
+/// A running search for a better target, or a warm-up there. Dropping it cancels either.
+pub(crate) struct Search<'a, T: Targets> {
+    future: Pin<Box<dyn Future<Output = Found<T>> + Send + 'a>>,
+    /// Until then the source's events wait, so that the target continues exactly what the client has. It would have to
+    /// generate later tokens again, and might round them differently.
+    pub(crate) held_until: Option<Instant>,
+}
+
+impl<'a, T: Targets> Search<'a, T> {
+    pub(crate) fn start(targets: &'a T, request: Generation, current: T::Target) -> Self {
+        Self {
+            held_until: matches!(request.seek, Seek::At(_)).then(|| Instant::now() + SWITCH_HOLD),
+            future: Box::pin(find_better(targets, request, current)),
+        }
+    }
+
+    /// Waits for the result of a search; for ever without one. Cancel-safe.
+    pub(crate) async fn outcome(search: &mut Option<Self>) -> Found<T> {
+        match search {
+            Some(search) => search.future.as_mut().await,
+            None => std::future::pending().await,
+        }
+    }
+}
+
+/// Waits until an answer should leave its current target.
+pub(crate) async fn should_migrate<T: Targets>(
+    targets: &T,
+    failover: &FailoverStream<T::Target>,
+    asked: Instant,
+    not_before: Instant,
+) -> Migration {
+    if !failover.may_migrate() {
+        return std::future::pending().await;
+    }
+    tokio::time::sleep_until(not_before).await;
+    let (target, rest) = (failover.target(), failover.rest());
+    let may_be_late = rest.class != Class::Batch && failover.is_silent();
+    tokio::select! {
+        biased;
+        () = sheds(targets, target, rest, failover.has_begun()) => Migration::Shed,
+        // A short context finishes there, or fails over at the drain's deadline with a short pause.
+        () = targets.drains(target), if rest.has_long_context() => Migration::Shed,
+        () = targets.comes_late(target, rest, asked), if may_be_late => Migration::Late,
+    }
+}
+
+/// Waits until a target wants to be rid of an answer because of its load.
+async fn sheds<T: Targets>(targets: &T, target: T::Target, rest: &Generation, has_begun: bool) {
+    match (rest.class, has_begun) {
+        (Class::Batch, true) => targets.sheds(target, ShedLevel::MoveRunning).await,
+        (Class::Batch, false) => targets.sheds(target, ShedLevel::MoveQueued).await,
+        (Class::Interactive | Class::Background, _) => targets.offloads(target, rest).await,
+    }
+}
+
+/// Waits until a target neither sheds a long answer nor is drained any more.
+async fn recovers<T: Targets>(targets: &T, target: T::Target, rest: &Generation) {
+    loop {
+        tokio::time::sleep(REASON_POLL_INTERVAL).await;
+        tokio::select! {
+            biased;
+            // The lower level, so that an answer that waits for a slot counts too.
+            () = sheds(targets, target, rest, false) => {}
+            () = targets.drains(target) => {}
+            () = tokio::time::sleep(REASON_POLL_INTERVAL) => return,
+        }
+    }
+}
+
+/// Sends a warm-up or the rest of an answer to a better target. The current one goes on meanwhile.
+async fn find_better<T: Targets>(targets: &T, request: Generation, current: T::Target) -> Found<T> {
+    // People wait for other classes, and little is left to do at a warmed node.
+    let is_limited = request.class == Class::Batch && request.seek.node().is_none();
+    let Ok(_permit) = is_limited.then(|| targets.migrations().try_acquire()).transpose() else {
+        return Found::Nothing;
+    };
+    let Ok((target, stream)) = targets.select(&request, &[current]).await else {
+        return Found::Nothing;
+    };
+    if !request.seek.is_warm_up() {
+        return Found::Target((target, stream));
+    }
+    tokio::select! {
+        biased;
+        warmed = warm_up(stream, request.resume.len()) => warmed.map_or(Found::WarmUpFailed, Found::Warmed),
+        () = recovers(targets, current, &request) => Found::Nothing,
+        () = tokio::time::sleep(limits::WARM_UP_WAIT) => Found::WarmUpFailed,
+    }
+}
+
+/// Reads a warm-up to its end. Its token, energy and accounting go nowhere.
+async fn warm_up(mut stream: GrantedStream, tokens: usize) -> Option<WarmUp> {
+    let mut reuse = Reuse::default();
+    loop {
+        match stream.next().await? {
+            GenerationEvent::Reuse(reported) => reuse = reported,
+            GenerationEvent::Failed(_)
+            | GenerationEvent::Finished {
+                reason: FinishReason::Cancelled,
+                ..
+            } => return None,
+            GenerationEvent::Finished { .. } => break,
+            _ => {}
+        }
+    }
+    let node = stream.node;
+    stream.finish();
+    Some(WarmUp { node, tokens, reuse })
+}

@@ -1,0 +1,61 @@
+//! Remembers which nodes have the long conversations of this endpoint. Coordinators do not see the local turns, and the
+//! local engine does not see the others.
+
+use parking_lot::Mutex;
+use pomona_common::{Generation, NodeId};
+use pomona_routing::{Affinity, PrefixHashes};
+use tokio::time::Instant;
+
+pub(super) struct KvSources {
+    affinity: Mutex<Affinity>,
+    began: Instant,
+}
+
+impl KvSources {
+    pub(super) fn new() -> Self {
+        Self {
+            affinity: Mutex::default(),
+            began: Instant::now(),
+        }
+    }
+
+    /// Records that a node has taken a request.
+    pub(super) fn note(&self, generation: &Generation, node: NodeId) {
+        if generation.has_long_context() {
+            let hashes = PrefixHashes::of(generation);
+            self.affinity.lock().note(&hashes, node, self.began.elapsed());
+        }
+    }
+
+    /// The node from which a request's KV should come. `target` is `None` if a coordinator chooses it.
+    pub(super) fn best(&self, generation: &Generation, target: Option<NodeId>) -> Option<NodeId> {
+        let hashes = PrefixHashes::of(generation);
+        let affinity = self.affinity.lock();
+        let sources = affinity.kv_sources((generation, &hashes), target, self.began.elapsed());
+        sources.first().copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kv_follows_a_conversation_to_the_rack_and_back() -> Result<(), pomona_common::id::IdError> {
+        let [laptop, rack] = [1, 2].map(NodeId::from_bits);
+        let canary = Generation::canary("m".parse()?);
+        let turn = |tokens: u32| Generation {
+            prompt: (0..tokens).collect(),
+            ..canary.clone()
+        };
+        let sources = KvSources::new();
+        assert_eq!(sources.best(&turn(8000), Some(laptop)), None);
+        sources.note(&turn(8000), laptop);
+        assert_eq!(sources.best(&turn(9000), Some(laptop)), None);
+        assert_eq!(sources.best(&turn(9000), None), Some(laptop));
+        sources.note(&turn(9000), rack);
+        assert_eq!(sources.best(&turn(12_000), None), Some(rack));
+        assert_eq!(sources.best(&turn(12_000), Some(laptop)), Some(rack));
+        Ok(())
+    }
+}
