@@ -8,6 +8,7 @@ mod families;
 mod gateway;
 mod gpu;
 mod idle;
+mod kv_bits;
 mod prompts;
 mod results;
 mod rivals;
@@ -49,10 +50,12 @@ pub(crate) enum Kind {
     Structured,
     /// Inline completion at 200 keystrokes against llama-server, and beside batch work.
     Typing,
-    /// Rewriting a file, prose and 8 streams with speculation, against none and against mlx_lm.server.
+    /// Rewriting a file, prose and 8 streams with speculation, against none and against mlx_lm.server; a draft model of the hub.
     Speculation,
-    /// The disk cache: a turn after a restart, the space of 30 turns, and decode while blocks are written.
+    /// The disk cache: a turn after a restart or a model swap, the space of 30 turns, and decode while blocks are written.
     Cache,
+    /// KV in 8 bits against the default: loss, speed and usable context.
+    KvBits,
     /// Embeddings of 2,000 chunks against Ollama, and on two nodes against one.
     Embeddings,
     /// 4-bit models at real size against mlx-lm on an NVIDIA GPU. Without one, packs a folder that measures on another machine, without
@@ -89,7 +92,7 @@ const LONG_ROUNDS: usize = 3;
 pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions) -> anyhow::Result<()> {
     let rounds = match (rounds, kind) {
         (Some(rounds), _) => rounds.get(),
-        (None, Kind::Gpu | Kind::Agent | Kind::Speculation | Kind::Cache) => LONG_ROUNDS,
+        (None, Kind::Gpu | Kind::Agent | Kind::Speculation | Kind::Cache | Kind::KvBits) => LONG_ROUNDS,
         (None, _) => ROUNDS,
     };
     match kind {
@@ -101,6 +104,7 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
         | Kind::Typing
         | Kind::Speculation
         | Kind::Cache
+        | Kind::KvBits
         | Kind::Embeddings => {
             mlx::ensure()?;
             up::build()?;
@@ -124,6 +128,7 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
         Kind::Typing => ("typing", typing::typing(&programs)),
         Kind::Speculation => ("speculation", speculation::speculation(&programs, rounds)),
         Kind::Cache => ("cache", agent::cache::cache(&programs, rounds)),
+        Kind::KvBits => ("kv-bits", kv_bits::kv_bits(&programs, rounds)),
         Kind::Embeddings => ("embeddings", embeddings::embeddings(&programs, rounds)),
         Kind::Gateway => ("gateway", gateway::gateway(&programs)),
         Kind::Viewer => (
@@ -145,6 +150,7 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
     let notes: &[&str] = match kind {
         Kind::Agent => &agent::NOTES,
         Kind::Engine => &engine::NOTES,
+        Kind::Speculation => &speculation::NOTES,
         _ => &[],
     };
     figures::keep(name, notes, &result, &raw)?;

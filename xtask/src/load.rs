@@ -76,12 +76,16 @@ pub(crate) fn one(
     Ok(chat(agent, &server.base, body)?.0)
 }
 
-/// Streams one chat completion, and returns its times and text.
+/// Streams one completion, a plain one if the body has a `prompt`, and returns its times and text.
 pub(crate) fn chat(agent: &ureq::Agent, base: &str, mut body: Value) -> anyhow::Result<(Answer, String)> {
     body["stream"] = json!(true);
     body["stream_options"] = json!({ "include_usage": true });
+    let (route, content_pointer) = match body.get("prompt") {
+        Some(_) => ("completions", "/choices/0/text"),
+        None => ("chat/completions", "/choices/0/delta/content"),
+    };
     let began = Instant::now();
-    let mut response = agent.post(format!("{base}/chat/completions")).send_json(&body)?;
+    let mut response = agent.post(format!("{base}/{route}")).send_json(&body)?;
     if !response.status().is_success() {
         bail!(
             "status {}: {}",
@@ -110,7 +114,7 @@ pub(crate) fn chat(agent: &ureq::Agent, base: &str, mut body: Value) -> anyhow::
         if let Some(own) = event.pointer("/pomona/0") {
             accounting = own.clone();
         }
-        let content = event["choices"][0]["delta"]["content"].as_str();
+        let content = event.pointer(content_pointer).and_then(Value::as_str);
         if let Some(content) = content.filter(|content| !content.is_empty()) {
             last_s = began.elapsed().as_secs_f64();
             first.get_or_insert(last_s);

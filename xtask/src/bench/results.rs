@@ -77,10 +77,19 @@ impl Group<'_> {
         self.check(row, samples.median().unwrap_or(f64::NAN), bound);
     }
 
-    /// Sets the ratio of two sides' medians.
-    pub(super) fn ratio(&mut self, row: &str, numerator: &[f64], denominator: &[f64], bound: Bound) {
+    /// Sets the ratio of two sides' medians, and checks it if there is a bound.
+    pub(super) fn ratio(
+        &mut self,
+        row: &str,
+        numerator: &[f64],
+        denominator: &[f64],
+        bound: impl Into<Option<Bound>>,
+    ) {
         let samples = |rounds: &[f64]| rounds.iter().copied().map(Ok).collect::<Samples>();
         let cell = ratio(&samples(numerator), &samples(denominator));
+        let Some(bound) = bound.into() else {
+            return self.set(row, cell);
+        };
         let value = cell["value"].as_f64().unwrap_or(f64::NAN);
         self.set(&format!("{row} ({bound})"), cell);
         self.check(row, value, bound);

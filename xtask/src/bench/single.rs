@@ -1,23 +1,27 @@
 //! A cluster of one with default settings, apart from those that a benchmark compares.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, Instant};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use serde_json::Value;
 
 use super::{Running, default_pomona, free_ports, wait_for};
 use crate::commands::output;
 use crate::model;
 
-/// The name of its only model.
+/// The name of the model that is measured.
 pub(super) const MODEL: &str = "model";
+const LOAD_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Single {
     programs: PathBuf,
     state: PathBuf,
     ports: [u16; 3],
-    variables: Vec<(&'static str, &'static str)>,
+    variables: Vec<(&'static str, OsString)>,
     process: Option<Running>,
 }
 
@@ -29,16 +33,45 @@ impl Single {
         weights: &Path,
         variables: &[(&'static str, &'static str)],
     ) -> anyhow::Result<Self> {
-        model::import(&programs.join("pomona"), &state, MODEL, weights)?;
-        let mut single = Self {
+        let mut single = Self::stopped(programs, state, weights, variables)?;
+        single.restart()?;
+        Ok(single)
+    }
+
+    /// Imports `weights`. Its ports are not reserved, so it has to start before another cluster is made.
+    pub(super) fn stopped(
+        programs: &Path,
+        state: PathBuf,
+        weights: &Path,
+        variables: &[(&'static str, &'static str)],
+    ) -> anyhow::Result<Self> {
+        let variables = variables.iter().map(|(name, value)| (*name, value.into()));
+        let single = Self {
             programs: programs.to_owned(),
             state,
             ports: free_ports()?,
-            variables: variables.to_vec(),
+            variables: variables.collect(),
             process: None,
         };
-        single.restart()?;
+        single.import(MODEL, weights)?;
         Ok(single)
+    }
+
+    pub(super) fn import(&self, name: &str, weights: &Path) -> anyhow::Result<()> {
+        model::import(&self.programs.join("pomona"), &self.state, name, weights).map(drop)
+    }
+
+    /// Sets an environment variable for the next start.
+    pub(super) fn set(&mut self, name: &'static str, value: impl Into<OsString>) {
+        self.variables.push((name, value.into()));
+    }
+
+    /// Sets an option of [`MODEL`], a line of TOML, for the next start.
+    pub(super) fn set_model_option(&mut self, line: &str) -> anyhow::Result<()> {
+        let file = self.state.with_extension("toml");
+        std::fs::write(&file, format!("[models.{MODEL}]\n{line}\n"))?;
+        self.set("POMONA_CONFIG", file);
+        Ok(())
     }
 
     /// Stops node and engine as a service manager does, and starts them on the same state.
@@ -56,15 +89,57 @@ impl Single {
 
     /// The size of its disk cache, by `pomona cache`.
     pub(super) fn cache_bytes(&self) -> anyhow::Result<u64> {
-        let shown = output("pomona cache", self.command().args(["--json", "cache"]))?;
-        let shown: Value = serde_json::from_str(&shown)?;
-        shown["bytes"].as_u64().context("`pomona cache` shows no bytes")
+        let bytes = self.json(&["cache"])?["bytes"].as_u64();
+        bytes.context("`pomona cache` shows no bytes")
+    }
+
+    /// Loads or unloads a model, and waits for the engine.
+    pub(super) fn set_loaded(&self, name: &str, is_loaded: bool) -> anyhow::Result<()> {
+        // The coordinator knows a model only after the node's first report.
+        self.wait_for_node("a report", |node| node["report"]["engine"].as_object().map(drop))?;
+        let replicas = if is_loaded { "1" } else { "0" };
+        let mut place = self.command();
+        output(
+            "model place",
+            place.args(["model", "place", name, "--replicas", replicas]),
+        )?;
+        self.wait_for_node(&format!("{replicas} replicas of {name}"), |node| {
+            (node["report"]["engine"]["models"][name].is_object() == is_loaded).then_some(())
+        })
+    }
+
+    /// The usable context of [`MODEL`], in tokens.
+    pub(super) fn usable_context(&self) -> anyhow::Result<u64> {
+        self.wait_for_node("a usable context", |node| {
+            node["report"]["engine"]["models"][MODEL].as_object()?;
+            node["capacity"]["engine"]["contexts"][MODEL].as_u64()
+        })
+    }
+
+    /// Waits until `find` finds something in the node's status.
+    fn wait_for_node<T>(&self, what: &str, find: impl Fn(&Value) -> Option<T>) -> anyhow::Result<T> {
+        let deadline = Instant::now() + LOAD_TIMEOUT;
+        loop {
+            if let Some(found) = find(&self.json(&["status"])?["nodes"][0]) {
+                return Ok(found);
+            }
+            ensure!(
+                Instant::now() < deadline,
+                "the node's status does not show {what}"
+            );
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn json(&self, arguments: &[&str]) -> anyhow::Result<Value> {
+        let shown = output(&arguments.join(" "), self.command().arg("--json").args(arguments))?;
+        Ok(serde_json::from_str(&shown)?)
     }
 
     fn command(&self) -> Command {
         let mut command = default_pomona(&self.programs, &self.state, self.ports);
         command.env("POMONA_ENGINE_DEVICE", "cpu");
-        command.envs(self.variables.iter().copied());
+        command.envs(self.variables.iter().cloned());
         command
     }
 }

@@ -1,6 +1,6 @@
 //! Decoding with speculation, against the same engine without it and against mlx_lm.server.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, anyhow, ensure};
@@ -13,34 +13,44 @@ use crate::commands::run;
 use crate::load::{self, Answer};
 use crate::{model, python};
 
+pub(super) const NOTES: [&str; 2] = [
+    "The file has 11 lines. The prompt includes the answer's first three, with the new name, because this model otherwise copies the \
+     file unchanged. Pomona writes up to 112 further tokens, and `mlx_lm.server` 32.",
+    "Prose is the first 64 tokens of a story; each of the 8 streams writes 16 tokens of another.",
+];
+
 const MIN_REWRITE_SPEEDUP: f64 = 1.8;
 /// The bound for answers that have nothing to copy.
 const MIN_PROSE_SPEEDUP: f64 = 0.97;
-const REWRITE_TOKENS: u32 = 160;
+const REWRITE_TOKENS: u32 = 112;
+/// The peer's rate does not depend on the text, and its rounds are the slowest.
+const PEER_TOKENS: u32 = 32;
 const PROSE_TOKENS: u32 = 64;
-const STREAM_TOKENS: u32 = 24;
-const SEEDED_TOKENS: u32 = 48;
+const STREAM_TOKENS: u32 = 16;
+const SEEDED_TOKENS: u32 = 32;
+/// A model of the hub, and a smaller one with its vocabulary.
+const DRAFT_PAIR: [&str; 2] = [
+    "HuggingFaceTB/SmolLM2-360M-Instruct",
+    "HuggingFaceTB/SmolLM2-135M-Instruct",
+];
+const DRAFT_PAIR_TOKENS: u32 = 48;
 
-const INSTRUCTION: &str =
-    "In this file, rename `rows` to `crates`. Reply with the whole file and nothing else.";
-const FILE: &str = r#"import csv
-from pathlib import Path
-
-MIN_SUGAR = 11.5
-
-
-def load(path: Path) -> list[dict]:
-    """Read the harvest, skipping empty lines."""
-    with path.open(newline="") as handle:
-        return [line for line in csv.DictReader(handle) if line]
-
-
-def report(rows: list[dict]) -> str:
-    ripe = [row for row in rows if float(row["sugar"]) >= MIN_SUGAR]
-    if not ripe:
-        raise ValueError("nothing is ready to be picked")
-    kilograms = sum(int(row["grams"]) for row in ripe) / 1000
-    return f"{len(ripe)} of {len(rows)} are ripe, {kilograms:.1f} kg in total"
+const OLD_NAME: &str = "rows";
+const NEW_NAME: &str = "crates";
+/// Lines of the answer that are written for the model: by itself, so small a model copies the file unchanged.
+const BEGUN_LINES: usize = 3;
+const MIN_CHANGED_LINES: f64 = 2.0;
+const FILE: &str = r#"def report(rows: list[dict], min_sugar: float) -> str:
+    if not rows:
+        raise ValueError(f"nothing was picked: {rows!r}")
+    ripe = [item for item in rows if float(item["sugar"]) >= min_sugar]
+    kilograms = sum(int(item["grams"]) for item in ripe) / 1000
+    share = len(ripe) / len(rows)
+    if share < 0.5:
+        logging.warning("most of the harvest needs another week")
+    growers = sorted({item["grower"] for item in rows})
+    names = ", ".join(name.title() for name in growers)
+    return f"{share:.0%} ripe, {kilograms:.1f} kg in total, from {names}"
 "#;
 const TOPICS: [&str; 8] = [
     "a lighthouse keeper",
@@ -57,11 +67,24 @@ const TOPICS: [&str; 8] = [
 struct Side {
     base: String,
     model: &'static str,
+    /// Upper limit for the answers of any workload.
+    max_tokens: u32,
 }
 
-/// Chats that are sent at the same time.
+impl Side {
+    fn of(single: &Single) -> Self {
+        Self {
+            base: single.base(),
+            model: MODEL,
+            max_tokens: u32::MAX,
+        }
+    }
+}
+
+/// Requests that are sent at the same time.
 struct Workload {
-    prompts: Vec<String>,
+    /// Bodies with only `messages` or `prompt`.
+    prompts: Vec<Value>,
     max_tokens: u32,
     /// The `temperature` and `seed` of a sampled answer.
     sampling: Option<(f64, u32)>,
@@ -74,7 +97,22 @@ struct Sample {
 }
 
 pub(super) fn speculation(programs: &Path, rounds: usize) -> anyhow::Result<(Value, Value)> {
-    let (work, packages) = (work_folder("speculation")?, python::oracle()?);
+    let (work, mut results) = (work_folder("speculation")?, Results::default());
+    with_ngram_lookup(programs, &work, rounds, &mut results)?;
+    let mut group = results.group("draft model");
+    if let Err(error) = with_draft_model(programs, &work, rounds, &mut group) {
+        group.fail(&error);
+    }
+    Ok((results.figures, results.raw))
+}
+
+fn with_ngram_lookup(
+    programs: &Path,
+    work: &Path,
+    rounds: usize,
+    results: &mut Results,
+) -> anyhow::Result<()> {
+    let packages = python::oracle()?;
     let stored = model::import(
         &programs.join("pomona"),
         &work.join("gguf"),
@@ -89,33 +127,62 @@ pub(super) fn speculation(programs: &Path, rounds: usize) -> anyhow::Result<(Val
     let with = Single::start(programs, work.join("on"), &weights, &[])?;
     let without = Single::start(programs, work.join("off"), &weights, &[SPECULATION_OFF])?;
     let (_process, peer) = start_peer(&packages, &weights, &work.join("mlx_lm.log"))?;
-    let [on, off] = [&with, &without].map(|single| Side {
-        base: single.base(),
-        model: MODEL,
-    });
+    let [on, off] = [&with, &without].map(Side::of);
 
-    let mut results = Results::default();
     let mut group = results.group("rewrite");
-    let rewriting = compare(
-        &[&on, &off, &peer],
-        &rewrite(),
-        rounds,
-        MIN_REWRITE_SPEEDUP,
-        &mut group,
-    );
-    if let Err(error) = rewriting.and_then(|()| compare_seeded(&on, &off, &mut group)) {
+    let bound = Some(Bound::AtLeast(MIN_REWRITE_SPEEDUP));
+    let rewriting = compare(&[&on, &off, &peer], &rewrite(), rounds, bound, &mut group).and_then(|answer| {
+        group.require(
+            "changed lines",
+            changed_lines(&answer) as f64,
+            Bound::AtLeast(MIN_CHANGED_LINES),
+        );
+        compare_seeded(&on, &off, &mut group)
+    });
+    if let Err(error) = rewriting {
         group.fail(&error);
     }
     for (name, workload) in [
         ("prose", prose(1, PROSE_TOKENS)),
         ("8 streams", prose(TOPICS.len(), STREAM_TOKENS)),
     ] {
-        let mut group = results.group(name);
-        if let Err(error) = compare(&[&on, &off], &workload, rounds, MIN_PROSE_SPEEDUP, &mut group) {
+        let (mut group, bound) = (results.group(name), Some(Bound::AtLeast(MIN_PROSE_SPEEDUP)));
+        if let Err(error) = compare(&[&on, &off], &workload, rounds, bound, &mut group) {
             group.fail(&error);
         }
     }
-    Ok((results.figures, results.raw))
+    Ok(())
+}
+
+/// Prose with a draft model, against no speculation. Whether that pays depends on the device, so it has no bound.
+fn with_draft_model(
+    programs: &Path,
+    work: &Path,
+    rounds: usize,
+    group: &mut Group<'_>,
+) -> anyhow::Result<()> {
+    let [large, small] = DRAFT_PAIR.map(|source| from_hub(programs, source));
+    let large = large?;
+    let mut with = Single::stopped(programs, work.join("drafted"), &large, &[])?;
+    with.import("draft", &small?)?;
+    with.set_model_option(r#"draft_model = "draft""#)?;
+    with.restart()?;
+    let without = Single::start(programs, work.join("undrafted"), &large, &[SPECULATION_OFF])?;
+    let [on, off] = [&with, &without].map(Side::of);
+    compare(&[&on, &off], &prose(1, DRAFT_PAIR_TOKENS), rounds, None, group).map(drop)
+}
+
+/// Pulls a model once, and returns its folder.
+fn from_hub(programs: &Path, source: &str) -> anyhow::Result<PathBuf> {
+    let (state, name) = (
+        crate::target().join("bench/hub"),
+        source.replace('/', "-").to_lowercase(),
+    );
+    let stored = state.join("node/models").join(&name);
+    if stored.exists() {
+        return Ok(stored);
+    }
+    model::import(&programs.join("pomona"), &state, &name, Path::new(source))
 }
 
 fn start_peer(packages: &Path, weights: &Path, log: &Path) -> anyhow::Result<(Running, Side)> {
@@ -130,20 +197,35 @@ fn start_peer(packages: &Path, weights: &Path, log: &Path) -> anyhow::Result<(Ru
     let side = Side {
         base: format!("http://127.0.0.1:{port}/v1"),
         model: "default_model",
+        max_tokens: PEER_TOKENS,
     };
     Ok((process, side))
 }
 
+/// A plain completion in the model's chat format, because mlx_lm.server does not continue an assistant's message.
 fn rewrite() -> Workload {
+    let renamed = FILE.replace(OLD_NAME, NEW_NAME);
+    let begun: String = renamed.split_inclusive('\n').take(BEGUN_LINES).collect();
+    let prompt = format!(
+        "<|im_start|>user\nIn this file, rename `{OLD_NAME}` to `{NEW_NAME}`. Reply with the whole file and nothing else.\n\n\
+         ```python\n{FILE}```<|im_end|>\n<|im_start|>assistant\n```python\n{begun}"
+    );
     Workload {
-        prompts: vec![format!("{INSTRUCTION}\n\n```python\n{FILE}```")],
+        prompts: vec![json!({ "prompt": prompt })],
         max_tokens: REWRITE_TOKENS,
         sampling: None,
     }
 }
 
+/// Counts the lines of an answer that are lines of the file with the new name.
+fn changed_lines(answer: &str) -> usize {
+    let renamed = FILE.replace(OLD_NAME, NEW_NAME);
+    let is_changed = |line: &&str| line.contains(NEW_NAME) && renamed.contains(line.trim());
+    answer.lines().filter(is_changed).count()
+}
+
 fn prose(streams: usize, max_tokens: u32) -> Workload {
-    let prompt = |topic: &&str| format!("Write a long story about {topic}.");
+    let prompt = |topic: &&str| json!({ "messages": [{ "role": "user", "content": format!("Write a long story about {topic}.") }] });
     Workload {
         prompts: TOPICS.iter().take(streams).map(prompt).collect(),
         max_tokens,
@@ -151,23 +233,23 @@ fn prose(streams: usize, max_tokens: u32) -> Workload {
     }
 }
 
-/// Measures the sides in turn: with speculation, without it, and then the peer if there is one.
+/// Measures the sides in turn: with speculation, without it, and then the peer if there is one. Returns the first answer.
 fn compare(
     sides: &[&Side],
     workload: &Workload,
     rounds: usize,
-    min_speedup: f64,
+    speedup: Option<Bound>,
     group: &mut Group<'_>,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<String> {
     // Loads the model and caches the prompts, so that the rounds only decode.
     for side in sides {
-        workload.send(side, 2).context("warming up")?;
+        workload.send(side, 4).context("warming up")?;
     }
     let mut samples: Vec<Vec<Sample>> = sides.iter().map(|_| Vec::new()).collect();
     for round in 0..rounds {
         // Each round starts with another side.
         for nth in (0..sides.len()).map(|nth| (nth + round) % sides.len()) {
-            let sample = workload.send(sides[nth], workload.max_tokens);
+            let sample = workload.send(sides[nth], workload.max_tokens.min(sides[nth].max_tokens));
             samples[nth].push(sample.with_context(|| sides[nth].base.clone())?);
         }
     }
@@ -179,12 +261,15 @@ fn compare(
     {
         group.median(row, rates.iter().copied().map(Ok).collect(), None);
     }
-    group.ratio("on over off", &rates[0], &rates[1], Bound::AtLeast(min_speedup));
+    group.ratio("on over off", &rates[0], &rates[1], speedup);
     if let Some(peer) = rates.get(2) {
         group.ratio("on over mlx_lm.server", &rates[0], peer, Bound::AtLeast(1.0));
     }
     report_answers(&samples[0], &samples[1], group);
-    Ok(())
+    let first = samples[0].iter().flat_map(|sample| &sample.answers).next();
+    let (_, text) = first.context("no answer")?;
+    group.keep_raw(json!({ "first answer": text }));
+    Ok(text.clone())
 }
 
 fn report_answers(on: &[Sample], off: &[Sample], group: &mut Group<'_>) {
@@ -200,7 +285,6 @@ fn report_answers(on: &[Sample], off: &[Sample], group: &mut Group<'_>) {
         differing.count() as f64,
         Bound::AtMost(0.0),
     );
-    group.keep_raw(json!({ "first answer": answers().next().map(|(_, text)| text) }));
 }
 
 fn compare_seeded(on: &Side, off: &Side, group: &mut Group<'_>) -> anyhow::Result<()> {
@@ -243,15 +327,27 @@ impl Workload {
         Ok(Sample { tok_s, answers })
     }
 
-    fn ask(&self, side: &Side, prompt: &str, max_tokens: u32) -> anyhow::Result<(Answer, String)> {
-        let mut body = json!({
-            "model": side.model, "max_tokens": max_tokens, "temperature": 0,
-            "messages": [{ "role": "user", "content": prompt }],
-        });
+    fn ask(&self, side: &Side, prompt: &Value, max_tokens: u32) -> anyhow::Result<(Answer, String)> {
+        let mut body = prompt.clone();
+        body["model"] = side.model.into();
+        body["max_tokens"] = max_tokens.into();
+        body["temperature"] = 0.into();
         if let Some((temperature, seed)) = self.sampling {
             body["temperature"] = temperature.into();
             body["seed"] = seed.into();
         }
         load::chat(&load::agent(), &side.base, body)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unchanged_copy_has_no_changed_lines() {
+        assert_eq!(changed_lines(FILE), 0);
+        assert_eq!(changed_lines("I have renamed it to crates."), 0);
+        assert_eq!(changed_lines(&FILE.replace(OLD_NAME, NEW_NAME)), 6);
     }
 }

@@ -1,4 +1,4 @@
-//! The disk cache: a conversation's next turn after a restart, the space that it takes, and the cost of writing.
+//! The disk cache: a conversation's next turn after a restart or a model swap, the space that it takes, and the cost of writing.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -22,6 +22,8 @@ const RESTARTED: (u64, u64) = (2_000, 8_000);
 const STORED: (u64, u64) = (13_000, 32_000);
 /// More than a scale model's whole answer.
 const ANSWER_TOKENS: u32 = 64;
+/// The scale model that takes the measured one's place in a swap.
+const OTHER_MODEL: &str = "editor";
 const WRITTEN_TOKENS: usize = 2_000;
 const DECODED_TOKENS: u32 = 128;
 /// A cache whose size stays the same for this long has no writes in progress.
@@ -66,7 +68,10 @@ fn of_scale_model(
         Ok(requests)
     };
     let state = models.work.join(model.name);
-    let mut pomona = Single::start(programs, state, &models.folder(model.name), &[])?;
+    let mut pomona = Single::stopped(programs, state, &models.folder(model.name), &[])?;
+    pomona.import(OTHER_MODEL, &models.folder(OTHER_MODEL))?;
+    pomona.restart()?;
+    pomona.set_loaded(OTHER_MODEL, false)?;
 
     let mut longest = 0;
     for request in turns(STORED)? {
@@ -81,47 +86,62 @@ fn of_scale_model(
     group.set("disk, MiB", disk / MIB);
     group.require("disk over KV", disk / kv, Bound::AtMost(MAX_DISK_OVER_KV));
 
-    after_restarts(&mut pomona, &turns(RESTARTED)?, rounds, group)
+    after_interruptions(&mut pomona, &turns(RESTARTED)?, rounds, group)
 }
 
-/// Sends a conversation's last two turns with a restart between them. The first of them is the cold one.
-fn after_restarts(
+/// Sends three turns of a conversation: a cold one, one after a restart, and one after a model swap.
+fn after_interruptions(
     pomona: &mut Single,
     turns: &[Request],
     rounds: usize,
     group: &mut Group<'_>,
 ) -> anyhow::Result<()> {
-    let [.., before, after] = turns else {
+    let [.., first, second] = turns else {
         bail!("the conversation has fewer than two turns");
     };
-    let (mut cold, mut restored) = (Vec::new(), Vec::new());
+    let (mut cold, mut restarted, mut swapped) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..rounds {
-        cold.push(ask(pomona, in_round(before, round), 1)?.seconds);
-        ask(pomona, in_round(before, round), ANSWER_TOKENS)?;
+        let (first, second) = (in_round(first, round), in_round(second, round));
+        cold.push(ask(pomona, first.clone(), 1)?.seconds);
+        ask(pomona, first, ANSWER_TOKENS)?;
         settled_bytes(pomona)?;
         restart(pomona)?;
-        restored.push(ask(pomona, in_round(after, round), 1)?);
+        restarted.push(ask(pomona, second.clone(), 1)?);
+        ask(pomona, second.clone(), ANSWER_TOKENS)?;
+        swap(pomona)?;
+        swapped.push(ask(pomona, with_another_call(second)?, 1)?);
     }
-    let shares = restored
+    group.median("cold TTFT, s", cold.iter().copied().map(Ok).collect(), None);
+    report_restored("restart", &restarted, &cold, group);
+    report_restored("swap", &swapped, &cold, group);
+    Ok(())
+}
+
+fn report_restored(event: &str, turns: &[Turn], cold: &[f64], group: &mut Group<'_>) {
+    let shares = turns
         .iter()
         .map(|turn| turn.disk_tokens as f64 / turn.prompt_tokens as f64);
     let least = shares.reduce(f64::min).unwrap_or(f64::NAN);
-    let seconds: Vec<f64> = restored.iter().map(|turn| turn.seconds).collect();
-    group.set("next prompt", restored.first().map(|turn| turn.prompt_tokens));
-    group.require("share from disk", least, Bound::AtLeast(MIN_CACHED_SHARE));
-    group.median("cold TTFT, s", cold.iter().copied().map(Ok).collect(), None);
-    group.median(
-        "restored TTFT, s",
-        seconds.iter().copied().map(Ok).collect(),
-        None,
-    );
+    let seconds: Vec<f64> = turns.iter().map(|turn| turn.seconds).collect();
+    let row = |name: &str| format!("{event}: {name}");
+    group.set(&row("prompt"), turns.first().map(|turn| turn.prompt_tokens));
+    group.require(&row("share from disk"), least, Bound::AtLeast(MIN_CACHED_SHARE));
+    group.median(&row("TTFT, s"), seconds.iter().copied().map(Ok).collect(), None);
     group.ratio(
-        "restored over cold",
+        &row("over cold"),
         &seconds,
-        &cold,
+        cold,
         Bound::AtMost(MAX_TTFT_OVER_COLD),
     );
-    Ok(())
+}
+
+/// Makes a further turn by repeating the last tool call and its result.
+fn with_another_call(mut body: Value) -> anyhow::Result<Value> {
+    let messages = body["messages"]
+        .as_array_mut()
+        .context("a chat without messages")?;
+    messages.extend_from_within(messages.len().saturating_sub(2)..);
+    Ok(body)
 }
 
 /// Gives each round a system prompt of its own, so that earlier rounds are of no use.
@@ -136,6 +156,16 @@ fn in_round(request: &Request, round: usize) -> Value {
 fn restart(pomona: &mut Single) -> anyhow::Result<()> {
     pomona.restart()?;
     ask(pomona, chat("pear"), 1).context("the first request after a restart")?;
+    Ok(())
+}
+
+/// Replaces the model by another one and back, without waiting for writes. A short request follows, as after a restart.
+fn swap(pomona: &Single) -> anyhow::Result<()> {
+    for (leaving, coming) in [(MODEL, OTHER_MODEL), (OTHER_MODEL, MODEL)] {
+        pomona.set_loaded(leaving, false)?;
+        pomona.set_loaded(coming, true)?;
+    }
+    ask(pomona, chat("pear"), 1).context("the first request after a swap")?;
     Ok(())
 }
 
