@@ -14,6 +14,7 @@ mod entry;
 mod former;
 mod gates;
 mod key_limits;
+mod kv_move;
 mod lan_discovery;
 mod leader_kills;
 mod mdns_flood;
@@ -91,6 +92,7 @@ const IGNORED_SCENARIOS: &[(&str, Scenario)] = &[
     ("slowed", slowed::run),
     ("unload", unload::run),
     ("offload", offload::run),
+    ("kv_move", kv_move::run),
     ("update", update::run),
 ];
 
@@ -101,6 +103,7 @@ fn main() -> ExitCode {
         [_, word, cluster, rate] if word == mdns_forger::ARGUMENT => {
             mdns_forger::run(cluster, rate.parse().expect("services a minute"));
         }
+        [_, word, address] if word == kv_move::link::ARGUMENT => kv_move::link::serve_zeros(address),
         _ => return run_scenarios(),
     }
     ExitCode::SUCCESS

@@ -13,7 +13,7 @@ const BLOCKS: u64 = 9;
 const LOGPROB_TOLERANCE: f64 = 1e-3;
 
 /// Returns a new key once the endpoint accepts it.
-fn create_key(machine: &Machine, name: &str) -> String {
+pub(crate) fn create_key(machine: &Machine, name: &str) -> String {
     let created = machine.json(&["key", "create", name]);
     let key = created["key"].as_str().unwrap().to_owned();
     let url = format!("http://127.0.0.1:{}/v1/models", machine.coordinator);
@@ -29,7 +29,7 @@ fn create_key(machine: &Machine, name: &str) -> String {
     key
 }
 
-fn complete(machine: &Machine, key: &str, prompt: &str) -> Value {
+pub(crate) fn complete(machine: &Machine, key: &str, prompt: &str) -> Value {
     let body =
         json!({ "model": RANDOM_MODEL, "prompt": prompt, "temperature": 0, "max_tokens": 8, "logprobs": 1 });
     let request = agent().post(format!("http://127.0.0.1:{}/v1/completions", machine.coordinator));
@@ -41,17 +41,29 @@ fn complete(machine: &Machine, key: &str, prompt: &str) -> Value {
 }
 
 /// Random weights may write the same text after any prompt, but not with the same probabilities.
-fn assert_same_answer(restored: &Value, cold: &Value) {
+pub(crate) fn assert_same_answer(restored: &Value, cold: &Value) {
     assert_eq!(restored["choices"][0]["text"], cold["choices"][0]["text"]);
     let [restored, cold] = [restored, cold].map(|answer| -> Vec<f64> {
         serde_json::from_value(answer["choices"][0]["logprobs"]["token_logprobs"].clone()).unwrap()
     });
+    assert_same_logprobs(&restored, &cold);
+}
+
+pub(crate) fn assert_same_logprobs(restored: &[f64], cold: &[f64]) {
     assert!(!cold.is_empty() && restored.len() == cold.len());
-    let is_close = |(one, other): (&f64, &f64)| (one - other).abs() < LOGPROB_TOLERANCE;
-    assert!(
-        restored.iter().zip(&cold).all(is_close),
-        "{restored:?}, not {cold:?}"
-    );
+    for (position, (restored, cold)) in restored.iter().zip(cold).enumerate() {
+        assert!(
+            (restored - cold).abs() < LOGPROB_TOLERANCE,
+            "token {position}: {restored}, not {cold}"
+        );
+    }
+}
+
+/// 5,100 tokens for a subject of three letters: a token is a byte.
+pub(crate) fn long_prompt(subject: &str) -> String {
+    (100..400)
+        .map(|row| format!("{subject} {row} is ripe. "))
+        .collect()
 }
 
 #[test]
@@ -67,8 +79,8 @@ fn real_engine_restores_a_turn_for_its_key_until_it_is_deleted() {
     let files = || machine.json(&["cache"])["files"].as_u64().unwrap();
     assert_eq!(files(), 0);
 
-    // A token is a byte, and plain completions are stored from 4,096 tokens.
-    let first: String = (100..400).map(|row| format!("Row {row} is ripe. ")).collect();
+    // Plain completions are stored from 4,096 tokens.
+    let first = long_prompt("Row");
     // The engine may hear of the key later than the endpoint.
     eventually("the turn is written", SOON, || {
         complete(&machine, &owner, &first);

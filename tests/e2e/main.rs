@@ -38,6 +38,7 @@ mod install;
 mod join;
 mod journeys;
 mod keys;
+mod kv_transfer;
 mod lease;
 mod litellm;
 mod main_job;

@@ -72,6 +72,17 @@ impl Lan {
         assert!(ip(&["-n", namespace, "route", what, "blackhole", to]));
     }
 
+    /// Limits what a host sends to a rate such as `1gbit`. Packets queue for up to 10 ms.
+    pub fn shape(&self, namespace: &str, rate: &str) {
+        let mut tc = command_on(namespace, "tc");
+        tc.args(["qdisc", "replace", "dev", "eth0", "root", "tbf", "rate", rate]);
+        let shaped = tc.args(["burst", "256kb", "latency", "10ms"]).status();
+        assert!(
+            shaped.is_ok_and(|status| status.success()),
+            "shaping needs tc and the kernel's sch_tbf"
+        );
+    }
+
     /// Plugs a host's cable in or out.
     pub fn plug(&self, host: usize, plugged: bool) {
         let state = if plugged { "up" } else { "down" };

@@ -14,6 +14,7 @@ pub use admin::ask as admin_at;
 pub use machine::{Machine, send};
 pub use ports::free_port;
 pub use random::Random;
+pub use streamed::Streamed;
 pub mod encoder_folder;
 pub mod file_server;
 mod host;
@@ -26,6 +27,7 @@ mod ports;
 mod processes;
 mod random;
 mod stored_model;
+mod streamed;
 pub mod udp_relay;
 
 use std::io::{BufRead, BufReader};
@@ -352,41 +354,7 @@ fn read_stream(port: u16, body: &Value, started: &AtomicUsize) -> Result<Streame
         let text = response.body_mut().read_to_string().unwrap_or_default();
         return Err(format!("{}: {text}", response.status()));
     }
-    let mut streamed = Streamed::default();
-    let mut last_line_at = Instant::now();
-    for line in BufReader::new(response.into_body().into_reader()).lines() {
-        let Ok(line) = line else {
-            break;
-        };
-        streamed.longest_silence = streamed.longest_silence.max(last_line_at.elapsed());
-        last_line_at = Instant::now();
-        let Some(data) = line.strip_prefix("data: ") else {
-            continue;
-        };
-        if data == "[DONE]" {
-            streamed.done = true;
-            continue;
-        }
-        let event: Value = serde_json::from_str(data).expect("JSON");
-        if let Some(text) = event["choices"][0]["delta"]["content"].as_str() {
-            if !text.is_empty() && streamed.first.is_none() {
-                streamed.first = Some(asked.elapsed());
-                started.fetch_add(1, Ordering::Relaxed);
-            }
-            streamed.text.push_str(text);
-        }
-        if let Some(reason) = event["choices"][0]["finish_reason"].as_str() {
-            streamed.finish = Some(reason.to_owned());
-        }
-        if !event["error"].is_null() {
-            streamed.error = Some(event["error"].clone());
-        }
-        if event["usage"].is_object() {
-            streamed.usage = event["usage"].clone();
-            streamed.accounting = event["pomona"].clone();
-        }
-    }
-    Ok(streamed)
+    Ok(Streamed::read(response.into_body().into_reader(), asked, started))
 }
 
 impl Drop for Cluster {
@@ -427,26 +395,6 @@ pub fn eventually(what: &str, within: Duration, mut check: impl FnMut() -> bool)
         assert!(Instant::now() < deadline, "not within {within:?}: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
-}
-
-/// A streamed answer, put together.
-#[derive(Debug, Default)]
-pub struct Streamed {
-    /// The content of all events, concatenated.
-    pub text: String,
-    /// From the request to the first content.
-    pub first: Option<Duration>,
-    /// The `finish_reason` of the answer.
-    pub finish: Option<String>,
-    pub error: Option<Value>,
-    /// `usage`, if it came, and `pomona` beside it.
-    pub usage: Value,
-    /// What each answer took.
-    pub accounting: Value,
-    /// Whether the stream ended with `[DONE]`.
-    pub done: bool,
-    /// The longest time between two lines, keep-alives included.
-    pub longest_silence: Duration,
 }
 
 /// POST of JSON on a port of this machine.

@@ -77,13 +77,12 @@ impl Machine {
 
     /// Lets the engine that runs there use this core only. macOS cannot pin processes.
     pub fn pin_engine(&self, core: usize) {
-        if cfg!(target_os = "linux") {
-            let pid = self.engine_pid();
-            let pinned = Command::new("taskset")
-                .args(["-acp", &core.to_string(), &pid.to_string()])
-                .output();
-            assert!(pinned.expect("taskset").status.success());
-        }
+        processes::pin(self.engine_pid(), core);
+    }
+
+    /// The same for its node or coordinator.
+    pub fn pin(&self, core: usize) {
+        processes::pin(self.pid(), core);
     }
 
     /// A machine whose clocks [`Machine::sleep`] moves.

@@ -50,6 +50,18 @@ pub(crate) fn wait_until_stopped(pid: u32) {
     });
 }
 
+/// Lets all threads of a process use this core only, on Linux.
+pub(crate) fn pin(pid: u32, core: usize) {
+    if cfg!(target_os = "linux") {
+        // `taskset` fails if a thread ends meanwhile.
+        eventually("the process is pinned", SOON, || {
+            let mut taskset = Command::new("taskset");
+            taskset.args(["-acp", &core.to_string(), &pid.to_string()]);
+            taskset.output().expect("taskset").status.success()
+        });
+    }
+}
+
 /// Resident memory of a process, in KiB.
 pub(crate) fn rss_kib(pid: u32) -> u64 {
     let listed = ps(&["-o", "rss=", "-p", &pid.to_string()]);

@@ -26,6 +26,8 @@ pub(crate) enum Kind {
     Cluster,
     /// A hot laptop sheds batch work.
     Offload,
+    /// A long conversation leaves a laptop with its KV, over a link of 1 Gbit/s. Needs root.
+    KvMove,
     /// Two thousand clients at three nodes with real engines.
     Crowd,
     /// Machines of each released version are updated under load.
@@ -61,10 +63,13 @@ const REAL_PROCESSES: &str = "binary(=e2e) or binary(=cluster) or binary(=bad_in
 /// What CI runs, or one of the kinds.
 pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()> {
     anyhow::ensure!(
-        cfg!(target_os = "linux") || !matches!(kind, Some(Kind::Cluster | Kind::Clients)),
+        cfg!(target_os = "linux") || !matches!(kind, Some(Kind::Cluster | Kind::KvMove | Kind::Clients)),
         "these tests need Linux's network namespaces; `cargo xtask test` runs here"
     );
-    let is_measured = matches!(kind, Some(Kind::Cluster | Kind::Offload | Kind::Crowd));
+    let is_measured = matches!(
+        kind,
+        Some(Kind::Cluster | Kind::Offload | Kind::KvMove | Kind::Crowd)
+    );
     report.step("set-up", mlx::ensure_for_packages)?;
     let built = report.step("build", || Built::build(if is_measured { RELEASE } else { CI }))?;
     let mut command = match kind {
@@ -72,6 +77,7 @@ pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()
         Some(Kind::Full) => return all(&built, true, report),
         Some(Kind::Cluster) => return cluster(&built, report),
         Some(Kind::Offload) => return scenarios(RELEASE, &["--exact", "offload"], report),
+        Some(Kind::KvMove) => return scenarios(RELEASE, &["--exact", "kv_move"], report),
         Some(Kind::Crowd) => return scenarios(RELEASE, &["--exact", "crowd"], report),
         Some(Kind::Update) => return scenarios(CI, &["--exact", "update"], report),
         Some(Kind::Install) => return install(&built, report),

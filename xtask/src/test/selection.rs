@@ -43,8 +43,8 @@ pub(super) const UPDATE: Group = Group {
     filterset: "binary(=cluster) and test(=update)",
 };
 pub(super) const LONG_SCENARIOS: Group = Group {
-    name: "scenarios that wait for the gates' own timers",
-    filterset: "binary(=cluster) and test(/^(key_limits|swap|tail|slowed|unload|offload)$/)",
+    name: "scenarios that wait for the gates' own timers or for a long prefill",
+    filterset: "binary(=cluster) and test(/^(key_limits|swap|tail|slowed|unload|offload|kv_move)$/)",
 };
 pub(super) const PAGE: Group = Group {
     name: "the page in a browser",
