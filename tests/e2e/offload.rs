@@ -2,10 +2,12 @@
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use pomona_tests::{
-    MODEL, Machine, SOON, Streamed, agent, eventually, get_from, greedy, hold_stream, post_to, stream_from,
+    MODEL, Machine, SOON, Streamed, agent, eventually, get_from, greedy, hold_stream, post_to,
+    stream_counting_start, stream_from,
 };
 use serde_json::Value;
 
@@ -207,6 +209,45 @@ fn a_laptop_that_becomes_hot_keeps_two_unmarked_streams_and_its_editor() {
         let (_, text, _) = laptop.pomona(&["why"]);
         parts.iter().all(|part| text.contains(part))
     });
+}
+
+#[test]
+fn a_drained_laptop_hands_over_its_long_answer_and_keeps_short_ones() {
+    /// 100 s on the laptop, 1 s on the rack.
+    const TOKENS: u32 = 800;
+    let coordinator = crate::coordinators::founder();
+    let laptop = node(&coordinator, "laptop", "laptop", "echo:125", None);
+    let rack = node(&coordinator, "rack", "rack", "echo:1", None);
+    eventually("both answer", SOON, || {
+        is_loaded(&coordinator, "laptop") && is_loaded(&coordinator, "rack")
+    });
+    let [laptop_id, rack_id] = ["laptop", "rack"].map(|name| seen(&coordinator, name)["id"].clone());
+    let numbers: Vec<String> = (0..500).map(|number| number.to_string()).collect();
+    let long = numbers.join(" ");
+    let mut body = greedy(&long, TOKENS);
+    body["stream"] = true.into();
+    let (port, started) = (laptop.node, AtomicUsize::new(0));
+
+    let _short = hold_stream(port, "A short context, which keeps the model loaded");
+    let moved = std::thread::scope(|scope| {
+        let moved = scope.spawn(|| stream_counting_start(port, &body, &started));
+        eventually("the answer runs", SOON, || started.load(Ordering::Relaxed) == 1);
+        let (is_drained, _, errors) = coordinator.pomona(&["node", "drain", "laptop"]);
+        assert!(is_drained, "{errors}");
+        moved.join().unwrap()
+    });
+    assert!(moved.done && moved.error.is_none(), "{:?}", moved.error);
+    assert_eq!(moved.text, stream_from(rack.node, &body).text);
+    let log = laptop.log();
+    assert!(log.contains("warmed up another target"), "{log}");
+    assert_eq!(
+        log.matches("request continues on another target").count(),
+        1,
+        "{log}"
+    );
+
+    assert_eq!(answered_by(&laptop, &greedy(&long, 2)), rack_id);
+    assert_eq!(answered_by(&laptop, &greedy("Complete this", 2)), laptop_id);
 }
 
 /// The laptop's usage log has the energy that the rack used for its answers.
