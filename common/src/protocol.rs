@@ -8,6 +8,7 @@ pub mod engine;
 pub mod failure;
 pub mod generation;
 pub mod join;
+pub mod kv_permit;
 pub mod renew;
 pub mod sampling;
 pub mod store;

@@ -13,7 +13,8 @@ use pomona_common::machine::plausible::{keep_plausible_capacity, keep_short};
 use pomona_common::machine::report::{ModelProgress, NodeReport};
 use pomona_common::policy::spending::Batch;
 use pomona_common::protocol::control::StreamRequest;
-use pomona_common::{KnobSet, MachineRole, ModelName, ModelRecord, limits};
+use pomona_common::protocol::kv_permit::KvRequest;
+use pomona_common::{Generation, KnobSet, MachineRole, ModelName, ModelRecord, limits};
 use pomona_decide::{Presence, presence};
 use pomona_link::Session;
 use pomona_routing::ReportAge;
@@ -73,6 +74,8 @@ struct SoftState {
     spent: Option<(Instant, Batch)>,
     /// Time that its machine slept, if that is why this session began.
     slept_ms: Option<u64>,
+    /// KV that it may fetch for requests in flight.
+    kv_requests: Vec<Arc<KvRequest>>,
 }
 
 impl Connected {
@@ -267,6 +270,13 @@ impl Connected {
         Some(SocketAddr::new(ip, port))
     }
 
+    /// Whether this coordinator has given it a request that may fetch this KV. True once for each such request.
+    pub(crate) fn take_kv_request(&self, request: &KvRequest) -> bool {
+        let requests = &mut self.soft().kv_requests;
+        let index = requests.iter().position(|given| **given == *request);
+        index.map(|index| requests.swap_remove(index)).is_some()
+    }
+
     /// Whether its last report is so recent that it is certainly connected.
     pub(crate) fn is_alive(&self) -> bool {
         self.session.is_open() && self.heard_ago() < LIVENESS_TIMEOUT
@@ -283,18 +293,38 @@ impl Connected {
 }
 
 /// Counts a request while it runs on a node.
-pub(crate) struct InFlight(Arc<Connected>);
+pub(crate) struct InFlight {
+    connected: Arc<Connected>,
+    kv_request: Option<Arc<KvRequest>>,
+}
 
 impl InFlight {
     pub(crate) fn new(connected: Arc<Connected>) -> Self {
         connected.in_flight.fetch_add(1, Ordering::Relaxed);
-        Self(connected)
+        Self {
+            connected,
+            kv_request: None,
+        }
+    }
+
+    /// Lets the node fetch the generation's KV while the request runs.
+    pub(crate) fn vouching_for(mut self, generation: &Generation) -> Self {
+        self.kv_request = KvRequest::of(generation).map(Arc::new);
+        self.connected.soft().kv_requests.extend(self.kv_request.clone());
+        self
     }
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        self.0.in_flight.fetch_sub(1, Ordering::Relaxed);
+        self.connected.in_flight.fetch_sub(1, Ordering::Relaxed);
+        if let Some(request) = &self.kv_request {
+            // By identity: a warm-up and the answer that follows it ask for the same KV.
+            self.connected
+                .soft()
+                .kv_requests
+                .retain(|given| !Arc::ptr_eq(given, request));
+        }
     }
 }
 

@@ -22,6 +22,7 @@ mod gather;
 mod inventory;
 mod joining;
 mod keys;
+mod kv_permits;
 mod last_copy_orders;
 mod leader;
 mod ledger;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use pomona_api::Backend;
 use pomona_common::protocol::control::StreamRequest;
 use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::{
     Class, Failure, Generation, ModelName, ModelRecord, NodeId, PerClass, Sampling, TextPrompt, TextRequest,
     limits,
@@ -43,6 +44,8 @@ fn class_of(request: &StreamRequest) -> Class {
         | StreamRequest::Admin(_)
         | StreamRequest::FetchUsage(_)
         | StreamRequest::Store(_)
+        | StreamRequest::PermitKv(_)
+        | StreamRequest::ExpectKv(_)
         | StreamRequest::TryKnobs(_) => Class::Interactive,
     }
 }
@@ -150,8 +153,12 @@ impl Requests {
                 let _permit = self.admin_calls.try_acquire().map_err(full)?;
                 admin_proxy::serve_call(&self.backend, self.node, *call, (send, receive)).await
             }
+            StreamRequest::PermitKv(request) => self.send_kv_verdict(*request, send).await,
             // Only nodes answer these.
-            StreamRequest::FetchUsage(_) | StreamRequest::TryKnobs(_) | StreamRequest::Store(_) => Ok(()),
+            StreamRequest::FetchUsage(_)
+            | StreamRequest::TryKnobs(_)
+            | StreamRequest::Store(_)
+            | StreamRequest::ExpectKv(_) => Ok(()),
             StreamRequest::FetchText(model) => self.send_text(&model, send).await,
             StreamRequest::FetchSampling(model) => self.send_sampling(&model, send).await,
         }
@@ -170,6 +177,15 @@ impl Requests {
             // The reset of the stream tells the node.
             Err(failure) => Err(LinkError::Closed(failure.to_string())),
         }
+    }
+
+    async fn send_kv_verdict(&self, request: KvRequest, mut send: FrameSender) -> Result<(), LinkError> {
+        let state = self.backend.replica.known();
+        let verdict = crate::kv_permits::verdict(&state, &self.backend.sessions, self.node, request).await;
+        let json = serde_json::to_vec(&verdict).map_err(|error| LinkError::Closed(error.to_string()))?;
+        send.send_bytes(&json).await?;
+        send.finish();
+        Ok(())
     }
 
     async fn send_sampling(&self, model: &ModelName, send: FrameSender) -> Result<(), LinkError> {

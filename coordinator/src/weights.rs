@@ -1,6 +1,6 @@
-//! Relays weights between nodes that cannot reach each other. Both dial this coordinator: the receiver opens streams as
-//! it would with a node, and the source is asked over its control session to dial. The receiver verifies the chunks;
-//! the relay checks that the cluster accepts both nodes.
+//! Relays weights and KV between nodes that cannot reach each other. Both dial this coordinator: the receiver opens
+//! streams as it would with a node, and the source is asked over its control session to dial. The receiver verifies the
+//! chunks; the relay checks that the cluster accepts both nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,9 +8,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
+use pomona_common::protocol::kv_permit::{KV_TRANSFERS_SINCE, KvTicket};
 use pomona_common::protocol::weights::{CHUNK_BYTES, WeightsRequest};
 use pomona_common::{ModelName, NodeId, limits};
-use pomona_link::{FrameReceiver, FrameSender, LinkError, Session, TransferThrottle};
+use pomona_link::{Forwarding, FrameReceiver, FrameSender, LinkError, Session, TransferThrottle, splice_kv};
 use pomona_raft::Replica;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
@@ -20,6 +21,8 @@ use crate::sessions::{Sessions, refusal};
 
 /// Chunks relayed at once for all nodes: at most 64 MiB in flight.
 const MAX_RELAYED_CHUNKS: usize = 16;
+/// Transfers of KV relayed at once for all nodes, each with some 3 MiB of buffers.
+const MAX_RELAYED_KV_TRANSFERS: usize = 4 * limits::KV_TRANSFERS;
 /// Open streams of one node, queued ones included.
 const MAX_STREAMS_PER_NODE: usize = 64;
 /// Time limit for a node's request.
@@ -41,6 +44,7 @@ pub(crate) struct WeightsRelay {
     open: Mutex<BTreeMap<NodeId, Open>>,
     came: Notify,
     slots: Semaphore,
+    kv_slots: Semaphore,
     pace: TransferThrottle,
     turn: AtomicUsize,
 }
@@ -69,6 +73,7 @@ impl WeightsRelay {
             open: Mutex::default(),
             came: Notify::new(),
             slots: Semaphore::new(MAX_RELAYED_CHUNKS),
+            kv_slots: Semaphore::new(MAX_RELAYED_KV_TRANSFERS),
             pace,
             turn: AtomicUsize::new(0),
         }
@@ -157,7 +162,7 @@ impl WeightsRelay {
                     let this = self.clone();
                     streams.spawn(async move {
                         if let Err(error) = this.pass(node, send, receive).await {
-                            tracing::info!(%node, %error, "failed to relay weights");
+                            tracing::info!(%node, %error, "failed to relay weights or KV");
                         }
                     });
                 }
@@ -169,68 +174,109 @@ impl WeightsRelay {
         }
     }
 
-    /// Passes one request to a node that has the model, and its answer back.
+    /// Passes one request to a node that can answer it, and the answer back.
     async fn pass(
         &self,
         asker: NodeId,
-        mut send: FrameSender,
+        send: FrameSender,
         mut receive: FrameReceiver,
     ) -> Result<(), LinkError> {
         let request = receive.expect::<WeightsRequest>(REQUEST_TIMEOUT).await?;
-        let model = match &request {
-            WeightsRequest::Manifest(model) | WeightsRequest::Chunk { model, .. } => model.clone(),
-        };
+        match &request {
+            WeightsRequest::Manifest(model) | WeightsRequest::Chunk { model, .. } => {
+                self.pass_weights(asker, model, &request, send).await
+            }
+            WeightsRequest::Kv(ticket) => self.pass_kv(asker, *ticket, (receive, send)).await,
+        }
+    }
+
+    async fn pass_weights(
+        &self,
+        asker: NodeId,
+        model: &ModelName,
+        request: &WeightsRequest,
+        mut send: FrameSender,
+    ) -> Result<(), LinkError> {
         let _slot = self.slots.acquire().await;
+        let forwarding = Forwarding {
+            throttle: Some(&self.pace),
+            max_bytes: CHUNK_BYTES.max(limits::MANIFEST_FRAME_BYTES as u64),
+            stall_timeout: STALL_TIMEOUT,
+        };
         let mut failed = BTreeSet::new();
         loop {
-            let (source, node, _in_use) = self.source(asker, &model, &failed).await?;
+            let holders = || {
+                let mut holders = self.holders(asker, model);
+                holders.retain(|id, _| !failed.contains(id));
+                holders
+            };
+            let no_source =
+                || LinkError::Closed(format!("no node serves `{model}` through this coordinator"));
+            let (source, node, _in_use) = self.source(holders).await.ok_or_else(no_source)?;
             let (mut ask, mut answer) = source.open().await?;
-            ask.send(&request).await?;
+            ask.send(request).await?;
             ask.finish();
-            let limit = limits::MANIFEST_FRAME_BYTES.max(CHUNK_BYTES as usize);
-            match answer
-                .pass_on(&mut send, &self.pace, (limit, STALL_TIMEOUT))
-                .await
-            {
+            let mut bytes = 0;
+            match forwarding.copy(&mut answer, &mut send, &mut bytes).await {
                 Ok(()) => {
                     send.finish();
                     return Ok(());
                 }
                 // This source lacks the data or cannot read it: try the next one.
-                Err((0, error)) => {
+                Err(error) if bytes == 0 => {
                     tracing::info!(%node, %error, %model, "the node does not serve a model that it reported as stored");
                     failed.insert(node);
                 }
-                Err((_, error)) => return Err(error),
+                Err(error) => return Err(error),
             }
         }
     }
 
-    /// Session with a node that has the model. Connected ones take turns; if there is none, all are asked to dial.
-    async fn source(
+    /// Connects the target of a ticket with its source, which checks the ticket.
+    async fn pass_kv(
         &self,
         asker: NodeId,
-        model: &ModelName,
-        failed: &BTreeSet<NodeId>,
-    ) -> Result<(Session, NodeId, Arc<()>), LinkError> {
+        ticket: KvTicket,
+        target: (FrameReceiver, FrameSender),
+    ) -> Result<(), LinkError> {
+        let refused = |why: &str| LinkError::Closed(why.to_owned());
+        if ticket.target != asker {
+            return Err(refused("the ticket for KV is another node's"));
+        }
+        let slot = self.kv_slots.try_acquire();
+        let _slot = slot.map_err(|_| refused("too many transfers of KV are running"))?;
+        let holder = || {
+            let mut nodes = self.sessions.all();
+            nodes.retain(|id, node| *id == ticket.source && node.session.version() >= KV_TRANSFERS_SINCE);
+            nodes
+        };
+        let source = self.source(holder).await;
+        let (source, _, _in_use) = source.ok_or_else(|| refused("the source of the KV is not reachable"))?;
+        let (mut send, receive) = source.open().await?;
+        send.send(&WeightsRequest::Kv(ticket)).await?;
+        splice_kv((receive, send), target, &mut 0).await
+    }
+
+    /// Session with one of the holders. Connected ones take turns; if there is none, all are asked to dial.
+    async fn source(
+        &self,
+        holders: impl Fn() -> BTreeMap<NodeId, Arc<Connected>>,
+    ) -> Option<(Session, NodeId, Arc<()>)> {
         for _ in 0..SOURCE_DIAL_ATTEMPTS {
             let came = self.came.notified();
-            let mut holders = self.holders(asker, model);
-            holders.retain(|id, _| !failed.contains(id));
+            let holders = holders();
             if holders.is_empty() {
                 break;
             }
             if let Some(there) = self.next_of(&holders) {
-                return Ok(there);
+                return Some(there);
             }
             for holder in holders.values() {
                 holder.give.notify_one();
             }
             let _ = tokio::time::timeout(SOURCE_DIAL_TIMEOUT, came).await;
         }
-        Err(LinkError::Closed(format!(
-            "no node serves `{model}` through this coordinator"
-        )))
+        None
     }
 
     /// Next connected source, in turn.

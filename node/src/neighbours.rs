@@ -56,6 +56,17 @@ impl Neighbours {
         addresses.truncate(MAX_ADDRESSES_PER_NODE);
     }
 
+    /// LAN addresses of one node.
+    pub(crate) fn addresses_of(&self, node: NodeId) -> Vec<SocketAddr> {
+        self.seen
+            .lock()
+            .get(&node)
+            .into_iter()
+            .flatten()
+            .copied()
+            .collect()
+    }
+
     /// LAN addresses of the cluster's nodes, the latest of each first.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         let seen = self.seen.lock();

@@ -13,6 +13,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::ingress::Ingress;
 use crate::instructions::Instructed;
+use crate::kv_server::KvServer;
 use crate::store::Store;
 use crate::store_requests::StoreRequests;
 
@@ -38,6 +39,7 @@ pub(crate) struct Requests {
     pub(crate) ingress: Ingress,
     pub(crate) store: Store,
     pub(crate) store_requests: StoreRequests,
+    pub(crate) kv_server: Arc<KvServer>,
     pub(crate) drain: Drain,
     pub(crate) instructed: Instructed,
     /// Folder of the usage records of this node's endpoint.
@@ -99,10 +101,15 @@ impl Requests {
                     Err(_) => Ok(()),
                 }
             }
+            StreamRequest::ExpectKv(permit) => {
+                self.kv_server.add_permit(*permit);
+                reply(send, &[self.kv_server.is_port_open.into()]).await
+            }
             // Only coordinators answer these.
             StreamRequest::Spill(_)
             | StreamRequest::SpillWith(..)
             | StreamRequest::AdminQuery(_)
+            | StreamRequest::PermitKv(_)
             | StreamRequest::Admin(_) => Ok(()),
         }
     }

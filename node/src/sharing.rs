@@ -1,4 +1,4 @@
-//! Tasks of a cluster's member that serve and fetch weights.
+//! Tasks of a cluster's member that serve and fetch weights, and serve KV.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -8,12 +8,14 @@ use std::time::Duration;
 use pomona_cluster_config::Config;
 use pomona_common::NodeId;
 use pomona_link::{CERTIFICATE_LIFE, Endpoint, LinkError, TransferThrottle};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::credentials::Credentials;
 use crate::fetcher::Fetcher;
+use crate::kv_server::KvServer;
+use crate::kv_sockets::{KvQueues, PendingFetch};
 use crate::neighbours::Neighbours;
 use crate::store::Store;
 use crate::supervisor::Supervisor;
@@ -27,6 +29,9 @@ const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(20);
 pub(crate) struct Sharing {
     pub(crate) fetcher: Fetcher,
     pub(crate) pusher: WeightsPusher,
+    pub(crate) kv_server: Arc<KvServer>,
+    /// Sequences that may fetch KV, for the fetcher that starts with the sessions.
+    pub(crate) kv_fetches: mpsc::Receiver<PendingFetch>,
     /// Nodes that were seen on the LAN.
     pub(crate) neighbours: Neighbours,
     /// Nodes that may fetch weights.
@@ -45,7 +50,7 @@ impl Sharing {
         id: NodeId,
         credentials: &Arc<Credentials>,
         (store, models, vault): (&Store, PathBuf, Arc<Vault>),
-        supervisor: &Supervisor,
+        (supervisor, kv): (&Supervisor, KvQueues),
         tasks: &mut JoinSet<()>,
         stop: &CancellationToken,
     ) -> Result<Self, LinkError> {
@@ -62,7 +67,8 @@ impl Sharing {
         let (members, reader) = watch::channel(Arc::default());
         let neighbours = Neighbours::new(id, reader.clone());
         let server = WeightsServer::new(endpoint.clone(), store.clone(), pace.clone(), reader);
-        let server = Arc::new(server);
+        let kv_server = Arc::new(KvServer::new(kv.serves, config.node_quic));
+        let server = Arc::new(server.with_kv(kv_server.clone()));
         tasks.spawn(server.clone().run(stop.clone()));
         let pusher = WeightsPusher::start(id, credentials.clone(), server, tasks, stop.clone());
         tasks.spawn(renew(endpoint, id, credentials.clone(), stop.clone()));
@@ -72,6 +78,8 @@ impl Sharing {
         Ok(Self {
             fetcher,
             pusher,
+            kv_server,
+            kv_fetches: kv.fetches,
             neighbours,
             members,
             port,

@@ -21,6 +21,8 @@ use crate::disk_cache::Keeper;
 use crate::ingress::Ingress;
 use crate::instructions::Instructed;
 use crate::keys::Keys;
+use crate::kv_fetcher::KvFetcher;
+use crate::kv_sockets::KvSockets;
 use crate::lease::{self, Lease};
 use crate::neighbours::Neighbours;
 use crate::offload::Offload;
@@ -131,22 +133,17 @@ impl Services {
         let name = default_name(config);
         let store = Store::open(state.models.clone(), tasks, stop.clone());
         let instructed = Instructed::new();
-        let supervisor = Supervisor::start(setup, (store.clone(), instructed.watch()), tasks, stop.clone());
+        let (kv_sockets, kv_queues) = KvSockets::new(&config.state);
+        let inputs = (store.clone(), instructed.watch());
+        let supervisor = Supervisor::start(setup, inputs, kv_sockets, tasks, stop.clone());
         let lease = Lease::open(&state.folder, state.vault.clone());
 
         let stop_writers = stop.child_token();
         tasks.spawn(disk_cache.run(store.clone(), stop_writers.clone()));
         let share = |credentials: &Arc<Credentials>| {
             let storage = (&store, state.models.clone(), state.vault.clone());
-            Sharing::start(
-                config,
-                id,
-                credentials,
-                storage,
-                &supervisor,
-                tasks,
-                &stop_writers,
-            )
+            let engine = (&supervisor, kv_queues);
+            Sharing::start(config, id, credentials, storage, engine, tasks, &stop_writers)
         };
         let sharing = state.credentials.as_ref().map(share).transpose()?;
 
@@ -226,10 +223,14 @@ impl Services {
         let own = (self.state.id, sharing.port);
         let discovery = discover(config, cluster, own, &self.coordinators, &sharing.neighbours);
         self.spawn_member_tasks(config, saved.clone(), tasks, stop);
+        let (coordinators, neighbours) = (self.coordinators.clone(), sharing.neighbours);
+        let kv_fetcher = KvFetcher::new(self.state.id, credentials.clone(), coordinators, neighbours);
+        tasks.spawn(kv_fetcher.run(sharing.kv_fetches, self.stop_writers.clone()));
         let requests = Arc::new(Requests {
             store_requests: self.store_requests(config),
             ingress: self.ingress,
             store: self.store.clone(),
+            kv_server: sharing.kv_server,
             drain: self.drain,
             instructed: self.instructed.clone(),
             usage: self.state.usage_folder(),

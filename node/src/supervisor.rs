@@ -37,6 +37,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::instructions::Instructions;
+use crate::kv_sockets::KvSockets;
 use crate::store::Store;
 use crate::supervisor::last_run::{LastRun, Left};
 use crate::supervisor::machine_now::MachineNow;
@@ -234,6 +235,7 @@ impl Supervisor {
     pub(crate) fn start(
         setup: Setup,
         (store, instructions): (Store, watch::Receiver<Instructions>),
+        kv_sockets: KvSockets,
         tasks: &mut JoinSet<()>,
         stopped: CancellationToken,
     ) -> Self {
@@ -279,7 +281,7 @@ impl Supervisor {
             machine: machine.clone(),
             prompts: prompts.clone(),
         };
-        let actor = actor::Actor::new(setup, last_run, (store, instructions), shared);
+        let actor = actor::Actor::new(setup, last_run, (store, instructions), kv_sockets, shared);
         tasks.spawn(actor.run(receiver, stopped));
         Self {
             requests,

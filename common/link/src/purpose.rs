@@ -15,11 +15,11 @@ pub enum Purpose {
     Join,
     /// A node with an expired certificate.
     Renew,
-    /// Weights from one node to another.
+    /// Weights or KV from one node to another.
     Weights,
-    /// Weights that a node asks a coordinator for, because it reaches no node that has them.
+    /// Weights or KV that a node asks a coordinator for, because it reaches no node that has them.
     RelayedWeights,
-    /// Weights that a node gives through a coordinator, which asks for them.
+    /// Weights or KV that a node gives through a coordinator, which asks for them.
     Give,
 }
 

@@ -1,27 +1,28 @@
 //! A session with one peer, and its streams of frames.
 
+use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use pomona_common::Line;
 use pomona_wire::{Message, WireError};
 use quinn::VarInt;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::JoinSet;
 
 use crate::error::LinkError;
 use crate::farewell;
 use crate::identity::Peer;
-use crate::pace::TransferThrottle;
 use crate::purpose::Purpose;
 
 /// Opening a stream waits at most this long for the peer to allow one more.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// A peer that takes no bytes for this long is stuck.
-const SEND_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of checks within the time that a peer may be silent.
 const SILENCE_CHECKS: u32 = 10;
-/// Bytes of a stream that are passed on at once.
-const FORWARD_BUFFER_BYTES: usize = 256 * 1024;
 /// The code of a stream that was given up.
 const CANCELLED: VarInt = VarInt::from_u32(1);
 
@@ -246,6 +247,22 @@ impl FrameSender {
     }
 }
 
+/// Writes bytes that are no frames. A shutdown is a [`FrameSender::finish`].
+impl AsyncWrite for FrameSender {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        AsyncWrite::poll_write(Pin::new(&mut self.inner), cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        AsyncWrite::poll_flush(Pin::new(&mut self.inner), cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.finished = true;
+        AsyncWrite::poll_shutdown(Pin::new(&mut self.inner), cx)
+    }
+}
+
 /// Waits until no datagram has come for as long as the line allows. Counts checks, not seconds: a process that was
 /// suspended has missed nothing.
 async fn silence(connection: &quinn::Connection) {
@@ -331,41 +348,23 @@ impl FrameReceiver {
         self.inner.read_exact(buffer).await.map_err(closed)
     }
 
-    /// Forwards the rest of the stream, unread and as fast as `pace` allows; the other stream stays open.
-    ///
-    /// # Errors
-    /// More bytes than `limit`, none within `patience`, or one of the two ended; with the number of bytes forwarded.
-    pub async fn pass_on(
-        &mut self,
-        to: &mut FrameSender,
-        pace: &TransferThrottle,
-        (limit, patience): (usize, Duration),
-    ) -> Result<(), (usize, LinkError)> {
-        let mut passed = 0;
-        // What has arrived is taken together: a datagram brings little more than a kilobyte.
-        let mut buffer = vec![0; FORWARD_BUFFER_BYTES];
-        loop {
-            let read = tokio::time::timeout(patience, self.inner.read(&mut buffer)).await;
-            let read = read.map_err(|_| (passed, LinkError::Deadline(patience)))?;
-            let Some(len) = read.map_err(|error| (passed, closed(error)))? else {
-                return Ok(());
-            };
-            if passed + len > limit {
-                return Err((passed, LinkError::Closed(format!("more than {limit} bytes"))));
-            }
-            pace.admit(len).await;
-            let sent = to.send_bytes(&buffer[..len]).await;
-            sent.map_err(|error| (passed.max(1), error))?;
-            passed += len;
-        }
-    }
-
     /// All bytes up to the end of the stream, at most `limit`.
     ///
     /// # Errors
     /// More bytes, or the session ended.
     pub async fn rest(&mut self, limit: usize) -> Result<Vec<u8>, LinkError> {
         self.inner.read_to_end(limit).await.map_err(closed)
+    }
+}
+
+/// Reads the bytes after the last whole frame.
+impl AsyncRead for FrameReceiver {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        AsyncRead::poll_read(Pin::new(&mut self.inner), cx, buffer)
     }
 }
 

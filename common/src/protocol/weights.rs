@@ -6,12 +6,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::ModelName;
 use crate::limits;
+use crate::protocol::kv_permit::KvTicket;
 
 /// Bytes of every chunk but the last one of a file: large enough to hide the cost of a request, small enough to refetch
 /// quickly.
 pub const CHUNK_BYTES: u64 = 4 * 1024 * 1024;
 
-/// First and only message on a stream of a weights session.
+/// First message on a stream of a weights session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WeightsRequest {
     /// The manifest of a model: one [`Manifest`] follows.
@@ -24,6 +25,8 @@ pub enum WeightsRequest {
         /// Index of the chunk in the file.
         chunk: u32,
     },
+    /// KV: the bytes of the two engines follow, in both directions. Only peers that know it are named in a ticket.
+    Kv(KvTicket),
 }
 
 /// Files of a model with the SHA-256 of every chunk. The sender is not trusted: fetched files are checked against the

@@ -13,6 +13,7 @@ use pomona_common::protocol::control::{
 use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand, EngineEvent, ModelOptions};
 use pomona_common::protocol::generation::{Chunk, TokenLogprob};
 use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
+use pomona_common::protocol::kv_permit::{KvPermit, KvRequest, KvTicket};
 use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
 use pomona_common::protocol::weights::{Manifest, ManifestFile, WeightsRequest};
 use pomona_common::{
@@ -37,6 +38,7 @@ pub(super) fn all() -> Vec<Vec<u8>> {
         admin_messages(),
         encoding_messages(),
         reuse_messages(),
+        kv_permit_messages(),
     ]
     .concat()
 }
@@ -367,6 +369,30 @@ fn reuse_messages() -> Vec<Vec<u8>> {
         framed(3, &GenerationEvent::Reuse(reuse)),
         framed(5, &EngineCommand::Speculation(true)),
         framed(5, &EngineCommand::DiskCache(settings)),
+    ]
+}
+
+fn kv_permit_messages() -> Vec<Vec<u8>> {
+    let ticket = KvTicket {
+        nonce: u128::MAX,
+        source: NodeId::from_bits(1),
+        target: NodeId::from_bits(2),
+    };
+    let request = KvRequest {
+        request: pomona_common::RequestId::from_bits(3),
+        source: ticket.source,
+        model: model().name,
+        weights: "w".into(),
+        salt: 5,
+        pools: Pools::only([MachineRole::Rack]),
+    };
+    vec![
+        framed(2, &StreamRequest::PermitKv(Box::new(request.clone()))),
+        framed(
+            2,
+            &StreamRequest::ExpectKv(Box::new(KvPermit { ticket, request })),
+        ),
+        framed(9, &WeightsRequest::Kv(ticket)),
     ]
 }
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 use pomona_common::policy::plan::NodeTarget;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{EngineKnobs, ModelName, NodeId, SloSet};
 use pomona_node_decide::{Pacer, Watchdog};
 use pomona_probe::KillTally;
@@ -24,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use crate::adopted::GpuLease;
 use crate::engine_check::{EngineFault, Record};
 use crate::instructions::Instructions;
+use crate::kv_sockets::{KvSockets, PendingServe};
 use crate::store::Store;
 use crate::supervisor::capacity::LimitProbe;
 use crate::supervisor::last_run::LastRun;
@@ -73,6 +75,7 @@ pub(super) struct Actor {
     /// Digest of the weights that the engine was last told to load under each name.
     loaded_weights: BTreeMap<ModelName, String>,
     pub(super) sequences: Sequences,
+    kv_sockets: KvSockets,
     pub(super) watchdog: Watchdog,
     /// The engine was killed because it was wedged.
     pub(super) wedged: bool,
@@ -98,6 +101,7 @@ impl Actor {
         setup: Setup,
         last_run: LastRun,
         (store, instructions): (Store, watch::Receiver<Instructions>),
+        kv_sockets: KvSockets,
         shared: Shared,
     ) -> Self {
         let Setup {
@@ -137,6 +141,7 @@ impl Actor {
             restart_wait: RESTART_FIRST,
             target: BTreeMap::new(),
             sequences: Sequences::default(),
+            kv_sockets,
             watchdog: Watchdog::default(),
             loaded_weights: BTreeMap::new(),
             wedged: false,
@@ -174,6 +179,7 @@ impl Actor {
                     None => self.on_engine_end().await,
                 },
                 sequence = self.sequences.next_stopped() => self.cancel(sequence),
+                Some(pending) = self.kv_sockets.serves.recv() => self.serve_kv(pending),
                 Ok(()) = self.instructions.changed() => self.instruct(),
                 () = self.features.changed() => self.features.send_pending(self.engine.as_ref()),
                 Some(bytes) = probe.limit() => self.on_late_limit(bytes),
@@ -229,6 +235,19 @@ impl Actor {
                 self.view.blame(model, cause.to_string());
                 self.publish();
             }
+        }
+    }
+
+    /// Tells the engine to serve KV, unless it has other weights under that name. Shedding does not stop this.
+    fn serve_kv(&mut self, pending: PendingServe) {
+        let request = &pending.request;
+        let loaded = self.loaded_weights.get(&request.model);
+        if let Some(engine) = &self.engine
+            && self.features.is_supported()
+            && loaded.is_none_or(|weights| *weights == request.weights)
+            && let Some(command) = self.kv_sockets.serve(pending)
+        {
+            engine.send(command);
         }
     }
 

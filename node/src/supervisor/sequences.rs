@@ -9,6 +9,7 @@ use pomona_common::{Class, ClassReason, Failure, Generation, ModelName, limits};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
+use tokio_util::sync::DropGuard;
 
 pub(super) struct Active {
     pub(super) generation: Generation,
@@ -17,6 +18,8 @@ pub(super) struct Active {
     pub(super) answered: bool,
     /// Only the last event is still needed.
     pub(super) is_stopped: bool,
+    /// Ends the fetch of its KV when the sequence ends.
+    pub(super) kv_fetch: Option<DropGuard>,
     restarts: u32,
     /// When it was parked, while it is.
     parked: Option<Instant>,
@@ -121,6 +124,7 @@ impl Sequences {
             granted: false,
             answered: false,
             is_stopped: false,
+            kv_fetch: None,
             restarts: 0,
             parked: Some(Instant::now()),
             submitted: None,

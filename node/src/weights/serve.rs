@@ -1,4 +1,4 @@
-//! Serves weights to other nodes of the cluster.
+//! Serves weights to other nodes of the cluster, and hands their streams for KV to its server.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -8,12 +8,15 @@ use std::time::Duration;
 
 use pomona_common::protocol::weights::{Manifest, WeightsRequest};
 use pomona_common::{ModelName, NodeId};
-use pomona_link::{Accepted, Endpoint, FrameReceiver, FrameSender, LinkError, Session, TransferThrottle};
+use pomona_link::{
+    Accepted, Endpoint, FrameReceiver, FrameSender, LinkError, Role, Session, TransferThrottle,
+};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::blocking;
+use crate::kv_server::KvServer;
 use crate::store::Store;
 
 /// Nodes that are served at once.
@@ -22,6 +25,8 @@ const MAX_SESSIONS: usize = 16;
 const MAX_STREAMS_PER_SESSION: usize = 8;
 /// Timeout for a node's request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for the streams of an ended session to end by themselves.
+const STREAM_END_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub struct WeightsServer {
     endpoint: Arc<Endpoint>,
@@ -29,6 +34,7 @@ pub struct WeightsServer {
     pace: TransferThrottle,
     /// Nodes that may be served; empty until a coordinator has listed them.
     members: watch::Receiver<Arc<BTreeSet<NodeId>>>,
+    kv: Option<Arc<KvServer>>,
 }
 
 impl WeightsServer {
@@ -44,7 +50,12 @@ impl WeightsServer {
             store,
             pace,
             members,
+            kv: None,
         }
+    }
+
+    pub(crate) fn with_kv(self, kv: Arc<KvServer>) -> Self {
+        Self { kv: Some(kv), ..self }
     }
 
     /// Runs until the stop.
@@ -96,18 +107,23 @@ impl WeightsServer {
     }
 
     async fn answer(&self, session: &Session) {
-        let slots = Arc::new(Semaphore::new(MAX_STREAMS_PER_SESSION));
+        let responder = Arc::new(Responder {
+            peer: session.peer().role,
+            store: self.store.clone(),
+            pace: self.pace.clone(),
+            slots: Semaphore::new(MAX_STREAMS_PER_SESSION),
+            kv: self.kv.clone(),
+        });
         let mut streams = JoinSet::new();
         loop {
             tokio::select! {
                 stream = session.accept() => {
                     let Ok((send, receive)) = stream else {
-                        return;
+                        break;
                     };
-                    let (store, pace, slots) = (self.store.clone(), self.pace.clone(), slots.clone());
+                    let responder = responder.clone();
                     streams.spawn(async move {
-                        let _slot = slots.acquire().await;
-                        if let Err(error) = give(&store, &pace, send, receive).await {
+                        if let Err(error) = responder.respond(send, receive).await {
                             tracing::debug!(%error, "weights stream ended");
                         }
                     });
@@ -115,34 +131,52 @@ impl WeightsServer {
                 _ = streams.join_next(), if !streams.is_empty() => {}
             }
         }
+        // A transfer of KV notices the end by itself, and logs its bytes.
+        let ended = async { while streams.join_next().await.is_some() {} };
+        let _ = tokio::time::timeout(STREAM_END_TIMEOUT, ended).await;
     }
 }
 
-async fn give(
-    store: &Store,
-    pace: &TransferThrottle,
-    mut send: FrameSender,
-    mut receive: FrameReceiver,
-) -> Result<(), LinkError> {
-    let request = receive.expect::<WeightsRequest>(REQUEST_TIMEOUT).await?;
-    let store = store.clone();
-    // Dropping the stream without finishing it tells the peer that there is nothing.
-    let nothing = |error: io::Error| LinkError::Closed(error.to_string());
-    match request {
-        WeightsRequest::Manifest(model) => {
-            let manifest = blocking(move || store.manifest(&model).map_err(io::Error::other)).await;
-            send.send(&*manifest.map_err(nothing)?).await?;
+/// Answers the streams of one session.
+struct Responder {
+    peer: Role,
+    store: Store,
+    pace: TransferThrottle,
+    /// For weights only, so that KV does not wait behind throttled chunks.
+    slots: Semaphore,
+    kv: Option<Arc<KvServer>>,
+}
+
+impl Responder {
+    async fn respond(&self, mut send: FrameSender, mut receive: FrameReceiver) -> Result<(), LinkError> {
+        let request = receive.expect::<WeightsRequest>(REQUEST_TIMEOUT).await?;
+        let store = self.store.clone();
+        // Dropping the stream without finishing it tells the peer that there is nothing.
+        let nothing = |error: io::Error| LinkError::Closed(error.to_string());
+        match request {
+            WeightsRequest::Manifest(model) => {
+                let _slot = self.slots.acquire().await;
+                let manifest = blocking(move || store.manifest(&model).map_err(io::Error::other)).await;
+                send.send(&*manifest.map_err(nothing)?).await?;
+                send.finish();
+            }
+            WeightsRequest::Chunk { model, file, chunk } => {
+                let _slot = self.slots.acquire().await;
+                let bytes = blocking(move || read(&store, &model, file, chunk))
+                    .await
+                    .map_err(nothing)?;
+                self.pace.admit(bytes.len()).await;
+                send.send_owned(bytes).await?;
+                send.finish();
+            }
+            WeightsRequest::Kv(ticket) => {
+                if let Some(kv) = &self.kv {
+                    kv.serve(ticket, self.peer, (receive, send)).await;
+                }
+            }
         }
-        WeightsRequest::Chunk { model, file, chunk } => {
-            let bytes = blocking(move || read(&store, &model, file, chunk))
-                .await
-                .map_err(nothing)?;
-            pace.admit(bytes.len()).await;
-            send.send_owned(bytes).await?;
-        }
+        Ok(())
     }
-    send.finish();
-    Ok(())
 }
 
 fn read(store: &Store, model: &ModelName, file: u16, chunk: u32) -> io::Result<Vec<u8>> {

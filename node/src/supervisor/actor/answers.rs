@@ -4,6 +4,7 @@ use pomona_api::StopSignal;
 use pomona_common::machine::capacity::ContextFit;
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::{Class, Failure, Generation, ModelName, SloSet, limits};
 use tokio::sync::mpsc;
 
@@ -79,10 +80,18 @@ impl Actor {
         // A canary names no weights.
         let is_current = digests.weights.is_empty() || !loads::differs(&self.loaded_weights, model, digests);
         let ready = is_current && self.view.loaded.contains(model);
-        if let Some(engine) = self.engine.as_ref().filter(|_| ready)
-            && engine.send(EngineCommand::start(sequence, &active.generation))
-        {
-            return active.is_submitted();
+        if let Some(engine) = self.engine.as_ref().filter(|_| ready) {
+            let request = KvRequest::of(&active.generation);
+            if let Some(request) = request.filter(|request| request.source != self.node)
+                && self.features.is_supported()
+                && let Some((command, guard)) = self.kv_sockets.fetch(sequence, request)
+                && engine.send(command)
+            {
+                active.kv_fetch = Some(guard);
+            }
+            if engine.send(EngineCommand::start(sequence, &active.generation)) {
+                return active.is_submitted();
+            }
         }
         active.grant();
     }
@@ -96,6 +105,7 @@ impl Actor {
         if std::mem::replace(&mut active.is_stopped, true) {
             return;
         }
+        drop(active.kv_fetch.take());
         if let Some(waited) = active.waited_in_vain() {
             self.view.note_given_up(&active.generation, waited);
         }

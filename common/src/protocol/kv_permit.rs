@@ -1,0 +1,69 @@
+//! Permits for transfers of KV between nodes. The target asks a coordinator, which announces the transfer to the source
+//! and gives the target a ticket for one stream of the [weights transport](crate::protocol::weights).
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{ModelName, NodeId, RequestId};
+use crate::machine::role::Pools;
+use crate::protocol::generation::Generation;
+
+/// Version of the protocol that brought transfers of KV.
+pub const KV_TRANSFERS_SINCE: u16 = 21;
+
+/// The KV that a node wants for a request that it runs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KvRequest {
+    pub request: RequestId,
+    pub source: NodeId,
+    pub model: ModelName,
+    /// Digest of the model's weights.
+    pub weights: String,
+    pub salt: u64,
+    pub pools: Pools,
+}
+
+impl KvRequest {
+    /// `None` without a source, and for generations that use no cached KV.
+    pub fn of(generation: &Generation) -> Option<Self> {
+        let uses_cache =
+            !generation.scores_prompt && generation.text.is_none() && generation.encoding.is_none();
+        let source = generation.kv_source.filter(|_| uses_cache)?;
+        Some(Self {
+            request: generation.request,
+            source,
+            model: generation.model.clone(),
+            weights: generation.digests.weights.clone(),
+            salt: generation.cache_salt,
+            pools: generation.pools.clone(),
+        })
+    }
+}
+
+/// Admits one stream between two nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KvTicket {
+    /// Drawn at random by the coordinator.
+    pub nonce: u128,
+    pub source: NodeId,
+    pub target: NodeId,
+}
+
+/// A coordinator's order to a source to serve this KV for this ticket.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KvPermit {
+    pub ticket: KvTicket,
+    pub request: KvRequest,
+}
+
+/// A coordinator's answer to a target.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KvVerdict {
+    Granted {
+        ticket: KvTicket,
+        /// The source's port, if the target may be able to reach it.
+        address: Option<SocketAddr>,
+    },
+    Refused(String),
+}

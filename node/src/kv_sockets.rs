@@ -1,0 +1,139 @@
+//! Unix sockets over which the engine sends and receives KV, one for each transfer, and the queues between the
+//! supervisor and the network.
+
+use std::fs::{self, DirBuilder, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use pomona_common::limits;
+use pomona_common::protocol::engine::EngineCommand;
+use pomona_common::protocol::kv_permit::KvRequest;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+/// macOS limits a socket's path to 104 bytes. With six digits, `run/NUMBER` fits wherever `admin.sock` does.
+const FOLDER: &str = "run";
+const SOCKET_NUMBERS: u32 = 1_000_000;
+
+/// Listens for one connection of the engine. Dropping it removes the file.
+pub(crate) struct EngineSocket {
+    listener: UnixListener,
+    path: PathBuf,
+}
+
+impl EngineSocket {
+    pub(crate) async fn accept(self) -> io::Result<UnixStream> {
+        Ok(self.listener.accept().await?.0)
+    }
+}
+
+impl Drop for EngineSocket {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+/// A sequence whose engine may connect for KV.
+pub(crate) struct PendingFetch {
+    pub(crate) request: KvRequest,
+    pub(crate) socket: EngineSocket,
+    /// Cancelled when the sequence ends.
+    pub(crate) ended: CancellationToken,
+}
+
+/// An authorised transfer that needs the engine as its source. Dropping it refuses the transfer.
+pub(crate) struct PendingServe {
+    pub(crate) request: KvRequest,
+    pub(crate) reply: oneshot::Sender<EngineSocket>,
+}
+
+/// The supervisor's end of the queues.
+pub(crate) struct KvSockets {
+    folder: PathBuf,
+    last_number: u32,
+    fetches: mpsc::Sender<PendingFetch>,
+    pub(crate) serves: mpsc::Receiver<PendingServe>,
+}
+
+/// The network's end of the queues. A node without a cluster drops it.
+pub(crate) struct KvQueues {
+    pub(crate) fetches: mpsc::Receiver<PendingFetch>,
+    pub(crate) serves: mpsc::Sender<PendingServe>,
+}
+
+impl KvSockets {
+    /// `state` is the machine's state folder.
+    pub(crate) fn new(state: &Path) -> (Self, KvQueues) {
+        let (fetch_sender, fetch_receiver) = mpsc::channel(limits::KV_PENDING_TRANSFERS);
+        let (serve_sender, serve_receiver) = mpsc::channel(limits::KV_TRANSFERS);
+        let sockets = Self {
+            folder: state.join(FOLDER),
+            last_number: 0,
+            fetches: fetch_sender,
+            serves: serve_receiver,
+        };
+        let queues = KvQueues {
+            fetches: fetch_receiver,
+            serves: serve_sender,
+        };
+        (sockets, queues)
+    }
+
+    /// Prepares a fetch. Returns the engine's command, and a guard that ends the transfer when it is dropped.
+    pub(crate) fn fetch(&mut self, sequence: u64, request: KvRequest) -> Option<(EngineCommand, DropGuard)> {
+        let slot = self.fetches.clone().try_reserve_owned().ok()?;
+        let (socket, path) = self.listen()?;
+        let ended = CancellationToken::new();
+        let guard = ended.clone().drop_guard();
+        slot.send(PendingFetch {
+            request,
+            socket,
+            ended,
+        });
+        Some((
+            EngineCommand::FetchKv {
+                sequence,
+                socket: path,
+            },
+            guard,
+        ))
+    }
+
+    /// Hands a socket to the transfer, and returns the engine's command.
+    pub(crate) fn serve(&mut self, pending: PendingServe) -> Option<EngineCommand> {
+        let (socket, path) = self.listen()?;
+        pending.reply.send(socket).ok()?;
+        Some(EngineCommand::ServeKv {
+            socket: path,
+            model: pending.request.model,
+            weights: pending.request.weights,
+            salt: pending.request.salt,
+        })
+    }
+
+    fn listen(&mut self) -> Option<(EngineSocket, String)> {
+        self.last_number = (self.last_number + 1) % SOCKET_NUMBERS;
+        let path = self.folder.join(self.last_number.to_string());
+        match bind(&self.folder, &path) {
+            Ok(listener) => {
+                let name = path.to_string_lossy().into_owned();
+                Some((EngineSocket { listener, path }, name))
+            }
+            Err(error) => {
+                tracing::warn!(%error, path = %path.display(), "cannot open a socket for KV, so the prompt is prefilled: check the disk, or use a state folder with a shorter path");
+                None
+            }
+        }
+    }
+}
+
+fn bind(folder: &Path, path: &Path) -> io::Result<UnixListener> {
+    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    // The folder may be from a copy with other permissions.
+    fs::set_permissions(folder, Permissions::from_mode(0o700))?;
+    // A killed process leaves its sockets behind.
+    let _ = fs::remove_file(path);
+    UnixListener::bind(path)
+}
