@@ -1,5 +1,7 @@
 //! Decoders out of the shared blocks, by the configuration of a model.
 
+pub(crate) mod mtp;
+
 use mlx_rs::error::Exception;
 use mlx_rs::fast::rms_norm;
 use mlx_rs::ops::tanh;
@@ -17,6 +19,7 @@ use crate::kv::KvSlabs;
 use crate::pass::{Feed, Pass, Span, Window};
 use crate::self_attention::SelfAttention;
 use crate::states::{StateInputs, States};
+pub(crate) use mtp::MtpHead;
 
 /// Layers after which a CPU starts to compute. A GPU gets its pass as a whole: more starts cost more than they gain.
 const LAYERS_PER_EVAL: usize = 4;
@@ -34,6 +37,7 @@ pub struct Decoder {
     /// Rope of most layers, and that of sliding-window layers where they have their own.
     pub(crate) ropes: Vec<Rope>,
     pub(crate) per_layer_embeddings: Option<PerLayerEmbeddings>,
+    pub(crate) mtp_head: Option<Box<MtpHead>>,
 }
 
 #[derive(Debug)]
@@ -118,7 +122,7 @@ impl Layer {
 impl Decoder {
     /// Memory for keys and values of this model, without rows yet.
     pub fn new_slabs(&self) -> KvSlabs {
-        KvSlabs::new(&self.config, self.backend.dtype)
+        KvSlabs::of(&self.config, &self.backend)
     }
 
     /// Starts a pass over `feeds`, which are ordered by slab and row.
@@ -160,6 +164,7 @@ impl Decoder {
         });
         let mut pass = Pass::new(spans, x, &self.ropes, window, &self.backend)?;
         pass.per_layer_embeddings = own;
+        pass.embeddings = self.has_mtp_head().then(|| pass.x.clone());
         pass.scale_queries(self.config.long_scores, &self.backend)?;
         Ok(pass)
     }
@@ -205,40 +210,48 @@ impl Decoder {
                 deferred: &mut deferred,
                 has_drafts: pass.has_drafts,
             };
-            let x = &pass.x;
-            let normed = rms_norm(x, Some(&layer.input_norm), self.config.rms_norm_eps)?;
-            let mut attended = self.mix(layer, &normed, pass, &mut states)?;
-            if let Some([norm, _]) = &layer.output_norms {
-                attended = rms_norm(attended, Some(norm), self.config.rms_norm_eps)?;
-            }
-            let x = x.add(attended)?;
-            let normed = rms_norm(&x, Some(&layer.mlp_norm), self.config.rms_norm_eps)?;
-            let mut y = self.mlp(layer, &normed, &x)?;
-            if let Some([_, norm]) = &layer.output_norms {
-                y = rms_norm(y, Some(norm), self.config.rms_norm_eps)?;
-            }
-            let mut x = x.add(y)?;
-            if let (Some(own), Some(inputs)) = (&layer.per_layer_input, &pass.per_layer_embeddings) {
-                let input = inputs.take_axis(Array::from_int(i as i32), 1)?;
-                let gated = gated(
-                    &own.gate.apply(&x)?,
-                    &input,
-                    self.config.activation,
-                    &self.backend,
-                )?;
-                let added = own.projection.apply(&gated)?;
-                x = x.add(rms_norm(added, Some(&own.norm), self.config.rms_norm_eps)?)?;
-            }
-            if let Some(scalar) = &layer.scalar {
-                x = x.multiply(scalar)?;
-            }
-            pass.x = x;
+            pass.x = self.apply_layer(layer, pass, &mut states)?;
             if !self.backend.is_gpu() && (i + 1).is_multiple_of(LAYERS_PER_EVAL) {
                 async_eval([&pass.x])?;
             }
         }
         (pass.layer, pass.deferred) = (until, deferred);
-        Ok(())
+        match until == self.layers.len() {
+            true => self.update_mtp_head(pass, kv),
+            false => Ok(()),
+        }
+    }
+
+    /// The activations of a pass after one more layer.
+    fn apply_layer(&self, layer: &Layer, pass: &Pass, states: &mut States<'_>) -> Result<Array, Exception> {
+        let x = &pass.x;
+        let normed = rms_norm(x, Some(&layer.input_norm), self.config.rms_norm_eps)?;
+        let mut attended = self.mix(layer, &normed, pass, states)?;
+        if let Some([norm, _]) = &layer.output_norms {
+            attended = rms_norm(attended, Some(norm), self.config.rms_norm_eps)?;
+        }
+        let x = x.add(attended)?;
+        let normed = rms_norm(&x, Some(&layer.mlp_norm), self.config.rms_norm_eps)?;
+        let mut y = self.mlp(layer, &normed, &x)?;
+        if let Some([_, norm]) = &layer.output_norms {
+            y = rms_norm(y, Some(norm), self.config.rms_norm_eps)?;
+        }
+        let mut x = x.add(y)?;
+        if let (Some(own), Some(inputs)) = (&layer.per_layer_input, &pass.per_layer_embeddings) {
+            let input = inputs.take_axis(Array::from_int(states.layer as i32), 1)?;
+            let gated = gated(
+                &own.gate.apply(&x)?,
+                &input,
+                self.config.activation,
+                &self.backend,
+            )?;
+            let added = own.projection.apply(&gated)?;
+            x = x.add(rms_norm(added, Some(&own.norm), self.config.rms_norm_eps)?)?;
+        }
+        if let Some(scalar) = &layer.scalar {
+            x = x.multiply(scalar)?;
+        }
+        Ok(x)
     }
 
     /// As [`Pass::commit`], for a pass with drafts of which only the first `kept` tokens of each feed stay. Keys and
@@ -257,9 +270,10 @@ impl Decoder {
             let Some(inputs) = write.inputs.take().filter(|_| kept < span.len) else {
                 continue;
             };
-            write.state = match (inputs, &self.layers[write.layer].mixer) {
+            let mixer = self.layers.get(write.layer).map(|layer| &layer.mixer);
+            write.state = match (inputs, mixer) {
                 (StateInputs::Conv(all), _) => past_after(&all, kept as i32, write.state.dim(1))?,
-                (StateInputs::Delta { mixed, rates }, Mixer::Delta(delta)) => {
+                (StateInputs::Delta { mixed, rates }, Some(Mixer::Delta(delta))) => {
                     let before = write.before(kv, span.slot)?;
                     delta
                         .recurrence
@@ -309,10 +323,13 @@ impl Decoder {
 
     /// The logits `[wanted, vocab]` in f32 after these tokens, by their places in the pass.
     pub(crate) fn logits_after(&self, pass: &Pass, wanted: &[i32]) -> Result<Array, Exception> {
-        let normed = self.states_after(pass, wanted)?;
+        self.logits_of(&self.states_after(pass, wanted)?)
+    }
+
+    fn logits_of(&self, normed: &Array) -> Result<Array, Exception> {
         let logits = match &self.head {
-            Some(head) => head.apply(&normed)?,
-            None => self.embedding.as_head(&normed)?,
+            Some(head) => head.apply(normed)?,
+            None => self.embedding.as_head(normed)?,
         };
         let logits = logits.as_dtype(Dtype::Float32)?;
         match self.config.softcap {

@@ -3,6 +3,7 @@
 mod encoder;
 mod experts;
 mod mixers;
+mod mtp;
 
 use std::collections::HashMap;
 
@@ -81,6 +82,7 @@ pub struct Loading {
     layers: Vec<Layer>,
     /// Bytes of the folder's weights.
     total: u64,
+    wants_mtp_head: bool,
 }
 
 impl Loading {
@@ -94,7 +96,16 @@ impl Loading {
             embedding: None,
             layers: Vec::new(),
             total: folder.weight_bytes(),
+            wants_mtp_head: false,
         })
+    }
+
+    /// Also loads the folder's MTP head, if it is whole.
+    #[must_use]
+    pub fn with_mtp_head(mut self, folder: &ModelFolder) -> Self {
+        self.total += folder.mtp_head_bytes;
+        self.wants_mtp_head = folder.mtp_head_bytes > 0;
+        self
     }
 
     /// Bytes of weights read so far, and in all.
@@ -112,7 +123,11 @@ impl Loading {
         if (self.layers.len() as u32) < config.num_hidden_layers {
             match &self.embedding {
                 None => self.embedding = Some(self.source.embedding()?),
-                Some(_) => self.layers.push(self.source.layer(self.layers.len() as u32)?),
+                Some(_) => {
+                    let i = self.layers.len() as u32;
+                    self.layers
+                        .push(self.source.layer(&format!("model.layers.{i}"), i)?);
+                }
             }
             return Ok(None);
         }
@@ -120,9 +135,11 @@ impl Loading {
             Some(embedding) => embedding,
             None => self.source.embedding()?,
         };
-        self.source
-            .finish(embedding, std::mem::take(&mut self.layers))
-            .map(Some)
+        let mut decoder = self.source.finish(embedding, std::mem::take(&mut self.layers))?;
+        if self.wants_mtp_head {
+            self.source.add_mtp_head(&mut decoder);
+        }
+        Ok(Some(decoder))
     }
 }
 
@@ -147,9 +164,10 @@ impl Source {
         for file in &folder.files {
             let loaded = Array::load_safetensors(&file.path)
                 .map_err(|_| LoadError::File(file.path.display().to_string()))?;
+            let rename = |name: &str| names::of_text(name).or_else(|| names::of_mtp_head(name));
             let named = loaded
                 .into_iter()
-                .filter_map(|(name, tensor)| Some((names::of_text(&name)?, tensor)));
+                .filter_map(|(name, tensor)| Some((rename(&name)?, tensor)));
             tensors.extend(named);
         }
         // MLX turns the axes of convolutions, and adds the one to norms, when it saves a model of this kind.
@@ -213,14 +231,15 @@ impl Source {
             embedding,
             layers,
             head,
+            mtp_head: None,
             config,
         })
     }
 
-    fn layer(&mut self, i: u32) -> Result<Layer, LoadError> {
+    fn layer(&mut self, name: &str, i: u32) -> Result<Layer, LoadError> {
         let config = &self.config;
         let (hidden, inner) = (config.hidden_size, config.mlp_width(i));
-        let path = |rest: &str| format!("model.layers.{i}.{rest}");
+        let path = |rest: &str| format!("{name}.{rest}");
         let experts = config.experts_of(i).cloned();
         let mixer = if self.config.is_delta(i) {
             Mixer::Delta(Box::new(self.delta(&path("linear_attn"))?))

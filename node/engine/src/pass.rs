@@ -27,6 +27,8 @@ pub struct Pass {
     pub(crate) query_scales: Option<Array>,
     /// Per-layer embeddings, `[tokens, layers, width]`.
     pub(crate) per_layer_embeddings: Option<Array>,
+    /// The tokens' embeddings, `[tokens, hidden]`, for an MTP head.
+    pub(crate) embeddings: Option<Array>,
     pub(crate) groups: Vec<Group>,
     /// New states of chunks, until [`Pass::commit`].
     pub(crate) deferred: Vec<StateWrite>,
@@ -51,7 +53,7 @@ pub(crate) struct Span {
     pub(crate) slot: KvSlot,
     /// Position of the first token.
     pub(crate) start: u32,
-    /// Position at which its text begins. Not 0 only where a row holds several inputs of an encoding.
+    /// Position at which its text begins. Not 0 only where a row holds several inputs of an encoding, or for an MTP head.
     pub(crate) origin: u32,
     /// Tokens of the sequence.
     pub(crate) len: u32,
@@ -120,6 +122,7 @@ impl Pass {
                 .collect::<Result<_, _>>()?,
             query_scales: None,
             per_layer_embeddings: None,
+            embeddings: None,
             groups: groups(&spans, window, backend)?,
             deferred: Vec::new(),
             has_drafts: false,
@@ -208,9 +211,13 @@ impl Pass {
         if kept.len() < first as usize {
             let kept = Array::from_slice(&kept, &[kept.len() as i32]);
             self.x = self.x.take_axis(&kept, 0)?;
-            for by_token in [&mut self.per_layer_embeddings, &mut self.query_scales]
-                .into_iter()
-                .flatten()
+            for by_token in [
+                &mut self.per_layer_embeddings,
+                &mut self.embeddings,
+                &mut self.query_scales,
+            ]
+            .into_iter()
+            .flatten()
             {
                 *by_token = by_token.take_axis(&kept, 0)?;
             }

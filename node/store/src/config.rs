@@ -63,6 +63,8 @@ pub struct DecoderConfig {
     pub short_conv: Option<ShortConv>,
     /// Layers behind the last one for multi-token prediction, which are not needed.
     pub mtp_layers: u32,
+    /// Whether an MTP head runs with the model. Only the engine's loader sets it.
+    pub has_mtp_head: bool,
     /// Experts in place of the MLP, in some layers or all.
     pub experts: Option<ExpertsConfig>,
     /// How weights are quantised; `None` when they are not.
@@ -180,6 +182,24 @@ impl DecoderConfig {
         delta.is_some_and(|delta| delta.layers.get(layer as usize) == Some(&true))
     }
 
+    /// The layer of the KV cache with the keys and values of an MTP head.
+    pub fn mtp_attention_layer(&self) -> u32 {
+        self.num_hidden_layers
+    }
+
+    /// The layer of the KV cache with the last hidden state, which an MTP head reads.
+    pub fn mtp_state_layer(&self) -> u32 {
+        self.num_hidden_layers + 1
+    }
+
+    /// Number of layers of the KV cache.
+    pub fn kv_layers(&self) -> u32 {
+        match self.has_mtp_head {
+            true => self.mtp_state_layer() + 1,
+            false => self.num_hidden_layers,
+        }
+    }
+
     /// The keys and values that a layer attends to.
     pub fn keys_and_values(&self, layer: u32) -> KeysAndValues {
         let is_global = |layer: u32| !self.has_window(layer);
@@ -194,7 +214,9 @@ impl DecoderConfig {
         KeysAndValues {
             heads,
             dim,
-            layer: shared.filter(|_| layer >= own).unwrap_or(layer),
+            layer: shared
+                .filter(|_| (own..self.num_hidden_layers).contains(&layer))
+                .unwrap_or(layer),
         }
     }
 

@@ -35,6 +35,8 @@ pub struct ModelFolder {
     pub encoder: Option<EncoderConfig>,
     /// The files that hold the weights.
     pub files: Vec<TensorFile>,
+    /// Bytes of an MTP head of Qwen's hybrid models. It is optional, so `files` and the model's record leave it out.
+    pub mtp_head_bytes: u64,
 }
 
 impl ModelFolder {
@@ -51,6 +53,12 @@ impl ModelFolder {
             .map_err(|problem| StoreError::invalid(&path.join("config.json"), problem))?;
         let files = tensor_files(path)?;
         shards::check(path, &files)?;
+        let tensors = files.iter().flat_map(|file| &file.tensors);
+        let of_head = tensors.filter(|(name, _)| names::of_mtp_head(name).is_some());
+        let mtp_head_bytes = match config.delta {
+            Some(_) => of_head.map(|(_, tensor)| tensor.bytes).sum(),
+            None => 0,
+        };
         let of_text = |file: TensorFile| TensorFile {
             tensors: file
                 .tensors
@@ -64,6 +72,7 @@ impl ModelFolder {
             config,
             encoder,
             files: files.into_iter().map(of_text).collect(),
+            mtp_head_bytes,
         })
     }
 

@@ -1,6 +1,6 @@
 //! Names of tensors.
 
-/// Vision and audio parts, and heads for multi-token prediction: text needs none of them.
+/// Vision and audio parts, and heads for multi-token prediction: answers need none of them.
 const NON_TEXT_PARTS: [&str; 9] = [
     "vision_tower",
     "vision_model",
@@ -70,9 +70,30 @@ pub fn of_text(name: &str) -> Option<String> {
     Some(name)
 }
 
+/// The name of a tensor or layer of the head for multi-token prediction (MTP), from `mtp.` on; `None` for others.
+pub fn of_mtp_head(name: &str) -> Option<String> {
+    let wrappers = ["language_model.", "model."];
+    let inner = wrappers.iter().find_map(|wrapper| name.strip_prefix(wrapper));
+    let name = inner.unwrap_or(name);
+    name.starts_with("mtp.").then(|| name.to_owned())
+}
+
 #[cfg(test)]
 mod tests {
-    use super::of_text;
+    use super::{of_mtp_head, of_text};
+
+    #[test]
+    fn an_mtp_head_is_named_apart_from_the_model() {
+        for name in [
+            "mtp.fc.weight",
+            "language_model.mtp.fc.weight",
+            "model.mtp.fc.weight",
+        ] {
+            assert_eq!(of_mtp_head(name).as_deref(), Some("mtp.fc.weight"));
+            assert_eq!(of_text(name), None, "records of stored models must not change");
+        }
+        assert_eq!(of_mtp_head("language_model.model.norm.weight"), None);
+    }
 
     #[test]
     fn multimodal_tensor_names_map_to_text_model_names() {

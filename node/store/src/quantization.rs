@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::names::of_text;
+use crate::names::{of_mtp_head, of_text};
 
 /// Quantisation of a model's layers.
 #[derive(Debug, Clone, PartialEq)]
@@ -70,7 +70,7 @@ impl Quantization {
                 Value::Object(_) => Some(packing(value)?),
                 _ => continue,
             };
-            if let Some(layer) = of_text(layer) {
+            if let Some(layer) = of_text(layer).or_else(|| of_mtp_head(layer)) {
                 overrides.insert(layer, packing);
             }
         }
@@ -129,11 +129,13 @@ mod tests {
     fn per_layer_overrides_apply_and_false_skips_quantisation() -> Result<(), String> {
         let value = json!({
             "group_size": 32, "bits": 4, "mode": "mxfp4", "language_model.a": { "group_size": 64, "bits": 8 }, "b": false,
+            "language_model.mtp.fc": { "group_size": 64, "bits": 6 },
         });
         let quantization = Quantization::parse(Some(&value), None)?.ok_or("none")?;
         let of = |layer| quantization.of(layer).map(|packing| (packing.mode, packing.bits));
         assert_eq!(of("a"), Some((Mode::Affine, 8)));
         assert_eq!(of("b"), None);
+        assert_eq!(of("mtp.fc"), Some((Mode::Affine, 6)));
         assert_eq!(of("c"), Some((Mode::Mxfp4, 4)));
         Ok(())
     }

@@ -143,7 +143,8 @@ impl Source {
                 continue;
             };
             let both = words(both)?;
-            let height = both.dim(1);
+            // MLX refuses a tensor without this axis below.
+            let height = both.shape().get(1).copied().unwrap_or(0);
             for (nth, name) in [(0, "gate_proj"), (1, "up_proj")] {
                 let rows: Vec<i32> = match part {
                     "" => (nth * height / 2..(nth + 1) * height / 2).collect(),

@@ -109,6 +109,7 @@ impl Resolver<'_> {
                 _ => None,
             },
             mtp_layers: raw.num_nextn_predict_layers.unwrap_or(0).min(64),
+            has_mtp_head: false,
             attention_scale: self.attention_scale(rope_scaling),
             has_sinks: self.is_gpt_oss(),
             windows,

@@ -1,0 +1,139 @@
+//! The head for multi-token prediction (MTP) of Qwen3.5 and Qwen3-Next: one more layer, which predicts token `p + 1`
+//! from token `p` and the model's hidden state after token `p - 1`.
+//!
+//! Its keys and values, and the last hidden state, are layers of the model's KV cache. They depend on the prefix only,
+//! so checkpoints, the disk and other nodes carry them like the rest of a row.
+
+#[cfg(test)]
+pub(crate) mod fixture;
+#[cfg(test)]
+mod tests;
+
+use mlx_rs::Array;
+use mlx_rs::error::Exception;
+use mlx_rs::fast::rms_norm;
+use mlx_rs::ops::concatenate;
+
+use super::{Decoder, Layer};
+use crate::blocks::Linear;
+use crate::conv::{after_past, past_after};
+use crate::kv::KvSlabs;
+use crate::ops;
+use crate::pass::{Feed, Pass, Span};
+use crate::states::{StateWrite, States};
+
+#[derive(Debug)]
+pub(crate) struct MtpHead {
+    pub(crate) embedding_norm: Array,
+    pub(crate) hidden_norm: Array,
+    /// Projects an embedding and a hidden state, in this order, to the input of the layer.
+    pub(crate) input: Linear,
+    pub(crate) layer: Layer,
+    pub(crate) norm: Array,
+}
+
+impl MtpHead {
+    /// The input of its layer; all are `[tokens, hidden]`.
+    fn combine(&self, embeddings: &Array, hidden: &Array, eps: f32) -> Result<Array, Exception> {
+        let both = [
+            rms_norm(embeddings, Some(&self.embedding_norm), eps)?,
+            rms_norm(hidden, Some(&self.hidden_norm), eps)?,
+        ];
+        self.input.apply(&concatenate(&both, 1)?)
+    }
+}
+
+impl Decoder {
+    pub(crate) fn has_mtp_head(&self) -> bool {
+        self.mtp_head.is_some()
+    }
+
+    /// Writes the head's keys and values of a pass that has been through all layers, and its last hidden states.
+    pub(super) fn update_mtp_head(&self, pass: &mut Pass, kv: &mut KvSlabs) -> Result<(), Exception> {
+        // A sliced pass gets here twice, but has its embeddings only once.
+        let (Some(head), Some(embeddings)) = (&self.mtp_head, pass.embeddings.take()) else {
+            return Ok(());
+        };
+        let (eps, width) = (self.config.rms_norm_eps, pass.x.dim(1));
+        let hidden = rms_norm(&pass.x, Some(&self.norm), eps)?;
+        let mut deferred = std::mem::take(&mut pass.deferred);
+        let mut states = self.mtp_states(kv, &mut deferred, pass.has_drafts);
+        let mut before = Vec::with_capacity(pass.groups.len());
+        for group in &pass.groups {
+            let tokens = group.rows * group.len;
+            let its = ops::slice(&hidden, &[group.first, 0], &[group.first + tokens, width])?;
+            let all = after_past(&its.reshape(&[group.rows, group.len, width])?, group, &mut states)?;
+            before.push(past_after(&all, 0, group.len)?.reshape(&[tokens, width])?);
+        }
+        let x = head.combine(&embeddings, &concatenate(&before, 0)?, eps)?;
+        let normed = rms_norm(x, Some(&head.layer.input_norm), eps)?;
+        // MLX is lazy: without its result, the attention only writes keys and values.
+        self.mix(&head.layer, &normed, pass, &mut states)?;
+        pass.deferred = deferred;
+        Ok(())
+    }
+
+    /// Drafts `depth` tokens after the one token of `feed`, whose row has all before it. `sample` picks a token from
+    /// logits `[1, vocab]` and the earlier drafts. The row's states stay, and the next pass replaces what this writes.
+    pub(crate) fn draft(
+        &self,
+        feed: &Feed,
+        depth: u32,
+        kv: &mut KvSlabs,
+        mut sample: impl FnMut(&Array, &[u32]) -> Result<u32, Exception>,
+    ) -> Result<Vec<u32>, Exception> {
+        let (Some(head), [last], 1..) = (&self.mtp_head, &feed.tokens[..], feed.start) else {
+            return Err(Exception::custom(
+                "a draft needs an MTP head, and one token after a prompt",
+            ));
+        };
+        let eps = self.config.rms_norm_eps;
+        let mut deferred = Vec::new();
+        let mut states = self.mtp_states(kv, &mut deferred, false);
+        let (mut drafts, mut predicted) = (Vec::new(), None);
+        for position in feed.start..feed.slot.capacity.min(feed.start + depth) {
+            let span = Span {
+                start: position,
+                // The first token has no hidden state before it, so the head was trained without it.
+                origin: 1,
+                ..feed.span(1)
+            };
+            let token = Array::from_slice(&[*drafts.last().unwrap_or(last)], &[1]);
+            let mut pass = Pass::new(
+                vec![span],
+                self.embedding.lookup(&token)?,
+                &[],
+                None,
+                &self.backend,
+            )?;
+            // Keys are rotated by their position in the row, and not from the origin.
+            pass.rotations = vec![self.ropes[0].rotation(&[position])?];
+            let hidden = match predicted.take() {
+                Some(hidden) => hidden,
+                None => states.read(&pass.groups[0], 0)?.reshape(pass.x.shape())?,
+            };
+            pass.x = head.combine(&pass.x, &hidden, eps)?;
+            let x = self.apply_layer(&head.layer, &pass, &mut states)?;
+            let hidden = rms_norm(x, Some(&head.norm), eps)?;
+            // This waits for the device: a write while the keys are being read would copy them all.
+            let token = sample(&self.logits_of(&hidden)?, &drafts)?;
+            drafts.push(token);
+            predicted = Some(hidden);
+        }
+        Ok(drafts)
+    }
+
+    fn mtp_states<'a>(
+        &self,
+        kv: &'a mut KvSlabs,
+        deferred: &'a mut Vec<StateWrite>,
+        has_drafts: bool,
+    ) -> States<'a> {
+        States {
+            kv,
+            layer: self.config.mtp_state_layer() as usize,
+            deferred,
+            has_drafts,
+        }
+    }
+}

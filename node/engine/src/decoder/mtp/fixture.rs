@@ -1,0 +1,72 @@
+//! Tiny models with an MTP head, under the names that Qwen publishes.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use mlx_rs::Array;
+use tempfile::TempDir;
+
+pub(crate) type Tensors = BTreeMap<String, Array>;
+
+pub(crate) const HIDDEN: i32 = 64;
+const VOCAB: i32 = 96;
+
+fn matrix(rows: i32, columns: i32, number: impl Fn(i32, i32) -> f32) -> Array {
+    let numbers = (0..rows * columns).map(|nth| number(nth / columns, nth % columns));
+    Array::from_iter(numbers, &[rows, columns])
+}
+
+fn scattered(a: i32, b: i32) -> f32 {
+    ((a * 131 + b).pow(2) % 1009) as f32 / 1009.0 - 0.5
+}
+
+/// A tiny Qwen3.5 with a head that guesses at random, after `edit`. Its layer is a copy of the model's last.
+pub(crate) fn with_head(tiny: &str, edit: impl FnOnce(&mut Tensors)) -> TempDir {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/tiny")
+        .join(tiny);
+    let loaded = Array::load_safetensors(source.join("model.safetensors")).unwrap();
+    let mut tensors: Tensors = loaded.into_iter().collect();
+    for (name, tensor) in tensors.clone() {
+        if let Some(rest) = name.strip_prefix("language_model.model.layers.3.") {
+            tensors.insert(format!("mtp.layers.0.{rest}"), tensor);
+        }
+    }
+    let input = matrix(HIDDEN, 2 * HIDDEN, |row, column| 0.5 * scattered(row, column));
+    tensors.insert("mtp.fc.weight".into(), input);
+    // The means of published heads.
+    for (seed, name, mean) in [
+        (1, "pre_fc_norm_embedding", 0.3),
+        (2, "pre_fc_norm_hidden", 0.5),
+        (3, "norm", 2.3),
+    ] {
+        let numbers = (0..HIDDEN).map(|nth| mean + 0.4 * scattered(seed, nth));
+        tensors.insert(format!("mtp.{name}.weight"), Array::from_iter(numbers, &[HIDDEN]));
+    }
+    edit(&mut tensors);
+    let folder = tempfile::tempdir().unwrap();
+    Array::save_safetensors(&tensors, None, folder.path().join("model.safetensors")).unwrap();
+    std::fs::copy(source.join("config.json"), folder.path().join("config.json")).unwrap();
+    folder
+}
+
+/// A model that counts modulo [`HIDDEN`]. Its head reads only the hidden state, and counts two further from it.
+pub(crate) fn counting() -> TempDir {
+    with_head("qwen3_5", |tensors| {
+        let outputs = ["o_proj.weight", "out_proj.weight", "down_proj.weight"];
+        for (name, tensor) in tensors.iter_mut() {
+            if outputs.iter().any(|output| name.ends_with(output)) {
+                *tensor = matrix(tensor.dim(0), tensor.dim(1), |_, _| 0.0);
+            }
+        }
+        let follows = |next: i32, token: i32| f32::from(token >= 0 && next == (token + 1) % HIDDEN);
+        let embedding = matrix(VOCAB, HIDDEN, |token, nth| f32::from(token % HIDDEN == nth));
+        tensors.insert("language_model.model.embed_tokens.weight".into(), embedding);
+        tensors.insert(
+            "language_model.lm_head.weight".into(),
+            matrix(VOCAB, HIDDEN, follows),
+        );
+        let input = matrix(HIDDEN, 2 * HIDDEN, |next, column| follows(next, column - HIDDEN));
+        tensors.insert("mtp.fc.weight".into(), input);
+    })
+}

@@ -1,0 +1,308 @@
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use mlx_rs::{Array, Dtype};
+use pomona_sched::{KvOp, KvSlot};
+use pomona_store::ModelFolder;
+
+use super::fixture::{self, Tensors, with_head};
+use crate::backend::Backend;
+use crate::decoder::Decoder;
+use crate::kv::KvSlabs;
+use crate::loader::Loading;
+use crate::pass::Feed;
+
+const CAPACITY: u32 = 256;
+const TOKENS: [u32; 13] = [9, 41, 3, 77, 12, 90, 5, 28, 63, 17, 50, 34, 81];
+/// Tokens that a row has when it drafts; the next is fed to the head, and the others are taken as its drafts.
+const FED: usize = 10;
+
+fn load(path: &Path) -> Decoder {
+    let folder = ModelFolder::open(path).unwrap();
+    let backend = Backend {
+        dtype: Dtype::Float32,
+        ..Backend::detect()
+    };
+    let mut loading = Loading::open(&folder, &backend).unwrap().with_mtp_head(&folder);
+    (0..100).find_map(|_| loading.advance().unwrap()).unwrap()
+}
+
+fn slot(row: u32) -> KvSlot {
+    KvSlot::shared(CAPACITY, row)
+}
+
+fn two_rows(decoder: &Decoder) -> KvSlabs {
+    let mut kv = decoder.new_slabs();
+    let resize = KvOp::Resize {
+        slab: slot(0).slab,
+        rows: 2,
+        capacity: CAPACITY,
+    };
+    kv.apply(resize).unwrap();
+    kv
+}
+
+fn feed(row: u32, start: usize, tokens: &[u32]) -> Feed {
+    Feed {
+        slot: slot(row),
+        start: start as u32,
+        tokens: tokens.to_vec(),
+        wants_logits: true,
+    }
+}
+
+fn numbers(array: &Array) -> Vec<f32> {
+    array.to_vec_cast::<f32>().unwrap()
+}
+
+/// The head's logits for three drafts of a row with [`FED`] tokens.
+fn drafted_logits(decoder: &Decoder, kv: &mut KvSlabs, row: u32) -> Vec<f32> {
+    let mut all = Vec::new();
+    let sample = |logits: &Array, drafts: &[u32]| {
+        all.extend(numbers(logits));
+        Ok(TOKENS.get(FED + 1 + drafts.len()).copied().unwrap_or(0))
+    };
+    decoder
+        .draft(&feed(row, FED, &TOKENS[FED..=FED]), 3, kv, sample)
+        .unwrap();
+    all
+}
+
+fn after_one_pass(decoder: &Decoder) -> Vec<f32> {
+    let mut kv = two_rows(decoder);
+    decoder.step(vec![feed(0, 0, &TOKENS[..FED])], &mut kv).unwrap();
+    drafted_logits(decoder, &mut kv, 0)
+}
+
+fn assert_close(got: &[f32], want: &[f32], case: &str) {
+    assert_eq!(got.len(), want.len(), "{case}");
+    for (nth, (got, want)) in got.iter().zip(want).enumerate() {
+        assert!(
+            (got - want).abs() < 2e-3,
+            "{case}: logit {nth} is {got}, expected {want}"
+        );
+    }
+}
+
+/// The head of the tiny `qwen3_5` in scalar code, by the formulas of vLLM's `qwen3_5_mtp.py`.
+struct Reference {
+    weights: BTreeMap<String, Vec<f32>>,
+    keys: Vec<Vec<f32>>,
+    values: Vec<Vec<f32>>,
+}
+
+const DIM: usize = 32;
+
+fn dot(a: &[f32], b: &[f32]) -> f32 {
+    a.iter().zip(b).map(|(a, b)| a * b).sum()
+}
+
+fn sigmoid(x: f32) -> f32 {
+    1.0 / (1.0 + (-x).exp())
+}
+
+fn sum(a: &[f32], b: &[f32]) -> Vec<f32> {
+    a.iter().zip(b).map(|(a, b)| a + b).collect()
+}
+
+impl Reference {
+    fn product(&self, name: &str, x: &[f32]) -> Vec<f32> {
+        let rows = self.weights[&format!("{name}.weight")].chunks(x.len());
+        rows.map(|row| dot(row, x)).collect()
+    }
+
+    fn norm(&self, name: &str, x: &[f32]) -> Vec<f32> {
+        let size = (dot(x, x) / x.len() as f32 + 1e-5).sqrt();
+        let weights = &self.weights[&format!("{name}.weight")];
+        x.iter()
+            .zip(weights)
+            .map(|(x, weight)| x / size * weight)
+            .collect()
+    }
+
+    /// Normalises a head, and rotates its first quarter by halves.
+    fn rotated(&self, norm: &str, head: &[f32], position: usize) -> Vec<f32> {
+        let mut x = self.norm(&format!("mtp.layers.0.self_attn.{norm}"), head);
+        for nth in 0..4 {
+            let (sin, cos) = (position as f32 / 1e4f32.powf(nth as f32 / 4.0)).sin_cos();
+            (x[nth], x[nth + 4]) = (x[nth] * cos - x[nth + 4] * sin, x[nth] * sin + x[nth + 4] * cos);
+        }
+        x
+    }
+
+    fn attention(&mut self, x: &[f32]) -> Vec<f32> {
+        let position = self.keys.len();
+        let [queries, keys, values] =
+            ["q", "k", "v"].map(|name| self.product(&format!("mtp.layers.0.self_attn.{name}_proj"), x));
+        let keys = keys
+            .chunks(DIM)
+            .flat_map(|key| self.rotated("k_norm", key, position));
+        let keys: Vec<f32> = keys.collect();
+        self.keys.push(keys);
+        self.values.push(values);
+        let mut attended = Vec::new();
+        for (head, both) in queries.chunks(2 * DIM).enumerate() {
+            let (query, first) = (self.rotated("q_norm", &both[..DIM], position), head / 2 * DIM);
+            let score = |keys: &Vec<f32>| (dot(&query, &keys[first..]) / (DIM as f32).sqrt()).exp();
+            let scores: Vec<f32> = self.keys.iter().map(score).collect();
+            for (nth, gate) in both[DIM..].iter().enumerate() {
+                let column: Vec<f32> = self.values.iter().map(|values| values[first + nth]).collect();
+                attended.push(dot(&scores, &column) / scores.iter().sum::<f32>() * sigmoid(*gate));
+            }
+        }
+        self.product("mtp.layers.0.self_attn.o_proj", &attended)
+    }
+
+    /// The head's hidden state for the next pair of a hidden state and the token after it.
+    fn step(&mut self, hidden: &[f32], token: u32) -> Vec<f32> {
+        let embeddings = &self.weights["language_model.model.embed_tokens.weight"];
+        let embedding = embeddings.chunks(hidden.len()).nth(token as usize).unwrap();
+        let both = [
+            self.norm("mtp.pre_fc_norm_embedding", embedding),
+            self.norm("mtp.pre_fc_norm_hidden", hidden),
+        ];
+        let x = self.product("mtp.fc", &both.concat());
+        let normed = self.norm("mtp.layers.0.input_layernorm", &x);
+        let x = sum(&x, &self.attention(&normed));
+        let normed = self.norm("mtp.layers.0.post_attention_layernorm", &x);
+        let [gate, up] =
+            ["gate", "up"].map(|name| self.product(&format!("mtp.layers.0.mlp.{name}_proj"), &normed));
+        let inner: Vec<f32> = gate
+            .iter()
+            .zip(up)
+            .map(|(gate, up)| gate * sigmoid(*gate) * up)
+            .collect();
+        self.norm(
+            "mtp.norm",
+            &sum(&x, &self.product("mtp.layers.0.mlp.down_proj", &inner)),
+        )
+    }
+}
+
+#[test]
+fn the_mtp_head_matches_a_scalar_reference() {
+    let mut weights = BTreeMap::new();
+    let folder = with_head("qwen3_5", |tensors| {
+        weights.extend(
+            tensors
+                .iter()
+                .map(|(name, tensor)| (name.clone(), numbers(tensor))),
+        );
+    });
+    let decoder = load(folder.path());
+    let mut pass = decoder.begin(vec![feed(0, 0, &TOKENS[..FED])]).unwrap();
+    decoder
+        .advance(&mut pass, &mut two_rows(&decoder), decoder.layer_count())
+        .unwrap();
+    let places: Vec<i32> = (0..FED as i32).collect();
+    let of_model = numbers(&decoder.states_after(&pass, &places).unwrap());
+    let mut of_model = of_model.chunks(fixture::HIDDEN as usize);
+    let mut reference = Reference {
+        weights,
+        keys: Vec::new(),
+        values: Vec::new(),
+    };
+    let (mut predicted, mut want) = (Vec::new(), Vec::new());
+    for (position, token) in TOKENS.iter().enumerate().skip(1) {
+        predicted = reference.step(of_model.next().unwrap_or(&predicted), *token);
+        if position >= FED {
+            want.extend(reference.product("language_model.lm_head", &predicted));
+        }
+    }
+    assert_close(&after_one_pass(&decoder), &want, "reference");
+}
+
+#[test]
+fn mtp_drafts_depend_on_the_tokens_of_a_row_only() {
+    for tiny in ["qwen3_5", "qwen3_5_moe_q4", "qwen3_5_moe_hf"] {
+        let folder = with_head(tiny, |_| {});
+        let decoder = load(folder.path());
+        let (mut kv, layers) = (two_rows(&decoder), decoder.layer_count());
+        // A chunk in slices, which loses its neighbour.
+        let mut pass = decoder
+            .begin(vec![feed(0, 0, &[1, 2]), feed(1, 0, &TOKENS[..3])])
+            .unwrap();
+        decoder.advance(&mut pass, &mut kv, 2).unwrap();
+        pass.relocate(&[None, Some(slot(1))], &decoder.backend).unwrap();
+        for _ in 0..2 {
+            decoder.advance(&mut pass, &mut kv, layers).unwrap();
+        }
+        pass.commit(&mut kv).unwrap();
+        // A step beside another row, after drafts of the head.
+        decoder
+            .draft(&feed(1, 3, &[7]), 4, &mut kv, |_, _| Ok(7))
+            .unwrap();
+        decoder
+            .step(vec![feed(0, 0, &[1]), feed(1, 3, &TOKENS[3..4])], &mut kv)
+            .unwrap();
+        // A step with two accepted drafts of four.
+        let mut pass = decoder
+            .begin(vec![feed(1, 4, &[&TOKENS[4..7], &[1, 2][..]].concat())])
+            .unwrap();
+        pass.has_drafts = true;
+        decoder.advance(&mut pass, &mut kv, layers).unwrap();
+        decoder.commit_first(&mut pass, &mut kv, &[3]).unwrap();
+        // A cache hit: another row continues from a checkpoint.
+        let (id, from, to) = (0, slot(1), slot(0));
+        kv.apply(KvOp::SaveCheckpoint {
+            id,
+            from,
+            position: 7,
+        })
+        .unwrap();
+        decoder.step(vec![feed(1, 7, &[1, 2])], &mut kv).unwrap();
+        kv.apply(KvOp::Copy { from, to, tokens: 7 }).unwrap();
+        kv.apply(KvOp::RestoreCheckpoint { id, to }).unwrap();
+        decoder.step(vec![feed(0, 7, &TOKENS[7..FED])], &mut kv).unwrap();
+        assert_close(
+            &drafted_logits(&decoder, &mut kv, 0),
+            &after_one_pass(&decoder),
+            tiny,
+        );
+    }
+}
+
+/// Stores the norms under a prefix less one, as transformers does.
+fn subtract_one(tensors: &mut Tensors, prefix: &str) {
+    for (name, tensor) in tensors {
+        if name.starts_with(prefix) && name.contains("norm") && !name.contains("linear_attn") {
+            *tensor = tensor.subtract(Array::from_f32(1.0)).unwrap();
+        }
+    }
+}
+
+#[test]
+fn norms_of_an_mtp_head_are_shifted_once() {
+    let logits = |edit: fn(&mut Tensors)| after_one_pass(&load(with_head("qwen3_5", edit).path()));
+    let converted = logits(|_| {});
+    let copied = logits(|tensors| subtract_one(tensors, "mtp."));
+    assert_close(&copied, &converted, "the original's head in a converted model");
+    let original = logits(|tensors| {
+        subtract_one(tensors, "");
+        for (_, tensor) in tensors
+            .iter_mut()
+            .filter(|(name, _)| name.ends_with("conv1d.weight"))
+        {
+            *tensor = tensor.swap_axes(1, 2).unwrap();
+        }
+    });
+    assert_close(&original, &converted, "the original");
+}
+
+#[test]
+fn a_partial_or_misshapen_mtp_head_is_left_out() {
+    let vector = || Some(Array::from_slice(&[1.0f32], &[1]));
+    for (name, tensor) in [
+        ("mtp.pre_fc_norm_embedding.weight", None),
+        ("mtp.layers.0.self_attn.k_proj.weight", None),
+        ("mtp.fc.weight", vector()),
+        ("mtp.layers.0.mlp.experts.gate_up_proj", vector()),
+    ] {
+        let folder = with_head("qwen3_5_moe_hf", |tensors| {
+            assert!(tensors.remove(name).is_some(), "{name}");
+            tensors.extend(tensor.map(|tensor| (name.to_owned(), tensor)));
+        });
+        let decoder = load(folder.path());
+        assert!(!decoder.has_mtp_head() && !decoder.config.has_mtp_head, "{name}");
+    }
+}

@@ -1,0 +1,49 @@
+//! Weights of the head for multi-token prediction.
+
+use mlx_rs::Dtype;
+
+use super::{LoadError, Source};
+use crate::decoder::{Decoder, MtpHead};
+
+const EMBEDDING_NORM: &str = "mtp.pre_fc_norm_embedding.weight";
+
+impl Source {
+    /// Gives the model its head. One that cannot be loaded is left out: it only makes answers faster.
+    pub(super) fn add_mtp_head(&mut self, decoder: &mut Decoder) {
+        match self.mtp_head() {
+            Ok(head) => {
+                tracing::info!("the model drafts with its MTP head");
+                decoder.mtp_head = Some(Box::new(head));
+                decoder.config.has_mtp_head = true;
+            }
+            Err(error) => {
+                tracing::warn!(%error, "the model runs without its MTP head, which cannot be loaded")
+            }
+        }
+    }
+
+    fn mtp_head(&mut self) -> Result<MtpHead, LoadError> {
+        let hidden = self.config.hidden_size;
+        self.norms_lack_one |= self.mtp_norms_lack_one()?;
+        let head = MtpHead {
+            embedding_norm: self.norm(EMBEDDING_NORM, hidden)?,
+            hidden_norm: self.norm("mtp.pre_fc_norm_hidden.weight", hidden)?,
+            input: self.linear("mtp.fc", hidden, 2 * hidden)?,
+            norm: self.norm("mtp.norm.weight", hidden)?,
+            layer: self.layer("mtp.layers.0", self.config.mtp_attention_layer())?,
+        };
+        self.finish_part(head.input.arrays())?;
+        Ok(head)
+    }
+
+    /// Whether the head was copied from the original into a model that MLX converted. Qwen's weights of this norm lie
+    /// between 0 and 1, and are stored less one; the sizes of other norms are ambiguous (jundot/omlx#3750).
+    fn mtp_norms_lack_one(&self) -> Result<bool, LoadError> {
+        let norm = self.tensors.get(EMBEDDING_NORM);
+        let norm = norm.ok_or_else(|| LoadError::Missing(EMBEDDING_NORM.to_owned()))?;
+        let sum = norm.as_dtype(Dtype::Float32)?.sum(None)?;
+        // Reading the number would panic where this fails.
+        sum.eval()?;
+        Ok(sum.item_exact::<f32>() < 0.0)
+    }
+}
