@@ -1,9 +1,12 @@
-//! A conversation of 8,000 tokens leaves a laptop with its KV over a link of 1 Gbit/s: at its next turn, and in the middle
-//! of an answer. Real engines with one BLAS thread, and default settings otherwise. The laptop's engine has the first core;
-//! the rack's engine, both nodes and the coordinator share the second.
+//! A conversation of 8,000 tokens leaves a laptop with its KV over a link of 1 Gbit/s: at its next turn, in the middle of an
+//! answer, and through the coordinator's relay.
+//!
+//! Real engines with one BLAS thread, and default settings otherwise. The laptop's engine has the first core; the rack's
+//! engine, both nodes and the coordinator share the second.
 
 pub(crate) mod link;
 
+use std::cell::OnceCell;
 use std::io::Write;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -58,49 +61,65 @@ pub(crate) fn run(scale: Scale) -> Value {
 
     // The only cold prefill: all later prompts begin with the same system prompt.
     let system = system_prompt(&laptop);
-    let undisturbed = ask(
-        &coordinator,
-        coordinator.coordinator,
-        &chat(&system, &[QUESTION], ANSWER_TOKENS),
-    );
+    let first = chat(&system, &[QUESTION], ANSWER_TOKENS);
+    let undisturbed = ask(&coordinator, coordinator.coordinator, &first);
     let cold_s = undisturbed.first.expect("content").as_secs_f64();
     let cold = row(
         "cold",
         json!({ "prompt_tokens": undisturbed.usage["prompt_tokens"], "ttft_s": cold_s }),
     );
 
-    // Each row gets a new node in the rack, with empty caches.
-    let start_rack = || {
+    let next = chat(
+        &system,
+        &[QUESTION, "It is an old orchard.", "How old is it?"],
+        16,
+    );
+    let next_at_laptop = OnceCell::new();
+    let fetch = || next_turn((&coordinator, &laptop), &next, &next_at_laptop, cold_s);
+
+    let with_new_rack = |name: &str, measure: &dyn Fn() -> Value| {
         let rack = start_node(&coordinator, Machine::on_lan(&hosts[2]), "rack", 1);
         // Its first request loads the tokenizer and warms up the engine.
         ask(&rack, rack.node, &chat("", &["Hello"], 1));
         wait_for_disk_cache(&laptop);
-        rack
+        let mut figures = measure();
+        figures["relayed"] = rack.log().contains(r#"path="relay""#).into();
+        row(name, figures)
     };
-    let rack = start_rack();
-    let next_turn = row("next_turn", next_turn(&coordinator, &laptop, &system, cold_s));
-    drop(rack);
-    let _rack = start_rack();
-    let moved = row("move", move_answer(&laptop, &system, &undisturbed, || power(70)));
+    let direct = with_new_rack("next_turn", &fetch);
+    let moved = with_new_rack("move", &|| {
+        move_answer(&laptop, &system, &undisturbed, || power(70))
+    });
+    power(12);
+    lan.cut(&hosts[2], LAPTOP, true);
+    let relayed = with_new_rack("relayed_turn", &fetch);
 
-    let figures = json!({ "link": link, "cold": cold, "next_turn": next_turn, "move": moved });
+    let figures =
+        json!({ "link": link, "cold": cold, "next_turn": direct, "move": moved, "relayed_turn": relayed });
     keep("kv_move", &json!({ "figures": figures }));
-    for row in [&next_turn, &moved] {
+    check(&figures, scale);
+    figures
+}
+
+fn check(figures: &Value, scale: Scale) {
+    for (name, is_relayed) in [("next_turn", false), ("move", false), ("relayed_turn", true)] {
+        let row = &figures[name];
         assert!(
             row["peer_tokens"].as_u64() >= Some(PROMPT_TOKENS * 95 / 100),
-            "{figures}"
+            "{name}: {row}"
         );
-        assert_eq!(row["same_text"], true, "{figures}");
+        assert_eq!(row["same_text"], true, "{name}: {row}");
+        assert_eq!(row["relayed"], is_relayed, "{name}: {row}");
     }
     if scale == Scale::Full {
-        let ratio = |name: &str| moved[name].as_f64().expect("a ratio");
-        assert!(ratio("pause_over_cold") <= MAX_PAUSE_OVER_COLD, "{figures}");
+        let row = &figures["move"];
+        let ratio = |name: &str| row[name].as_f64().expect("a ratio");
+        assert!(ratio("pause_over_cold") <= MAX_PAUSE_OVER_COLD, "{row}");
         assert!(
             ratio("decode_while_sending_over_before") >= MIN_DECODE_WHILE_SENDING,
-            "{figures}"
+            "{row}"
         );
     }
-    figures
 }
 
 /// Prints a row at once, so that a later failure does not lose it.
@@ -213,12 +232,17 @@ fn ask_counting_start(machine: &Machine, port: u16, body: &Value, started: &Atom
 }
 
 /// The coordinator sends the next turn to the rack, which comes before laptops in its list.
-fn next_turn(coordinator: &Machine, laptop: &Machine, system: &str, cold_s: f64) -> Value {
-    let body = chat(system, &[QUESTION, "It is an old orchard.", "How old is it?"], 16);
-    let (fetched, transfer) = Transfer::during(laptop, || ask(coordinator, coordinator.coordinator, &body));
-    let at_laptop = ask(laptop, laptop.node, &body);
+fn next_turn(
+    (coordinator, laptop): (&Machine, &Machine),
+    body: &Value,
+    at_laptop: &OnceCell<Streamed>,
+    cold_s: f64,
+) -> Value {
+    let (fetched, transfer) = Transfer::during(laptop, || ask(coordinator, coordinator.coordinator, body));
+    // Only now, so that the laptop had none of this turn; and only once, since it is hot later.
+    let at_laptop = at_laptop.get_or_init(|| ask(laptop, laptop.node, body));
     let ttft_s = fetched.first.expect("content").as_secs_f64();
-    let mut figures = comparison(&fetched, &at_laptop, transfer);
+    let mut figures = comparison(&fetched, at_laptop, transfer);
     figures["ttft_s"] = ttft_s.into();
     figures["ttft_over_cold"] = (ttft_s / cold_s).into();
     figures
