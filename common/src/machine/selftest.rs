@@ -22,16 +22,19 @@ pub enum FastPath {
     DeltaKernel,
     /// Drawing tokens on the device, and queueing the next step before they are read.
     DeviceSampling,
+    /// Products that read 8-bit KV in place.
+    QuantizedAttention,
 }
 
 impl FastPath {
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::FusedAttention,
         Self::FusedRope,
         Self::CompiledActivations,
         Self::SortedExperts,
         Self::DeltaKernel,
         Self::DeviceSampling,
+        Self::QuantizedAttention,
     ];
 
     pub fn name(self) -> &'static str {
@@ -42,6 +45,7 @@ impl FastPath {
             Self::SortedExperts => "sorted-experts",
             Self::DeltaKernel => "delta-kernel",
             Self::DeviceSampling => "device-sampling",
+            Self::QuantizedAttention => "quantized-attention",
         }
     }
 

@@ -48,6 +48,10 @@ pub struct Backend {
     pub fixed_draft_depth: Option<u32>,
     /// Whether kernels of our own can run.
     pub has_kernels: bool,
+    /// Whether keys and values of full-attention layers are stored in 8 bits; an option of a model.
+    pub quantizes_kv: bool,
+    /// Attention dequantises as many key heads at once as fit into this, and at least one.
+    pub max_dequantized_bytes: u64,
     /// Fast paths that are switched off, whatever the fields above offer; see [`Backend::uses`].
     pub disabled: BTreeSet<FastPath>,
 }
@@ -82,6 +86,8 @@ impl Backend {
                 pipelines: false,
                 fixed_draft_depth: None,
                 has_kernels: false,
+                quantizes_kv: false,
+                max_dequantized_bytes: u64::MAX,
                 disabled: BTreeSet::new(),
             },
             DeviceKind::Metal => Self::metal(),
@@ -118,6 +124,8 @@ impl Backend {
             pipelines: true,
             fixed_draft_depth: None,
             has_kernels: true,
+            quantizes_kv: false,
+            max_dequantized_bytes: u64::MAX,
             disabled: BTreeSet::new(),
         }
     }
@@ -135,6 +143,8 @@ impl Backend {
             FastPath::FusedAttention => self.fused_attention,
             FastPath::FusedRope | FastPath::CompiledActivations => self.is_gpu(),
             FastPath::DeltaKernel => self.has_kernels,
+            // CUDA's quantised products refuse views, and a CPU's copy them.
+            FastPath::QuantizedAttention => self.name == "metal",
             FastPath::SortedExperts | FastPath::DeviceSampling => true,
         };
         has_path && !self.disabled.contains(&path)
@@ -202,7 +212,15 @@ impl Backend {
             .as_ref()
             .map_or(0, |delta| 32 * u64::from(delta.channels()));
         let has_score_matrix = !self.uses(FastPath::FusedAttention) || widest_head(config) > MAX_FUSED_HEAD;
+        let is_full =
+            |layer: &u32| !(config.has_window(*layer) || config.is_delta(*layer) || config.is_conv(*layer));
+        let full_layers = (0..config.num_hidden_layers).filter(is_full);
+        let quantized = full_layers.clone().filter(|_| self.quantizes_kv);
+        let dequantized = quantized
+            .map(|layer| config.keys_and_values(layer))
+            .map(|kept| u64::from(kept.heads) * self.dequantized_bytes(kept.dim));
         let cost = PrefillCost {
+            context_bytes: dequantized.max().unwrap_or(0),
             token_bytes: (dense + routed) * number + delta,
             // Scores and their softmax for each head, and the mask.
             pair_bytes: if has_score_matrix {
@@ -215,9 +233,7 @@ impl Backend {
         if !self.is_gpu() {
             return cost;
         }
-        let is_full =
-            |layer: &u32| !(config.has_window(*layer) || config.is_delta(*layer) || config.is_conv(*layer));
-        let full_layers = (0..config.num_hidden_layers).filter(is_full).count().max(1) as u64;
+        let full_layers = full_layers.count().max(1) as u64;
         // A layer has about 12 × hidden² active weights.
         let unit = 6 * hidden * hidden * u64::from(config.num_hidden_layers) / (heads * dim * full_layers);
         PrefillCost {
@@ -254,6 +270,11 @@ impl Backend {
             Dtype::Float32 => 4,
             _ => 2,
         }
+    }
+
+    /// Temporary bytes for dequantising one key and one value of this width. GPUs first copy the packed numbers.
+    pub(crate) fn dequantized_bytes(&self, dim: u32) -> u64 {
+        2 * u64::from(dim) * (self.kv_number_bytes() + u64::from(self.is_gpu()))
     }
 
     /// The build as it is reported.

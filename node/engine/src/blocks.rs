@@ -6,6 +6,7 @@ pub mod experts;
 pub mod linear;
 pub mod mask;
 pub mod quantized;
+pub(crate) mod quantized_attention;
 pub mod rope;
 
 pub use attention::{Attend, attend};

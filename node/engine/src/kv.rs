@@ -2,7 +2,7 @@
 //! `[rows, kv_heads, capacity, dim]`, or the states of a recurrent layer.
 //!
 //! Keys and values are separate arrays. As halves of one, Metal copies them in every batched decode step, and cuDNN does
-//! not decode over them.
+//! not decode over them. In 8 bits each is three arrays: packed numbers, scales and biases.
 
 mod part;
 mod payload;
@@ -18,9 +18,11 @@ use mlx_rs::{Array, Dtype};
 use pomona_sched::{CheckpointId, KvOp, KvSlot, RowCost, SlabId, WindowCost};
 use pomona_store::DecoderConfig;
 
+use crate::backend::Backend;
+use crate::blocks::quantized_attention::{KV_BITS, group_size};
 use crate::ops;
 use part::{Kind, Part};
-pub(crate) use payload::{Export, Extent};
+pub(crate) use payload::{Export, Extent, Import};
 
 /// Bytes that a resize copies before it waits for the device, so that old and new are never in memory as a whole.
 const RESIZE_BATCH_BYTES: usize = 32 << 20;
@@ -46,7 +48,7 @@ struct Checkpoint {
 impl KvSlabs {
     pub fn new(config: &DecoderConfig, dtype: Dtype) -> Self {
         let (mut parts, mut first_parts) = (Vec::new(), vec![0]);
-        for layer in 0..config.num_hidden_layers {
+        for layer in 0..config.kv_layers() {
             parts.extend(Part::of_layer(config, layer, dtype));
             first_parts.push(parts.len());
         }
@@ -56,6 +58,52 @@ impl KvSlabs {
             slabs: BTreeMap::new(),
             checkpoints: BTreeMap::new(),
         }
+    }
+
+    /// In the type and the bits of a model's back end.
+    pub fn of(config: &DecoderConfig, backend: &Backend) -> Self {
+        let plain = Self::new(config, backend.dtype);
+        if !backend.quantizes_kv {
+            return plain;
+        }
+        let (mut parts, mut first_parts) = (Vec::new(), vec![0]);
+        for layer in plain.first_parts.windows(2) {
+            parts.extend(plain.parts[layer[0]..layer[1]].iter().flat_map(Part::quantized));
+            first_parts.push(parts.len());
+        }
+        Self {
+            parts,
+            first_parts,
+            ..plain
+        }
+    }
+
+    /// Checks that the keys and values of a model can be stored in this many bits.
+    pub(crate) fn check_bits(config: &DecoderConfig, bits: u8) -> Result<(), String> {
+        if bits != KV_BITS {
+            return Err(format!("kv_bits is {bits}: set it to {KV_BITS}, or remove it"));
+        }
+        let parts = Self::new(config, Dtype::Float32).parts;
+        let mut widths = parts.iter().filter_map(Part::full_width);
+        match widths.find(|dim| group_size(*dim).is_none()) {
+            Some(dim) => Err(format!(
+                "its attention heads have a width of {dim}, and KV in {KV_BITS} bits needs a multiple of 32: remove \
+                 kv_bits for this model"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether a layer's keys and values are in 8 bits.
+    pub(crate) fn is_quantized(&self, layer: usize) -> bool {
+        let parts = &self.parts[self.first_parts[layer]..self.first_parts[layer + 1]];
+        parts.first().is_some_and(|part| part.dtype == Dtype::Uint32)
+    }
+
+    /// A digest of the kinds, shapes and types of a row's arrays. Payloads are exchanged only between equal layouts.
+    pub(crate) fn layout(&self) -> String {
+        let parts: String = self.parts.iter().map(Part::layout).collect();
+        pomona_store::digest::of_bytes(parts.as_bytes())[..32].to_owned()
     }
 
     /// KV cache cost of a sequence.

@@ -25,8 +25,17 @@ fn config(heads: u32, kv_heads: u32, dim: u32) -> DecoderConfig {
 
 /// Keys, values and mask of rows that feed `len` tokens each at these positions.
 fn attention_inputs(config: &DecoderConfig, starts: &[u32], len: u32) -> ([Array; 2], Mask) {
+    let (views, mask) = stored_arrays(config, starts, len, false);
+    (views.try_into().unwrap(), mask)
+}
+
+fn stored_arrays(config: &DecoderConfig, starts: &[u32], len: u32, quantizes_kv: bool) -> (Vec<Array>, Mask) {
     crate::device::select_for_test();
-    let (backend, capacity) = (Backend::metal(), 8448);
+    let backend = Backend {
+        quantizes_kv,
+        ..Backend::metal()
+    };
+    let capacity = 8448;
     let span = |(start, row): (&u32, u32)| Span {
         slot: KvSlot::shared(capacity, row),
         start: *start,
@@ -40,14 +49,15 @@ fn attention_inputs(config: &DecoderConfig, starts: &[u32], len: u32) -> ([Array
     let [group] = &pass.groups[..] else {
         panic!("the rows attend together");
     };
-    let (mut kv, slab) = (KvSlabs::new(config, backend.dtype), group.slab);
+    let (mut kv, slab) = (KvSlabs::of(config, &backend), group.slab);
     kv.apply(KvOp::Resize {
         slab,
         rows: 3,
         capacity,
     })
     .unwrap();
-    let views = [0, 1].map(|part| group.read(&kv.layer(slab, 0)[part], false).unwrap());
+    let read = |array: &Array| group.read(array, false).unwrap();
+    let views: Vec<Array> = kv.layer(slab, 0).iter().map(read).collect();
     eval(&views).unwrap();
     (views, group.view(false).mask.clone())
 }
@@ -63,6 +73,16 @@ fn decode_attention_copies_neither_keys_nor_values() {
     for starts in [&[100][..], &[100, 100], &[100, 7, 300]] {
         let (views, _) = attention_inputs(&config(8, 2, 64), starts, 1);
         assert!(views.iter().all(is_read_in_place), "{starts:?}");
+    }
+}
+
+/// `QuantizedMatmul::eval_gpu` (`backend/metal/quantized.cpp`) copies arrays unless their last two axes are dense.
+#[test]
+fn products_in_8_bits_copy_neither_numbers_nor_scales() {
+    for starts in [&[100][..], &[100, 7, 300]] {
+        let (views, _) = stored_arrays(&config(8, 2, 128), starts, 1, true);
+        let is_dense = |view: &Array| view.strides()[2..] == [view.dim(3) as usize, 1];
+        assert!(views.len() == 6 && views.iter().all(is_dense), "{starts:?}");
     }
 }
 

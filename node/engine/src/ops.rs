@@ -104,6 +104,24 @@ pub(crate) fn scatter_rows(a: &Array, i0: &Array, i2: &Array, updates: &Array) -
     })
 }
 
+/// `a`, for operations that may start only when `earlier` is computed.
+pub(crate) fn after(a: &Array, earlier: &Array) -> Result<Array, Exception> {
+    // SAFETY: the vectors copy live handles and are freed after the calls; one input gives one output.
+    call(|result, _| unsafe {
+        let inputs = mlx_sys::mlx_vector_array_new_value(a.as_ptr());
+        let dependencies = mlx_sys::mlx_vector_array_new_value(earlier.as_ptr());
+        let mut outputs = mlx_sys::mlx_vector_array_new();
+        let status = match mlx_sys::mlx_depends(&mut outputs, inputs, dependencies) {
+            0 => mlx_sys::mlx_vector_array_get(result, outputs, 0),
+            failed => failed,
+        };
+        for vector in [inputs, dependencies, outputs] {
+            mlx_sys::mlx_vector_array_free(vector);
+        }
+        status
+    })
+}
+
 pub(crate) fn bitwise_xor(a: &Array, b: &Array) -> Result<Array, Exception> {
     // SAFETY: both arrays live until the call returns.
     call(|result, stream| unsafe { mlx_sys::mlx_bitwise_xor(result, a.as_ptr(), b.as_ptr(), stream) })

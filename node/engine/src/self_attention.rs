@@ -8,6 +8,7 @@ use pomona_store::config::KeysAndValues;
 
 use crate::backend::Backend;
 use crate::blocks::linear::Joined;
+use crate::blocks::quantized_attention::{attend_quantized, pack, packed};
 use crate::blocks::{Attend, Linear, Rope, attend};
 use crate::kv::KvSlabs;
 use crate::ops;
@@ -57,7 +58,7 @@ impl SelfAttention {
         ropes: &[Rope],
         backend: &Backend,
     ) -> Result<Array, Exception> {
-        let (heads, kv_heads, dim) = (self.heads, self.kept.heads as i32, self.kept.dim as i32);
+        let (heads, dim) = (self.heads, self.kept.dim as i32);
         let count = x.dim(0);
         let qkv = self.qkv.apply(x)?.reshape(&[count, -1, dim])?;
         let qkv = self.normalised(qkv)?;
@@ -67,36 +68,28 @@ impl SelfAttention {
         if let Some(scales) = &pass.query_scales {
             queries = queries.multiply(scales)?;
         }
-        // The tokens of a group, and `count` of their heads.
-        let part = |array: &Array, group: &Group, first: i32, count: i32| {
-            let end = group.first + group.rows * group.len;
-            ops::slice(array, &[group.first, first, 0], &[end, first + count, dim])
-        };
-        let layer = self.kept.layer as usize;
         // All writes come first: a write after a read of the same slab would copy it.
-        for group in pass.groups.iter().filter(|_| self.values != Values::Shared) {
-            for (slab, first) in kv
-                .layer(group.slab, layer)
-                .iter_mut()
-                .zip([heads, heads + kv_heads])
-            {
-                group.write(slab, &part(&qkv, group, first, kv_heads)?, self.has_window)?;
-            }
+        if self.values != Values::Shared {
+            self.store(&qkv, pass, kv)?;
         }
         let mut attended = Vec::with_capacity(pass.groups.len());
         for group in &pass.groups {
-            let [keys, values] = kv.layer(group.slab, layer) else {
-                return Err(Exception::custom("a layer without its KV cache"));
-            };
-            let input = Attend {
-                queries: &part(&queries, group, 0, heads)?,
-                keys: &group.read(keys, self.has_window)?,
-                values: &group.read(values, self.has_window)?,
-                mask: &group.view(self.has_window).mask,
-                sinks: self.sinks.as_ref(),
-                len: group.len,
-            };
-            attended.push(attend(&input, self.scale, backend)?);
+            let queries = heads_of(&queries, group, 0, heads)?;
+            let read = |slab: &Array| group.read(slab, self.has_window);
+            attended.push(match &*kv.layer(group.slab, self.kept.layer as usize) {
+                [keys, values] => {
+                    let stored = [read(keys)?, read(values)?];
+                    attend(&self.input(group, &queries, &stored), self.scale, backend)?
+                }
+                [keys, key_scales, key_biases, values, value_scales, value_biases] => {
+                    let stored = [
+                        packed([keys, key_scales, key_biases], read)?,
+                        packed([values, value_scales, value_biases], read)?,
+                    ];
+                    attend_quantized(&self.input(group, &queries, &stored), self.scale, backend)?
+                }
+                _ => return Err(Exception::custom("a layer without its KV cache")),
+            });
         }
         let mut attended = match &attended[..] {
             [one] => one.clone(),
@@ -106,6 +99,44 @@ impl SelfAttention {
             attended = attended.multiply(sigmoid(gate.apply(x)?)?)?;
         }
         self.out.apply(&attended)
+    }
+
+    /// Writes the keys and values of `qkv` into the rows of a pass.
+    fn store(&self, qkv: &Array, pass: &Pass, kv: &mut KvSlabs) -> Result<(), Exception> {
+        let (layer, kv_heads) = (self.kept.layer as usize, self.kept.heads as i32);
+        let quantized;
+        // The arrays that hold keys and then values, and the first head of the keys.
+        let (sources, first_key) = if kv.is_quantized(layer) {
+            quantized = pack(&ops::slice(qkv, &[0, self.heads, 0], qkv.shape())?)?;
+            (&quantized[..], 0)
+        } else {
+            (std::slice::from_ref(qkv), self.heads)
+        };
+        for group in &pass.groups {
+            let halves = kv.layer(group.slab, layer).chunks_mut(sources.len());
+            for (slabs, first) in halves.zip([first_key, first_key + kv_heads]) {
+                for (slab, source) in slabs.iter_mut().zip(sources) {
+                    group.write(slab, &heads_of(source, group, first, kv_heads)?, self.has_window)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn input<'a, T>(
+        &'a self,
+        group: &'a Group,
+        queries: &'a Array,
+        [keys, values]: &'a [T; 2],
+    ) -> Attend<'a, T> {
+        Attend {
+            queries,
+            keys,
+            values,
+            mask: &group.view(self.has_window).mask,
+            sinks: self.sinks.as_ref(),
+            len: group.len,
+        }
     }
 
     /// Queries, keys and values as they are rotated and kept, `[N, heads, dim]`.
@@ -146,4 +177,14 @@ impl SelfAttention {
         let qkv = self.qkv.arrays().into_iter();
         qkv.chain(self.out.arrays()).chain(gate).collect()
     }
+}
+
+/// The tokens of a group in `[N, heads, width]`, and `count` of their heads.
+fn heads_of(array: &Array, group: &Group, first: i32, count: i32) -> Result<Array, Exception> {
+    let end = group.first + group.rows * group.len;
+    ops::slice(
+        array,
+        &[group.first, first, 0],
+        &[end, first + count, array.dim(2)],
+    )
 }

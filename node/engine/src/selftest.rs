@@ -133,6 +133,7 @@ fn cases(backend: &Backend, largest: Size) -> impl Iterator<Item = Case> + use<>
         experts::cases(),
         layers::cases(),
         attention::cases(),
+        attention::quantized_cases(),
         delta::cases(backend),
         encoder::cases(),
         sampling::cases(backend),

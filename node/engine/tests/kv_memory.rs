@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use mlx_rs::Dtype;
 use mlx_rs::memory::{active_memory, peak_memory, reset_peak_memory};
 use mlx_rs::transforms::eval;
 use pomona_engine::backend::Backend;
@@ -39,9 +40,9 @@ fn resize(kv: &mut KvSlabs, slab: SlabId, rows: u32, capacity: u32) {
 }
 
 /// Rows 0 and 2 decode while row 1 prefills: three groups write to one slab and read from it.
-fn a_step_copies_no_kv(model: &Decoder, kv: &mut KvSlabs) {
+fn a_step_copies_no_kv(model: &Decoder, kv: &mut KvSlabs, rows: u32) {
     let slab = SlabId::Shared(CAPACITY);
-    resize(kv, slab, 3, CAPACITY);
+    resize(kv, slab, rows, CAPACITY);
     let smallest = kv.arrays_of(slab).map(mlx_rs::Array::nbytes).min().unwrap();
     let before = settled_memory();
     reset_peak_memory().unwrap();
@@ -96,16 +97,56 @@ fn rows_take_what_the_scheduler_counts(kv: &mut KvSlabs) {
     );
 }
 
+fn tiny_folder(tiny: &str) -> ModelFolder {
+    ModelFolder::open(
+        &Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("tests/tiny")
+            .join(tiny),
+    )
+    .unwrap()
+}
+
+fn backend(dtype: Dtype, quantizes_kv: bool) -> Backend {
+    Backend {
+        dtype,
+        quantizes_kv,
+        ..Backend::detect()
+    }
+}
+
+/// A byte for each number, and a scale and a bias for 64 of them.
+fn rows_in_8_bits_take_less(folder: &ModelFolder) {
+    for (dtype, expected) in [(Dtype::Bfloat16, 0.531), (Dtype::Float32, 0.281)] {
+        let [plain, quantized] = [false, true].map(|quantizes_kv| {
+            let mut kv = KvSlabs::of(&folder.config, &backend(dtype, quantizes_kv));
+            let empty = settled_memory();
+            resize(&mut kv, SlabId::Own(1), 1, CAPACITY);
+            (settled_memory() - empty) as f64
+        });
+        assert!(
+            (quantized / plain - expected).abs() < 0.01,
+            "{dtype:?}: {quantized} of {plain} bytes"
+        );
+    }
+}
+
+fn kv_in_8_bits_keeps_to_its_memory() {
+    let folder = tiny_folder("wide128_llama");
+    rows_in_8_bits_take_less(&folder);
+    let model = loader::load(&folder, &backend(Backend::detect().dtype, true)).unwrap();
+    // More rows, so that even the scales are larger than a step's temporary arrays.
+    a_step_copies_no_kv(&model, &mut model.new_slabs(), 8);
+    rows_take_what_the_scheduler_counts(&mut model.new_slabs());
+}
+
 #[test]
 fn kv_is_updated_in_place_and_accounted_exactly() {
     for tiny in ["plain", "qwen3_5", "gemma3"] {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("tests/tiny")
-            .join(tiny);
-        let model = loader::load(&ModelFolder::open(&folder).unwrap(), &Backend::detect()).unwrap();
+        let model = loader::load(&tiny_folder(tiny), &Backend::detect()).unwrap();
         if tiny == "plain" {
-            a_step_copies_no_kv(&model, &mut model.new_slabs());
+            a_step_copies_no_kv(&model, &mut model.new_slabs(), 3);
         }
         rows_take_what_the_scheduler_counts(&mut model.new_slabs());
     }
+    kv_in_8_bits_keeps_to_its_memory();
 }

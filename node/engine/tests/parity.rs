@@ -4,6 +4,8 @@
 
 #[path = "harness/precision.rs"]
 mod precision;
+#[path = "parity/quantized_kv.rs"]
+mod quantized_kv;
 
 use std::path::PathBuf;
 

@@ -12,13 +12,13 @@ use crate::blocks::mask::Mask;
 
 /// Queries of `rows` rows with `len` tokens each, and the keys they see.
 #[derive(Debug)]
-pub struct Attend<'a> {
+pub struct Attend<'a, T = Array> {
     /// `[rows·len, heads, dim]`, rotated.
     pub queries: &'a Array,
     /// `[rows, kv_heads, seen, dim]`.
-    pub keys: &'a Array,
+    pub keys: &'a T,
     /// Has the same shape as `keys`.
-    pub values: &'a Array,
+    pub values: &'a T,
     /// Hides keys from queries.
     pub mask: &'a Mask,
     /// A score of each head that belongs to no key: heads may look at nothing (Xiao et al., 2023).
@@ -27,22 +27,37 @@ pub struct Attend<'a> {
     pub len: i32,
 }
 
+/// Keys or values in a form that products can read.
+pub(super) trait Operand {
+    /// `[rows, kv_heads, seen, dim]`.
+    fn dims(&self) -> [i32; 4];
+    /// Multiplies queries `[rows, kv_heads, n, dim]` with these keys.
+    fn scores(&self, queries: &Array) -> Result<Array, Exception>;
+    /// Multiplies weights `[rows, kv_heads, n, seen]` with these values.
+    fn weighted_sums(&self, weights: &Array) -> Result<Array, Exception>;
+}
+
+impl Operand for Array {
+    fn dims(&self) -> [i32; 4] {
+        [0, 1, 2, 3].map(|axis| self.dim(axis))
+    }
+
+    fn scores(&self, queries: &Array) -> Result<Array, Exception> {
+        queries.matmul(self.swap_axes(-1, -2)?)
+    }
+
+    fn weighted_sums(&self, weights: &Array) -> Result<Array, Exception> {
+        weights.matmul(self)
+    }
+}
+
 /// Gives `[rows·len, heads·dim]`.
-///
-/// On CPUs the query heads that share a key head become rows of one product: a third to an
-/// eighth of the BLAS calls of the generic path, which is most of what attention costs there.
 ///
 /// # Errors
 /// MLX refuses the shapes.
 pub fn attend(input: &Attend<'_>, scale: f32, backend: &Backend) -> Result<Array, Exception> {
-    let (rows, kv_heads, seen, dim) = (
-        input.keys.dim(0),
-        input.keys.dim(1),
-        input.keys.dim(2),
-        input.keys.dim(3),
-    );
+    let [rows, _, seen, dim] = input.keys.dims();
     let (heads, len) = (input.queries.dim(1), input.len);
-    let group = heads / kv_heads;
     let is_short_prompt =
         len > 1 && len * seen <= backend.small_attention && matches!(input.mask, Mask::Scores(_));
     if backend.uses(FastPath::FusedAttention) && !is_short_prompt {
@@ -60,6 +75,21 @@ pub fn attend(input: &Attend<'_>, scale: f32, backend: &Backend) -> Result<Array
             .transpose_axes(&[0, 2, 1, 3])?
             .reshape(&[rows * len, heads * dim]);
     }
+    attend_unfused(input, scale, backend)
+}
+
+/// As [`attend`], by two products. It does not take [`Mask::Causal`].
+///
+/// The query heads that share a key head become rows of one product: a third to an eighth of the BLAS calls of the
+/// generic path, which is most of what attention costs on CPUs.
+pub(super) fn attend_unfused<T: Operand>(
+    input: &Attend<'_, T>,
+    scale: f32,
+    backend: &Backend,
+) -> Result<Array, Exception> {
+    let [rows, kv_heads, seen, dim] = input.keys.dims();
+    let (heads, len) = (input.queries.dim(1), input.len);
+    let group = heads / kv_heads;
     // MLX widens everything after a product with a wider scalar.
     let scale = Array::from_f32(scale).as_dtype(input.queries.dtype())?;
     let queries = input
@@ -68,7 +98,7 @@ pub fn attend(input: &Attend<'_>, scale: f32, backend: &Backend) -> Result<Array
         .reshape(&[rows, len, kv_heads, group, dim])?
         .transpose_axes(&[0, 2, 3, 1, 4])?
         .reshape(&[rows, kv_heads, group * len, dim])?;
-    let mut scores = queries.matmul(input.keys.swap_axes(-1, -2)?)?;
+    let mut scores = input.keys.scores(&queries)?;
     if let Mask::Scores(mask) = input.mask {
         // The mask has one row a token; group and token share an axis, the token inner.
         scores = scores
@@ -81,13 +111,12 @@ pub fn attend(input: &Attend<'_>, scale: f32, backend: &Backend) -> Result<Array
         broadcast_to(&by_group, &[1, kv_heads, group, len])?.reshape(&[1, kv_heads, group * len, 1])
     });
     let attended = match sinks.transpose()? {
-        None if backend.is_gpu() => softmax_axis(&scores, -1, true)?.matmul(input.values)?,
+        None if backend.is_gpu() => input.values.weighted_sums(&softmax_axis(&scores, -1, true)?)?,
         // Divided last: values have fewer numbers than scores.
         None => {
             let weights = exp(&scores.subtract(max_axis(&scores, -1, true)?)?)?;
-            weights
-                .matmul(input.values)?
-                .divide(sum_axis(&weights, -1, true)?)?
+            let sums = input.values.weighted_sums(&weights)?;
+            sums.divide(sum_axis(&weights, -1, true)?)?
         }
         // Sums of many small numbers need more than 16 bits.
         Some(sinks) => {
@@ -95,8 +124,8 @@ pub fn attend(input: &Attend<'_>, scale: f32, backend: &Backend) -> Result<Array
             let highest = maximum(max_axis(&scores, -1, true)?, &sinks)?;
             let weights = exp(&scores.subtract(&highest)?)?;
             let all = sum_axis(&weights, -1, true)?.add(sinks.subtract(highest)?.exp()?)?;
-            let weights = weights.divide(all)?.as_dtype(input.values.dtype())?;
-            weights.matmul(input.values)?
+            let weights = weights.divide(all)?.as_dtype(queries.dtype())?;
+            input.values.weighted_sums(&weights)?
         }
     };
     attended

@@ -19,6 +19,19 @@ pub enum Mask {
     Scores(Array),
 }
 
+impl Mask {
+    /// The same for `len` queries and `seen` keys, in a form that needs no fused kernel.
+    pub(super) fn explicit(&self, len: i32, seen: i32, backend: &Backend) -> Result<Self, Exception> {
+        match self {
+            Self::All | Self::Scores(_) => Ok(self.clone()),
+            Self::Causal => {
+                let keys = Array::arange::<i32, i32>(0, seen, 1)?;
+                scores(&[(seen - len) as u32], len, &keys, None, backend)
+            }
+        }
+    }
+}
+
 /// Causal mask of rows with `len` queries each, from the positions `starts` on, over the keys of these positions. With
 /// a `window` each query sees at most that many of them.
 ///

@@ -6,6 +6,7 @@ use mlx_rs::error::Exception;
 use mlx_rs::{Array, Dtype};
 use pomona_store::DecoderConfig;
 
+use crate::blocks::quantized_attention::{NUMBERS_PER_WORD, group_size};
 use crate::ops;
 
 /// Axis of the positions of keys and values.
@@ -47,6 +48,9 @@ impl Part {
         if let Some(conv) = config.short_conv.as_ref().filter(|_| config.is_conv(layer)) {
             return vec![part(Kind::State, &[conv.kernel - 1, config.hidden_size], dtype)];
         }
+        if layer == config.mtp_state_layer() {
+            return vec![part(Kind::State, &[1, config.hidden_size], dtype)];
+        }
         let windows = config.windows.as_ref().filter(|_| config.has_window(layer));
         let kind = windows.map_or(Kind::Full, |windows| Kind::Ring {
             room: windows.room,
@@ -58,10 +62,46 @@ impl Part {
         }
     }
 
+    /// Width of a head of full-attention keys or values.
+    pub(super) fn full_width(&self) -> Option<i32> {
+        self.unit.last().copied().filter(|_| self.kind == Kind::Full)
+    }
+
+    /// The arrays that hold it in 8 bits: packed numbers, scales and biases. Windows and states stay as they are.
+    pub(super) fn quantized(&self) -> Vec<Self> {
+        let Some((dim, group)) = self.full_width().and_then(|dim| Some((dim, group_size(dim)?))) else {
+            return vec![self.clone()];
+        };
+        let part = |width, dtype| Self {
+            kind: self.kind,
+            unit: [&self.unit[..=POSITION_AXIS], &[width]].concat(),
+            dtype,
+        };
+        let by_group = part(dim / group, self.dtype);
+        vec![
+            part(dim / NUMBERS_PER_WORD, Dtype::Uint32),
+            by_group.clone(),
+            by_group,
+        ]
+    }
+
+    /// All that decides the meaning of its bytes in a payload.
+    pub(super) fn layout(&self) -> String {
+        let kind = match self.kind {
+            Kind::Full => "full".to_owned(),
+            Kind::Ring { window, .. } => format!("window {window}"),
+            Kind::State => "state".to_owned(),
+        };
+        format!("{kind} {:?} {:?};", self.unit, self.dtype)
+    }
+
     /// Bytes of one position of one row, or of its state.
     pub(super) fn unit_bytes(&self) -> u64 {
         let numbers: u64 = self.unit.iter().map(|dim| *dim as u64).product();
-        numbers * if self.dtype == Dtype::Float32 { 4 } else { 2 }
+        match self.dtype {
+            Dtype::Float32 | Dtype::Uint32 => numbers * 4,
+            _ => numbers * 2,
+        }
     }
 
     /// Number of positions that it stores of a row with this many tokens.

@@ -6,12 +6,24 @@ use crate::memory::{BudgetRule, GpuMemory};
 
 const GIB: u64 = 1 << 30;
 
-fn cost(config: &str) -> RowCost {
-    KvSlabs::new(&DecoderConfig::parse(config.as_bytes()).unwrap(), Dtype::Bfloat16).cost()
+fn parse(config: &str) -> DecoderConfig {
+    DecoderConfig::parse(config.as_bytes()).unwrap()
 }
 
-fn qwen35(layers: u32, value_heads: u32, kv_heads: u32) -> RowCost {
-    cost(&format!(
+fn slabs(config: &DecoderConfig, quantizes_kv: bool) -> KvSlabs {
+    let backend = Backend {
+        quantizes_kv,
+        ..Backend::metal()
+    };
+    KvSlabs::of(config, &backend)
+}
+
+fn cost(config: &DecoderConfig) -> RowCost {
+    slabs(config, false).cost()
+}
+
+fn qwen35(layers: u32, value_heads: u32, kv_heads: u32) -> DecoderConfig {
+    parse(&format!(
         r#"{{"model_type":"qwen3_5_text","hidden_size":4096,"num_hidden_layers":{layers},"intermediate_size":12288,
         "num_attention_heads":16,"num_key_value_heads":{kv_heads},"head_dim":256,"linear_num_value_heads":{value_heads},
         "linear_num_key_heads":16,"linear_key_head_dim":128,"linear_value_head_dim":128,"linear_conv_kernel_dim":4,
@@ -19,16 +31,16 @@ fn qwen35(layers: u32, value_heads: u32, kv_heads: u32) -> RowCost {
     ))
 }
 
-fn coder_30b() -> RowCost {
-    cost(
+fn coder_30b() -> DecoderConfig {
+    parse(
         r#"{"model_type":"qwen3_moe","hidden_size":2048,"num_hidden_layers":48,"intermediate_size":6144,
         "num_attention_heads":32,"num_key_value_heads":4,"head_dim":128,"num_experts":128,"num_experts_per_tok":8,
         "moe_intermediate_size":768,"rms_norm_eps":1e-6,"vocab_size":151936,"max_position_embeddings":262144}"#,
     )
 }
 
-fn gemma4_31b() -> RowCost {
-    cost(
+fn gemma4_31b() -> DecoderConfig {
+    parse(
         r#"{"model_type":"gemma4_text","hidden_size":5376,"num_hidden_layers":60,"intermediate_size":21504,
         "num_attention_heads":32,"num_key_value_heads":16,"head_dim":256,"num_global_key_value_heads":4,"global_head_dim":512,
         "sliding_window":1024,"sliding_window_pattern":6,"attention_k_eq_v":true,"num_kv_shared_layers":0,
@@ -53,28 +65,57 @@ fn context(cost: RowCost, billions: f64, memory: u64, gpu_limit: u64) -> u32 {
 
 #[test]
 fn ring_buffers_fit_32k_tokens_of_gemma_4_31b_in_4_gib() {
-    let cost = gemma4_31b();
+    let cost = cost(&gemma4_31b());
     let without_rings = 32_768 * (cost.token + cost.window.unwrap().token);
     assert_eq!((cost.of(32_768) >> 30, without_rings >> 30), (4, 27));
 }
 
 #[test]
 fn a_32_gb_mac_holds_an_agents_conversation_by_default() {
-    assert!(context(qwen35(64, 48, 4), 26.9, 32 * GIB, 24 * GIB) >= 100_000);
-    assert!(context(coder_30b(), 30.5, 32 * GIB, 24 * GIB) >= 60_000);
+    assert!(context(cost(&qwen35(64, 48, 4)), 26.9, 32 * GIB, 24 * GIB) >= 100_000);
+    assert!(context(cost(&coder_30b()), 30.5, 32 * GIB, 24 * GIB) >= 60_000);
+}
+
+#[test]
+fn only_full_attention_shrinks_in_8_bits() {
+    for config in [coder_30b(), qwen35(64, 48, 4), gemma4_31b()] {
+        let plain = cost(&config);
+        let token = plain.token * (64 + 2 * 2) / (64 * 2);
+        assert_eq!(slabs(&config, true).cost(), RowCost { token, ..plain });
+    }
+}
+
+#[test]
+fn layouts_differ_by_bits_type_and_layers() {
+    let config = qwen35(32, 32, 4);
+    let layouts = [
+        slabs(&config, false),
+        slabs(&config, true),
+        KvSlabs::new(&config, Dtype::Float16),
+        slabs(&qwen35(36, 32, 4), false),
+    ];
+    let layouts: std::collections::BTreeSet<String> = layouts.iter().map(KvSlabs::layout).collect();
+    assert_eq!(layouts.len(), 4);
+    assert!(layouts.contains(&KvSlabs::new(&config, Dtype::Bfloat16).layout()));
 }
 
 #[test]
 fn usable_contexts_match_the_manual() {
     let manual = include_str!("../../../../docs/models.md");
     let mut missing = Vec::new();
-    for (name, cost, billions) in [
+    let plain = [
         ("Qwen3.5-9B", qwen35(32, 32, 4), 9.0),
         ("Qwen3.5-27B", qwen35(64, 48, 4), 26.9),
         ("Qwen3.5-35B-A3B", qwen35(40, 32, 2), 34.7),
         ("Qwen3-Coder-30B-A3B", coder_30b(), 30.5),
         ("Gemma 4 31B", gemma4_31b(), 30.7),
-    ] {
+    ];
+    let quantized = [
+        ("Qwen3.5-27B, KV in 8 bits", qwen35(64, 48, 4), 26.9),
+        ("Qwen3-Coder-30B-A3B, KV in 8 bits", coder_30b(), 30.5),
+    ];
+    for (name, config, billions) in plain.into_iter().chain(quantized) {
+        let cost = slabs(&config, name.ends_with("8 bits")).cost();
         let macs = [(16, 9), (24, 9), (32, 8), (32, 9), (48, 9), (64, 9)];
         let cells = macs.map(|(memory, twelfths)| {
             match context(cost, billions, memory * GIB, memory * GIB * twelfths / 12) / 1000 {

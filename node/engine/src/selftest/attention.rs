@@ -8,8 +8,10 @@ use pomona_sched::KvSlot;
 use super::numbers::{Random, Tensor, add_scaled, dot, read, relative_error};
 use super::{Case, Size};
 use crate::backend::Backend;
+use crate::blocks::quantized::Quantized;
+use crate::blocks::quantized_attention::{attend_quantized, group_size, pack, packed};
 use crate::blocks::{Attend, attend};
-use crate::pass::{Pass, Span, Window};
+use crate::pass::{Group, Pass, Span, Window};
 
 /// The reference computes at most about this many tokens of a chunk.
 const CHECKED_TOKENS: usize = 32;
@@ -126,6 +128,29 @@ const OTHERS: [(&str, Size, Shape); 8] = [
     ("long chunk", Size::Large, shape(&[0], 1024).heads(2, 1, 256)),
 ];
 
+/// In 8 bits. Metal has products of their own for heads of 64 and 128, for several queries, and from 1,024 keys on.
+const QUANTIZED: [(&str, Size, Shape); 11] = [
+    ("ragged rows", Size::Short, RAGGED_ROWS.heads(8, 2, 128)),
+    (
+        "one row of 1,101 keys",
+        Size::Short,
+        shape(&[1100], 1).heads(12, 2, 256),
+    ),
+    ("chunk with sinks", Size::Short, CHUNK.with_sinks()),
+    ("short chunk", Size::Short, shape(&[30], 2).heads(16, 2, 128)),
+    ("equal rows", Size::Medium, EQUAL_ROWS),
+    ("ragged rows with sinks", Size::Medium, RAGGED_ROWS.with_sinks()),
+    ("ragged rows", Size::Medium, RAGGED_ROWS.heads(3, 3, 96)),
+    (
+        "one row of 8,301 keys",
+        Size::Medium,
+        shape(&[8300], 1).heads(8, 1, 128),
+    ),
+    ("one row", Size::Medium, shape(&[40], 1).heads(16, 2, 512)),
+    ("short chunk", Size::Medium, shape(&[1100], 4).heads(8, 2, 256)),
+    ("long chunk", Size::Medium, shape(&[700], 300).heads(6, 3, 128)),
+];
+
 pub(super) fn cases() -> Vec<Case> {
     let of_width = |dim| AT_EACH_WIDTH.map(|(name, size, shape)| (name, size, Shape { dim, ..shape }));
     let all = [64, 128, 256].into_iter().flat_map(of_width).chain(OTHERS);
@@ -133,11 +158,49 @@ pub(super) fn cases() -> Vec<Case> {
         .collect()
 }
 
-type Block = fn(&Attend<'_>, f32, &Backend) -> Result<Array, Exception>;
+pub(super) fn quantized_cases() -> Vec<Case> {
+    let case = |(name, size, shape): (&str, Size, Shape)| {
+        let measure = move |backend: &Backend| {
+            // One head at a time, as with a long context.
+            let backend = Backend {
+                max_dequantized_bytes: 0,
+                ..backend.clone()
+            };
+            let inputs = Inputs::new(shape).exact_in_8_bits();
+            inputs.measure(store_quantized, attend_quantized, &backend)
+        };
+        let name = format!("attention in 8 bits/width {}, {name}", shape.dim);
+        let paths = &[FastPath::FusedAttention, FastPath::QuantizedAttention];
+        Case::new(name, size, paths, measure)
+    };
+    QUANTIZED.map(case).into()
+}
+
+type Block<T = Array> = fn(&Attend<'_, T>, f32, &Backend) -> Result<Array, Exception>;
+/// Writes new keys or values into a slab, with a window or without, and gives what the group attends to.
+type Store<T> = fn(&Group, Array, &Array, bool) -> Result<T, Exception>;
+
+fn store(group: &Group, mut slab: Array, new: &Array, has_window: bool) -> Result<Array, Exception> {
+    group.write(&mut slab, new, has_window)?;
+    group.read(&slab, has_window)
+}
+
+fn store_quantized(
+    group: &Group,
+    slab: Array,
+    new: &Array,
+    has_window: bool,
+) -> Result<Quantized, Exception> {
+    let mut slabs = pack(&slab)?;
+    for (slab, new) in slabs.iter_mut().zip(pack(new)?) {
+        group.write(slab, &new, has_window)?;
+    }
+    packed(slabs.each_ref(), |slab| group.read(slab, has_window))
+}
 
 pub(super) fn case(name: &str, size: Size, shape: Shape, block: Block) -> Case {
     let name = format!("attention/width {}, {name}", shape.dim);
-    let measure = move |backend: &Backend| Inputs::new(shape).measure(block, backend);
+    let measure = move |backend: &Backend| Inputs::new(shape).measure(store, block, backend);
     Case::new(name, size, &[FastPath::FusedAttention], measure)
 }
 
@@ -180,7 +243,21 @@ impl Inputs {
         }
     }
 
-    fn measure(&self, block: Block, backend: &Backend) -> Result<f64, Exception> {
+    /// Lets each group of keys and values span 255 steps of a power of two, which differs between groups.
+    fn exact_in_8_bits(mut self) -> Self {
+        let size = group_size(self.shape.dim as i32).map_or(self.shape.dim, |size| size as usize);
+        let mut random = Random::default();
+        for tensor in self.slabs.iter_mut().chain(&mut self.new) {
+            for group in tensor.numbers.chunks_exact_mut(size) {
+                group[..2].copy_from_slice(&[-1.0, 127.0 / 128.0]);
+                let factor = [1.0, -1.0, 0.5, -0.5][random.bits(2) as usize];
+                group.iter_mut().for_each(|number| *number *= factor);
+            }
+        }
+        self
+    }
+
+    fn measure<T>(&self, store: Store<T>, block: Block<T>, backend: &Backend) -> Result<f64, Exception> {
         let Shape {
             dim,
             heads,
@@ -189,7 +266,7 @@ impl Inputs {
             ..
         } = self.shape;
         let tokens = starts.len() * len;
-        let got = read(&self.on_device(block, backend)?, &[tokens, heads * dim])?;
+        let got = read(&self.on_device(store, block, backend)?, &[tokens, heads * dim])?;
         let mut worst = 0.0f64;
         for token in (0..tokens).rev().step_by(len.div_ceil(CHECKED_TOKENS)) {
             for (head, got) in got.row(token).chunks_exact(dim).enumerate() {
@@ -199,7 +276,7 @@ impl Inputs {
         Ok(worst)
     }
 
-    fn on_device(&self, block: Block, backend: &Backend) -> Result<Array, Exception> {
+    fn on_device<T>(&self, store: Store<T>, block: Block<T>, backend: &Backend) -> Result<Array, Exception> {
         let Shape {
             starts, len, window, ..
         } = self.shape;
@@ -215,9 +292,8 @@ impl Inputs {
         let pass = Pass::new(spans, Array::from_f32(0.0), &[], window, backend)?;
         let (group, has_window) = (&pass.groups[0], window.is_some());
         let view = |part: usize| {
-            let mut slab = self.slabs[part].array(backend.dtype)?;
-            group.write(&mut slab, &self.new[part].array(backend.dtype)?, has_window)?;
-            group.read(&slab, has_window)
+            let slab = self.slabs[part].array(backend.dtype)?;
+            store(group, slab, &self.new[part].array(backend.dtype)?, has_window)
         };
         let sinks = self.sinks.array(backend.dtype)?;
         let input = Attend {
