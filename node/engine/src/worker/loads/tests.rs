@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use pomona_common::protocol::engine::{DiskCacheSettings, ModelOptions};
 use pomona_common::{EngineKnobs, Generation, ModelName};
 
+use crate::decoder::mtp::fixture::with_head;
 use crate::worker::harness::{Answer, Engine, biased, generation, letters, with_long_context};
 
 /// The window before this position lies across the end of the rings.
@@ -87,6 +88,31 @@ fn caches_and_speculation_change_no_answer_in_8_bits() {
         accepted += from_memory.reuse.accepted_tokens;
     }
     assert!((1..drafted).contains(&accepted), "{accepted} of {drafted} drafts");
+}
+
+#[test]
+fn an_mtp_head_drafts_from_kv_in_8_bits() {
+    let model = with_head("qwen3_5", |_| {});
+    let [plain, drafted] = [false, true].map(|speculates| {
+        let mut engine = Engine::without_model(speculates, false, Some(3));
+        engine.load(model.path(), options(Some(8))).unwrap();
+        let lane = engine.worker.lanes.values().next().unwrap();
+        assert!(
+            !speculates
+                || lane
+                    .kv
+                    .is_quantized(lane.decoder.config.mtp_attention_layer() as usize)
+        );
+        // Without repetitions, so that the first drafts are the head's.
+        let prompt = Vec::from_iter(10..90);
+        let answer = engine.run(vec![generation(&prompt, biased(2.0, 1))]).remove(0);
+        assert_eq!(answer.reuse.drafted_tokens > 0, speculates);
+        answer
+    });
+    assert!(
+        drafted.tokens == plain.tokens && largest_difference(&drafted, &plain) < LOGPROB_TOLERANCE,
+        "{drafted:?} is not {plain:?}"
+    );
 }
 
 #[test]
