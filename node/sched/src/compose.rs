@@ -6,6 +6,7 @@ use std::time::Duration;
 use pomona_common::{Class, ModelName};
 
 use crate::admission::window_left;
+use crate::draft_depth::Drafting;
 use crate::scheduler::{Decision, Scheduler};
 use crate::sequence::{Sequence, SequenceId};
 use crate::step::{RowWork, Step};
@@ -88,6 +89,7 @@ fn begin(scheduler: &Scheduler, tier: Tier, model: ModelName, rides: [bool; Tier
         model,
         rows,
         paused,
+        drafting: Drafting::default(),
     }
 }
 

@@ -1,16 +1,30 @@
-//! Chooses how many tokens to draft, from the measured times of steps: what a wider step costs depends on model, device
-//! and context.
+//! Chooses where drafts come from and how many, from measured times and acceptance: what a wider step costs depends on
+//! model, device and context.
+//!
+//! Forecasts can be wrong, so each source also has a credit, counted in plain steps. It gains what the source's drafts
+//! save and [`LOSS_SHARE`] of every step, and pays what they waste. A source without credit does not draft.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Depths that are compared. With the last token, steps are a power of two wide.
-const DEPTHS: [u32; 5] = [1, 3, 7, 15, 31];
-/// Least expected gain. Below it, drafts do not repay the interrupted pipeline of a GPU.
-const MIN_GAIN: f64 = 1.15;
-/// Assumed cost of doubling the drafts where that is not measured: low, so that it is tried.
+/// Running sequences beyond which no drafter runs: it drafts for one after the other.
+pub const MAX_DRAFTER_SEQUENCES: usize = 2;
+/// Share of the decode time that one source may lose in the long run.
+const LOSS_SHARE: f64 = 0.01;
+/// Greatest debt in steps, so that one stall of the machine does not stop drafts for long.
+const MAX_DEBT_STEPS: f64 = 8.0;
+/// Assumed cost of doubling a step's width where that is not measured: low, so that it is tried.
 const ASSUMED_GROWTH: f64 = 1.15;
-/// Steps after which a time is forgotten, so that a depth that did not pay is tried again.
+/// Assumed time of a drafter for one token, as a share of a plain step.
+const ASSUMED_DRAFTING_SHARE: f64 = 0.1;
+/// Assumed chance that a drafter's token is accepted, and the number of tokens over which that is averaged.
+const ASSUMED_ACCEPTANCE: f64 = 0.7;
+const ACCEPTANCE_MEMORY: f64 = 32.0;
+/// Chance below which a drafter does not pay on any device, whatever noisy times say.
+const MIN_ACCEPTANCE: f64 = 0.25;
+/// Samples before a time counts. The first of a new shape includes the loading of its kernels.
+const MIN_SAMPLES: u32 = 2;
+/// Steps after which a measurement is forgotten, so that drafts that did not pay are tried again.
 const MEASUREMENT_LIFETIME_STEPS: u64 = 512;
 /// Contexts below twice this many tokens cost about the same.
 const SHORT_CONTEXT: u64 = 1024;
@@ -22,6 +36,58 @@ pub enum DraftDepth {
     UpTo(u32),
     /// Whatever they cost, for tests that must not depend on times.
     Fixed(u32),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Source {
+    /// The n-gram lookup.
+    Lookup,
+    /// An MTP head or a draft model, which the engine runs.
+    Drafter,
+}
+
+struct Rules {
+    /// Depths that are compared.
+    depths: &'static [u32],
+    /// Least expected gain.
+    min_gain: f64,
+    /// Credit at first, and at most.
+    max_credit: f64,
+    /// Credit from which it drafts again after a debt.
+    resume_credit: f64,
+}
+
+impl Source {
+    fn rules(self) -> Rules {
+        match self {
+            Self::Lookup => Rules {
+                // With the last token, steps are a power of two wide.
+                depths: &[1, 3, 7, 15, 31],
+                // A single draft also interrupts the pipeline of a GPU for the step after it.
+                min_gain: 1.15,
+                max_credit: 8.0,
+                resume_credit: 0.0,
+            },
+            Self::Drafter => Rules {
+                depths: &[1, 2, 3, 5, 7],
+                min_gain: 1.05,
+                max_credit: 16.0,
+                // A draft model has to catch up before it gains anything.
+                resume_credit: 8.0,
+            },
+        }
+    }
+}
+
+/// The part that speculation has in a step.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Drafting {
+    /// The source that pays for the step; `None` for a plain one.
+    pub(crate) source: Option<Source>,
+    /// Time in which the drafter caught up with the text.
+    pub catch_up: Duration,
+    /// Time in which it drafted.
+    pub took: Duration,
 }
 
 /// Key of steps that take about equally long without drafts.
@@ -40,74 +106,200 @@ impl Load {
     }
 }
 
-/// Drafts of all rows of a step at one depth.
+/// Drafts of all rows of a step, and the number that is or will probably be accepted.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Forecast {
+pub(crate) struct Drafts {
     pub(crate) drafted: u32,
     pub(crate) accepted: f64,
 }
 
-/// Times of one model's decode steps.
-#[derive(Debug, Clone)]
-pub(crate) struct DepthChooser {
-    depth: DraftDepth,
-    steps: u64,
-    /// By load and [`level`]: seconds, and the step that last measured them.
-    times: BTreeMap<(Load, u32), (f64, u64)>,
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Plan {
+    pub(crate) source: Source,
+    pub(crate) depth: u32,
+    /// Expected tokens a second, relative to plain steps.
+    pub(crate) gain: f64,
 }
 
-/// 0 without drafts, and one more for each doubling.
-fn level(drafted: u32) -> u32 {
-    drafted.checked_ilog2().map_or(0, |log| log + 1)
+/// Work that is timed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Work {
+    /// A step of the model with so many drafts.
+    Step(u32),
+    /// One token of the drafter.
+    Draft,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Timing {
+    seconds: f64,
+    samples: u32,
+    /// The step of the latest sample.
+    step: u64,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Credit {
+    steps: f64,
+    is_exhausted: bool,
+}
+
+/// Measurements of one model's decode steps.
+#[derive(Debug, Clone)]
+pub(crate) struct DepthChooser {
+    pub(crate) depth: DraftDepth,
+    pub(crate) has_drafter: bool,
+    /// Source for which the last step did not queue the next one ahead.
+    pub(crate) expected: Option<Source>,
+    steps: u64,
+    times: BTreeMap<(Load, Work), Timing>,
+    /// By source.
+    credits: [Credit; 2],
+    /// Chance that a token of the drafter is accepted, and the step that last measured it.
+    acceptance: (f64, u64),
 }
 
 impl DepthChooser {
     pub(crate) fn new(depth: DraftDepth) -> Self {
+        let credit = |source: Source| Credit {
+            steps: source.rules().max_credit,
+            is_exhausted: false,
+        };
         Self {
             depth,
+            has_drafter: false,
+            expected: None,
             steps: 0,
             times: BTreeMap::new(),
+            credits: [Source::Lookup, Source::Drafter].map(credit),
+            acceptance: (ASSUMED_ACCEPTANCE, 0),
         }
     }
 
-    /// Learns from a decode step with so many drafts.
-    pub(crate) fn note(&mut self, load: Load, drafted: u32, took: Duration) {
-        let seen = took.as_secs_f64();
-        let seconds = match self.seconds(load, level(drafted)) {
-            // A step is slow by accident more often than fast.
-            Some(known) if seen > known => (3.0 * known + seen.min(2.0 * known)) / 4.0,
-            Some(known) => known.midpoint(seen),
-            None => seen,
-        };
+    /// Learns from a decode step; `took` includes the drafting.
+    pub(crate) fn note(&mut self, load: Load, drafting: Drafting, drafts: Drafts, took: Duration) {
         self.steps += 1;
-        if seconds > 0.0 {
-            self.times.insert((load, level(drafted)), (seconds, self.steps));
+        let saved = self.seconds(load, Work::Step(0)).map_or(0.0, |plain| {
+            1.0 + drafts.accepted / load.rows as f64 - took.as_secs_f64() / plain
+        });
+        for (source, credit) in [Source::Lookup, Source::Drafter]
+            .into_iter()
+            .zip(&mut self.credits)
+        {
+            let rules = source.rules();
+            let own = if drafting.source == Some(source) {
+                saved
+            } else {
+                0.0
+            };
+            credit.steps = (credit.steps + LOSS_SHARE + own).clamp(-MAX_DEBT_STEPS, rules.max_credit);
+            credit.is_exhausted = credit.steps
+                < if credit.is_exhausted {
+                    rules.resume_credit
+                } else {
+                    0.0
+                };
+        }
+        // A step that waited for drafts in vain is slower than a plain one.
+        if drafts.drafted > 0 || drafting.source.is_none() {
+            let of_model = took.saturating_sub(drafting.catch_up + drafting.took);
+            self.record(load, Work::Step(drafts.drafted), of_model);
+        }
+        if drafts.drafted > 0 && drafting.source == Some(Source::Drafter) {
+            self.record(load, Work::Draft, drafting.took / drafts.drafted);
         }
     }
 
-    fn seconds(&self, load: Load, level: u32) -> Option<f64> {
-        let (seconds, step) = self.times.get(&(load, level))?;
-        (self.steps - step < MEASUREMENT_LIFETIME_STEPS).then_some(*seconds)
+    /// Learns from the drafter's tokens for one row. Those after the first wrong one say nothing.
+    pub(crate) fn note_acceptance(&mut self, drafted: usize, accepted: usize) {
+        for nth in 0..drafted.min(accepted + 1) {
+            let (chance, seen) = (self.acceptance(), f64::from(u8::from(nth < accepted)));
+            self.acceptance = (chance + (seen - chance) / ACCEPTANCE_MEMORY, self.steps);
+        }
     }
 
-    /// The depth up to `most` with the most expected tokens a second. It is 0 until a step without drafts is measured.
-    pub(crate) fn choose(&self, load: Load, most: u32, forecast: impl Fn(u32) -> Forecast) -> u32 {
-        let most = match self.depth {
-            DraftDepth::Fixed(depth) => return depth.min(most),
-            DraftDepth::UpTo(limit) => limit.min(most),
+    fn acceptance(&self) -> f64 {
+        let (chance, step) = self.acceptance;
+        if self.is_recent(step) {
+            chance
+        } else {
+            ASSUMED_ACCEPTANCE
+        }
+    }
+
+    /// Expected number of accepted tokens, of `depth` from the drafter.
+    pub(crate) fn expected_of_drafter(&self, depth: u32) -> f64 {
+        (1..=depth as i32).map(|nth| self.acceptance().powi(nth)).sum()
+    }
+
+    fn is_recent(&self, step: u64) -> bool {
+        self.steps - step < MEASUREMENT_LIFETIME_STEPS
+    }
+
+    fn timing(&self, load: Load, work: Work) -> Option<Timing> {
+        let timing = self.times.get(&(load, work))?;
+        self.is_recent(timing.step).then_some(*timing)
+    }
+
+    fn record(&mut self, load: Load, work: Work, took: Duration) {
+        let (seen, known) = (took.as_secs_f64(), self.timing(load, work));
+        let seconds = match known {
+            None => seen,
+            Some(known) if known.samples < MIN_SAMPLES => known.seconds.min(seen),
+            // A step is slow by accident more often than fast.
+            Some(Timing { seconds, .. }) if seen > seconds => (3.0 * seconds + seen.min(2.0 * seconds)) / 4.0,
+            Some(known) => known.seconds.midpoint(seen),
         };
-        let Some(plain) = self.seconds(load, 0) else {
-            return 0;
+        let timing = Timing {
+            seconds,
+            samples: known.map_or(1, |known| known.samples.saturating_add(1)),
+            step: self.steps,
         };
-        let (mut best, mut best_gain) = (0, MIN_GAIN);
-        for depth in DEPTHS.map(|depth| depth.min(most)) {
-            let Forecast { drafted, accepted } = forecast(depth);
-            let seconds = (1..=level(drafted)).fold(plain, |narrower, level| {
-                self.seconds(load, level).unwrap_or(narrower * ASSUMED_GROWTH)
-            });
+        if seconds > 0.0 {
+            self.times.insert((load, work), timing);
+        }
+    }
+
+    fn seconds(&self, load: Load, work: Work) -> Option<f64> {
+        let timing = self.timing(load, work)?;
+        (timing.samples >= MIN_SAMPLES).then_some(timing.seconds)
+    }
+
+    /// Time of a step with drafts: measured, or assumed from the next narrower one that is.
+    fn step_seconds(&self, load: Load, drafted: u32) -> Option<f64> {
+        let width = |drafted: u32| load.rows as f64 + f64::from(drafted);
+        (0..=drafted).rev().find_map(|narrower| {
+            let seconds = self.seconds(load, Work::Step(narrower))?;
+            Some(seconds * ASSUMED_GROWTH.powf((width(drafted) / width(narrower)).log2()))
+        })
+    }
+
+    /// The depth up to `most` with the most expected tokens a second, if that pays and plain steps are measured.
+    pub(crate) fn choose(
+        &self,
+        load: Load,
+        source: Source,
+        most: u32,
+        forecast: impl Fn(u32) -> Drafts,
+    ) -> Option<Plan> {
+        let is_mostly_wrong = source == Source::Drafter && self.acceptance() < MIN_ACCEPTANCE;
+        if self.credits[source as usize].is_exhausted || is_mostly_wrong {
+            return None;
+        }
+        let (rules, plain) = (source.rules(), self.seconds(load, Work::Step(0))?);
+        let each_draft = match source {
+            Source::Lookup => 0.0,
+            Source::Drafter => self
+                .seconds(load, Work::Draft)
+                .unwrap_or(ASSUMED_DRAFTING_SHARE * plain),
+        };
+        let mut best: Option<Plan> = None;
+        for depth in rules.depths.iter().map(|depth| most.min(*depth)) {
+            let Drafts { drafted, accepted } = forecast(depth);
+            let seconds = self.step_seconds(load, drafted)? + f64::from(drafted) * each_draft;
             let gain = (1.0 + accepted / load.rows as f64) * plain / seconds;
-            if gain > best_gain {
-                (best, best_gain) = (depth, gain);
+            if gain > best.map_or(rules.min_gain, |best| best.gain) {
+                best = Some(Plan { source, depth, gain });
             }
         }
         best
@@ -121,13 +313,18 @@ mod tests {
     /// The depths of `steps` steps of one row, whose drafts continue with this chance and take `ms` by depth.
     fn depths(limit: u32, chance: f64, steps: usize, ms: impl Fn(u32) -> u64) -> Vec<u32> {
         let (mut chooser, load) = (DepthChooser::new(DraftDepth::UpTo(limit)), Load::new(1, 500));
-        let forecast = |drafted: u32| Forecast {
+        let forecast = |drafted: u32| Drafts {
             drafted,
             accepted: (1..=drafted as i32).map(|nth| chance.powi(nth)).sum(),
         };
         let step = |_| {
-            let depth = chooser.choose(load, u32::MAX, forecast);
-            chooser.note(load, depth, Duration::from_millis(ms(depth)));
+            let plan = chooser.choose(load, Source::Lookup, limit, forecast);
+            let depth = plan.map_or(0, |plan| plan.depth);
+            let drafting = Drafting {
+                source: plan.map(|plan| plan.source),
+                ..Drafting::default()
+            };
+            chooser.note(load, drafting, forecast(depth), Duration::from_millis(ms(depth)));
             depth
         };
         (0..steps).map(step).collect()
@@ -139,15 +336,28 @@ mod tests {
         assert_eq!(depths(31, 0.98, 20, cheap)[19], 31);
         assert_eq!(depths(4, 0.98, 20, cheap)[19], 4);
         assert_eq!(depths(31, 0.05, 20, cheap), [0; 20]);
-        let slow_beyond_7 = |depth: u32| if depth > 7 { 900 } else { cheap(depth) };
+        let slow_beyond_7 = |depth: u32| if depth > 7 { 500 } else { cheap(depth) };
         assert_eq!(depths(31, 0.98, 20, slow_beyond_7)[19], 7);
     }
 
     #[test]
     fn drafts_that_do_not_pay_stop_and_are_tried_again() {
-        let depths = depths(31, 0.9, 1000, |depth| 50 * (1 + u64::from(depth)));
-        assert!(depths[10..500].iter().all(|depth| *depth == 0));
+        let depths = depths(7, 0.9, 1000, |depth| 50 * (1 + u64::from(depth)));
+        assert!(depths[10..500].iter().all(|depth| *depth == 0), "{depths:?}");
         assert!(depths[500..].iter().any(|depth| *depth > 0));
-        assert!(depths.iter().filter(|depth| **depth > 0).count() <= 2 * DEPTHS.len());
+        assert!(depths.iter().filter(|depth| **depth > 0).count() <= 12);
+    }
+
+    #[test]
+    fn a_slow_first_step_of_a_width_is_ignored() {
+        let is_first = std::cell::Cell::new(true);
+        let ms = |depth: u32| {
+            if depth == 7 && is_first.replace(false) {
+                500
+            } else {
+                50
+            }
+        };
+        assert_eq!(depths(7, 0.9, 10, ms)[2..], [7; 8]);
     }
 }

@@ -32,20 +32,23 @@
 //! continued in a larger one before anything else is admitted. When a more urgent class needs their slot or memory,
 //! batch sequences return to the queue; they lose no token. Small sequences overtake one that waits for memory.
 //!
-//! **Drafts.** A step in which all rows decode may also feed tokens that an n-gram lookup expects
-//! ([`Scheduler::add_drafts`]). It is sliced like any other of its tier, and no wider than a short prompt.
+//! **Drafts.** A step in which all rows decode may also feed tokens that an n-gram lookup or the model's drafter
+//! expects ([`Scheduler::add_drafts`]). It is sliced like any other of its tier, and no wider than a short prompt. The
+//! drafter's own time comes before the first slice.
 //!
 //! **The KV cache** (`kv_cache.rs`) holds running and cached rows under one budget. It decides every allocation, copy
 //! and checkpoint, which the engine carries out as [`KvOp`]s.
 //!
-//! **The disk.** A turn that ends leaves a [`SavePlan`]. Until it is saved, a long prompt that would evict rows waits, for
-//! at most ten seconds. A sequence whose prefix comes from disk has its slot and row, but takes part in no step.
+//! **The disk.** A turn that ends leaves a [`SavePlan`]. While it is being saved, a long prompt that would evict rows waits,
+//! for at most a minute. A sequence whose prefix comes from disk or from another node has its slot and row, but takes
+//! part in no step.
 #![forbid(unsafe_code)]
 
 mod admission;
 mod chunk;
 mod compose;
 mod draft_depth;
+mod fetch;
 mod kv_cache;
 mod kv_pool;
 mod lookup;
@@ -60,7 +63,8 @@ mod turns;
 
 pub use admission::Admission;
 pub use chunk::PrefillCost;
-pub use draft_depth::DraftDepth;
+pub use draft_depth::{DraftDepth, Drafting, MAX_DRAFTER_SEQUENCES};
+pub use fetch::{FetchProgress, MIN_FETCHED_TOKENS};
 pub use kv_cache::{BLOCK_TOKENS, KvSource, SavePlan, budget_for_context, restore_target, usable_context};
 pub use kv_pool::{CheckpointId, KvOp, KvSlot, SlabId};
 pub use row_cost::{RowCost, WindowCost};

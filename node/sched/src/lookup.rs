@@ -103,6 +103,11 @@ impl Lookup {
         earlier
     }
 
+    /// Whether the last tokens occurred before, so many of them that it is no coincidence.
+    pub(crate) fn has_long_match(&self) -> bool {
+        self.current.is_some_and(|found| found.len >= ORDERS[1])
+    }
+
     /// Expected number of accepted tokens of a draft; `None` without a match.
     pub(crate) fn expected(&self, depth: u32) -> Option<f64> {
         let len = self.current?.len;

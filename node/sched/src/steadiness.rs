@@ -202,6 +202,7 @@ mod tests {
             tier: Tier::Batch,
             rows: (0..u64::from(rows)).map(row).collect(),
             paused: Vec::new(),
+            drafting: crate::Drafting::default(),
             model,
         })
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use pomona_common::protocol::engine::PromptStep;
 use pomona_common::{Class, ModelName};
 
+use crate::draft_depth::Drafting;
 use crate::kv_pool::KvSlot;
 use crate::sequence::SequenceId;
 use crate::tier::Tier;
@@ -21,6 +22,7 @@ pub struct Step {
     pub rows: Vec<RowWork>,
     /// Running sequences of this model that take no part.
     pub paused: Vec<SequenceId>,
+    pub drafting: Drafting,
 }
 
 impl Step {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use pomona_common::ModelName;
 
 use super::Scheduler;
-use crate::draft_depth::{DepthChooser, DraftDepth, Forecast, Load};
+use crate::draft_depth::{DepthChooser, DraftDepth, Drafts, Load, MAX_DRAFTER_SEQUENCES, Plan, Source};
 use crate::lookup::Lookup;
 use crate::sequence::{Phase, SequenceId};
 use crate::step::{RowWork, Step};
@@ -21,15 +21,28 @@ impl Scheduler {
         self.speculates = is_on;
     }
 
+    pub fn speculates(&self) -> bool {
+        self.speculates
+    }
+
     /// Lets the steps of a model have drafts.
     pub fn set_draft_depth(&mut self, model: &ModelName, depth: DraftDepth) {
         self.depths.insert(model.clone(), DepthChooser::new(depth));
     }
 
-    /// Adds drafts to a new step where they pay. [`Scheduler::accept_drafts`] has to precede its completion.
-    pub fn add_drafts(&mut self, step: &mut Step) {
+    /// Sets whether the engine has a drafter for a model: an MTP head or a draft model.
+    pub fn set_drafter(&mut self, model: &ModelName, has_drafter: bool) {
+        if let Some(chooser) = self.depths.get_mut(model) {
+            chooser.has_drafter = has_drafter;
+        }
+    }
+
+    /// Adds the lookup's drafts to a new step where they pay. Where the drafter pays more, returns the depth for each
+    /// row instead: the engine adds at most so many drafts, and their time to [`Step::drafting`].
+    /// [`Scheduler::accept_drafts`] has to precede the step's completion.
+    pub fn add_drafts(&mut self, step: &mut Step) -> Vec<u32> {
         if !self.may_draft(step) {
-            return;
+            return Vec::new();
         }
         let mut is_ahead = false;
         for row in &step.rows {
@@ -40,28 +53,51 @@ impl Scheduler {
                 is_ahead |= sequence.is_ahead;
             }
         }
+        let plan = self.plan_drafts(step);
+        if let Some(chooser) = self.depths.get_mut(&step.model) {
+            step.drafting.source = std::mem::replace(&mut chooser.expected, plan.map(|plan| plan.source));
+        }
         // A step that was queued ahead is computed already.
-        let depth = if is_ahead { 0 } else { self.draft_depth(step) };
+        let Some(Plan { source, depth, .. }) = plan.filter(|_| !is_ahead) else {
+            return Vec::new();
+        };
+        step.drafting.source = Some(source);
+        let depth_of = |row: &RowWork| depth.min(self.room_for_drafts(row));
+        if source == Source::Drafter {
+            return step.rows.iter().map(depth_of).collect();
+        }
         for row in &mut step.rows {
-            if let Some(sequence) = self.sequences.get(&row.id)
-                && let Some(lookup) = &sequence.lookup
-            {
-                row.drafts = lookup.draft(&sequence.tokens, depth.min(self.room_for_drafts(row)));
+            if let Some(lookup) = self.lookup(row) {
+                row.drafts = lookup.draft(&self.sequences[&row.id].tokens, depth_of(row));
             }
         }
+        Vec::new()
     }
 
     /// Whether drafts pay for the rows of this step, so that the next one should not be queued ahead without them.
     pub fn expects_drafts(&self, step: &Step) -> bool {
-        self.may_draft(step) && self.draft_depth(step) > 0
+        self.may_draft(step) && self.plan_drafts(step).is_some()
     }
 
-    /// Records the time of a whole step, before [`Scheduler::accept_drafts`].
-    pub fn note_step_time(&mut self, step: &Step, took: Duration) {
+    /// Records the time of a whole step, drafting included, before [`Scheduler::accept_drafts`].
+    pub fn note_step_time(&mut self, step: &Step, took: Duration, accepted: impl Fn(SequenceId) -> usize) {
         if self.may_draft(step)
             && let Some(chooser) = self.depths.get_mut(&step.model)
         {
-            chooser.note(Load::new(step.rows.len(), step.context()), step.drafted(), took);
+            let mut drafts = Drafts::default();
+            for row in step.rows.iter().filter(|row| !row.drafts.is_empty()) {
+                drafts.drafted += row.drafts.len() as u32;
+                drafts.accepted += accepted(row.id) as f64;
+                if step.drafting.source == Some(Source::Drafter) {
+                    chooser.note_acceptance(row.drafts.len(), accepted(row.id));
+                }
+            }
+            chooser.note(
+                Load::new(step.rows.len(), step.context()),
+                step.drafting,
+                drafts,
+                took,
+            );
         }
     }
 
@@ -98,113 +134,64 @@ impl Scheduler {
         self.left(row.id).saturating_sub(1).min(in_row)
     }
 
-    fn draft_depth(&self, step: &Step) -> u32 {
-        let delays_editor = !step.is_interruptible() && self.now < self.editor_active_until;
-        let most = match delays_editor || self.sequences.len() > 1 {
+    fn lookup(&self, row: &RowWork) -> Option<&Lookup> {
+        self.sequences.get(&row.id)?.lookup.as_ref()
+    }
+
+    /// Greatest depth that does not make others wait for long.
+    fn max_depth(&self, step: &Step, source: Source) -> u32 {
+        let is_unsliced = source == Source::Drafter || !step.is_interruptible();
+        match (is_unsliced && self.now < self.editor_active_until) || self.sequences.len() > 1 {
             true => SHARED_DEPTH,
             false => u32::MAX,
+        }
+    }
+
+    /// The source and depth with the most expected tokens a second; `None` for a plain step.
+    fn plan_drafts(&self, step: &Step) -> Option<Plan> {
+        let chooser = self.depths.get(&step.model)?;
+        let has_drafter = chooser.has_drafter && self.running().count() <= MAX_DRAFTER_SEQUENCES;
+        let limit = match chooser.depth {
+            DraftDepth::UpTo(limit) => limit,
+            DraftDepth::Fixed(depth) => return self.fixed_plan(step, depth, has_drafter),
         };
-        let forecast = |depth: u32| {
-            let mut forecast = Forecast::default();
+        let forecast = |source: Source, depth: u32| {
+            let mut drafts = Drafts::default();
             for row in &step.rows {
                 let depth = depth.min(self.room_for_drafts(row));
-                let lookup = self.sequences.get(&row.id).and_then(|one| one.lookup.as_ref());
-                if let Some(accepted) = lookup.and_then(|lookup| lookup.expected(depth)) {
-                    forecast.drafted += depth;
-                    forecast.accepted += accepted;
+                let expected = match source {
+                    Source::Lookup => self.lookup(row).and_then(|lookup| lookup.expected(depth)),
+                    Source::Drafter => Some(chooser.expected_of_drafter(depth)),
+                };
+                if let Some(accepted) = expected {
+                    drafts.drafted += depth;
+                    drafts.accepted += accepted;
                 }
             }
-            forecast
+            drafts
         };
         let load = Load::new(step.rows.len(), step.context());
-        let chooser = self.depths.get(&step.model);
-        chooser.map_or(0, |chooser| chooser.choose(load, most, forecast))
+        let plan = |source: Source| {
+            let most = limit.min(self.max_depth(step, source));
+            chooser.choose(load, source, most, |depth| forecast(source, depth))
+        };
+        let sources = std::iter::once(Source::Lookup).chain(has_drafter.then_some(Source::Drafter));
+        sources.filter_map(plan).max_by(|a, b| a.gain.total_cmp(&b.gain))
+    }
+
+    fn fixed_plan(&self, step: &Step, depth: u32, has_drafter: bool) -> Option<Plan> {
+        let mut lookups = step.rows.iter().filter_map(|row| self.lookup(row));
+        let source = match has_drafter && !lookups.any(Lookup::has_long_match) {
+            true => Source::Drafter,
+            false => Source::Lookup,
+        };
+        (depth > 0).then(|| Plan {
+            source,
+            depth: depth.min(self.max_depth(step, source)),
+            gain: 1.0,
+        })
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use pomona_common::{Class, EngineKnobs};
-
-    use super::*;
-    use crate::row_cost::RowCost;
-    use crate::scheduler::Decision;
-    use crate::sequence::{Caching, NewSequence};
-
-    /// A scheduler whose sequences have read prompts of one repeated token, and may add `left` more tokens.
-    fn decoding(sequences: u64, left: u32, is_unmarked: bool) -> Scheduler {
-        let model: ModelName = "m".parse().unwrap();
-        let mut scheduler = Scheduler::new(EngineKnobs::default());
-        scheduler.add_model(model.clone(), RowCost::from(1), 8192);
-        scheduler.set_draft_depth(&model, DraftDepth::Fixed(15));
-        scheduler.set_speculation(true);
-        for id in 0..sequences {
-            let new = NewSequence {
-                id,
-                model: model.clone(),
-                class: Class::Interactive,
-                is_unmarked,
-                tokens: vec![7; 8],
-                max_new: left + 1,
-                begun: false,
-                caching: Caching::default(),
-            };
-            scheduler.submit(new, Duration::ZERO).unwrap();
-        }
-        let prompts = next_step(&mut scheduler);
-        assert_eq!((prompts.rows.len() as u64, prompts.drafted()), (sequences, 0));
-        scheduler.complete(&prompts, |_| 7);
-        scheduler
-    }
-
-    fn next_step(scheduler: &mut Scheduler) -> Step {
-        let now = Duration::from_secs(1);
-        scheduler.admit(now);
-        let Decision::Begin(mut step) = scheduler.compose(now) else {
-            panic!("no step");
-        };
-        scheduler.add_drafts(&mut step);
-        step
-    }
-
-    #[test]
-    fn accepted_drafts_advance_a_sequence_up_to_its_limit() {
-        let mut scheduler = decoding(1, 20, true);
-        let mut step = next_step(&mut scheduler);
-        assert_eq!((step.rows[0].start, step.drafted(), step.prefill()), (8, 15, 0));
-        scheduler.accept_drafts(&mut step, |_| 9);
-        scheduler.complete(&step, |_| 7);
-        let step = next_step(&mut scheduler);
-        assert_eq!(
-            (step.rows[0].start, scheduler.left(0), step.drafted()),
-            (18, 10, 9)
-        );
-    }
-
-    #[test]
-    fn drafts_stay_within_a_row_that_the_answer_outgrows() {
-        let mut scheduler = decoding(1, 3000, true);
-        while scheduler.left(0) > 0 {
-            let mut step = next_step(&mut scheduler);
-            let row = step.rows[0].clone();
-            assert!(row.start + row.fed() <= row.kv_slot.capacity);
-            scheduler.accept_drafts(&mut step, |_| row.drafts.len());
-            scheduler.complete(&step, |_| 7);
-        }
-        assert_eq!(scheduler.sequences[&0].known(), 8 + 3001);
-    }
-
-    #[test]
-    fn drafts_yield_to_editors_other_sequences_and_queued_steps() {
-        let drafted = |mut scheduler: Scheduler| next_step(&mut scheduler).drafted();
-        assert_eq!(drafted(decoding(1, 100, false)), SHARED_DEPTH);
-        assert_eq!(drafted(decoding(2, 100, true)), 2 * SHARED_DEPTH);
-        assert_eq!(drafted(decoding(5, 100, true)), 0);
-        let mut scheduler = decoding(1, 100, true);
-        scheduler.note_ahead(0);
-        let step = next_step(&mut scheduler);
-        assert!(step.drafted() == 0 && scheduler.expects_drafts(&step));
-        scheduler.set_speculation(false);
-        assert!(!scheduler.expects_drafts(&step));
-    }
-}
+mod tests;

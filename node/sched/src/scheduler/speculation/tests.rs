@@ -1,0 +1,296 @@
+use pomona_common::{Class, EngineKnobs};
+
+use super::*;
+use crate::row_cost::RowCost;
+use crate::scheduler::Decision;
+use crate::sequence::{Caching, NewSequence};
+
+fn model() -> ModelName {
+    "m".parse().unwrap()
+}
+
+fn scheduler(depth: DraftDepth) -> Scheduler {
+    let mut scheduler = Scheduler::new(EngineKnobs::default());
+    scheduler.add_model(model(), RowCost::from(1), 16_384);
+    scheduler.set_draft_depth(&model(), depth);
+    scheduler.set_speculation(true);
+    scheduler
+}
+
+fn sequence(id: SequenceId, tokens: Vec<u32>, max_new: u32) -> NewSequence {
+    NewSequence {
+        id,
+        model: model(),
+        class: Class::Interactive,
+        is_unmarked: true,
+        tokens,
+        max_new,
+        begun: false,
+        caching: Caching::default(),
+    }
+}
+
+/// A scheduler whose sequences have read prompts of one repeated token, and may add `left` more tokens.
+fn decoding(sequences: u64, left: u32, is_unmarked: bool) -> Scheduler {
+    let mut scheduler = scheduler(DraftDepth::Fixed(15));
+    for id in 0..sequences {
+        let new = NewSequence {
+            is_unmarked,
+            ..sequence(id, vec![7; 8], left + 1)
+        };
+        scheduler.submit(new, Duration::ZERO).unwrap();
+    }
+    let prompts = next_step(&mut scheduler);
+    assert_eq!((prompts.rows.len() as u64, prompts.drafted()), (sequences, 0));
+    scheduler.complete(&prompts, |_| 7);
+    scheduler
+}
+
+fn compose(scheduler: &mut Scheduler) -> Step {
+    let now = Duration::from_secs(1);
+    scheduler.admit(now);
+    let Decision::Begin(step) = scheduler.compose(now) else {
+        panic!("no step");
+    };
+    step
+}
+
+fn next_step(scheduler: &mut Scheduler) -> Step {
+    let mut step = compose(scheduler);
+    scheduler.add_drafts(&mut step);
+    step
+}
+
+#[test]
+fn accepted_drafts_advance_a_sequence_up_to_its_limit() {
+    let mut scheduler = decoding(1, 20, true);
+    let mut step = next_step(&mut scheduler);
+    assert_eq!((step.rows[0].start, step.drafted(), step.prefill()), (8, 15, 0));
+    scheduler.accept_drafts(&mut step, |_| 9);
+    scheduler.complete(&step, |_| 7);
+    let step = next_step(&mut scheduler);
+    assert_eq!(
+        (step.rows[0].start, scheduler.left(0), step.drafted()),
+        (18, 10, 9)
+    );
+}
+
+#[test]
+fn drafts_stay_within_a_row_that_the_answer_outgrows() {
+    let mut scheduler = decoding(1, 3000, true);
+    while scheduler.left(0) > 0 {
+        let mut step = next_step(&mut scheduler);
+        let row = step.rows[0].clone();
+        assert!(row.start + row.fed() <= row.kv_slot.capacity);
+        scheduler.accept_drafts(&mut step, |_| row.drafts.len());
+        scheduler.complete(&step, |_| 7);
+    }
+    assert_eq!(scheduler.sequences[&0].known(), 8 + 3001);
+}
+
+#[test]
+fn drafts_yield_to_editors_other_sequences_and_queued_steps() {
+    let drafted = |mut scheduler: Scheduler| next_step(&mut scheduler).drafted();
+    assert_eq!(drafted(decoding(1, 100, false)), SHARED_DEPTH);
+    assert_eq!(drafted(decoding(2, 100, true)), 2 * SHARED_DEPTH);
+    assert_eq!(drafted(decoding(5, 100, true)), 0);
+    let mut scheduler = decoding(1, 100, true);
+    scheduler.note_ahead(0);
+    let step = next_step(&mut scheduler);
+    assert!(step.drafted() == 0 && scheduler.expects_drafts(&step));
+    scheduler.set_speculation(false);
+    assert!(!scheduler.expects_drafts(&step));
+}
+
+#[test]
+fn a_drafter_serves_few_sequences_without_a_long_match() {
+    let depths = |sequences: u64, left: u32, next_token: u32| {
+        let mut scheduler = decoding(sequences, left + 1, true);
+        scheduler.set_drafter(&model(), true);
+        let step = compose(&mut scheduler);
+        scheduler.complete(&step, |_| next_token);
+        let mut step = compose(&mut scheduler);
+        (scheduler.add_drafts(&mut step), step.drafted())
+    };
+    assert_eq!(depths(1, 100, 7), (vec![], 15));
+    assert_eq!(depths(1, 100, 8), (vec![15], 0));
+    assert_eq!(depths(1, 5, 8), (vec![4], 0));
+    assert_eq!(depths(2, 100, 8), (vec![SHARED_DEPTH; 2], 0));
+    assert_eq!(depths(3, 100, 8), (vec![], 0));
+}
+
+/// A model of a device. Costs are assumed, and counted in plain steps.
+#[derive(Debug, Clone, Copy)]
+struct Device {
+    max_depth: u32,
+    /// Extra cost of a step with drafts, and of each draft.
+    wide_cost: f64,
+    draft_cost: f64,
+    /// Extra cost of a step that was not queued ahead, where steps are.
+    host_cost: Option<f64>,
+}
+
+const CPU: Device = Device {
+    max_depth: u32::MAX,
+    wide_cost: 0.2,
+    draft_cost: 0.1,
+    host_cost: None,
+};
+/// A CPU whose BLAS repacks the weights for any product with two rows.
+const GEMM_CPU: Device = Device {
+    wide_cost: 1.2,
+    draft_cost: 0.06,
+    ..CPU
+};
+const METAL: Device = Device {
+    max_depth: 7,
+    wide_cost: 0.0,
+    draft_cost: 0.12,
+    host_cost: Some(0.2),
+};
+const DEVICES: [Device; 3] = [CPU, GEMM_CPU, METAL];
+
+#[derive(Debug, Clone, Copy)]
+struct Drafter {
+    right_percent: u64,
+    token_cost: f64,
+}
+
+/// Cost of a draft model's catching up, and the gap in tokens from which it has to.
+const CATCH_UP: (f64, usize) = (4.0, 256);
+const ANSWER_TOKENS: u32 = 6000;
+
+/// The next token, from the known ones and whether the step has drafts.
+type Text = fn(&[u32], bool) -> u32;
+
+const NEW: Text = |known, _| known.len() as u32;
+const COPY: Text = |known, _| known.len() as u32 % 50;
+/// New text in which one phrase of five tokens recurs.
+const PROSE: Text = |known, _| match known.len() as u32 % 20 {
+    nth @ 0..5 => nth,
+    _ => known.len() as u32,
+};
+/// The worst text: it repeats itself, except where that is drafted.
+const CONTRARY: Text = |known, has_drafts| match known.len().checked_sub(50) {
+    Some(earlier) if !has_drafts => known[earlier],
+    _ => known.len() as u32,
+};
+
+impl Drafter {
+    /// Drafts for [`NEW`] text.
+    fn draft(self, position: usize, depth: u32) -> Vec<u32> {
+        let token = |position: u64| {
+            let hash = position.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+            let hash = (hash ^ (hash >> 31)).wrapping_mul(0xBF58_476D_1CE4_E5B9) >> 32;
+            if hash % 100 < self.right_percent {
+                position as u32
+            } else {
+                u32::MAX
+            }
+        };
+        (position as u64..).take(depth as usize).map(token).collect()
+    }
+}
+
+fn time(steps: f64) -> Duration {
+    Duration::from_secs_f64(steps / 10.0)
+}
+
+/// Decodes one answer as the engine does. Returns its speed relative to plain steps, and the steps that had drafts.
+fn simulate(device: Device, drafter: Option<Drafter>, text: impl Fn(&[u32], bool) -> u32) -> (f64, u32) {
+    let mut scheduler = scheduler(DraftDepth::UpTo(device.max_depth));
+    scheduler.set_drafter(&model(), drafter.is_some());
+    let mut known: Vec<u32> = (0..8).collect();
+    scheduler
+        .submit(sequence(0, known.clone(), ANSWER_TOKENS), Duration::ZERO)
+        .unwrap();
+    let (mut total, mut drafting_steps, mut is_ahead, mut caught_up) = (Duration::ZERO, 0, false, None);
+    while scheduler.left(0) > 0 {
+        let mut step = compose(&mut scheduler);
+        if let (Some(depth), Some(drafter)) = (scheduler.add_drafts(&mut step).first(), drafter) {
+            step.rows[0].drafts = drafter.draft(known.len(), *depth);
+            step.drafting.took = time(drafter.token_cost * f64::from(*depth));
+            if caught_up
+                .replace(known.len())
+                .is_none_or(|at| known.len() > at + CATCH_UP.1)
+            {
+                step.drafting.catch_up = time(CATCH_UP.0);
+            }
+        }
+        let (row, before) = (step.rows[0].clone(), known.len());
+        let has_drafts = !row.drafts.is_empty();
+        known.push(text(&known, has_drafts));
+        while row.drafts.get(known.len() - before - 1) == known.last() {
+            known.push(text(&known, has_drafts));
+        }
+        let wide = device.wide_cost + device.draft_cost * f64::from(step.drafted());
+        let host = device.host_cost.filter(|_| !is_ahead).unwrap_or(0.0);
+        let took = time(1.0 + host + if has_drafts { wide } else { 0.0 });
+        let took = took + step.drafting.catch_up + step.drafting.took;
+        let can_queue = device.host_cost.is_some() && row.len == 1 && !row.fills_place();
+        is_ahead = can_queue && !has_drafts && !scheduler.expects_drafts(&step);
+        let accepted = known.len() - before - 1;
+        scheduler.note_step_time(&step, took, |_| accepted);
+        scheduler.accept_drafts(&mut step, |_| accepted);
+        scheduler.complete(&step, |_| known[known.len() - 1]);
+        if is_ahead {
+            scheduler.note_ahead(0);
+        }
+        total += took;
+        drafting_steps += u32::from(has_drafts);
+    }
+    (time(ANSWER_TOKENS.into()).div_duration_f64(total), drafting_steps)
+}
+
+#[test]
+fn drafts_that_lose_cost_a_bounded_share_of_the_time() {
+    for device in DEVICES {
+        for (text, least) in [(NEW, 0.999), (PROSE, 0.985), (CONTRARY, 0.985)] {
+            let (speed, _) = simulate(device, None, text);
+            assert!(speed >= least, "{device:?}: {speed}, not {least}");
+        }
+        // It is the credit that stops drafts here, and it lets them begin again.
+        let (speed, drafting_steps) = simulate(device, None, CONTRARY);
+        assert!(
+            speed < 0.998 && drafting_steps > 10,
+            "{device:?}: {speed}, {drafting_steps}"
+        );
+    }
+}
+
+#[test]
+fn a_copy_gains_after_drafts_have_lost() {
+    for device in DEVICES {
+        let (speed, _) = simulate(device, None, COPY);
+        assert!(speed > 3.0, "{device:?}: {speed}");
+        let then_copy = |known: &[u32], has_drafts| CONTRARY(known, has_drafts && known.len() < 1000);
+        let (speed, _) = simulate(device, None, then_copy);
+        assert!(speed > 1.8, "{device:?}: {speed}");
+    }
+}
+
+#[test]
+fn a_drafter_runs_only_while_it_pays() {
+    let drafter = |right_percent, token_cost| {
+        Some(Drafter {
+            right_percent,
+            token_cost,
+        })
+    };
+    for device in [CPU, METAL] {
+        let (speed, _) = simulate(device, drafter(80, 0.08), NEW);
+        assert!(speed > 1.4, "{device:?}: {speed}");
+    }
+    for device in DEVICES {
+        for bad in [drafter(0, 0.08), drafter(15, 0.08), drafter(80, 1.0)] {
+            let (speed, drafting_steps) = simulate(device, bad, NEW);
+            let is_probed = (10..ANSWER_TOKENS / 20).contains(&drafting_steps);
+            assert!(
+                speed >= 0.98 && is_probed,
+                "{device:?}, {bad:?}: {speed}, {drafting_steps}"
+            );
+        }
+        let (speed, _) = simulate(device, drafter(0, 0.08), CONTRARY);
+        assert!(speed >= 0.97, "{device:?}: {speed}");
+    }
+}
