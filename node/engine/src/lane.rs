@@ -9,6 +9,7 @@ use pomona_grammar::{Constraint, GrammarError, Vocabulary};
 use pomona_store::EncoderConfig;
 
 use crate::decoder::Decoder;
+use crate::draft_model::DraftModel;
 use crate::encoded::Encoded;
 use crate::encoder::Encoder;
 use crate::kv::KvSlabs;
@@ -18,12 +19,22 @@ use crate::kv::KvSlabs;
 pub(crate) struct Lane {
     pub(crate) decoder: Decoder,
     pub(crate) kv: KvSlabs,
+    /// With the weights and the KV cache of a draft model.
     pub(crate) weight_bytes: u64,
     pub(crate) vocab: u32,
     /// For answers that keep to a grammar.
     pub(crate) vocabulary: Result<Vocabulary, GrammarError>,
     /// Set for a decoder that makes vectors instead of text.
     pub(crate) embeds: Option<EncoderConfig>,
+    pub(crate) drafter: Option<Drafter>,
+}
+
+/// Source of drafts for text that the n-gram lookup does not find.
+#[derive(Debug)]
+pub(crate) enum Drafter {
+    /// The head in the lane's decoder.
+    MtpHead,
+    Model(Box<DraftModel>),
 }
 
 /// A loaded encoder, which has no KV cache.

@@ -16,6 +16,7 @@
 //! - Prefill chunks shrink as the context grows, so that one layer fits into a slice.
 //! - Attention runs for each group: consecutive single-token rows of a slab together, each chunk alone.
 //! - A decode step may verify drafts: it samples each position, and keeps the states after the drafts that were right.
+//!   They come from the scheduler's n-gram lookup, or from an MTP head or a draft model (`worker/drafts.rs`).
 //! - Models load part by part between steps, so others keep answering.
 //!
 //! # Back ends
@@ -41,8 +42,11 @@
 //! Recurrent layers keep a state of one size beside the rows. Layers with a window have a ring for its tokens and 1,024
 //! more. Such rows go back to checkpoints, at which the scheduler ends prefill steps. No step runs twice on a row.
 //!
+//! With `kv_bits = 8`, full-attention layers store packed numbers (`blocks/quantized_attention.rs`). Metal decodes over
+//! them in place; prefill and other back ends dequantise as many heads of one layer as the scratch memory holds.
+//!
 //! Finished turns are copied to disk between steps, and a prompt that has more on disk than in memory is restored before
-//! it is prefilled (`worker/disk.rs`).
+//! it is prefilled. The same blocks move between engines (`worker/disk.rs`).
 //!
 //! A failed step drops the whole KV cache of its model, and its answers continue elsewhere. After an error of the GPU
 //! itself the process ends, and the node starts a new one.
@@ -67,6 +71,7 @@ mod conv;
 pub mod decoder;
 mod delta;
 pub mod device;
+mod draft_model;
 mod encoded;
 mod encoder;
 mod kernel;

@@ -3,10 +3,14 @@
 mod answers;
 mod budget;
 mod disk;
+mod drafts;
 mod encodings;
 mod failure;
+#[cfg(test)]
+mod harness;
 mod loads;
 mod lookahead;
+mod mtp;
 mod sampling;
 mod scores;
 mod steps;
@@ -110,7 +114,7 @@ impl Worker {
             let worked = self.load_part().and_then(|()| self.work());
             let worked = worked.and_then(|wait| self.transfer_kv(wait));
             let Ok(wait) = worked.map(|wait| {
-                if self.loads.are_done() {
+                if self.loads.are_done() || self.has_retired_kv() {
                     wait
                 } else {
                     Duration::ZERO
@@ -149,6 +153,7 @@ impl Worker {
     fn handle_command(&mut self, command: EngineCommand) -> Result<(), Disconnected> {
         match command {
             EngineCommand::Load { model, folder } => self.load(model, folder)?,
+            EngineCommand::ModelOptions { model, options } => self.set_model_options(model, options),
             EngineCommand::Unload(model) => self.unload(model)?,
             EngineCommand::Start { sequence, generation } => self.start(sequence, *generation)?,
             EngineCommand::StartWithin {
@@ -201,6 +206,13 @@ impl Worker {
             EngineCommand::Slos(slos) => self.scheduler.set_slos(&slos),
             EngineCommand::Speculation(is_on) => self.scheduler.set_speculation(is_on),
             EngineCommand::DiskCache(settings) => self.set_disk_cache(settings),
+            EngineCommand::FetchKv { sequence, socket } => self.expect_fetch(sequence, socket),
+            EngineCommand::ServeKv {
+                socket,
+                model,
+                weights,
+                salt,
+            } => self.begin_serve(&socket, model, weights, salt),
             EngineCommand::Report => self.report()?,
         }
         Ok(())

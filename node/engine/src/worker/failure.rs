@@ -37,7 +37,7 @@ impl Worker {
 }
 
 /// Whether the GPU itself reported the error, such as a command buffer that macOS ended. Its state is unknown then.
-fn is_device_error(message: &str) -> bool {
+pub(super) fn is_device_error(message: &str) -> bool {
     ["[METAL]", "cuda", "CUDA"]
         .iter()
         .any(|mark| message.contains(mark))

@@ -2,10 +2,14 @@
 //! embedding, a layer or the head: on a GPU tens of milliseconds, on a CPU, where it is dequantised, up to seconds for
 //! a large model.
 
-use std::collections::VecDeque;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 
-use pomona_common::protocol::engine::EngineEvent;
+use anyhow::Context;
+use pomona_common::protocol::engine::{EngineEvent, ModelOptions};
 use pomona_common::{Class, Failure, ModelName};
 use pomona_grammar::{GrammarError, Vocabulary};
 use pomona_sched::RowCost;
@@ -13,9 +17,10 @@ use pomona_store::{EncoderConfig, ModelFolder};
 
 use crate::backend::Backend;
 use crate::decoder::Decoder;
+use crate::draft_model::{DraftLoading, DraftModel};
 use crate::encoder::Encoder;
 use crate::kv::KvSlabs;
-use crate::lane::{EncoderLane, Lane};
+use crate::lane::{Drafter, EncoderLane, Lane};
 use crate::loader::{EncoderLoading, LoadError, Loading};
 use crate::worker::{Disconnected, Worker};
 
@@ -26,6 +31,8 @@ const STEPS_PER_LOAD_PART: u32 = 4;
 #[derive(Debug, Default)]
 pub(crate) struct Loads {
     queue: VecDeque<Load>,
+    /// Options of models, until they are unloaded or their load fails.
+    options: BTreeMap<ModelName, ModelOptions>,
     /// Bytes that the load which has begun is expected to take.
     pub(super) reserved_bytes: u64,
 }
@@ -36,6 +43,8 @@ struct Load {
     folder: String,
     begun: Option<PendingLoad>,
     vocabulary: Option<Result<Vocabulary, GrammarError>>,
+    /// Its draft model, which is loaded first.
+    draft: Option<DraftLoading>,
 }
 
 #[derive(Debug)]
@@ -58,9 +67,13 @@ enum Model {
 }
 
 impl ModelLoading {
-    fn open(folder: &ModelFolder, backend: &Backend) -> Result<Self, LoadError> {
+    fn open(folder: &ModelFolder, backend: &Backend, has_mtp_head: bool) -> Result<Self, LoadError> {
         Ok(match EncoderLoading::open(folder, backend)? {
             Some(loading) => Self::Encoder(Box::new(loading)),
+            None if has_mtp_head => Self::Decoder(
+                Box::new(Loading::open(folder, backend)?.with_mtp_head(folder)),
+                None,
+            ),
             None => Self::Decoder(Box::new(Loading::open(folder, backend)?), folder.encoder.clone()),
         })
     }
@@ -90,6 +103,30 @@ impl Loads {
 }
 
 impl Worker {
+    pub(super) fn set_model_options(&mut self, model: ModelName, options: ModelOptions) {
+        self.loads.options.insert(model, options);
+    }
+
+    pub(super) fn model_options(&self, model: &ModelName) -> ModelOptions {
+        self.loads.options.get(model).cloned().unwrap_or_default()
+    }
+
+    /// The back end with the options of a model.
+    fn backend_for(&self, model: &ModelName, folder: &ModelFolder) -> anyhow::Result<Backend> {
+        let bits = self.model_options(model).kv_bits;
+        if let Some(bits) = bits {
+            anyhow::ensure!(
+                folder.encoder.is_none(),
+                "an embedding model keeps no KV between requests: remove kv_bits for this model"
+            );
+            KvSlabs::check_bits(&folder.config, bits).map_err(anyhow::Error::msg)?;
+        }
+        Ok(Backend {
+            quantizes_kv: bits.is_some(),
+            ..self.backend.clone()
+        })
+    }
+
     pub(super) fn load(&mut self, model: ModelName, folder: String) -> Result<(), Disconnected> {
         if self.models().any(|(loaded, _)| *loaded == model) {
             return self.send(EngineEvent::Loaded { model });
@@ -100,6 +137,7 @@ impl Worker {
                 folder,
                 begun: None,
                 vocabulary: None,
+                draft: None,
             });
         }
         Ok(())
@@ -119,7 +157,7 @@ impl Worker {
             .running
             > 0
             && self.scheduler.kv_running() > self.scheduler.knobs().kv_budget_bytes;
-        if self.loads.are_done() || is_memory_held {
+        if self.loads.are_done() || is_memory_held || self.has_retired_kv() {
             return Ok(());
         }
         // So that the memory of a queued step is not counted.
@@ -131,10 +169,17 @@ impl Worker {
         match self.advance_load(&mut load) {
             Ok(Some((loaded, weight_bytes))) => {
                 let Load {
-                    model, vocabulary, ..
+                    model,
+                    vocabulary,
+                    draft,
+                    ..
                 } = load;
                 let unread = || Err(GrammarError::Tokenizer("it was not loaded".to_owned()));
-                self.open_lane(&model, loaded, weight_bytes, vocabulary.unwrap_or_else(unread));
+                let (vocabulary, draft) = (
+                    vocabulary.unwrap_or_else(unread),
+                    draft.and_then(|draft| draft.model),
+                );
+                self.open_lane(&model, loaded, draft, weight_bytes, vocabulary);
                 self.send_capacity()?;
                 self.send(EngineEvent::Loaded { model })
             }
@@ -144,6 +189,7 @@ impl Worker {
                 Ok(())
             }
             Err(error) => {
+                self.loads.options.remove(&load.model);
                 self.reserve_weights(0);
                 self.send(EngineEvent::LoadFailed {
                     model: load.model,
@@ -159,32 +205,61 @@ impl Worker {
         self.update_budget();
     }
 
+    /// Checks that weights of this size leave room for a sequence.
+    fn check_memory(&self, cost: RowCost, weights: u64) -> anyhow::Result<()> {
+        let checked = self
+            .budget_rule
+            .check(self.gpu_memory, cost, weights, self.loaded_bytes());
+        checked.map_err(anyhow::Error::msg)
+    }
+
+    /// Opens the draft model of a model, if it has one.
+    fn open_draft(
+        &self,
+        model: &ModelName,
+        folder: &ModelFolder,
+        cost: RowCost,
+    ) -> anyhow::Result<Option<DraftLoading>> {
+        let Some(path) = self.model_options(model).draft_folder else {
+            return Ok(None);
+        };
+        let draft = DraftLoading::open(Path::new(&path), folder, &self.backend)?;
+        self.check_memory(cost, folder.weight_bytes() + draft.bytes)
+            .context("it fits only without its draft model (change or remove `draft_model`)")?;
+        Ok(Some(draft))
+    }
+
     /// Gives the model with the bytes it takes when this was its last part.
     fn advance_load(&mut self, load: &mut Load) -> anyhow::Result<Option<(Model, u64)>> {
         let before = memory();
         let Some(begun) = &mut load.begun else {
             let folder = ModelFolder::open(Path::new(&load.folder))?;
+            let backend = self.backend_for(&load.model, &folder)?;
             let cost = match &folder.encoder {
                 Some(EncoderConfig { bert: Some(_), .. }) => RowCost::from(0),
-                _ => KvSlabs::new(&folder.config, self.backend.dtype).cost(),
+                _ => KvSlabs::of(&folder.config, &backend).cost(),
             };
-            self.budget_rule
-                .check(self.gpu_memory, cost, folder.weight_bytes(), self.loaded_bytes())
-                .map_err(anyhow::Error::msg)?;
-            self.reserve_weights(folder.weight_bytes());
+            self.check_memory(cost, folder.weight_bytes())?;
+            load.draft = self.open_draft(&load.model, &folder, cost)?;
+            let weights = folder.weight_bytes() + load.draft.as_ref().map_or(0, |draft| draft.bytes);
+            let has_head = self.uses_mtp_head(&load.model, &folder, &backend);
+            self.reserve_weights(weights + if has_head { folder.mtp_head_bytes } else { 0 });
             if folder.encoder.is_none() {
                 let tokenizer = std::fs::read(Path::new(&load.folder).join("tokenizer.json"));
                 let tokenizer = tokenizer.map_err(|error| GrammarError::Tokenizer(error.to_string()));
                 load.vocabulary = Some(tokenizer.and_then(|tokenizer| Vocabulary::new(&tokenizer)));
             }
-            let loading = ModelLoading::open(&folder, &self.backend)?;
+            let loading = ModelLoading::open(&folder, &backend, has_head)?;
             load.begun = Some(PendingLoad {
                 loading,
                 memory: memory() - before,
             });
             return Ok(None);
         };
-        let done = begun.loading.advance()?;
+        let done = match load.draft.as_mut().filter(|draft| draft.model.is_none()) {
+            Some(draft) => draft.advance().map(|()| None)?,
+            None => begun.loading.advance()?,
+        };
         begun.memory += memory() - before;
         if let Some(model) = done {
             return Ok(Some((model, begun.memory.max(0) as u64)));
@@ -205,6 +280,7 @@ impl Worker {
         &mut self,
         model: &ModelName,
         loaded: Model,
+        draft: Option<DraftModel>,
         weight_bytes: u64,
         vocabulary: Result<Vocabulary, GrammarError>,
     ) {
@@ -212,7 +288,11 @@ impl Worker {
             Model::Decoder(decoder, embeds) => {
                 let lane = Lane {
                     kv: decoder.new_slabs(),
-                    weight_bytes,
+                    weight_bytes: weight_bytes + draft.as_ref().map_or(0, DraftModel::kv_bytes),
+                    drafter: match draft {
+                        Some(draft) => Some(Drafter::Model(Box::new(draft))),
+                        None => decoder.has_mtp_head().then_some(Drafter::MtpHead),
+                    },
                     vocab: decoder.config.vocab_size,
                     vocabulary,
                     decoder: *decoder,
@@ -242,7 +322,11 @@ impl Worker {
                 .add_model(model.clone(), RowCost::from(0), u32::MAX);
         }
         if let Some(Lane {
-            decoder, kv, embeds, ..
+            decoder,
+            kv,
+            embeds,
+            drafter,
+            ..
         }) = self.lanes.get(model)
         {
             let context = embeds.as_ref().map_or(decoder.config.context, |_| u32::MAX);
@@ -251,6 +335,7 @@ impl Worker {
                 .set_prefill_cost(model, decoder.backend.prefill_cost(&decoder.config));
             self.scheduler
                 .set_draft_depth(model, decoder.backend.draft_depth(&decoder.config));
+            self.scheduler.set_drafter(model, drafter.is_some());
         }
     }
 
@@ -266,6 +351,7 @@ impl Worker {
             self.loads.reserved_bytes = 0;
         }
         self.loads.queue.retain(|load| load.model != model);
+        self.loads.options.remove(&model);
         let failure = Failure::ModelNotLoaded {
             model: model.to_string(),
             detail: "it was unloaded".into(),

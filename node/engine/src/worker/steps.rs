@@ -70,8 +70,8 @@ impl Worker {
             Decision::Idle => return Ok(self.rest(MAX_IDLE_SLEEP)),
             Decision::WaitUntil(at, _) => return Ok(self.rest(at.saturating_sub(now))),
             Decision::Begin(mut step) => {
-                self.scheduler.add_drafts(&mut step);
-                let running = (!self.is_queued(&step)).then(|| self.begin(&step));
+                let depths = self.scheduler.add_drafts(&mut step);
+                let running = (!self.is_queued(&step)).then(|| self.begin(&mut step, &depths));
                 (step, running)
             }
             Decision::Resume(step) => {
@@ -104,7 +104,7 @@ impl Worker {
                 is_whole,
             }) => {
                 let took = spent + (self.now() - now);
-                self.note_times(&step, computed, is_whole.then_some(took))?;
+                self.note_times(&step, &emitted, computed, is_whole.then_some(took))?;
                 self.finish_step(step, emitted, took)?;
             }
             Ok(Outcome::Interrupted(mut running)) => {
@@ -128,6 +128,7 @@ impl Worker {
     fn note_times(
         &mut self,
         step: &Step,
+        emitted: &BTreeMap<SequenceId, Emitted>,
         computed: Duration,
         whole: Option<Duration>,
     ) -> Result<(), Disconnected> {
@@ -136,7 +137,8 @@ impl Worker {
             return Ok(());
         }
         if let Some(took) = whole {
-            self.scheduler.note_step_time(step, took.max(computed));
+            let accepted = |id: SequenceId| emitted[&id].accepted.len();
+            self.scheduler.note_step_time(step, took.max(computed), accepted);
             self.steadiness.note(step, computed, self.now());
         }
         step.prompt(computed)
@@ -239,8 +241,10 @@ impl Worker {
         Ok(())
     }
 
-    fn begin(&mut self, step: &Step) -> Result<Running, Exception> {
+    /// `depths` are those that the scheduler wants from the model's drafter.
+    fn begin(&mut self, step: &mut Step, depths: &[u32]) -> Result<Running, Exception> {
         self.settle_queued()?;
+        self.run_drafter(step, depths)?;
         if self.encoders.contains_key(&step.model) {
             return self.begin_encoder(step);
         }

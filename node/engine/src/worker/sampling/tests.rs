@@ -1,143 +1,24 @@
 //! Speculation changes no answer.
 
-use std::path::Path;
-use std::sync::mpsc::{Receiver, sync_channel};
+use pomona_common::{Class, Generation, Reuse, Sampling};
 
-use mlx_rs::Dtype;
-use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
-use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Class, ClassReason, Generation, Reuse, Sampling};
-
-use crate::backend::Backend;
+use crate::pace::LayerTimings;
 use crate::worker::Worker;
+use crate::worker::harness::{
+    ALPHABET, Answer, Engine, VOCAB, biased, generation, letters, with_long_context, with_tokenizer,
+};
 
-/// Prompts and biased answers consist of these tokens, so that drafts are frequent, and often right and wrong.
-const ALPHABET: [u32; 3] = [5, 6, 7];
-const VOCAB: u32 = 96;
-const MAX_STEPS: usize = 10_000;
-
-#[derive(Debug, Default)]
-struct Answer {
-    tokens: Vec<u32>,
-    logprobs: Vec<f32>,
-    reuse: Reuse,
-    cached: u32,
-}
-
-struct Engine {
-    worker: Worker,
-    events: Receiver<EngineEvent>,
-    started: u64,
-}
-
-impl Engine {
-    fn new(folder: &Path, speculates: bool, pipelines: bool) -> Self {
-        let (sender, events) = sync_channel(1024);
-        let backend = Backend {
-            dtype: Dtype::Float32,
-            pipelines,
-            fixed_draft_depth: Some(7),
-            ..Backend::detect()
-        };
-        let mut worker = Worker::new(backend, sender);
-        worker
-            .handle_command(EngineCommand::Speculation(speculates))
-            .unwrap();
-        worker
-            .load("tiny".parse().unwrap(), folder.display().to_string())
-            .unwrap();
-        while !worker.loads.are_done() {
-            worker.load_part().unwrap();
-        }
-        Self {
-            worker,
-            events,
-            started: 0,
-        }
-    }
-
-    /// Runs these generations together.
-    fn run(&mut self, generations: Vec<Generation>) -> Vec<Answer> {
-        let (first, mut answers) = (self.started, Vec::new());
-        for generation in generations {
-            self.worker.start(self.started, generation).unwrap();
-            self.started += 1;
-            answers.push(Answer::default());
-        }
-        for _ in 0..MAX_STEPS {
-            std::thread::sleep(self.worker.work().unwrap());
-            for event in self.events.try_iter() {
-                if let EngineEvent::Sequence { sequence, event } = event {
-                    answers[(sequence - first) as usize].note(event);
-                }
-            }
-            if self.worker.sequences.is_empty() {
-                return answers;
-            }
-        }
-        panic!("the answers do not end");
-    }
-}
-
-impl Answer {
-    fn note(&mut self, event: GenerationEvent) {
-        match event {
-            GenerationEvent::Chunk(chunk) => {
-                assert_eq!(chunk.position as usize, self.tokens.len());
-                self.tokens.extend(chunk.tokens);
-                self.logprobs
-                    .extend(chunk.logprobs.iter().map(|token| token.logprob));
-            }
-            GenerationEvent::Reuse(reuse) => self.reuse = reuse,
-            GenerationEvent::Finished { accounting, .. } => self.cached = accounting.cached_tokens,
-            GenerationEvent::Failed(failure) => panic!("{failure:?}"),
-            _ => {}
-        }
-    }
-}
-
-/// A tiny model with a context in which the rings of its windows wrap.
-fn with_long_context(tiny: &str) -> tempfile::TempDir {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/tiny")
-        .join(tiny);
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::copy(
-        source.join("model.safetensors"),
-        folder.path().join("model.safetensors"),
-    )
-    .unwrap();
-    let config = std::fs::read(source.join("config.json")).unwrap();
-    let mut config: serde_json::Value = serde_json::from_slice(&config).unwrap();
-    config["max_position_embeddings"] = 8192.into();
-    std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
-    folder
-}
-
-fn generation(prompt: &[u32], sampling: Sampling) -> Generation {
-    Generation {
-        prompt: prompt.into(),
-        max_tokens: 32,
-        class_reason: ClassReason::Default,
-        sampling,
-        ..Generation::canary("tiny".parse().unwrap())
-    }
-}
-
-fn biased(temperature: f32, seed: u64) -> Sampling {
-    Sampling {
-        temperature,
-        seed,
-        logit_bias: ALPHABET.iter().map(|token| (*token, 40.0)).collect(),
-        top_logprobs: Some(0),
-        ..Sampling::default()
-    }
-}
+/// Models with attention, recurrent states and windows, and prompt lengths. The ring of gemma3 has 1,280 places.
+const MODELS: [(&str, u32); 4] = [
+    ("untied_biased", 300),
+    ("qwen3_5", 300),
+    ("lfm2_q4", 300),
+    ("gemma3", 1265),
+];
 
 /// Answers alone, together, in slices, and as the turns of a conversation. The first is greedy, the second seeded.
 fn answers(mut engine: Engine, prompt_len: u32) -> Vec<Answer> {
-    let letter = |nth: u32| ALPHABET[(nth * nth % 1009 % 3) as usize];
-    let mut prompt: Vec<u32> = (0..prompt_len).map(letter).collect();
+    let mut prompt = letters(prompt_len);
     let penalized = |sampling: Sampling| Sampling {
         frequency_penalty: 0.5,
         ..sampling
@@ -177,13 +58,7 @@ fn answers(mut engine: Engine, prompt_len: u32) -> Vec<Answer> {
 
 #[test]
 fn speculation_changes_no_answer() {
-    // The ring of gemma3 has 1,280 places.
-    for (tiny, prompt_len) in [
-        ("untied_biased", 300),
-        ("qwen3_5", 300),
-        ("lfm2_q4", 300),
-        ("gemma3", 1265),
-    ] {
+    for (tiny, prompt_len) in MODELS {
         let folder = with_long_context(tiny);
         let run =
             |speculates, pipelines| answers(Engine::new(folder.path(), speculates, pipelines), prompt_len);
@@ -192,21 +67,111 @@ fn speculation_changes_no_answer() {
         for pipelines in [false, true] {
             let drafted = run(true, pipelines);
             for (nth, (got, want)) in drafted.iter().zip(&plain).enumerate() {
-                assert_eq!(got.tokens, want.tokens, "{tiny}, {pipelines}, answer {nth}");
-                assert_eq!(got.logprobs.len(), want.logprobs.len());
-                let mut logprobs = got.logprobs.iter().zip(&want.logprobs);
-                assert!(
-                    logprobs.all(|(a, b)| (a - b).abs() < 2e-3),
-                    "{tiny}, answer {nth}"
-                );
+                got.assert_equals(want, &format!("{tiny}, {pipelines}, answer {nth}"));
             }
-            for Answer { reuse, .. } in &drafted[..2] {
-                let has_both = (1..reuse.drafted_tokens).contains(&reuse.accepted_tokens);
-                assert!(has_both, "{tiny}: {reuse:?}");
+            for answer in &drafted[..2] {
+                assert!(answer.has_right_and_wrong_drafts(), "{tiny}: {answer:?}");
             }
             let on_device = drafted[4..7].iter().map(|answer| answer.reuse.drafted_tokens);
             assert!(on_device.sum::<u32>() > 0, "{tiny}, {pipelines}");
             assert!(drafted.last().unwrap().cached >= prompt_len, "{tiny}");
         }
+    }
+}
+
+#[test]
+fn drafts_keep_to_a_grammar() {
+    let folder = with_tokenizer("qwen3_5", ALPHABET[0] as u8);
+    let run = |speculates| {
+        // Drafts from the prompt run across every `d`, and beyond the end.
+        let constrained = |seed: u64| Generation {
+            grammar: Some(pomona_grammar::regex("([abc]{7}d){4}[ab]{3}").into()),
+            max_tokens: 64,
+            ..generation(&letters(300), biased(2.0, seed))
+        };
+        Engine::new(folder.path(), speculates, false).run((0..3).map(constrained).collect())
+    };
+    let drafted = run(true);
+    for (got, want) in drafted.iter().zip(&run(false)) {
+        got.assert_equals(want, "with a grammar");
+        let places_of_d = got
+            .tokens
+            .iter()
+            .zip(0..)
+            .filter(|(token, _)| **token == ALPHABET[2] + 1);
+        let places_of_d: Vec<u32> = places_of_d.map(|(_, place)| place).collect();
+        assert_eq!((places_of_d, got.tokens.len()), (vec![7, 15, 23, 31], 35));
+    }
+    assert!(
+        drafted.iter().any(Answer::has_right_and_wrong_drafts),
+        "{drafted:?}"
+    );
+}
+
+#[test]
+fn an_answer_with_drafts_resumes_on_another_engine() {
+    for tiny in ["untied_biased", "qwen3_5"] {
+        let folder = with_long_context(tiny);
+        let sampling = Sampling {
+            frequency_penalty: 0.5,
+            ..biased(2.0, 4)
+        };
+        let run = |speculates, resume: &[u32]| {
+            let generation = Generation {
+                resume: resume.to_vec(),
+                max_tokens: 48,
+                ..generation(&letters(300), sampling.clone())
+            };
+            Engine::new(folder.path(), speculates, false)
+                .run(vec![generation])
+                .remove(0)
+        };
+        let whole = run(false, &[]);
+        for sent in [1, 13] {
+            let resumed = run(true, &whole.tokens[..sent]);
+            assert_eq!(resumed.tokens, whole.tokens, "{tiny}, from {sent}");
+            assert!(resumed.has_right_and_wrong_drafts(), "{tiny}: {resumed:?}");
+        }
+    }
+}
+
+/// Whether two answers, both begun, rest in the middle of a step with drafts. Until then, slices have one layer.
+fn rests_in_verification(worker: &mut Worker) -> bool {
+    worker.pace = LayerTimings::default();
+    let mut passes = worker.passes.values().filter_map(|running| running.pass.as_ref());
+    passes.any(|pass| pass.has_drafts && pass.spans.len() == 2)
+        && worker
+            .sequences
+            .values()
+            .all(|sequence| sequence.answer.len() >= 16)
+}
+
+#[test]
+fn a_cancel_within_a_verification_leaves_valid_rows() {
+    for (tiny, prompt_len) in MODELS {
+        let (folder, prompt) = (with_long_context(tiny), letters(prompt_len + 1));
+        let in_slices = |prompt: &[u32], seed: u64| Generation {
+            class: Class::Background,
+            max_tokens: 64,
+            ..generation(prompt, biased(2.0, seed))
+        };
+        let (cancelled, other) = (in_slices(&prompt[1..], 1), in_slices(&prompt, 2));
+        let mut engine = Engine::new(folder.path(), true, false);
+        // It goes on while the other prompt is read, however small the chunks are.
+        let id = engine.start(Generation {
+            max_tokens: 1000,
+            ..cancelled
+        });
+        engine.start(other.clone());
+        engine.work_until(rests_in_verification);
+        engine.worker.cancel(id).unwrap();
+        let answers = engine.run(Vec::new());
+        let next_turn = [&prompt[1..], &answers[0].tokens[..], &ALPHABET[..]].concat();
+        let next_turn = generation(&next_turn, biased(2.0, 3));
+        let continued = engine.run(vec![next_turn.clone()]).remove(0);
+        let plain = Engine::new(folder.path(), false, false).run(vec![other, next_turn]);
+        answers[1].assert_equals(&plain[0], &format!("{tiny}, the other answer"));
+        continued.assert_equals(&plain[1], &format!("{tiny}, the next turn"));
+        assert!(continued.cached > prompt_len, "{tiny}: {}", continued.cached);
     }
 }

@@ -1,0 +1,220 @@
+//! A small model that drafts tokens for a large one.
+//!
+//! It reads only the first and the latest tokens of a text, so that its memory and each pause are bounded whatever the
+//! context. Its rows hold known tokens only: keys and values of drafts are overwritten, and states are restored.
+
+mod loading;
+#[cfg(test)]
+mod tests;
+
+use mlx_rs::Array;
+use mlx_rs::error::Exception;
+use mlx_rs::transforms::{async_eval, eval};
+use pomona_sched::{CheckpointId, KvOp, KvSlot, MAX_DRAFTER_SEQUENCES, RowCost, SequenceId, SlabId};
+
+use crate::decoder::Decoder;
+use crate::kv::KvSlabs;
+use crate::pass::Feed;
+pub(crate) use loading::DraftLoading;
+
+/// Tokens of a row. A full one begins again.
+const CONTEXT_TOKENS: u32 = 2048;
+/// Most tokens that are read at once, and those with which a row begins.
+const MAX_CATCH_UP_TOKENS: u32 = 256;
+/// Tokens at the start of a text that stay: attention degrades without them (Xiao et al., "Efficient Streaming Language
+/// Models with Attention Sinks", 2023).
+const SINK_TOKENS: u32 = 4;
+/// Most tokens that are read together with the first draft: those of one step.
+const MAX_STEP_TOKENS: u32 = 8;
+const CHECKPOINT: CheckpointId = 0;
+
+/// The known tokens of a sequence.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Text<'a> {
+    pub(crate) id: SequenceId,
+    pub(crate) prompt: &'a [u32],
+    pub(crate) answer: &'a [u32],
+}
+
+impl Text<'_> {
+    fn len(self) -> u32 {
+        (self.prompt.len() + self.answer.len()) as u32
+    }
+
+    fn token(self, position: u32) -> u32 {
+        let of_answer = || self.answer[position as usize - self.prompt.len()];
+        self.prompt
+            .get(position as usize)
+            .copied()
+            .unwrap_or_else(of_answer)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Row {
+    id: SequenceId,
+    /// Tokens of the text that are left out after the first ones.
+    skipped: u32,
+    /// Tokens that it holds.
+    len: u32,
+}
+
+impl Row {
+    fn slot(self) -> KvSlot {
+        KvSlot {
+            slab: SlabId::Own(self.id),
+            capacity: CONTEXT_TOKENS,
+            row: 0,
+        }
+    }
+
+    /// Number of the text's tokens that it has not read.
+    fn backlog(self, text: Text<'_>) -> u32 {
+        text.len() - self.skipped - self.len
+    }
+
+    fn can_follow(self, text: Text<'_>, depth: u32) -> bool {
+        let backlog = self.backlog(text);
+        (1..=MAX_CATCH_UP_TOKENS).contains(&backlog) && self.len + backlog + depth <= CONTEXT_TOKENS
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct DraftModel {
+    pub(crate) decoder: Decoder,
+    pub(crate) kv: KvSlabs,
+    /// The least recently used first.
+    pub(crate) rows: Vec<Row>,
+}
+
+/// Bytes of all rows, and of the checkpoint.
+fn kv_bytes(cost: RowCost) -> u64 {
+    MAX_DRAFTER_SEQUENCES as u64 * cost.of(CONTEXT_TOKENS.into()) + cost.state
+}
+
+impl DraftModel {
+    fn new(decoder: Decoder) -> Self {
+        Self {
+            kv: decoder.new_slabs(),
+            decoder,
+            rows: Vec::new(),
+        }
+    }
+
+    /// Most bytes that its KV cache takes.
+    pub(crate) fn kv_bytes(&self) -> u64 {
+        kv_bytes(self.kv.cost())
+    }
+
+    /// Prepares a row for [`DraftModel::draft`], which then takes the same time after any gap.
+    pub(crate) fn catch_up(&mut self, text: Text<'_>, depth: u32) -> Result<Row, Exception> {
+        let known = self.rows.extract_if(.., |row| row.id == text.id).last();
+        let mut row = match known.filter(|row| row.can_follow(text, depth)) {
+            Some(row) => row,
+            None => self.new_row(text)?,
+        };
+        if row.backlog(text) > MAX_STEP_TOKENS {
+            let count = row.backlog(text) - 1;
+            self.feed(row.slot(), row.len, self.unread(row, text, count), false)?;
+            eval(self.kv.arrays_of(row.slot().slab))?;
+            row.len += count;
+        }
+        self.rows.push(row);
+        Ok(row)
+    }
+
+    /// Drafts `depth` tokens, at least one. `sample` picks one from logits `[1, vocab]` and the earlier drafts.
+    pub(crate) fn draft(
+        &mut self,
+        text: Text<'_>,
+        depth: u32,
+        mut sample: impl FnMut(&Array, &[u32]) -> Result<u32, Exception>,
+    ) -> Result<Vec<u32>, Exception> {
+        let row = self.catch_up(text, depth)?;
+        let (slot, position) = (row.slot(), row.len + row.backlog(text));
+        let mut next = |model: &mut Self, start: u32, tokens: Vec<u32>, drafts: &[u32]| {
+            let logits = model.feed(slot, start, tokens, true)?;
+            sample(
+                &logits.ok_or_else(|| Exception::custom("a draft without logits"))?,
+                drafts,
+            )
+        };
+        let unread = self.unread(row, text, row.backlog(text));
+        let mut drafts = vec![next(self, row.len, unread, &[])?];
+        if let Some(row) = self.rows.last_mut() {
+            row.len = position;
+        }
+        let (id, changes_states) = (CHECKPOINT, depth > 1 && self.kv.cost().state > 0);
+        if changes_states {
+            self.kv.apply(KvOp::SaveCheckpoint {
+                id,
+                from: slot,
+                position,
+            })?;
+        }
+        for nth in 1..depth {
+            let token = next(self, position + nth - 1, vec![drafts[nth as usize - 1]], &drafts)?;
+            drafts.push(token);
+        }
+        if changes_states {
+            self.kv.apply(KvOp::RestoreCheckpoint { id, to: slot })?;
+            self.kv.apply(KvOp::DropCheckpoint(id))?;
+        }
+        Ok(drafts)
+    }
+
+    /// An empty row, in place of the text's earlier one or of the least recently used.
+    fn new_row(&mut self, text: Text<'_>) -> Result<Row, Exception> {
+        let resize = |id: SequenceId, rows: u32| KvOp::Resize {
+            slab: SlabId::Own(id),
+            rows,
+            capacity: CONTEXT_TOKENS,
+        };
+        if self.rows.len() >= MAX_DRAFTER_SEQUENCES {
+            self.kv.apply(resize(self.rows.remove(0).id, 0))?;
+        }
+        self.kv.apply(resize(text.id, 0))?;
+        self.kv.apply(resize(text.id, 1))?;
+        Ok(Row {
+            id: text.id,
+            skipped: text.len().saturating_sub(MAX_CATCH_UP_TOKENS),
+            len: 0,
+        })
+    }
+
+    /// The next `count` tokens of a row.
+    fn unread(&self, row: Row, text: Text<'_>, count: u32) -> Vec<u32> {
+        let in_text = |place: u32| {
+            if place < SINK_TOKENS {
+                place
+            } else {
+                place + row.skipped
+            }
+        };
+        // The large model may have a few more tokens.
+        let last_token = self.decoder.config.vocab_size - 1;
+        let places = row.len..row.len + count;
+        places
+            .map(|place| text.token(in_text(place)).min(last_token))
+            .collect()
+    }
+
+    /// Starts a pass on the device.
+    fn feed(
+        &mut self,
+        slot: KvSlot,
+        start: u32,
+        tokens: Vec<u32>,
+        wants_logits: bool,
+    ) -> Result<Option<Array>, Exception> {
+        let feed = Feed {
+            slot,
+            start,
+            tokens,
+            wants_logits,
+        };
+        let logits = self.decoder.step(vec![feed], &mut self.kv)?;
+        async_eval(self.kv.arrays_of(slot.slab).chain(&logits))?;
+        Ok(logits)
+    }
+}

@@ -1,0 +1,160 @@
+use std::path::Path;
+
+use pomona_common::protocol::engine::ModelOptions;
+use pomona_common::{Generation, Sampling};
+
+use crate::draft_model::DraftModel;
+use crate::lane::Drafter;
+use crate::worker::Worker;
+use crate::worker::harness::{Answer, Engine, VOCAB, generation, with_tokenizer};
+
+fn options(draft: &Path) -> ModelOptions {
+    ModelOptions {
+        draft_folder: Some(draft.display().to_string()),
+        ..ModelOptions::default()
+    }
+}
+
+fn with_draft(tiny: &str, draft: &str, pipelines: bool, fixed_depth: Option<u32>) -> Engine {
+    let [folder, draft] = [tiny, draft].map(|tiny| with_tokenizer(tiny, 0));
+    let mut engine = Engine::without_model(true, pipelines, fixed_depth);
+    engine.load(folder.path(), options(draft.path())).unwrap();
+    engine
+}
+
+fn plain(tiny: &str) -> Engine {
+    Engine::new(with_tokenizer(tiny, 0).path(), false, false)
+}
+
+fn draft_model(worker: &mut Worker) -> Option<&mut DraftModel> {
+    match &mut worker.lanes.values_mut().next()?.drafter {
+        Some(Drafter::Model(model)) => Some(model),
+        _ => None,
+    }
+}
+
+fn prompt(len: u32) -> Vec<u32> {
+    (0..len).map(|nth| nth * nth % 1009 % VOCAB).collect()
+}
+
+fn seeded(seed: u64) -> Sampling {
+    Sampling {
+        temperature: 2.0,
+        seed,
+        ..Sampling::default()
+    }
+}
+
+/// Greedy, but without the repetitions that the n-gram lookup would draft.
+fn varied() -> Sampling {
+    Sampling {
+        frequency_penalty: 2.0,
+        ..Sampling::greedy()
+    }
+}
+
+/// Two answers alone, then three of which one ends early.
+fn answers(mut engine: Engine, prompt_len: u32) -> Vec<Answer> {
+    let prompt = prompt(prompt_len);
+    let mut answers = engine.run(vec![generation(&prompt, seeded(1))]);
+    answers.extend(engine.run(vec![generation(&prompt, varied())]));
+    answers.extend(engine.run(vec![
+        generation(&prompt[..50], Sampling::greedy()),
+        generation(&prompt[..60], seeded(2)),
+        Generation {
+            max_tokens: 4,
+            ..generation(&prompt[..70], seeded(3))
+        },
+    ]));
+    answers
+}
+
+#[test]
+fn a_draft_model_changes_no_answer() {
+    // The ring of gemma3 has 1,280 places.
+    for (tiny, draft, prompt_len) in [
+        ("untied_biased", "qwen3_5", 300),
+        ("qwen3_5", "gemma3", 300),
+        ("gemma3", "untied_biased", 1265),
+    ] {
+        let want = answers(plain(tiny), prompt_len);
+        for pipelines in [false, true] {
+            let got = answers(with_draft(tiny, draft, pipelines, Some(5)), prompt_len);
+            for (nth, (got, want)) in got.iter().zip(&want).enumerate() {
+                got.assert_equals(want, &format!("{tiny}, {pipelines}, answer {nth}"));
+            }
+            // Another model's drafts are right only because they are drawn with the same noise.
+            for seeded in [&got[0], &got[3]] {
+                assert!(
+                    seeded.has_right_and_wrong_drafts(),
+                    "{tiny}, {pipelines}: {seeded:?}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn a_copy_of_the_model_drafts_nearly_every_token() {
+    for (tiny, pipelines) in [("untied_biased", false), ("qwen3_5", true), ("gemma3", false)] {
+        let mut engine = with_draft(tiny, tiny, pipelines, Some(7));
+        for sampling in [seeded(1), varied()] {
+            let generation = Generation {
+                max_tokens: 64,
+                ..generation(&prompt(40), sampling)
+            };
+            let reuse = engine.run(vec![generation])[0].reuse;
+            assert!(reuse.accepted_tokens >= 50, "{tiny}: {reuse:?}");
+        }
+    }
+}
+
+#[test]
+fn a_draft_model_that_is_mostly_wrong_stops_drafting() {
+    let mut engine = with_draft("untied_biased", "plain", false, None);
+    engine.start(Generation {
+        max_tokens: 400,
+        ..generation(&prompt(40), varied())
+    });
+    let (mut rows, mut drafting_steps) = (Vec::new(), 0);
+    engine.work_until(|worker| {
+        let now = draft_model(worker).unwrap().rows.clone();
+        drafting_steps += u32::from(now != rows);
+        rows = now;
+        worker.sequences.is_empty()
+    });
+    assert!((1..100).contains(&drafting_steps), "{drafting_steps}");
+}
+
+#[test]
+fn a_failure_of_the_draft_model_fails_no_answer() {
+    let generation = generation(&prompt(40), seeded(1));
+    let mut engine = with_draft("untied_biased", "plain", false, Some(3));
+    engine.start(generation.clone());
+    engine.work_until(|worker| !draft_model(worker).unwrap().rows.is_empty());
+    let model = draft_model(&mut engine.worker).unwrap();
+    model.kv = model.decoder.new_slabs();
+    let want = plain("untied_biased").run(vec![generation]);
+    engine.run(Vec::new())[0].assert_equals(&want[0], "after the failure");
+    assert!(draft_model(&mut engine.worker).is_none());
+}
+
+#[test]
+fn a_draft_model_counts_in_the_budget_until_its_model_is_unloaded() {
+    let mut engine = with_draft("plain", "qwen3_5", false, None);
+    let worker = &mut engine.worker;
+    let kv_bytes = draft_model(worker).unwrap().kv_bytes();
+    assert!(worker.loaded_bytes() >= kv_bytes, "{}", worker.loaded_bytes());
+    worker.unload("tiny".parse().unwrap()).unwrap();
+    assert_eq!(worker.loaded_bytes(), 0);
+}
+
+#[test]
+fn a_draft_model_with_another_vocabulary_is_refused() {
+    let (folder, draft) = (with_tokenizer("plain", 0), with_tokenizer("plain", 1));
+    let mut engine = Engine::without_model(true, false, None);
+    let reason = engine.load(folder.path(), options(draft.path())).unwrap_err();
+    let is_clear = reason.contains("differ in 94 of 96 tokens") && reason.contains("remove `draft_model`");
+    assert!(is_clear, "{reason}");
+    assert_eq!(engine.load(folder.path(), ModelOptions::default()), Ok(()));
+}

@@ -1,0 +1,201 @@
+//! A worker with a tiny model, which a test takes through its steps.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::mpsc::{Receiver, sync_channel};
+
+use mlx_rs::Dtype;
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent, ModelOptions};
+use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::{ClassReason, Generation, ModelName, Reuse, Sampling};
+use pomona_sched::SequenceId;
+use serde_json::{Value, json};
+
+use crate::backend::Backend;
+use crate::worker::Worker;
+
+/// Prompts and biased answers consist of these tokens, so that drafts are frequent, and often right and wrong.
+pub(super) const ALPHABET: [u32; 3] = [5, 6, 7];
+pub(super) const VOCAB: u32 = 96;
+const MAX_STEPS: usize = 10_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Answer {
+    /// With those that it was resumed from.
+    pub(super) tokens: Vec<u32>,
+    pub(super) logprobs: Vec<f32>,
+    pub(super) reuse: Reuse,
+    pub(super) cached: u32,
+}
+
+pub(super) struct Engine {
+    pub(super) worker: Worker,
+    events: Receiver<EngineEvent>,
+    started: u64,
+    answers: BTreeMap<SequenceId, Answer>,
+}
+
+impl Engine {
+    /// With the model in `folder`, and 7 drafts wherever there are any.
+    pub(super) fn new(folder: &Path, speculates: bool, pipelines: bool) -> Self {
+        let mut engine = Self::without_model(speculates, pipelines, Some(7));
+        engine.load(folder, ModelOptions::default()).unwrap();
+        engine
+    }
+
+    pub(super) fn without_model(speculates: bool, pipelines: bool, fixed_draft_depth: Option<u32>) -> Self {
+        let (sender, events) = sync_channel(1024);
+        let backend = Backend {
+            dtype: Dtype::Float32,
+            pipelines,
+            fixed_draft_depth,
+            ..Backend::detect()
+        };
+        let mut worker = Worker::new(backend, sender);
+        worker
+            .handle_command(EngineCommand::Speculation(speculates))
+            .unwrap();
+        Self {
+            worker,
+            events,
+            started: 0,
+            answers: BTreeMap::new(),
+        }
+    }
+
+    /// Loads a model as `tiny`, or returns why that failed.
+    pub(super) fn load(&mut self, folder: &Path, options: ModelOptions) -> Result<(), String> {
+        let model: ModelName = "tiny".parse().unwrap();
+        self.worker.set_model_options(model.clone(), options);
+        self.worker.load(model, folder.display().to_string()).unwrap();
+        while !self.worker.loads.are_done() {
+            self.worker.load_part().unwrap();
+        }
+        self.events.try_iter().try_for_each(|event| match event {
+            EngineEvent::LoadFailed { reason, .. } => Err(reason),
+            _ => Ok(()),
+        })
+    }
+
+    pub(super) fn start(&mut self, generation: Generation) -> SequenceId {
+        let id = self.started;
+        self.started += 1;
+        self.answers.entry(id).or_default().tokens = generation.resume.clone();
+        self.worker.start(id, generation).unwrap();
+        id
+    }
+
+    /// Runs steps and slices until `is_done`, which gets the worker before each.
+    pub(super) fn work_until(&mut self, mut is_done: impl FnMut(&mut Worker) -> bool) {
+        for _ in 0..MAX_STEPS {
+            for event in self.events.try_iter() {
+                if let EngineEvent::Sequence { sequence, event } = event {
+                    self.answers.get_mut(&sequence).unwrap().note(event);
+                }
+            }
+            if is_done(&mut self.worker) {
+                return;
+            }
+            assert!(!self.worker.sequences.is_empty(), "the answers ended too early");
+            std::thread::sleep(self.worker.work().unwrap());
+        }
+        panic!("the answers do not end");
+    }
+
+    /// Runs these generations together, and returns all answers that were started since the last call.
+    pub(super) fn run(&mut self, generations: Vec<Generation>) -> Vec<Answer> {
+        for generation in generations {
+            self.start(generation);
+        }
+        self.work_until(|worker| worker.sequences.is_empty());
+        std::mem::take(&mut self.answers).into_values().collect()
+    }
+}
+
+impl Answer {
+    fn note(&mut self, event: GenerationEvent) {
+        match event {
+            GenerationEvent::Chunk(chunk) => {
+                assert_eq!(chunk.position as usize, self.tokens.len());
+                self.tokens.extend(chunk.tokens);
+                self.logprobs
+                    .extend(chunk.logprobs.iter().map(|token| token.logprob));
+            }
+            GenerationEvent::Reuse(reuse) => self.reuse = reuse,
+            GenerationEvent::Finished { accounting, .. } => self.cached = accounting.cached_tokens,
+            GenerationEvent::Failed(failure) => panic!("{failure:?}"),
+            _ => {}
+        }
+    }
+
+    pub(super) fn assert_equals(&self, want: &Self, case: &str) {
+        assert_eq!(self.tokens, want.tokens, "{case}");
+        assert_eq!(self.logprobs.len(), want.logprobs.len(), "{case}");
+        let mut logprobs = self.logprobs.iter().zip(&want.logprobs);
+        assert!(
+            logprobs.all(|(a, b)| (a - b).abs() < 2e-3),
+            "{case}: {self:?}, {want:?}"
+        );
+    }
+
+    pub(super) fn has_right_and_wrong_drafts(&self) -> bool {
+        (1..self.reuse.drafted_tokens).contains(&self.reuse.accepted_tokens)
+    }
+}
+
+/// A tiny model with a context in which the rings of its windows wrap.
+pub(super) fn with_long_context(tiny: &str) -> tempfile::TempDir {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/tiny")
+        .join(tiny);
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::copy(
+        source.join("model.safetensors"),
+        folder.path().join("model.safetensors"),
+    )
+    .unwrap();
+    let config = std::fs::read(source.join("config.json")).unwrap();
+    let mut config: serde_json::Value = serde_json::from_slice(&config).unwrap();
+    config["max_position_embeddings"] = 8192.into();
+    std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
+    folder
+}
+
+pub(super) fn generation(prompt: &[u32], sampling: Sampling) -> Generation {
+    Generation {
+        prompt: prompt.into(),
+        max_tokens: 32,
+        class_reason: ClassReason::Default,
+        sampling,
+        ..Generation::canary("tiny".parse().unwrap())
+    }
+}
+
+pub(super) fn biased(temperature: f32, seed: u64) -> Sampling {
+    Sampling {
+        temperature,
+        seed,
+        logit_bias: ALPHABET.iter().map(|token| (*token, 40.0)).collect(),
+        top_logprobs: Some(0),
+        ..Sampling::default()
+    }
+}
+
+/// The same with a tokenizer, in which `a` is token `a_token`, `b` the next, and so on.
+pub(super) fn with_tokenizer(tiny: &str, a_token: u8) -> tempfile::TempDir {
+    let letter = |id: u8| char::from(b'!' + (id + b'a' - b'!' - a_token) % 94).to_string();
+    let words = (0..94).map(letter).chain(["ab".to_owned(), "bc".to_owned()]);
+    let vocab: Value = words.zip(0..VOCAB).collect();
+    let tokenizer =
+        json!({ "added_tokens": [], "decoder": { "type": "ByteLevel" }, "model": { "vocab": vocab } });
+    let folder = with_long_context(tiny);
+    std::fs::write(folder.path().join("tokenizer.json"), tokenizer.to_string()).unwrap();
+    folder
+}
+
+/// A prompt of the alphabet.
+pub(super) fn letters(len: u32) -> Vec<u32> {
+    (0..len)
+        .map(|nth| ALPHABET[(nth * nth % 1009 % 3) as usize])
+        .collect()
+}
