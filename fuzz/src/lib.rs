@@ -14,6 +14,7 @@
 
 mod calls;
 mod kv_block;
+mod kv_transfer;
 pub mod seeds;
 mod targets;
 
@@ -34,6 +35,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("safetensors_header", targets::safetensors_header),
     ("gguf", targets::gguf),
     ("kv_block", kv_block::read),
+    ("kv_transfer", kv_transfer::read),
     ("configuration", targets::configuration),
     ("prices", targets::prices),
 ];

@@ -33,6 +33,7 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
     let mut admitted = Vec::new();
     // The first sequence that waits for memory.
     let mut blocked = None;
+    scheduler.saves.set_awaited(false, now);
     let paced = scheduler.paced_knobs();
     for class in Class::ALL {
         if scheduler.knobs.class(class).is_paused() || window_left(scheduler, class, now).is_some() {
@@ -50,7 +51,11 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
                 continue;
             };
             let may_pass = blocked.is_none_or(|head| fits_beside(scheduler, head, size));
-            let room = match may_pass && !scheduler.waits_for_saves(id, size) {
+            let waits_for_saves = may_pass && scheduler.waits_for_saves(id, size);
+            if waits_for_saves {
+                scheduler.saves.set_awaited(true, now);
+            }
+            let room = match may_pass && !waits_for_saves {
                 true => make_room(scheduler, class, size),
                 false => Err(Shortage::Memory),
             };
@@ -253,7 +258,9 @@ fn enter(
     let Placement { row, cached, branch } = cache.place(prompt, size, is_first, now);
     if is_first {
         // Most batch work has no next turn, but it may share a prefix.
-        let is_reused = class != Class::Batch || cached.max(branch) >= MIN_PREFIX_TOKENS;
+        // A warm-up for a move adds one token to a begun answer, and its row is all that it is for.
+        let is_warm_up = sequence.queue_key == RESUMED_QUEUE_KEY && sequence.left == 1;
+        let is_reused = class != Class::Batch || is_warm_up || cached.max(branch) >= MIN_PREFIX_TOKENS;
         sequence.keeps_row = is_reused && !sequence.caching.is_one_off;
     }
     let lengths = (sequence.known(), sequence.known() + sequence.left);

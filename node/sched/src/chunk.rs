@@ -1,6 +1,7 @@
 //! Sizes prompt chunks so that one layer fits a slice, and its temporary arrays the scratch memory. Attention costs more
 //! per token as the context grows: a chunk that is quick and small at the beginning of a long prompt is not at its end.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use pomona_common::Class;
@@ -12,6 +13,9 @@ const MIN_CHUNK_TOKENS: u32 = 16;
 /// The same for interactive prompts without context, even beyond a slice. Where one layer fills a slice, as with 0.5B
 /// parameters on two cores, chunks of 16 halved the throughput and delayed first tokens ninefold.
 const MIN_INTERACTIVE_TOKENS: f64 = 288.0;
+/// Tokens per second without context before the first measurement: near the 209 to 225 that others publish for dense
+/// models of 9B to 27B on Macs. Too low a guess only keeps a slow KV fetch going, too high a one gives up a useful one.
+const ASSUMED_PREFILL_RATE: f64 = 300.0;
 
 /// Cost of prefill on one model and back end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,6 +26,9 @@ pub struct PrefillCost {
     pub token_bytes: u64,
     /// Temporary bytes for each pair of a token and its context; 0 with a fused attention kernel.
     pub pair_bytes: u64,
+    /// Temporary bytes of a layer for each token of context, up to [`PrefillCost::max_context_bytes`]; 0 unless KV is
+    /// quantised.
+    pub context_bytes: u64,
     /// Slices that a layer may take while one sequence has the engine to itself.
     pub idle_slices: u32,
 }
@@ -33,12 +40,18 @@ impl Default for PrefillCost {
             context_unit: 1000,
             token_bytes: 0,
             pair_bytes: 0,
+            context_bytes: 0,
             idle_slices: 1,
         }
     }
 }
 
 impl PrefillCost {
+    /// The part of `scratch` bytes that dequantised KV may take: half of what a layer has.
+    pub fn max_context_bytes(scratch: u64) -> u64 {
+        scratch / 4
+    }
+
     /// Time of a token with this context, in tokens without context.
     fn relative(self, context: u32) -> f64 {
         1.0 + f64::from(context) / f64::from(self.context_unit.max(1))
@@ -66,6 +79,15 @@ impl ChunkSizes {
         }
     }
 
+    /// Expected time to prefill these positions with a model of so many layers.
+    pub(crate) fn prefill_time(&self, positions: Range<u32>, layers: usize) -> Duration {
+        let token = self
+            .seconds
+            .map_or(1.0 / ASSUMED_PREFILL_RATE, |layer| layer * layers as f64);
+        let relative = self.cost.relative(positions.start.midpoint(positions.end));
+        Duration::from_secs_f64(token * relative * positions.len() as f64)
+    }
+
     /// Number of tokens that a layer reads in `time` after `context` others; no bound before the first measurement.
     pub(crate) fn within_time(&self, class: Class, context: u32, time: Duration) -> u32 {
         let Some(seconds) = self.seconds else {
@@ -83,8 +105,10 @@ impl ChunkSizes {
     /// Number of tokens, up to `most`, whose temporary arrays take half of `scratch` bytes: those of the next layer are
     /// made before they are freed.
     pub(crate) fn within_memory(&self, context: u32, most: u32, scratch: u64) -> u32 {
-        let token = self.cost.token_bytes + self.cost.pair_bytes * (u64::from(context) + u64::from(most));
-        most.min(round_down(scratch / 2 / token.max(1)))
+        let keys = u64::from(context) + u64::from(most);
+        let token = self.cost.token_bytes + self.cost.pair_bytes * keys;
+        let dequantized = PrefillCost::max_context_bytes(scratch).min(self.cost.context_bytes * keys);
+        most.min(round_down((scratch / 2 - dequantized) / token.max(1)))
     }
 }
 
@@ -124,6 +148,18 @@ mod tests {
         assert_eq!(sizes.within_time(Class::Interactive, 3000, slice), 64);
     }
 
+    #[test]
+    fn prefill_time_is_assumed_until_measured_and_grows_with_the_context() {
+        let mut sizes = ChunkSizes::default();
+        let seconds = |sizes: &ChunkSizes, positions| sizes.prefill_time(positions, 10).as_secs_f64().round();
+        assert_eq!(seconds(&sizes, 0..6000), 80.0);
+        sizes.seconds = Some(1e-4);
+        assert_eq!(
+            [0..6000, 6000..12_000].map(|at| seconds(&sizes, at)),
+            [24.0, 60.0]
+        );
+    }
+
     /// Qwen3.5-27B on Metal: 24 heads of 256, whose scores are whole matrices.
     #[test]
     fn score_matrices_fit_the_scratch_memory() {
@@ -131,5 +167,13 @@ mod tests {
         sizes.cost.pair_bytes = 24 * 2;
         let chunk = |context| sizes.within_memory(context, 2048, 2 << 30);
         assert_eq!([0, 13_000, 100_000].map(chunk), [2048, 1024, 128]);
+    }
+
+    #[test]
+    fn dequantised_kv_takes_up_to_half_of_a_layers_scratch_memory() {
+        let mut sizes = ChunkSizes::default();
+        (sizes.cost.token_bytes, sizes.cost.context_bytes) = (400 << 10, 6 << 10);
+        let chunk = |context| sizes.within_memory(context, 2048, 2 << 30);
+        assert_eq!([0, 60_000, 260_000].map(chunk), [2048, 1024, 1024]);
     }
 }

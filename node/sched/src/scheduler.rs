@@ -69,7 +69,7 @@ pub struct Scheduler {
     /// Limits for new sequences, by class.
     queues: PerClass<QueueBound>,
     pub(crate) cache: KvCache,
-    saves: disk::Saves,
+    pub(crate) saves: disk::Saves,
     /// Bytes for the temporary arrays of steps.
     scratch: u64,
     /// Trained contexts, in tokens.

@@ -123,7 +123,7 @@ pub(crate) struct Sequence {
     pub(crate) keeps_row: bool,
     /// Whether the engine has fed its last known token already, in a step that was queued ahead.
     pub(crate) is_ahead: bool,
-    /// Whether the engine is filling its row from disk.
+    /// Whether the engine is filling its row from disk or from another node.
     pub(crate) is_restoring: bool,
     /// Whether it waits for memory.
     pub(crate) is_blocked: bool,

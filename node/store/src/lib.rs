@@ -1,6 +1,6 @@
 //! Model folders as `mlx-community` publishes them: what may be opened, what it is, and how a
 //! GGUF file becomes one. Every size that a file claims is checked before it is used.
-//! [`blocks`] is the disk tier of the KV cache.
+//! [`blocks`] is the disk tier of the KV cache, and [`transfer`] moves its payloads between engines.
 #![forbid(unsafe_code)]
 
 pub mod blocks;
@@ -23,6 +23,7 @@ pub mod quantization;
 mod quants;
 pub mod text;
 mod tokenizer_gguf;
+pub mod transfer;
 mod vet;
 
 pub use config::{DecoderConfig, RopeScaling};

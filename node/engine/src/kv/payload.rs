@@ -1,4 +1,4 @@
-//! Copies pieces of a row to and from the bytes of a block on disk: part after part, each in the order of its tokens.
+//! Copies pieces of a row to and from the bytes of a block: part after part, each in the order of its tokens.
 
 use std::ops::Range;
 
@@ -8,7 +8,7 @@ use mlx_rs::transforms::eval;
 use pomona_sched::{KvSlot, KvSource};
 
 use super::part::{Kind, Part};
-use super::{KvSlabs, RESIZE_BATCH_BYTES, missing};
+use super::{KvSlabs, missing};
 
 /// Bytes after which an export pauses for the next step: about a millisecond of copying.
 const EXPORT_BATCH_BYTES: usize = 8 << 20;
@@ -50,7 +50,38 @@ impl Export {
     }
 }
 
+/// An import under way.
+#[derive(Debug)]
+pub(crate) struct Import {
+    pub(crate) extent: Extent,
+    /// Has [`KvSlabs::payload_bytes`].
+    payload: Vec<u8>,
+    next_part: usize,
+    next_byte: usize,
+}
+
+impl Import {
+    pub(crate) fn new(extent: Extent, payload: Vec<u8>) -> Self {
+        Self {
+            extent,
+            payload,
+            next_part: 0,
+            next_byte: 0,
+        }
+    }
+}
+
 impl KvSlabs {
+    /// Bytes of all slabs and checkpoints.
+    pub(crate) fn allocated_bytes(&self) -> u64 {
+        let saved = self
+            .checkpoints
+            .values()
+            .flat_map(|checkpoint| &checkpoint.arrays);
+        let arrays = self.slabs.values().flatten().chain(saved.map(|(_, array)| array));
+        arrays.map(|array| array.nbytes() as u64).sum()
+    }
+
     pub(crate) fn payload_bytes(&self, extent: Extent) -> usize {
         let bytes = |part: &Part| {
             let places: usize = extent.places(part).iter().map(ExactSizeIterator::len).sum();
@@ -92,6 +123,7 @@ impl KvSlabs {
         if !pieces.is_empty() {
             eval(&pieces)?;
         }
+        export.payload.reserve(bytes);
         for piece in &pieces {
             let bytes = piece.try_as_slice::<u8>();
             let bytes = bytes.map_err(|error| Exception::custom(error.to_string()))?;
@@ -100,26 +132,30 @@ impl KvSlabs {
         Ok(export.next_part == self.parts.len())
     }
 
-    /// Writes a payload of [`KvSlabs::payload_bytes`] into a row.
-    pub(crate) fn import(&mut self, extent: Extent, to: KvSlot, mut payload: &[u8]) -> Result<(), Exception> {
+    /// Writes the next parts of a payload into a row, up to about `batch_bytes`. Returns whether it is complete.
+    pub(crate) fn import(
+        &mut self,
+        import: &mut Import,
+        to: KvSlot,
+        batch_bytes: usize,
+    ) -> Result<bool, Exception> {
         let target = self.slabs.get_mut(&to.slab).ok_or_else(missing)?;
-        let mut pending_bytes = 0;
-        for (index, part) in self.parts.iter().enumerate() {
-            for places in extent.places(part) {
+        let pause_at = import.next_byte + batch_bytes;
+        while import.next_part < self.parts.len() && import.next_byte < pause_at {
+            let part = &self.parts[import.next_part];
+            for places in import.extent.places(part) {
                 let len = places.end - places.start;
-                let split = payload.split_at_checked(len as usize * part.unit_bytes() as usize);
-                let (bytes, rest) = split.ok_or_else(|| Exception::custom("a KV block is too short"))?;
+                let bytes =
+                    import.payload[import.next_byte..].get(..len as usize * part.unit_bytes() as usize);
+                let bytes = bytes.ok_or_else(|| Exception::custom("a KV block is too short"))?;
                 let piece = Array::from_slice(bytes, &[bytes.len() as i32]).view_dtype(part.dtype)?;
                 let piece = piece.reshape(&part.shape(1, len))?;
-                part.write(&mut target[index], to.row, places.start, &piece)?;
-                pending_bytes += bytes.len();
-                payload = rest;
+                part.write(&mut target[import.next_part], to.row, places.start, &piece)?;
+                import.next_byte += bytes.len();
             }
-            if pending_bytes >= RESIZE_BATCH_BYTES {
-                eval(&*target)?;
-                pending_bytes = 0;
-            }
+            import.next_part += 1;
         }
-        eval(&*target)
+        eval(&*target)?;
+        Ok(import.next_part == self.parts.len())
     }
 }

@@ -3,6 +3,7 @@
 use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget};
 use pomona_common::protocol::engine::EngineEvent;
 use pomona_common::{EngineKnobs, ModelName};
+use pomona_sched::PrefillCost;
 
 use crate::memory::{self, BudgetRule};
 use crate::worker::{Disconnected, Worker};
@@ -25,6 +26,9 @@ impl Worker {
         let budget = self.budget();
         memory::limit_mlx(budget, self.weight_bytes(), self.backend.is_gpu());
         self.scheduler.set_scratch(budget.scratch);
+        for lane in self.lanes.values_mut() {
+            lane.decoder.backend.max_dequantized_bytes = PrefillCost::max_context_bytes(budget.scratch);
+        }
         self.scheduler.set_knobs(EngineKnobs {
             kv_budget_bytes: budget.kv,
             ..knobs
@@ -35,9 +39,9 @@ impl Worker {
         self.budget_rule.budget(self.gpu_memory, self.weight_bytes())
     }
 
-    /// Bytes of the models that are loaded or being loaded.
+    /// Bytes of the models that are loaded or being loaded, and of the KV that unloaded ones still save.
     fn weight_bytes(&self) -> u64 {
-        self.loaded_bytes() + self.loads.reserved_bytes
+        self.loaded_bytes() + self.loads.reserved_bytes + self.retired_kv_bytes()
     }
 
     pub(super) fn loaded_bytes(&self) -> u64 {

@@ -11,7 +11,6 @@ use super::checkpoints::{GENERATION_PROMPT_TOKENS, Rank, serves};
 use super::row::{Row, common_prefix};
 use super::{KvCache, MAX_SHARED_CAPACITY, MIN_STATE_TOKENS, Prompt, RowSize};
 use crate::kv_pool::{CheckpointId, KvSlot, RowId};
-use crate::row_cost::RowCost;
 
 /// Tokens in a block on disk: 16 MiB for Qwen3.5-9B, which is copied between two steps without a noticeable pause.
 pub const BLOCK_TOKENS: u32 = 512;
@@ -53,9 +52,15 @@ pub struct KvSource {
 
 /// Position up to which a row with `cached` tokens is restored, if that saves enough prefill. The disk has the first
 /// `in_blocks` tokens in full blocks, and its last matching tail ends at `tail`.
-pub fn restore_target(cost: RowCost, cached: u32, in_blocks: u32, tail: Option<u32>) -> Option<u32> {
-    let target = tail.max((!cost.has_checkpoints()).then_some(in_blocks))?;
+pub fn restore_target(needs_tail: bool, cached: u32, in_blocks: u32, tail: Option<u32>) -> Option<u32> {
+    let target = tail.max((!needs_tail).then_some(in_blocks))?;
     (target >= cached + MIN_STATE_TOKENS).then_some(target)
+}
+
+/// The longest prefix of at most `limit` tokens that can be continued from [rows that share them](KvCache::sharing).
+fn longest_reusable(rows: &[(&Row, u32)], limit: u32) -> u32 {
+    let lengths = rows.iter().map(|(row, common)| row.reusable(limit.min(*common)));
+    lengths.max().unwrap_or(0)
 }
 
 impl KvCache {
@@ -78,10 +83,7 @@ impl KvCache {
             return None;
         }
         let rows = self.sharing(turn.model, turn.salt, turn.tokens);
-        let reusable = |limit: u32| {
-            let lengths = rows.iter().map(|(row, common)| row.reusable(limit.min(*common)));
-            lengths.max().filter(|position| *position >= BLOCK_TOKENS)
-        };
+        let reusable = |limit: u32| Some(longest_reusable(&rows, limit)).filter(|end| *end >= BLOCK_TOKENS);
         let guessed = prompt_len.saturating_sub(GENERATION_PROMPT_TOKENS);
         let prompt_end = reusable(turn.boundaries.last().copied().unwrap_or(guessed))?;
         let system_end = turn.boundaries.first().copied();
@@ -104,11 +106,21 @@ impl KvCache {
         })
     }
 
-    /// Finds a row with the first `len` tokens of a plan, and for a tail with the states at their end.
-    pub(crate) fn source(&self, plan: &SavePlan, len: u32, is_tail: bool) -> Option<KvSource> {
-        let tokens = plan.tokens.get(..len as usize)?;
-        let has_tokens =
-            |row: &&Row| row.is_in_scope(&plan.model, plan.salt) && row.tokens.starts_with(tokens);
+    /// The longest prefix of these tokens that can be continued from a row, running or not.
+    pub(crate) fn exportable(&self, model: &ModelName, salt: u64, tokens: &[u32]) -> u32 {
+        longest_reusable(&self.sharing(model, salt, tokens), u32::MAX)
+    }
+
+    /// Finds a row with these tokens, and for a tail with the states at their end.
+    pub(crate) fn source(
+        &self,
+        model: &ModelName,
+        salt: u64,
+        tokens: &[u32],
+        is_tail: bool,
+    ) -> Option<KvSource> {
+        let len = tokens.len() as u32;
+        let has_tokens = |row: &&Row| row.is_in_scope(model, salt) && row.tokens.starts_with(tokens);
         self.rows.values().filter(has_tokens).find_map(|row| {
             let checkpoint = match !is_tail || row.can_truncate(len) {
                 true => None,
@@ -129,10 +141,17 @@ impl KvCache {
             && (self.cached_prefix(prompt) as usize) < prompt.tokens.len() / 2
     }
 
-    /// Records that a running row was filled from disk with these tokens, which continue those that it had.
+    /// Records that the states and windows of a running row are being replaced. Only its checkpoints stay valid.
+    pub(crate) fn invalidate_states(&mut self, id: RowId) {
+        if let Some(row) = self.rows.get_mut(&id) {
+            (row.has_valid_state, row.ring_start) = (false, u32::MAX);
+        }
+    }
+
+    /// Records that a running row was filled with these tokens, which continue those that it had.
     pub(crate) fn note_restored(&mut self, id: RowId, tokens: &[u32]) {
         if let Some(row) = self.rows.get_mut(&id) {
-            row.tokens = tokens.to_vec();
+            row.tokens.extend_from_slice(&tokens[row.tokens.len()..]);
             row.note_restore(tokens.len() as u32);
         }
     }

@@ -1,5 +1,6 @@
 //! Chooses the chunk of a sequence's prompt from the knobs, the load and the measured cost of its model.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use pomona_common::{Class, ModelName};
@@ -30,6 +31,12 @@ impl Scheduler {
         if let Some(chunks) = self.chunks.get_mut(&step.model) {
             chunks.note(&step.rows, took);
         }
+    }
+
+    /// Expected time to prefill these positions with a model of so many layers.
+    pub fn prefill_time(&self, model: &ModelName, positions: Range<u32>, layers: usize) -> Duration {
+        let chunks = self.chunks.get(model);
+        chunks.map_or(Duration::ZERO, |chunks| chunks.prefill_time(positions, layers))
     }
 
     /// Keeps chunks small for a while if a new sequence meets others.

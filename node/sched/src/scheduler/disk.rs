@@ -1,18 +1,20 @@
-//! The scheduler's interface to the disk cache: turns to save, and sequences that wait for their prefix.
+//! The scheduler's interface to the disk cache and other nodes: KV to export, and sequences that wait for their prefix.
 
 #[cfg(test)]
 mod tests;
 
 use std::time::Duration;
 
-use pomona_common::Class;
+use pomona_common::{Class, ModelName};
 
 use super::Scheduler;
 use crate::kv_cache::{KvSource, RowSize, SavePlan};
 use crate::sequence::{Phase, Sequence, SequenceId};
 
-/// Longest wait of a prompt for the save of rows that it would evict.
-const MAX_SAVE_WAIT: Duration = Duration::from_secs(10);
+/// Longest wait of a prompt for the save of rows that it would evict: 7 GB at an eighth of an SSD's speed.
+const MAX_SAVE_WAIT: Duration = Duration::from_secs(60);
+/// Time without progress after which no prompt waits for saves.
+const MAX_SAVE_STALL: Duration = Duration::from_secs(10);
 
 /// Turns that have ended since the engine last asked: at most one for each slot.
 #[derive(Debug, Clone, Default)]
@@ -21,6 +23,17 @@ pub(crate) struct Saves {
     plans: Vec<SavePlan>,
     /// Time until which cached rows are spared, while some are not saved yet.
     spared_until: Option<Duration>,
+    /// Whether a prompt waited for them at the last admission.
+    are_awaited: bool,
+    /// When a prompt first waited for them.
+    awaited_since: Option<Duration>,
+}
+
+impl Saves {
+    pub(crate) fn set_awaited(&mut self, are_awaited: bool, now: Duration) {
+        self.are_awaited = are_awaited;
+        self.awaited_since = self.awaited_since.or(are_awaited.then_some(now));
+    }
 }
 
 /// Whether it is an editor's completion: each keystroke sends another, with new tokens from the cursor on.
@@ -44,7 +57,7 @@ impl Scheduler {
         let turn = sequence.caching.prompt(&sequence.model, &sequence.tokens);
         if let Some(plan) = self.cache.plan_save(turn, sequence.prompt_len) {
             self.saves.plans.push(plan);
-            self.saves.spared_until.get_or_insert(self.now + MAX_SAVE_WAIT);
+            self.saves.spared_until.get_or_insert(self.now + MAX_SAVE_STALL);
         }
     }
 
@@ -53,14 +66,30 @@ impl Scheduler {
         std::mem::take(&mut self.saves.plans)
     }
 
+    /// Records that a piece of a save was copied.
+    pub fn note_save_progress(&mut self, now: Duration) {
+        self.saves.spared_until = Some(now + MAX_SAVE_STALL);
+    }
+
+    /// Whether a prompt waits for the saves.
+    pub fn are_saves_awaited(&self) -> bool {
+        self.saves.are_awaited
+    }
+
     /// Records that no save needs a row any more. Returns whether a prompt may have waited for that.
     pub fn note_saved(&mut self) -> bool {
+        self.saves.awaited_since = None;
         self.saves.spared_until.take().is_some()
     }
 
-    /// Finds the first `len` tokens of a plan in memory; `None` if they were evicted.
-    pub fn kv_source(&self, plan: &SavePlan, len: u32, is_tail: bool) -> Option<KvSource> {
-        self.cache.source(plan, len, is_tail)
+    /// Length of the longest prefix of these tokens that another engine could continue from this one's memory.
+    pub fn exportable(&self, model: &ModelName, salt: u64, tokens: &[u32]) -> u32 {
+        self.cache.exportable(model, salt, tokens)
+    }
+
+    /// Finds the KV of these tokens in memory, and for a tail the states at their end; `None` if they were evicted.
+    pub fn kv_source(&self, model: &ModelName, salt: u64, tokens: &[u32], is_tail: bool) -> Option<KvSource> {
+        self.cache.source(model, salt, tokens, is_tail)
     }
 
     /// Whether a waiting sequence would evict rows before they are saved.
@@ -68,16 +97,23 @@ impl Scheduler {
         let sequence = &self.sequences[&id];
         let prompt = sequence.caching.prompt(&sequence.model, &sequence.tokens);
         self.saves.spared_until.is_some_and(|until| self.now < until)
+            && self.now < self.saves.awaited_since.unwrap_or(self.now) + MAX_SAVE_WAIT
             && !is_inline_completion(sequence)
             && self.cache.displaces_rows(prompt, size, self.now)
     }
 
-    /// Tokens of an admitted sequence that may come from disk. One is always left to compute.
+    /// Tokens of an admitted sequence that may be restored. One is always left to compute.
     pub fn restorable(&self, id: SequenceId) -> Option<&[u32]> {
         let sequence = self.sequences.get(&id)?;
         let reads_cache = !sequence.caching.scores_prompt && !sequence.caching.is_one_off;
         let (_, tokens) = sequence.tokens.split_last()?;
         reads_cache.then_some(tokens)
+    }
+
+    /// Position of the last checkpoint that the prefill of a sequence would take.
+    pub fn last_cut(&self, id: SequenceId) -> Option<u32> {
+        let cuts = self.sequences.get(&id)?.cuts.iter();
+        cuts.map(|cut| cut.position).max()
     }
 
     /// Keeps a sequence that was just admitted out of steps, while the engine fills its row.
@@ -94,17 +130,32 @@ impl Scheduler {
             .is_some_and(|sequence| sequence.is_restoring)
     }
 
-    /// Lets a sequence prefill from `position`, or from its cached prefix if that is longer.
-    pub fn end_restore(&mut self, id: SequenceId, position: u32) {
+    /// Records that a tail is being written into the row of a sequence. The restore must [advance](Self::advance_restore)
+    /// before it ends, unless the sequence leaves its row.
+    pub fn begin_tail(&mut self, id: SequenceId) {
+        if let Some(row) = self.sequences.get(&id).and_then(|sequence| sequence.row) {
+            self.cache.invalidate_states(row);
+        }
+    }
+
+    /// Lets a sequence prefill the rest of its tokens.
+    pub fn end_restore(&mut self, id: SequenceId) {
+        if let Some(sequence) = self.sequences.get_mut(&id) {
+            sequence.is_restoring = false;
+        }
+    }
+
+    /// Records that the row of a restoring sequence can be continued from `position`.
+    pub fn advance_restore(&mut self, id: SequenceId, position: u32) {
         let Some(sequence) = self.sequences.get_mut(&id).filter(|one| one.is_restoring) else {
             return;
         };
-        sequence.is_restoring = false;
         let has_gained = sequence.prefilled().is_some_and(|done| done < position);
         let Some(row) = sequence.row.filter(|_| has_gained) else {
             return;
         };
         sequence.phase = Phase::Prefill { done: position };
+        sequence.keeps_row = true;
         self.cache
             .note_restored(row, &sequence.tokens[..position as usize]);
         if let Some(cut) = sequence.cuts.iter().find(|cut| cut.position == position) {

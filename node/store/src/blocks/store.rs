@@ -23,7 +23,7 @@ pub struct BlockStore {
 
 /// A read in progress.
 #[derive(Debug)]
-pub struct Pending(Receiver<Result<Vec<u8>, Miss>>);
+pub struct Pending(pub(crate) Receiver<Result<Vec<u8>, Miss>>);
 
 impl Pending {
     /// Takes the result, or returns `None` if it is not ready in time.

@@ -1,179 +1,272 @@
-//! Fills the row of an admitted sequence from disk, block by block.
+//! Fills the row of an admitted sequence block by block: from disk, and then from another engine.
 //!
-//! Full blocks only add KV behind the row's cached prefix, and the tail comes last. So the row stays valid at its old
-//! length wherever a restore stops.
+//! Full blocks only add KV behind the row's prefix, and a tail is written only when all of it has arrived. So the row
+//! can be continued wherever a source fails.
 
 use std::collections::VecDeque;
+use std::task::Poll;
 use std::time::Duration;
 
 use pomona_common::Class;
-use pomona_sched::{Admission, BLOCK_TOKENS, SequenceId, restore_target};
-use pomona_store::blocks::Pending;
+use pomona_common::limits::KV_READ_WAIT;
+use pomona_sched::{Admission, BLOCK_TOKENS, SequenceId};
+use pomona_store::blocks::{BlockId, BlockStore, Pending};
 
-use super::{Block, BlockPath, POLL_INTERVAL};
-use crate::kv::Extent;
+use super::export::BATCH_BYTES;
+use super::fetch::Fetch;
+use super::{BlockPath, POLL_INTERVAL, extents};
+use crate::kv::{Extent, Import, KvSlabs};
 use crate::worker::{Disconnected, Worker};
 
-/// Blocks of a sequence that are read at a time: one is decrypted while another is copied.
+/// Blocks of a sequence that are read at a time: one arrives while another is copied.
 const READS_IN_FLIGHT: usize = 2;
-/// Longest wait for a block, after which its tokens are prefilled.
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time without restores after such a wait, so that a hung disk does not delay every request.
+/// Time without reads from disk after one took too long, so that a hung disk does not delay every request.
 const STALL_BACKOFF: Duration = Duration::from_secs(60);
 /// Time that interactive steps get after a block of another class, as a multiple of the block's.
 const PAUSE_FACTOR: u32 = 10;
 
 #[derive(Debug)]
 pub(super) struct Restore {
-    /// Blocks that are not in the row yet.
-    blocks: VecDeque<Block>,
-    /// Reads of the first of them, with their deadlines.
+    source: Source,
+    /// Blocks that have not arrived yet.
+    extents: VecDeque<Extent>,
+    /// Reads of the first of them, with the times at which they began.
     reads: VecDeque<(Pending, Duration)>,
-    /// Tokens that came from memory.
-    cached: u32,
+    /// The block that is being written into the row.
+    import: Option<Import>,
     /// Position from which the row can be continued.
     reached: u32,
 }
 
+#[derive(Debug)]
+enum Source {
+    /// With the names of the blocks whose reads have not begun.
+    Disk(VecDeque<BlockId>),
+    Peer(Fetch),
+}
+
+impl Restore {
+    fn is_from_disk(&self) -> bool {
+        matches!(self.source, Source::Disk(_))
+    }
+
+    /// Keeps reads in flight. Returns whether a block is still expected.
+    fn read_ahead(&mut self, store: Option<&BlockStore>, kv: &KvSlabs, now: Duration) -> bool {
+        if let Source::Peer(fetch) = &mut self.source {
+            self.extents
+                .extend(fetch.take_offer(kv, self.reached, now).into_iter().flatten());
+            if fetch.awaits_offer() {
+                return true;
+            }
+        }
+        for extent in self.extents.iter().take(READS_IN_FLIGHT).skip(self.reads.len()) {
+            let read = match &mut self.source {
+                Source::Disk(ids) => store.zip(ids.pop_front()).map(|(store, id)| store.read(id)),
+                Source::Peer(fetch) => Some(fetch.read(kv.payload_bytes(*extent))),
+            };
+            self.reads.extend(read.map(|read| (read, now)));
+        }
+        !self.reads.is_empty()
+    }
+}
+
 impl Worker {
-    /// Starts the restore of a sequence that was just admitted, if the disk has more of it than memory.
-    pub(in crate::worker) fn begin_restore(&mut self, admission: Admission) {
-        self.disk.restores.remove(&admission.id);
-        let sequence = self.sequences.get(&admission.id).filter(|one| !one.is_canary());
-        let Some(sequence) = sequence.filter(|_| self.disk.store.is_some()) else {
+    /// Starts the restore of a sequence that was just admitted, if the disk or a peer may have more of it than memory.
+    pub(in crate::worker) fn begin_restore(&mut self, Admission { id, cached }: Admission) {
+        self.disk.restores.remove(&id);
+        let Some(sequence) = self.sequences.get(&id).filter(|one| !one.is_canary()) else {
             return;
         };
         let generation = &sequence.generation;
         let weights = generation.digests.weights.clone();
         self.disk.weights.insert(generation.model.clone(), weights);
-        let Some(blocks) = self.stored_blocks(admission) else {
-            return;
-        };
-        let restore = Restore {
-            blocks,
-            reads: VecDeque::new(),
-            cached: admission.cached,
-            reached: admission.cached,
-        };
-        self.disk.restores.insert(admission.id, restore);
-        self.scheduler.begin_restore(admission.id);
+        let restore = self.restore_from_disk(id, cached);
+        if let Some(restore) = restore.or_else(|| self.restore_from_peer(id, cached)) {
+            self.disk.restores.insert(id, restore);
+            self.scheduler.begin_restore(id);
+        }
     }
 
-    /// The blocks between a sequence's cached prefix and its longest prefix on disk.
-    fn stored_blocks(&self, Admission { id, cached }: Admission) -> Option<VecDeque<Block>> {
+    fn restore_from_disk(&self, id: SequenceId, cached: u32) -> Option<Restore> {
         let tokens = self.scheduler.restorable(id);
         let tokens = tokens.filter(|tokens| tokens.len() >= BLOCK_TOKENS as usize)?;
         let (store, generation) = (self.disk.store.as_ref()?, &self.sequences.get(&id)?.generation);
-        let cost = self.lanes.get(&generation.model)?.kv.cost();
-        let path = BlockPath::new(self.chain(&generation.model, generation.cache_salt)?, tokens);
-        let is_at_hand = |block: &&Block| block.extent.end <= cached || store.contains(&block.id);
-        let stored = path.blocks.iter().take_while(is_at_hand).count();
-        let tail = path.stored_tails(store, stored).into_iter().max();
-        let target = restore_target(cost, cached, stored as u32 * BLOCK_TOKENS, tail)?;
-        let is_needed = |block: &Block| (cached + 1..=target).contains(&block.extent.end);
-        let blocks = path.blocks.iter().copied().filter(is_needed);
-        let tail = tail.filter(|end| *end == target).map(|end| path.tail(end));
-        Some(blocks.chain(tail).collect())
+        let needs_tail = self.lanes.get(&generation.model)?.kv.cost().has_checkpoints();
+        let path = BlockPath::new(
+            self.model_chain(&generation.model, generation.cache_salt)?,
+            tokens,
+        );
+        let end = path.stored_end(store, cached..tokens.len() as u32, needs_tail)?;
+        let extents = extents(cached, &[end], needs_tail);
+        Some(Restore {
+            source: Source::Disk(extents.iter().map(|extent| path.id(*extent)).collect()),
+            extents,
+            reads: VecDeque::new(),
+            import: None,
+            reached: cached,
+        })
     }
 
-    /// Advances one restore by a block. Returns the time until there is more to do.
+    /// Uses up the sequence's socket, if it has one.
+    fn restore_from_peer(&mut self, id: SequenceId, cached: u32) -> Option<Restore> {
+        let socket = self.disk.sockets.remove(&id)?;
+        Some(Restore {
+            source: Source::Peer(self.begin_fetch(id, &socket, cached)?),
+            extents: VecDeque::new(),
+            reads: VecDeque::new(),
+            import: None,
+            reached: cached,
+        })
+    }
+
+    /// Advances restores by a batch each. Returns the time until there is more to do.
     pub(super) fn restore_part(&mut self) -> Result<Duration, Disconnected> {
         let (scheduler, sequences) = (&self.scheduler, &self.sequences);
         self.disk.restores.retain(|id, _| scheduler.is_restoring(*id));
-        // One of a class at a time, so that the buffers of reads stay few.
         let urgency = |(id, restore): (&SequenceId, &Restore)| {
-            Some((sequences.get(id)?.generation.class, restore.reads.is_empty(), *id))
+            let is_new = restore.reads.is_empty() && restore.import.is_none();
+            Some((
+                sequences.get(id)?.generation.class,
+                is_new,
+                *id,
+                restore.is_from_disk(),
+            ))
         };
-        let Some((class, _, id)) = self.disk.restores.iter().filter_map(urgency).min() else {
+        let mut order: Vec<_> = self.disk.restores.iter().filter_map(urgency).collect();
+        if order.is_empty() {
             return Ok(Duration::MAX);
-        };
+        }
+        order.sort_unstable();
         let now = self.now();
         self.send_progress(now)?;
-        if now < self.disk.stalled_until {
-            self.end_restore(id);
-            return Ok(Duration::ZERO);
-        }
-        let yields = class != Class::Interactive && self.interactive_steps > 0;
-        if yields && now < self.disk.restores_paused_until {
-            return Ok(Duration::ZERO);
-        }
-        let (Some(store), Some(restore)) = (&self.disk.store, self.disk.restores.get_mut(&id)) else {
-            return Ok(Duration::MAX);
-        };
-        for block in restore
-            .blocks
-            .iter()
-            .take(READS_IN_FLIGHT)
-            .skip(restore.reads.len())
-        {
-            restore
-                .reads
-                .push_back((store.read(block.id), now + READ_TIMEOUT));
-        }
-        let first = restore.reads.front();
-        let read = first.and_then(|(read, _)| read.wait(Duration::ZERO));
-        if read.is_none() && first.is_some_and(|(_, deadline)| now < *deadline) {
-            return Ok(POLL_INTERVAL);
-        }
-        restore.reads.pop_front();
-        let (block, is_last) = (restore.blocks.pop_front(), restore.blocks.is_empty());
-        if read.is_none() {
-            self.disk.stalled_until = now + STALL_BACKOFF;
-        }
-        let is_imported = match (block, read) {
-            (Some(block), Some(Ok(payload))) => self.import(id, block.extent, &payload)?,
-            (_, read) => {
-                let miss = read.and_then(Result::err);
-                tracing::warn!(?miss, "a KV block could not be read, so its tokens are prefilled");
-                false
+        let is_paused = self.interactive_steps > 0 && now < self.disk.restores_paused_until;
+        let (mut wait, mut is_disk_busy) = (POLL_INTERVAL, false);
+        for (class, _, id, is_from_disk) in order {
+            // The disk serves one at a time, so that the buffers of reads stay few.
+            let waits_for_disk = is_from_disk && std::mem::replace(&mut is_disk_busy, true);
+            let yields = is_paused && class != Class::Interactive;
+            if !waits_for_disk && !yields && self.advance_restore(id)? {
+                wait = Duration::ZERO;
             }
-        };
-        if is_last || !is_imported {
-            self.end_restore(id);
         }
-        let ended = self.now();
-        self.disk.restores_paused_until = ended + PAUSE_FACTOR * (ended - now);
-        self.progress += 1;
-        Ok(Duration::ZERO)
+        if wait.is_zero() {
+            let ended = self.now();
+            self.disk.restores_paused_until = ended + PAUSE_FACTOR * (ended - now);
+        }
+        Ok(wait)
     }
 
-    /// Writes a block into the row of a sequence. Returns whether it did.
-    fn import(&mut self, id: SequenceId, extent: Extent, payload: &[u8]) -> Result<bool, Disconnected> {
-        self.wait_for_device()?;
-        self.apply_kv_ops()?;
-        let (Some(sequence), Some(slot)) = (self.sequences.get(&id), self.scheduler.kv_slot(id)) else {
+    /// Imports a batch, or goes on to the next source or to prefill. Returns false if the restore waits for a block.
+    fn advance_restore(&mut self, id: SequenceId) -> Result<bool, Disconnected> {
+        let Some(mut restore) = self.disk.restores.remove(&id) else {
+            return Ok(false);
+        };
+        // Waits count too, since each is bounded: a tail on a slow link outlasts the node's watchdog.
+        self.progress += 1;
+        let next = match restore.import.take() {
+            Some(import) => Poll::Ready(Some(import)),
+            None => self.next_block(id, &mut restore),
+        };
+        let has_advanced = next.is_ready();
+        let restore = match next {
+            Poll::Pending => Some(restore),
+            Poll::Ready(Some(import)) => self.import(id, import, &mut restore)?.then_some(restore),
+            Poll::Ready(None) => self.restore_from_peer(id, restore.reached),
+        };
+        match restore {
+            Some(restore) => self.disk.restores.extend([(id, restore)]),
+            None => self.scheduler.end_restore(id),
+        }
+        Ok(has_advanced)
+    }
+
+    /// Takes the next block when it has arrived; `None` if the source has ended or failed.
+    fn next_block(&mut self, id: SequenceId, restore: &mut Restore) -> Poll<Option<Import>> {
+        let now = self.now();
+        let is_stalled = restore.is_from_disk() && now < self.disk.stalled_until;
+        let sequence = self.sequences.get(&id).filter(|_| !is_stalled);
+        let lane = sequence.and_then(|one| self.lanes.get(&one.generation.model));
+        let Some(lane) = lane.filter(|lane| restore.read_ahead(self.disk.store.as_ref(), &lane.kv, now))
+        else {
+            return Poll::Ready(None);
+        };
+        let Some(read) = restore
+            .reads
+            .front()
+            .and_then(|(read, _)| read.wait(Duration::ZERO))
+        else {
+            return match self.keeps_waiting(id, restore) {
+                true => Poll::Pending,
+                false => Poll::Ready(None),
+            };
+        };
+        restore.reads.pop_front();
+        let block = restore.extents.pop_front().zip(read.ok());
+        let block = block.filter(|(extent, payload)| lane.kv.payload_bytes(*extent) == payload.len());
+        if block.is_none() {
+            let from_disk = restore.is_from_disk();
+            tracing::warn!(
+                from_disk,
+                "a KV block is missing or damaged, so it is a cache miss"
+            );
+        }
+        Poll::Ready(block.map(|(extent, payload)| Import::new(extent, payload)))
+    }
+
+    fn keeps_waiting(&mut self, id: SequenceId, restore: &Restore) -> bool {
+        if let Source::Peer(fetch) = &restore.source {
+            let others = self.disk.restores.values().filter(|other| !other.is_from_disk());
+            return self.continues_fetch(id, fetch, restore.reached, 1 + others.count() as u32);
+        }
+        let now = self.now();
+        let is_in_time = restore
+            .reads
+            .front()
+            .is_some_and(|(_, began)| now < *began + KV_READ_WAIT);
+        if !is_in_time {
+            tracing::warn!("the disk cache does not answer, so it is not read for a minute");
+            self.disk.stalled_until = now + STALL_BACKOFF;
+        }
+        is_in_time
+    }
+
+    /// Writes a batch of a block into the row of a sequence. Returns false if the sequence has lost its row.
+    fn import(
+        &mut self,
+        id: SequenceId,
+        mut import: Import,
+        restore: &mut Restore,
+    ) -> Result<bool, Disconnected> {
+        self.settle_rows()?;
+        let (Some(sequence), Some(slot)) = (self.sequences.get_mut(&id), self.scheduler.kv_slot(id)) else {
             return Ok(false);
         };
         let model = sequence.generation.model.clone();
-        let lane = self.lanes.get_mut(&model);
-        let Some(lane) = lane.filter(|lane| lane.kv.payload_bytes(extent) == payload.len()) else {
+        let Some(lane) = self.lanes.get_mut(&model) else {
             return Ok(false);
         };
-        if let Err(error) = lane.kv.import(extent, slot, payload) {
-            self.fail_model(&model, &error)?;
-            return Ok(false);
+        let extent = import.extent;
+        if extent.is_tail {
+            self.scheduler.begin_tail(id);
         }
-        let can_continue = extent.is_tail || !lane.kv.cost().has_checkpoints();
-        if let Some(restore) = self.disk.restores.get_mut(&id).filter(|_| can_continue) {
-            restore.reached = extent.end;
+        match lane.kv.import(&mut import, slot, BATCH_BYTES) {
+            Err(error) => return self.fail_model(&model, &error).map(|()| false),
+            Ok(false) => restore.import = Some(import),
+            Ok(true) if extent.is_tail || !lane.kv.cost().has_checkpoints() => {
+                if sequence.first_token.is_none() {
+                    let uncached = sequence.generation.prompt.len() as u32 - sequence.cached;
+                    let restored = (extent.end - restore.reached).min(uncached);
+                    sequence.cached += restored;
+                    match restore.source {
+                        Source::Disk(_) => sequence.reuse.disk_tokens += restored,
+                        Source::Peer(_) => sequence.reuse.peer_tokens += restored,
+                    }
+                }
+                restore.reached = extent.end;
+                self.scheduler.advance_restore(id, extent.end);
+            }
+            Ok(true) => {}
         }
         Ok(true)
-    }
-
-    fn end_restore(&mut self, id: SequenceId) {
-        let Some(restore) = self.disk.restores.remove(&id) else {
-            return;
-        };
-        self.scheduler.end_restore(id, restore.reached);
-        if let Some(sequence) = self
-            .sequences
-            .get_mut(&id)
-            .filter(|one| one.first_token.is_none())
-        {
-            let uncached = sequence.generation.prompt.len() as u32 - sequence.cached;
-            let restored = (restore.reached - restore.cached).min(uncached);
-            sequence.cached += restored;
-            sequence.reuse.disk_tokens += restored;
-        }
     }
 }

@@ -1,43 +1,45 @@
 //! Copies the new blocks of finished turns to the store, and deletes those that they supersede.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use mlx_rs::error::Exception;
 use pomona_common::ModelName;
-use pomona_sched::SavePlan;
-use pomona_store::blocks::{BlockId, BlockStore, Room};
+use pomona_sched::{KvSource, SavePlan};
+use pomona_store::blocks::{BlockId, BlockStore, Chain, Room};
 
+use super::export::BATCH_BYTES;
 use super::{Block, BlockPath, POLL_INTERVAL};
-use crate::kv::Export;
+use crate::kv::{Export, Extent, KvSlabs};
 use crate::worker::{Disconnected, Worker};
 
 /// Turns that wait to be saved; the oldest is dropped.
 const MAX_QUEUED_SAVES: usize = 64;
 /// Conversations whose last answer is remembered. The store's own limits delete the blocks of others.
 const MAX_REMEMBERED_ANSWERS: usize = 256;
-/// Time that steps get after a copy, as a multiple of the copy's: decoding loses about 3 %.
-const PAUSE_FACTOR: u32 = 32;
-/// Shortest such pause, since each copy also empties the pipeline of a GPU.
-const MIN_PAUSE: Duration = Duration::from_millis(50);
-/// Longest delay of an unload or a stop by pending saves.
+/// Longest delay of a stop by pending saves.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+/// Longest time that the KV of an unloaded model keeps its memory, while loads wait: 7 GB at an eighth of an SSD's speed.
+const RETIRED_LIFETIME: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct SaveQueue {
     saves: VecDeque<Save>,
     answers: VecDeque<SavedAnswer>,
-    /// Time before which steps are not interrupted again.
-    paused_until: Duration,
+    /// KV of unloaded models that is still being saved, with its deadline.
+    retired: BTreeMap<ModelName, (KvSlabs, Duration)>,
 }
 
 #[derive(Debug)]
 struct Save {
     plan: SavePlan,
+    chain: Chain,
     /// Blocks that were not written yet, parents first.
     blocks: VecDeque<Block>,
     /// Copy of the first of them.
     export: Option<Export>,
+    /// The places of its blocks in retired KV, once the model is unloaded.
+    retired: Option<Vec<(Extent, KvSource)>>,
 }
 
 /// The blocks of an answer, which no lookup finds if the next turn rewrites it.
@@ -48,7 +50,8 @@ struct SavedAnswer {
 }
 
 enum Progress {
-    Copied,
+    /// With the number of bytes.
+    Copied(usize),
     /// The store's queue is full.
     Blocked,
     Complete,
@@ -60,34 +63,52 @@ impl Worker {
     /// Copies a piece of the oldest save. Returns the time until there is more to do.
     pub(super) fn save_part(&mut self, has_steps: bool) -> Result<Duration, Disconnected> {
         self.queue_saves();
+        self.free_retired_kv();
         if self.disk.saves.saves.is_empty() {
             let may_admit = self.scheduler.note_saved();
             return Ok(if may_admit { Duration::ZERO } else { Duration::MAX });
         }
-        if has_steps && self.now() < self.disk.saves.paused_until {
+        let is_awaited = self.scheduler.are_saves_awaited() || self.has_retired_kv();
+        if !is_awaited && !self.may_export(has_steps) {
             return Ok(Duration::ZERO);
         }
         // Nothing of a device in an unknown state may be saved when the engine stops.
         let mut saves = std::mem::take(&mut self.disk.saves.saves);
-        self.wait_for_device()?;
-        self.apply_kv_ops()?;
-        let began = self.now();
-        let progress = saves
-            .front_mut()
-            .map_or(Ok(Progress::Abandoned), |save| self.advance_save(save));
-        let progress = progress.unwrap_or_else(|error| {
-            tracing::warn!(error = %error.what(), "KV could not be copied for the disk cache");
-            Progress::Abandoned
-        });
+        let began = self.settle_rows()?;
+        let mut copied = 0;
+        let progress = loop {
+            match saves
+                .front_mut()
+                .map_or(Ok(Progress::Abandoned), |save| self.advance_save(save))
+            {
+                Ok(Progress::Copied(bytes)) => copied += bytes,
+                Ok(progress) => break progress,
+                Err(error) => {
+                    tracing::warn!(error = %error.what(), "KV could not be copied for the disk cache");
+                    break Progress::Abandoned;
+                }
+            }
+            if !is_awaited || copied >= BATCH_BYTES {
+                break Progress::Copied(copied);
+            }
+        };
         if let (Progress::Complete, Some(save)) = (&progress, saves.front()) {
-            self.delete_superseded(&save.plan);
+            self.delete_superseded(save);
         }
         if matches!(progress, Progress::Complete | Progress::Abandoned) {
             saves.pop_front();
         }
         self.disk.saves.saves = saves;
-        let now = self.now();
-        self.disk.saves.paused_until = now + MIN_PAUSE.max(PAUSE_FACTOR * (now - began));
+        if copied > 0 {
+            self.progress += 1;
+            self.scheduler.note_save_progress(began);
+        }
+        if !is_awaited {
+            self.pause_exports(began, copied);
+        } else if copied > 0 {
+            // The node may have gone, and a stop has to finish the saves all the same.
+            let _ = self.send_progress(began);
+        }
         Ok(match progress {
             Progress::Blocked => POLL_INTERVAL,
             _ => Duration::ZERO,
@@ -96,10 +117,10 @@ impl Worker {
 
     fn queue_saves(&mut self) {
         for plan in self.scheduler.take_saves() {
-            let Some(chain) = self.chain(&plan.model, plan.salt) else {
+            let Some(chain) = self.model_chain(&plan.model, plan.salt) else {
                 continue;
             };
-            let path = BlockPath::new(chain, &plan.tokens);
+            let path = BlockPath::new(chain.clone(), &plan.tokens);
             let tails = plan.tails.iter().map(|end| path.tail(*end));
             let mut blocks: Vec<Block> = path.blocks.iter().copied().chain(tails).collect();
             // The prompt is complete on disk before the answer, which the next turn may overwrite meanwhile.
@@ -110,8 +131,10 @@ impl Worker {
             }
             saves.push_back(Save {
                 plan,
+                chain,
                 blocks: blocks.into(),
                 export: None,
+                retired: None,
             });
         }
         let scopes = &self.disk.scopes;
@@ -121,44 +144,65 @@ impl Worker {
             .retain(|save| scopes.contains(&save.plan.salt));
     }
 
+    fn find_in_rows(&self, plan: &SavePlan, extent: Extent) -> Option<KvSource> {
+        let tokens = &plan.tokens[..extent.end as usize];
+        self.scheduler
+            .kv_source(&plan.model, plan.salt, tokens, extent.is_tail)
+    }
+
+    /// Finds a block of a save in the model's rows, or in its retired KV.
+    fn find_block(&self, save: &Save, extent: Extent) -> Option<(&KvSlabs, KvSource)> {
+        let model = &save.plan.model;
+        let Some(sources) = &save.retired else {
+            return Some((&self.lanes.get(model)?.kv, self.find_in_rows(&save.plan, extent)?));
+        };
+        let (_, source) = sources.iter().find(|(other, _)| *other == extent)?;
+        Some((&self.disk.saves.retired.get(model)?.0, *source))
+    }
+
     /// Copies a piece of the first block that the store lacks, and hands the block over when it is complete.
     fn advance_save(&self, save: &mut Save) -> Result<Progress, Exception> {
-        let (Some(store), Some(lane)) = (&self.disk.store, self.lanes.get(&save.plan.model)) else {
+        let Some(store) = &self.disk.store else {
             return Ok(Progress::Abandoned);
         };
         let Some(Block { id, extent }) = save.next_block(store) else {
             return Ok(Progress::Complete);
         };
-        let Some(source) = self.scheduler.kv_source(&save.plan, extent.end, extent.is_tail) else {
+        let Some((kv, source)) = self.find_block(save, extent) else {
             // Only the last tail of the prompt, and the blocks before it, are essential.
             return Ok(match extent.end.cmp(&save.plan.prompt_end) {
                 std::cmp::Ordering::Greater => Progress::Complete,
-                std::cmp::Ordering::Less if extent.is_tail => save.skip_block(),
+                std::cmp::Ordering::Less if extent.is_tail => {
+                    save.skip_block();
+                    Progress::Copied(0)
+                }
                 _ => Progress::Abandoned,
             });
         };
-        let bytes = lane.kv.payload_bytes(extent);
+        let bytes = kv.payload_bytes(extent);
         match store.room(bytes) {
             Room::Free => {}
             Room::Later => return Ok(Progress::Blocked),
             Room::Never => return Ok(Progress::Abandoned),
         }
         let export = save.export.get_or_insert_with(|| Export::new(bytes));
-        if !lane.kv.export(extent, source, export)? {
-            return Ok(Progress::Copied);
+        let before = export.payload.len();
+        if !kv.export(extent, source, export)? {
+            return Ok(Progress::Copied(export.payload.len() - before));
         }
-        Ok(match store.write(id, std::mem::take(&mut export.payload)) {
-            true => save.skip_block(),
-            false => Progress::Abandoned,
-        })
+        if !store.write(id, std::mem::take(&mut export.payload)) {
+            return Ok(Progress::Abandoned);
+        }
+        save.skip_block();
+        Ok(Progress::Copied(bytes - before))
     }
 
     /// Deletes the tails of earlier turns, and the blocks of their answers that this turn does not continue.
-    fn delete_superseded(&mut self, plan: &SavePlan) {
-        let (Some(chain), Some(store)) = (self.chain(&plan.model, plan.salt), &self.disk.store) else {
+    fn delete_superseded(&mut self, Save { plan, chain, .. }: &Save) {
+        let Some(store) = &self.disk.store else {
             return;
         };
-        let path = BlockPath::new(chain, &plan.tokens);
+        let path = BlockPath::new(chain.clone(), &plan.tokens);
         let tails = plan.tails.iter().map(|end| path.tail(*end));
         let kept: Vec<Block> = path.blocks.iter().copied().chain(tails).collect();
         let answers = &mut self.disk.saves.answers;
@@ -192,29 +236,64 @@ impl Worker {
         });
     }
 
-    /// Copies pending saves without pauses, for a bounded time, before their rows are dropped.
-    fn flush_saves(&mut self, is_pending: impl Fn(&Save) -> bool) -> Result<(), Disconnected> {
+    /// Takes the KV from the lane of a model that is about to be unloaded, if saves still need it.
+    pub(super) fn retire_kv(&mut self, model: &ModelName) -> Result<(), Disconnected> {
         self.queue_saves();
-        let deadline = self.now() + FLUSH_TIMEOUT;
-        while self.disk.saves.saves.iter().any(&is_pending) && self.now() < deadline {
-            std::thread::sleep(self.save_part(false)?.min(POLL_INTERVAL));
+        let is_pending = |save: &Save| save.plan.model == *model && save.retired.is_none();
+        if !self.disk.saves.saves.iter().any(is_pending) {
+            return Ok(());
+        }
+        let mut saves = std::mem::take(&mut self.disk.saves.saves);
+        let now = self.settle_rows()?;
+        for save in saves.iter_mut().filter(|save| is_pending(save)) {
+            let find = |block: &Block| Some((block.extent, self.find_in_rows(&save.plan, block.extent)?));
+            save.retired = Some(save.blocks.iter().filter_map(find).collect());
+        }
+        self.disk.saves.saves = saves;
+        if let Some(lane) = self.lanes.get_mut(model) {
+            let kv = std::mem::replace(&mut lane.kv, lane.decoder.new_slabs());
+            self.disk
+                .saves
+                .retired
+                .insert(model.clone(), (kv, now + RETIRED_LIFETIME));
         }
         Ok(())
     }
 
-    /// Finishes the saves of a model that is about to be unloaded.
-    pub(in crate::worker) fn save_before_unload(&mut self, model: &ModelName) -> Result<(), Disconnected> {
-        let flushed = self.flush_saves(|save| save.plan.model == *model);
-        // Other weights may get this name.
-        self.disk.saves.saves.retain(|save| save.plan.model != *model);
-        self.disk.weights.remove(model);
-        flushed
+    fn free_retired_kv(&mut self) {
+        let now = self.now();
+        let SaveQueue { saves, retired, .. } = &mut self.disk.saves;
+        let count = retired.len();
+        let is_needed = |model: &ModelName| saves.iter().any(|save| save.plan.model == *model);
+        retired.retain(|model, (_, deadline)| now < *deadline && is_needed(model));
+        if retired.len() < count {
+            saves.retain(|save| save.retired.is_none() || retired.contains_key(&save.plan.model));
+            self.frees = true;
+            self.update_budget();
+        }
     }
 
+    /// Whether KV of an unloaded model is still being saved. Loads wait for its memory.
+    pub(in crate::worker) fn has_retired_kv(&self) -> bool {
+        !self.disk.saves.retired.is_empty()
+    }
+
+    pub(in crate::worker) fn retired_kv_bytes(&self) -> u64 {
+        let retired = self.disk.saves.retired.values();
+        retired.map(|(kv, _)| kv.allocated_bytes()).sum()
+    }
+
+    /// Copies pending saves without pauses, for a bounded time.
     pub(in crate::worker) fn save_before_stop(&mut self) {
-        if self.flush_saves(|_| true).is_ok()
-            && let Some(store) = &self.disk.store
-        {
+        self.queue_saves();
+        let deadline = self.now() + FLUSH_TIMEOUT;
+        while !self.disk.saves.saves.is_empty() && self.now() < deadline {
+            let Ok(wait) = self.save_part(false) else {
+                return;
+            };
+            std::thread::sleep(wait.min(POLL_INTERVAL));
+        }
+        if let Some(store) = &self.disk.store {
             store.flush(FLUSH_TIMEOUT);
         }
     }
@@ -235,9 +314,8 @@ impl Save {
         }
     }
 
-    fn skip_block(&mut self) -> Progress {
+    fn skip_block(&mut self) {
         self.blocks.pop_front();
         self.export = None;
-        Progress::Copied
     }
 }

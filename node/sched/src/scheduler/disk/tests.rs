@@ -2,7 +2,7 @@ use pomona_common::EngineKnobs;
 
 use super::*;
 use crate::kv_cache::restore_target;
-use crate::row_cost::RowCost;
+use crate::row_cost::{RowCost, WindowCost};
 use crate::scheduler::Decision;
 use crate::sequence::{Caching, NewSequence};
 
@@ -120,17 +120,14 @@ fn thirty_turns_leave_only_the_tails_of_the_last() {
 fn a_save_finds_its_checkpoint_after_the_next_turn_has_begun() {
     let mut scheduler = scheduler(RECURRENT, 1 << 30);
     let plan = run(&mut scheduler, turn(1, 8000, 500)).unwrap();
-    assert_eq!(scheduler.kv_source(&plan, 8499, true).unwrap().checkpoint, None);
+    let tail = |scheduler: &Scheduler, end| scheduler.kv_source(&plan.model, 0, &plan.tokens[..end], true);
+    assert_eq!(tail(&scheduler, 8499).unwrap().checkpoint, None);
     scheduler.submit(turn(2, 8100, 1), NOW).unwrap();
     scheduler.admit(NOW);
-    assert!(
-        scheduler
-            .kv_source(&plan, 7996, true)
-            .unwrap()
-            .checkpoint
-            .is_some()
-    );
-    assert_eq!(scheduler.kv_source(&plan, 8499, true), None);
+    assert!(tail(&scheduler, 7996).unwrap().checkpoint.is_some());
+    assert_eq!(tail(&scheduler, 8499), None);
+    let exportable = |salt| scheduler.exportable(&plan.model, salt, &plan.tokens);
+    assert_eq!([0, 1].map(exportable), [7996, 0]);
 }
 
 #[test]
@@ -141,7 +138,13 @@ fn a_prompt_that_would_evict_waits_for_the_save_but_not_for_ever() {
     other.caching.salt = 1;
     scheduler.submit(other, NOW).unwrap();
     assert_eq!(scheduler.admit(NOW), []);
-    assert_eq!(scheduler.clone().admit(NOW + MAX_SAVE_WAIT).len(), 1);
+    assert!(scheduler.are_saves_awaited());
+    assert_eq!(scheduler.clone().admit(NOW + MAX_SAVE_STALL).len(), 1);
+    for (waited, admitted) in [(3 * MAX_SAVE_STALL, 0), (MAX_SAVE_WAIT, 1)] {
+        let mut saving = scheduler.clone();
+        saving.note_save_progress(NOW + waited);
+        assert_eq!(saving.admit(NOW + waited).len(), admitted);
+    }
     assert!(scheduler.note_saved());
     assert_eq!(scheduler.admit(NOW).len(), 1);
 }
@@ -180,11 +183,70 @@ fn a_restoring_sequence_sits_out_and_prefills_the_rest() {
         scheduler.begin_restore(1);
         assert_eq!(scheduler.compose(NOW), Decision::Idle);
         assert!(scheduler.is_served(1));
-        scheduler.end_restore(1, position);
+        scheduler.advance_restore(1, position);
+        scheduler.end_restore(1);
         let Decision::Begin(step) = scheduler.compose(NOW) else {
             panic!("no step");
         };
         assert_eq!(step.rows[0].start, position);
+    }
+}
+
+#[test]
+fn a_row_that_is_left_in_a_tail_keeps_only_its_checkpoints() {
+    let windowed = RowCost {
+        window: Some(WindowCost {
+            token: 10,
+            room: 1280,
+            tokens: 256,
+        }),
+        ..ATTENTION
+    };
+    for (cost, is_in_tail) in [
+        (RECURRENT, false),
+        (RECURRENT, true),
+        (windowed, false),
+        (windowed, true),
+    ] {
+        let (mut scheduler, new) = (scheduler(cost, 1 << 30), turn(1, 8000, 2));
+        scheduler.submit(new.clone(), NOW).unwrap();
+        scheduler.admit(NOW);
+        scheduler.begin_restore(1);
+        for end in [SYSTEM_END, 5000] {
+            scheduler.begin_tail(1);
+            scheduler.advance_restore(1, end);
+        }
+        if is_in_tail {
+            scheduler.begin_tail(1);
+        }
+        scheduler.end(1);
+        let cached = scheduler.cached_prefix(&new.model, &new.tokens, &new.caching);
+        assert_eq!(cached, if is_in_tail { SYSTEM_END } else { 5000 });
+    }
+}
+
+#[test]
+fn the_row_of_a_batch_warm_up_stays_cached() {
+    for (begun, cached) in [(true, 2999), (false, 0)] {
+        let mut scheduler = scheduler(ATTENTION, 1 << 30);
+        let new = NewSequence {
+            class: Class::Batch,
+            begun,
+            ..turn(1, 3000, 1)
+        };
+        scheduler.submit(new.clone(), NOW).unwrap();
+        let later = NOW + Duration::from_secs(5);
+        assert_eq!(scheduler.admit(later).len(), 1);
+        while let Decision::Begin(step) = scheduler.compose(later) {
+            scheduler.complete(&step, |_| 0);
+            if scheduler.left(1) == 0 {
+                scheduler.end(1);
+            }
+        }
+        assert_eq!(
+            scheduler.cached_prefix(&new.model, &new.tokens, &new.caching),
+            cached
+        );
     }
 }
 
@@ -207,9 +269,9 @@ fn preemption_ends_a_restore() {
 
 #[test]
 fn states_are_restored_only_at_a_tail() {
-    assert_eq!(restore_target(ATTENTION, 0, 2048, Some(1500)), Some(2048));
-    assert_eq!(restore_target(ATTENTION, 0, 2048, Some(2100)), Some(2100));
-    assert_eq!(restore_target(RECURRENT, 0, 2048, Some(1500)), Some(1500));
-    assert_eq!(restore_target(RECURRENT, 0, 2048, None), None);
-    assert_eq!(restore_target(ATTENTION, 2000, 2048, Some(2100)), None);
+    assert_eq!(restore_target(false, 0, 2048, Some(1500)), Some(2048));
+    assert_eq!(restore_target(false, 0, 2048, Some(2100)), Some(2100));
+    assert_eq!(restore_target(true, 0, 2048, Some(1500)), Some(1500));
+    assert_eq!(restore_target(true, 0, 2048, None), None);
+    assert_eq!(restore_target(false, 2000, 2048, Some(2100)), None);
 }

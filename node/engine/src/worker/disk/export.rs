@@ -1,0 +1,55 @@
+//! Paces the copies of KV out of rows, for the disk and for other engines together, so that decoding keeps its speed.
+
+use std::time::Duration;
+
+use crate::worker::{Disconnected, Worker};
+
+/// Bytes that are copied between two steps when a peer or a prompt waits for them: a few milliseconds on a Mac.
+pub(super) const BATCH_BYTES: usize = 32 << 20;
+/// Time that steps get after a copy, as a multiple of the copy's: decoding loses at most 3 %.
+const PAUSE_FACTOR: u32 = 32;
+/// Shortest such pause, since each copy also empties the pipeline of a GPU.
+const MIN_PAUSE: Duration = Duration::from_millis(50);
+/// Bytes per second beside steps. Batches then fill a gigabit link with at most six interruptions a second.
+const MAX_RATE: f64 = 200e6;
+
+fn pause(took: Duration, bytes: usize) -> Duration {
+    let at_max_rate = Duration::from_secs_f64(bytes as f64 / MAX_RATE);
+    MIN_PAUSE.max(PAUSE_FACTOR * took).max(at_max_rate)
+}
+
+impl Worker {
+    pub(super) fn may_export(&self, has_steps: bool) -> bool {
+        !has_steps || self.now() >= self.disk.exports_paused_until
+    }
+
+    /// Brings the rows to the state that the scheduler knows, and returns the time. A view of a row that a queued step
+    /// writes to would make MLX copy all of it.
+    pub(super) fn settle_rows(&mut self) -> Result<Duration, Disconnected> {
+        self.wait_for_device()?;
+        self.apply_kv_ops()?;
+        Ok(self.now())
+    }
+
+    pub(super) fn pause_exports(&mut self, began: Duration, bytes: usize) {
+        let now = self.now();
+        self.disk.exports_paused_until = now + pause(now - began, bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Assumes steps of 60 ms, and 3 ms for which a GPU idles after an interruption.
+    #[test]
+    fn batches_fill_a_gigabit_link_and_cost_under_5_percent() {
+        for copy in [1, 3, 6].map(Duration::from_millis) {
+            let lost = copy + Duration::from_millis(3);
+            let shortest = pause(copy, BATCH_BYTES) + copy;
+            let longest = shortest + Duration::from_millis(60);
+            assert!(20 * lost < shortest, "{copy:?}");
+            assert!(BATCH_BYTES as f64 / longest.as_secs_f64() > 125e6, "{copy:?}");
+        }
+    }
+}

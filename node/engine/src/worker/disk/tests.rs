@@ -1,0 +1,387 @@
+//! Two workers, joined by a copy of their sockets. KV from the other one changes no answer.
+
+use std::io::{Read, Write};
+use std::net::Shutdown;
+use std::os::unix::net::UnixListener;
+use std::path::Path;
+use std::thread::{self, JoinHandle};
+
+use mlx_rs::Dtype;
+use pomona_common::protocol::engine::{EngineCommand, ModelOptions};
+use pomona_common::{Generation, Sampling};
+use pomona_sched::{KvOp, KvSlot, KvSource};
+use tempfile::TempDir;
+
+use super::*;
+use crate::kv::{Export, Import};
+use crate::worker::harness::{Answer, Engine, generation, with_long_context};
+
+/// End of the last message. The window before it lies across the end of the rings.
+const END: u32 = 1285;
+const MAX_POLLS: usize = 30_000;
+
+/// A turn whose last message ends three tokens before its prompt does.
+fn turn(end: u32, sampling: Sampling) -> Generation {
+    let prompt: Vec<u32> = (0..end)
+        .map(|nth| nth * nth % 1009 % 90)
+        .chain([91, 92, 93])
+        .collect();
+    Generation {
+        boundaries: vec![end],
+        ..generation(&prompt, sampling)
+    }
+}
+
+fn seeded() -> Sampling {
+    Sampling {
+        seed: 5,
+        top_logprobs: Some(0),
+        ..Sampling::default()
+    }
+}
+
+fn new_engine(model: &TempDir) -> Engine {
+    Engine::new(model.path(), false, true)
+}
+
+fn uncached(model: &TempDir, generation: &Generation) -> Answer {
+    new_engine(model).run(vec![generation.clone()]).remove(0)
+}
+
+fn with_disk(model: &TempDir, folder: &Path) -> Engine {
+    let mut engine = new_engine(model);
+    engine.worker.set_disk_cache(DiskCacheSettings {
+        folder: folder.display().to_string(),
+        secret: [7; 32],
+        max_bytes: 1 << 30,
+        min_free_bytes: 0,
+        max_age_s: 3600,
+        daily_write_bytes: 1 << 30,
+        scopes: [0].into(),
+    });
+    engine
+}
+
+/// What happens to the source's bytes, at an offset.
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    None,
+    Cut(usize),
+    Flip(usize),
+}
+
+/// Takes the place of the nodes.
+struct Link {
+    folder: TempDir,
+    /// Returns the number of the source's bytes.
+    copy: JoinHandle<usize>,
+}
+
+impl Link {
+    /// Authorises the source for these weights and salt.
+    fn open(source: &mut Engine, (weights, salt): (&str, u64), fault: Fault) -> Self {
+        // The path of a socket has at most 104 bytes on macOS.
+        let folder = tempfile::tempdir_in("/tmp").unwrap();
+        let listeners =
+            ["source", "target"].map(|name| UnixListener::bind(folder.path().join(name)).unwrap());
+        let serve = EngineCommand::ServeKv {
+            socket: folder.path().join("source").display().to_string(),
+            model: "tiny".parse().unwrap(),
+            weights: weights.to_owned(),
+            salt,
+        };
+        source.worker.handle_command(serve).unwrap();
+        let copy = thread::spawn(move || {
+            let [source, target] = listeners.map(|listener| listener.accept().unwrap().0);
+            thread::scope(|scope| {
+                scope.spawn(|| {
+                    let _ = std::io::copy(&mut &target, &mut &source);
+                    let _ = source.shutdown(Shutdown::Both);
+                });
+                let mut bytes = Vec::new();
+                let _ = (&source).read_to_end(&mut bytes);
+                let sent = bytes.len();
+                match fault {
+                    Fault::None => {}
+                    Fault::Cut(at) => bytes.truncate(at),
+                    Fault::Flip(at) => bytes[at] ^= 1,
+                }
+                let _ = (&target).write_all(&bytes);
+                let _ = target.shutdown(Shutdown::Both);
+                sent
+            })
+        });
+        Self { folder, copy }
+    }
+
+    fn intact(source: &mut Engine) -> Self {
+        Self::open(source, ("", 0), Fault::None)
+    }
+}
+
+/// Runs a generation at the target, and calls `source` while that restores.
+fn answer(
+    target: &mut Engine,
+    link: Option<&Link>,
+    generation: &Generation,
+    mut source: impl FnMut(),
+) -> Answer {
+    let sequence = target.start(generation.clone());
+    if let Some(link) = link {
+        let socket = link.folder.path().join("target").display().to_string();
+        target
+            .worker
+            .handle_command(EngineCommand::FetchKv { sequence, socket })
+            .unwrap();
+    }
+    target.worker.work().unwrap();
+    poll(|| {
+        source();
+        target.worker.transfer_kv(POLL_INTERVAL).unwrap();
+        target.worker.disk.restores.is_empty()
+    });
+    target.run(Vec::new()).remove(0)
+}
+
+fn poll(mut is_done: impl FnMut() -> bool) {
+    let is_done = (0..MAX_POLLS).any(|_| {
+        thread::sleep(POLL_INTERVAL);
+        is_done()
+    });
+    assert!(is_done, "the transfer does not end");
+}
+
+/// Lets a source without steps serve.
+fn serving(source: &mut Engine) -> impl FnMut() {
+    move || {
+        source.worker.transfer_kv(POLL_INTERVAL).unwrap();
+    }
+}
+
+/// `from_running` is the number of prompt tokens that a running row gives.
+fn moved_answers_are_equal(tiny: &str, from_running: u32) {
+    let model = with_long_context(tiny);
+    for sampling in [Sampling::greedy(), seeded()] {
+        let case = format!("{tiny}, temperature {}", sampling.temperature);
+        let first = Generation {
+            max_tokens: 64,
+            ..turn(END, sampling)
+        };
+        let resumed = |resume: &[u32], max_tokens| Generation {
+            resume: resume.to_vec(),
+            max_tokens,
+            ..first.clone()
+        };
+        let expected = uncached(&model, &resumed(&[], 80));
+        let (mut source, mut steps) = (new_engine(&model), 0..30);
+        let id = source.start(first.clone());
+        source.work_until(|worker| worker.sequences[&id].answer.len() >= 20);
+        let link = Link::intact(&mut source);
+        let moved = answer(
+            &mut new_engine(&model),
+            Some(&link),
+            &resumed(&expected.tokens[..10], 80),
+            || {
+                let wait = steps
+                    .next()
+                    .map_or(POLL_INTERVAL, |_| source.worker.work().unwrap());
+                source.worker.transfer_kv(wait).unwrap();
+            },
+        );
+        assert!(source.worker.sequences.contains_key(&id), "{case}");
+        assert_continues(&moved, &expected, &case);
+        assert_eq!(
+            (moved.cached, moved.reuse.peer_tokens),
+            (from_running, from_running),
+            "{case}"
+        );
+        assert_eq!(source.run(Vec::new())[0].tokens, expected.tokens[..64], "{case}");
+
+        // The cached row gives all of itself, and the checkpoint that a next turn without the answer needs.
+        let (mut target, link) = (new_engine(&model), Link::intact(&mut source));
+        let rest = resumed(&expected.tokens[..64], 80);
+        let moved = answer(&mut target, Some(&link), &rest, serving(&mut source));
+        assert_continues(&moved, &expected, &case);
+        assert_eq!(moved.reuse.peer_tokens, END + 3, "{case}");
+        let next = turn(END + 40, first.sampling.clone());
+        let continued = target.run(vec![next.clone()]).remove(0);
+        continued.assert_equals(&uncached(&model, &next), &case);
+        assert_eq!(continued.cached, END, "{case}");
+    }
+}
+
+fn assert_continues(moved: &Answer, expected: &Answer, case: &str) {
+    assert_eq!(moved.tokens, expected.tokens, "{case}");
+    let mut logprobs = moved.logprobs.iter().rev().zip(expected.logprobs.iter().rev());
+    assert!(logprobs.all(|(a, b)| (a - b).abs() < 2e-3), "{case}");
+}
+
+#[test]
+fn attention_comes_from_a_peer() {
+    moved_answers_are_equal("plain", END + 3);
+}
+
+#[test]
+fn recurrent_states_come_from_a_peer() {
+    moved_answers_are_equal("qwen3_5", END);
+}
+
+#[test]
+fn sliding_windows_come_from_a_peer() {
+    moved_answers_are_equal("gemma3", END);
+}
+
+#[test]
+fn an_unloaded_models_kv_is_saved_served_and_saved_again() {
+    const SHORT: u32 = 1030;
+    const LONG: u32 = 1700;
+    for tiny in ["plain", "qwen3_5"] {
+        let (model, long) = (with_long_context(tiny), turn(LONG, seeded()));
+        let [source_folder, target_folder] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let mut source = with_disk(&model, source_folder.path());
+        let expected = source.run(vec![long.clone()]).remove(0);
+        let name: ModelName = "tiny".parse().unwrap();
+        let load = EngineCommand::Load {
+            model: name.clone(),
+            folder: model.path().display().to_string(),
+        };
+        for command in [EngineCommand::Unload(name), load] {
+            source.worker.handle_command(command).unwrap();
+        }
+        (0..100).for_each(|_| source.worker.load_part().unwrap());
+        assert!(
+            source.worker.lanes.is_empty(),
+            "{tiny}: a load did not wait for the save"
+        );
+        poll(|| {
+            source.worker.transfer_kv(POLL_INTERVAL).unwrap();
+            !source.worker.has_retired_kv()
+        });
+        source.worker.save_before_stop();
+
+        let run_target = |generation: &Generation, link: Option<&Link>, source: &mut Engine| {
+            let mut target = with_disk(&model, target_folder.path());
+            let answer = answer(&mut target, link, generation, serving(source));
+            target.worker.save_before_stop();
+            answer
+        };
+        run_target(&turn(SHORT, seeded()), None, &mut source);
+        let link = Link::intact(&mut source);
+        for (link, from_disk) in [(Some(&link), SHORT), (None, LONG)] {
+            let answer = run_target(&long, link, &mut source);
+            answer.assert_equals(&expected, tiny);
+            let reuse = (answer.reuse.disk_tokens, answer.reuse.peer_tokens);
+            assert_eq!(reuse, (from_disk, LONG - from_disk), "{tiny}");
+        }
+        (0..100).for_each(|_| source.worker.load_part().unwrap());
+        assert_eq!(source.worker.lanes.len(), 1, "{tiny}");
+    }
+}
+
+#[test]
+fn a_broken_transfer_keeps_only_what_can_be_continued() {
+    for (tiny, of_a_block) in [("plain", BLOCK_TOKENS), ("qwen3_5", 0)] {
+        let (model, generation) = (with_long_context(tiny), turn(END, seeded()));
+        let mut source = new_engine(&model);
+        let expected = source.run(vec![generation.clone()]).remove(0);
+        let lane = source.worker.lanes.values().next().unwrap();
+        let block = lane.kv.payload_bytes(full_extent(0));
+        for (fault, blocks) in [
+            (Fault::Flip(6), 0),
+            (Fault::Flip(block * 3 / 2), 1),
+            (Fault::Cut(block * 3 / 2), 1),
+            (Fault::Cut(block * 9 / 4), 2),
+        ] {
+            let (case, link) = (
+                format!("{tiny}, {fault:?}"),
+                Link::open(&mut source, ("", 0), fault),
+            );
+            let answer = answer(
+                &mut new_engine(&model),
+                Some(&link),
+                &generation,
+                serving(&mut source),
+            );
+            answer.assert_equals(&expected, &case);
+            assert_eq!(answer.reuse.peer_tokens, blocks * of_a_block, "{case}");
+        }
+
+        // The source ends after its offer.
+        let link = Link::intact(&mut source);
+        source.worker.disk.exports_paused_until = Duration::MAX;
+        let mut source = Some(source);
+        let answer = answer(&mut new_engine(&model), Some(&link), &generation, || {
+            source.take_if(|source| {
+                source.worker.transfer_kv(Duration::ZERO).unwrap();
+                source.worker.disk.serves.iter().any(Serve::is_flushed)
+            });
+        });
+        answer.assert_equals(&expected, tiny);
+        assert_eq!((answer.cached, source.is_none()), (0, true), "{tiny}");
+    }
+}
+
+#[test]
+fn no_kv_is_sent_for_another_salt_weights_or_layout() {
+    let (model, first) = (with_long_context("plain"), turn(600, seeded()));
+    let mut source = new_engine(&model);
+    let expected = source.run(vec![first.clone()]).remove(0);
+    let is_sent = |source: &mut Engine, authorised: (&str, u64), (weights, cache_salt): (&str, u64)| {
+        let case = format!("{authorised:?}, asked for {weights:?}, {cache_salt}");
+        let mut generation = Generation {
+            cache_salt,
+            ..first.clone()
+        };
+        generation.digests.weights = weights.to_owned();
+        let link = Link::open(source, authorised, Fault::None);
+        let answer = answer(&mut new_engine(&model), Some(&link), &generation, serving(source));
+        answer.assert_equals(&expected, &case);
+        let is_sent = link.copy.join().unwrap() > 100;
+        assert_eq!(answer.cached > 0, is_sent, "{case}");
+        is_sent
+    };
+    let own = ("", 0);
+    assert!(is_sent(&mut source, own, own));
+    for other in [("", 1), ("other", 0)] {
+        for (authorised, asked) in [(own, other), (other, own), (other, other)] {
+            assert!(
+                !is_sent(&mut source, authorised, asked),
+                "{authorised:?}, {asked:?}"
+            );
+        }
+    }
+    let mut source = Engine::without_model(false, true, None);
+    source.worker.backend.dtype = Dtype::Bfloat16;
+    source.load(model.path(), ModelOptions::default()).unwrap();
+    source.run(vec![first.clone()]);
+    assert!(!is_sent(&mut source, own, own));
+}
+
+#[test]
+fn a_tail_is_imported_in_batches() {
+    for tiny in ["qwen3_5", "gemma3"] {
+        let engine = new_engine(&with_long_context(tiny));
+        let mut kv = engine.worker.lanes.values().next().unwrap().decoder.new_slabs();
+        let (slot, extent) = (KvSlot::shared(2048, 0), tail_extent(END));
+        let resize = KvOp::Resize {
+            slab: slot.slab,
+            rows: 1,
+            capacity: slot.capacity,
+        };
+        kv.apply(resize).unwrap();
+        // No byte makes a number infinite.
+        let payload: Vec<u8> = (0..kv.payload_bytes(extent))
+            .map(|nth| (nth % 61) as u8)
+            .collect();
+        let mut import = Import::new(extent, payload.clone());
+        let pauses = (0..1000).position(|_| kv.import(&mut import, slot, 1).unwrap());
+        assert!(pauses.is_some_and(|pauses| pauses > 2), "{tiny}: {pauses:?}");
+        let source = KvSource {
+            slot,
+            checkpoint: None,
+        };
+        let mut export = Export::new(0);
+        assert!(kv.export(extent, source, &mut export).unwrap());
+        assert!(export.payload == payload, "{tiny}");
+    }
+}

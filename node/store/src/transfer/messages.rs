@@ -1,0 +1,57 @@
+//! The two messages before the payloads.
+
+use std::io;
+
+use serde::{Deserialize, Serialize};
+
+use super::invalid;
+
+/// Each end after the first costs another copy of the states and windows.
+const MAX_ENDS: usize = 4;
+
+/// The KV that a target lacks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Request {
+    /// Digest of the model's weights.
+    pub weights: String,
+    /// Equal for engines whose payloads mean the same.
+    pub layout: String,
+    pub salt: u64,
+    /// Whether a prefix can be continued only with the states and windows at its end.
+    pub needs_tail: bool,
+    /// Number of tokens that the target has.
+    pub cached: u32,
+    /// Position at which the target wants a checkpoint for the next turn.
+    pub checkpoint: Option<u32>,
+    pub tokens: Vec<u32>,
+}
+
+impl Request {
+    pub fn parse(message: &[u8]) -> io::Result<Self> {
+        let request: Self = serde_json::from_slice(message).map_err(|_| invalid("a request is malformed"))?;
+        match request.cached as usize <= request.tokens.len() {
+            true => Ok(request),
+            false => Err(invalid("a request has fewer tokens than are cached")),
+        }
+    }
+}
+
+/// The prefixes that a source is about to send.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offer {
+    /// Their lengths, ascending; none if it has nothing to give.
+    pub ends: Vec<u32>,
+}
+
+impl Offer {
+    /// Accepts only prefixes of the request's tokens that the target lacks.
+    pub fn parse(message: &[u8], request: &Request) -> io::Result<Self> {
+        let offer: Self = serde_json::from_slice(message).map_err(|_| invalid("an offer is malformed"))?;
+        let is_asked = |end: &u32| request.cached < *end && *end as usize <= request.tokens.len();
+        let ends = &offer.ends;
+        match ends.len() <= MAX_ENDS && ends.is_sorted_by(|a, b| a < b) && ends.iter().all(is_asked) {
+            true => Ok(offer),
+            false => Err(invalid("an offer does not match the request")),
+        }
+    }
+}
