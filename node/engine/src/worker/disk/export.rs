@@ -10,12 +10,14 @@ pub(super) const BATCH_BYTES: usize = 32 << 20;
 const PAUSE_FACTOR: u32 = 32;
 /// Shortest such pause, since each copy also empties the pipeline of a GPU.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
+/// Longest one. After a copy that the system has delayed, a peer must not give up.
+const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// Bytes per second beside steps. Batches then fill a gigabit link with at most six interruptions a second.
 const MAX_RATE: f64 = 200e6;
 
 fn pause(took: Duration, bytes: usize) -> Duration {
     let at_max_rate = Duration::from_secs_f64(bytes as f64 / MAX_RATE);
-    MIN_PAUSE.max(PAUSE_FACTOR * took).max(at_max_rate)
+    at_max_rate.max(PAUSE_FACTOR * took).clamp(MIN_PAUSE, MAX_PAUSE)
 }
 
 impl Worker {
