@@ -108,7 +108,13 @@ pub(crate) fn with_models(families: &[&str]) -> Machine {
 
 /// A machine with a model that the real engine can run at almost no cost. Its greedy answers are endless ASCII.
 pub(crate) fn with_random_model() -> Machine {
-    let (machine, folder) = (Machine::empty(), tempfile::tempdir().unwrap());
+    let machine = Machine::empty();
+    pull_random_model(&machine, RANDOM_MODEL);
+    machine
+}
+
+pub(crate) fn pull_random_model(machine: &Machine, name: &str) {
+    let folder = tempfile::tempdir().unwrap();
     let mut random = Random::new(1);
     // The embeddings come first, and are also the head: those of other tokens stay zero.
     let not_ascii = 128 * WIDTH..257 * WIDTH;
@@ -117,8 +123,7 @@ pub(crate) fn with_random_model() -> Machine {
         false => random.between(0, 2001) as f32 / 1000.0 - 1.0,
     };
     write_model(folder.path(), RANDOM_MODEL, weight);
-    pull(&machine, RANDOM_MODEL, folder.path());
-    machine
+    pull(machine, name, folder.path());
 }
 
 fn pull(machine: &Machine, name: &str, folder: &Path) {

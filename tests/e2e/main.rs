@@ -42,6 +42,7 @@ mod kv_transfer;
 mod lease;
 mod litellm;
 mod main_job;
+mod model_settings;
 mod monitoring;
 mod offload;
 mod ollama_clients;
