@@ -6,8 +6,8 @@ use std::sync::Arc;
 use pomona_common::{Class, EncoderInput, Encoding, limits};
 use pomona_text::InputTokens;
 
-/// Smaller parts would not fill a pass of a CPU.
-const MIN_PART_TOKENS: usize = 512;
+/// A machine idles for up to one part at the end of a list. An engine fills its passes from several parts.
+const MIN_PART_TOKENS: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Part {
