@@ -190,16 +190,18 @@ impl Adapter {
                 self.slos = *slos;
                 Ok(())
             }
-            EngineCommand::Report => {
-                // The proxy is alive whatever its servers do, which have timeouts of their own.
-                self.progress += 1;
-                self.rescan_folders().await?;
-                self.refuse_what_waited_too_long().await?;
-                self.send(&EngineEvent::Progress(self.progress)).await?;
-                let report = Box::new(self.report());
-                self.send(&EngineEvent::Report(report)).await
-            }
+            EngineCommand::Report => self.send_report().await,
         }
+    }
+
+    async fn send_report(&mut self) -> Result<(), WireError> {
+        // The proxy is alive whatever its servers do, which have timeouts of their own.
+        self.progress += 1;
+        self.rescan_folders().await?;
+        self.refuse_what_waited_too_long().await?;
+        self.send(&EngineEvent::Progress(self.progress)).await?;
+        let report = Box::new(self.report());
+        self.send(&EngineEvent::Report(report)).await
     }
 
     async fn cancel(&mut self, sequence: u64) -> Result<(), WireError> {
