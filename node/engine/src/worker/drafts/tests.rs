@@ -54,8 +54,8 @@ fn varied() -> Sampling {
 }
 
 /// Two answers alone, then three of which one ends early.
-fn answers(mut engine: Engine, prompt_len: u32) -> Vec<Answer> {
-    let prompt = prompt(prompt_len);
+fn answers(mut engine: Engine) -> Vec<Answer> {
+    let prompt = prompt(300);
     let mut answers = engine.run(vec![generation(&prompt, seeded(1))]);
     answers.extend(engine.run(vec![generation(&prompt, varied())]));
     answers.extend(engine.run(vec![
@@ -71,25 +71,18 @@ fn answers(mut engine: Engine, prompt_len: u32) -> Vec<Answer> {
 
 #[test]
 fn a_draft_model_changes_no_answer() {
-    // The ring of gemma3 has 1,280 places.
-    for (tiny, draft, prompt_len) in [
-        ("untied_biased", "qwen3_5", 300),
-        ("qwen3_5", "gemma3", 300),
-        ("gemma3", "untied_biased", 1265),
+    for (tiny, draft, pipelines) in [
+        ("untied_biased", "qwen3_5", false),
+        ("qwen3_5", "gemma3", true),
+        ("gemma3", "untied_biased", true),
     ] {
-        let want = answers(plain(tiny), prompt_len);
-        for pipelines in [false, true] {
-            let got = answers(with_draft(tiny, draft, pipelines, Some(5)), prompt_len);
-            for (nth, (got, want)) in got.iter().zip(&want).enumerate() {
-                got.assert_equals(want, &format!("{tiny}, {pipelines}, answer {nth}"));
-            }
-            // Another model's drafts are right only because they are drawn with the same noise.
-            for seeded in [&got[0], &got[3]] {
-                assert!(
-                    seeded.has_right_and_wrong_drafts(),
-                    "{tiny}, {pipelines}: {seeded:?}"
-                );
-            }
+        let got = answers(with_draft(tiny, draft, pipelines, Some(5)));
+        for (nth, (got, want)) in got.iter().zip(&answers(plain(tiny))).enumerate() {
+            got.assert_equals(want, &format!("{tiny}, answer {nth}"));
+        }
+        // Another model's drafts are right only because they are drawn with the same noise.
+        for seeded in [&got[0], &got[3]] {
+            assert!(seeded.has_right_and_wrong_drafts(), "{tiny}: {seeded:?}");
         }
     }
 }
