@@ -232,6 +232,10 @@ fn a_drained_laptop_hands_over_its_long_answer_and_keeps_short_ones() {
     let moved = std::thread::scope(|scope| {
         let moved = scope.spawn(|| stream_counting_start(port, &body, &started));
         eventually("the answer runs", SOON, || started.load(Ordering::Relaxed) == 1);
+        // A drain unloads a model at once if the last report shows it idle.
+        eventually("both are reported", SOON, || {
+            seen(&coordinator, "laptop")["report"]["engine"]["classes"]["interactive"]["running"] == 2
+        });
         let (is_drained, _, errors) = coordinator.pomona(&["node", "drain", "laptop"]);
         assert!(is_drained, "{errors}");
         moved.join().unwrap()
