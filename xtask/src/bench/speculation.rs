@@ -16,7 +16,8 @@ use crate::{model, python};
 pub(super) const NOTES: [&str; 2] = [
     "The file has 11 lines. The prompt includes the answer's first three, with the new name, because this model otherwise copies the \
      file unchanged. Pomona writes up to 112 further tokens, and `mlx_lm.server` 32.",
-    "Prose is the first 64 tokens of a story; each of the 8 streams writes 16 tokens of another.",
+    "Prose is the first 40 tokens of a story; each of the 8 streams writes 12 tokens of another. These two run twice as many rounds \
+     as the others, and one more. With ÷ without is the median of the rounds' own ratios.",
 ];
 
 const MIN_REWRITE_SPEEDUP: f64 = 1.8;
@@ -25,8 +26,8 @@ const MIN_PROSE_SPEEDUP: f64 = 0.97;
 const REWRITE_TOKENS: u32 = 112;
 /// The peer's rate does not depend on the text, and its rounds are the slowest.
 const PEER_TOKENS: u32 = 32;
-const PROSE_TOKENS: u32 = 64;
-const STREAM_TOKENS: u32 = 16;
+const PROSE_TOKENS: u32 = 40;
+const STREAM_TOKENS: u32 = 12;
 const SEEDED_TOKENS: u32 = 32;
 /// A model of the hub, and a smaller one with its vocabulary.
 const DRAFT_PAIR: [&str; 2] = [
@@ -147,7 +148,8 @@ fn with_ngram_lookup(
         ("8 streams", prose(TOPICS.len(), STREAM_TOKENS)),
     ] {
         let (mut group, bound) = (results.group(name), Some(Bound::AtLeast(MIN_PROSE_SPEEDUP)));
-        if let Err(error) = compare(&[&on, &off], &workload, rounds, bound, &mut group) {
+        // A few per cent show only in many rounds.
+        if let Err(error) = compare(&[&on, &off], &workload, 2 * rounds + 1, bound, &mut group) {
             group.fail(&error);
         }
     }
@@ -261,7 +263,9 @@ fn compare(
     {
         group.median(row, rates.iter().copied().map(Ok).collect(), None);
     }
-    group.ratio("on over off", &rates[0], &rates[1], speedup);
+    // The sides of one round share most of the machine's drift.
+    let speedups = rates[0].iter().zip(&rates[1]).map(|(on, off)| Ok(on / off));
+    group.median("on over off", speedups.collect(), speedup);
     if let Some(peer) = rates.get(2) {
         group.ratio("on over mlx_lm.server", &rates[0], peer, Bound::AtLeast(1.0));
     }

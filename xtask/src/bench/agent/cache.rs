@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use serde_json::{Value, json};
 
-use super::scale::{Kind, MODELS, Request, ScaleModel, ScaleModels};
+use super::scale::{Kind, MODELS, ScaleModel, ScaleModels};
 use crate::bench::results::{Bound, Group, Results};
 use crate::bench::single::{MODEL, Single};
 use crate::bench::{DISK_CACHE_OFF, SPECULATION_OFF, work_folder};
@@ -17,19 +17,25 @@ const MAX_TTFT_OVER_COLD: f64 = 0.1;
 const MAX_DISK_OVER_KV: f64 = 1.5;
 const MIN_DECODE_WHILE_WRITING: f64 = 0.95;
 /// Tokens of the system prompt and of the last prompt, in the conversation that is interrupted.
-const RESTARTED: (u64, u64) = (2_000, 8_000);
+const INTERRUPTED: (u64, u64) = (2_000, 8_000);
 /// The same for the conversation whose space is measured.
 const STORED: (u64, u64) = (13_000, 32_000);
 /// More than a scale model's whole answer.
 const ANSWER_TOKENS: u32 = 64;
 /// The scale model that takes the measured one's place in a swap.
 const OTHER_MODEL: &str = "editor";
+/// With the later turns, nearly the real model's context of 8,192 tokens.
+const COLD_TOKENS: usize = 7_800;
 const WRITTEN_TOKENS: usize = 2_000;
 const DECODED_TOKENS: u32 = 128;
 /// A cache whose size stays the same for this long has no writes in progress.
 const SETTLED: Duration = Duration::from_secs(1);
 const SETTLING_LOOKS: usize = 60;
 const MIB: f64 = (1 << 20) as f64;
+
+/// An event that empties the cache in memory.
+type Interruption = fn(&mut Single) -> anyhow::Result<()>;
+const INTERRUPTIONS: [(&str, Interruption); 2] = [("restart", restart), ("swap", |pomona| swap(pomona))];
 
 /// One whole answer.
 struct Turn {
@@ -44,9 +50,13 @@ pub(in crate::bench) fn cache(programs: &Path, rounds: usize) -> anyhow::Result<
     let mut results = Results::default();
     for model in &MODELS {
         let mut group = results.group(model.name);
-        if let Err(error) = of_scale_model(programs, &models, model, rounds, &mut group) {
+        if let Err(error) = of_scale_model(programs, &models, model, &mut group) {
             group.fail(&error);
         }
+    }
+    let mut group = results.group("real model");
+    if let Err(error) = of_real_model(programs, &models, rounds, &mut group) {
+        group.fail(&error);
     }
     let mut group = results.group("decode");
     if let Err(error) = decode_while_writing(programs, &models.work, rounds, &mut group) {
@@ -55,29 +65,35 @@ pub(in crate::bench) fn cache(programs: &Path, rounds: usize) -> anyhow::Result<
     Ok((results.figures, results.raw))
 }
 
+/// Starts with default settings, and stores a second model for swaps.
+fn start(programs: &Path, models: &ScaleModels, name: &str, weights: &Path) -> anyhow::Result<Single> {
+    let mut pomona = Single::stopped(programs, models.work.join(name), weights, &[])?;
+    pomona.import(OTHER_MODEL, &models.folder(OTHER_MODEL))?;
+    pomona.restart()?;
+    pomona.set_loaded(OTHER_MODEL, false)?;
+    Ok(pomona)
+}
+
+/// Counts bytes and tokens. A scale model's prefill is too short to compare times with.
 fn of_scale_model(
     programs: &Path,
     models: &ScaleModels,
     model: &ScaleModel,
-    rounds: usize,
     group: &mut Group<'_>,
 ) -> anyhow::Result<()> {
-    let turns = |(system, longest): (u64, u64)| -> anyhow::Result<Vec<Request>> {
-        let mut requests = models.requests(model.name, system, longest)?;
-        requests.retain(|request| request.kind == Kind::Turn);
-        Ok(requests)
+    let turns = |(system, longest): (u64, u64)| -> anyhow::Result<Vec<Value>> {
+        let requests = models.requests(model.name, system, longest)?.into_iter();
+        Ok(requests
+            .filter(|request| request.kind == Kind::Turn)
+            .map(|request| request.body)
+            .collect())
     };
-    let state = models.work.join(model.name);
-    let mut pomona = Single::stopped(programs, state, &models.folder(model.name), &[])?;
-    pomona.import(OTHER_MODEL, &models.folder(OTHER_MODEL))?;
-    pomona.restart()?;
-    pomona.set_loaded(OTHER_MODEL, false)?;
+    let mut pomona = start(programs, models, model.name, &models.folder(model.name))?;
 
     let mut longest = 0;
-    for request in turns(STORED)? {
-        longest = longest.max(ask(&pomona, request.body, ANSWER_TOKENS)?.prompt_tokens);
+    for body in turns(STORED)? {
+        longest = longest.max(ask(&pomona, body, ANSWER_TOKENS)?.prompt_tokens);
     }
-    settled_bytes(&pomona)?;
     // The size includes what an engine writes when it stops.
     restart(&mut pomona)?;
     let (disk, kv) = (settled_bytes(&pomona)? as f64, model.kv_bytes(longest) as f64);
@@ -86,52 +102,65 @@ fn of_scale_model(
     group.set("disk, MiB", disk / MIB);
     group.require("disk over KV", disk / kv, Bound::AtMost(MAX_DISK_OVER_KV));
 
-    after_interruptions(&mut pomona, &turns(RESTARTED)?, rounds, group)
-}
-
-/// Sends three turns of a conversation: a cold one, one after a restart, and one after a model swap.
-fn after_interruptions(
-    pomona: &mut Single,
-    turns: &[Request],
-    rounds: usize,
-    group: &mut Group<'_>,
-) -> anyhow::Result<()> {
-    let [.., first, second] = turns else {
-        bail!("the conversation has fewer than two turns");
-    };
-    let (mut cold, mut restarted, mut swapped) = (Vec::new(), Vec::new(), Vec::new());
-    for round in 0..rounds {
-        let (first, second) = (in_round(first, round), in_round(second, round));
-        cold.push(ask(pomona, first.clone(), 1)?.seconds);
-        ask(pomona, first, ANSWER_TOKENS)?;
-        settled_bytes(pomona)?;
-        restart(pomona)?;
-        restarted.push(ask(pomona, second.clone(), 1)?);
-        ask(pomona, second.clone(), ANSWER_TOKENS)?;
-        swap(pomona)?;
-        swapped.push(ask(pomona, with_another_call(second)?, 1)?);
+    let mut turns = turns(INTERRUPTED)?.into_iter().rev().map(with_new_system_prompt);
+    let (second, first) = turns
+        .next()
+        .zip(turns.next())
+        .context("the conversation has fewer than two turns")?;
+    ask(&pomona, first, ANSWER_TOKENS)?;
+    let third = with_another_call(second.clone())?;
+    for ((event, interrupt), body) in INTERRUPTIONS.into_iter().zip([second, third]) {
+        interrupt(&mut pomona)?;
+        report_share(event, &[ask(&pomona, body, ANSWER_TOKENS)?], group);
     }
-    group.median("cold TTFT, s", cold.iter().copied().map(Ok).collect(), None);
-    report_restored("restart", &restarted, &cold, group);
-    report_restored("swap", &swapped, &cold, group);
     Ok(())
 }
 
-fn report_restored(event: &str, turns: &[Turn], cold: &[f64], group: &mut Group<'_>) {
+/// One cold prefill, and then a further turn after each restart and swap.
+fn of_real_model(
+    programs: &Path,
+    models: &ScaleModels,
+    rounds: usize,
+    group: &mut Group<'_>,
+) -> anyhow::Result<()> {
+    let mut pomona = start(programs, models, "real", &model::gguf()?)?;
+    warm_up(&pomona)?;
+    let mut messages = vec![json!({ "role": "user", "content": load::text(COLD_TOKENS) })];
+    let cold = ask(&pomona, json!({ "messages": messages }), 1)?;
+    group.set("cold prompt", cold.prompt_tokens);
+    group.set("cold TTFT, s", cold.seconds);
+    let mut restored = INTERRUPTIONS.map(|_| Vec::new());
+    for _ in 0..rounds {
+        for ((_, interrupt), turns) in INTERRUPTIONS.into_iter().zip(&mut restored) {
+            interrupt(&mut pomona)?;
+            messages.push(json!({ "role": "assistant", "content": "It stood on a desk." }));
+            messages.push(json!({ "role": "user", "content": "And what happened next?" }));
+            turns.push(ask(&pomona, json!({ "messages": messages }), 1)?);
+        }
+    }
+    for ((event, _), turns) in INTERRUPTIONS.into_iter().zip(&restored) {
+        report_share(event, turns, group);
+        let seconds = |unit: f64| turns.iter().map(|turn| Ok(turn.seconds / unit)).collect();
+        group.median(&format!("{event}: TTFT, s"), seconds(1.0), None);
+        let bound = Some(Bound::AtMost(MAX_TTFT_OVER_COLD));
+        group.median(&format!("{event}: over cold"), seconds(cold.seconds), bound);
+    }
+    Ok(())
+}
+
+fn report_share(event: &str, turns: &[Turn], group: &mut Group<'_>) {
     let shares = turns
         .iter()
         .map(|turn| turn.disk_tokens as f64 / turn.prompt_tokens as f64);
     let least = shares.reduce(f64::min).unwrap_or(f64::NAN);
-    let seconds: Vec<f64> = turns.iter().map(|turn| turn.seconds).collect();
-    let row = |name: &str| format!("{event}: {name}");
-    group.set(&row("prompt"), turns.first().map(|turn| turn.prompt_tokens));
-    group.require(&row("share from disk"), least, Bound::AtLeast(MIN_CACHED_SHARE));
-    group.median(&row("TTFT, s"), seconds.iter().copied().map(Ok).collect(), None);
-    group.ratio(
-        &row("over cold"),
-        &seconds,
-        cold,
-        Bound::AtMost(MAX_TTFT_OVER_COLD),
+    group.set(
+        &format!("{event}: prompt"),
+        turns.last().map(|turn| turn.prompt_tokens),
+    );
+    group.require(
+        &format!("{event}: share from disk"),
+        least,
+        Bound::AtLeast(MIN_CACHED_SHARE),
     );
 }
 
@@ -144,29 +173,34 @@ fn with_another_call(mut body: Value) -> anyhow::Result<Value> {
     Ok(body)
 }
 
-/// Gives each round a system prompt of its own, so that earlier rounds are of no use.
-fn in_round(request: &Request, round: usize) -> Value {
-    let mut body = request.body.clone();
+/// Changes the start of a conversation, so that earlier ones are of no use.
+fn with_new_system_prompt(mut body: Value) -> Value {
     let system = &mut body["messages"][0]["content"];
-    *system = format!("{round} {}", system.as_str().unwrap_or_default()).into();
+    *system = format!("0 {}", system.as_str().unwrap_or_default()).into();
     body
 }
 
-/// Restarts, and loads model and tokeniser with a short request, since a cold turn does not pay for them either.
-fn restart(pomona: &mut Single) -> anyhow::Result<()> {
-    pomona.restart()?;
-    ask(pomona, chat("pear"), 1).context("the first request after a restart")?;
-    Ok(())
+/// Loads model and tokeniser with a short request, so that no measured turn pays for them.
+fn warm_up(pomona: &Single) -> anyhow::Result<()> {
+    ask(pomona, chat("pear"), 1)
+        .context("the first request after a load")
+        .map(drop)
 }
 
-/// Replaces the model by another one and back, without waiting for writes. A short request follows, as after a restart.
+/// Restarts when the writes are complete.
+fn restart(pomona: &mut Single) -> anyhow::Result<()> {
+    settled_bytes(pomona)?;
+    pomona.restart()?;
+    warm_up(pomona)
+}
+
+/// Replaces the model by another one and back, without waiting for writes.
 fn swap(pomona: &Single) -> anyhow::Result<()> {
     for (leaving, coming) in [(MODEL, OTHER_MODEL), (OTHER_MODEL, MODEL)] {
         pomona.set_loaded(leaving, false)?;
         pomona.set_loaded(coming, true)?;
     }
-    ask(pomona, chat("pear"), 1).context("the first request after a swap")?;
-    Ok(())
+    warm_up(pomona)
 }
 
 /// An answer of a real model that starts when a long prompt has ended, with the disk cache and without it.
