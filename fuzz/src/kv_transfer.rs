@@ -11,7 +11,7 @@ fn request() -> Request {
         salt: 3,
         needs_tail: true,
         cached: 2,
-        checkpoint: Some(4),
+        checkpoints: vec![4],
         tokens: (0..8).collect(),
     }
 }

@@ -42,6 +42,12 @@ pub(crate) struct Cut {
     rank: Rank,
 }
 
+impl Cut {
+    pub(crate) fn is_boundary(self) -> bool {
+        self.rank == Rank::Boundary
+    }
+}
+
 pub(super) fn serves(checkpoint: u32, position: u32) -> bool {
     (checkpoint..=checkpoint + MIN_CHECKPOINT_DISTANCE).contains(&position)
 }

@@ -30,6 +30,8 @@ pub struct SavePlan {
     pub tails: Vec<u32>,
     /// Position of the tail that the next turn is sure to share. Later ones hold the answer.
     pub prompt_end: u32,
+    /// End of the last user message. Many templates rewrite all that follows it when the next one comes.
+    pub question_end: u32,
     /// End of the system prompt, which other conversations may need.
     system_end: Option<u32>,
 }
@@ -37,7 +39,8 @@ pub struct SavePlan {
 impl SavePlan {
     /// Whether a stored tail at this position of the tokens belongs to an earlier turn, and can be deleted.
     pub fn supersedes(&self, position: u32) -> bool {
-        let is_shared = self.system_end.is_some_and(|end| serves(position, end));
+        let is_question = self.question_end < self.prompt_end && serves(position, self.question_end);
+        let is_shared = is_question || self.system_end.is_some_and(|end| serves(position, end));
         position < self.prompt_end && !is_shared && !self.tails.contains(&position)
     }
 }
@@ -89,11 +92,21 @@ impl KvCache {
         let system_end = turn.boundaries.first().copied();
         let answer = reusable(len).filter(|end| end.saturating_sub(prompt_end) > end / ANSWER_DIVISOR);
         let system = system_end.and_then(reusable).filter(|end| *end < prompt_end);
-        // Further tails add at most half of the row's size.
         let cost = self.cost(turn.model);
+        let question_end = match turn.boundaries {
+            [] => prompt_end,
+            _ => turn.message_ends().0.min(prompt_end),
+        };
+        let is_needed = |end: &u32| cost.has_checkpoints() && *end < prompt_end && Some(*end) != system;
+        let question = reusable(question_end).filter(|end| serves(*end, question_end) && is_needed(end));
+        // Further tails add at most half of the row's size.
         let tail_bytes = cost.checkpoint(len) + cost.token * u64::from(BLOCK_TOKENS);
         let further = cost.of(len.into()) / 2 / tail_bytes.max(1);
-        let mut tails: Vec<u32> = answer.into_iter().chain(system).take(further as usize).collect();
+        let mut tails: Vec<u32> = [answer, system, question]
+            .into_iter()
+            .flatten()
+            .take(further as usize)
+            .collect();
         tails.push(prompt_end);
         tails.sort_unstable();
         Some(SavePlan {
@@ -102,6 +115,7 @@ impl KvCache {
             tokens: turn.tokens[..*tails.last()? as usize].to_vec(),
             tails,
             prompt_end,
+            question_end,
             system_end,
         })
     }

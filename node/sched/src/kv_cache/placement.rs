@@ -30,7 +30,7 @@ pub(crate) struct Prompt<'a> {
 
 impl Prompt<'_> {
     /// Values of [`Row::question_end`] and [`Row::last_message_end`].
-    fn message_ends(&self) -> (u32, u32) {
+    pub(super) fn message_ends(&self) -> (u32, u32) {
         let nearly_all = (self.tokens.len() - self.tokens.len() / 16) as u32;
         let last = self.boundaries.last().copied().unwrap_or(nearly_all);
         (self.boundaries.get(1).copied().unwrap_or(last), last)

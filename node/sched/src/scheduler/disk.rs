@@ -110,10 +110,16 @@ impl Scheduler {
         reads_cache.then_some(tokens)
     }
 
-    /// Position of the last checkpoint that the prefill of a sequence would take.
-    pub fn last_cut(&self, id: SequenceId) -> Option<u32> {
-        let cuts = self.sequences.get(&id)?.cuts.iter();
-        cuts.map(|cut| cut.position).max()
+    /// Positions at which the prefill of a sequence would take checkpoints for later turns.
+    pub fn boundary_cuts(&self, id: SequenceId) -> Vec<u32> {
+        let cuts = self
+            .sequences
+            .get(&id)
+            .into_iter()
+            .flat_map(|sequence| &sequence.cuts);
+        cuts.filter(|cut| cut.is_boundary())
+            .map(|cut| cut.position)
+            .collect()
     }
 
     /// Keeps a sequence that was just admitted out of steps, while the engine fills its row.

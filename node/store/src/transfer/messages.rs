@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::invalid;
 
-/// Each end after the first costs another copy of the states and windows.
-const MAX_ENDS: usize = 4;
+/// The ends of system prompt, last question and last message. Each costs another copy of the states and windows.
+const MAX_CHECKPOINTS: usize = 3;
 
 /// The KV that a target lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,14 +21,17 @@ pub struct Request {
     pub needs_tail: bool,
     /// Number of tokens that the target has.
     pub cached: u32,
-    /// Position at which the target wants a checkpoint for the next turn.
-    pub checkpoint: Option<u32>,
+    /// Ascending positions at which the target wants checkpoints for later turns.
+    #[serde(default)]
+    pub checkpoints: Vec<u32>,
     pub tokens: Vec<u32>,
 }
 
 impl Request {
     pub fn parse(message: &[u8]) -> io::Result<Self> {
-        let request: Self = serde_json::from_slice(message).map_err(|_| invalid("a request is malformed"))?;
+        let mut request: Self =
+            serde_json::from_slice(message).map_err(|_| invalid("a request is malformed"))?;
+        request.checkpoints.truncate(MAX_CHECKPOINTS);
         match request.cached as usize <= request.tokens.len() {
             true => Ok(request),
             false => Err(invalid("a request has fewer tokens than are cached")),
@@ -49,7 +52,10 @@ impl Offer {
         let offer: Self = serde_json::from_slice(message).map_err(|_| invalid("an offer is malformed"))?;
         let is_asked = |end: &u32| request.cached < *end && *end as usize <= request.tokens.len();
         let ends = &offer.ends;
-        match ends.len() <= MAX_ENDS && ends.is_sorted_by(|a, b| a < b) && ends.iter().all(is_asked) {
+        match ends.len() <= MAX_CHECKPOINTS + 1
+            && ends.is_sorted_by(|a, b| a < b)
+            && ends.iter().all(is_asked)
+        {
             true => Ok(offer),
             false => Err(invalid("an offer does not match the request")),
         }

@@ -65,7 +65,7 @@ impl Worker {
             salt: generation.cache_salt,
             needs_tail: kv.cost().has_checkpoints(),
             cached,
-            checkpoint: self.scheduler.last_cut(id),
+            checkpoints: self.scheduler.boundary_cuts(id),
             tokens: tokens.to_vec(),
         };
         let download = Download::connect(socket, request);

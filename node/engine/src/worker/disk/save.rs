@@ -6,7 +6,7 @@ use std::time::Duration;
 use mlx_rs::error::Exception;
 use pomona_common::ModelName;
 use pomona_sched::{KvSource, SavePlan};
-use pomona_store::blocks::{BlockId, BlockStore, Chain, Room};
+use pomona_store::blocks::{BlockStore, Chain, Room};
 
 use super::export::BATCH_BYTES;
 use super::{Block, BlockPath, POLL_INTERVAL};
@@ -42,11 +42,15 @@ struct Save {
     retired: Option<Vec<(Extent, KvSource)>>,
 }
 
-/// The blocks of an answer, which no lookup finds if the next turn rewrites it.
+/// The blocks of a turn that no lookup finds if the next one rewrites them: its answer, or at a new question its whole
+/// tool loop.
 #[derive(Debug)]
 struct SavedAnswer {
     prompt_tail: Block,
-    blocks: Vec<BlockId>,
+    /// Identifies the tokens up to the last user message; it need not be stored.
+    question: Block,
+    /// All blocks after the question, parents first.
+    blocks: Vec<Block>,
 }
 
 enum Progress {
@@ -197,7 +201,7 @@ impl Worker {
         Ok(Progress::Copied(bytes - before))
     }
 
-    /// Deletes the tails of earlier turns, and the blocks of their answers that this turn does not continue.
+    /// Deletes the tails of earlier turns, and the blocks of their answers and tool loops that this turn does not continue.
     fn delete_superseded(&mut self, Save { plan, chain, .. }: &Save) {
         let Some(store) = &self.disk.store else {
             return;
@@ -216,23 +220,34 @@ impl Worker {
         );
         stored.sort_unstable();
         stored.dedup();
-        for position in stored {
-            let tail = path.tail(position).id;
-            let index = answers.iter().position(|answer| answer.prompt_tail.id == tail);
-            let answer = index.and_then(|index| answers.remove(index));
-            let children_first = answer.into_iter().flat_map(|answer| answer.blocks).rev();
-            let unused = children_first.filter(|id| kept.iter().all(|block| block.id != *id));
-            for id in unused.chain(plan.supersedes(position).then_some(tail)) {
-                store.remove(id);
-            }
+        answers.retain(|answer| {
+            let (prompt, question) = (answer.prompt_tail, answer.question);
+            let shared = if question.extent.end < plan.question_end && path.has_tail(question) {
+                question
+            } else if path.has_tail(prompt) {
+                prompt
+            } else {
+                return true;
+            };
+            let later = answer
+                .blocks
+                .iter()
+                .filter(|block| block.extent.end > shared.extent.end);
+            let unused = later.filter(|block| kept.iter().all(|other| other.id != block.id));
+            unused.rev().for_each(|block| store.remove(block.id));
+            false
+        });
+        for position in stored.into_iter().filter(|position| plan.supersedes(*position)) {
+            store.remove(path.tail(position).id);
         }
         if answers.len() == MAX_REMEMBERED_ANSWERS {
             answers.pop_front();
         }
-        let of_answer = kept.iter().filter(|block| block.extent.end > plan.prompt_end);
+        let of_loop = kept.iter().filter(|block| block.extent.end > plan.question_end);
         answers.push_back(SavedAnswer {
             prompt_tail: path.tail(plan.prompt_end),
-            blocks: of_answer.map(|block| block.id).collect(),
+            question: path.tail(plan.question_end),
+            blocks: of_loop.copied().collect(),
         });
     }
 

@@ -122,7 +122,7 @@ impl Worker {
         !is_done && !serve.upload.has_failed() && serve.upload.silence() < MAX_SILENCE
     }
 
-    /// Offers the longest prefix in memory or on disk, and before it the checkpoint that the target wants.
+    /// Offers the longest prefix in memory or on disk, and before it the checkpoints that the target wants.
     fn answer_request(&self, serve: &mut Serve, request: Request) {
         let Request {
             cached, needs_tail, ..
@@ -146,8 +146,10 @@ impl Worker {
             let on_disk = disk.and_then(|(path, store)| path.stored_end(store, cached..limit, needs_tail));
             restore_target(true, cached, 0, in_rows).max(on_disk)
         };
-        let checkpoint = request.checkpoint.filter(|at| longest(*at) == Some(*at));
-        let mut ends = Vec::from_iter(checkpoint.into_iter().chain(longest(request.tokens.len() as u32)));
+        let mut ends = request.checkpoints.clone();
+        ends.retain(|at| longest(*at) == Some(*at));
+        ends.extend(longest(request.tokens.len() as u32));
+        ends.sort_unstable();
         ends.dedup();
         if ends.is_empty() {
             let uses_rows = serve.uses_rows;

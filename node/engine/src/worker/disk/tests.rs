@@ -18,6 +18,7 @@ use crate::worker::harness::{Answer, Engine, generation, with_long_context};
 
 /// End of the last message. The window before it lies across the end of the rings.
 const END: u32 = 1285;
+const QUESTION_END: u32 = 600;
 const MAX_POLLS: usize = 30_000;
 
 /// A turn whose last message ends three tokens before its prompt does.
@@ -165,6 +166,7 @@ fn moved_answers_are_equal(tiny: &str, from_running: u32) {
         let case = format!("{tiny}, temperature {}", sampling.temperature);
         let first = Generation {
             max_tokens: 64,
+            boundaries: vec![QUESTION_END, END],
             ..turn(END, sampling)
         };
         let resumed = |resume: &[u32], max_tokens| Generation {
@@ -197,16 +199,20 @@ fn moved_answers_are_equal(tiny: &str, from_running: u32) {
         );
         assert_eq!(source.run(Vec::new())[0].tokens, expected.tokens[..64], "{case}");
 
-        // The cached row gives all of itself, and the checkpoint that a next turn without the answer needs.
+        // The cached row gives all of itself, and the checkpoints for turns that rewrite the answer or the tool loop.
         let (mut target, link) = (new_engine(&model), Link::intact(&mut source));
         let rest = resumed(&expected.tokens[..64], 80);
         let moved = answer(&mut target, Some(&link), &rest, serving(&mut source));
         assert_continues(&moved, &expected, &case);
         assert_eq!(moved.reuse.peer_tokens, END + 3, "{case}");
-        let next = turn(END + 40, first.sampling.clone());
-        let continued = target.run(vec![next.clone()]).remove(0);
-        continued.assert_equals(&uncached(&model, &next), &case);
-        assert_eq!(continued.cached, END, "{case}");
+        for (end, cached) in [(QUESTION_END, QUESTION_END), (END + 40, END)] {
+            let next = turn(end, first.sampling.clone());
+            let continued = target.run(vec![next.clone()]).remove(0);
+            assert_eq!(continued.cached, cached, "{case}");
+            if next.sampling.top_logprobs.is_some() {
+                continued.assert_equals(&uncached(&model, &next), &case);
+            }
+        }
     }
 }
 
@@ -276,6 +282,31 @@ fn an_unloaded_models_kv_is_saved_served_and_saved_again() {
         (0..100).for_each(|_| source.worker.load_part().unwrap());
         assert_eq!(source.worker.lanes.len(), 1, "{tiny}");
     }
+}
+
+#[test]
+fn a_new_question_deletes_the_tool_loop_that_it_rewrites() {
+    let (model, folder) = (with_long_context("plain"), tempfile::tempdir().unwrap());
+    let mut engine = with_disk(&model, folder.path());
+    let mut files_after = |mut turn: Generation, boundaries: &[u32]| {
+        turn.boundaries = boundaries.to_vec();
+        engine.run(vec![turn]);
+        engine.worker.save_before_stop();
+        let scopes = std::fs::read_dir(folder.path()).unwrap();
+        let scopes = scopes.filter_map(|scope| std::fs::read_dir(scope.unwrap().path()).ok());
+        scopes.flatten().count()
+    };
+    let rewritten = |from: usize| {
+        let mut turn = turn(1700, seeded());
+        turn.prompt = [&turn.prompt[..from], &[94], &turn.prompt[from + 1..]]
+            .concat()
+            .into();
+        turn
+    };
+    // Four blocks and a tail; then three and a tail of another conversation; then as many of the first.
+    assert_eq!(files_after(turn(2100, seeded()), &[300, 1030, 2100]), 5);
+    assert_eq!(files_after(rewritten(400), &[300, 1700]), 9);
+    assert_eq!(files_after(rewritten(1030), &[300, 1700]), 8);
 }
 
 #[test]

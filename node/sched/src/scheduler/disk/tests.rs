@@ -77,6 +77,24 @@ fn saves_the_prompt_the_system_prompt_and_a_long_answer() {
 }
 
 #[test]
+fn a_tool_loop_keeps_the_states_at_its_question() {
+    let plan = |cost| {
+        let mut new = turn(1, 20_000, 2);
+        new.caching.boundaries.insert(1, 5000);
+        run(&mut scheduler(cost, 1 << 30), new).unwrap()
+    };
+    assert_eq!(plan(ATTENTION).tails, [SYSTEM_END, 19_996]);
+    let mut plan = plan(RECURRENT);
+    assert_eq!(plan.tails, [SYSTEM_END, 5000, 19_996]);
+    // As for a row that was restored past the question.
+    plan.tails.remove(1);
+    assert_eq!(
+        [5000, 6000].map(|position| plan.supersedes(position)),
+        [false, true]
+    );
+}
+
+#[test]
 fn does_not_save_one_offs_or_short_completions() {
     let changes: [fn(&mut NewSequence); 2] = [
         |new| new.caching.is_one_off = true,
