@@ -2,7 +2,9 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use pomona_tests::{Machine, SOON, eventually, greedy, send, stream_counting_start, stream_from};
+use pomona_tests::{
+    Machine, SOON, eventually, greedy, hold_request, send, stream_counting_start, stream_from,
+};
 use serde_json::{Value, json};
 
 use crate::coordinators::founder;
@@ -56,9 +58,17 @@ fn real_engine_answer_leaves_a_drained_node_with_its_kv() {
     });
 
     let (engine, port) = (laptop.engine_pid(), laptop.node);
+    // A node whose last report shows no answer is drained at once.
+    let mut endless = greedy("Fig", 60_000);
+    endless["model"] = RANDOM_MODEL.into();
+    let earlier = hold_request(port, endless);
+    eventually("the laptop reports an answer", SOON, || {
+        seen(&coordinator, "laptop")["report"]["engine"]["classes"]["interactive"]["running"] == 1
+    });
     let moved = std::thread::scope(|scope| {
         let client = scope.spawn(|| stream_counting_start(port, &body, &started));
         eventually("the answer runs", SOON, || started.load(Ordering::Relaxed) == 1);
+        drop(earlier);
         // The answer must not end during a slow command.
         send("STOP", engine);
         let (is_drained, _, errors) = coordinator.pomona(&["node", "drain", "laptop"]);

@@ -93,17 +93,22 @@ impl Single {
         bytes.context("`pomona cache` shows no bytes")
     }
 
-    /// Loads or unloads a model, and waits for the engine.
+    /// Loads an unloaded model or unloads a loaded one, and waits for the engine.
     pub(super) fn set_loaded(&self, name: &str, is_loaded: bool) -> anyhow::Result<()> {
-        // The coordinator knows a model only after the node's first report.
-        self.wait_for_node("a report", |node| node["report"]["engine"].as_object().map(drop))?;
+        // The coordinator may not know a model yet that is still loading after a start.
+        self.wait_for_model(name, !is_loaded)?;
         let replicas = if is_loaded { "1" } else { "0" };
         let mut place = self.command();
         output(
             "model place",
             place.args(["model", "place", name, "--replicas", replicas]),
         )?;
-        self.wait_for_node(&format!("{replicas} replicas of {name}"), |node| {
+        self.wait_for_model(name, is_loaded)
+    }
+
+    fn wait_for_model(&self, name: &str, is_loaded: bool) -> anyhow::Result<()> {
+        let state = if is_loaded { "loaded" } else { "unloaded" };
+        self.wait_for_node(&format!("{name} as {state}"), |node| {
             (node["report"]["engine"]["models"][name].is_object() == is_loaded).then_some(())
         })
     }
