@@ -102,6 +102,16 @@ id128!(
     KeyId
 );
 
+id128!(
+    /// One uploaded file, or one file with the results of a batch job.
+    FileId
+);
+
+id128!(
+    /// One batch job.
+    BatchId
+);
+
 impl KeyId {
     /// Salt of the KV cache for requests with this key. Never 0, which is that of requests without a key.
     pub fn cache_salt(self) -> u64 {

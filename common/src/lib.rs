@@ -2,6 +2,8 @@
 //! failures. No I/O, no async, no clock.
 #![forbid(unsafe_code)]
 
+mod batch;
+mod blob;
 pub mod catalogue;
 mod encoder_spec;
 pub mod hex;
@@ -17,10 +19,12 @@ mod store_key;
 mod turnover;
 pub mod unit;
 
+pub use batch::{BatchDialect, BatchEndpoint, BatchOwner};
+pub use blob::{BlobDigest, BlobRef, Holder, InvalidDigest};
 pub use catalogue::{ModelDigests, ModelRecord};
 pub use encoder_spec::{EncoderSpec, ModelTask};
 pub use histogram::Histogram;
-pub use id::{ClusterId, KeyId, ModelName, NodeId, RequestId, TokenId};
+pub use id::{BatchId, ClusterId, FileId, KeyId, ModelName, NodeId, RequestId, TokenId};
 pub use machine::line::Line;
 pub use machine::role::{MachineRole, Pools};
 pub use policy::alias::{AliasPattern, Aliases};

@@ -216,6 +216,20 @@ pub const KV_TRANSFER_TOKENS: usize = 1024;
 pub const WARM_UPS: u32 = 3;
 /// One warm-up. A target that cannot fetch KV prefills 100,000 tokens in about ten minutes.
 pub const WARM_UP_WAIT: Duration = Duration::from_secs(15 * 60);
+/// Lifetime of batch files and of ended jobs, unless the client asks for a shorter one: OpenAI's default.
+pub const BATCH_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Result segments of a running job. Merging keeps them near the logarithm of its lines, which is far fewer.
+pub const JOB_SEGMENTS: usize = 32;
+/// Pairs in a job's metadata, as at OpenAI.
+pub const JOB_METADATA_PAIRS: usize = 16;
+pub const JOB_METADATA_KEY_CHARS: usize = 64;
+pub const JOB_METADATA_VALUE_CHARS: usize = 512;
+/// Stored errors of a failed job: enough to show what is wrong with its input.
+pub const JOB_ERRORS: usize = 10;
+/// Characters that are kept of a file's name, and of each text of a job's error.
+pub const JOB_TEXT_CHARS: usize = 255;
+/// Machines that a job's lines are counted for; further ones only add to its sums.
+pub const JOB_MACHINES: usize = 32;
 /// Raft log entries between snapshots (openraft's own default).
 pub const RAFT_LOG_ENTRIES: u64 = 5000;
 pub const RAFT_SNAPSHOT_BYTES: usize = 64 * 1024 * 1024;

@@ -12,6 +12,7 @@ use pomona_common::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::batch_command::BatchCommand;
 use crate::records::audit::AuditRecord;
 use crate::records::clouds::{Approval, CloudUsage, Spill, SpillId};
 use crate::records::gates::Transition;
@@ -264,6 +265,14 @@ pub enum Command {
     SetOwnDrain { node: NodeId, until_s: Option<u64> },
     /// Changes nothing. It carries the audit record of an action outside the replicated state.
     NoOp,
+    /// Changes the files or jobs of the batch APIs.
+    Batch(Box<BatchCommand>),
+}
+
+impl From<BatchCommand> for Command {
+    fn from(command: BatchCommand) -> Self {
+        Self::Batch(Box::new(command))
+    }
 }
 
 /// A command and what it is called in the log.

@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 pub mod apply;
+mod batch_command;
 pub mod command;
 pub mod coordinators;
 mod ewma;
@@ -28,6 +29,7 @@ pub mod telemetry;
 mod upgrade;
 
 pub use apply::apply;
+pub use batch_command::{BatchCommand, JobEnd, JobOutcome, NewFile, NewJob, NewSegment};
 pub use command::{Audited, Command};
 pub use coordinators::{MemberChange, Members, next_member_change};
 pub use gates::{GateBook, GateWatch, Transition};
@@ -42,6 +44,8 @@ pub use planner::{
 pub use presence::{Presence, presence};
 pub use proposal::{Proposal, TOO_LATE, apply_proposal};
 pub use records::audit::{AuditBook, AuditEntry, AuditHash, AuditRecord};
+pub use records::batch_jobs::{JobError, JobRecord, JobSpec, JobStatus, JobTimes, JobTotals, Segment};
+pub use records::batches::{BatchBook, FilePurpose, FileRecord};
 pub use records::clouds::{Approval, CloudBook, CloudUsage, Month, Reserved, Spill, SpillId};
 pub use records::coordinators::CoordinatorRecord;
 pub use records::keys::{Counted, KeyBook};

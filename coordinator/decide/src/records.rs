@@ -1,6 +1,8 @@
 //! The parts of the replicated state, as they are stored. They know neither the whole state nor commands.
 
 pub mod audit;
+pub(crate) mod batch_jobs;
+pub(crate) mod batches;
 pub mod clouds;
 pub(crate) mod coordinators;
 pub mod gate_rules;

@@ -14,6 +14,7 @@ use pomona_common::{
 use serde::{Deserialize, Serialize};
 
 use crate::records::audit::AuditBook;
+use crate::records::batches::BatchBook;
 use crate::records::clouds::CloudBook;
 use crate::records::coordinators::CoordinatorRecord;
 use crate::records::gates::GateBook;
@@ -71,8 +72,9 @@ pub struct ClusterState {
     pub aliases: Sets<Aliases>,
     /// Overrides of sampling defaults.
     pub sampling: Sets<SamplingOverrides>,
-    /// New fields go after this one: older stored states are prefixes of newer ones, see `pomona_raft`.
     pub operators: Operators,
+    /// New fields go after this one: older stored states are prefixes of newer ones, see `pomona_raft`.
+    pub batches: BatchBook,
 }
 
 /// A node as the cluster knows it.

@@ -2,6 +2,7 @@
 //! written only once every coordinator can read it.
 
 use crate::command::Command;
+use crate::records::batches::BatchBook;
 use crate::records::operators::Operators;
 use crate::sets::Sets;
 use crate::state::ClusterState;
@@ -67,6 +68,7 @@ impl Command {
             | Command::OpenOperatorToken { .. }
             | Command::SetOwnDrain { .. }
             | Command::NoOp => 16,
+            Command::Batch(_) => 17,
             Command::Audited(audited) => audited.command.since(),
         }
     }
@@ -75,7 +77,9 @@ impl Command {
 impl ClusterState {
     /// Version that is needed to read it.
     pub fn since(&self) -> u8 {
-        if self.operators != Operators::default() {
+        if self.batches != BatchBook::default() {
+            17
+        } else if self.operators != Operators::default() {
             16
         } else if self.sampling != Sets::default() {
             15
