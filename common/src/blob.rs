@@ -1,6 +1,5 @@
 //! References to blobs: immutable files that are named by their SHA-256.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
@@ -51,11 +50,11 @@ pub enum Holder {
     Node(NodeId),
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// Names no holders: the leader asks the machines, so that no record of them can be out of date.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BlobRef {
     pub digest: BlobDigest,
     pub bytes: u64,
-    pub holders: BTreeSet<Holder>,
 }
 
 #[cfg(test)]

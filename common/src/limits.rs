@@ -218,6 +218,18 @@ pub const WARM_UPS: u32 = 3;
 pub const WARM_UP_WAIT: Duration = Duration::from_secs(15 * 60);
 /// Lifetime of batch files and of ended jobs, unless the client asks for a shorter one: OpenAI's default.
 pub const BATCH_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Batch jobs of a cluster. This and the next bounds keep the replicated state, which each commit writes whole, small.
+pub const BATCH_JOBS: u64 = 512;
+/// Batch jobs that have not ended: each has up to `JOB_SEGMENTS` references in the state.
+pub const BATCH_RUNNING_JOBS: u64 = 128;
+/// Files of the batch APIs, results included.
+pub const BATCH_FILES: u64 = 1024;
+/// Metadata, errors and file names of all batch jobs and files.
+pub const BATCH_TEXT_BYTES: u64 = 256 * 1024;
+/// Batch files and results of a cluster: an eighth of the smallest Mac mini's disk, as one machine may hold them all.
+pub const BATCH_STORED_BYTES: u64 = 32 * 1024 * 1024 * 1024;
+/// One owner gets half of each of these bounds, so that it cannot lock the others out.
+pub const BATCH_OWNER_DIVISOR: u64 = 2;
 /// Result segments of a running job. Merging keeps them near the logarithm of its lines, which is far fewer.
 pub const JOB_SEGMENTS: usize = 32;
 /// Pairs in a job's metadata, as at OpenAI.
@@ -230,6 +242,25 @@ pub const JOB_ERRORS: usize = 10;
 pub const JOB_TEXT_CHARS: usize = 255;
 /// Machines that a job's lines are counted for; further ones only add to its sums.
 pub const JOB_MACHINES: usize = 32;
+/// Free disk space that blobs leave for Raft's databases and the system. Models leave four times as much.
+pub const BLOB_DISK_RESERVE_BYTES: u64 = 1024 * 1024 * 1024;
+/// Piece of a blob that is written or sent at once: a quarter of a stream's window.
+pub const BLOB_CHUNK_BYTES: usize = 256 * 1024;
+/// Large blobs that one coordinator transfers at once. Both ends of a connection then fill half of its window at most,
+/// and the rest stays free for tokens and Raft.
+pub const BLOB_TRANSFERS: usize = 2;
+/// Longest wait for the turn of a transfer: the largest upload takes this long at 3.5 Mbit/s.
+pub const BLOB_TRANSFER_WAIT: Duration = Duration::from_secs(600);
+/// Time for one chunk of a blob, or for a holder to sync or verify a whole one.
+pub const BLOB_PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
+/// A holder's list of blobs: over ten times as many as the state can name.
+pub const BLOB_LIST_BYTES: usize = 16 * 1024 * 1024;
+/// Time for which a blob is kept after a proposal that did not name it at once: Raft may still apply it.
+pub const BLOB_PIN_LINGER: Duration = Duration::from_secs(30);
+/// Age below which no blob is deleted while a coordinator does not answer: it may be about to propose the blob.
+pub const BLOB_GRACE: Duration = Duration::from_secs(600);
+/// Absence of a holder after which its blobs are copied again: longer than a restart or an update.
+pub const BLOB_HOLDER_ABSENCE: Duration = Duration::from_secs(600);
 /// Raft log entries between snapshots (openraft's own default).
 pub const RAFT_LOG_ENTRIES: u64 = 5000;
 pub const RAFT_SNAPSHOT_BYTES: usize = 64 * 1024 * 1024;

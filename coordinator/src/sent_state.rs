@@ -226,9 +226,50 @@ impl SentState {
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::ModelDigests;
+    use pomona_common::policy::spending::IngressId;
+    use pomona_common::{BatchOwner, BlobDigest, BlobRef, ClusterId, FileId, ModelDigests};
+    use pomona_decide::{BatchCommand, Command, NewFile, Proposal, Reply, apply_proposal};
 
     use super::*;
+
+    #[test]
+    fn batch_commits_send_nothing_to_nodes() {
+        let (node, name) = (NodeId::from_bits(7), "mini".to_owned());
+        let blob = BlobRef {
+            digest: BlobDigest([1; 32]),
+            bytes: 9,
+        };
+        let upload = BatchCommand::AddFile(NewFile {
+            id: FileId::from_bits(1),
+            owner: BatchOwner::Keyless(IngressId::Node(node)),
+            name: name.clone(),
+            blob,
+            expires_after_s: None,
+            now_s: 1,
+        });
+        let (mut state, mut sent) = (ClusterState::default(), SentState::default());
+        let mut commit = |index: u64, command| {
+            let proposal = Proposal {
+                id: index.into(),
+                seen: index - 1,
+                command,
+            };
+            assert_eq!(apply_proposal(&mut state, index, &proposal), Reply::Done);
+            sent.updates(&Arc::new(state.clone()), node, 1).len()
+        };
+        commit(1, Command::Found(ClusterId::from_bits(1)));
+        assert!(
+            commit(
+                2,
+                Command::AdmitNode {
+                    id: node,
+                    name,
+                    now_s: 1
+                }
+            ) > 0
+        );
+        assert_eq!(commit(3, upload.into()), 0);
+    }
 
     #[test]
     fn an_order_is_cancelled_once_even_if_the_catalogue_has_lost_its_model() {

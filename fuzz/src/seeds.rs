@@ -1,6 +1,7 @@
 //! Meaningful inputs that seed the corpus. `POMONA_WRITE_CORPUS=1 cargo test -p
 //! pomona-fuzz` writes those that are missing.
 
+mod batch_commands;
 mod frames;
 
 use std::collections::BTreeMap;
@@ -36,6 +37,7 @@ pub fn of(target: &str) -> Vec<(String, Vec<u8>)> {
         "command" => named(vec![
             commands().iter().flat_map(length_prefixed).collect(),
             length_prefixed(&sampling_command()),
+            batch_commands::all().iter().flat_map(length_prefixed).collect(),
         ]),
         "cloud_events" => texts(&[
             "\u{5}: hello\n\ndata: {\"choices\":[{\"delta\":{\"content\":\"a\"}}]}\n\ndata: {\"choices\":[{\"delta\":{},\"finish_reason\":\"stop\"}],\"usage\":{\"prompt_tokens\":1,\"completion_tokens\":1}}\n\ndata: [DONE]\n\n",

@@ -1,5 +1,6 @@
 //! What a command does. Total and deterministic: the same log gives the same state everywhere.
 
+mod batches;
 mod clouds;
 mod coordinators;
 mod gates;
@@ -82,6 +83,7 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
         OpenOperatorToken { id, token, operator, now_s } => operators::open_token(state, *id, token, operator, *now_s),
         SetOwnDrain { node, until_s } => operators::set_own_drain(state, *node, *until_s),
         NoOp => Reply::Done,
+        Batch(command) => batches::apply(state, command),
         UseModels { models, now_s } => placement::use_models(state, models, *now_s),
     }
 }

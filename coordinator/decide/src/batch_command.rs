@@ -22,8 +22,6 @@ pub enum BatchCommand {
     Finish(JobEnd),
     /// Deletes an ended job with its results.
     DeleteJob(BatchId),
-    /// Replaces the holders in all references to these blobs.
-    SetHolders(Vec<BlobRef>),
     /// Deletes the files and jobs that are past their retention.
     Prune {
         now_s: u64,

@@ -9,6 +9,7 @@
 
 pub mod apply;
 mod batch_command;
+mod batch_quota;
 pub mod command;
 pub mod coordinators;
 mod ewma;

@@ -23,8 +23,8 @@ use crate::tables::{
 /// Empty values of what each version of stored values added at the end of the state: the four collections of
 /// `Placement`, the two of `Leases`, the late nodes, the two of `Offload` with the sets of knobs, the five of the
 /// gates, the three of the keys, the audit log, the sets of fallbacks, the six collections of the clouds with their
-/// log, the sets of service levels, those of aliases, those of sampling overrides, and the three collections of
-/// `Operators`.
+/// log, the sets of service levels, those of aliases, those of sampling overrides, the three collections of
+/// `Operators`, and the two collections and the counter of `BatchBook`.
 const ADDED: Added<'static> = &[
     (4, &[0; 4]),
     (5, &[0; 2]),
@@ -38,6 +38,7 @@ const ADDED: Added<'static> = &[
     (13, &[0]),
     (15, &[0]),
     (16, &[0; 3]),
+    (17, &[0; 3]),
 ];
 
 /// Encodes a state in the oldest released version that can hold its contents.
@@ -280,7 +281,23 @@ mod tests {
             assert!(granted.starts_with(&[&[16], &golden[1..], &[0, 1]].concat()));
             assert!(granted.ends_with(&[1, b'a', 0]));
             assert_eq!(decode_state(&granted)?, state);
+            state.batches.last_number = 1;
+            let golden = [&[17], &granted[1..], &[0, 0, 1]].concat();
+            assert_eq!(encode_state(&state)?, golden);
+            assert_eq!(decode_state(&golden)?, state);
         }
+        Ok(())
+    }
+
+    /// The golden bytes were written by the released commit 4c73439, which has to go on reading this state.
+    #[test]
+    fn a_released_state_opens_and_keeps_its_bytes() -> std::io::Result<()> {
+        let golden = bytes(include_str!("../golden/snapshot-12.hex"));
+        let state = decode_state(&golden)?;
+        assert_eq!(state.nodes[&NodeId::from_bits(7)].name, "mini");
+        assert!(state.keys.find("ci").is_some() && !state.keys.spent.is_empty());
+        assert_eq!(state.batches, pomona_decide::BatchBook::default());
+        assert_eq!(encode_state(&state)?, golden);
         Ok(())
     }
 
@@ -321,6 +338,7 @@ mod tests {
             encode(&pomona_decide::Sets::<pomona_common::Aliases>::default())?,
             encode(&pomona_decide::Sets::<pomona_common::SamplingOverrides>::default())?,
             encode(&pomona_decide::Operators::default())?,
+            encode(&pomona_decide::BatchBook::default())?,
         ];
         for ((version, added), empty) in ADDED.iter().zip(empty) {
             assert_eq!(**added, empty[1..], "what version {version} added");

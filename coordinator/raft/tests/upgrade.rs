@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use openraft::{EmptyNode, SnapshotMeta, Vote};
 use pomona_common::{Aliases, ClusterId, NodeId};
-use pomona_decide::{Command, MemberChange, Reply, Revision};
+use pomona_decide::{BatchCommand, Command, MemberChange, Reply, Revision};
 use pomona_raft::{CallError, Replica, ReplicaConfig, RpcKind, Transport};
 
 /// Version of the older program.
@@ -128,8 +128,9 @@ async fn older_coordinator_receives_only_compatible_entries() {
         by: "admin".into(),
         at_s: 1,
     });
-    for replica in [&newer, &older] {
-        let refused = replica.write(set_aliases.clone()).await.unwrap();
+    let batch = Command::from(BatchCommand::Prune { now_s: 1 });
+    for (replica, command) in [(&newer, &set_aliases), (&older, &set_aliases), (&newer, &batch)] {
+        let refused = replica.write(command.clone()).await.unwrap();
         assert!(
             matches!(&refused, Reply::Refused(why) if why.contains("coordinator 2")),
             "{refused:?}"

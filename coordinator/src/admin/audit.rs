@@ -112,7 +112,7 @@ fn describe(state: &ClusterState, command: &Command) -> Description {
         | RecordKills { .. } | AnnounceCoordinator { .. } | Replan { .. } | UseModels { .. }
         | EndLease { .. } | DoubtNode(_) | TrustNode(_) | Shed { .. } | Unload { .. } | PassGate(_)
         | CountKills { .. } | ChargeKeys { .. } | ReserveSpill(_) | SettleSpill { .. }
-        | NoOp | Audited(_) => ("other", none(), none()),
+        | NoOp | Batch(_) | Audited(_) => ("other", none(), none()),
     }
 }
 

@@ -1,12 +1,10 @@
 //! Commands on API keys and their usage.
 
-use std::collections::BTreeMap;
-
 use pomona_common::policy::key::{KeyHash, KeyRecord, KeyTerms};
-use pomona_common::policy::spending::{Account, Batch, IngressId};
-use pomona_common::{KeyId, limits};
+use pomona_common::policy::spending::{Batch, IngressId};
+use pomona_common::{BatchOwner, KeyId, limits};
 
-use super::clouds;
+use super::{batches, clouds};
 use crate::records::keys::Counted;
 use crate::records::names::bad_name;
 use crate::records::reply::Reply;
@@ -85,6 +83,7 @@ pub(super) fn revoke(state: &mut ClusterState, id: KeyId) -> Reply {
     }
     state.keys.spent.retain(|account, _| account.key != id);
     clouds::forget_key(state, id);
+    batches::forget_owner(state, BatchOwner::Key(id));
     Reply::Done
 }
 
@@ -107,12 +106,7 @@ pub(super) fn charge(state: &mut ClusterState, charges: &[(IngressId, Batch)], n
         };
         let latest = (batch.instance, batch.number);
         book.charged.insert(*ingress, Counted { latest, before });
-        for one in batch.spent.iter().take(limits::BATCH_ENTRIES) {
-            if is_account(&book.keys, &one.account) {
-                let windows = book.spent.entry(one.account.clone()).or_default();
-                windows.add(one.at_s, now_s, one.amount);
-            }
-        }
+        book.add_spent(batch.spent.iter().take(limits::BATCH_ENTRIES), now_s);
         reply = Reply::Done;
     }
     // Windows expire late, so that one coordinator's wrong clock cannot erase current usage.
@@ -120,22 +114,14 @@ pub(super) fn charge(state: &mut ClusterState, charges: &[(IngressId, Batch)], n
     reply
 }
 
-/// Whether usage is counted under an account. This bounds their number, whatever endpoints report.
-fn is_account(keys: &BTreeMap<KeyId, KeyRecord>, account: &Account) -> bool {
-    let terms = keys.get(&account.key).map(|record| &record.terms);
-    terms.is_some_and(|terms| {
-        let model = account.model.as_ref();
-        model.is_none_or(|model| terms.of_models.contains_key(model))
-    })
-}
-
 pub(super) fn forget_entry(state: &mut ClusterState, ingress: IngressId) {
     state.keys.charged.remove(&ingress);
+    batches::forget_owner(state, BatchOwner::Keyless(ingress));
 }
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::policy::spending::{Amount, Spent};
+    use pomona_common::policy::spending::{Account, Amount, Spent};
     use pomona_common::{ClusterId, MachineRole, NodeId};
 
     use super::*;

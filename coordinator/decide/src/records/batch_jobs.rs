@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::{BatchDialect, BatchEndpoint, BatchOwner, BlobRef, FileId, Money, NodeId};
+use pomona_common::{
+    BatchDialect, BatchEndpoint, BatchOwner, BlobRef, FileId, ModelName, Money, NodeId, limits,
+};
 use serde::{Deserialize, Serialize};
 
 /// The parts of a job that are fixed at its creation.
@@ -14,6 +16,8 @@ pub struct JobSpec {
     /// `None` if the lines came in the request's body.
     pub input_file: Option<FileId>,
     pub lines: u32,
+    /// `None` unless all lines name the same model.
+    pub model: Option<ModelName>,
     pub metadata: BTreeMap<String, String>,
     /// In seconds since 1970, as all times of jobs and files.
     pub created_s: u64,
@@ -21,6 +25,26 @@ pub struct JobSpec {
     pub expires_s: u64,
     /// Lifetime of the results from the job's end, in seconds. `None` is the default retention.
     pub output_expires_after_s: Option<u64>,
+}
+
+impl JobSpec {
+    /// Describes what makes its metadata invalid.
+    pub fn problem(&self) -> Option<String> {
+        let (pairs, key_chars, value_chars) = (
+            limits::JOB_METADATA_PAIRS,
+            limits::JOB_METADATA_KEY_CHARS,
+            limits::JOB_METADATA_VALUE_CHARS,
+        );
+        let mut metadata = self.metadata.iter();
+        let fits = self.metadata.len() <= pairs
+            && metadata
+                .all(|(key, value)| key.chars().count() <= key_chars && value.chars().count() <= value_chars);
+        (!fits).then(|| {
+            format!(
+                "`metadata` takes at most {pairs} pairs, with keys of up to {key_chars} characters and values of up to {value_chars}"
+            )
+        })
+    }
 }
 
 /// OpenAI's statuses without `validating`: input is validated before the job exists.
@@ -99,8 +123,16 @@ impl JobTotals {
         self.succeeded.saturating_add(self.failed)
     }
 
+    /// The cost of all lines that clouds answered, if all of them have a price.
+    pub fn known_cloud_cost(&self) -> Option<Money> {
+        (!self.has_unpriced_cloud).then_some(self.cloud_cost)
+    }
+
     pub fn add(&mut self, other: &Self) {
-        let sum = |own: Option<f64>, other: Option<f64>| own.into_iter().chain(other).reduce(|a, b| a + b);
+        let sum = |own: Option<f64>, other: Option<f64>| {
+            let plausible = other.filter(|joules| joules.is_finite() && *joules >= 0.0);
+            own.into_iter().chain(plausible).reduce(|a, b| a + b)
+        };
         self.succeeded = self.succeeded.saturating_add(other.succeeded);
         self.failed = self.failed.saturating_add(other.failed);
         self.prompt_tokens = self.prompt_tokens.saturating_add(other.prompt_tokens);
@@ -112,8 +144,10 @@ impl JobTotals {
         self.cloud_cost = self.cloud_cost.plus(other.cloud_cost);
         self.has_unpriced_cloud |= other.has_unpriced_cloud;
         for (node, lines) in &other.lines_by_node {
-            let own = self.lines_by_node.entry(*node).or_default();
-            *own = own.saturating_add(*lines);
+            if self.lines_by_node.len() < limits::JOB_MACHINES || self.lines_by_node.contains_key(node) {
+                let own = self.lines_by_node.entry(*node).or_default();
+                *own = own.saturating_add(*lines);
+            }
         }
     }
 }
@@ -158,5 +192,19 @@ impl JobRecord {
 
     pub fn result_files(&self) -> impl Iterator<Item = FileId> + use<> {
         self.output_file.into_iter().chain(self.error_file)
+    }
+
+    pub(crate) fn blobs(&self) -> impl Iterator<Item = &BlobRef> {
+        let segments = self.segments.iter().map(|segment| &segment.blob);
+        self.input.iter().chain(segments)
+    }
+
+    /// Keeps its timestamps in order, although coordinators' clocks differ.
+    pub(crate) fn not_before_latest(&self, now_s: u64) -> u64 {
+        let earlier = [self.times.finalizing_s, self.times.cancelling_s];
+        earlier
+            .into_iter()
+            .flatten()
+            .fold(now_s.max(self.spec.created_s), u64::max)
     }
 }

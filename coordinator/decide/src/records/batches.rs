@@ -77,19 +77,8 @@ impl BatchBook {
 
     /// Iterates over every reference to a blob. A digest may occur more than once.
     pub fn blobs(&self) -> impl Iterator<Item = &BlobRef> {
-        let of_jobs = self.jobs.values().flat_map(|job| {
-            let segments = job.segments.iter().map(|segment| &segment.blob);
-            job.input.iter().chain(segments)
-        });
+        let of_jobs = self.jobs.values().flat_map(JobRecord::blobs);
         self.files.values().map(|file| &file.blob).chain(of_jobs)
-    }
-
-    pub(crate) fn blobs_mut(&mut self) -> impl Iterator<Item = &mut BlobRef> {
-        let of_jobs = self.jobs.values_mut().flat_map(|job| {
-            let segments = job.segments.iter_mut().map(|segment| &mut segment.blob);
-            job.input.iter_mut().chain(segments)
-        });
-        self.files.values_mut().map(|file| &mut file.blob).chain(of_jobs)
     }
 
     /// Whether a file or a job is due for deletion.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use pomona_common::KeyId;
 use pomona_common::policy::key::KeyRecord;
-use pomona_common::policy::spending::{Account, Batch, Charged, IngressId, Windows};
+use pomona_common::policy::spending::{Account, Batch, Charged, IngressId, Spent, Windows};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +36,24 @@ impl KeyBook {
         self.charged
             .get(&ingress)
             .is_some_and(|counted| counted.has(batch))
+    }
+
+    pub(crate) fn add_spent<'a>(&mut self, spent: impl Iterator<Item = &'a Spent>, now_s: u64) {
+        for one in spent {
+            if self.is_account(&one.account) {
+                let windows = self.spent.entry(one.account.clone()).or_default();
+                windows.add(one.at_s, now_s, one.amount);
+            }
+        }
+    }
+
+    /// Whether usage is counted under an account. This bounds their number, whatever endpoints report.
+    fn is_account(&self, account: &Account) -> bool {
+        let terms = self.keys.get(&account.key).map(|record| &record.terms);
+        terms.is_some_and(|terms| {
+            let model = account.model.as_ref();
+            model.is_none_or(|model| terms.of_models.contains_key(model))
+        })
     }
 
     /// A key by its name or id.
