@@ -6,6 +6,7 @@ pub mod access;
 pub mod aliases;
 pub mod audit;
 pub mod backup;
+pub mod batches;
 pub mod clouds;
 pub mod coordinators;
 pub mod fallback;
@@ -57,6 +58,7 @@ pub fn routes() -> impl Iterator<Item = &'static Route> {
         aliases::ROUTES,
         audit::ROUTES,
         backup::ROUTES,
+        batches::ROUTES,
         clouds::ROUTES,
         coordinators::ROUTES,
         fallback::ROUTES,

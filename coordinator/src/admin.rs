@@ -4,6 +4,7 @@ mod acceptance;
 mod aliases;
 pub(crate) mod audit;
 mod backup;
+mod batches;
 mod caller;
 mod clouds;
 mod coordinators;
@@ -57,6 +58,7 @@ pub(crate) struct Admin {
     pub(crate) authority: Arc<Authority>,
     pub(crate) authority_folder: PathBuf,
     pub(crate) peers: Peers,
+    pub(crate) blobs: crate::blobs::Blobs,
     pub(crate) gatherer: Arc<Gatherer>,
     pub(crate) shed_history: ShedHistory,
     /// Operator's settings for gates.
@@ -75,6 +77,7 @@ fn routes() -> Routes {
         .merge(aliases::routes())
         .merge(audit::routes())
         .merge(backup::routes())
+        .merge(batches::routes())
         .merge(clouds::routes())
         .merge(coordinators::routes())
         .merge(fallback::routes())

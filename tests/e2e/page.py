@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from axe_playwright_python.sync_playwright import Axe
-from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
+from playwright.sync_api import Browser, FilePayload, Locator, Page, Route, expect, sync_playwright
 
 SETUP = json.loads(sys.argv[1])
 ORIGIN = "http://" + SETUP["coordinator"]["POMONA_COORDINATOR_HTTP"]
@@ -124,6 +124,38 @@ def a_model_is_pinned(page: Page) -> None:
     view.get_by_role("button", name="Place").click()
     expect(view.get_by_role("status")).to_contain_text("whole number")
     audit(page)
+
+
+def a_batch_shows_its_progress_and_cost(page: Page) -> None:
+    view = show(page, "Batches")
+    expect(view).to_contain_text("There is no batch yet")
+    body = {"model": MODEL, "prompt": "Chapter one", "max_tokens": 3}
+    line = {"method": "POST", "url": "/v1/completions", "body": body}
+    lines = (json.dumps(line | {"custom_id": str(nth)}) for nth in range(3))
+    file: FilePayload = {"name": "<img src=x>.jsonl", "mimeType": "text/plain", "buffer": "\n".join(lines).encode()}
+    uploaded = page.request.post(f"{ORIGIN}/v1/files", multipart={"purpose": "batch", "file": file})
+    assert uploaded.ok, uploaded.text()
+    job = {"input_file_id": uploaded.json()["id"], "endpoint": "/v1/completions", "completion_window": "24h"}
+    assert page.request.post(f"{ORIGIN}/v1/batches", data=job).ok
+    cells = view.get_by_role("row", name=file["name"]).get_by_role("cell")
+    expect(cells.nth(1)).to_contain_text("completed")
+    # Scripted readings are no measurement.
+    machine, unknown = re.compile(r"(mini-7|laptop-4): \d"), "\N{EN DASH}"
+    expect(cells).to_contain_text(["no key", "completed", "3 of 3", machine, "9 generated", unknown, unknown])
+    expect(view.locator("img")).to_have_count(0)
+    audit(page)
+
+    def measured(route: Route) -> None:
+        usage = {"joules": 9e6, "own_joules": 7.2e6, "metered_tokens": 1, "cloud_cost": 250_000}
+        route.fulfill(json=[route.fetch().json()[0] | usage])
+
+    page.route("**/admin/batches", measured)
+    expect(cells.nth(5)).to_contain_text(re.compile(r"2,500\sWhfor \d+ % of the tokens"))
+    expect(cells.nth(6)).to_have_text("0.25without energy")
+    view.get_by_label("Price of a kWh").fill("0.3")
+    page.keyboard.press("Enter")
+    expect(cells.nth(6)).to_have_text("0.85")
+    page.unroute_all(behavior="wait")
 
 
 def press(page: Page, button: str) -> None:
@@ -328,6 +360,7 @@ with sync_playwright() as playwright:
     tools_get_their_settings(tab)
     a_hot_laptop_hands_over(tab)
     a_model_is_pinned(tab)
+    a_batch_shows_its_progress_and_cost(tab)
     a_rented_mac_comes_and_goes(tab)
     chat_names_the_machine(tab)
     a_key_sees_its_own_part(chromium, tab)

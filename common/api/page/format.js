@@ -15,6 +15,9 @@ export function size(bytes) {
   return bytes < 2 ** 30 ? number(Math.ceil(bytes / 2 ** 20), "MiB") : number(bytes / 2 ** 30, "GiB");
 }
 
+/** @param {number | null} joules */
+export const energy = (joules) => number(joules === null ? null : joules / 3600, "Wh");
+
 /** @param {number} atS */
 export function time(atS) {
   const at = new Date(1000 * atS);

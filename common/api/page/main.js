@@ -4,6 +4,7 @@ import { identity } from "./access.js";
 import { credentials, events, messageOf, Refusal, request, setCredentials } from "./api.js";
 import { h, patch } from "./dom.js";
 import { changed, loadHistory, receive, report, state } from "./state.js";
+import { batches } from "./views/batches.js";
 import { chat } from "./views/chat.js";
 import { connect } from "./views/connect.js";
 import { keys } from "./views/keys.js";
@@ -16,7 +17,19 @@ import { timeline } from "./views/timeline.js";
 import { usage } from "./views/usage.js";
 import { badge, field, form, hint } from "./widgets.js";
 
-const VIEWS = Object.entries({ connect, macs, running, requests, models, timeline, rented, keys, usage, chat });
+const VIEWS = Object.entries({
+  connect,
+  macs,
+  running,
+  requests,
+  batches,
+  models,
+  timeline,
+  rented,
+  keys,
+  usage,
+  chat,
+});
 /** @type {Record<string, string>} */
 const ROLE_LABELS = { "": "signed in", node: "node", rented: "rented node" };
 const RECONNECT_DELAY_MS = 2000;

@@ -88,6 +88,31 @@ interface ListedKey extends Key {
   };
 }
 
+/** A job of `admin/src/batches.rs`. */
+interface BatchJob {
+  id: string;
+  owner: string;
+  has_key: boolean;
+  endpoint: string;
+  model: string | null;
+  input: string | null;
+  status: string;
+  waiting: string | null;
+  error: string | null;
+  created_s: number;
+  expires_s: number;
+  ended_s: number | null;
+  lines: number;
+  succeeded: number;
+  failed: number;
+  machines: { name: string; lines: number }[];
+  tokens: { prompt: number; cached: number; completion: number };
+  joules: number | null;
+  own_joules: number | null;
+  metered_tokens: number;
+  cloud_cost: number | null;
+}
+
 /** The response of `whoami` in `admin/src/operators.rs`. */
 interface Identity {
   role: string;
@@ -165,6 +190,7 @@ interface GateEvent {
 
 /** Answers of the admin API, by path. */
 interface AdminData {
+  "batches": BatchJob[];
   "clouds": {
     clouds: { name: string; month: { money: string; requests: number }; approval: { monthly_money: string } | null }[];
   };

@@ -7,7 +7,7 @@ use pomona_admin::coordinators::{self as api, CoordinatorStatus};
 use pomona_decide::Command;
 use pomona_raft::{Replica, STORED, Transport};
 
-use super::{AdminCaller, AdminError, Routes, bad_request, write};
+use super::{AdminCaller, AdminError, Routes, bad_request, conflict, write};
 use crate::peers::Peers;
 
 pub(super) fn routes() -> Routes {
@@ -25,6 +25,9 @@ async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Cha
         ))
     };
     let number: u64 = number.parse().map_err(invalid)?;
+    if let Some(why) = admin.blobs.refuses_removal(number).await {
+        return Err(conflict(why));
+    }
     write(&admin, Command::RemoveCoordinator(number)).await
 }
 

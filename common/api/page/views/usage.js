@@ -1,6 +1,6 @@
 import { may } from "../access.js";
 import { h } from "../dom.js";
-import { number, sentence } from "../format.js";
+import { energy, number, sentence } from "../format.js";
 import { poll } from "../state.js";
 import { hint, table } from "../widgets.js";
 
@@ -22,7 +22,7 @@ export const usage = {
       key ? keys.find(({ id }) => id === key)?.name ?? key.slice(0, 8) : "no key",
       number(requests),
       number(missed),
-      number(joules === null ? null : joules / 3600, "Wh"),
+      energy(joules),
     ]);
     return [
       h("h2", {}, "Keys against their limits"),
@@ -59,7 +59,7 @@ function month() {
     number(requests),
     number(tokens.prompt + tokens.completion),
     number(missed_minutes),
-    number(joules === null ? null : joules / 3600, "Wh"),
+    energy(joules),
     cloud_cost === null ? "–" : (cloud_cost / 1e6).toFixed(2),
   ]);
   const columns = ["Key", "Requests", "Tokens", "Missed minutes", "Measured energy", "Cost of clouds"];

@@ -28,6 +28,7 @@ const FILES: &[(&str, &str)] = &[
     embed!("state.js"),
     embed!("status.js"),
     embed!("widgets.js"),
+    embed!("views/batches.js"),
     embed!("views/chat.js"),
     embed!("views/connect.js"),
     embed!("views/keys.js"),

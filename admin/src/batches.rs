@@ -1,0 +1,197 @@
+//! The batch jobs of all owners, without their contents.
+
+use std::cmp::Reverse;
+
+use pomona_common::policy::spending::IngressId;
+use pomona_common::{BatchId, BatchOwner, ModelName, Money, NodeId};
+use pomona_decide::{ClusterState, JobRecord};
+use pomona_ledger::Tokens;
+use serde::{Deserialize, Serialize};
+
+use crate::{Access, Endpoint, Route};
+
+/// Batch jobs with their progress, machines and usage: unfinished ones first, then the newest.
+pub const LIST: Endpoint<(), Vec<ListedJob>> = Endpoint::get("/admin/v1/batches", Access::Operator);
+
+pub(crate) const ROUTES: &[Route] = &[LIST.route];
+
+/// Times are in seconds since 1970.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ListedJob {
+    pub id: String,
+    /// The name of its key, or of the machine at which it was submitted without one.
+    pub owner: String,
+    pub has_key: bool,
+    pub endpoint: String,
+    /// `None` unless all lines name the same model.
+    pub model: Option<ModelName>,
+    /// The name of the input file, while that exists.
+    pub input: Option<String>,
+    pub status: String,
+    /// Why an unfinished job makes no progress.
+    pub waiting: Option<String>,
+    /// Why it failed.
+    pub error: Option<String>,
+    pub created_s: u64,
+    pub expires_s: u64,
+    pub ended_s: Option<u64>,
+    pub lines: u32,
+    pub succeeded: u32,
+    pub failed: u32,
+    /// The busiest first.
+    pub machines: Vec<JobMachine>,
+    pub tokens: Tokens,
+    /// `None` if no energy was measured.
+    pub joules: Option<f64>,
+    /// Part of `joules` on machines that are not rented, which is paid for by the kWh.
+    pub own_joules: Option<f64>,
+    /// Tokens of the lines that `joules` covers.
+    pub metered_tokens: u64,
+    /// `None` if a cloud answered that has no configured price.
+    pub cloud_cost: Option<Money>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobMachine {
+    pub node: NodeId,
+    pub name: String,
+    pub lines: u32,
+}
+
+/// The response of [`LIST`].
+pub fn list(state: &ClusterState, waiting: impl Fn(&JobRecord) -> Option<String>) -> Vec<ListedJob> {
+    let mut jobs = Vec::from_iter(&state.batches.jobs);
+    jobs.sort_by_key(|(_, job)| (job.status.has_ended(), Reverse(job.number)));
+    jobs.into_iter()
+        .map(|(id, job)| listed(state, *id, job, waiting(job)))
+        .collect()
+}
+
+fn listed(state: &ClusterState, id: BatchId, job: &JobRecord, waiting: Option<String>) -> ListedJob {
+    let (spec, totals) = (&job.spec, &job.totals);
+    let input = spec.input_file.and_then(|id| state.batches.files.get(&id));
+    let error = job.errors.first().map(|error| match error.line {
+        Some(line) => format!("line {line}: {}", error.message),
+        None => error.message.clone(),
+    });
+    ListedJob {
+        id: id.public(spec.dialect),
+        owner: owner_name(state, spec.owner).unwrap_or_default(),
+        has_key: spec.owner.key().is_some(),
+        endpoint: spec.endpoint.path().to_owned(),
+        model: spec.model.clone(),
+        input: input.map(|file| file.name.clone()),
+        status: job.status.as_str().to_owned(),
+        waiting,
+        error,
+        created_s: spec.created_s,
+        expires_s: spec.expires_s,
+        ended_s: job.times.ended_s,
+        lines: spec.lines,
+        succeeded: totals.succeeded,
+        failed: totals.failed,
+        machines: machines(state, job),
+        tokens: Tokens {
+            prompt: totals.prompt_tokens,
+            cached: totals.cached_tokens,
+            completion: totals.completion_tokens,
+        },
+        joules: totals.joules,
+        own_joules: totals.own_joules,
+        metered_tokens: totals.metered_tokens,
+        cloud_cost: totals.known_cloud_cost(),
+    }
+}
+
+fn owner_name(state: &ClusterState, owner: BatchOwner) -> Option<String> {
+    Some(match owner {
+        BatchOwner::Key(key) => state.keys.keys.get(&key)?.name.clone(),
+        BatchOwner::Keyless(IngressId::Node(node)) => state.node_name(node),
+        BatchOwner::Keyless(IngressId::Coordinator(number)) => state.coordinators.get(&number)?.name.clone(),
+    })
+}
+
+pub fn machines(state: &ClusterState, job: &JobRecord) -> Vec<JobMachine> {
+    let machines = job.totals.lines_by_node.iter().map(|(&node, &lines)| {
+        // A rented machine is often gone by the morning.
+        let former = state.revoked.get(&node).map(|former| former.name.clone());
+        let name = former.unwrap_or_else(|| state.node_name(node));
+        JobMachine { node, name, lines }
+    });
+    let mut machines = Vec::from_iter(machines);
+    machines.sort_by_key(|machine| Reverse(machine.lines));
+    machines
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use pomona_common::{BatchDialect, BatchEndpoint, BlobDigest, BlobRef, ClusterId};
+    use pomona_decide::{BatchCommand, Command, JobError, JobSpec, NewJob, Reply, apply};
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn jobs_are_listed_with_names_and_without_unmeasured_values() {
+        let (laptop, mini, now_s) = (NodeId::from_bits(1), NodeId::from_bits(2), 5);
+        let admit = |id, name: &str| Command::AdmitNode {
+            id,
+            name: name.into(),
+            now_s,
+        };
+        let create = |number, input| {
+            let spec = JobSpec {
+                owner: BatchOwner::Keyless(IngressId::Node(laptop)),
+                dialect: BatchDialect::Anthropic,
+                endpoint: BatchEndpoint::Messages,
+                input_file: None,
+                lines: 10,
+                model: None,
+                metadata: BTreeMap::new(),
+                created_s: now_s,
+                expires_s: 90,
+                output_expires_after_s: None,
+            };
+            let id = BatchId::from_bits(number);
+            Command::from(BatchCommand::CreateJob(NewJob { id, spec, input }))
+        };
+        let input = BlobRef {
+            digest: BlobDigest([1; 32]),
+            bytes: 9,
+        };
+        let error = JobError {
+            code: "invalid".into(),
+            message: "not JSON".into(),
+            param: None,
+            line: Some(3),
+        };
+        let mut state = ClusterState::default();
+        for command in [
+            Command::Found(ClusterId::from_bits(1)),
+            admit(laptop, "laptop"),
+            admit(mini, "mini"),
+            create(1, Ok(input)),
+            create(2, Err(vec![error])),
+            Command::RevokeNode { node: mini, now_s },
+        ] {
+            assert_eq!(apply(&mut state, &command), Reply::Done);
+        }
+        let totals = &mut state.batches.jobs.get_mut(&BatchId::from_bits(1)).unwrap().totals;
+        totals.lines_by_node = [(laptop, 1), (mini, 3)].into();
+        totals.has_unpriced_cloud = true;
+        let jobs = serde_json::to_value(list(&state, |_| None)).unwrap();
+        for (pointer, expected) in [
+            ("/0/id", json!(format!("msgbatch_{:032x}", 1))),
+            ("/0/owner", json!("laptop")),
+            ("/0/machines/0/name", json!("mini")),
+            ("/0/joules", json!(null)),
+            ("/0/cloud_cost", json!(null)),
+            ("/1/cloud_cost", json!(0)),
+            ("/1/error", json!("line 3: not JSON")),
+        ] {
+            assert_eq!(jobs.pointer(pointer), Some(&expected), "{pointer}");
+        }
+    }
+}
