@@ -98,6 +98,12 @@ pub const TLS_FILE_BYTES: u64 = 1 << 20;
 pub const BODY_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// A client takes some of a response within this time, else its connection is closed.
 pub const IDLE_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for files and results of batch jobs: clients process lines while they download.
+pub const TRANSFER_WRITE_TIMEOUT: Duration = Duration::from_secs(600);
+/// An upload of a batch job's lines sends some bytes within this time. It has no limit as a whole.
+pub const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Uploads and downloads of batch jobs through one node at once. Stalled ones leave tokens half of the session's window.
+pub const NODE_TRANSFERS: usize = (QUIC_CONNECTION_WINDOW / QUIC_STREAM_WINDOW / 2) as usize;
 /// Longest wait of an interactive or background request that makes no progress, as in a queue. It is also the default
 /// of `timeouts.progress_s`. The total time of an answer has no limit.
 pub const MAX_WAIT: Duration = Duration::from_secs(600);
@@ -232,6 +238,22 @@ pub const BATCH_STORED_BYTES: u64 = 32 * 1024 * 1024 * 1024;
 pub const BATCH_OWNER_DIVISOR: u64 = 2;
 /// Result segments of a running job. Merging keeps them near the logarithm of its lines, which is far fewer.
 pub const JOB_SEGMENTS: usize = 32;
+/// Requests of one batch job, as at OpenAI.
+pub const JOB_LINES: u32 = 50_000;
+/// A job's JSONL file: OpenAI's 200 MB, in either meaning.
+pub const JOB_INPUT_BYTES: u64 = 200 * 1024 * 1024;
+/// The body that creates a job in Anthropic's dialect: its 256 MB, in either meaning.
+pub const JOB_MESSAGES_BYTES: u64 = 256 * 1024 * 1024;
+/// One line of a job: a body, and room for the other members with an escaped `custom_id`.
+pub const JOB_LINE_BYTES: usize = CHAT_BODY_BYTES + 4096;
+/// Eight times Anthropic's limit, for ids that are paths or URLs.
+pub const CUSTOM_ID_BYTES: usize = 512;
+/// Different models of one job; each is resolved and scheduled on its own.
+pub const JOB_MODELS: usize = 64;
+/// The `model` of a job's request: a model's name or alias, with room for a prefix or tag.
+pub const JOB_MODEL_BYTES: usize = 2 * MODEL_NAME_CHARS;
+/// Faults after which the validation of a job's input stops.
+pub const JOB_FAULTS: usize = 100;
 /// Pairs in a job's metadata, as at OpenAI.
 pub const JOB_METADATA_PAIRS: usize = 16;
 pub const JOB_METADATA_KEY_CHARS: usize = 64;

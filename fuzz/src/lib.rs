@@ -12,6 +12,7 @@
     reason = "a broken promise is a panic here"
 )]
 
+mod batch;
 mod calls;
 mod kv_block;
 mod kv_transfer;
@@ -36,6 +37,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("gguf", targets::gguf),
     ("kv_block", kv_block::read),
     ("kv_transfer", kv_transfer::read),
+    ("batch", batch::read),
     ("configuration", targets::configuration),
     ("prices", targets::prices),
 ];

@@ -64,6 +64,7 @@ pub fn of(target: &str) -> Vec<(String, Vec<u8>)> {
         "gguf" => named(vec![b"GGUF\x03\0\0\0\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x14\0\0\0\0\0\0\0general.architecture\x08\0\0\0\x05\0\0\0\0\0\0\0llama".to_vec()]),
         "kv_block" => named(crate::kv_block::seeds()),
         "kv_transfer" => named(crate::kv_transfer::seeds()),
+        "batch" => named(crate::batch::seeds()),
         "configuration" => texts(&[
             "[http]\nnode = \"127.0.0.1:7710\"\n[engine.batch]\nwindow_ms = 50\n[security]\napprove = \"manual\"\n",
             "[cloud.a]\nurl = \"https://a/v1\"\nmodels.m = { name = \"x\", input = 0.1, output = 1 }\n",

@@ -121,6 +121,7 @@ fn pure_crates_link_no_runtime_socket_mlx_or_randomness() {
         "pomona-report",
         "pomona-keys",
         "pomona-routing",
+        "pomona-batch",
     ] {
         let linked = transitive(name);
         for banned in [
@@ -136,6 +137,7 @@ fn pure_crates_link_no_runtime_socket_mlx_or_randomness() {
         "pomona-sched",
         "pomona-keys",
         "pomona-routing",
+        "pomona-batch",
     ] {
         let linked = transitive(name);
         for banned in ["rand", "getrandom", "fastrand"] {
@@ -195,6 +197,7 @@ fn crate_dependencies_follow_the_layering() {
         "pomona-routing",
         "pomona-sched",
         "pomona-cluster-config",
+        "pomona-batch",
     ] {
         let ours: Vec<&String> = direct[name]
             .iter()
