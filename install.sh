@@ -14,7 +14,7 @@ usage: sh install.sh [--from URL_OR_FOLDER | --git URL | --uninstall] [--prefix 
 
   --from       where the archive and its checksum are
   --git        build from this repository; needs git and Rust
-  --uninstall  remove the programs and the disk cache; models and state stay
+  --uninstall  remove the programs, the disk cache and batch data; models and state stay
   --prefix     where to install (~/.local)
 END
 }
@@ -158,6 +158,8 @@ uninstall() {
     [ -f "$programs/installed.txt" ] || fail "this script has installed nothing in $prefix"
     # The disk cache holds prompts. Older versions have no such command, and no cache.
     "$programs/pomona" cache clear 2>/dev/null || true
+    # So do the inputs and results of batches.
+    rm -rf "${POMONA_STATE:-${HOME:?}/.pomona}/blobs"
     remove_listed
     rm -rf "$programs" "$prefix/share/doc/pomona"
     echo "Removed Pomona from $prefix. Models and state stay in ${POMONA_STATE:-~/.pomona}."

@@ -21,7 +21,7 @@ use crate::{store_node, tables};
 const MANIFEST: &str = "backup.json";
 /// Version of the file's layout.
 const FORMAT_VERSION: u64 = 1;
-/// Folders below the state folder that make a coordinator.
+/// Folders below the state folder that make a coordinator. Blobs are not among them: they hold prompts and answers.
 const FOLDERS: [&str; 2] = ["cluster", "coordinator"];
 /// The identity of this machine's node, to which its name, role and pins belong. Released versions neither write nor
 /// read these entries.
@@ -172,7 +172,7 @@ pub(crate) fn restore(config: &Config, file: &Path, json: bool) -> anyhow::Resul
     }
     tables::say(&format!(
         "Coordinator {} of cluster {} is restored. Start it as before: `pomona up`, or `pomona coordinator`.\n\
-         It votes and leads once it has caught up with the other coordinators. Models are not in a backup.",
+         It votes and leads once it has caught up with the other coordinators. Models and batch data are not in a backup.",
         manifest.coordinator, manifest.cluster
     ));
     let mut restored = config.clone();
@@ -352,12 +352,17 @@ mod tests {
     }
 
     #[test]
-    fn the_node_id_is_restored_but_no_model() -> anyhow::Result<()> {
+    fn the_node_id_is_restored_but_no_model_or_blob() -> anyhow::Result<()> {
         let folder = tempfile::tempdir()?;
-        let config = restored(
-            folder.path(),
-            &[("node/id", "own"), ("node/models/a/weights", "")],
-        )?;
+        let blob = pomona_link::blobs::BlobFolder::coordinator_path(Path::new("")).join("a");
+        let files = [
+            ("node/id", "own"),
+            ("node/models/a/weights", ""),
+            (blob.to_str().context("not UTF-8")?, "a prompt"),
+        ];
+        let config = restored(folder.path(), &files)?;
+        let archive = ZipArchive::new(File::open(folder.path().join("backup"))?)?;
+        assert!(archive.index_for_path(&blob).is_none());
         resume_node(&config, Some(NodeId::from_bits(7)), true)?;
         assert_eq!(fs::read_to_string(config.state.join("node/id"))?, "own");
         assert!(!config.state.join("node/models").exists());

@@ -1,6 +1,8 @@
 //! Messages between clients, nodes, coordinators and engines.
 
 pub mod admin;
+pub mod batch_call;
+pub mod blobs;
 pub mod control;
 pub mod disk_cache;
 pub mod encoding;

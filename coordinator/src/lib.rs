@@ -10,6 +10,7 @@ mod admission;
 mod audit;
 mod authority;
 mod backend;
+mod blobs;
 mod certificate;
 mod clouds;
 mod connected;
@@ -35,10 +36,13 @@ mod random;
 mod reception;
 mod recover;
 mod requests;
+mod router_slot;
 mod sent_state;
 mod sessions;
 mod shed_history;
 mod telemetry;
+#[cfg(test)]
+mod test_port;
 mod wake;
 mod weights;
 
@@ -55,6 +59,7 @@ use pomona_common::policy::spending::IngressId;
 use pomona_decide::Command;
 use pomona_decide::gates::GateOptions;
 use pomona_ledger::Ledger;
+use pomona_link::blobs::BlobFolder;
 use pomona_link::{Authority, Endpoint, Role, coordinator_credentials};
 use pomona_raft::{RaftError, Replica, ReplicaConfig};
 use tokio::sync::watch;
@@ -65,6 +70,7 @@ use admission::Admission;
 use audit::Chain;
 use authority::FOUNDER;
 use backend::CoordinatorBackend;
+use blobs::Blobs;
 use clouds::Clouds;
 use error::state_error;
 use gather::Gatherer;
@@ -122,6 +128,11 @@ async fn catch_up(replica: Replica, stop: CancellationToken) {
     }
 }
 
+fn open_blobs(config: &Config) -> Result<BlobFolder, CoordinatorError> {
+    let path = BlobFolder::coordinator_path(&config.state);
+    BlobFolder::open(&path, pomona_probe::disk_free).map_err(state_error(&path))
+}
+
 /// Waits until a single coordinator leads, and founds its cluster.
 async fn lead_alone(replica: &Replica, authority: &Authority) -> Result<(), CoordinatorError> {
     if !replica.wait_for_leader(ELECTION_TIMEOUT).await {
@@ -153,7 +164,7 @@ impl Coordinator {
         let mut known = config.coordinators.clone();
         known.extend(coordinator_credentials::read_coordinators(&cluster_folder)?);
         let ledger = Ledger::new(folder.join("ledger"), config.state.join(USAGE_FOLDER));
-        let peers = Peers::new(id, endpoint.clone(), &known, ledger);
+        let peers = Peers::new(id, endpoint.clone(), &known, ledger, open_blobs(config)?);
         let replica = Replica::start(ReplicaConfig { id, folder }, peers.clone()).await?;
         if replica.is_restored()
             && let Some(address) = duplicate::find_original(&endpoint, &replica).await
@@ -253,6 +264,8 @@ impl Coordinator {
         let sessions = backend.sessions.clone();
         let (replica, stop) = (&self.replica, &self.stop);
         let tasks = &mut self.tasks;
+        let blobs = Blobs::new(replica.clone(), peers.clone(), sessions.clone());
+        tasks.spawn(blobs.clone().run(stop.clone()));
         let audit = Chain::changes(&config.state, authority.cluster());
         let spills = Chain::spills(&config.state, authority.cluster());
         for chain in [&audit, &spills] {
@@ -301,6 +314,7 @@ impl Coordinator {
             gatherer: Gatherer::start(&backend, &peers, tasks, stop),
             shed_history: shed_history::start(&backend.replica, tasks, stop),
             backend,
+            blobs,
             choices,
             audit,
             spills,

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use pomona_ledger::Ledger;
+use pomona_link::blobs::BlobFolder;
 use pomona_link::{CloseCode, Contacts, Endpoint, LinkError, Purpose, Session, Source};
 use pomona_raft::{CallError, Replica, RpcKind, Transport};
 use tokio::sync::Notify;
@@ -29,6 +30,7 @@ struct Inner {
     number: u64,
     endpoint: Arc<Endpoint>,
     ledger: AsyncLedger,
+    blobs: BlobFolder,
     began: Instant,
     table: Mutex<PeerTable>,
     wake_dialer: Notify,
@@ -48,7 +50,13 @@ struct PeerTable {
 
 impl Peers {
     /// `known` are addresses at which other coordinators may be.
-    pub(crate) fn new(number: u64, endpoint: Arc<Endpoint>, known: &[SocketAddr], ledger: Ledger) -> Self {
+    pub(crate) fn new(
+        number: u64,
+        endpoint: Arc<Endpoint>,
+        known: &[SocketAddr],
+        ledger: Ledger,
+        blobs: BlobFolder,
+    ) -> Self {
         let mut table = PeerTable::default();
         // Prevents a session with itself.
         table.contacts.began(number);
@@ -60,6 +68,7 @@ impl Peers {
             number,
             endpoint,
             ledger: AsyncLedger::new(ledger),
+            blobs,
             began: Instant::now(),
             table: Mutex::new(table),
             wake_dialer: Notify::new(),
@@ -73,6 +82,11 @@ impl Peers {
     /// This coordinator's ledger, which its peers read.
     pub(crate) fn ledger(&self) -> &AsyncLedger {
         &self.0.ledger
+    }
+
+    /// This coordinator's blobs, which its peers read and write.
+    pub(crate) fn blobs(&self) -> &BlobFolder {
+        &self.0.blobs
     }
 
     /// Ends all sessions; they are dialled anew.
@@ -189,7 +203,7 @@ impl Peers {
             tracing::info!(peer, address = %session.remote_address(), "coordinator connected");
         }
         tokio::select! {
-            () = raft_link::serve(&session, replica, &self.0.ledger) => {}
+            () = raft_link::serve(&session, replica, &self.0.ledger, &self.0.blobs) => {}
             () = removed(replica, peer) => {
                 session.close("this coordinator was removed from the cluster");
             }

@@ -1,13 +1,17 @@
 //! Calls between coordinators over QUIC: one stream a call, on a connection of its own per peer.
 //!
-//! A call is its kind as one byte and its body; the answer is what comes back on the stream.
+//! A call is its kind as one byte and its body; the answer is what comes back on the stream. Requests for
+//! blobs begin with a byte of their own, and go on as between a coordinator and a node.
 
 use std::time::Duration;
 
 use pomona_common::limits;
+use pomona_common::protocol::control::StreamRequest;
+use pomona_link::blobs::{self, BlobFolder};
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
 use pomona_raft::{Replica, RpcKind};
 use tokio::task::JoinSet;
+use tokio::time::timeout_at;
 
 use crate::ledger::AsyncLedger;
 
@@ -16,7 +20,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest message: a chunk of a snapshot, or a batch of log entries.
 const MAX_MESSAGE_BYTES: usize = limits::RAFT_SNAPSHOT_BYTES;
 
-/// The one kind of call that is not Raft's: it reads the ledger. Older coordinators reset its stream.
+/// A kind of call that is not Raft's: it reads the ledger. Older coordinators reset its stream.
 pub(crate) const LEDGER_CODE: u8 = 64;
 
 /// Calls the coordinator at the other end.
@@ -34,15 +38,15 @@ pub(crate) async fn call(session: &Session, code: u8, body: &[u8]) -> Result<Vec
 }
 
 /// Answers the calls of another coordinator until its session ends.
-pub(crate) async fn serve(session: &Session, replica: &Replica, ledger: &AsyncLedger) {
+pub(crate) async fn serve(session: &Session, replica: &Replica, ledger: &AsyncLedger, folder: &BlobFolder) {
     let mut calls = JoinSet::new();
     loop {
         tokio::select! {
             stream = session.accept() => match stream {
                 Ok((send, receive)) => {
-                    let (replica, ledger) = (replica.clone(), ledger.clone());
+                    let (replica, ledger, folder) = (replica.clone(), ledger.clone(), folder.clone());
                     calls.spawn(async move {
-                        if let Err(error) = answer(send, receive, replica, ledger).await {
+                        if let Err(error) = answer(send, receive, replica, ledger, folder).await {
                             tracing::debug!(%error, "raft call failed");
                         }
                     });
@@ -59,16 +63,31 @@ async fn answer(
     mut receive: FrameReceiver,
     replica: Replica,
     ledger: AsyncLedger,
+    folder: BlobFolder,
 ) -> Result<(), LinkError> {
-    let message = tokio::time::timeout(CALL_TIMEOUT, receive.rest(MAX_MESSAGE_BYTES))
-        .await
-        .map_err(|_| LinkError::Deadline(CALL_TIMEOUT))??;
+    let deadline = tokio::time::Instant::now() + CALL_TIMEOUT;
+    let late = |_| LinkError::Deadline(CALL_TIMEOUT);
     let bad = || LinkError::Closed("not a raft message".into());
-    let (first, body) = message.split_first().ok_or_else(bad)?;
-    let answer = match *first {
-        LEDGER_CODE => read_ledger(ledger, body).await.map_err(|error| error.to_string()),
+    let mut first = [0];
+    timeout_at(deadline, receive.fill(&mut first))
+        .await
+        .map_err(late)??;
+    if first[0] == blobs::PEER_CODE {
+        let StreamRequest::Blob(request) = receive.expect::<StreamRequest>(CALL_TIMEOUT).await? else {
+            return Err(bad());
+        };
+        // Boxed, so that the task of each heartbeat stays small.
+        return Box::pin(blobs::serve(&folder, *request, (send, receive))).await;
+    }
+    let body = timeout_at(deadline, receive.rest(MAX_MESSAGE_BYTES))
+        .await
+        .map_err(late)??;
+    let answer = match first[0] {
+        LEDGER_CODE => read_ledger(ledger, &body)
+            .await
+            .map_err(|error| error.to_string()),
         code => replica
-            .serve(kind(code).ok_or_else(bad)?, body)
+            .serve(kind(code).ok_or_else(bad)?, &body)
             .await
             .map_err(|error| error.to_string()),
     };

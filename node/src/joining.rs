@@ -4,6 +4,7 @@ use std::fs;
 use std::net::SocketAddr;
 
 use pomona_cluster_config::Config;
+use pomona_link::blobs::BlobFolder;
 use pomona_link::join::{self, Joined};
 use pomona_link::{JoinToken, LinkError, Membership};
 
@@ -39,7 +40,7 @@ pub async fn join_cluster(
     let joined = match join::join(coordinator, token, &applicant).await {
         // A revoked id and key are refused for ever: the token lets the machine in under new ones.
         Err(LinkError::Revoked) => {
-            for gone in [&place, &id_file, &key_file] {
+            for gone in [&BlobFolder::node_path(&config.state), &place, &id_file, &key_file] {
                 files::remove(gone).map_err(state_error(gone))?;
             }
             let applicant = join::Applicant::open(&key_file, node_id(&id_file)?, name.to_owned())?;
@@ -62,7 +63,8 @@ pub async fn join_cluster(
     Ok(joined)
 }
 
-/// Deletes the identity and the disk cache of a stopped node. A rented machine loses its models too; any other keeps them.
+/// Deletes the identity, the disk cache and the blobs of a stopped node. A rented machine loses its models too; any other
+/// keeps them.
 ///
 /// # Errors
 /// Something cannot be removed.
@@ -72,6 +74,7 @@ pub fn leave_cluster(config: &Config) -> Result<(), NodeError> {
     disk_cache::erase(&folder).map_err(state_error(&folder))?;
     // The membership goes last: while it is there, the command can be repeated.
     for path in [
+        BlobFolder::node_path(&config.state),
         folder.join("join.key"),
         folder.join("id"),
         credentials::membership_folder(&folder),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pomona_common::Failure;
 use pomona_common::protocol::control::StreamRequest;
+use pomona_link::blobs::{self, BlobFolder};
 use pomona_link::{FrameReceiver, FrameSender, LinkError};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -40,6 +41,7 @@ pub(crate) struct Requests {
     pub(crate) store: Store,
     pub(crate) store_requests: StoreRequests,
     pub(crate) kv_server: Arc<KvServer>,
+    pub(crate) blobs: BlobFolder,
     pub(crate) drain: Drain,
     pub(crate) instructed: Instructed,
     /// Folder of the usage records of this node's endpoint.
@@ -105,11 +107,13 @@ impl Requests {
                 self.kv_server.add_permit(*permit);
                 reply(send, &[self.kv_server.is_port_open.into()]).await
             }
+            StreamRequest::Blob(request) => blobs::serve(&self.blobs, *request, (send, receive)).await,
             // Only coordinators answer these.
             StreamRequest::Spill(_)
             | StreamRequest::SpillWith(..)
             | StreamRequest::AdminQuery(_)
             | StreamRequest::PermitKv(_)
+            | StreamRequest::Batch(_)
             | StreamRequest::Admin(_) => Ok(()),
         }
     }

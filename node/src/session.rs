@@ -85,6 +85,10 @@ impl SessionContext {
         if matches!(outcome, Err(LinkError::Revoked)) {
             coordinators.revoked();
             self.lease.on_revoked();
+            // No coordinator can delete them any more.
+            if let Err(error) = self.requests.blobs.clear().await {
+                tracing::warn!(%error, "failed to delete the cluster's batch data");
+            }
         }
         outcome
     }

@@ -10,11 +10,13 @@ use pomona_clocks::SleepWatch;
 use pomona_cluster_config::{Config, EngineKind};
 use pomona_common::{ClusterId, KnobSet, MachineRole, NodeId};
 use pomona_discovery::{Announcement, Discovery, PeerId, Sighting};
+use pomona_link::blobs::BlobFolder;
 use pomona_link::{Authority, Dialler, LinkError};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::NodeBackend;
+use crate::batch_proxy::BatchProxy;
 use crate::coordinators::Coordinators;
 use crate::credentials::Credentials;
 use crate::disk_cache::Keeper;
@@ -193,7 +195,10 @@ impl Services {
             self.name.clone(),
             self.store.clone(),
             self.supervisor.clone(),
-            self.ingress.clone(),
+            (
+                self.ingress.clone(),
+                BatchProxy::new(self.coordinators.clone(), self.keys.clone()),
+            ),
             self.reporter.clone(),
             (self.ingress_stats.clone(), self.keys.access().clone(), usage),
         )
@@ -231,6 +236,7 @@ impl Services {
             ingress: self.ingress,
             store: self.store.clone(),
             kv_server: sharing.kv_server,
+            blobs: open_blobs(config)?,
             drain: self.drain,
             instructed: self.instructed.clone(),
             usage: self.state.usage_folder(),
@@ -362,6 +368,11 @@ fn engine_program(config: &Config) -> Result<EngineProgram, NodeError> {
             None => Err(NodeError::NoEngine),
         },
     }
+}
+
+fn open_blobs(config: &Config) -> Result<BlobFolder, NodeError> {
+    let path = BlobFolder::node_path(&config.state);
+    BlobFolder::open(&path, pomona_probe::disk_free).map_err(state_error(&path))
 }
 
 fn open_keys(

@@ -20,6 +20,7 @@
 #![forbid(unsafe_code)]
 
 mod authority;
+pub mod blobs;
 mod close_code;
 mod contacts;
 pub mod coordinator_credentials;

@@ -204,6 +204,12 @@ impl FrameSender {
         self.version
     }
 
+    /// Lets the session's other streams send first.
+    pub fn lower_priority(&self) {
+        // Fails only when the stream has ended already.
+        let _ = self.inner.set_priority(-1);
+    }
+
     /// Whether the peer's version has this message.
     pub fn knows<M: Message>(&self, message: &M) -> bool {
         message.since().is_none_or(|since| since <= self.version)
@@ -229,6 +235,12 @@ impl FrameSender {
             .await
             .map_err(|_| LinkError::Deadline(SEND_TIMEOUT))?
             .map_err(closed)
+    }
+
+    /// Lets every other stream of the session send first.
+    pub(crate) fn lower_priority(&self) {
+        // Fails only when the stream has ended already.
+        let _ = self.inner.set_priority(-1);
     }
 
     /// Ends the stream after what was sent.
@@ -353,7 +365,15 @@ impl FrameReceiver {
     /// # Errors
     /// More bytes, or the session ended.
     pub async fn rest(&mut self, limit: usize) -> Result<Vec<u8>, LinkError> {
-        self.inner.read_to_end(limit).await.map_err(closed)
+        // In order: after an earlier read, quinn's `read_to_end` may return retransmitted bytes a second time.
+        let mut bytes = Vec::new();
+        while let Some(chunk) = self.inner.read_chunk(usize::MAX, true).await.map_err(closed)? {
+            if chunk.bytes.len() > limit - bytes.len() {
+                return Err(closed(quinn::ReadToEndError::TooLong));
+            }
+            bytes.extend_from_slice(&chunk.bytes);
+        }
+        Ok(bytes)
     }
 }
 

@@ -24,6 +24,8 @@ use crate::policy::slo::SloSet;
 use crate::policy::spending::{Account, Batch, Charged, Windows};
 use crate::policy::trial::Trial;
 use crate::protocol::admin::AdminCall;
+use crate::protocol::batch_call::{BATCH_CALLS_SINCE, BatchCall};
+use crate::protocol::blobs::{BLOBS_SINCE, BlobRequest};
 use crate::protocol::encoding::{ENCODINGS_SINCE, Encoding};
 use crate::protocol::generation::{Generation, REUSE_SINCE, Seek};
 use crate::protocol::kv_permit::{KV_TRANSFERS_SINCE, KvPermit, KvRequest};
@@ -259,6 +261,10 @@ pub enum StreamRequest {
     PermitKv(Box<KvRequest>),
     /// Serve KV for this permit. One byte follows: 0 if the node listens on loopback only, else 1.
     ExpectKv(Box<KvPermit>),
+    /// Run a call of the Batch or Files API: both bodies follow as streams.
+    Batch(Box<BatchCall>),
+    /// Store, send, list or delete blobs.
+    Blob(Box<BlobRequest>),
 }
 
 /// An optional part of a generation request. Peers that do not know it are not sent the request.
@@ -441,7 +447,9 @@ impl StreamRequest {
             StreamRequest::Store(_) => STORE_REQUESTS_SINCE,
             StreamRequest::FetchSampling(_) => SAMPLING_SINCE,
             StreamRequest::Admin(_) => 20,
+            StreamRequest::Batch(_) => BATCH_CALLS_SINCE,
             StreamRequest::PermitKv(_) | StreamRequest::ExpectKv(_) => KV_TRANSFERS_SINCE,
+            StreamRequest::Blob(_) => BLOBS_SINCE,
         }
     }
 }

@@ -1,73 +1,22 @@
 //! Permits and the relay over real sessions. The tests play the nodes.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_common::protocol::weights::WeightsRequest;
-use pomona_common::{ClusterId, MachineRole, ModelDigests, ModelRecord};
+use pomona_common::{MachineRole, ModelDigests, ModelRecord};
 use pomona_decide::NodeRecord;
-use pomona_ledger::Ledger;
-use pomona_link::{Accepted, Authority, Endpoint, Purpose, Role, Session};
-use pomona_raft::{Replica, ReplicaConfig};
+use pomona_link::{Purpose, Role};
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::connected::{Connected, Hello, InFlight};
-use crate::peers::Peers;
+use crate::connected::InFlight;
+use crate::test_port::Port;
 use crate::weights::WeightsRelay;
 
 const SOURCE: NodeId = NodeId::from_bits(1);
 const TARGET: NodeId = NodeId::from_bits(2);
 const TIMEOUT: Duration = Duration::from_secs(30);
-
-fn loopback() -> SocketAddr {
-    ([127, 0, 0, 1], 0).into()
-}
-
-struct Port {
-    folder: tempfile::TempDir,
-    authority: Authority,
-    endpoint: Arc<Endpoint>,
-}
-
-impl Port {
-    fn open() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let authority = Authority::open_or_create(folder.path(), ClusterId::from_bits(1)).unwrap();
-        let identity = authority.issue(Role::Coordinator(1)).unwrap();
-        let endpoint = Arc::new(Endpoint::server(loopback(), identity).unwrap());
-        Self {
-            folder,
-            authority,
-            endpoint,
-        }
-    }
-
-    /// Returns the node's end of a session, and the coordinator's.
-    async fn connect(&self, node: NodeId, purpose: Purpose) -> (Session, Session) {
-        let identity = self.authority.issue(Role::Node(node)).unwrap();
-        let client = Endpoint::client(loopback(), identity).unwrap();
-        let accept = async { self.endpoint.accept().await.unwrap().finish().await.unwrap() };
-        let address = self.endpoint.local_address().unwrap();
-        let (dialled, Accepted::Session(accepted)) = tokio::join!(client.dial(address, purpose), accept)
-        else {
-            panic!("no session");
-        };
-        (dialled.unwrap(), accepted)
-    }
-
-    async fn control(&self, node: NodeId) -> (Session, Arc<Connected>) {
-        let (own, accepted) = self.connect(node, Purpose::Control).await;
-        let hello = Hello {
-            name: node.short(),
-            version: String::new(),
-            instance: 1,
-            models: Vec::new(),
-        };
-        (own, Arc::new(Connected::new(accepted, hello)))
-    }
-}
 
 fn state_with_target(role: MachineRole, generation: &Generation) -> ClusterState {
     let mut state = ClusterState::default();
@@ -162,16 +111,11 @@ async fn a_rented_node_gets_one_kv_permit_for_a_request_while_it_runs() {
 #[tokio::test]
 async fn the_relay_passes_kv_both_ways_for_the_tickets_target_only() {
     let (port, sessions) = (Port::open(), Arc::new(Sessions::default()));
-    let folder = port.folder.path().to_owned();
-    let ledger = Ledger::new(folder.join("ledger"), folder.join("usage"));
-    let peers = Peers::new(1, port.endpoint.clone(), &[], ledger);
-    let replica = Replica::start(ReplicaConfig { id: 1, folder }, peers)
-        .await
-        .unwrap();
+    let (_peers, replica) = port.start_replica().await;
     let relay = Arc::new(WeightsRelay::new(sessions.clone(), replica.clone()));
     let (_control, at_source) = port.control(SOURCE).await;
     let _guard = sessions.register(SOURCE, at_source.clone()).unwrap();
-    let (target, accepted) = port.connect(TARGET, Purpose::RelayedWeights).await;
+    let (target, accepted) = port.connect(Role::Node(TARGET), Purpose::RelayedWeights).await;
     let (mut tasks, serving) = (JoinSet::new(), relay.clone());
     tasks.spawn(async move { serving.serve(accepted).await });
     let ticket = KvTicket {
@@ -191,7 +135,7 @@ async fn the_relay_passes_kv_both_ways_for_the_tickets_target_only() {
         send.send_bytes(b"tokens").await.unwrap();
 
         at_source.give.notified().await;
-        let (source, accepted) = port.connect(SOURCE, Purpose::Give).await;
+        let (source, accepted) = port.connect(Role::Node(SOURCE), Purpose::Give).await;
         tasks.spawn(async move { relay.take(accepted).await });
         let (mut reply, mut asked) = source.accept().await.unwrap();
         assert_eq!(

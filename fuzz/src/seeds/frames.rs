@@ -7,6 +7,8 @@ use pomona_common::policy::plan::NodeTarget;
 use pomona_common::policy::spending::Windows;
 use pomona_common::policy::trial::{Trial, TrialStage};
 use pomona_common::protocol::admin::{AdminCall, AdminFrame};
+use pomona_common::protocol::batch_call::BatchCall;
+use pomona_common::protocol::blobs::{BlobRequest, StoredBlob};
 use pomona_common::protocol::control::{
     CoordinatorMessage, NodeMessage, PROTOCOL, StreamRequest, TextBundle,
 };
@@ -39,6 +41,8 @@ pub(super) fn all() -> Vec<Vec<u8>> {
         encoding_messages(),
         reuse_messages(),
         kv_permit_messages(),
+        batch_call_messages(),
+        blob_messages(),
     ]
     .concat()
 }
@@ -393,6 +397,42 @@ fn kv_permit_messages() -> Vec<Vec<u8>> {
             &StreamRequest::ExpectKv(Box::new(KvPermit { ticket, request })),
         ),
         framed(9, &WeightsRequest::Kv(ticket)),
+    ]
+}
+
+fn blob_messages() -> Vec<Vec<u8>> {
+    let blob = pomona_common::BlobRef {
+        digest: pomona_common::BlobDigest([7; 32]),
+        bytes: u64::MAX,
+    };
+    let stored = StoredBlob {
+        blob,
+        generation: 1,
+        age_s: 2,
+    };
+    let requests = [
+        BlobRequest::Put(blob),
+        BlobRequest::Get(blob),
+        BlobRequest::List,
+        BlobRequest::ListPinned,
+        BlobRequest::Delete(vec![stored]),
+    ];
+    let frames = requests.map(|request| framed(2, &StreamRequest::Blob(Box::new(request))));
+    frames.into()
+}
+
+fn batch_call_messages() -> Vec<Vec<u8>> {
+    let headers = vec![("content-length".to_owned(), "7".to_owned())];
+    let call = BatchCall {
+        method: "POST".into(),
+        path: "/v1/files".into(),
+        headers: headers.clone(),
+        key: Some(KeyId::from_bits(1)),
+        base_url: "http://h".into(),
+    };
+    vec![
+        framed(2, &StreamRequest::Batch(Box::new(call))),
+        framed(14, &AdminFrame::HeadWith { status: 200, headers }),
     ]
 }
 
