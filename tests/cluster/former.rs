@@ -21,6 +21,18 @@ pub(crate) fn is_whole(machine: &Machine, n: usize) -> bool {
     records.iter().filter(sound).count() == n && status["raft"]["leader"].is_u64()
 }
 
+/// Waits until one of these coordinators leads, and returns its index.
+pub(crate) fn leader(coordinators: &[Machine]) -> usize {
+    let mut found = None;
+    eventually("somebody leads", SOON, || {
+        found = coordinators
+            .iter()
+            .position(|one| status(one)["raft"]["leads"] == true);
+        found.is_some()
+    });
+    found.expect("a leader")
+}
+
 /// Makes a token at a coordinator.
 pub(crate) fn token(at: &Machine, role: &str, name: &str) -> String {
     let wanted = json!({ "role": role, "name": name });

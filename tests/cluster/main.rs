@@ -9,6 +9,7 @@
     reason = "a test"
 )]
 
+mod batches;
 mod crowd;
 mod entry;
 mod former;
@@ -94,6 +95,9 @@ const IGNORED_SCENARIOS: &[(&str, Scenario)] = &[
     ("offload", offload::run),
     ("kv_move", kv_move::run),
     ("update", update::run),
+    ("batch_on_echo_nodes", batches::on_echo_nodes),
+    ("batch_on_real_engines", batches::on_real_engines),
+    ("batch_sizes", batches::sizes::run),
 ];
 
 fn main() -> ExitCode {

@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use pomona_tests::batches::{Client, blobs, input};
 use pomona_tests::{
     MODEL, Machine, StopOnDrop, Streamed, eventually, greedy, installed, programs, try_stream,
 };
@@ -59,6 +60,9 @@ fn update_from(released: &Path) -> Value {
             for machine in &coordinators {
                 eventually("the coordinators are whole", SOON, || is_whole(machine, 3));
             }
+            if nth < 2 && released != programs() {
+                refuses_batches(&coordinators[nth]);
+            }
         }
         eventually("the rack is at work", SOON, || rack_works(&coordinators[0]));
         for node in &mut nodes[1..] {
@@ -87,12 +91,43 @@ fn update_from(released: &Path) -> Value {
         !coordinators[0].pomona(&["nodes"]).1.contains("another version")
     });
     keeps_what_was_stored(&coordinators, &key);
+    runs_a_batch(&nodes[0], &key);
     let silence = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
     let silence = silence.map(|answer| answer.longest_silence.as_secs_f64());
     json!({
         "machines": pauses.len(), "answers": answers.len(), "moved": moved, "lost": 0,
         "longest_silence_s": silence.fold(0.0, f64::max), "longest_stop_s": pauses.into_iter().fold(0.0, f64::max),
     })
+}
+
+/// At an updated coordinator, while another one is not.
+fn refuses_batches(coordinator: &Machine) {
+    let client = Client {
+        port: coordinator.coordinator,
+        key: "none",
+    };
+    client.wait_ready();
+    let messages = json!({ "requests": [{ "custom_id": "a", "params": greedy("Hi", 2) }] });
+    for (status, answer) in [
+        client.try_upload(input([greedy("Hi", 2)]).as_bytes()),
+        client.call("POST", "/v1/messages/batches", &messages),
+    ] {
+        let message = answer["error"]["message"].as_str().unwrap_or_default();
+        assert!(
+            status == 501 && message.contains("older program"),
+            "{status}: {answer}"
+        );
+    }
+    assert!(blobs(coordinator).is_empty());
+}
+
+fn runs_a_batch(node: &Machine, key: &Value) {
+    let client = Client {
+        port: node.node,
+        key: key["key"].as_str().expect("a key"),
+    };
+    client.wait_ready();
+    client.complete_output(&client.submit(&input([greedy("Hi", 2)])), 1);
 }
 
 fn rack_works(coordinator: &Machine) -> bool {

@@ -4,16 +4,21 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
+use pomona_common::limits::BLOB_DISK_RESERVE_BYTES;
+use pomona_tests::batches::{Client, blobs};
 use pomona_tests::{Machine, SOON, eventually, greedy, post_to};
 use serde_json::json;
+
+const ROOM_BYTES: u64 = 4 << 20;
 
 /// A small file system in memory, gone with the test.
 struct Mounted<'a>(&'a Path);
 
 impl<'a> Mounted<'a> {
-    fn at(folder: &'a Path) -> Self {
+    fn at(folder: &'a Path, bytes: u64) -> Self {
+        std::fs::create_dir_all(folder).unwrap();
         let mounted = Command::new("mount")
-            .args(["-t", "tmpfs", "-o", "size=4m", "tmpfs"])
+            .args(["-t", "tmpfs", "-o", &format!("size={bytes}"), "tmpfs"])
             .arg(folder)
             .status();
         assert!(mounted.expect("mount").success(), "a tmpfs needs root");
@@ -32,8 +37,7 @@ impl Drop for Mounted<'_> {
 fn coordinator_reports_a_full_disk_without_data_loss() {
     let mut coordinator = Machine::empty();
     let folder = coordinator.state.path().join("coordinator");
-    std::fs::create_dir_all(&folder).unwrap();
-    let mounted = Mounted::at(&folder);
+    let mounted = Mounted::at(&folder, ROOM_BYTES);
     coordinator.start_coordinator();
     eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut node = Machine::empty();
@@ -91,6 +95,33 @@ fn coordinator_reports_a_full_disk_without_data_loss() {
         coordinator.pomona(&["node", "rename", &name, "mini"]).0,
         "changes are taken again"
     );
+    coordinator.stop();
+    drop(mounted);
+}
+
+#[test]
+#[ignore = "needs to mount a tmpfs"]
+fn upload_to_a_full_disk_is_refused_and_leaves_nothing_behind() {
+    let mut coordinator = Machine::empty();
+    let folder = coordinator.path("blobs");
+    // The reserve takes no memory, since nothing is written to it.
+    let mounted = Mounted::at(&folder, BLOB_DISK_RESERVE_BYTES + ROOM_BYTES);
+    coordinator.start_coordinator();
+    let client = Client {
+        port: coordinator.coordinator,
+        key: "none",
+    };
+    client.wait_ready();
+
+    let (status, answer) = client.try_upload(&vec![b'x'; 8 * ROOM_BYTES as usize]);
+    assert!(
+        status == 507 && answer.to_string().contains("disk is full"),
+        "{status}: {answer}"
+    );
+    eventually("the part is deleted", SOON, || blobs(&coordinator).is_empty());
+    assert_eq!(client.ok("GET", "/v1/files", &json!(null))["data"], json!([]));
+    let file = client.upload(b"small");
+    assert_eq!(client.download(&format!("/v1/files/{file}/content")), "small");
     coordinator.stop();
     drop(mounted);
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::placement::holders;
 
 /// Brings in a model that is named after its task.
-fn pull(machine: &Machine, task: ModelTask) {
+pub(crate) fn pull(machine: &Machine, task: ModelTask) {
     pull_as(machine, task, task.as_str());
 }
 

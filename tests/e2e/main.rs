@@ -15,6 +15,7 @@ mod aliases;
 mod alone;
 mod api;
 mod backups;
+mod batches;
 mod capacity;
 mod clients;
 mod cloud;

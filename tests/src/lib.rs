@@ -15,6 +15,7 @@ pub use machine::{Machine, send};
 pub use ports::free_port;
 pub use random::Random;
 pub use streamed::Streamed;
+pub mod batches;
 pub mod encoder_folder;
 pub mod file_server;
 mod host;
@@ -220,12 +221,7 @@ impl Cluster {
 
     /// The most resident memory so far, in KiB; the present one where the system keeps no record.
     pub fn peak_rss_kib(&self) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id()));
-        let peak = status.ok().and_then(|status| {
-            let (_, rest) = status.split_once("VmHWM:")?;
-            rest.split_whitespace().next()?.parse().ok()
-        });
-        peak.unwrap_or_else(|| processes::rss_kib(self.child.id()))
+        processes::peak_rss_kib(self.child.id())
     }
 
     /// The process id of the engine.

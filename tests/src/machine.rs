@@ -152,6 +152,15 @@ impl Machine {
         processes::rss_kib(self.pid())
     }
 
+    /// Its highest value since the start, or since [`Machine::reset_peak_rss`].
+    pub fn peak_rss_kib(&self) -> u64 {
+        processes::peak_rss_kib(self.pid())
+    }
+
+    pub fn reset_peak_rss(&self) {
+        processes::reset_peak_rss(self.pid());
+    }
+
     /// Whether what ran there has ended by itself, and well.
     pub fn has_ended_well(&mut self) -> bool {
         let running = self.running.as_mut().expect("something runs");

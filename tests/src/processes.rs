@@ -68,6 +68,23 @@ pub(crate) fn rss_kib(pid: u32) -> u64 {
     listed.trim().parse().expect("its memory")
 }
 
+/// The most resident memory so far, in KiB; the present one where the system keeps no record.
+pub(crate) fn peak_rss_kib(pid: u32) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
+    let peak = status.ok().and_then(|status| {
+        let (_, rest) = status.split_once("VmHWM:")?;
+        rest.split_whitespace().next()?.parse().ok()
+    });
+    peak.unwrap_or_else(|| rss_kib(pid))
+}
+
+/// Lowers that record to the present resident memory, on Linux.
+pub(crate) fn reset_peak_rss(pid: u32) {
+    if cfg!(target_os = "linux") {
+        std::fs::write(format!("/proc/{pid}/clear_refs"), "5").expect("a process of this test");
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

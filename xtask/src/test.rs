@@ -30,6 +30,8 @@ pub(crate) enum Kind {
     KvMove,
     /// Two thousand clients at three nodes with real engines.
     Crowd,
+    /// Batch jobs at full size, while coordinators and nodes are killed.
+    Batches,
     /// Machines of each released version are updated under load.
     Update,
     /// mlx-lm, vllm-mlx and llama-server as engines; LiteLLM in front and behind.
@@ -49,10 +51,11 @@ pub(crate) enum Kind {
 }
 
 /// Tests that only their own kind runs.
-const LONG_TESTS: [(Group, &str); 7] = [
+const LONG_TESTS: [(Group, &str); 8] = [
     (selection::INSTALL, "install"),
     (selection::AGENT, "agent"),
     (selection::ACCEPT, "accept"),
+    (selection::BATCHES, "batches"),
     (selection::UPDATE, "update"),
     (selection::LONG_SCENARIOS, "cluster"),
     (selection::CLIENTS, "clients"),
@@ -79,6 +82,7 @@ pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()
         Some(Kind::Offload) => return scenarios(RELEASE, &["--exact", "offload"], report),
         Some(Kind::KvMove) => return scenarios(RELEASE, &["--exact", "kv_move"], report),
         Some(Kind::Crowd) => return scenarios(RELEASE, &["--exact", "crowd"], report),
+        Some(Kind::Batches) => return scenarios(CI, &["batch_"], report),
         Some(Kind::Update) => return scenarios(CI, &["--exact", "update"], report),
         Some(Kind::Install) => return install(&built, report),
         Some(Kind::E2e) => usual(&built, REAL_PROCESSES, false, report)?,

@@ -22,6 +22,10 @@ pub(super) const ACCEPT: Group = Group {
     name: "repeated acceptance runs",
     filterset: "binary(=e2e) and test(real_engine_run_always_detects_a_slice)",
 };
+pub(super) const BATCHES: Group = Group {
+    name: "large batch jobs under kills",
+    filterset: "binary(=cluster) and test(/^batch_/)",
+};
 pub(super) const CLIENTS: Group = Group {
     name: "coding agents and SDKs",
     filterset: "binary(=e2e) and test(/^(agents|ollama_clients)::/)",

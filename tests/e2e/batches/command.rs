@@ -1,0 +1,134 @@
+//! `pomona batch`.
+
+use std::fs;
+use std::path::Path;
+
+use pomona_tests::batches::{CHAT, Client, input, text_of};
+use pomona_tests::{MODEL, Machine, greedy};
+use serde_json::Value;
+
+use super::{LONG_ANSWER, chat, start};
+
+/// Runs `pomona batch` in a folder: exit status, stdout and stderr.
+fn batch(machine: &Machine, folder: &Path, arguments: &[&str]) -> (i32, String, String) {
+    let mut command = machine.command(&[&["batch"], arguments].concat());
+    let output = command.current_dir(folder).output().unwrap();
+    let [out, errors] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+    (output.status.code().unwrap(), out, errors)
+}
+
+#[test]
+fn command_returns_rows_with_answers_and_manages_detached_jobs() {
+    let machine = start(Machine::empty());
+    let folder = tempfile::tempdir().unwrap();
+    spreadsheet(&machine, folder.path());
+    detached_jobs(&machine, folder.path());
+}
+
+/// A cell whose prompt gets an answer that meets a condition, and that answer.
+fn cell_with_answer(machine: &Machine, condition: impl Fn(&str) -> bool) -> (String, String) {
+    let client = Client {
+        port: machine.node,
+        key: "none",
+    };
+    let ask = |number: u32| {
+        let cell = format!("Äpfel, {number} kg");
+        let answer = client.ok("POST", CHAT, &greedy(&format!("Rate {cell}"), 2));
+        (cell, text_of(&answer).to_owned())
+    };
+    let found = (0..1000).map(ask).find(|(_, answer)| condition(answer));
+    found.expect("the echo engine has only 50 different answers")
+}
+
+fn spreadsheet(machine: &Machine, folder: &Path) {
+    let (first, formula) = cell_with_answer(machine, |answer| answer.starts_with('='));
+    let (second, split) = cell_with_answer(machine, |answer| answer.starts_with(';'));
+    let (third, plain) = cell_with_answer(machine, |answer| answer.chars().all(char::is_alphabetic));
+    let saved =
+        format!("\u{feff}Harvest 2026;\r\n\r\nid;text\r\n1;{first}\r\n;\r\n2;{second}\r\n3;{third}\r\n");
+    fs::write(folder.join("fruit.csv"), saved).unwrap();
+    let run = |prompt: &str| {
+        let arguments = [
+            "run",
+            "fruit.csv",
+            "-m",
+            MODEL,
+            "--max-tokens",
+            "2",
+            "--prompt",
+            prompt,
+        ];
+        batch(machine, folder, &arguments)
+    };
+
+    let (code, _, errors) = run("Rate {fruit}");
+    assert!(
+        code == 1 && errors.contains("`fruit`") && errors.contains("id, text"),
+        "{errors}"
+    );
+    let (code, out, errors) = run("Rate {text}");
+    assert_eq!(code, 0, "{out}{errors}");
+    assert!(
+        out.contains("fruit.answers.csv") && out.contains("tokens"),
+        "{out}"
+    );
+    let rows = format!("1;{first};'{formula};\r\n2;{second};\"{split}\";\r\n3;{third};{plain};\r\n");
+    assert_eq!(
+        fs::read_to_string(folder.join("fruit.answers.csv")).unwrap(),
+        format!("\u{feff}id;text;answer;error\r\n{rows}")
+    );
+}
+
+fn detached_jobs(machine: &Machine, folder: &Path) {
+    let run = |arguments: &[&str], expected: i32| {
+        let (code, out, errors) = batch(machine, folder, arguments);
+        assert_eq!(code, expected, "{arguments:?}: {out}{errors}");
+        out + if code == 1 { errors.as_str() } else { "" }
+    };
+    let detach = |name: &str, content: String| {
+        fs::write(folder.join(name), content).unwrap();
+        let id = run(&["run", name, "--detach"], 0);
+        // The results do not depend on the local file.
+        fs::remove_file(folder.join(name)).unwrap();
+        id.trim().to_owned()
+    };
+    let results = |id: &str, expected: i32| -> Vec<Value> {
+        let out = run(&["results", id, "--out", "-"], expected);
+        out.lines().map(|line| line.parse().unwrap()).collect()
+    };
+
+    fs::write(folder.join("twice.jsonl"), input([chat(0)]).repeat(2)).unwrap();
+    let errors = run(&["run", "twice.jsonl"], 1);
+    assert!(
+        errors.contains("line 2") && errors.contains("custom_id"),
+        "{errors}"
+    );
+
+    let short = detach("short.jsonl", input((0..5).map(chat)));
+    let client = Client {
+        port: machine.node,
+        key: "none",
+    };
+    assert_eq!(results(&short, 0), client.complete_output(&short, 5));
+
+    let long = detach("long.jsonl", input(vec![greedy("Go on", LONG_ANSWER); 500]));
+    let listed = run(&["list"], 0);
+    assert!(
+        listed.contains("short.jsonl") || listed.contains(&short[..12]),
+        "{listed}"
+    );
+    let listed: Value = run(&["list", "--json"], 0).parse().unwrap();
+    assert_eq!(listed.as_array().unwrap().len(), 3, "{listed}");
+    assert!(
+        listed[0]["id"] == long && listed[0]["status"] == "in_progress",
+        "{listed}"
+    );
+    run(&["cancel", &long[..16]], 0);
+    let lines = results(&long, 3);
+    assert_eq!(lines.len(), 500);
+    assert!(
+        lines
+            .iter()
+            .any(|line| line["error"]["code"] == "batch_cancelled")
+    );
+}
