@@ -1,6 +1,7 @@
 //! The command line.
 
 mod accept;
+mod batch;
 mod cache;
 mod cloud;
 mod documents;
@@ -17,6 +18,7 @@ mod slo;
 mod tls;
 
 pub(crate) use accept::Accept;
+pub(crate) use batch::{BatchCommand, BatchOutput, BatchRun};
 pub(crate) use cache::CacheCommand;
 pub(crate) use cloud::CloudCommand;
 pub(crate) use documents::{Format, Output, Report, TicketCommand};
@@ -210,7 +212,7 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: ModelCommand,
     },
-    /// Back up this machine's coordinator to one file, even while it runs. Models are not included.
+    /// Back up this machine's coordinator to one file, even while it runs. Models and batch data are not included.
     Backup {
         /// The file. It contains the cluster's private key: keep it as safe as a password.
         file: PathBuf,
@@ -228,6 +230,13 @@ pub(crate) enum Command {
     Selftest,
     /// Talk to a model; the answer streams into the terminal. POMONA_API_KEY is sent if it is set.
     Chat(Chat),
+    /// Answer every row of a CSV or JSONL file, in a job that outlives this command.
+    ///
+    /// POMONA_API_KEY is sent if it is set. A job belongs to its key, or without one to this machine.
+    Batch {
+        #[command(subcommand)]
+        command: BatchCommand,
+    },
     /// Print the completions of this program for a shell.
     Completions {
         /// The shell that reads them.

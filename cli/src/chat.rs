@@ -39,9 +39,14 @@ pub(crate) fn chat(config: &Config, chat: &Chat) -> anyhow::Result<()> {
     let endpoint = Endpoint::new(config);
     let model = match &chat.model {
         Some(model) => model.clone(),
-        None => default_model(endpoint.chat_models()?, &loaded_models(config, &endpoint)?)?,
+        None => usual_model(config, &endpoint)?,
     };
     converse(config, &endpoint, model, &chat.options)
+}
+
+/// The model of a command without `--model`.
+pub(crate) fn usual_model(config: &Config, endpoint: &Endpoint) -> anyhow::Result<String> {
+    default_model(endpoint.chat_models()?, &loaded_models(config, endpoint)?)
 }
 
 /// Pulls a model unless the cluster has it, and chats with it.

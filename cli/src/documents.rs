@@ -1,7 +1,7 @@
 //! Writes tickets and reports to the terminal or to a file.
 
 use std::fs::File;
-use std::io::{ErrorKind, Write};
+use std::io::{BufWriter, ErrorKind, Write};
 use std::path::Path;
 
 use anyhow::{Context, anyhow, bail};
@@ -43,7 +43,7 @@ pub(crate) fn write(
         tables::put(&content);
         return Ok(());
     };
-    write_new(path, &content)?;
+    write_new(path, |file| Ok(file.write_all(content.as_bytes())?))?;
     tables::say(&format!(
         "Wrote {}. {}",
         path.display(),
@@ -53,9 +53,12 @@ pub(crate) fn write(
 }
 
 /// Leaves no partial file behind.
-fn write_new(path: &Path, content: &str) -> anyhow::Result<()> {
+pub(crate) fn write_new<T>(
+    path: &Path,
+    write: impl FnOnce(&mut dyn Write) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     let failed = || format!("cannot write {}", path.display());
-    let mut file = match File::create_new(path) {
+    let file = match File::create_new(path) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
             bail!(
                 "{}: it exists already; choose another name, or delete it",
@@ -64,7 +67,8 @@ fn write_new(path: &Path, content: &str) -> anyhow::Result<()> {
         }
         created => created.with_context(failed)?,
     };
-    let written = file.write_all(content.as_bytes());
+    let mut file = BufWriter::new(file);
+    let written = write(&mut file).and_then(|value| Ok(file.flush().map(|()| value)?));
     written
         .inspect_err(|_| drop(std::fs::remove_file(path)))
         .with_context(failed)

@@ -8,10 +8,14 @@ pub(crate) fn gib(bytes: f64) -> String {
 
 /// Time since a moment, which is given in seconds since 1970.
 pub(crate) fn ago(at_s: u64) -> String {
-    match wall_s().saturating_sub(at_s) {
-        seconds @ 0..=119 => format!("{seconds} s"),
-        seconds @ 120..=7199 => format!("{} min", seconds / 60),
-        seconds => format!("{} h", seconds / 3600),
+    span(wall_s().saturating_sub(at_s))
+}
+
+pub(crate) fn span(seconds: u64) -> String {
+    match seconds {
+        0..=119 => format!("{seconds} s"),
+        120..=7199 => format!("{} min", seconds / 60),
+        _ => format!("{} h", seconds / 3600),
     }
 }
 

@@ -16,7 +16,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     (
         "Models",
         &[
-            "run", "chat", "pull", "list", "ps", "models", "model", "plan", "engine", "cache",
+            "run", "chat", "batch", "pull", "list", "ps", "models", "model", "plan", "engine", "cache",
         ],
     ),
     (

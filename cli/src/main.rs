@@ -9,6 +9,7 @@ mod aliases;
 mod arguments;
 mod audit;
 mod backup;
+mod batch;
 mod cache;
 mod chat;
 mod clouds;
@@ -119,6 +120,12 @@ fn main() -> ExitCode {
         tracing::warn!(script = %script.display(), "the clocks of this process follow a script");
         pomona_clocks::follow_script(script.clone());
     }
+    if let Command::Batch { command } = &arguments.command {
+        return match batch::run(&config, command, arguments.json, &progress) {
+            Ok(status) if tables::is_printed() => status,
+            outcome => finish(outcome.map(drop)),
+        };
+    }
     finish(dispatch(&config, arguments, &progress))
 }
 
@@ -178,7 +185,10 @@ fn dispatch(config: &Config, arguments: Arguments, progress: &Progress) -> anyho
         }
         Command::PullForPage { model } => models::pull_for_page(config, &model),
         Command::ManPages { folder } => Ok(clap_mangen::generate_to(Arguments::command(), folder)?),
-        Command::EchoEngine { .. } | Command::AdoptedEngine { .. } | Command::Selftest => Ok(()),
+        Command::EchoEngine { .. }
+        | Command::AdoptedEngine { .. }
+        | Command::Selftest
+        | Command::Batch { .. } => Ok(()),
     }
 }
 

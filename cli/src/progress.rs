@@ -25,6 +25,20 @@ impl Progress {
         self.0.add(ProgressBar::new(total))
     }
 
+    /// A bar with only its message beside it.
+    pub(crate) fn labelled_steps(&self, total: u64) -> ProgressBar {
+        let bar = self.steps(total);
+        if let Ok(style) = ProgressStyle::with_template("{bar:30} {msg}") {
+            bar.set_style(style);
+        }
+        bar
+    }
+
+    /// Prints a line above the bars.
+    pub(crate) fn inform(&self, text: &str) {
+        self.0.suspend(|| crate::tables::inform(text));
+    }
+
     /// Bars for models that a node loads.
     pub(crate) fn loads(&self) -> LoadBars {
         LoadBars {

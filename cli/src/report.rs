@@ -43,7 +43,7 @@ pub(crate) fn run(config: &Config, report: &Report, json: bool) -> anyhow::Resul
     )
 }
 
-fn read_prices(path: &Path) -> anyhow::Result<PriceList> {
+pub(crate) fn read_prices(path: &Path) -> anyhow::Result<PriceList> {
     let mut bytes = Vec::new();
     File::open(path)?
         .take(MAX_PRICE_LIST_BYTES + 1)

@@ -2,8 +2,28 @@
 
 use anyhow::Context;
 use tokio::runtime::{Builder, Runtime};
+use tokio::signal::unix::{SignalKind, signal};
 
 pub(crate) fn current_thread() -> anyhow::Result<Runtime> {
     let runtime = Builder::new_current_thread().enable_all().build();
     runtime.context("cannot start the async runtime")
+}
+
+/// Runs `action` on a thread of its own at the first Ctrl-C or SIGTERM, which then no longer end the process.
+pub(crate) fn on_interrupt(action: impl FnOnce() + Send + 'static) -> anyhow::Result<()> {
+    let runtime = current_thread()?;
+    let (mut interrupt, mut terminate) = {
+        let _context = runtime.enter();
+        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
+    };
+    std::thread::spawn(move || {
+        runtime.block_on(async {
+            tokio::select! {
+                _ = interrupt.recv() => {}
+                _ = terminate.recv() => {}
+            }
+        });
+        action();
+    });
+    Ok(())
 }

@@ -16,7 +16,7 @@ pub(crate) fn kwh(joules: f64) -> f64 {
 
 /// Rent includes the energy of rented machines.
 pub(crate) fn energy_cost(totals: &Totals, prices: &PriceList) -> Option<f64> {
-    Some(kwh(totals.own_joules?) * prices.get(Item::Energy, "")?)
+    prices.energy_cost(totals.own_joules?)
 }
 
 pub(crate) fn cloud_cost(totals: &Totals) -> Option<f64> {

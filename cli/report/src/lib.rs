@@ -4,6 +4,7 @@
 pub mod acceptance;
 mod costs;
 pub mod document;
+pub mod encoding;
 pub mod finance;
 pub mod options;
 pub mod prices;

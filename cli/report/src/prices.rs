@@ -7,6 +7,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::encoding;
 use rows::{Entry, entries};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,9 +45,17 @@ impl PriceList {
             .find_map(|name| self.prices.get(&(item, name.to_owned())).copied())
     }
 
+    pub fn currency(&self) -> &str {
+        &self.currency
+    }
+
+    pub fn energy_cost(&self, joules: f64) -> Option<f64> {
+        Some(joules / 3.6e6 * self.get(Item::Energy, "")?)
+    }
+
     /// Reads a file's bytes; an error is one sentence with the cause.
     pub fn parse(bytes: &[u8]) -> Result<Self, String> {
-        if bytes.starts_with(b"PK\x03\x04") {
+        if encoding::is_workbook(bytes) {
             return Err("this is a workbook or an archive: save the list as CSV".into());
         }
         let text = decode(bytes).replace("\r\n", "\n").replace('\r', "\n");
@@ -81,27 +90,14 @@ impl PriceList {
     }
 }
 
-/// Reads UTF-8, UTF-16 in either byte order, or else Latin-1 with the euro signs of Windows and Mac Roman.
 fn decode(bytes: &[u8]) -> String {
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
-        String::from_utf16_lossy(&units)
-    };
-    match bytes {
-        [0xff, 0xfe, ..] | [_, 0, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, ..] => utf16(u16::from_be_bytes),
-        _ => String::from_utf8(bytes.to_vec()).unwrap_or_else(|_| {
-            bytes
-                .iter()
-                .map(|byte| {
-                    if matches!(byte, 0x80 | 0xdb) {
-                        '€'
-                    } else {
-                        char::from(*byte)
-                    }
-                })
-                .collect()
-        }),
+    let (text, used, _) = encoding::detect(bytes)
+        .unwrap_or(encoding_rs::UTF_8)
+        .decode(bytes);
+    // Mac Roman's euro sign, in a list without the letters that would reveal that encoding.
+    match used == encoding_rs::WINDOWS_1252 {
+        true => text.replace('Û', "€"),
+        false => text.into_owned(),
     }
 }
 

@@ -7,7 +7,6 @@ use anyhow::{Context, ensure};
 use pomona_admin::acceptance::RENEW_TRIAL;
 use pomona_cluster_config::Config;
 use pomona_common::policy::trial::{TRIAL_LEASE, Trial, TrialStage, TrialView};
-use tokio::signal::unix::{SignalKind, signal};
 
 use crate::admin;
 
@@ -55,20 +54,9 @@ impl Drop for TrialLease<'_> {
 }
 
 fn catch_signals() -> anyhow::Result<Arc<AtomicBool>> {
-    let runtime = crate::runtime::current_thread()?;
-    let (mut interrupt, mut terminate) = {
-        let _context = runtime.enter();
-        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
-    };
     let is_interrupted = Arc::new(AtomicBool::new(false));
     let flag = is_interrupted.clone();
-    std::thread::spawn(move || {
-        runtime.block_on(async {
-            tokio::select! {
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
-            }
-        });
+    crate::runtime::on_interrupt(move || {
         flag.store(true, Ordering::Relaxed);
         std::thread::sleep(TRIAL_LEASE);
         #[expect(
@@ -77,6 +65,6 @@ fn catch_signals() -> anyhow::Result<Arc<AtomicBool>> {
             reason = "the coordinator hangs, and the lease is over"
         )]
         std::process::exit(1);
-    });
+    })?;
     Ok(is_interrupted)
 }

@@ -1,0 +1,68 @@
+//! Arguments of `pomona batch`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand, value_parser};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum BatchCommand {
+    /// Submit a file, wait for the job, and write the rows back with their answers.
+    ///
+    /// The job runs on the cluster: Ctrl-C or a closed laptop does not stop it. The exit status is 3 if some rows
+    /// have an error.
+    Run(BatchRun),
+    /// List your jobs, newest first.
+    List,
+    /// Wait for a job, and write its rows with their answers. The original file is not needed.
+    Results {
+        /// The job's id, or a unique beginning of it.
+        id: String,
+        #[command(flatten)]
+        output: BatchOutput,
+    },
+    /// Stop a job. Its finished rows remain available.
+    Cancel {
+        /// The job's id, or a unique beginning of it.
+        id: String,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct BatchRun {
+    /// CSV with a header row, or JSONL: any objects with --prompt, else the lines of OpenAI's Batch API.
+    pub(crate) file: PathBuf,
+    /// The message for each row. {NAME} stands for a column's value, {{ and }} for braces.
+    #[arg(long, short, value_name = "TEMPLATE", allow_hyphen_values = true)]
+    pub(crate) prompt: Option<String>,
+    /// Instructions for the model, the same for every row.
+    #[arg(long, requires = "prompt", allow_hyphen_values = true)]
+    pub(crate) system: Option<String>,
+    /// The model; a loaded one by default.
+    #[arg(long, short, requires = "prompt")]
+    pub(crate) model: Option<String>,
+    /// Longest answer, in tokens. Without it, an answer that reaches 4096 is reported as an error.
+    #[arg(long, requires = "prompt", value_parser = value_parser!(u32).range(1..))]
+    pub(crate) max_tokens: Option<u32>,
+    /// Sampling temperature; 0 is deterministic. The model's own by default.
+    #[arg(long, requires = "prompt")]
+    pub(crate) temperature: Option<f64>,
+    /// JSON Schema that every answer follows. Its top-level properties become columns of a CSV file.
+    #[arg(long, requires = "prompt", value_name = "FILE")]
+    pub(crate) schema: Option<PathBuf>,
+    /// Print the job's id and return; `pomona batch results ID` writes the answers later.
+    #[arg(long, conflicts_with_all = ["out", "prices"])]
+    pub(crate) detach: bool,
+    #[command(flatten)]
+    pub(crate) output: BatchOutput,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct BatchOutput {
+    /// Write to this new file; `-` is standard output. By default NAME.answers.EXT: beside the input, or for
+    /// `results` in the current folder.
+    #[arg(long, short, visible_alias = "output", value_name = "FILE")]
+    pub(crate) out: Option<PathBuf>,
+    /// Price list as for `pomona report`, to put a price on the job's energy.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) prices: Option<PathBuf>,
+}

@@ -1,0 +1,399 @@
+//! `pomona batch`: a client of `/v1/files` and `/v1/batches` for people without an SDK.
+
+mod answers;
+mod job;
+mod layout;
+mod requests;
+mod source;
+mod table;
+mod template;
+#[cfg(test)]
+mod tests;
+mod wait;
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use parking_lot::Mutex;
+use pomona_cluster_config::Config;
+use pomona_common::BatchEndpoint;
+use pomona_common::limits::JOB_TEXT_CHARS;
+use pomona_report::document::printable;
+use pomona_report::prices::PriceList;
+use serde_json::json;
+
+use crate::arguments::{BatchCommand, BatchOutput, BatchRun};
+use crate::documents::write_new;
+use crate::endpoint::Endpoint;
+use crate::endpoint::batches::BatchClient;
+use crate::format::counted;
+use crate::progress::Progress;
+use crate::{report, runtime, tables};
+use answers::{ResultFile, Results, Written};
+use job::Job;
+use requests::Prompt;
+use source::Source;
+use template::Template;
+
+/// The results are written, but some rows have an error.
+const EXIT_ROWS_FAILED: u8 = 3;
+/// As shells report Ctrl-C.
+const EXIT_INTERRUPTED: i32 = 130;
+/// The longest window: a few minis may need more than a day, and the user can cancel.
+const COMPLETION_WINDOW: &str = "168h";
+/// Outlasts a laptop's night away from its cluster.
+const LONG_OUTAGE: Duration = Duration::from_secs(24 * 3600);
+
+pub(crate) fn run(
+    config: &Config,
+    command: &BatchCommand,
+    json: bool,
+    progress: &Progress,
+) -> anyhow::Result<ExitCode> {
+    let endpoint = Endpoint::new(config);
+    let client = BatchClient::new(&endpoint, progress);
+    match command {
+        BatchCommand::Run(options) => {
+            let files = JobFiles::write(config, &endpoint, options)?;
+            let folder = options.file.parent().unwrap_or(Path::new(""));
+            let delivery = match options.detach {
+                true => None,
+                false => Some(Delivery::new(&options.output, folder, json, progress)?),
+            };
+            let job = files.submit(&client, &options.file)?;
+            if let Some(delivery) = delivery {
+                let rows = counted(job.request_counts.total, "row");
+                tables::inform(&format!(
+                    "Job {} has {rows}. It goes on if you press Ctrl-C or close this machine.",
+                    job.id
+                ));
+                return delivery.deliver(client, job);
+            }
+            tables::inform(&format!(
+                "The job runs. `pomona batch results {}` writes its answers.",
+                job.id
+            ));
+            show(&job, &job.id, json);
+        }
+        BatchCommand::Results { id, output } => {
+            let job = job::select(list(&client)?, id)?;
+            return Delivery::new(output, Path::new(""), json, progress)?.deliver(client, job);
+        }
+        BatchCommand::Cancel { id } => {
+            let id = job::select(list(&client)?, id)?.id;
+            let job = Job::read(client.post(&format!("batches/{id}/cancel"), &json!({}))?)?;
+            let text = format!(
+                "Job {id} is {}. `pomona batch results {id}` writes the rows that are done.",
+                job.status
+            );
+            show(&job, &text, json);
+        }
+        BatchCommand::List => match list(&client)? {
+            jobs if json => tables::print_json(&Vec::from_iter(jobs.iter().map(|job| &job.object))),
+            jobs if jobs.is_empty() => tables::say("You have no jobs: `pomona batch run FILE` starts one."),
+            jobs => tables::table(&job::LIST_HEADER, jobs.iter().map(Job::list_row).collect()),
+        },
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn show(job: &Job, text: &str, json: bool) {
+    match json {
+        true => tables::print_json(&job.object),
+        false => tables::say(text),
+    }
+}
+
+fn list(client: &BatchClient<'_>) -> anyhow::Result<Vec<Job>> {
+    let (mut jobs, mut after) = (Vec::new(), String::new());
+    loop {
+        let page = client.get(&format!("batches?limit=100{after}"))?;
+        for object in page["data"].as_array().into_iter().flatten() {
+            jobs.push(Job::read(object.clone())?);
+        }
+        match page["last_id"].as_str() {
+            Some(last) if page["has_more"] == true => after = format!("&after={last}"),
+            _ => return Ok(jobs),
+        }
+    }
+}
+
+/// Temporary files without a name, ready for upload.
+struct JobFiles {
+    route: String,
+    requests: File,
+    rows: Option<File>,
+}
+
+impl JobFiles {
+    fn write(config: &Config, endpoint: &Endpoint, options: &BatchRun) -> anyhow::Result<Self> {
+        let name = || options.file.display().to_string();
+        let mut source = Source::open(File::open(&options.file).with_context(name)?).with_context(name)?;
+        if source.encoding.is_single_byte() {
+            tables::inform(&format!(
+                "{} is read as {}. If it has another encoding, save it as UTF-8.",
+                name(),
+                source.encoding.name()
+            ));
+        }
+        let temporary = || tempfile::tempfile().context("cannot create a temporary file");
+        let requests = temporary()?;
+        let Some(template) = &options.prompt else {
+            let route =
+                requests::from_batch_lines(&mut source, BufWriter::new(&requests)).with_context(name)?;
+            return Ok(Self {
+                route,
+                requests,
+                rows: None,
+            });
+        };
+        let read_schema = |path: &Path| {
+            let schema = std::fs::read(path)
+                .map_err(Into::into)
+                .and_then(|bytes| requests::parse_schema(&bytes));
+            schema.with_context(|| path.display().to_string())
+        };
+        let prompt = Prompt {
+            template: Template::parse(template)?,
+            schema: options.schema.as_deref().map(read_schema).transpose()?,
+            model: match &options.model {
+                Some(model) => endpoint.model_or_first(Some(model))?,
+                None => crate::chat::usual_model(config, endpoint)?,
+            },
+            system: options.system.clone(),
+            max_tokens: options.max_tokens,
+            temperature: options.temperature,
+        };
+        let rows = temporary()?;
+        let header = requests::from_rows(
+            &mut source,
+            &prompt,
+            BufWriter::new(&requests),
+            BufWriter::new(&rows),
+        );
+        if let Some(line @ 2..) = header.with_context(name)? {
+            tables::inform(&format!(
+                "The header is on line {line}; the lines above it are left out."
+            ));
+        }
+        if options.model.is_none() {
+            tables::inform(&format!(
+                "The model is {}; --model chooses another.",
+                prompt.model
+            ));
+        }
+        Ok(Self {
+            route: BatchEndpoint::Chat.path().to_owned(),
+            requests,
+            rows: Some(rows),
+        })
+    }
+
+    fn submit(self, client: &BatchClient<'_>, path: &Path) -> anyhow::Result<Job> {
+        let input = client.upload("requests.jsonl", &self.requests)?;
+        let rows = self
+            .rows
+            .map(|rows| client.upload("rows.jsonl", &rows))
+            .transpose();
+        let rows = rows.inspect_err(|_| client.delete_file(&input))?;
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let request = json!({
+            "input_file_id": input,
+            "endpoint": self.route,
+            "completion_window": COMPLETION_WINDOW,
+            "metadata": Job::metadata(&String::from_iter(name.chars().take(JOB_TEXT_CHARS)), rows.as_deref()),
+        });
+        let created = client.post("batches", &request).and_then(Job::read);
+        // The job may exist although its answer was lost.
+        let created = created.or_else(|error| {
+            let jobs = list(client).unwrap_or_default();
+            jobs.into_iter()
+                .find(|job| job.input_file_id == input)
+                .ok_or(error)
+        });
+        let job = created.and_then(|job| {
+            job.check()
+                .map(|()| job)
+                .with_context(|| path.display().to_string())
+        });
+        // A job keeps its own input, and the rows file gives the order of its results.
+        if job.is_err() || rows.is_some() {
+            client.delete_file(&input);
+        }
+        if let (Err(_), Some(rows)) = (&job, &rows) {
+            client.delete_file(rows);
+        }
+        job
+    }
+}
+
+/// Waits for a job and writes its results.
+struct Delivery<'a> {
+    out: Option<&'a Path>,
+    /// Of the output, unless `out` names it.
+    folder: &'a Path,
+    prices: PriceList,
+    json: bool,
+    progress: &'a Progress,
+    /// Printed at Ctrl-C. Locked while the output is written, so that no partial file stays.
+    farewell: Arc<Mutex<String>>,
+}
+
+impl<'a> Delivery<'a> {
+    /// Fails now for what would otherwise fail after the night.
+    fn new(
+        output: &'a BatchOutput,
+        folder: &'a Path,
+        json: bool,
+        progress: &'a Progress,
+    ) -> anyhow::Result<Self> {
+        let out = output.out.as_deref();
+        if out != Some(Path::new("-")) {
+            let probe = out.map_or_else(|| unused_path(folder, "pomona"), Path::to_owned);
+            write_new(&probe, |_| Ok(())).context("the answers need another --out")?;
+            std::fs::remove_file(probe)?;
+        }
+        let prices = output
+            .prices
+            .as_deref()
+            .map(|path| report::read_prices(path).with_context(|| path.display().to_string()));
+        let farewell = Arc::new(Mutex::new(
+            "Interrupted. `pomona batch list` shows whether the job was created.".to_owned(),
+        ));
+        let delivery = Self {
+            out,
+            folder,
+            prices: prices.transpose()?.unwrap_or_default(),
+            json,
+            progress,
+            farewell: farewell.clone(),
+        };
+        runtime::on_interrupt(move || {
+            let text = farewell.lock();
+            tables::inform(&format!("\n{text}"));
+            #[expect(
+                clippy::exit,
+                clippy::disallowed_methods,
+                reason = "a call may block for minutes, and nothing needs cleaning up"
+            )]
+            std::process::exit(EXIT_INTERRUPTED);
+        })?;
+        Ok(delivery)
+    }
+
+    fn deliver(&self, mut client: BatchClient<'_>, job: Job) -> anyhow::Result<ExitCode> {
+        let id = job.id.clone();
+        *self.farewell.lock() = format!(
+            "The job goes on. `pomona batch results {id}` writes its answers, `pomona batch cancel {id}` stops it."
+        );
+        client.patience = LONG_OUTAGE;
+        let again = || format!("no answers are written; `pomona batch results {id}` tries again");
+        let job = wait::until_ended(&client, job, self.progress).with_context(again)?;
+        job.check().with_context(|| format!("job {id} failed"))?;
+        let path = self.out.map_or_else(
+            || unused_path(self.folder, job.file_name().unwrap_or(&format!("{id}.jsonl"))),
+            Path::to_owned,
+        );
+        let written = self.write(&client, &job, &path).with_context(again)?;
+        let text = if self.json {
+            let mut object = job.object.clone();
+            object["out"] = json!(path.to_string_lossy());
+            object["written"] = json!(written);
+            object["energy_cost"] = json!(job.energy_cost(&self.prices));
+            format!("{object:#}")
+        } else {
+            format!(
+                "{}\n{}",
+                summary(&job.status, &written, &path),
+                job.accounting(&self.prices)
+            )
+        };
+        match path == Path::new("-") {
+            true => tables::inform(&text),
+            false => tables::say(&text),
+        }
+        Ok(ExitCode::from(if written.errors > 0 {
+            EXIT_ROWS_FAILED
+        } else {
+            0
+        }))
+    }
+
+    fn write(&self, client: &BatchClient<'_>, job: &Job, path: &Path) -> anyhow::Result<Written> {
+        let fetch = |id: Option<&str>| -> anyhow::Result<Box<dyn BufRead>> {
+            Ok(match id {
+                Some(id) => Box::new(BufReader::new(client.download(id)?)),
+                None => Box::new(io::empty()),
+            })
+        };
+        let results = Results {
+            output: ResultFile::new(fetch(job.output_file_id.as_deref())?)?,
+            errors: ResultFile::new(fetch(job.error_file_id.as_deref())?)?,
+        };
+        let order = match job.rows_file() {
+            Some(rows) => fetch(Some(rows))?,
+            // Only a merge of both files needs the input, which its owner may have deleted.
+            None if job.output_file_id.is_none() || job.error_file_id.is_none() => fetch(None)?,
+            None => fetch(Some(&job.input_file_id)).or_else(|error| {
+                tables::inform(&format!(
+                    "The errors come last, because the input is gone: {error:#}"
+                ));
+                fetch(None)
+            })?,
+        };
+        let merge = |out: &mut dyn Write| match job.rows_file() {
+            Some(_) => results.write_rows(order, out),
+            None => results.write_lines(order, out),
+        };
+        if path == Path::new("-") {
+            let mut out = BufWriter::new(io::stdout().lock());
+            let written = merge(&mut out)?;
+            return Ok(out.flush().map(|()| written)?);
+        }
+        let _uninterrupted = self.farewell.lock();
+        write_new(path, merge)
+    }
+}
+
+/// `NAME.answers.EXT`, with a number if that exists. Folders in `input` are ignored, as it comes from the cluster.
+fn unused_path(folder: &Path, input: &str) -> PathBuf {
+    let input = Path::new(input);
+    let stem = input.file_stem().unwrap_or_default().to_string_lossy();
+    let extension = input
+        .extension()
+        .map(|text| format!(".{}", text.to_string_lossy()))
+        .unwrap_or_default();
+    let (mut path, mut number) = (folder.join(format!("{stem}.answers{extension}")), 1);
+    while path.symlink_metadata().is_ok() {
+        number += 1;
+        path = folder.join(format!("{stem}.answers-{number}{extension}"));
+    }
+    path
+}
+
+fn summary(status: &str, written: &Written, path: &Path) -> String {
+    let mut lines = vec![format!(
+        "Wrote {} to {}. Job {status}.",
+        counted(written.rows, "row"),
+        path.display()
+    )];
+    if let Some(first) = &written.first_error {
+        lines.push(format!(
+            "errors    {}, first {}",
+            counted(written.errors, "row"),
+            printable(first)
+        ));
+    }
+    if written.cut > 0 {
+        lines.push(format!(
+            "cut       {} at --max-tokens",
+            counted(written.cut, "answer")
+        ));
+    }
+    lines.join("\n")
+}

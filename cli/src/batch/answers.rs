@@ -1,0 +1,269 @@
+//! Joins a job's rows with its output and error files. All three are in input order, so one line of each is in memory.
+
+use std::borrow::Cow;
+use std::io::{BufRead, Write};
+
+use anyhow::Context;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::layout::{CsvLayout, Layout, Row};
+use super::requests::cell;
+
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+pub(super) struct Written {
+    pub(super) rows: u64,
+    /// Rows with an error.
+    pub(super) errors: u64,
+    /// Answers without an error that end at the user's token limit.
+    pub(super) cut: u64,
+    pub(super) first_error: Option<String>,
+}
+
+impl Written {
+    fn count(&mut self, row: &str, error: Option<&str>) {
+        self.rows += 1;
+        if let Some(error) = error {
+            self.errors += 1;
+            self.first_error.get_or_insert_with(|| format!("{row}: {error}"));
+        }
+    }
+}
+
+#[derive(Deserialize)]
+struct Identified {
+    custom_id: String,
+}
+
+/// A result file with one line of lookahead.
+pub(super) struct ResultFile<R> {
+    lines: std::io::Lines<R>,
+    /// The next line's custom id and text.
+    next: Option<(String, String)>,
+}
+
+impl<R: BufRead> ResultFile<R> {
+    pub(super) fn new(input: R) -> anyhow::Result<Self> {
+        let mut file = Self {
+            lines: input.lines(),
+            next: None,
+        };
+        file.advance()?;
+        Ok(file)
+    }
+
+    fn advance(&mut self) -> anyhow::Result<Option<(String, String)>> {
+        let mut next = None;
+        if let Some(text) = self.lines.next().transpose()? {
+            let line: Identified = serde_json::from_str(&text).context("a result is damaged")?;
+            next = Some((line.custom_id, text));
+        }
+        Ok(std::mem::replace(&mut self.next, next))
+    }
+
+    fn take(&mut self, custom_id: &str) -> anyhow::Result<Option<String>> {
+        if self.next.as_ref().is_none_or(|(next, _)| next != custom_id) {
+            return Ok(None);
+        }
+        Ok(self.advance()?.map(|(_, text)| text))
+    }
+}
+
+pub(super) struct Results<R> {
+    pub(super) output: ResultFile<R>,
+    pub(super) errors: ResultFile<R>,
+}
+
+impl<R: BufRead> Results<R> {
+    /// Returns a request's result line, and its error if it failed.
+    fn take(&mut self, custom_id: &str) -> anyhow::Result<(String, Option<String>)> {
+        if let Some(text) = self.output.take(custom_id)? {
+            return Ok((text, None));
+        }
+        let text = self.errors.take(custom_id)?;
+        let text = text.with_context(|| format!("the job has no result for `{custom_id}`"))?;
+        let error = error_of(&text);
+        Ok((text, Some(error)))
+    }
+
+    /// Writes OpenAI's result lines in the order of the requests, or with the errors last if `requests` is empty.
+    pub(super) fn write_lines(mut self, requests: R, out: &mut dyn Write) -> anyhow::Result<Written> {
+        let mut written = Written::default();
+        for request in requests.split(b'\n') {
+            // The cluster has validated the file, so only blank lines fail to parse.
+            let request = request?;
+            let request = request.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&request);
+            if let Ok(Identified { custom_id }) = serde_json::from_slice(request) {
+                let (text, error) = self.take(&custom_id)?;
+                written.count(&custom_id, error.as_deref());
+                writeln!(out, "{text}")?;
+            }
+        }
+        for (mut file, has_errors) in [(self.output, false), (self.errors, true)] {
+            while let Some((custom_id, text)) = file.advance()? {
+                written.count(&custom_id, has_errors.then(|| error_of(&text)).as_deref());
+                writeln!(out, "{text}")?;
+            }
+        }
+        Ok(written)
+    }
+
+    /// Writes each row of a rows file with its answer.
+    pub(super) fn write_rows(mut self, rows: R, out: &mut dyn Write) -> anyhow::Result<Written> {
+        const UNREADABLE: &str = "the job's rows are damaged, or from a newer version of this program";
+        let mut lines = rows.lines();
+        let layout: Layout = serde_json::from_str(&lines.next().context(UNREADABLE)??).context(UNREADABLE)?;
+        let properties = layout.properties.as_deref().unwrap_or_default();
+        let mut sink = match &layout.csv {
+            Some(csv) => Sink::Csv(Box::new(begin_csv(csv, properties, out)?)),
+            None => Sink::Jsonl(out),
+        };
+        let mut written = Written::default();
+        for line in lines {
+            let row: Row = serde_json::from_str(&line?).context(UNREADABLE)?;
+            let answer = match self.take(&row.custom_id())? {
+                (text, None) => Answer::read(&serde_json::from_str(&text)?, &layout),
+                (_, error) => Answer {
+                    error,
+                    ..Answer::default()
+                },
+            };
+            written.count(&format!("line {}", row.line), answer.error.as_deref());
+            written.cut += u64::from(answer.is_cut && answer.error.is_none());
+            match &mut sink {
+                Sink::Csv(writer) => {
+                    writer.write_record(row.cells.into_iter().chain(answer.cells(properties)))?
+                }
+                Sink::Jsonl(out) => writeln!(out, "{}", answer.appended_to(&row.cells.concat())?)?,
+            }
+        }
+        if let Sink::Csv(writer) = &mut sink {
+            writer.flush()?;
+        }
+        Ok(written)
+    }
+}
+
+enum Sink<'a> {
+    Csv(Box<csv::Writer<&'a mut dyn Write>>),
+    Jsonl(&'a mut dyn Write),
+}
+
+fn begin_csv<'a>(
+    layout: &CsvLayout,
+    properties: &[String],
+    out: &'a mut dyn Write,
+) -> anyhow::Result<csv::Writer<&'a mut dyn Write>> {
+    let (line_end, terminator) = match layout.has_crlf {
+        true => ("\r\n", csv::Terminator::CRLF),
+        false => ("\n", csv::Terminator::Any(b'\n')),
+    };
+    if layout.has_bom {
+        write!(out, "\u{feff}")?;
+    }
+    if layout.has_sep_line {
+        write!(out, "sep={}{line_end}", char::from(layout.delimiter))?;
+    }
+    let mut header = layout.header.clone();
+    let added = properties
+        .iter()
+        .map(String::as_str)
+        .chain(properties.is_empty().then_some("answer"));
+    for name in added.chain(["error"]) {
+        let name = unused_name(&as_text(name), |name| {
+            header.iter().any(|used| used.trim().eq_ignore_ascii_case(name))
+        });
+        header.push(name);
+    }
+    let mut builder = csv::WriterBuilder::new();
+    let mut writer = builder
+        .delimiter(layout.delimiter)
+        .terminator(terminator)
+        .from_writer(out);
+    writer.write_record(header)?;
+    Ok(writer)
+}
+
+fn unused_name(name: &str, is_used: impl Fn(&str) -> bool) -> String {
+    let (mut unused, mut number) = (name.to_owned(), 1);
+    while is_used(&unused) {
+        number += 1;
+        unused = format!("{name}_{number}");
+    }
+    unused
+}
+
+/// Puts an apostrophe before text that a spreadsheet would run as a formula, and changes nothing else.
+fn as_text(text: &str) -> Cow<'_, str> {
+    match text.trim_start().starts_with(['=', '+', '-', '@']) {
+        true => format!("'{text}").into(),
+        false => text.into(),
+    }
+}
+
+fn error_of(result: &str) -> String {
+    let result: Value = serde_json::from_str(result).unwrap_or_default();
+    let response = &result["response"];
+    let messages = [&result["error"]["message"], &response["body"]["error"]["message"]];
+    let message = messages.into_iter().find_map(Value::as_str);
+    message.map_or_else(|| format!("status {}", response["status_code"]), str::to_owned)
+}
+
+#[derive(Default)]
+struct Answer {
+    /// Text, or with a schema any JSON.
+    value: Value,
+    error: Option<String>,
+    is_cut: bool,
+}
+
+impl Answer {
+    fn read(result: &Value, layout: &Layout) -> Self {
+        let choice = &result["response"]["body"]["choices"][0];
+        let text = choice["message"]["content"].as_str().unwrap_or_default().trim();
+        let is_cut = choice["finish_reason"] == "length";
+        let value = match layout.properties {
+            Some(_) => serde_json::from_str(text).ok(),
+            None => Some(Value::from(text)),
+        };
+        // A reasoning model may reach the limit before its answer begins.
+        let is_usable = layout.allows_cut && value.is_some() && !text.is_empty();
+        let error = if is_cut && !is_usable {
+            Some("the answer was cut at the token limit: raise --max-tokens")
+        } else {
+            value.is_none().then_some("the answer is not JSON")
+        };
+        Self {
+            value: value.unwrap_or_default(),
+            error: error.map(str::to_owned),
+            is_cut,
+        }
+    }
+
+    /// The cells that are added to a CSV row.
+    fn cells(self, properties: &[String]) -> Vec<String> {
+        let mut values = Vec::from_iter(properties.iter().map(|name| self.value[name].clone()));
+        if properties.is_empty() {
+            values.push(self.value);
+        }
+        values.push(self.error.into());
+        let guarded = |value: Value| match value {
+            Value::String(text) => as_text(&text).into_owned(),
+            other => cell(other),
+        };
+        values.into_iter().map(guarded).collect()
+    }
+
+    /// Adds two members to the text of an object that has at least one.
+    fn appended_to(self, object: &str) -> anyhow::Result<String> {
+        let members: Map<String, Value> = serde_json::from_str(object)?;
+        let [answer, error] =
+            ["answer", "error"].map(|name| unused_name(name, |name| members.contains_key(name)));
+        let open = object.trim().strip_suffix('}').unwrap_or(object);
+        Ok(format!(
+            r#"{open},"{answer}":{},"{error}":{}}}"#,
+            self.value,
+            Value::from(self.error)
+        ))
+    }
+}

@@ -1,0 +1,38 @@
+//! The rows file, which is uploaded beside a job's requests so that its results need no local file.
+//!
+//! Its first line is a [`Layout`], and each further line a [`Row`], in JSON. Later versions must still read it.
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Layout {
+    /// `None` for JSONL.
+    pub(super) csv: Option<CsvLayout>,
+    /// The top-level properties of the schema, if there is one.
+    pub(super) properties: Option<Vec<String>>,
+    /// Whether the user chose the length, so that a cut answer is no error.
+    pub(super) allows_cut: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct CsvLayout {
+    pub(super) header: Vec<String>,
+    pub(super) delimiter: u8,
+    pub(super) has_sep_line: bool,
+    pub(super) has_bom: bool,
+    pub(super) has_crlf: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Row {
+    /// Where it begins in the user's file, from 1.
+    pub(super) line: u64,
+    /// For JSONL the line's text, which keeps the spelling of its numbers.
+    pub(super) cells: Vec<String>,
+}
+
+impl Row {
+    pub(super) fn custom_id(&self) -> String {
+        format!("line-{}", self.line)
+    }
+}

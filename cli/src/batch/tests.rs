@@ -1,0 +1,238 @@
+use std::io::Cursor;
+
+use serde_json::Value;
+
+use super::*;
+
+const PLAIN: &str = "id,full text\n1,Müller’s\n2,\"a, b;\nc\"\n";
+const ANSWERED: &str = "id,full text,answer,error\n1,Müller’s,Müller’s,\n2,\"a, b;\nc\",\"a, b;\nc\",\n";
+
+fn prompt(template: &str, schema: Option<Value>) -> Prompt {
+    Prompt {
+        template: Template::parse(template).unwrap(),
+        model: "m".into(),
+        system: Some("Be brief.".into()),
+        max_tokens: None,
+        temperature: None,
+        schema,
+    }
+}
+
+/// Returns the requests and the rows file.
+fn convert(file: &[u8], prompt: &Prompt) -> anyhow::Result<(String, Vec<u8>)> {
+    let (mut requests, mut rows) = (Vec::new(), Vec::new());
+    requests::from_rows(
+        &mut Source::open(Cursor::new(file))?,
+        prompt,
+        &mut requests,
+        &mut rows,
+    )?;
+    Ok((String::from_utf8(requests)?, rows))
+}
+
+fn results<'a>(output: &'a str, errors: &'a str) -> Results<&'a [u8]> {
+    let [output, errors] = [output, errors].map(|text| ResultFile::new(text.as_bytes()).unwrap());
+    Results { output, errors }
+}
+
+/// Runs a job whose model repeats the message. The messages `fail`, `stop` and `cut` end as they say.
+fn answered(file: &[u8], prompt: &Prompt) -> (String, Written) {
+    let (requests, rows) = convert(file, prompt).unwrap();
+    let (mut output, mut errors) = (String::new(), String::new());
+    for request in requests.lines().filter(|line| !line.is_empty()) {
+        let request: Value = serde_json::from_str(request).unwrap();
+        let (id, text) = (&request["custom_id"], &request["body"]["messages"][1]["content"]);
+        let choice = json!({ "message": { "content": text }, "finish_reason": if text == "cut" { "length" } else { "stop" } });
+        let (file, response, error) = match text.as_str().unwrap() {
+            "fail" => (
+                &mut errors,
+                json!({ "body": { "error": { "message": "too long" } } }),
+                Value::Null,
+            ),
+            "stop" => (&mut errors, Value::Null, json!({ "message": "cancelled" })),
+            _ => (
+                &mut output,
+                json!({ "body": { "choices": [choice] } }),
+                Value::Null,
+            ),
+        };
+        *file += &format!(
+            "{}\n",
+            json!({ "custom_id": id, "response": response, "error": error })
+        );
+    }
+    let mut out = Vec::new();
+    let written = results(&output, &errors).write_rows(&rows, &mut out).unwrap();
+    (String::from_utf8(out).unwrap(), written)
+}
+
+fn answered_text(file: &str, template: &str) -> String {
+    answered(file.as_bytes(), &prompt(template, None)).0
+}
+
+#[test]
+fn untidy_csv_gives_the_same_rows() {
+    for file in [
+        PLAIN.to_owned(),
+        PLAIN.trim_end().to_owned(),
+        PLAIN.replace('\n', "\r"),
+        format!("Full text\nExported on Monday, 3 May; by Jo\n\n{PLAIN}"),
+        PLAIN.replace("\n2", "\n\n,\n  \nid,full text\n2"),
+        PLAIN.replace("’s", "’s,,"),
+    ] {
+        assert_eq!(answered_text(&file, "{full text}"), ANSWERED, "{file:?}");
+    }
+}
+
+#[test]
+fn other_encodings_come_back_as_marked_utf8() {
+    let utf16 = |unit: fn(u16) -> [u8; 2], text: &str| Vec::from_iter(text.encode_utf16().flat_map(unit));
+    for file in [
+        format!("\u{feff}{PLAIN}").into_bytes(),
+        utf16(u16::to_le_bytes, &format!("\u{feff}{PLAIN}")),
+        utf16(u16::to_be_bytes, PLAIN),
+        encoding_rs::WINDOWS_1252.encode(PLAIN).0.into_owned(),
+        encoding_rs::MACINTOSH.encode(PLAIN).0.into_owned(),
+    ] {
+        let (out, _) = answered(&file, &prompt("{full text}", None));
+        assert_eq!(out, format!("\u{feff}{ANSWERED}"), "{file:?}");
+    }
+}
+
+#[test]
+fn output_keeps_delimiter_and_line_ends_and_fills_short_rows() {
+    for (file, expected) in [
+        ("t;n\r\na,b,c;1,5\r\n", "t;n;answer;error\r\na,b,c;1,5;a,b,c;\r\n"),
+        ("t\tn\na\n", "t\tn\tanswer\terror\na\t\ta\t\n"),
+        ("sep=:\nt:n\na:1\n", "sep=:\nt:n:answer:error\na:1:a:\n"),
+        ("t\nHi, Jo\nt\n", "t,answer,error\n\"Hi, Jo\",\"Hi, Jo\",\nt,t,\n"),
+        ("t,Answer\na,b\n", "t,Answer,answer_2,error\na,b,a,\n"),
+    ] {
+        assert_eq!(answered_text(file, "{t}"), expected, "{file:?}");
+    }
+}
+
+#[test]
+fn bad_files_name_the_cause_and_the_line() {
+    let long = format!(
+        "t\n{}",
+        "a\n".repeat(pomona_common::limits::JOB_LINES as usize + 1)
+    );
+    let cases: [(&[u8], &str); 12] = [
+        (b"PK\x03\x04\x14\0", "workbook"),
+        (b"\n \n", "the file is empty"),
+        (b"t,n\n\n", "no rows below the header on line 1"),
+        (
+            b"Title\n\nid;body\n1;a, b, c\n2;d\n",
+            "no column `t`; the columns are: id, body",
+        ),
+        (
+            b"t,n\r\n\r\n\"a\r\nb\",1\r\n\r\nc,d,2\r\n",
+            "line 6: 3 cells, but the header has 2",
+        ),
+        (b"t,n\na,1\n\n\"b,2\nc,3\n", "line 4: a quote opens"),
+        (b"t\n\xc3\xa4\xc3\xb6\n\xe9\n", "line 3 is not UTF-8"),
+        (b"t,n\na\0b\n", "line 2 is not text"),
+        (b"[\n {\"t\": 1}\n]", "JSON array"),
+        (b"{\"t\":1}\n\n{\"t\":\n", "line 3: not a complete JSON object"),
+        (
+            b"{\"t\":1}\n{\"u\":1}\n",
+            "line 2: no column `t`; the columns are: u",
+        ),
+        (long.as_bytes(), "line 50002: a job has at most 50000 rows"),
+    ];
+    for (file, cause) in cases {
+        let error = format!("{:#}", convert(file, &prompt("{t}", None)).unwrap_err());
+        assert!(error.contains(cause), "{cause}: {error}");
+    }
+}
+
+#[test]
+fn requests_are_on_the_lines_of_their_rows() {
+    let (requests, _) = convert(b"Title\nt,n\n\"a\nb\",1\n\nc,2\n", &prompt("{t}", None)).unwrap();
+    let filled = Vec::from_iter(requests.lines().map(|line| !line.is_empty()));
+    assert_eq!(filled, [false, false, true, false, false, true]);
+}
+
+#[test]
+fn failed_rows_keep_their_place_and_formulas_stay_text() {
+    let file = b"t\nfail\n=1+1\nstop\ncut\n@a\n";
+    let (out, written) = answered(file, &prompt("{t}", None));
+    let cut = "cut,cut,the answer was cut at the token limit: raise --max-tokens";
+    assert_eq!(
+        out,
+        format!("t,answer,error\nfail,,too long\n=1+1,'=1+1,\nstop,,cancelled\n{cut}\n@a,'@a,\n")
+    );
+    assert_eq!((written.rows, written.errors, written.cut), (5, 3, 0));
+    assert_eq!(written.first_error.unwrap(), "line 2: too long");
+    let (_, written) = answered(
+        file,
+        &Prompt {
+            max_tokens: Some(1),
+            ..prompt("{t}", None)
+        },
+    );
+    assert_eq!((written.errors, written.cut), (2, 1));
+}
+
+#[test]
+fn schema_properties_become_columns() {
+    let wrapped = br#"{"name": "n", "schema": {"properties": {"topic": {}, "n": {}, "tags": {}}}}"#;
+    let schema = requests::parse_schema(wrapped).unwrap();
+    let prompt = prompt(r#"{{"tags": [1], "n": {n}, "topic": "-x"}}"#, Some(schema));
+    let (out, _) = answered(b"n\n-3\nx\n", &prompt);
+    assert_eq!(
+        out,
+        "n,topic,n_2,tags,error\n-3,'-x,-3,[1],\nx,,,,the answer is not JSON\n"
+    );
+    assert!(requests::parse_schema(br#"{"topic": "string"}"#).is_err());
+}
+
+#[test]
+fn json_objects_come_back_as_written() {
+    let file = "\u{feff}{\"id\": 123456789012345678901234, \"t\": \"=a\"}\r\n\r\n{\"t\":[1],\"answer\":0}";
+    assert_eq!(
+        answered_text(file, "{t}"),
+        "{\"id\": 123456789012345678901234, \"t\": \"=a\",\"answer\":\"=a\",\"error\":null}\n\
+         {\"t\":[1],\"answer\":0,\"answer_2\":\"[1]\",\"error\":null}\n"
+    );
+}
+
+#[test]
+fn batch_lines_pass_through_and_their_results_merge_in_order() {
+    let line = |id: &str| format!("{{\"custom_id\":\"{id}\",\"url\":\"/v1/embeddings\",\"body\":{{}}}}\n");
+    let [a, b, c] = ["a", "b", "c"].map(line);
+    let copy = |file: &str| {
+        let mut copy = Vec::new();
+        let route = requests::from_batch_lines(&mut Source::open(Cursor::new(file))?, &mut copy)?;
+        anyhow::Ok((route, String::from_utf8(copy)?))
+    };
+    let file = format!("{a}\n{b}{c}");
+    assert_eq!(copy(&file).unwrap(), ("/v1/embeddings".to_owned(), file.clone()));
+    for other in ["id,note\n1,a\n", "{\"note\": 1}"] {
+        assert!(
+            copy(other)
+                .unwrap_err()
+                .to_string()
+                .contains("--prompt 'Summarise: {note}'")
+        );
+    }
+    for (order, expected) in [(file.as_str(), format!("{a}{b}{c}")), ("", format!("{a}{c}{b}"))] {
+        let mut out = Vec::new();
+        let written = results(&format!("{a}{c}"), &b)
+            .write_lines(order.as_bytes(), &mut out)
+            .unwrap();
+        assert_eq!(String::from_utf8(out).unwrap(), expected);
+        assert_eq!((written.rows, written.errors), (3, 1));
+    }
+}
+
+#[test]
+fn default_output_is_a_new_file_in_the_folder() {
+    let folder = tempfile::tempdir().unwrap();
+    for expected in ["a.answers.csv", "a.answers-2.csv"] {
+        let path = unused_path(folder.path(), "../b/a.csv");
+        assert_eq!(path, folder.path().join(expected));
+        File::create_new(path).unwrap();
+    }
+}
