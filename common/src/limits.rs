@@ -236,6 +236,20 @@ pub const BATCH_TEXT_BYTES: u64 = 256 * 1024;
 pub const BATCH_STORED_BYTES: u64 = 32 * 1024 * 1024 * 1024;
 /// One owner gets half of each of these bounds, so that it cannot lock the others out.
 pub const BATCH_OWNER_DIVISOR: u64 = 2;
+/// Uploads of batch input that a coordinator receives at once: each holds a few buffers and a temporary file.
+pub const BATCH_UPLOADS: usize = 16;
+/// Batch inputs that a coordinator validates at once: each takes a core, and the memory of its longest line.
+pub const BATCH_VALIDATIONS: usize = 2;
+/// Longest wait for a turn to upload or validate; then the client gets 429. Shorter than proxies' usual 60 s.
+pub const BATCH_PERMIT_WAIT: Duration = Duration::from_secs(30);
+/// Bytes of an upload that the form's parser may hold: its text fields, and the chunks on their way to disk.
+pub const BATCH_FORM_BYTES: usize = 2 * 1024 * 1024;
+/// Body of `POST /v1/batches`, which has only an id and metadata.
+pub const JOB_PARAMETERS_BYTES: u64 = 1024 * 1024;
+/// Longest completion window: a few machines may need more than OpenAI's 24 hours.
+pub const JOB_WINDOW: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Age up to which a job counts as the result of an SDK's earlier attempt: three attempts of ten minutes.
+pub const JOB_RETRY_WINDOW: Duration = Duration::from_secs(30 * 60);
 /// Result segments of a running job. Merging keeps them near the logarithm of its lines, which is far fewer.
 pub const JOB_SEGMENTS: usize = 32;
 /// Requests of one batch job, as at OpenAI.
@@ -283,6 +297,17 @@ pub const BLOB_PIN_LINGER: Duration = Duration::from_secs(30);
 pub const BLOB_GRACE: Duration = Duration::from_secs(600);
 /// Absence of a holder after which its blobs are copied again: longer than a restart or an update.
 pub const BLOB_HOLDER_ABSENCE: Duration = Duration::from_secs(600);
+/// Batch jobs that send lines at a time; further ones wait. Each has an index of up to 2 MB in memory.
+pub const ACTIVE_JOBS: usize = 32;
+pub const ACTIVE_JOBS_OF_OWNER: usize = 8;
+/// Lines of all jobs in flight. A quarter of the batch class is left to clients.
+pub const JOB_LINES_IN_FLIGHT: u32 = REQUESTS_OF_CLASS as u32 / 4 * 3;
+/// Bytes of those lines, about a million tokens. Parsed, rendered and tokenised they take several times as much.
+pub const JOB_BYTES_IN_FLIGHT: u64 = 4 * 1024 * 1024;
+/// Finished lines of a job that wait for a commit. Their usage records are in memory, about 5 MB.
+pub const JOB_UNSEALED_LINES: u32 = 8192;
+/// Attempts at a line that loses its engine or stalls, as it may be the cause.
+pub const JOB_LINE_ATTEMPTS: u32 = 3;
 /// Raft log entries between snapshots (openraft's own default).
 pub const RAFT_LOG_ENTRIES: u64 = 5000;
 pub const RAFT_SNAPSHOT_BYTES: usize = 64 * 1024 * 1024;

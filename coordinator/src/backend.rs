@@ -3,10 +3,14 @@
 
 use std::sync::Arc;
 
+use axum::body::Body;
+use axum::http::{Response, StatusCode};
 use pomona_api::{
-    Access, Backend, GenerationStream, IngressStats, Reported, SamplingCache, TextCache, UsageLog,
+    Access, Backend, ErrorReply, GenerationStream, IngressStats, Reported, SamplingCache, TextCache, UsageLog,
 };
+use pomona_common::policy::spending::IngressId;
 use pomona_common::policy::timeouts::ProgressTimeouts;
+use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::{
     Aliases, Class, Failure, Generation, ModelName, ModelRecord, NodeId, SamplingDefaults, SamplingOverrides,
@@ -19,10 +23,13 @@ use tracing::Instrument;
 use crate::admin_service::AdminService;
 use crate::clouds::Clouds;
 use crate::dispatch::Dispatcher;
+use crate::router_slot::RouterSlot;
 use crate::sessions::Sessions;
 
 pub(crate) struct CoordinatorBackend {
     pub(crate) admin: AdminService,
+    /// The handlers of the Batch and Files APIs.
+    pub(crate) batch_routes: RouterSlot,
     pub(crate) replica: Replica,
     pub(crate) sessions: Arc<Sessions>,
     /// Clouds in this coordinator's configuration.
@@ -46,6 +53,7 @@ impl CoordinatorBackend {
     ) -> Self {
         Self {
             admin: AdminService::default(),
+            batch_routes: RouterSlot::default(),
             dispatcher: Dispatcher::new(replica.clone(), sessions.clone(), clouds.clone()),
             clouds,
             replica,
@@ -75,6 +83,23 @@ impl CoordinatorBackend {
     pub(crate) async fn spill_for_node(&self, ask: &TextRequest) -> Result<GenerationStream, Failure> {
         let list = self.replica.known().fallback(ask.class).into_owned();
         self.clouds.answer(&list, ask).await
+    }
+
+    /// Answers a call of the Batch or Files API that the endpoint `ingress` has authenticated.
+    pub(crate) async fn batch_call(
+        &self,
+        ingress: IngressId,
+        call: BatchCall,
+        body: Body,
+    ) -> Result<Response<Body>, ErrorReply> {
+        let request = pomona_api::batch_request(call, ingress, body)?;
+        self.batch_routes.call(request).await.ok_or_else(|| {
+            ErrorReply::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "no_coordinator",
+                RouterSlot::EMPTY_REASON,
+            )
+        })
     }
 
     /// Fetches what tokenising for a model needs, from a node that stores it.
@@ -170,6 +195,11 @@ impl Backend for CoordinatorBackend {
         text: Result<&TextRequest, &'static str>,
     ) -> Result<GenerationStream, Failure> {
         self.dispatcher.generate_held(generation, text).await
+    }
+
+    async fn batch_api(&self, call: BatchCall, body: Body) -> Result<Response<Body>, ErrorReply> {
+        let ingress = IngressId::Coordinator(self.replica.number());
+        self.batch_call(ingress, call, body).await
     }
 
     fn reports(&self) -> Vec<Reported> {

@@ -10,6 +10,7 @@ mod admission;
 mod audit;
 mod authority;
 mod backend;
+mod batches;
 mod blobs;
 mod certificate;
 mod clouds;
@@ -266,6 +267,7 @@ impl Coordinator {
         let tasks = &mut self.tasks;
         let blobs = Blobs::new(replica.clone(), peers.clone(), sessions.clone());
         tasks.spawn(blobs.clone().run(stop.clone()));
+        batches::serve(&backend, &blobs, tasks, stop.clone());
         let audit = Chain::changes(&config.state, authority.cluster());
         let spills = Chain::spills(&config.state, authority.cluster());
         for chain in [&audit, &spills] {

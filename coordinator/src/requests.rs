@@ -4,7 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pomona_api::Backend;
+use axum::body::Body;
+use axum::http::{Response, StatusCode};
+use pomona_admin::access::{Caller, Role};
+use pomona_api::{Backend, Dialect, ErrorReply};
+use pomona_common::policy::spending::IngressId;
+use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::control::StreamRequest;
 use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::protocol::kv_permit::KvRequest;
@@ -28,6 +33,8 @@ const MAX_ANSWERS: usize = limits::QUEUE.capacity;
 const MAX_TOKENIZER_FETCHES: usize = 2;
 /// Admin calls of one node at once: more than its socket has connections.
 const MAX_ADMIN_CALLS: usize = 48;
+/// Calls of the Batch and Files APIs that one node has waiting for their responses.
+const MAX_BATCH_CALLS: usize = 64;
 
 /// Class with the limits that apply to a node's request.
 fn class_of(request: &StreamRequest) -> Class {
@@ -42,10 +49,12 @@ fn class_of(request: &StreamRequest) -> Class {
         | StreamRequest::FetchSampling(_)
         | StreamRequest::AdminQuery(_)
         | StreamRequest::Admin(_)
+        | StreamRequest::Batch(_)
         | StreamRequest::FetchUsage(_)
         | StreamRequest::Store(_)
         | StreamRequest::PermitKv(_)
         | StreamRequest::ExpectKv(_)
+        | StreamRequest::Blob(_)
         | StreamRequest::TryKnobs(_) => Class::Interactive,
     }
 }
@@ -58,6 +67,7 @@ pub(crate) struct Requests {
     answers: PerClass<Semaphore>,
     texts: Semaphore,
     admin_calls: Semaphore,
+    batch_calls: Semaphore,
 }
 
 impl Requests {
@@ -68,6 +78,7 @@ impl Requests {
             answers: PerClass::from_fn(|_| Semaphore::new(MAX_ANSWERS)),
             texts: Semaphore::new(MAX_TOKENIZER_FETCHES),
             admin_calls: Semaphore::new(MAX_ADMIN_CALLS),
+            batch_calls: Semaphore::new(MAX_BATCH_CALLS),
         }
     }
 
@@ -153,15 +164,38 @@ impl Requests {
                 let _permit = self.admin_calls.try_acquire().map_err(full)?;
                 admin_proxy::serve_call(&self.backend, self.node, *call, (send, receive)).await
             }
+            StreamRequest::Batch(call) => {
+                pomona_dispatch::serve_batch_call((send, receive), |body| self.batch_call(*call, body)).await
+            }
             StreamRequest::PermitKv(request) => self.send_kv_verdict(*request, send).await,
             // Only nodes answer these.
             StreamRequest::FetchUsage(_)
             | StreamRequest::TryKnobs(_)
             | StreamRequest::Store(_)
+            | StreamRequest::Blob(_)
             | StreamRequest::ExpectKv(_) => Ok(()),
             StreamRequest::FetchText(model) => self.send_text(&model, send).await,
             StreamRequest::FetchSampling(model) => self.send_sampling(&model, send).await,
         }
+    }
+
+    async fn batch_call(&self, call: BatchCall, body: Body) -> Response<Body> {
+        let dialect = Dialect::of_path(&call.path);
+        if Caller::Node(self.node).role(&self.backend.replica.known()) == Role::Rented {
+            return pomona_api::rented_endpoint().respond(dialect);
+        }
+        let Ok(_permit) = self.batch_calls.try_acquire() else {
+            let message = format!(
+                "this node's endpoint has reached its limit of {MAX_BATCH_CALLS} batch requests at once"
+            );
+            let error = ErrorReply::new(StatusCode::TOO_MANY_REQUESTS, "overloaded", message);
+            return error.with_retry_after(1).respond(dialect);
+        };
+        let response = self
+            .backend
+            .batch_call(IngressId::Node(self.node), call, body)
+            .await;
+        response.unwrap_or_else(|error| error.respond(dialect))
     }
 
     fn record(&self, model: &ModelName) -> Result<ModelRecord, LinkError> {

@@ -116,12 +116,9 @@ async fn forward(State(coordinators): State<Coordinators>, request: Request) -> 
 
 /// Open sessions that a call has not tried: those of at least `protocol` first, then the nearest.
 fn untried(coordinators: &Coordinators, tried: &[Session], protocol: u16) -> Vec<Session> {
-    let reachable = coordinators.reachable().into_iter();
-    let mut sessions: Vec<Session> = reachable
-        .filter_map(|one| coordinators.session(one.number))
-        .filter(|session| tried.iter().all(|old| old.stable_id() != session.stable_id()))
-        .collect();
-    sessions.sort_by_cached_key(|session| (session.version() < protocol, session.round_trip()));
+    let mut sessions = coordinators.open_sessions();
+    sessions.retain(|session| tried.iter().all(|old| old.stable_id() != session.stable_id()));
+    sessions.sort_by_key(|session| session.version() < protocol);
     sessions
 }
 

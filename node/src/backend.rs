@@ -4,15 +4,19 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use axum::body::Body;
+use axum::http::Response;
 use pomona_api::{
-    Access, Backend, GenerationStream, IngressStats, Reported, SamplingCache, TextCache, UsageLog,
+    Access, Backend, ErrorReply, GenerationStream, IngressStats, Reported, SamplingCache, TextCache, UsageLog,
 };
 use pomona_common::policy::timeouts::ProgressTimeouts;
+use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::{
     Aliases, Class, Failure, Generation, ModelName, ModelRecord, NodeId, SamplingDefaults, Slo, TextRequest,
 };
 use pomona_text::ModelText;
 
+use crate::batch_proxy::BatchProxy;
 use crate::ingress::Ingress;
 use crate::reporter::Reporter;
 use crate::store::Store;
@@ -24,6 +28,7 @@ pub(crate) struct NodeBackend {
     store: Store,
     supervisor: Supervisor,
     ingress: Ingress,
+    batches: BatchProxy,
     reporter: Reporter,
     texts: TextCache,
     own_sampling: SamplingCache,
@@ -38,7 +43,7 @@ impl NodeBackend {
         name: String,
         store: Store,
         supervisor: Supervisor,
-        ingress: Ingress,
+        (ingress, batches): (Ingress, BatchProxy),
         reporter: Reporter,
         (ingress_stats, access, usage): (Arc<IngressStats>, Access, UsageLog),
     ) -> Self {
@@ -48,6 +53,7 @@ impl NodeBackend {
             store,
             supervisor,
             ingress,
+            batches,
             reporter,
             texts: TextCache::default(),
             own_sampling: SamplingCache::default(),
@@ -138,6 +144,10 @@ impl Backend for NodeBackend {
         }
         let for_clouds = Err("the request only fills the cache");
         self.ingress.generate(generation, for_clouds).await
+    }
+
+    async fn batch_api(&self, call: BatchCall, body: Body) -> Result<Response<Body>, ErrorReply> {
+        self.batches.forward(call, body).await
     }
 
     fn reports(&self) -> Vec<Reported> {

@@ -238,6 +238,14 @@ impl Coordinators {
         .collect()
     }
 
+    /// The open sessions, the nearest first.
+    pub(crate) fn open_sessions(&self) -> Vec<Session> {
+        let mut sessions: Vec<Session> = self.0.sessions.lock().values().cloned().collect();
+        sessions.retain(Session::is_open);
+        sessions.sort_by_cached_key(Session::round_trip);
+        sessions
+    }
+
     /// Addresses of coordinators, without unverified hints.
     pub(crate) fn known_addresses(&self) -> Vec<SocketAddr> {
         self.contacts().known_addresses()

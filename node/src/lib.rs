@@ -6,6 +6,7 @@ mod admin_proxy;
 pub mod adopted;
 mod awake;
 mod backend;
+mod batch_proxy;
 mod coordinators;
 mod credentials;
 pub mod disk_cache;

@@ -356,6 +356,7 @@ fn every_route_is_documented_with_its_access() {
         let path = row
             .path
             .replace("{*id}", "NAME")
+            .replace("{id}", "ID")
             .replace("{class}", "CLASS")
             .replace("{key}", "KEY")
             .replace("{node}", "NODE");

@@ -1,5 +1,7 @@
 //! Authentication and usage limits at this endpoint: the shell around `pomona_keys`.
 
+mod line;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -11,6 +13,8 @@ use pomona_common::policy::spending::{Amount, Batch};
 use pomona_common::{Class, KeyId, ModelName, Pools};
 use pomona_keys::{Denied, KeyRing, KeySecret, Meter, PREFIX, Reserved};
 
+pub(crate) use self::line::LineSink;
+pub use self::line::PendingCharge;
 use crate::operators::Operators;
 use crate::responses::{CallerStore, ResponseStore};
 
@@ -35,13 +39,18 @@ struct Inner {
 
 /// Caller; without a key it may do everything, where none is required.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Caller(Option<(KeyId, Arc<KeyRecord>)>);
+pub(crate) struct Caller {
+    key: Option<(KeyId, Arc<KeyRecord>)>,
+    /// Set if the request is a line of a batch job.
+    line: Option<LineSink>,
+}
 
 /// An admitted request; dropping it releases its reservation and counts its usage.
 #[derive(Debug)]
 pub(crate) struct KeyReservation {
     access: Access,
     record: Arc<KeyRecord>,
+    line: Option<LineSink>,
     held: Mutex<Held>,
 }
 
@@ -89,7 +98,7 @@ impl Access {
 
     /// Checks that metrics may be read: they name all machines.
     pub(crate) fn may_see_metrics(&self, caller: &Caller) -> Result<(), Denied> {
-        let is_allowed = match (&caller.0, &self.metrics_keys) {
+        let is_allowed = match (&caller.key, &self.metrics_keys) {
             (None, _) => true,
             (Some((_, key)), Some(names)) => names.contains(&key.name),
             // Scrapers that were set up for version 0.1.0 have such a key.
@@ -104,6 +113,10 @@ impl Access {
 
     /// The stored responses that a caller may read.
     pub(crate) fn responses(&self, caller: &Caller) -> CallerStore {
+        if caller.is_line() {
+            // Thousands of lines would evict the conversations of interactive clients.
+            return CallerStore::default();
+        }
         CallerStore {
             store: self.responses.clone(),
             key: caller.key(),
@@ -150,14 +163,23 @@ impl Access {
         let ours = shown.clone().find(|shown| shown.starts_with(PREFIX));
         let Some(ours) = ours else {
             return match shown.next() {
-                _ if !self.is_required() => Ok(Caller(None)),
+                _ if !self.is_required() => Ok(Caller::default()),
                 Some(_) => Err(Denied::Invalid),
                 None => Err(Denied::Missing),
             };
         };
         let secret: KeySecret = ours.parse().map_err(|_| Denied::Invalid)?;
         let record = self.inner().ring.open(&secret, wall_s())?.clone();
-        Ok(Caller(Some((secret.id(), Arc::new(record)))))
+        Ok(Caller::with_key(secret.id(), record))
+    }
+
+    /// The owner of a batch job, who was authenticated when the job was created.
+    pub(crate) fn owner(&self, key: Option<KeyId>) -> Result<Caller, Denied> {
+        let Some(id) = key else {
+            return Ok(Caller::default());
+        };
+        let record = self.inner().ring.valid(id, wall_s())?.clone();
+        Ok(Caller::with_key(id, record))
     }
 
     /// What a key has used in this minute and today.
@@ -168,16 +190,20 @@ impl Access {
 
     /// Admits a request for a model.
     pub(crate) fn begin(&self, caller: &Caller, model: &ModelName) -> Result<Option<KeyReservation>, Denied> {
-        let Some((id, record)) = &caller.0 else {
+        let Some((id, record)) = &caller.key else {
             return Ok(None);
         };
         let mut inner = self.inner();
         let Inner { ring, meter } = &mut *inner;
-        let reserved = meter.begin(ring, (*id, record), model, wall_s())?;
+        let reserved = match caller.is_line() {
+            true => meter.begin_deferred(ring, (*id, record), model, wall_s())?,
+            false => meter.begin(ring, (*id, record), model, wall_s())?,
+        };
         drop(inner);
         Ok(Some(KeyReservation {
             access: self.clone(),
             record: record.clone(),
+            line: caller.line.clone(),
             held: Mutex::new(Held {
                 reserved: Some(reserved),
                 unmetered: 0,
@@ -191,21 +217,42 @@ impl Access {
 }
 
 impl Caller {
+    fn with_key(id: KeyId, record: KeyRecord) -> Self {
+        Self {
+            key: Some((id, Arc::new(record))),
+            line: None,
+        }
+    }
+
+    /// The same caller for one line of a batch job.
+    pub(crate) fn for_line(mut self, sink: LineSink) -> Self {
+        self.line = Some(sink);
+        self
+    }
+
+    pub(crate) fn line(&self) -> Option<LineSink> {
+        self.line.clone()
+    }
+
+    pub(crate) fn is_line(&self) -> bool {
+        self.line.is_some()
+    }
+
     /// Kinds of machine that may answer.
     pub(crate) fn reach(&self) -> Pools {
         self.terms().map(KeyTerms::reach).unwrap_or_default()
     }
 
     pub(crate) fn terms(&self) -> Option<&KeyTerms> {
-        self.0.as_ref().map(|(_, record)| &record.terms)
+        self.key.as_ref().map(|(_, record)| &record.terms)
     }
 
     pub(crate) fn name(&self) -> Option<&str> {
-        self.0.as_ref().map(|(_, record)| record.name.as_str())
+        self.key.as_ref().map(|(_, record)| record.name.as_str())
     }
 
     pub(crate) fn key(&self) -> Option<KeyId> {
-        self.0.as_ref().map(|(id, _)| *id)
+        self.key.as_ref().map(|(id, _)| *id)
     }
 
     /// Checks that a model may be asked for.
@@ -264,8 +311,16 @@ impl Drop for KeyReservation {
     fn drop(&mut self) {
         let mut held = self.held();
         let unmetered = held.unmetered;
-        if let Some(reserved) = held.reserved.take() {
-            self.access.inner().meter.end(reserved, unmetered, wall_s());
+        let Some(mut reserved) = held.reserved.take() else {
+            return;
+        };
+        let mut inner = self.access.inner();
+        inner.meter.take(&mut reserved, unmetered, wall_s());
+        let deferred = reserved.take_deferred();
+        inner.meter.end(reserved, 0, wall_s());
+        drop(inner);
+        if let Some((line, usage)) = self.line.as_ref().zip(deferred) {
+            line.add_charge(&self.access, usage);
         }
     }
 }
@@ -408,12 +463,8 @@ mod tests {
 
     #[test]
     fn prefix_cache_is_isolated_per_key_and_from_anonymous_clients() {
-        let caller = |bits| {
-            Caller(Some((
-                KeyId::from_bits(bits),
-                Arc::new(KeyRecord::new("a", KeyHash([0; 32]), 0)),
-            )))
-        };
+        let caller =
+            |bits| Caller::with_key(KeyId::from_bits(bits), KeyRecord::new("a", KeyHash([0; 32]), 0));
         let salts = [Caller::default(), caller(1), caller(2), caller(0)].map(|caller| caller.cache_salt());
         assert_eq!(salts[0], 0);
         assert!(salts[1] != salts[2] && salts[1..].iter().all(|salt| *salt != 0));

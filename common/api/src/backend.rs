@@ -5,10 +5,13 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Body;
+use axum::http::Response;
 use pomona_common::machine::capacity::EngineCapacity;
 use pomona_common::machine::report::NodeReport;
 use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::policy::timeouts::ProgressTimeouts;
+use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
     Aliases, AnswerSource, Class, Failure, Generation, ModelName, ModelRecord, NodeId, SamplingDefaults,
@@ -18,6 +21,7 @@ use pomona_text::ModelText;
 use tokio::sync::mpsc;
 
 use crate::access::Access;
+use crate::error::ErrorReply;
 use crate::ingress_stats::IngressStats;
 use crate::stop_handle::StopHandle;
 use crate::usage::UsageLog;
@@ -90,6 +94,13 @@ pub trait Backend: Send + Sync + 'static {
     ) -> impl Future<Output = Result<GenerationStream, Failure>> + Send {
         self.generate(generation, Err("the request only fills the cache"))
     }
+
+    /// Has a coordinator answer a call of the Batch or Files API. Both bodies are streams of any length.
+    fn batch_api(
+        &self,
+        call: BatchCall,
+        body: Body,
+    ) -> impl Future<Output = Result<Response<Body>, ErrorReply>> + Send;
 
     /// Last reports of the nodes behind this endpoint.
     fn reports(&self) -> Vec<Reported>;

@@ -195,6 +195,14 @@ impl From<String> for RequestBody {
     }
 }
 
+/// Applies the limits on bytes and JSON values to a body that is in memory.
+pub(crate) fn check_size(body: &[u8]) -> Result<(), Failure> {
+    if body.len() > limits::CHAT_BODY_BYTES {
+        return Err(too_large(&body.len().to_string()));
+    }
+    Size::of_body(body).map(drop)
+}
+
 /// The body of a request that needs no key; empty if it is too large or too slow.
 pub(crate) async fn read_small(body: Body) -> bytes::Bytes {
     let read = axum::body::to_bytes(body, limits::ADMIN_BODY_BYTES);

@@ -11,7 +11,8 @@ use pomona_common::policy::class::{Hints, classify};
 use pomona_common::policy::cloud::SPILLED_HEADER;
 use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::{
-    AnswerSource, Class, ClassReason, Failure, Generation, ModelRecord, NodeId, RequestId, Sampling,
+    AnswerSource, Class, ClassReason, Failure, Generation, ModelRecord, NodeId, Pools, RequestId, Sampling,
+    Slo,
 };
 use serde_json::json;
 use tracing::field::display;
@@ -64,7 +65,8 @@ async fn complete_request<B: Backend>(
         .await
         .and_then(|((request, format), lease)| Ok((lease.fit(&request)?, request, format)));
     let begun = match parsed {
-        Ok((lease, request, format)) => {
+        Ok((lease, mut request, format)) => {
+            request.stream &= !caller.is_line();
             let asked = (labels.id, endpoint, request, body_bytes, lease);
             let begun = begin(backend, asked, caller, headers, &mut labels.class).await;
             begun.map(|running| (running, format))
@@ -156,8 +158,7 @@ fn authorize<B: Backend>(
 ) -> Result<(ModelRecord, (Class, ClassReason)), Refusal> {
     let (model, alias) = find_model(backend, &request.model)?;
     caller.may_ask(&model.name)?;
-    let of_key = caller.terms().and_then(|terms| terms.class);
-    let hinted = class_of((of_key, endpoint.class, alias), headers, request)?;
+    let hinted = class_of((caller, endpoint.class, alias), headers, request)?;
     let (class, reason) = fill::class(request, caller, hinted);
     *classified = Some((class, reason));
     Span::current()
@@ -181,8 +182,7 @@ pub(crate) async fn begin<B: Backend>(
         authorize(&**backend, (endpoint, &request), caller, headers, classified)?;
     let pools = crate::pools::narrowed(caller.reach(), headers)?;
     let reservation = backend.access().begin(caller, &model.name)?;
-    // A request that rules machines out is promised none.
-    let is_promised = backend.slo(class).ttft_ms > 0 && pools == caller.reach();
+    let is_promised = is_promised(backend.slo(class), caller, &pools);
     let note_refusal = |refusal: &Refusal| {
         if refusal.is_outage() && is_promised {
             let (usage, class) = (backend.usage(), (class, class_reason));
@@ -236,6 +236,11 @@ pub(crate) async fn begin<B: Backend>(
     })
 }
 
+/// Whether a refusal misses the SLO. A request that rules machines out is promised none, and a batch line runs again.
+pub(crate) fn is_promised(slo: Slo, caller: &Caller, pools: &Pools) -> bool {
+    slo.ttft_ms > 0 && *pools == caller.reach() && !caller.is_line()
+}
+
 /// Sampling for the cluster's engines. Other servers get the client's fields alone, and apply their own defaults.
 async fn sampling_for<B: Backend>(backend: &B, request: &CompletionRequest, model: &ModelRecord) -> Sampling {
     let mut sampling = match model.digests.is_adopted() {
@@ -268,13 +273,16 @@ fn first_source(streams: &[GenerationStream]) -> AnswerSource {
 }
 
 pub(crate) fn class_of(
-    (key, endpoint, alias): (Option<Class>, Option<Class>, Option<Class>),
+    (caller, endpoint, alias): (&Caller, Option<Class>, Option<Class>),
     headers: &HeaderMap,
     request: &CompletionRequest,
 ) -> Result<(Class, ClassReason), Failure> {
+    if caller.is_line() {
+        return Ok((Class::Batch, ClassReason::Endpoint));
+    }
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let hints = Hints {
-        key,
+        key: caller.terms().and_then(|terms| terms.class),
         class: header("x-pomona-class"),
         priority: header("x-smg-priority"),
         service_tier: request.service_tier.as_deref(),

@@ -27,21 +27,6 @@ pub(crate) fn in_tokens(failure: Failure, tokens: u32) -> Failure {
     Failure::ContextExceeded { tokens, context }
 }
 
-/// OpenAI's wording, which LiteLLM and other clients match on.
-pub(crate) fn openai_message(tokens: u32, context: u32) -> String {
-    format!(
-        "This model's maximum context length is {context} tokens. However, your messages resulted in {tokens} tokens. \
-         Please reduce the length of the messages."
-    )
-}
-
-/// Anthropic's wording: Claude Code reads both numbers and compacts the conversation.
-pub(crate) fn anthropic_message(tokens: u32, context: u32) -> String {
-    // A prompt that fills the context is too long by the answer's first token.
-    let needed = tokens.saturating_add(u32::from(tokens == context));
-    format!("prompt is too long: {needed} tokens > {context} maximum")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -28,7 +28,7 @@ use crate::access::{Caller, KeyReservation};
 use crate::answers::Answers;
 use crate::backend::Backend;
 use crate::body::{Lease, RequestBody};
-use crate::completions::{begin, class_of, random};
+use crate::completions::{begin, class_of, is_promised, random};
 use crate::embeddings::EmbeddingsFormat;
 use crate::error::{self, Dialect, ErrorReply, Refusal};
 use crate::labels::Labels;
@@ -91,6 +91,20 @@ fn route<B: Backend>(route: &'static str, parse: fn(&[u8]) -> Parsed) -> MethodR
         )
         .await
     })
+}
+
+/// Answers a request in the format of `/v1/embeddings`.
+pub(crate) async fn embeddings<B: Backend>(
+    backend: &Arc<B>,
+    call: Call<'_>,
+    body: RequestBody,
+) -> Response<Body> {
+    serve(backend, call, body, request::parse_embeddings).await
+}
+
+/// Parses a body of `/v1/embeddings`, and returns the model that it names.
+pub(crate) fn embeddings_model(body: &[u8]) -> Result<String, Failure> {
+    request::parse_embeddings(body).map(|(request, _)| request.completion.model)
 }
 
 /// Answers another protocol's request for embeddings. `write` may run on a blocking thread.
@@ -193,8 +207,7 @@ fn admit<B: Backend>(
 ) -> Result<Admitted, Refusal> {
     let caller = call.caller;
     caller.may_ask(&model.name)?;
-    let of_key = caller.terms().and_then(|terms| terms.class);
-    let mut class = class_of((of_key, call.class, alias), call.headers, &request.completion)?;
+    let mut class = class_of((caller, call.class, alias), call.headers, &request.completion)?;
     if request.is_bulk() && caller.may_be(Class::Batch).is_ok() {
         class = request::bulk_class(class, alias);
     } else if !request.is_bulk() && class.1 == ClassReason::Default {
@@ -225,7 +238,7 @@ async fn encode<B: Backend>(
 ) -> Result<Outcome, Refusal> {
     let (id, began, key) = (labels.id, Instant::now(), call.caller.key());
     let (model, (class, class_reason)) = (&admitted.model, admitted.class);
-    let is_promised = backend.slo(class).ttft_ms > 0 && admitted.pools == call.caller.reach();
+    let is_promised = is_promised(backend.slo(class), call.caller, &admitted.pools);
     let refuse = |failure: Failure| {
         let refusal = Refusal::from(failure);
         if refusal.is_outage() && is_promised {
@@ -264,6 +277,7 @@ async fn encode<B: Backend>(
         prompt_tokens,
         choices: 1,
         slo: backend.slo(class),
+        line: call.caller.line(),
     };
     let tally = Tally::new(info, admitted.reservation, stats.clone(), backend.usage().clone());
     let rows = spread.run(first, &tally).await;

@@ -2,12 +2,10 @@
 
 use axum::body::Body;
 use axum::http::{HeaderValue, Response, StatusCode, header};
-use pomona_common::Failure;
 use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::{BatchDialect, Failure};
 use pomona_keys::Denied;
 use serde_json::{Value, json};
-
-use crate::context_limit;
 
 /// Why a request is not answered.
 #[derive(Debug)]
@@ -53,7 +51,7 @@ impl From<Denied> for Refusal {
 
 /// Format of error bodies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Dialect {
+pub enum Dialect {
     OpenAi,
     Anthropic,
     Ollama,
@@ -61,11 +59,14 @@ pub(crate) enum Dialect {
 
 impl Dialect {
     /// Before a request is read, its path tells the protocol.
-    pub(crate) fn of_path(path: &str) -> Self {
+    pub fn of_path(path: &str) -> Self {
         let path = path.trim_end_matches('/');
         if path == "/api" || path.starts_with("/api/") {
             Dialect::Ollama
-        } else if path.ends_with("/messages") || path.ends_with("/messages/count_tokens") {
+        } else if path.ends_with("/messages")
+            || path.ends_with("/messages/count_tokens")
+            || path.contains("/v1/messages/batches")
+        {
             Dialect::Anthropic
         } else {
             Dialect::OpenAi
@@ -73,30 +74,98 @@ impl Dialect {
     }
 }
 
+impl From<BatchDialect> for Dialect {
+    fn from(dialect: BatchDialect) -> Self {
+        match dialect {
+            BatchDialect::OpenAi => Self::OpenAi,
+            BatchDialect::Anthropic => Self::Anthropic,
+        }
+    }
+}
+
+/// Why the same request may succeed later.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RetryCause {
+    /// A limit of its key is reached.
+    Quota,
+    Overloaded,
+    ModelNotLoaded,
+    NodeLost,
+    /// Its engine died or stalled, which the request may have caused.
+    Interrupted,
+}
+
+impl RetryCause {
+    fn of(failure: &Failure) -> Option<Self> {
+        match failure {
+            Failure::Overloaded { .. } => Some(Self::Overloaded),
+            Failure::ModelNotLoaded { .. } => Some(Self::ModelNotLoaded),
+            Failure::NodeLost => Some(Self::NodeLost),
+            Failure::EngineLost
+            | Failure::TimedOut { .. }
+            | Failure::CloudLost { .. }
+            | Failure::NoCloud { .. } => Some(Self::Interrupted),
+            Failure::Invalid { .. }
+            | Failure::UnknownModel { .. }
+            | Failure::TooLarge { .. }
+            | Failure::ContextExceeded { .. }
+            | Failure::Internal { .. } => None,
+        }
+    }
+}
+
+/// Marks the response of a transient error, for callers in this process.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Retryable {
+    pub(crate) cause: RetryCause,
+    pub(crate) after_s: Option<u64>,
+}
+
 /// An error as clients get it.
 #[derive(Debug)]
-pub(crate) struct ErrorReply {
-    status: StatusCode,
+pub struct ErrorReply {
+    pub status: StatusCode,
     kind: &'static str,
-    pub(crate) code: &'static str,
-    parameter: Option<String>,
-    pub(crate) message: String,
+    pub code: &'static str,
+    pub parameter: Option<String>,
+    pub message: String,
     /// Text that Anthropic's clients look for instead.
-    anthropic_message: Option<String>,
+    anthropic_message: Option<Box<str>>,
     retry_after_s: Option<u64>,
+    retry_cause: Option<RetryCause>,
 }
 
 impl ErrorReply {
-    pub(crate) fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> Self {
+    pub fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> Self {
+        let kind = match status.as_u16() {
+            429 => "rate_limit_error",
+            502 | 503 => "service_unavailable_error",
+            500.. => "internal_error",
+            _ => "invalid_request_error",
+        };
         Self {
             status,
-            kind: "invalid_request_error",
+            kind,
             code,
             parameter: None,
             message: message.into(),
             anthropic_message: None,
             retry_after_s: None,
+            retry_cause: None,
         }
+    }
+
+    /// Names the field at fault.
+    #[must_use]
+    pub fn with_parameter(mut self, parameter: &str) -> Self {
+        self.parameter = Some(parameter.to_owned());
+        self
+    }
+
+    #[must_use]
+    pub fn with_retry_after(mut self, seconds: u64) -> Self {
+        self.retry_after_s = Some(seconds);
+        self
     }
 
     /// A failure of `RequestBody::read`, whose timeout limits the whole body.
@@ -108,14 +177,14 @@ impl ErrorReply {
         reply
     }
 
-    pub(crate) fn body(&self, dialect: Dialect) -> Value {
+    pub fn body(&self, dialect: Dialect) -> Value {
         let Self { kind, code, .. } = self;
         match dialect {
             Dialect::OpenAi => json!({
                 "error": { "message": self.message, "type": kind, "param": self.parameter, "code": code }
             }),
             Dialect::Anthropic => {
-                let message = self.anthropic_message.as_ref().unwrap_or(&self.message);
+                let message = self.anthropic_message.as_deref().unwrap_or(&self.message);
                 json!({ "type": "error", "error": { "type": self.anthropic_kind(), "message": message } })
             }
             Dialect::Ollama => json!({ "error": self.message }),
@@ -136,8 +205,12 @@ impl ErrorReply {
         }
     }
 
-    pub(crate) fn respond(&self, dialect: Dialect) -> Response<Body> {
+    pub fn respond(&self, dialect: Dialect) -> Response<Body> {
         let mut response = json_response(self.status, &self.body(dialect));
+        if let Some(cause) = self.retry_cause {
+            let after_s = self.retry_after_s;
+            response.extensions_mut().insert(Retryable { cause, after_s });
+        }
         let headers = response.headers_mut();
         if let Some(wait) = self.retry_after_s {
             headers.insert(header::RETRY_AFTER, HeaderValue::from(wait));
@@ -163,8 +236,8 @@ impl From<&Failure> for ErrorReply {
         };
         let (message, anthropic_message) = match *failure {
             Failure::ContextExceeded { tokens, context } => (
-                context_limit::openai_message(tokens, context),
-                Some(context_limit::anthropic_message(tokens, context)),
+                openai_context_message(tokens, context),
+                Some(anthropic_context_message(tokens, context)),
             ),
             Failure::Invalid {
                 code: InvalidCode::ContextLengthExceeded,
@@ -178,8 +251,9 @@ impl From<&Failure> for ErrorReply {
         Self {
             kind,
             parameter,
-            anthropic_message,
+            anthropic_message: anthropic_message.map(String::into_boxed_str),
             retry_after_s,
+            retry_cause: RetryCause::of(failure),
             ..Self::new(status, code, message)
         }
     }
@@ -220,6 +294,7 @@ impl From<&Denied> for ErrorReply {
             kind,
             parameter: matches!(denied, Denied::Model(_)).then(|| "model".to_owned()),
             retry_after_s,
+            retry_cause: retry_after_s.map(|_| RetryCause::Quota),
             ..Self::new(status, code, denied.to_string())
         }
     }
@@ -240,6 +315,21 @@ impl From<&Refusal> for ErrorReply {
             },
         }
     }
+}
+
+/// OpenAI's wording, which LiteLLM and other clients match on.
+fn openai_context_message(tokens: u32, context: u32) -> String {
+    format!(
+        "This model's maximum context length is {context} tokens. However, your messages resulted in {tokens} tokens. \
+         Please reduce the length of the messages."
+    )
+}
+
+/// Anthropic's wording: Claude Code reads both numbers and compacts the conversation.
+fn anthropic_context_message(tokens: u32, context: u32) -> String {
+    // A prompt that fills the context is too long by the answer's first token.
+    let needed = tokens.saturating_add(u32::from(tokens == context));
+    format!("prompt is too long: {needed} tokens > {context} maximum")
 }
 
 /// Status, `type` and `code` of a failure.
@@ -296,7 +386,7 @@ pub(crate) fn code(failure: &Failure) -> &'static str {
     classify(failure).2
 }
 
-pub(crate) fn json_response(status: StatusCode, body: &Value) -> Response<Body> {
+pub fn json_response(status: StatusCode, body: &Value) -> Response<Body> {
     let mut response = Response::new(Body::from(body.to_string()));
     *response.status_mut() = status;
     response

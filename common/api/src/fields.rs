@@ -5,7 +5,7 @@ use pomona_common::{Failure, limits};
 use serde_json::{Map, Value};
 
 /// The body as a JSON object.
-pub(crate) fn object(body: &[u8]) -> Result<Map<String, Value>, Failure> {
+pub fn object(body: &[u8]) -> Result<Map<String, Value>, Failure> {
     let invalid = |message: String| Failure::invalid("", InvalidCode::InvalidJson, message);
     // Editors on Windows begin files with a byte-order mark.
     let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body);
@@ -74,7 +74,7 @@ fn depth(value: &Value) -> usize {
     }
 }
 
-pub(crate) fn text(fields: &Map<String, Value>, name: &str) -> Result<Option<String>, Failure> {
+pub fn text(fields: &Map<String, Value>, name: &str) -> Result<Option<String>, Failure> {
     match fields.get(name) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone())),
@@ -116,12 +116,7 @@ pub(crate) fn number(fields: &Map<String, Value>, name: &str) -> Result<Option<f
 }
 
 /// An integer; some clients write it as text.
-pub(crate) fn integer(
-    fields: &Map<String, Value>,
-    name: &str,
-    min: i64,
-    max: i64,
-) -> Result<Option<i64>, Failure> {
+pub fn integer(fields: &Map<String, Value>, name: &str, min: i64, max: i64) -> Result<Option<i64>, Failure> {
     let value = match fields.get(name) {
         None | Some(Value::Null) => return Ok(None),
         Some(Value::Number(number)) => number.clone(),
@@ -165,7 +160,7 @@ pub(crate) fn refuse(fields: &Map<String, Value>, names: &[&str]) -> Result<(), 
     }
 }
 
-pub(crate) fn unsupported(name: &str, message: &str) -> Failure {
+pub fn unsupported(name: &str, message: &str) -> Failure {
     Failure::invalid(name, InvalidCode::Unsupported, message)
 }
 
@@ -180,11 +175,11 @@ pub(crate) fn unknown_type(name: &str, what: &str, kind: Option<&str>) -> Failur
     }
 }
 
-pub(crate) fn missing(name: &str) -> Failure {
+pub fn missing(name: &str) -> Failure {
     Failure::invalid(name, InvalidCode::MissingField, format!("`{name}` is missing"))
 }
 
-pub(crate) fn wrong_type(name: &str, expected: &str) -> Failure {
+pub fn wrong_type(name: &str, expected: &str) -> Failure {
     Failure::invalid(
         name,
         InvalidCode::InvalidType,
@@ -192,7 +187,7 @@ pub(crate) fn wrong_type(name: &str, expected: &str) -> Failure {
     )
 }
 
-pub(crate) fn out_of_range(name: &str, expected: &str) -> Failure {
+pub fn out_of_range(name: &str, expected: &str) -> Failure {
     Failure::invalid(
         name,
         InvalidCode::InvalidValue,
@@ -205,6 +200,6 @@ pub(crate) fn too_many(name: &str, count: usize, most: usize) -> Failure {
 }
 
 /// What a client wrote, short enough for a message.
-pub(crate) fn shown(text: &str) -> String {
+pub fn shown(text: &str) -> String {
     text.chars().take(40).collect()
 }

@@ -49,6 +49,7 @@ impl Labels {
     }
 
     pub(crate) fn attach(self, mut response: Response<Body>) -> Response<Body> {
+        response.extensions_mut().insert(self.id);
         let mut headers = vec![("x-pomona-request-id", self.id.to_string())];
         if let Some((class, reason)) = self.class {
             headers.push(("x-pomona-class", class.to_string()));

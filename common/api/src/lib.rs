@@ -18,6 +18,8 @@ mod answers;
 mod as_text;
 mod attribution;
 pub mod backend;
+mod batch_lines;
+mod batch_routes;
 mod body;
 mod budget;
 mod chat;
@@ -29,7 +31,7 @@ mod deadline;
 mod embeddings;
 mod encode;
 mod error;
-mod fields;
+pub mod fields;
 mod fill;
 mod infill;
 mod ingress_stats;
@@ -97,12 +99,16 @@ pub fn own_program() -> std::io::Result<std::path::PathBuf> {
     })
 }
 
-pub use access::Access;
+pub use access::{Access, PendingCharge};
 pub use backend::{Backend, GenerationStream, Reported};
+pub use batch_lines::{LineOutcome, LineResult, check_line, run_line};
+pub use batch_routes::{BatchCaller, batch_request, rented_endpoint};
+pub use error::{Dialect, ErrorReply, RetryCause, json_response};
 pub use fill::fill_body;
 pub use ingress_stats::{Budget, IngressStats};
 pub use lanes::TOKENIZER_THREADS;
-pub use naming::resolve_model;
+pub use naming::{find_model, resolve_model};
+pub use ollama::timestamp;
 pub use operators::invite_operator;
 pub use router::router;
 pub use routes::{ROUTES, RouteRow};

@@ -10,10 +10,7 @@ pub(crate) const DEFAULT_TAG: &str = ":latest";
 
 /// The model that a request names, and the class from the end of the name. Exact names take precedence over aliases,
 /// and both over names in a client's own notation.
-pub(crate) fn find_model<B: Backend>(
-    backend: &B,
-    name: &str,
-) -> Result<(ModelRecord, Option<Class>), Failure> {
+pub fn find_model<B: Backend>(backend: &B, name: &str) -> Result<(ModelRecord, Option<Class>), Failure> {
     let name = without_default_tag(backend, name);
     let of_class = split_alias(name);
     let names = [

@@ -15,6 +15,7 @@ use tower_http::cors::{AllowHeaders, Any, CorsLayer};
 
 use crate::access::Caller;
 use crate::backend::Backend;
+use crate::batch_routes::{self, base_url};
 use crate::body::RequestBody;
 use crate::completions::{complete, count_tokens};
 use crate::context_limit::usable_context;
@@ -70,7 +71,7 @@ fn cors(origins: &[String]) -> Option<CorsLayer> {
     let allowed: Vec<HeaderValue> = origins.iter().filter_map(|origin| origin.parse().ok()).collect();
     let cors = CorsLayer::new()
         .allow_origin(allowed)
-        .allow_methods([Method::GET, Method::POST])
+        .allow_methods([Method::GET, Method::POST, Method::DELETE])
         .allow_headers(AllowHeaders::mirror_request())
         .expose_headers(Any);
     (!origins.is_empty()).then_some(cors)
@@ -92,6 +93,7 @@ fn answering<B: Backend>() -> Router<Arc<B>> {
             "/messages/count_tokens",
             post_route(Dialect::Anthropic, count::<B>),
         )
+        .merge(batch_routes::routes::<B>())
 }
 
 fn generating<B: Backend>(protocol: Protocol) -> MethodRouter<Arc<B>> {
@@ -109,24 +111,12 @@ async fn count<B: Backend>(posted: Posted<B>, body: RequestBody) -> Response<Bod
 }
 
 async fn not_found(headers: HeaderMap, uri: Uri, tls: Option<Extension<OverTls>>) -> Response<Body> {
-    let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
-    let scheme = if tls.is_some() { "https" } else { "http" };
-    let text = unknown_path(uri.path(), &format!("{scheme}://{}", host.unwrap_or("HOST:PORT")));
+    // Usually the client has half of the base URL.
+    let base = base_url(&headers, tls.is_some());
+    let text = format!(
+        "no such path: the base URL for OpenAI's clients is {base}/v1, for Anthropic's and Ollama's {base}"
+    );
     plain(&uri, StatusCode::NOT_FOUND, "not_found", &text)
-}
-
-/// Usually the client has half of the base URL; otherwise it expects an API that is not served.
-fn unknown_path(path: &str, base: &str) -> String {
-    match Vec::from_iter(path.split('/').skip(1).take(3)).as_slice() {
-        ["v1", "batches" | "files", ..] | ["v1", "messages", "batches"] => format!(
-            "the Batch and Files APIs are not supported: send batch work as ordinary requests, with the base URL \
-             {base}/batch/v1 (Anthropic's clients: {base}/batch)"
-        ),
-        _ => format!(
-            "no such path: the base URL for OpenAI's clients is {base}/v1, for Anthropic's and Ollama's \
-             {base}"
-        ),
-    }
 }
 
 /// A response for what no route answers.
@@ -319,24 +309,4 @@ async fn metrics_text<B: Backend>(State(backend): State<Arc<B>>) -> Response<Bod
     let kind = HeaderValue::from_static("text/plain; version=0.0.4");
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
     response
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_unsupported_api_is_named_instead_of_the_base_url() {
-        for (path, expected) in [
-            ("/v1/batches", "http://h/batch/v1"),
-            ("/v1/files/file-1/content", "Files APIs"),
-            ("/v1/messages/batches", "Batch"),
-            ("/v1/api/tags", "Ollama's http://h"),
-            ("/api/v1/chat/completions", "no such path"),
-            ("/chat/completions", "no such path"),
-            ("/", "no such path"),
-        ] {
-            assert!(unknown_path(path, "http://h").contains(expected), "{path}");
-        }
-    }
 }

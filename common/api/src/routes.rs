@@ -34,6 +34,21 @@ pub const ROUTES: &[RouteRow] = &[
     row("POST", "/v1/responses", LOOPBACK, "generates"),
     row("POST", "/v1/messages", LOOPBACK, "generates"),
     row("POST", "/v1/messages/count_tokens", LOOPBACK, "none"),
+    row("POST", "/v1/files", LOOPBACK, "stores"),
+    row("GET", "/v1/files", LOOPBACK, "none"),
+    row("GET", "/v1/files/{id}", LOOPBACK, "none"),
+    row("DELETE", "/v1/files/{id}", LOOPBACK, "deletes"),
+    row("GET", "/v1/files/{id}/content", LOOPBACK, "none"),
+    row("POST", "/v1/batches", LOOPBACK, "generates"),
+    row("GET", "/v1/batches", LOOPBACK, "none"),
+    row("GET", "/v1/batches/{id}", LOOPBACK, "none"),
+    row("POST", "/v1/batches/{id}/cancel", LOOPBACK, "cancels"),
+    row("POST", "/v1/messages/batches", LOOPBACK, "generates"),
+    row("GET", "/v1/messages/batches", LOOPBACK, "none"),
+    row("GET", "/v1/messages/batches/{id}", LOOPBACK, "none"),
+    row("DELETE", "/v1/messages/batches/{id}", LOOPBACK, "deletes"),
+    row("POST", "/v1/messages/batches/{id}/cancel", LOOPBACK, "cancels"),
+    row("GET", "/v1/messages/batches/{id}/results", LOOPBACK, "none"),
     row("GET", "/{class}/v1/models", LOOPBACK, "none"),
     row("GET", "/{class}/v1/models/{*id}", LOOPBACK, "none"),
     row("POST", "/{class}/v1/chat/completions", LOOPBACK, "generates"),
@@ -43,6 +58,31 @@ pub const ROUTES: &[RouteRow] = &[
     row("POST", "/{class}/v1/responses", LOOPBACK, "generates"),
     row("POST", "/{class}/v1/messages", LOOPBACK, "generates"),
     row("POST", "/{class}/v1/messages/count_tokens", LOOPBACK, "none"),
+    row("POST", "/{class}/v1/files", LOOPBACK, "stores"),
+    row("GET", "/{class}/v1/files", LOOPBACK, "none"),
+    row("GET", "/{class}/v1/files/{id}", LOOPBACK, "none"),
+    row("DELETE", "/{class}/v1/files/{id}", LOOPBACK, "deletes"),
+    row("GET", "/{class}/v1/files/{id}/content", LOOPBACK, "none"),
+    row("POST", "/{class}/v1/batches", LOOPBACK, "generates"),
+    row("GET", "/{class}/v1/batches", LOOPBACK, "none"),
+    row("GET", "/{class}/v1/batches/{id}", LOOPBACK, "none"),
+    row("POST", "/{class}/v1/batches/{id}/cancel", LOOPBACK, "cancels"),
+    row("POST", "/{class}/v1/messages/batches", LOOPBACK, "generates"),
+    row("GET", "/{class}/v1/messages/batches", LOOPBACK, "none"),
+    row("GET", "/{class}/v1/messages/batches/{id}", LOOPBACK, "none"),
+    row("DELETE", "/{class}/v1/messages/batches/{id}", LOOPBACK, "deletes"),
+    row(
+        "POST",
+        "/{class}/v1/messages/batches/{id}/cancel",
+        LOOPBACK,
+        "cancels",
+    ),
+    row(
+        "GET",
+        "/{class}/v1/messages/batches/{id}/results",
+        LOOPBACK,
+        "none",
+    ),
     row("GET", "/api/version", LOOPBACK, "none"),
     row("GET", "/api/tags", LOOPBACK, "none"),
     row("GET", "/api/ps", LOOPBACK, "none"),
@@ -103,6 +143,14 @@ const fn row(
         open_to,
         effect,
     }
+}
+
+/// Whether a path belongs to the Batch or Files API, with or without a class before it.
+pub(crate) fn is_batch_api(path: &str) -> bool {
+    let rest = path.split_once("/v1/").map_or("", |(_, rest)| rest);
+    ["files", "batches", "messages/batches"]
+        .iter()
+        .any(|root| rest.starts_with(root))
 }
 
 /// Whether a path needs no key on any endpoint.

@@ -1,9 +1,13 @@
 //! The HTTP server: limits on connections, headers and time. With TLS, one port serves both: a connection's first
 //! byte tells which it is, and plain HTTP is served only to this machine.
 
+mod client_stream;
+
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
@@ -20,9 +24,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
-use tokio_io_timeout::TimeoutStream;
 
+use self::client_stream::ClientStream;
 use crate::error::{Dialect, ErrorReply};
+use crate::routes::is_batch_api;
 
 /// The first byte of a TLS connection. No HTTP method begins with it.
 const TLS_HANDSHAKE_RECORD: u8 = 22;
@@ -100,10 +105,12 @@ fn same_in_ipv6(listener: &TcpListener) -> Option<TcpListener> {
 
 /// The address that was meant by one with doubled slashes, a doubled or missing `/v1`, or a slash at its end.
 fn tidied(uri: &Uri) -> Option<Uri> {
-    const BELOW_V1: [&str; 7] = [
+    const BELOW_V1: [&str; 9] = [
+        "batches",
         "chat",
         "completions",
         "embeddings",
+        "files",
         "messages",
         "models",
         "rerank",
@@ -197,10 +204,13 @@ impl Connection {
     async fn serve_http(self, stream: Box<dyn Transport>, is_tls: bool) {
         let routes = TowerToHyperService::new(self.router);
         let (is_local, stopping) = (self.is_local, self.stopping.clone());
+        let is_transfer = Arc::new(AtomicBool::new(false));
+        let stream = ClientStream::new(stream, is_transfer.clone());
         let service = service_fn(move |mut request: Request<Incoming>| {
             if let Some(uri) = tidied(request.uri()) {
                 *request.uri_mut() = uri;
             }
+            is_transfer.store(is_batch_api(request.uri().path()), Ordering::Relaxed);
             if is_local {
                 request.extensions_mut().insert(FromThisMachine);
             }
@@ -210,25 +220,29 @@ impl Connection {
             request.extensions_mut().insert(stopping.clone());
             routes.call(request)
         });
-        let mut stream = Box::pin(TimeoutStream::new(stream));
-        // A client that stops reading: hyper's buffer is full, and nothing leaves any more.
-        stream
-            .as_mut()
-            .set_write_timeout_pinned(Some(limits::IDLE_WRITE_TIMEOUT));
-        let connection = http1::Builder::new()
+        let mut connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(limits::HEADER_READ_TIMEOUT)
             .max_buf_size(4 * limits::HEADER_BYTES)
             .max_headers(limits::HEADER_COUNT)
             .half_close(false)
             .serve_connection(TokioIo::new(stream), service);
-        tokio::pin!(connection);
-        tokio::select! {
-            // An error here is a client that went away or broke the protocol.
-            _ = connection.as_mut() => return,
-            () = self.stopping.wait() => connection.as_mut().graceful_shutdown(),
+        let ended = tokio::select! {
+            ended = &mut connection => Some(ended.is_ok()),
+            () = self.stopping.wait() => None,
+        };
+        match ended {
+            Some(true) => {
+                let stream = connection.into_parts().io.into_inner();
+                stream.linger().await;
+            }
+            // The client went away or broke the protocol.
+            Some(false) => {}
+            None => {
+                Pin::new(&mut connection).graceful_shutdown();
+                let _ = connection.await;
+            }
         }
-        let _ = connection.await;
     }
 }
 

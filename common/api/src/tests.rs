@@ -1,5 +1,7 @@
 //! Requests in every protocol, against a backend that plays a script.
 
+mod batch_lines;
+mod batch_routes;
 mod cursor;
 mod encoders;
 mod fake;

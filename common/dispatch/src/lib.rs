@@ -12,6 +12,7 @@
 //! - Clouds and servers of other programs get text instead of token ids. No other target can continue their answers.
 #![forbid(unsafe_code)]
 
+mod batch_calls;
 mod compatibility;
 mod failover;
 mod granted_stream;
@@ -22,6 +23,7 @@ mod serve;
 mod spill;
 mod targets;
 
+pub use batch_calls::{AcceptedCall, serve_batch_call};
 pub use failover::generate;
 pub use granted_stream::{GrantedStream, ask, fetch_sampling, fetch_text, request_from_node};
 pub use hold::{Waiting, soonest_retry};

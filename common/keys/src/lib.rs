@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 mod answer_length;
+mod deferred;
 mod denied;
 mod learned;
 mod meter;
@@ -13,6 +14,7 @@ mod ring;
 mod secret;
 
 pub use answer_length::default_answer_lengths;
+pub use deferred::DeferredUsage;
 pub use denied::{Bound, Denied};
 pub use learned::KeyCache;
 pub use meter::{Meter, Reserved};

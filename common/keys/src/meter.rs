@@ -9,6 +9,7 @@ use pomona_common::policy::spending::{
 };
 use pomona_common::{KeyId, ModelName, limits};
 
+use crate::deferred::DeferredUsage;
 use crate::denied::{Bound, Denied};
 use crate::ring::KeyRing;
 
@@ -51,6 +52,15 @@ struct Running {
 pub struct Reserved {
     accounts: Vec<Account>,
     tokens: u64,
+    /// `None` if the meter reports its usage.
+    deferred: Option<DeferredUsage>,
+}
+
+impl Reserved {
+    /// Removes the usage so far of a request from [`Meter::begin_deferred`].
+    pub fn take_deferred(&mut self) -> Option<DeferredUsage> {
+        self.deferred.as_mut().map(std::mem::take)
+    }
 }
 
 impl Meter {
@@ -80,8 +90,33 @@ impl Meter {
     pub fn begin(
         &mut self,
         ring: &KeyRing,
+        key: (KeyId, &KeyRecord),
+        model: &ModelName,
+        now_s: u64,
+    ) -> Result<Reserved, Denied> {
+        self.admit(ring, key, model, None, now_s)
+    }
+
+    /// Like [`Meter::begin`], but the request's usage is in no [`Meter::batch`].
+    ///
+    /// # Errors
+    /// A limit is reached.
+    pub fn begin_deferred(
+        &mut self,
+        ring: &KeyRing,
+        key: (KeyId, &KeyRecord),
+        model: &ModelName,
+        now_s: u64,
+    ) -> Result<Reserved, Denied> {
+        self.admit(ring, key, model, Some(DeferredUsage::default()), now_s)
+    }
+
+    fn admit(
+        &mut self,
+        ring: &KeyRing,
         (key, record): (KeyId, &KeyRecord),
         model: &ModelName,
+        mut deferred: Option<DeferredUsage>,
         now_s: u64,
     ) -> Result<Reserved, Denied> {
         let mut full = ReachedLimit::default();
@@ -109,9 +144,13 @@ impl Meter {
         let accounts: Vec<Account> = accounts(key, record, model).map(|(account, _)| account).collect();
         for account in &accounts {
             self.running.entry(account.clone()).or_default().requests += 1;
-            self.spend(account, one, now_s);
+            self.spend(account, one, deferred.as_mut(), now_s);
         }
-        Ok(Reserved { accounts, tokens: 0 })
+        Ok(Reserved {
+            accounts,
+            tokens: 0,
+            deferred,
+        })
     }
 
     /// Reserves tokens for a request, prompt and answers together, in place of those before.
@@ -185,7 +224,12 @@ impl Meter {
                 running.reserved = running.reserved.saturating_sub(of_reserved);
             }
             let requests = 0;
-            self.spend(account, Amount { requests, tokens }, now_s);
+            self.spend(
+                account,
+                Amount { requests, tokens },
+                reserved.deferred.as_mut(),
+                now_s,
+            );
         }
     }
 
@@ -241,7 +285,12 @@ impl Meter {
         let Some(batch) = self.sent.take_if(is_counted) else {
             return;
         };
-        for one in batch.spent {
+        self.release(&batch.spent, now_s);
+    }
+
+    /// Stops counting usage here: the cluster has counted it, or it was deferred and is not charged.
+    pub fn release(&mut self, spent: &[Spent], now_s: u64) {
+        for one in spent {
             if let Some(own) = self.own.get_mut(&one.account) {
                 own.take_out(one.at_s, now_s, one.amount);
             }
@@ -249,7 +298,7 @@ impl Meter {
         self.own.retain(|_, own| !own.is_over(now_s));
     }
 
-    fn spend(&mut self, account: &Account, amount: Amount, now_s: u64) {
+    fn spend(&mut self, account: &Account, amount: Amount, deferred: Option<&mut DeferredUsage>, now_s: u64) {
         if amount == Amount::default() {
             return;
         }
@@ -257,6 +306,9 @@ impl Meter {
             .entry(account.clone())
             .or_default()
             .add(now_s, now_s, amount);
+        if let Some(deferred) = deferred {
+            return deferred.add(account.clone(), now_s, amount);
+        }
         let fresh = self.fresh.entry((account.clone(), now_s / MINUTE_S)).or_default();
         *fresh = fresh.plus(amount);
         while self.fresh.len() > FRESH_MAX {

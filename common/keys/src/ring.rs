@@ -24,18 +24,26 @@ impl KeyRing {
     /// # Errors
     /// [`Denied::Invalid`], whatever is wrong with it.
     pub fn open(&self, key: &KeySecret, now_s: u64) -> Result<&KeyRecord, Denied> {
-        let record = self.keys.get(&key.id()).ok_or(Denied::Invalid)?;
+        let record = self.valid(key.id(), now_s)?;
         let shown = key.hash();
         let is_present = is_same(&shown, &record.secret);
         let is_before = record
             .before
             .is_some_and(|(hash, until_s)| is_same(&shown, &hash) && now_s < until_s);
-        let has_ended = record.expires_s.is_some_and(|end_s| end_s <= now_s);
-        if (is_present || is_before) && !has_ended {
+        if is_present || is_before {
             Ok(record)
         } else {
             Err(Denied::Invalid)
         }
+    }
+
+    /// The record of a key that has not expired. Checks no secret.
+    ///
+    /// # Errors
+    /// [`Denied::Invalid`].
+    pub fn valid(&self, id: KeyId, now_s: u64) -> Result<&KeyRecord, Denied> {
+        let is_current = |record: &&KeyRecord| record.expires_s.is_none_or(|end_s| now_s < end_s);
+        self.keys.get(&id).filter(is_current).ok_or(Denied::Invalid)
     }
 }
 

@@ -37,11 +37,19 @@ impl AdminCall {
     }
 }
 
-/// A frame that follows an [`AdminCall`] on its stream.
+/// A frame that follows an [`AdminCall`] or a [`BatchCall`](super::batch_call::BatchCall) on its stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AdminFrame {
     Ready,
     Proceed,
-    Head { status: u16, content_type: String },
+    Head {
+        status: u16,
+        content_type: String,
+    },
     Data(Vec<u8>),
+    /// As `Head`, with all headers. Only in answer to a batch call.
+    HeadWith {
+        status: u16,
+        headers: Vec<(String, String)>,
+    },
 }

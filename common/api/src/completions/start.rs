@@ -68,6 +68,8 @@ impl Start<'_> {
                 }
                 let for_clouds = match &text {
                     Ok(_) if self.is_spilled => Err("the request already spilled over from another cluster"),
+                    // A cloud would bill every attempt of a line that runs again.
+                    Ok(_) if self.caller.is_line() => Err("lines of a batch job stay in the cluster"),
                     Ok(text) => Ok(text),
                     Err(why) => Err(*why),
                 };
@@ -99,6 +101,7 @@ impl Start<'_> {
             prompt_tokens: self.resolved.prompts.iter().map(|prompt| prompt.tokens).sum(),
             choices: streams.len() as u32,
             slo,
+            line: self.caller.line(),
         }
     }
 

@@ -157,6 +157,20 @@ fn lengths(answer: &Value) -> Vec<usize> {
 }
 
 #[tokio::test]
+async fn a_batch_line_is_embedded_and_returns_its_record() {
+    let body = json!({ "model": "embedding", "input": "aaa" })
+        .to_string()
+        .into_bytes();
+    let endpoint = pomona_common::BatchEndpoint::Embeddings;
+    let outcome = crate::run_line(&Encoders::new(), None, endpoint, body, None).await;
+    let crate::LineOutcome::Done(result) = outcome else {
+        panic!("{outcome:?}");
+    };
+    assert_eq!(lengths(&serde_json::from_slice(&result.body).unwrap()), [3]);
+    assert!(result.record.unwrap().contains(r#""class":"batch""#));
+}
+
+#[tokio::test]
 async fn embeddings_take_texts_and_tokens_and_come_in_each_format() {
     let backend = Encoders::new();
     for (input, expected) in [

@@ -2,17 +2,24 @@
 
 use std::sync::{Arc, Mutex};
 
+use axum::body::Body;
+use axum::http::{Response, StatusCode};
+use futures_util::StreamExt;
 use pomona_common::policy::timeouts::ProgressTimeouts;
+use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::{
     Aliases, AnswerSource, Class, Failure, Generation, GenerationEvent, ModelDigests, ModelName, ModelRecord,
     NodeId, Slo, TextRequest,
 };
 use pomona_text::ModelText;
+use serde_json::json;
 use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::task::JoinSet;
 
-use crate::{Access, Backend, GenerationStream, IngressStats, Reported, UsageLog, stop_pair};
+use crate::{
+    Access, Backend, ErrorReply, GenerationStream, IngressStats, Reported, UsageLog, json_response, stop_pair,
+};
 
 pub(super) type Events = Receiver<GenerationEvent>;
 
@@ -127,6 +134,18 @@ impl<T: Fake> Backend for T {
             events: self.start(generation, text.is_ok())?,
             stop_handle: stop_pair().0,
         })
+    }
+
+    /// Answers with the call and the length of its body.
+    async fn batch_api(&self, call: BatchCall, body: Body) -> Result<Response<Body>, ErrorReply> {
+        let (mut parts, mut bytes) = (body.into_data_stream(), 0);
+        while let Some(part) = parts.next().await {
+            bytes += part.unwrap().len();
+        }
+        Ok(json_response(
+            StatusCode::OK,
+            &json!({ "call": call, "bytes": bytes }),
+        ))
     }
 
     fn reports(&self) -> Vec<Reported> {

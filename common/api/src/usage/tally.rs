@@ -10,7 +10,7 @@ use pomona_common::{
 };
 
 use super::{AnswerRecord, Cost, Record, UsageLog, Whole};
-use crate::access::KeyReservation;
+use crate::access::{KeyReservation, LineSink};
 use crate::ingress_stats::{Budget, IngressStats};
 
 /// Data of the request.
@@ -26,6 +26,8 @@ pub(crate) struct RequestInfo {
     pub(crate) prompt_tokens: u32,
     pub(crate) choices: u32,
     pub(crate) slo: Slo,
+    /// Gets the record of a batch line, instead of the log.
+    pub(crate) line: Option<LineSink>,
 }
 
 /// Counts the usage of a request for its key and for the log; dropping it writes the record.
@@ -77,6 +79,9 @@ impl Tally {
         if tokens > 0 {
             progress.last = self.info.began.elapsed();
             let last = progress.last;
+            if let (None, Some(line)) = (progress.first, &self.info.line) {
+                line.signal_first_token();
+            }
             progress.first.get_or_insert(last);
         }
         drop(progress);
@@ -146,12 +151,14 @@ impl Tally {
 
     fn record(&self) -> Record {
         let progress = self.progress();
+        let is_whole = progress.parts_left == 0 && progress.finished.len() >= self.info.choices as usize;
+        // An unfinished batch line runs again, and only its last attempt counts.
+        let is_judged = is_whole || self.info.line.is_none();
         let mut missed = Vec::new();
-        for (budget, is_missed) in self.judged(&progress) {
+        for (budget, is_missed) in self.judged(&progress).filter(|_| is_judged) {
             self.stats.judge(self.info.class, budget, is_missed);
             missed.extend(is_missed.then_some(budget));
         }
-        let is_whole = progress.parts_left == 0 && progress.finished.len() >= self.info.choices as usize;
         let outcome = progress
             .failed
             .unwrap_or(if is_whole { "finished" } else { "left" });
@@ -196,7 +203,11 @@ impl Tally {
 
 impl Drop for Tally {
     fn drop(&mut self) {
-        self.log.add(self.record());
+        let record = self.record();
+        match &self.info.line {
+            Some(line) => line.set_record(serde_json::to_string(&record).ok()),
+            None => self.log.add(record),
+        }
     }
 }
 
@@ -246,6 +257,7 @@ mod tests {
                 tok_s: 50,
                 ..Slo::of(Class::Batch)
             },
+            line: None,
         };
         Some(Tally::new(info, None, stats.clone(), log.clone()))
     }

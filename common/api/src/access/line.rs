@@ -1,0 +1,83 @@
+//! Collects the usage of a batch line, which is charged and logged only once its result is durable.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use pomona_clocks::wall_s;
+use pomona_common::policy::spending::Spent;
+use pomona_keys::DeferredUsage;
+use tokio::sync::oneshot;
+
+use super::Access;
+
+/// Usage that the cluster has not been told. It counts against the key's limits at this endpoint until it is dropped.
+#[derive(Debug, Default)]
+pub struct PendingCharge {
+    access: Option<Access>,
+    usage: DeferredUsage,
+}
+
+impl PendingCharge {
+    /// Adds another charge of the same endpoint.
+    pub fn merge(&mut self, mut other: Self) {
+        if let Some(access) = other.access.take() {
+            self.access = Some(access);
+            self.usage.merge(std::mem::take(&mut other.usage));
+        }
+    }
+
+    /// One entry for each account and minute.
+    pub fn spent(&self) -> Vec<Spent> {
+        self.usage.spent()
+    }
+}
+
+impl Drop for PendingCharge {
+    fn drop(&mut self) {
+        if let Some(access) = &self.access {
+            access.inner().meter.release(&self.usage.spent(), wall_s());
+        }
+    }
+}
+
+/// Takes the place of the usage log and of the meter's reports for one line. Clones share it.
+#[derive(Debug, Clone)]
+pub(crate) struct LineSink(Arc<Mutex<Collected>>);
+
+#[derive(Debug)]
+struct Collected {
+    first_token: Option<oneshot::Sender<()>>,
+    record: Option<String>,
+    charge: PendingCharge,
+}
+
+impl LineSink {
+    pub(crate) fn new(first_token: Option<oneshot::Sender<()>>) -> Self {
+        Self(Arc::new(Mutex::new(Collected {
+            first_token,
+            record: None,
+            charge: PendingCharge::default(),
+        })))
+    }
+
+    pub(crate) fn signal_first_token(&self) {
+        if let Some(signal) = self.0.lock().first_token.take() {
+            let _ = signal.send(());
+        }
+    }
+
+    pub(crate) fn set_record(&self, record: Option<String>) {
+        self.0.lock().record = record;
+    }
+
+    pub(super) fn add_charge(&self, access: &Access, usage: DeferredUsage) {
+        let access = Some(access.clone());
+        self.0.lock().charge.merge(PendingCharge { access, usage });
+    }
+
+    /// Removes the usage record and the charge of a line that has ended.
+    pub(crate) fn take(&self) -> (Option<String>, PendingCharge) {
+        let mut collected = self.0.lock();
+        (collected.record.take(), std::mem::take(&mut collected.charge))
+    }
+}

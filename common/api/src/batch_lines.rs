@@ -1,0 +1,163 @@
+//! Checks and runs the lines of batch jobs with the code of HTTP requests.
+//!
+//! A line is always in the batch class, never streams, and never goes to a cloud. Its usage is returned instead of
+//! charged and logged, so that a line that runs twice is billed once.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use axum::http::{HeaderMap, Response};
+use pomona_common::{BatchEndpoint, Class, Failure, KeyId, ModelName, ModelTask, RequestId};
+use tokio::sync::oneshot;
+
+use crate::access::{Caller, LineSink, PendingCharge};
+use crate::backend::Backend;
+use crate::body::{RequestBody, check_size};
+use crate::completions::{complete, parse, random};
+use crate::encode::{self, Call};
+use crate::error::{ErrorReply, Refusal, RetryCause, Retryable};
+use crate::model_task::require_task;
+use crate::naming::find_model;
+use crate::request::{Endpoint, Protocol};
+use crate::responses::CallerStore;
+
+/// Wait after a transient error that names no time.
+const DEFAULT_RETRY_S: u64 = 1;
+
+#[derive(Debug)]
+pub enum LineOutcome {
+    /// The line was answered, or refused for good.
+    Done(LineResult),
+    /// Dropping `result` leaves no record and no charge. It is for a caller that gives up.
+    Retry {
+        cause: RetryCause,
+        after: Duration,
+        result: LineResult,
+    },
+    /// The key is revoked or expired.
+    KeyInvalid,
+}
+
+#[derive(Debug)]
+pub struct LineResult {
+    pub request: RequestId,
+    pub status: u16,
+    /// Compact JSON: the response, or the error in the endpoint's format.
+    pub body: Vec<u8>,
+    /// The usage record as a line of the journal; `None` if no node accepted the request.
+    pub record: Option<String>,
+    pub charge: PendingCharge,
+}
+
+fn protocol(endpoint: BatchEndpoint) -> Protocol {
+    match endpoint {
+        BatchEndpoint::Chat => Protocol::Chat,
+        BatchEndpoint::Completions => Protocol::Text,
+        BatchEndpoint::Responses => Protocol::Responses,
+        BatchEndpoint::Messages => Protocol::Messages,
+        BatchEndpoint::Embeddings => Protocol::Embeddings,
+    }
+}
+
+/// Parses a line's body without tokenising it, and returns its model's name in the catalogue. Blocks for a large body.
+///
+/// # Errors
+/// The body is invalid, its model is unknown or made for another task, or the key may not send it.
+pub fn check_line<B: Backend>(
+    backend: &B,
+    key: Option<KeyId>,
+    endpoint: BatchEndpoint,
+    body: &[u8],
+) -> Result<ModelName, ErrorReply> {
+    let check = || -> Result<ModelName, Refusal> {
+        let caller = backend.access().owner(key)?;
+        caller.may_be(Class::Batch)?;
+        let (name, task) = requested_model(protocol(endpoint), body)?;
+        let (model, _) = find_model(backend, &name)?;
+        caller.may_ask(&model.name)?;
+        if !model.digests.is_adopted() {
+            require_task(&model, task)?;
+        }
+        Ok(model.name)
+    };
+    check().map_err(|refusal| ErrorReply::from(&refusal))
+}
+
+fn requested_model(protocol: Protocol, body: &[u8]) -> Result<(String, ModelTask), Failure> {
+    check_size(body)?;
+    if protocol == Protocol::Embeddings {
+        return Ok((encode::embeddings_model(body)?, ModelTask::Embedding));
+    }
+    let (request, _) = parse(protocol, body, &CallerStore::default())?;
+    Ok((request.model, ModelTask::Chat))
+}
+
+/// Runs one line as `key`, and signals `first_token` once its prompt is computed. Dropping the future cancels the line,
+/// and leaves no charge.
+pub async fn run_line<B: Backend>(
+    backend: &Arc<B>,
+    key: Option<KeyId>,
+    endpoint: BatchEndpoint,
+    body: Vec<u8>,
+    first_token: Option<oneshot::Sender<()>>,
+) -> LineOutcome {
+    let Ok(owner) = backend.access().owner(key) else {
+        return LineOutcome::KeyInvalid;
+    };
+    let sink = LineSink::new(first_token);
+    let caller = owner.for_line(sink.clone());
+    let (head, body) = Box::pin(respond(backend, &caller, protocol(endpoint), body))
+        .await
+        .into_parts();
+    // The body is in memory, so reading it cannot fail.
+    let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
+    let (record, charge) = sink.take();
+    let request = head.extensions.get::<RequestId>().copied();
+    let result = LineResult {
+        request: request.unwrap_or_else(|| RequestId::from_bits(random())),
+        status: head.status.as_u16(),
+        body: body.into(),
+        record,
+        charge,
+    };
+    match head.extensions.get::<Retryable>() {
+        Some(retry) => LineOutcome::Retry {
+            cause: retry.cause,
+            after: Duration::from_secs(retry.after_s.unwrap_or(DEFAULT_RETRY_S)),
+            result,
+        },
+        None => LineOutcome::Done(result),
+    }
+}
+
+async fn respond<B: Backend>(
+    backend: &Arc<B>,
+    caller: &Caller,
+    protocol: Protocol,
+    body: Vec<u8>,
+) -> Response<Body> {
+    let (headers, dialect, class) = (HeaderMap::new(), protocol.dialect(), Some(Class::Batch));
+    let body = match RequestBody::read(&headers, body.into()).await {
+        Ok(body) => body,
+        Err(failure) => return ErrorReply::of_body(&failure).respond(dialect),
+    };
+    if protocol == Protocol::Embeddings {
+        let call = Call {
+            route: protocol.path(),
+            dialect,
+            class,
+            caller,
+            headers: &headers,
+        };
+        return encode::embeddings(backend, call, body).await;
+    }
+    Box::pin(complete(
+        backend,
+        Endpoint { protocol, class },
+        caller,
+        &headers,
+        body,
+    ))
+    .await
+}

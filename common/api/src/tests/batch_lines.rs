@@ -1,0 +1,193 @@
+//! Lines of batch jobs: their class, their deferred usage, and which failures are retried.
+
+use std::sync::Arc;
+
+use pomona_common::policy::key::{KeyHash, KeyLimits, KeyRecord, KeyTerms};
+use pomona_common::protocol::generation::Chunk;
+use pomona_common::{BatchEndpoint, Class, Failure, GenerationEvent, KeyId};
+use serde_json::{Value, json};
+use tokio::sync::oneshot;
+
+use super::{Script, Scripted, body, finished, scripted};
+use crate::request::Protocol;
+use crate::{Backend, LineOutcome, LineResult, RetryCause, check_line, run_line};
+
+const KEY: KeyId = KeyId::from_bits(5);
+const PROMPT_TOKENS: u64 = 300;
+
+/// Two tokens, and then `last`.
+fn script(last: Option<GenerationEvent>) -> Script {
+    let chunk = GenerationEvent::Chunk(Chunk {
+        position: 0,
+        tokens: vec![0, 0],
+        logprobs: Vec::new(),
+    });
+    let events = [GenerationEvent::Granted, chunk].into_iter().chain(last);
+    events.map(|event| (0, event)).collect()
+}
+
+fn with_key(script: Result<Script, Failure>, terms: KeyTerms) -> Arc<Scripted> {
+    let backend = scripted(script);
+    let record = KeyRecord {
+        terms,
+        ..KeyRecord::new("night", KeyHash([0; 32]), 0)
+    };
+    backend.access().learn(|ring| {
+        ring.keys.insert(KEY, record);
+    });
+    backend
+}
+
+fn chat() -> Vec<u8> {
+    let mut body = body(Protocol::Chat, PROMPT_TOKENS as usize, false);
+    body["max_tokens"] = 9.into();
+    body.to_string().into()
+}
+
+async fn run_chat(backend: &Arc<Scripted>) -> LineOutcome {
+    run_line(backend, Some(KEY), BatchEndpoint::Chat, chat(), None).await
+}
+
+fn done(outcome: LineOutcome) -> LineResult {
+    match outcome {
+        LineOutcome::Done(result) => result,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn retry_cause(outcome: &LineOutcome) -> Option<RetryCause> {
+    match outcome {
+        LineOutcome::Retry { cause, .. } => Some(*cause),
+        LineOutcome::Done(_) | LineOutcome::KeyInvalid => None,
+    }
+}
+
+fn tokens_today(backend: &Scripted) -> u64 {
+    backend.access().spent(KEY)[1].tokens
+}
+
+#[tokio::test]
+async fn a_line_is_batch_work_without_a_stream_whatever_its_body_and_key_say() {
+    let terms = KeyTerms {
+        class: Some(Class::Interactive),
+        ..KeyTerms::default()
+    };
+    let backend = with_key(Ok(script(Some(finished()))), terms);
+    for (endpoint, protocol) in [
+        (BatchEndpoint::Chat, Protocol::Chat),
+        (BatchEndpoint::Completions, Protocol::Text),
+        (BatchEndpoint::Responses, Protocol::Responses),
+        (BatchEndpoint::Messages, Protocol::Messages),
+    ] {
+        let mut body = body(protocol, 300, true);
+        body["service_tier"] = "priority".into();
+        let result = done(run_line(&backend, Some(KEY), endpoint, body.to_string().into(), None).await);
+        let text = String::from_utf8_lossy(&result.body);
+        assert_eq!(result.status, 200, "{text}");
+        assert!(serde_json::from_str::<Value>(&text).is_ok(), "{text}");
+        let record: Value = serde_json::from_str(result.record.as_deref().unwrap()).unwrap();
+        assert_eq!([&record["class"], &record["outcome"]], ["batch", "finished"]);
+        assert_eq!(record["request"], json!(result.request));
+    }
+    assert_eq!(
+        backend.access().batch(),
+        None,
+        "the endpoint reports nothing itself"
+    );
+}
+
+#[tokio::test]
+async fn uncommitted_lines_count_against_the_quota_until_they_are_dropped() {
+    let limits = KeyLimits {
+        tokens_per_day: Some(700),
+        ..KeyLimits::default()
+    };
+    let terms = KeyTerms {
+        limits,
+        ..KeyTerms::default()
+    };
+    let backend = with_key(Ok(script(Some(finished()))), terms);
+    let mut charge = done(run_chat(&backend).await).charge;
+    charge.merge(done(run_chat(&backend).await).charge);
+    let tokens: u64 = charge.spent().iter().map(|spent| spent.amount.tokens).sum();
+    let requests: u64 = charge.spent().iter().map(|spent| spent.amount.requests).sum();
+    assert_eq!((requests, tokens), (2, 2 * (PROMPT_TOKENS + 2)));
+    assert_eq!(retry_cause(&run_chat(&backend).await), Some(RetryCause::Quota));
+    drop(charge);
+    assert_eq!(backend.access().spent(KEY)[1], Default::default());
+    assert_eq!(done(run_chat(&backend).await).status, 200);
+    backend.access().learn(|ring| ring.keys.clear());
+    assert!(matches!(run_chat(&backend).await, LineOutcome::KeyInvalid));
+}
+
+#[tokio::test]
+async fn a_failed_attempt_names_its_cause_and_leaves_no_usage() {
+    let overloaded = Failure::Overloaded {
+        detail: String::new(),
+        retry_after_s: 7,
+    };
+    let midway = |failure| Ok(script(Some(GenerationEvent::Failed(failure))));
+    let too_long = Failure::ContextExceeded {
+        tokens: 9,
+        context: 8,
+    };
+    for (script, cause) in [
+        (Err(overloaded), Some(RetryCause::Overloaded)),
+        (midway(Failure::NodeLost), Some(RetryCause::NodeLost)),
+        (midway(Failure::EngineLost), Some(RetryCause::Interrupted)),
+        (Err(too_long), None),
+    ] {
+        let backend = with_key(script, KeyTerms::default());
+        let outcome = run_chat(&backend).await;
+        assert_eq!(retry_cause(&outcome), cause, "{outcome:?}");
+        drop(outcome);
+        assert_eq!((tokens_today(&backend), backend.access().batch()), (0, None));
+    }
+}
+
+#[tokio::test]
+async fn a_line_signals_its_first_token_and_a_cancelled_one_leaves_no_charge() {
+    let backend = with_key(Ok(script(None)), KeyTerms::default());
+    let (signal, first_token) = oneshot::channel();
+    let mut line = Box::pin(run_line(
+        &backend,
+        Some(KEY),
+        BatchEndpoint::Chat,
+        chat(),
+        Some(signal),
+    ));
+    tokio::select! {
+        outcome = &mut line => panic!("{outcome:?}"),
+        signalled = first_token => signalled.unwrap(),
+    }
+    assert!(tokens_today(&backend) >= PROMPT_TOKENS);
+    drop(line);
+    assert_eq!((tokens_today(&backend), backend.access().batch()), (0, None));
+}
+
+#[test]
+fn check_line_refuses_what_could_never_run() {
+    let check = |terms, endpoint, body: &[u8]| {
+        let backend = with_key(Ok(Vec::new()), terms);
+        let checked = check_line(&*backend, Some(KEY), endpoint, body);
+        checked.map_or_else(|error| error.code.to_owned(), |model| model.to_string())
+    };
+    let other_model = KeyTerms {
+        models: ["other".parse().unwrap()].into(),
+        ..KeyTerms::default()
+    };
+    let other_class = KeyTerms {
+        classes: [Class::Interactive].into(),
+        ..KeyTerms::default()
+    };
+    let (any, to_chat) = (KeyTerms::default, BatchEndpoint::Chat);
+    assert_eq!(check(any(), to_chat, &chat()), "m");
+    assert_eq!(check(any(), to_chat, b"{"), "invalid_json");
+    assert_eq!(check(other_model, to_chat, &chat()), "model_not_allowed");
+    assert_eq!(check(other_class, to_chat, &chat()), "class_not_allowed");
+    let input = br#"{"model":"m","input":"a"}"#;
+    assert_eq!(
+        check(any(), BatchEndpoint::Embeddings, input),
+        "unsupported_parameter"
+    );
+}
