@@ -10,7 +10,7 @@ pub(crate) use answer::empty_answer;
 pub(crate) use request::{model, parse_chat, parse_generate};
 
 /// Formats seconds since 1970 as in RFC 3339.
-fn timestamp(seconds: u64) -> String {
+pub fn timestamp(seconds: u64) -> String {
     let time = i64::try_from(seconds)
         .ok()
         .and_then(|seconds| DateTime::from_timestamp(seconds, 0));

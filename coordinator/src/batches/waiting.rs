@@ -1,0 +1,110 @@
+//! Explains why a job makes no progress, from what any coordinator knows.
+
+use std::time::Duration;
+
+use pomona_api::{Backend, Reported};
+use pomona_clocks::wall_s;
+use pomona_common::policy::spending::Account;
+use pomona_common::{Class, KeyId, ModelName};
+use pomona_decide::{ClusterState, JobRecord, JobStatus};
+
+use crate::backend::CoordinatorBackend;
+
+/// Batch work often yields for a moment, which needs no explanation.
+const NOTABLE_STALL: Duration = Duration::from_secs(10);
+/// A line reserves its longest answer, so lines stop before a daily limit is used up.
+const NOTABLE_QUOTA_PERCENT: u64 = 95;
+const MAX_NAMED_MACHINES: usize = 3;
+
+/// `None` if the job runs, has ended, or waits for an unknown reason.
+pub(crate) fn reason(backend: &CoordinatorBackend, job: &JobRecord) -> Option<String> {
+    if job.status != JobStatus::InProgress {
+        return None;
+    }
+    let (state, now_s) = (backend.replica.known(), wall_s());
+    let (key, model) = (job.spec.owner.key(), job.spec.model.as_ref());
+    if let Some(why) = key.and_then(|key| daily_limit(&state, key, model, now_s)) {
+        return Some(why);
+    }
+    let mut holders = backend.reports();
+    let Some(model) = model else {
+        return holders.is_empty().then(|| "no node is connected".to_owned());
+    };
+    holders.retain(|holder| {
+        let engine = holder.report.engine.as_ref();
+        engine.is_some_and(|engine| engine.models.contains_key(model))
+    });
+    if holders.is_empty() {
+        return Some(backend.dispatcher.not_loaded(model).to_string());
+    }
+    let record = key.and_then(|key| state.keys.keys.get(&key));
+    let pools = record.map(|record| record.terms.reach()).unwrap_or_default();
+    let list = state.fallback(Class::Batch);
+    holders.retain(|holder| state.rank(&list, (model, &pools), holder.node).is_some());
+    if holders.is_empty() {
+        return Some(format!(
+            "no machine that has `{model}` may take this batch: see the key's pools and `pomona fallback show`"
+        ));
+    }
+    let obstacles = holders.iter().map(|holder| obstacle(&state, holder, now_s));
+    let mut obstacles = obstacles.collect::<Option<Vec<String>>>()?;
+    obstacles.truncate(MAX_NAMED_MACHINES);
+    Some(obstacles.join("; "))
+}
+
+/// Why a machine that has the model runs no batch work.
+fn obstacle(state: &ClusterState, holder: &Reported, now_s: u64) -> Option<String> {
+    let (node, name) = (holder.node, &holder.name);
+    if state.sheds(node) {
+        let cause = &state.offload.shed.get(&node)?.reason;
+        Some(format!("{name} sheds batch work: {cause}"))
+    } else if state.availability(node, now_s).is_draining() {
+        Some(format!("{name} is draining"))
+    } else {
+        let stalled = holder.stalled_for.filter(|stalled| *stalled >= NOTABLE_STALL)?;
+        Some(format!(
+            "{name} has had no time for batch work for {} s",
+            stalled.as_secs()
+        ))
+    }
+}
+
+fn daily_limit(state: &ClusterState, key: KeyId, model: Option<&ModelName>, now_s: u64) -> Option<String> {
+    let terms = &state.keys.keys.get(&key)?.terms;
+    let of_model = model.and_then(|model| Some((Some(model.clone()), terms.of_models.get(model)?)));
+    let mut accounts = std::iter::once((None, &terms.limits)).chain(of_model);
+    accounts.find_map(|(model, limits)| {
+        let limit = limits.tokens_per_day?;
+        let used = state.keys.spent.get(&Account { key, model })?.day(now_s).tokens;
+        (used.saturating_mul(100) >= limit.saturating_mul(NOTABLE_QUOTA_PERCENT)).then(|| {
+            format!(
+                "this key has used {used} of its {limit} tokens a day: lines that do not fit wait for the next day, or \
+                 for a higher limit"
+            )
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use pomona_common::policy::key::KeyRecord;
+    use pomona_common::policy::spending::Amount;
+    use pomona_keys::KeySecret;
+
+    use super::*;
+
+    #[test]
+    fn nearly_used_daily_limit_explains_a_wait_until_the_next_day() {
+        let (key, now_s) = (KeyId::from_bits(1), 600);
+        let mut record = KeyRecord::new("night", KeySecret::new(key, 7).hash(), 0);
+        record.terms.limits.tokens_per_day = Some(1000);
+        let mut state = ClusterState::default();
+        state.keys.keys.insert(key, record);
+        for (tokens, is_explained) in [(500, false), (480, true)] {
+            let windows = state.keys.spent.entry(Account { key, model: None }).or_default();
+            windows.add(now_s, now_s, Amount { requests: 1, tokens });
+            assert_eq!(daily_limit(&state, key, None, now_s).is_some(), is_explained);
+        }
+        assert_eq!(daily_limit(&state, key, None, now_s + 86_400), None);
+    }
+}
