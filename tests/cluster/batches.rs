@@ -20,9 +20,9 @@ const MIN_KILLS: usize = 3;
 const JOB_TIME: Duration = Duration::from_secs(55);
 
 const ECHO_LINES: usize = 20_000;
-/// A line takes a quarter of a second, whatever the machine's speed.
+/// A line takes a fifth of a second, whatever the machine's speed.
 const ECHO: &str = "echo:50";
-const ECHO_TOKENS: u32 = 5;
+const ECHO_TOKENS: u32 = 4;
 const REAL_LINES: usize = 200;
 
 /// Three coordinators and nodes in the rack.

@@ -155,7 +155,25 @@ fn start_released(released: &Path) -> ([Machine; 3], [Machine; 3]) {
     eventually("all have the model", SOON, || {
         holders(&coordinators[0], MODEL) == 3
     });
+    if released != programs() {
+        updated_node_refuses_batches(&coordinators[0], released);
+    }
     (coordinators, nodes)
+}
+
+fn updated_node_refuses_batches(coordinator: &Machine, released: &Path) {
+    let mut node = Machine::empty();
+    node.install(released.to_owned());
+    join(coordinator, &node, "laptop", Some(&coordinator.quic()));
+    node.install(programs());
+    node.start_node("none");
+    let client = Client {
+        port: node.node,
+        key: "none",
+    };
+    eventually("it names the old coordinators", SOON, || {
+        client.try_upload(b"{}").1["error"]["code"] == "coordinator_too_old"
+    });
 }
 
 /// Asserts that every answer is complete, and equal to its client's first one.

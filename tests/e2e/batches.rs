@@ -6,7 +6,7 @@ mod failover;
 
 use pomona_common::ModelTask;
 use pomona_tests::batches::{
-    CHAT, Client, assert_billed_once, blobs, create_key, has_ended, input, succeeded, text_of, tokens_of,
+    CHAT, Client, assert_billed_once, blobs, create_key, input, succeeded, text_of, tokens_of,
 };
 use pomona_tests::{MODEL, Machine, SOON, eventually, greedy, installed, python, root};
 use serde_json::{Value, json};
@@ -87,7 +87,7 @@ fn keys_see_their_own_jobs_and_pay_once_within_their_limits() {
     assert_eq!(elsewhere.complete_output(&id, 30), output);
 
     assert!(!blobs(&machine).is_empty());
-    limit_holds_a_job_back(&machine);
+    limit_holds_a_job_back(&machine, tokens_of(&output[10..11]));
     // Revoking deletes a key's files.
     for name in ["owner", "limited"] {
         machine.json(&["key", "revoke", name]);
@@ -119,21 +119,30 @@ fn assert_hidden(stranger: Client<'_>, batch: &Value) {
     }
 }
 
-fn limit_holds_a_job_back(machine: &Machine) {
-    let key = &create_key(machine, "limited", &["--limit", "tokens_per_day=400"]);
+/// All chats with a number of two digits take `line_tokens`.
+fn limit_holds_a_job_back(machine: &Machine, line_tokens: u64) {
+    let limit = 40 * line_tokens + line_tokens / 2;
+    let key = &create_key(
+        machine,
+        "limited",
+        &["--limit", &format!("tokens_per_day={limit}")],
+    );
     let client = Client {
         port: machine.coordinator,
         key,
     };
     client.wait_ready();
-    let id = client.submit(&input((0..30).map(chat)));
+    let id = client.submit(&input((10..70).map(chat)));
     let waiting = client.wait_for(&id, |batch| {
         succeeded(batch) > 0 && batch["pomona"]["waiting"].is_string()
     });
-    assert!(!has_ended(&waiting), "{waiting}");
+    assert!(
+        waiting["pomona"]["waiting"].to_string().contains("key"),
+        "{waiting}"
+    );
     let batch = client.cancel(&id);
     let [output, errors] = ["output_file_id", "error_file_id"].map(|file| client.lines(&batch[file]));
-    assert_eq!(output.len() + errors.len(), 30);
-    assert!(tokens_of(&output) <= 400, "{batch}");
+    assert_eq!(output.len() + errors.len(), 60);
+    assert!(tokens_of(&output) <= limit, "{batch}");
     assert_billed_once(machine, "limited", &output);
 }

@@ -24,6 +24,7 @@ fn recorded_bodies_are_answered(cluster: &Cluster) {
     let refused = [
         ("codex-image.json", 400),
         ("langchain-embeddings.json", 400),
+        // It names a file that was never uploaded.
         ("openai-python-batches.json", 404),
         ("openai-python-embeddings.json", 400),
     ];

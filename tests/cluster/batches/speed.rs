@@ -58,9 +58,10 @@ pub(super) fn measure(coordinator: &Machine, nodes: &[Machine]) -> Speed {
         port: coordinator.coordinator,
         key: "none",
     };
-    let slots = nodes.len() * EngineKnobs::default().batch.max_slots as usize;
+    // As many wait as run, so that no slot is ever free.
+    let connections = 2 * nodes.len() * EngineKnobs::default().batch.max_slots as usize;
     // Warms up each engine.
-    send_all(client, 0..slots, slots);
+    send_all(client, 0..connections / 2, connections);
     let idle = Vec::from_iter(ask_for(&nodes[0], IDLE).into_iter().map(|(_, seconds)| seconds));
     let (mut job, mut direct) = (Rounds::default(), Rounds::default());
     // In this order, a drift of the machine's speed cancels out.
@@ -73,7 +74,7 @@ pub(super) fn measure(coordinator: &Machine, nodes: &[Machine]) -> Speed {
                 client.complete_output(&client.submit(&file), LINES);
             }),
             false => direct.add(&nodes[0], first..first + LINES, |numbers| {
-                send_all(client, numbers, slots)
+                send_all(client, numbers, connections)
             }),
         }
     }

@@ -87,7 +87,7 @@ fn bad_lines(client: Client<'_>) {
     let (first, second) = good.trim_end().split_once('\n').unwrap();
     for (line, cause) in [
         (second[..second.len() - 9].to_owned(), "JSON"),
-        (first.to_owned(), "line 1"),
+        (first.to_owned(), "lines 1 and 3"),
         (second.replace("custom_id", "id"), "custom_id"),
         (second.replace("chat/completions", "embeddings"), "url"),
         (

@@ -114,7 +114,7 @@ fn detached_jobs(machine: &Machine, folder: &Path) {
     let long = detach("long.jsonl", input(vec![greedy("Go on", LONG_ANSWER); 500]));
     let listed = run(&["list"], 0);
     assert!(
-        listed.contains("short.jsonl") || listed.contains(&short[..12]),
+        listed.contains("short.jsonl") && listed.contains(&short),
         "{listed}"
     );
     let listed: Value = run(&["list", "--json"], 0).parse().unwrap();

@@ -13,7 +13,7 @@ use crate::offload::{is_loaded, node};
 const PROMPT: &str = "Confidential-prompt";
 const KEY_NAME: &str = "night-shift";
 /// Lines take a second each, whatever the machine's speed.
-const LINES: usize = 200;
+const LINES: usize = 240;
 const ENGINE: &str = "echo:100";
 const TOKENS: u32 = 10;
 
@@ -67,20 +67,36 @@ fn job_survives_its_leader_and_a_holder_and_is_billed_once() {
     });
     for coordinator in &coordinators {
         assert_billed_once(coordinator, KEY_NAME, &output);
-        assert!(
-            stores(coordinator, "coordinator", KEY_NAME),
-            "the search misses the state"
-        );
-        for content in [PROMPT, "request-199"] {
-            assert!(!stores(coordinator, "coordinator", content) && !coordinator.log().contains(content));
-        }
+        assert_stores_no_content(coordinator);
     }
     let machines = survivor.batch(&id)["pomona"]["machines"].to_string();
     assert!(
         machines.contains("mini") && machines.contains("hired"),
         "{machines}"
     );
+    assert_refused(rented.node, (403, "rented_endpoint"));
     assert!(!rented.path("blobs").exists(), "{:?}", blobs(&rented));
+    coordinators.iter_mut().for_each(Machine::kill);
+    assert_refused(rack.node, (503, "no_coordinator"));
+}
+
+fn assert_stores_no_content(coordinator: &Machine) {
+    assert!(
+        stores(coordinator, "coordinator", KEY_NAME),
+        "the search misses the state"
+    );
+    for content in [PROMPT, "request-199"] {
+        assert!(!stores(coordinator, "coordinator", content) && !coordinator.log().contains(content));
+    }
+}
+
+fn assert_refused(port: u16, expected: (u16, &str)) {
+    let (status, answer) = Client { port, key: "none" }.try_upload(b"{}");
+    assert_eq!(
+        (status, answer["error"]["code"].as_str().unwrap_or_default()),
+        expected,
+        "{answer}"
+    );
 }
 
 fn is_loaded_again(coordinator: &Machine) -> bool {
