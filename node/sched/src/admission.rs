@@ -14,6 +14,10 @@ use crate::sequence::{Phase, RESUMED_QUEUE_KEY, Sequence, SequenceId};
 
 /// Longest wait of a long prompt for memory. The answer of another agent can hold it for many minutes.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(3600);
+/// Shortest common prefix for which a batch sequence waits, in tokens.
+const AWAITED_PREFIX_TOKENS: u32 = 256;
+/// A shorter rest of that prefix is computed again, so that short prompts still enter together.
+const AWAITED_REST_TOKENS: u32 = 64;
 
 /// A sequence that got a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,6 +50,9 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
             if scheduler.sequence_counts(Some(class), None).running >= paced.class(class).max_slots {
                 // The limit of this class does not block the others.
                 break;
+            }
+            if class == Class::Batch && waits_for_prefix(scheduler, id) {
+                continue;
             }
             let Some(size) = row_size(scheduler, id) else {
                 continue;
@@ -106,6 +113,25 @@ pub(crate) fn window_left(scheduler: &Scheduler, class: Class, now: Duration) ->
 
 fn batch_is_running(scheduler: &Scheduler, class: Class, model: &ModelName) -> bool {
     scheduler.sequence_counts(Some(class), Some(model)).running > 0
+}
+
+/// Whether a running batch sequence is about to prefill a prefix of this one. Requests that arrive together with one
+/// system prompt would otherwise compute it in every slot.
+fn waits_for_prefix(scheduler: &Scheduler, id: SequenceId) -> bool {
+    let sequence = &scheduler.sequences[&id];
+    let is_new = sequence.admitted == 0 && sequence.queue_key != RESUMED_QUEUE_KEY;
+    let is_prefilling_it = |other: &Sequence| {
+        let Some(done) = other.prefilled() else {
+            return false;
+        };
+        // A nearer checkpoint is awaited too: recurrent states can be copied only there.
+        let end = done + other.readable(done).min(AWAITED_REST_TOKENS);
+        let prefix = other.tokens.get(..end.max(AWAITED_PREFIX_TOKENS) as usize);
+        other.class == Class::Batch
+            && (&other.model, other.caching.salt) == (&sequence.model, sequence.caching.salt)
+            && prefix.is_some_and(|prefix| sequence.tokens.starts_with(prefix))
+    };
+    is_new && !sequence.caching.scores_prompt && scheduler.running().any(|(_, other)| is_prefilling_it(other))
 }
 
 /// Size of the row that a waiting sequence needs; `None` if it exceeds the usable context.

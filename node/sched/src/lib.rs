@@ -31,6 +31,7 @@
 //! **Admission** reserves a row for the prompt and the next 1,024 tokens. An answer that fills its row is cached, and
 //! continued in a larger one before anything else is admitted. When a more urgent class needs their slot or memory,
 //! batch sequences return to the queue; they lose no token. Small sequences overtake one that waits for memory.
+//! A batch sequence waits while another one prefills a long prefix that they share, and then copies it.
 //!
 //! **Drafts.** A step in which all rows decode may also feed tokens that an n-gram lookup or the model's drafter
 //! expects ([`Scheduler::add_drafts`]). It is sliced like any other of its tier, and no wider than a short prompt. The

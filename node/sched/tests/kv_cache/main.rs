@@ -153,6 +153,25 @@ fn a_cancelled_prefill_is_kept_even_in_the_middle_of_a_step() {
 }
 
 #[test]
+fn batch_requests_that_arrive_together_share_the_prefill_of_their_prefix() {
+    let (prefix, own, requests) = (2000, 500, 10);
+    // Without checkpoints in the first row, the second request computes the prefix again.
+    for (cost, prefills) in [(ATTENTION, 1), (RECURRENT, 2), (WINDOWED, 2)] {
+        let mut world = world_for(cost, 200_000);
+        let submit = |token| {
+            let tokens = [vec![2; prefix], vec![token; own]].concat();
+            world.submit(Class::Batch, &tokens, &[], 50).unwrap()
+        };
+        let ids: Vec<_> = (10..).take(requests).map(submit).collect();
+        for id in ids {
+            world.finish(id);
+        }
+        let most = prefills * prefix + requests * (own + 64);
+        assert!(world.prefilled <= most as u64, "{cost:?}: {:?}", world.cached);
+    }
+}
+
+#[test]
 fn preemption_frees_only_the_required_part_of_a_prefill() {
     let mut world = world_for(ATTENTION, 65_536);
     let batch = world.submit(Class::Batch, &[2; 50_000], &[], 3).unwrap();
