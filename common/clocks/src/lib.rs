@@ -9,12 +9,14 @@
 //! is to have slept.
 #![forbid(unsafe_code)]
 
+mod awake;
 mod sleep;
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+pub use awake::keep_awake;
 pub use sleep::{SleepWatch, next_wake};
 
 /// Readings no further apart count as one moment.
