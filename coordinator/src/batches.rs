@@ -1,6 +1,7 @@
 //! Durable batch jobs: their HTTP routes on every coordinator, and their runner on the leader.
 
 mod http;
+pub(crate) mod run;
 pub(crate) mod waiting;
 
 use std::sync::Arc;

@@ -268,6 +268,7 @@ impl Coordinator {
         let blobs = Blobs::new(replica.clone(), peers.clone(), sessions.clone());
         tasks.spawn(blobs.clone().run(stop.clone()));
         batches::serve(&backend, &blobs, tasks, stop.clone());
+        batches::run::start(&backend, &blobs, &peers, tasks, stop);
         let audit = Chain::changes(&config.state, authority.cluster());
         let spills = Chain::spills(&config.state, authority.cluster());
         for chain in [&audit, &spills] {

@@ -22,6 +22,8 @@ const MAX_MESSAGE_BYTES: usize = limits::RAFT_SNAPSHOT_BYTES;
 
 /// A kind of call that is not Raft's: it reads the ledger. Older coordinators reset its stream.
 pub(crate) const LEDGER_CODE: u8 = 64;
+/// Adds the usage records of a batch job to the ledger.
+pub(crate) const RECORDS_CODE: u8 = 80;
 
 /// Calls the coordinator at the other end.
 pub(crate) async fn call(session: &Session, code: u8, body: &[u8]) -> Result<Vec<u8>, LinkError> {
@@ -86,6 +88,9 @@ async fn answer(
         LEDGER_CODE => read_ledger(ledger, &body)
             .await
             .map_err(|error| error.to_string()),
+        RECORDS_CODE => add_records(ledger, &body)
+            .await
+            .map_err(|error| error.to_string()),
         code => replica
             .serve(kind(code).ok_or_else(bad)?, &body)
             .await
@@ -100,6 +105,12 @@ async fn read_ledger(ledger: AsyncLedger, cursors: &[u8]) -> std::io::Result<Vec
     let cursors = serde_json::from_slice(cursors)?;
     let pages = ledger.call(move |ledger| Ok(serde_json::to_vec(&ledger.read_after(&cursors)?)?));
     tokio::time::timeout(CALL_TIMEOUT, pages).await?
+}
+
+async fn add_records(ledger: AsyncLedger, records: &[u8]) -> std::io::Result<Vec<u8>> {
+    let records = serde_json::from_slice(records)?;
+    let added = ledger.call(move |ledger| ledger.add_records(records).map(|()| Vec::new()));
+    tokio::time::timeout(CALL_TIMEOUT, added).await?
 }
 
 fn kind(byte: u8) -> Option<RpcKind> {

@@ -100,6 +100,16 @@ impl OpenBook {
     }
 }
 
+/// The lines that are valid records, each with its time in seconds since 1970.
+fn dated(lines: Vec<String>, knows_keys: bool) -> Vec<(u64, String)> {
+    let records = lines.into_iter().filter_map(|line| {
+        let record = serde_json::from_str::<Record>(&line).ok()?;
+        let is_valid = (knows_keys || record.key.is_none()) && !line.contains('\n');
+        is_valid.then_some((record.at_ms / 1000, line))
+    });
+    records.collect()
+}
+
 impl Ledger {
     /// `own_usage` is the journal of this coordinator's endpoint.
     pub fn new(folder: PathBuf, own_usage: PathBuf) -> Self {
@@ -148,7 +158,7 @@ impl Ledger {
     }
 
     /// Files a page of an endpoint's journal by month. Lines that a crash has cut are no records, and are skipped.
-    pub fn add_usage(&self, source: &Source, mut page: Page) -> io::Result<()> {
+    pub fn add_usage(&self, source: &Source, page: Page) -> io::Result<()> {
         // Facts have no size limit, so rented machines may not add any at will.
         if source.knows_keys && !page.losses.is_empty() {
             self.add_facts(&Fact::of_losses(&source.name, &page.losses))?;
@@ -156,29 +166,34 @@ impl Ledger {
         if page.lines.is_empty() {
             return Ok(());
         }
+        let records = dated(page.lines, source.knows_keys);
+        // A record that a peer has brought shows that the peer read on in time.
+        if let Some((at_s, line)) = records.first().filter(|_| page.follows_gap)
+            && self.add(Book::Usage(Month::of(*at_s)), std::slice::from_ref(line))? > 0
+        {
+            self.add_facts(&[Fact::Gap {
+                name: source.name.clone(),
+                at_s: *at_s,
+            }])?;
+        }
+        self.add_by_month(records)?;
+        self.advance(source.origin, USAGE.into(), page.cursor)
+    }
+
+    /// Files usage records that are in no endpoint's journal, such as those of batch jobs.
+    pub fn add_records(&self, lines: Vec<String>) -> io::Result<()> {
+        self.add_by_month(dated(lines, true))
+    }
+
+    fn add_by_month(&self, records: Vec<(u64, String)>) -> io::Result<()> {
         let mut months: BTreeMap<Month, Vec<String>> = BTreeMap::new();
-        for line in page.lines {
-            if let Ok(record) = serde_json::from_str::<Record>(&line)
-                && (source.knows_keys || record.key.is_none())
-                && !line.contains('\n')
-            {
-                let at_s = record.at_ms / 1000;
-                // A record that a peer has brought shows that the peer read on in time.
-                if std::mem::take(&mut page.follows_gap)
-                    && self.add(Book::Usage(Month::of(at_s)), std::slice::from_ref(&line))? > 0
-                {
-                    self.add_facts(&[Fact::Gap {
-                        name: source.name.clone(),
-                        at_s,
-                    }])?;
-                }
-                months.entry(Month::of(at_s)).or_default().push(line);
-            }
+        for (at_s, line) in records {
+            months.entry(Month::of(at_s)).or_default().push(line);
         }
         for (month, lines) in months {
             self.add(Book::Usage(month), &lines)?;
         }
-        self.advance(source.origin, USAGE.into(), page.cursor)
+        Ok(())
     }
 
     /// Files all new records of this coordinator's own endpoint.

@@ -59,6 +59,22 @@ fn december(ledger: &Ledger) -> Summary {
         .unwrap()
 }
 
+#[test]
+fn records_of_a_batch_count_once_when_two_leaders_add_them() {
+    let root = tempfile::tempdir().unwrap();
+    let [old, new] = ["a", "b"].map(|name| open(root.path().join(name)));
+    let lines = [1, 10, 100].map(|tokens| record(DECEMBER_S, tokens).to_string());
+    old.add_records(lines[..2].to_vec()).unwrap();
+    new.add_records(lines.to_vec()).unwrap();
+    new.add_records(lines.to_vec()).unwrap();
+    copy(&old, &new);
+    copy(&new, &old);
+    for ledger in [old, new] {
+        let total = december(&ledger).total;
+        assert_eq!((total.requests, total.tokens.completion), (3, 111));
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 40, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 

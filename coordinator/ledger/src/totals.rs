@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pomona_common::quantile::nearest_rank;
-use pomona_common::{Class, ModelName, Money};
+use pomona_common::{Class, ModelName, Money, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::records::{AnswerRecord, Record};
@@ -48,6 +48,23 @@ pub struct Totals {
     pub engine_ms: Option<f64>,
     /// `None` if a cloud answered that has no configured price.
     pub cloud_cost: Option<Money>,
+}
+
+impl Record {
+    /// Sums up its answers as a report does, without the cost of clouds.
+    pub fn totals(&self, is_rented: impl Fn(NodeId) -> bool) -> Totals {
+        let mut sum = Accumulator::default();
+        for answer in &self.answers {
+            sum.add_answer(self, answer, None, answer.node.is_some_and(&is_rented));
+        }
+        sum.totals
+    }
+
+    /// The node that a report counts the request for.
+    pub fn node(&self) -> Option<NodeId> {
+        let answer = self.answers.first();
+        answer.and_then(|answer| answer.node).or(self.first_node)
+    }
 }
 
 #[derive(Debug)]

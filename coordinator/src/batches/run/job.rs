@@ -1,0 +1,72 @@
+//! Takes one job to its end, and starts it again from the replicated state after an error.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pomona_clocks::wall_s;
+use pomona_common::BatchId;
+use pomona_decide::JobOutcome;
+use tokio::time::{sleep, timeout};
+
+use super::context::{Context, RunError};
+use super::lines::Lines;
+use super::recorder::Recorder;
+use super::results;
+use super::schedule::{due_outcome, outcome_without_results};
+use crate::blobs::BlobError;
+
+const INITIAL_PAUSE: Duration = Duration::from_millis(500);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+
+pub(super) async fn run(context: Arc<Context>, id: BatchId) {
+    let (mut pause, mut sealed) = (INITIAL_PAUSE, 0);
+    while let Err(error) = Box::pin(attempt(&context, id)).await {
+        let Some(job) = context.job(id) else {
+            return;
+        };
+        if matches!(error, RunError::Blob(_))
+            && let Some(outcome) = outcome_without_results(&job, &error.to_string(), wall_s())
+            && results::end(&context, (id, &job), outcome, [None, None])
+                .await
+                .is_ok()
+        {
+            return;
+        }
+        if std::mem::replace(&mut sealed, job.sealed) != job.sealed {
+            pause = INITIAL_PAUSE;
+        }
+        let batch = id.public(job.spec.dialect);
+        tracing::warn!(batch, %error, retry_in = ?pause, "a batch is paused");
+        // A cancellation or the expiry ends the pause.
+        let due = due_outcome(&job, wall_s());
+        let changed = async {
+            while context
+                .job(id)
+                .is_some_and(|job| due_outcome(&job, wall_s()) == due)
+            {
+                sleep(INITIAL_PAUSE).await;
+            }
+        };
+        let _ = timeout(pause, changed).await;
+        pause = (pause * 2).min(MAX_PAUSE);
+    }
+}
+
+async fn attempt(context: &Arc<Context>, id: BatchId) -> Result<(), RunError> {
+    // A new leader may not have applied its predecessor's last segment yet.
+    context.replica().read().await?;
+    let Some(job) = context.job(id) else {
+        return Ok(());
+    };
+    let mut recorder = Recorder::new(context, id, &job)?;
+    let failure = match due_outcome(&job, wall_s()) {
+        Some(_) => None,
+        None => match Lines::load(context, id, &job).await {
+            Err(RunError::Blob(BlobError::Lost)) => Some(results::lost_outcome()),
+            lines => lines?.send(&mut recorder).await?.map(JobOutcome::Failed),
+        },
+    };
+    let job = recorder.close().await?;
+    let outcome = failure.or_else(|| due_outcome(&job, wall_s()));
+    results::finish(context, (id, &job), outcome.ok_or(RunError::Outdated)?).await
+}

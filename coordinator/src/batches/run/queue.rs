@@ -1,0 +1,225 @@
+//! The lines of a job that have no result yet, in the order in which they start. Times are of one clock.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use pomona_common::limits;
+
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+/// Short enough to notice a free slot or a new quota window soon.
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
+/// Time for an engine to restart.
+const INTERRUPTED_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Line {
+    pub(super) index: u32,
+    /// Index of its model among those of the job.
+    pub(super) model: usize,
+    interruptions: u32,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    /// Lines by model. None of the inner queues is empty.
+    models: VecDeque<VecDeque<Line>>,
+    /// Interrupted lines, with the earliest time of their next attempt. They run one at a time, so that a line that
+    /// crashes engines does not use up the attempts of its neighbours.
+    interrupted: VecDeque<(Duration, Line)>,
+    is_retry_running: bool,
+    backoff: Duration,
+    held_until: Duration,
+}
+
+impl Queue {
+    /// Takes indexes of lines with their models, those of one model together.
+    pub(super) fn new(lines: impl Iterator<Item = (u32, usize)>) -> Self {
+        let mut queue = Self::default();
+        for (index, model) in lines {
+            let line = Line {
+                index,
+                model,
+                interruptions: 0,
+            };
+            match queue.models.back_mut() {
+                Some(lines) if lines[0].model == model => lines.push_back(line),
+                _ => queue.models.push_back([line].into()),
+            }
+        }
+        queue
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.models.is_empty() && self.interrupted.is_empty()
+    }
+
+    /// Whether the job backs off after a refusal.
+    pub(super) fn is_held(&self, now: Duration) -> bool {
+        now < self.held_until
+    }
+
+    /// Ends the back-off, as when a node has joined.
+    pub(super) fn resume(&mut self) {
+        (self.backoff, self.held_until) = (Duration::ZERO, Duration::ZERO);
+    }
+
+    pub(super) fn peek(&self, now: Duration) -> Option<Line> {
+        match self.interrupted.front() {
+            Some(&(due, line)) if due <= now && !self.is_retry_running => Some(line),
+            _ => self.models.front().map(|lines| lines[0]),
+        }
+    }
+
+    pub(super) fn pop(&mut self, now: Duration) -> Option<Line> {
+        let line = self.peek(now)?;
+        if line.interruptions > 0 {
+            self.interrupted.pop_front();
+            self.is_retry_running = true;
+        } else if let Some(lines) = self.models.front_mut().filter(|lines| lines.len() > 1) {
+            lines.pop_front();
+        } else {
+            self.models.pop_front();
+        }
+        Some(line)
+    }
+
+    pub(super) fn on_done(&mut self, line: Line) {
+        self.is_retry_running &= line.interruptions == 0;
+        self.backoff = Duration::ZERO;
+    }
+
+    /// Returns a line that was refused through no fault of its own, and backs off for at least `after`, within bounds.
+    pub(super) fn on_refused(&mut self, line: Line, after: Duration, now: Duration) {
+        // Lines that were sent together count as one refusal.
+        if !self.is_held(now) {
+            self.backoff = (self.backoff * 2).clamp(INITIAL_BACKOFF, MAX_BACKOFF);
+            self.held_until = now + self.backoff.max(after).min(MAX_BACKOFF);
+        }
+        if line.interruptions > 0 {
+            self.is_retry_running = false;
+            self.interrupted
+                .push_back((self.held_until + INTERRUPTED_DELAY, line));
+        } else if let Some(lines) = self.models.iter_mut().find(|lines| lines[0].model == line.model) {
+            lines.push_front(line);
+        } else {
+            self.models.push_front([line].into());
+        }
+    }
+
+    /// Lets the lines of other models go before those of one that is not loaded.
+    pub(super) fn postpone(&mut self, model: usize) {
+        if self.models.front().is_some_and(|lines| lines[0].model == model) {
+            self.models.rotate_left(1);
+        }
+    }
+
+    /// Returns a line that lost its engine or stalled. `false` if it has had all its attempts.
+    pub(super) fn on_interrupted(&mut self, mut line: Line, now: Duration) -> bool {
+        self.is_retry_running &= line.interruptions == 0;
+        line.interruptions += 1;
+        let is_retried = line.interruptions < limits::JOB_LINE_ATTEMPTS;
+        if is_retried {
+            self.interrupted.push_back((now + INTERRUPTED_DELAY, line));
+        }
+        is_retried
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    const START: Duration = Duration::ZERO;
+
+    fn pop_all(queue: &mut Queue, now: Duration) -> Vec<Line> {
+        std::iter::from_fn(|| queue.pop(now)).collect()
+    }
+
+    #[test]
+    fn refusals_double_the_backoff_once_per_round() {
+        let (mut queue, mut now) = (Queue::new((0..5).map(|index| (index, 0))), START);
+        for expected_ms in [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000] {
+            for line in pop_all(&mut queue, now) {
+                queue.on_refused(line, Duration::ZERO, now);
+            }
+            now += Duration::from_millis(expected_ms);
+            assert!(queue.is_held(now - Duration::from_millis(1)) && !queue.is_held(now));
+        }
+        let lines = pop_all(&mut queue, now);
+        assert_eq!(lines.len(), 5);
+        queue.on_done(lines[0]);
+        queue.on_refused(lines[1], Duration::from_secs(2), now);
+        assert_eq!(queue.held_until, now + Duration::from_secs(2));
+        queue.resume();
+        assert!(!queue.is_held(now));
+    }
+
+    #[test]
+    fn a_model_that_is_not_loaded_does_not_block_the_others() {
+        let mut queue = Queue::new([(0, 0), (1, 0), (2, 1)].into_iter());
+        for line in [queue.pop(START).unwrap(), queue.pop(START).unwrap()] {
+            queue.on_refused(line, Duration::ZERO, START);
+            queue.postpone(line.model);
+        }
+        let models: Vec<usize> = pop_all(&mut queue, START).iter().map(|line| line.model).collect();
+        assert_eq!(models, [1, 0, 0]);
+    }
+
+    #[test]
+    fn a_line_that_crashes_engines_fails_alone() {
+        let (mut queue, mut now) = (Queue::new((0..10).map(|index| (index, 0))), START);
+        let (mut failed, mut crashes) = (Vec::new(), 0);
+        for _ in 0..30 {
+            let running = pop_all(&mut queue, now);
+            let is_crash = running.iter().any(|line| line.index == 4);
+            crashes += u32::from(is_crash);
+            for line in running {
+                if !is_crash {
+                    queue.on_done(line);
+                } else if !queue.on_interrupted(line, now) {
+                    failed.push(line.index);
+                }
+            }
+            now += INTERRUPTED_DELAY;
+        }
+        assert!(queue.is_empty());
+        assert_eq!((failed, crashes), (vec![4], limits::JOB_LINE_ATTEMPTS));
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 100, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn every_line_ends_exactly_once(events in prop::collection::vec((0..4u8, 0..6usize), 0..200)) {
+            let mut queue = Queue::new((0..30).map(|index| (index, index as usize / 10)));
+            let (mut running, mut ended, mut now) = (Vec::new(), Vec::new(), START);
+            for (event, which) in events.into_iter().chain([(0, 0); 100]) {
+                now += MAX_BACKOFF;
+                let room = 6 - running.len();
+                running.extend(std::iter::from_fn(|| queue.pop(now)).take(room));
+                let Some(at) = which.checked_rem(running.len()) else {
+                    continue;
+                };
+                let line = running.remove(at);
+                match event {
+                    0 => {
+                        queue.on_done(line);
+                        ended.push(line.index);
+                    }
+                    1 => ended.extend((!queue.on_interrupted(line, now)).then_some(line.index)),
+                    2 => queue.on_refused(line, Duration::ZERO, now),
+                    _ => {
+                        queue.on_refused(line, Duration::ZERO, now);
+                        queue.postpone(line.model);
+                    }
+                }
+            }
+            ended.sort_unstable();
+            prop_assert_eq!(ended, Vec::from_iter(0..30u32));
+            prop_assert!(queue.is_empty());
+        }
+    }
+}

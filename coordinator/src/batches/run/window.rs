@@ -1,0 +1,109 @@
+//! Sizes the window of lines in flight by the batch slots of the nodes.
+
+use std::sync::atomic::Ordering;
+
+use pomona_clocks::wall_s;
+use pomona_common::policy::key::KeyTerms;
+use pomona_common::{BatchOwner, Class, ModelName};
+use pomona_decide::ClusterState;
+
+use super::shares::{Demand, Destination};
+use crate::sessions::Sessions;
+
+/// A node that has the model loaded.
+#[derive(Debug, Clone, Copy)]
+enum Capacity {
+    /// It takes new lines, and has this many batch slots.
+    Open(u32),
+    /// It takes none, and still holds this many.
+    Closed(u32),
+}
+
+/// Half as many lines as a node has slots wait in its queue: a slot is refilled at once, and other clients' batch
+/// requests wait behind few lines. Lines on a closed node must not use up the windows of others. Without any node, one
+/// line is sent, so that the planner sees the demand.
+fn window(nodes: impl Iterator<Item = Capacity>) -> u32 {
+    let lines = nodes.map(|node| match node {
+        Capacity::Open(slots) => slots.saturating_add(slots.div_ceil(2)),
+        Capacity::Closed(held) => held,
+    });
+    lines.fold(0, u32::saturating_add).max(1)
+}
+
+/// Leaves one of a key's concurrent requests to its other clients.
+fn owner_limit(terms: &KeyTerms, model: Option<&ModelName>) -> u32 {
+    let of_model = model.and_then(|model| terms.of_models.get(model)?.concurrency);
+    let limit = terms.limits.concurrency.into_iter().chain(of_model).min();
+    limit.map_or(u32::MAX, |limit| limit.saturating_sub(1).max(1))
+}
+
+fn capacities(state: &ClusterState, sessions: &Sessions, destination: &Destination) -> Vec<Capacity> {
+    let (list, now_s) = (state.fallback(Class::Batch), wall_s());
+    let nodes = sessions.all().into_iter().filter_map(|(id, connected)| {
+        let model = destination.model.as_ref()?;
+        state.rank(&list, (model, &destination.pools), id)?;
+        let (_, report) = connected.report()?;
+        let engine = report.engine.as_ref();
+        let engine = engine.filter(|engine| engine.models.contains_key(model))?;
+        let is_closed = state.shedding(id).shed_level.sheds(Class::Batch)
+            || state.availability(id, now_s).is_draining()
+            || connected.report_age().is_late()
+            || engine.knobs.batch.is_paused();
+        let batch = engine.classes.get(&Class::Batch);
+        let reported = batch.map_or(0, |batch| batch.running.saturating_add(batch.waiting));
+        Some(match is_closed {
+            true => Capacity::Closed(reported.min(connected.in_flight.load(Ordering::Relaxed))),
+            false => Capacity::Open(engine.knobs.batch.max_slots),
+        })
+    });
+    nodes.collect()
+}
+
+/// The demand for one line, under the present terms of its key and the latest reports.
+pub(super) fn demand(
+    state: &ClusterState,
+    sessions: &Sessions,
+    owner: BatchOwner,
+    model: Option<ModelName>,
+    bytes: u64,
+) -> Demand {
+    let terms = owner
+        .key()
+        .and_then(|key| Some(&state.keys.keys.get(&key)?.terms));
+    let destination = Destination {
+        model,
+        pools: terms.map(KeyTerms::reach).unwrap_or_default(),
+    };
+    Demand {
+        owner,
+        window: window(capacities(state, sessions, &destination).into_iter()),
+        owner_limit: terms.map_or(u32::MAX, |terms| owner_limit(terms, destination.model.as_ref())),
+        destination,
+        bytes,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Capacity::{Closed, Open};
+    use super::*;
+
+    #[test]
+    fn the_window_follows_open_slots_and_held_lines() {
+        let of = |nodes: &[Capacity]| window(nodes.iter().copied());
+        assert_eq!(of(&[]), 1);
+        assert_eq!(of(&[Open(10), Open(1)]), 17);
+        assert_eq!(of(&[Open(10), Closed(0)]), 15);
+        assert_eq!(of(&[Open(10), Closed(4)]), 19);
+    }
+
+    #[test]
+    fn a_key_keeps_one_request_for_other_clients() {
+        let (mut terms, model) = (KeyTerms::default(), "m".parse::<ModelName>().unwrap());
+        assert_eq!(owner_limit(&terms, Some(&model)), u32::MAX);
+        terms.limits.concurrency = Some(8);
+        terms.of_models.entry(model.clone()).or_default().concurrency = Some(1);
+        assert_eq!(owner_limit(&terms, None), 7);
+        assert_eq!(owner_limit(&terms, Some(&model)), 1);
+    }
+}
