@@ -294,7 +294,11 @@ impl<'a> Delivery<'a> {
         client.patience = LONG_OUTAGE;
         let again = || format!("no answers are written; `pomona batch results {id}` tries again");
         let job = wait::until_ended(&client, job, self.progress).with_context(again)?;
-        job.check().with_context(|| format!("job {id} failed"))?;
+        if let Err(error) = job.check().with_context(|| format!("job {id} failed")) {
+            // It may have finished some rows before.
+            anyhow::ensure!(job.output_file_id.is_some(), error);
+            tables::complain(&error);
+        }
         let path = self.out.map_or_else(
             || unused_path(self.folder, job.file_name().unwrap_or(&format!("{id}.jsonl"))),
             Path::to_owned,
