@@ -9,7 +9,6 @@ use std::time::Duration;
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, Response};
 use pomona_common::{BatchEndpoint, Class, Failure, KeyId, ModelName, ModelTask, RequestId};
-use tokio::sync::oneshot;
 
 use crate::access::{Caller, LineSink, PendingCharge};
 use crate::backend::Backend;
@@ -93,19 +92,17 @@ fn requested_model(protocol: Protocol, body: &[u8]) -> Result<(String, ModelTask
     Ok((request.model, ModelTask::Chat))
 }
 
-/// Runs one line as `key`, and signals `first_token` once its prompt is computed. Dropping the future cancels the line,
-/// and leaves no charge.
+/// Runs one line as `key`. Dropping the future cancels the line, and leaves no charge.
 pub async fn run_line<B: Backend>(
     backend: &Arc<B>,
     key: Option<KeyId>,
     endpoint: BatchEndpoint,
     body: Vec<u8>,
-    first_token: Option<oneshot::Sender<()>>,
 ) -> LineOutcome {
     let Ok(owner) = backend.access().owner(key) else {
         return LineOutcome::KeyInvalid;
     };
-    let sink = LineSink::new(first_token);
+    let sink = LineSink::default();
     let caller = owner.for_line(sink.clone());
     let (head, body) = Box::pin(respond(backend, &caller, protocol(endpoint), body))
         .await

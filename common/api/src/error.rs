@@ -215,6 +215,13 @@ impl ErrorReply {
         if let Some(wait) = self.retry_after_s {
             headers.insert(header::RETRY_AFTER, HeaderValue::from(wait));
         }
+        // The SDKs retry every other 5xx, and would send a whole upload twice more.
+        if matches!(
+            self.status,
+            StatusCode::NOT_IMPLEMENTED | StatusCode::INSUFFICIENT_STORAGE
+        ) {
+            headers.insert("x-should-retry", HeaderValue::from_static("false"));
+        }
         if self.status == StatusCode::UNAUTHORIZED {
             headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }

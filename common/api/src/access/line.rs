@@ -6,7 +6,6 @@ use parking_lot::Mutex;
 use pomona_clocks::wall_s;
 use pomona_common::policy::spending::Spent;
 use pomona_keys::DeferredUsage;
-use tokio::sync::oneshot;
 
 use super::Access;
 
@@ -41,31 +40,16 @@ impl Drop for PendingCharge {
 }
 
 /// Takes the place of the usage log and of the meter's reports for one line. Clones share it.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct LineSink(Arc<Mutex<Collected>>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Collected {
-    first_token: Option<oneshot::Sender<()>>,
     record: Option<String>,
     charge: PendingCharge,
 }
 
 impl LineSink {
-    pub(crate) fn new(first_token: Option<oneshot::Sender<()>>) -> Self {
-        Self(Arc::new(Mutex::new(Collected {
-            first_token,
-            record: None,
-            charge: PendingCharge::default(),
-        })))
-    }
-
-    pub(crate) fn signal_first_token(&self) {
-        if let Some(signal) = self.0.lock().first_token.take() {
-            let _ = signal.send(());
-        }
-    }
-
     pub(crate) fn set_record(&self, record: Option<String>) {
         self.0.lock().record = record;
     }

@@ -1,12 +1,12 @@
 //! Lines of batch jobs: their class, their deferred usage, and which failures are retried.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use pomona_common::policy::key::{KeyHash, KeyLimits, KeyRecord, KeyTerms};
 use pomona_common::protocol::generation::Chunk;
 use pomona_common::{BatchEndpoint, Class, Failure, GenerationEvent, KeyId};
 use serde_json::{Value, json};
-use tokio::sync::oneshot;
 
 use super::{Script, Scripted, body, finished, scripted};
 use crate::request::Protocol;
@@ -45,7 +45,7 @@ fn chat() -> Vec<u8> {
 }
 
 async fn run_chat(backend: &Arc<Scripted>) -> LineOutcome {
-    run_line(backend, Some(KEY), BatchEndpoint::Chat, chat(), None).await
+    run_line(backend, Some(KEY), BatchEndpoint::Chat, chat()).await
 }
 
 fn done(outcome: LineOutcome) -> LineResult {
@@ -81,7 +81,7 @@ async fn a_line_is_batch_work_without_a_stream_whatever_its_body_and_key_say() {
     ] {
         let mut body = body(protocol, 300, true);
         body["service_tier"] = "priority".into();
-        let result = done(run_line(&backend, Some(KEY), endpoint, body.to_string().into(), None).await);
+        let result = done(run_line(&backend, Some(KEY), endpoint, body.to_string().into()).await);
         let text = String::from_utf8_lossy(&result.body);
         assert_eq!(result.status, 200, "{text}");
         assert!(serde_json::from_str::<Value>(&text).is_ok(), "{text}");
@@ -146,19 +146,15 @@ async fn a_failed_attempt_names_its_cause_and_leaves_no_usage() {
 }
 
 #[tokio::test]
-async fn a_line_signals_its_first_token_and_a_cancelled_one_leaves_no_charge() {
+async fn a_cancelled_line_leaves_no_charge() {
     let backend = with_key(Ok(script(None)), KeyTerms::default());
-    let (signal, first_token) = oneshot::channel();
-    let mut line = Box::pin(run_line(
-        &backend,
-        Some(KEY),
-        BatchEndpoint::Chat,
-        chat(),
-        Some(signal),
-    ));
-    tokio::select! {
-        outcome = &mut line => panic!("{outcome:?}"),
-        signalled = first_token => signalled.unwrap(),
+    let mut line = Box::pin(run_chat(&backend));
+    for _ in 0..6000 {
+        let polled = tokio::time::timeout(Duration::from_millis(5), &mut line).await;
+        assert!(polled.is_err(), "{polled:?}");
+        if tokens_today(&backend) > 0 {
+            break;
+        }
     }
     assert!(tokens_today(&backend) >= PROMPT_TOKENS);
     drop(line);

@@ -162,7 +162,7 @@ async fn a_batch_line_is_embedded_and_returns_its_record() {
         .to_string()
         .into_bytes();
     let endpoint = pomona_common::BatchEndpoint::Embeddings;
-    let outcome = crate::run_line(&Encoders::new(), None, endpoint, body, None).await;
+    let outcome = crate::run_line(&Encoders::new(), None, endpoint, body).await;
     let crate::LineOutcome::Done(result) = outcome else {
         panic!("{outcome:?}");
     };

@@ -79,9 +79,6 @@ impl Tally {
         if tokens > 0 {
             progress.last = self.info.began.elapsed();
             let last = progress.last;
-            if let (None, Some(line)) = (progress.first, &self.info.line) {
-                line.signal_first_token();
-            }
             progress.first.get_or_insert(last);
         }
         drop(progress);
