@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use pomona_common::policy::spending::IngressId;
-use pomona_common::{BatchId, BatchOwner, ModelName, Money, NodeId};
+use pomona_common::{BatchId, BatchOwner, ModelName, NodeId};
 use pomona_decide::{ClusterState, JobRecord};
 use pomona_ledger::Tokens;
 use serde::{Deserialize, Serialize};
@@ -47,8 +47,6 @@ pub struct ListedJob {
     pub own_joules: Option<f64>,
     /// Tokens of the lines that `joules` covers.
     pub metered_tokens: u64,
-    /// `None` if a cloud answered that has no configured price.
-    pub cloud_cost: Option<Money>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,7 +97,6 @@ fn listed(state: &ClusterState, id: BatchId, job: &JobRecord, waiting: Option<St
         joules: totals.joules,
         own_joules: totals.own_joules,
         metered_tokens: totals.metered_tokens,
-        cloud_cost: totals.known_cloud_cost(),
     }
 }
 
@@ -180,15 +177,12 @@ mod tests {
         }
         let totals = &mut state.batches.jobs.get_mut(&BatchId::from_bits(1)).unwrap().totals;
         totals.lines_by_node = [(laptop, 1), (mini, 3)].into();
-        totals.has_unpriced_cloud = true;
         let jobs = serde_json::to_value(list(&state, |_| None)).unwrap();
         for (pointer, expected) in [
             ("/0/id", json!(format!("msgbatch_{:032x}", 1))),
             ("/0/owner", json!("laptop")),
             ("/0/machines/0/name", json!("mini")),
             ("/0/joules", json!(null)),
-            ("/0/cloud_cost", json!(null)),
-            ("/1/cloud_cost", json!(0)),
             ("/1/error", json!("line 3: not JSON")),
         ] {
             assert_eq!(jobs.pointer(pointer), Some(&expected), "{pointer}");

@@ -146,15 +146,15 @@ def a_batch_shows_its_progress_and_cost(page: Page) -> None:
     audit(page)
 
     def measured(route: Route) -> None:
-        usage = {"joules": 9e6, "own_joules": 7.2e6, "metered_tokens": 1, "cloud_cost": 250_000}
+        usage = {"joules": 9e6, "own_joules": 7.2e6, "metered_tokens": 1}
         route.fulfill(json=[route.fetch().json()[0] | usage])
 
     page.route("**/admin/batches", measured)
     expect(cells.nth(5)).to_contain_text(re.compile(r"2,500\sWhfor \d+ % of the tokens"))
-    expect(cells.nth(6)).to_have_text("0.25without energy")
+    expect(cells.nth(6)).to_have_text(unknown)
     view.get_by_label("Price of a kWh").fill("0.3")
     page.keyboard.press("Enter")
-    expect(cells.nth(6)).to_have_text("0.85")
+    expect(cells.nth(6)).to_have_text("0.60")
     page.unroute_all(behavior="wait")
 
 

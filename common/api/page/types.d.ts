@@ -110,7 +110,6 @@ interface BatchJob {
   joules: number | null;
   own_joules: number | null;
   metered_tokens: number;
-  cloud_cost: number | null;
 }
 
 /** The response of `whoami` in `admin/src/operators.rs`. */

@@ -30,7 +30,7 @@ export const batches = {
         { onsubmit: (event) => event.preventDefault() },
         field("Price of a kWh", { type: "number", min: 0, step: "any", value: price, onchange: setPrice }),
       ),
-      hint("Cost is the measured energy of your own Macs at this price, plus clouds. pomona report adds rent."),
+      hint("Cost is the measured energy of your own Macs at this price. pomona report adds rent."),
     ];
   },
 };
@@ -60,7 +60,7 @@ function row(job, nowS, price) {
     job.machines.map(({ name, lines }) => h("div", {}, `${name}: ${number(lines)}`)),
     [number(allTokens), hint(`${number(tokens.completion)} generated, ${number(tokens.cached)} cached`)],
     [energy(joules), isPartlyMetered && hint(`for ${Math.floor(100 * metered_tokens / allTokens)} % of the tokens`)],
-    cost(job, price),
+    cost(job.own_joules, price),
   ];
 }
 
@@ -71,13 +71,11 @@ function timing({ created_s, expires_s, ended_s }, nowS) {
 }
 
 /**
- * The sum of the known parts with the name of the other, as in `pomona report`.
- * @param {BatchJob} job @param {number} price
+ * As in `pomona report`, rent includes the energy of rented Macs.
+ * @param {number | null} ownJoules @param {number} price
  */
-function cost({ own_joules, cloud_cost }, price) {
-  const ofEnergy = own_joules !== null && price >= 0 ? own_joules / JOULES_PER_KWH * price : null;
-  const sum = (ofEnergy ?? 0) + (cloud_cost ?? 0) / 1e6;
-  const unknown = ofEnergy === null ? "energy" : cloud_cost === null ? "clouds" : "";
-  if (unknown && sum === 0) return number(null);
-  return [sum > 0 && sum < 1e-4 ? "< 0.0001" : MONEY.format(sum), unknown && hint(`without ${unknown}`)];
+function cost(ownJoules, price) {
+  if (ownJoules === null || !(price >= 0)) return number(null);
+  const amount = ownJoules / JOULES_PER_KWH * price;
+  return amount > 0 && amount < 1e-4 ? "< 0.0001" : MONEY.format(amount);
 }

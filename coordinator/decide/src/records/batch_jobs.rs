@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::{
-    BatchDialect, BatchEndpoint, BatchOwner, BlobRef, FileId, ModelName, Money, NodeId, limits,
-};
+use pomona_common::{BatchDialect, BatchEndpoint, BatchOwner, BlobRef, FileId, ModelName, NodeId, limits};
 use serde::{Deserialize, Serialize};
 
 /// The parts of a job that are fixed at its creation.
@@ -111,21 +109,12 @@ pub struct JobTotals {
     pub own_joules: Option<f64>,
     /// Prompt and completion tokens of the lines that `joules` covers.
     pub metered_tokens: u64,
-    /// Cost of the lines that clouds with a configured price answered.
-    pub cloud_cost: Money,
-    /// Whether a cloud without a configured price answered a line.
-    pub has_unpriced_cloud: bool,
     pub lines_by_node: BTreeMap<NodeId, u32>,
 }
 
 impl JobTotals {
     pub fn lines(&self) -> u32 {
         self.succeeded.saturating_add(self.failed)
-    }
-
-    /// The cost of all lines that clouds answered, if all of them have a price.
-    pub fn known_cloud_cost(&self) -> Option<Money> {
-        (!self.has_unpriced_cloud).then_some(self.cloud_cost)
     }
 
     pub fn add(&mut self, other: &Self) {
@@ -141,8 +130,6 @@ impl JobTotals {
         self.joules = sum(self.joules, other.joules);
         self.own_joules = sum(self.own_joules, other.own_joules);
         self.metered_tokens = self.metered_tokens.saturating_add(other.metered_tokens);
-        self.cloud_cost = self.cloud_cost.plus(other.cloud_cost);
-        self.has_unpriced_cloud |= other.has_unpriced_cloud;
         for (node, lines) in &other.lines_by_node {
             if self.lines_by_node.len() < limits::JOB_MACHINES || self.lines_by_node.contains_key(node) {
                 let own = self.lines_by_node.entry(*node).or_default();
