@@ -2,7 +2,7 @@
 
 use std::io;
 
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::StatusCode;
 use axum::response::Response;
 use pomona_api::ErrorReply;
 use pomona_common::{BatchDialect, Failure};
@@ -50,16 +50,7 @@ impl Error {
     }
 
     pub(super) fn respond(&self, dialect: BatchDialect) -> Response {
-        let mut response = self.0.respond(dialect.into());
-        // The SDKs retry every other 5xx, and would send the whole upload twice more.
-        if matches!(
-            self.0.status,
-            StatusCode::NOT_IMPLEMENTED | StatusCode::INSUFFICIENT_STORAGE
-        ) {
-            let headers = response.headers_mut();
-            headers.insert("x-should-retry", HeaderValue::from_static("false"));
-        }
-        response
+        self.0.respond(dialect.into())
     }
 }
 

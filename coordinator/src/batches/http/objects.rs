@@ -2,7 +2,7 @@
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use pomona_api::timestamp;
-use pomona_common::{BatchDialect, BatchId, FileId, Money};
+use pomona_common::{BatchDialect, BatchId, FileId};
 use pomona_decide::{ClusterState, FilePurpose, FileRecord, JobRecord, JobStatus};
 use serde_json::{Value, json};
 
@@ -54,7 +54,6 @@ pub(super) fn details(state: &ClusterState, job: &JobRecord, waiting: Option<&st
     let totals = &job.totals;
     let machines = pomona_admin::batches::machines(state, job).into_iter();
     let machines = machines.map(|machine| json!({ "name": machine.name, "lines": machine.lines }));
-    let cloud_cost = totals.known_cloud_cost();
     json!({
         "lines": { "total": job.spec.lines, "succeeded": totals.succeeded, "failed": totals.failed },
         "input_tokens": totals.prompt_tokens,
@@ -63,7 +62,6 @@ pub(super) fn details(state: &ClusterState, job: &JobRecord, waiting: Option<&st
         "joules": totals.joules,
         "own_joules": totals.own_joules,
         "metered_tokens": totals.metered_tokens,
-        "cloud_cost": cloud_cost.map(|cost| cost.0 as f64 / Money::ONE.0 as f64),
         "machines": Vec::from_iter(machines),
         "waiting": waiting,
     })
