@@ -5,7 +5,7 @@ use std::time::Duration;
 use pomona_api::{Backend, Reported};
 use pomona_clocks::wall_s;
 use pomona_common::policy::spending::Account;
-use pomona_common::{Class, KeyId, ModelName};
+use pomona_common::{Class, KeyId, ModelName, limits};
 use pomona_decide::{ClusterState, JobRecord, JobStatus};
 
 use crate::backend::CoordinatorBackend;
@@ -25,6 +25,12 @@ pub(crate) fn reason(backend: &CoordinatorBackend, job: &JobRecord) -> Option<St
     let (key, model) = (job.spec.owner.key(), job.spec.model.as_ref());
     if let Some(why) = key.and_then(|key| daily_limit(&state, key, model, now_s)) {
         return Some(why);
+    }
+    let older = older_jobs(&state, job);
+    if older >= limits::ACTIVE_JOBS_OF_OWNER {
+        return Some(format!(
+            "it is queued behind {older} older batches of the same owner"
+        ));
     }
     let mut holders = backend.reports();
     let Some(model) = model else {
@@ -52,6 +58,12 @@ pub(crate) fn reason(backend: &CoordinatorBackend, job: &JobRecord) -> Option<St
     Some(obstacles.join("; "))
 }
 
+fn older_jobs(state: &ClusterState, job: &JobRecord) -> usize {
+    let jobs = state.batches.jobs_of(job.spec.owner).into_iter();
+    jobs.filter(|(_, other)| other.status == JobStatus::InProgress && other.number < job.number)
+        .count()
+}
+
 /// Why a machine that has the model runs no batch work.
 fn obstacle(state: &ClusterState, holder: &Reported, now_s: u64) -> Option<String> {
     let (node, name) = (holder.node, &holder.name);
@@ -73,8 +85,8 @@ fn daily_limit(state: &ClusterState, key: KeyId, model: Option<&ModelName>, now_
     let terms = &state.keys.keys.get(&key)?.terms;
     let of_model = model.and_then(|model| Some((Some(model.clone()), terms.of_models.get(model)?)));
     let mut accounts = std::iter::once((None, &terms.limits)).chain(of_model);
-    accounts.find_map(|(model, limits)| {
-        let limit = limits.tokens_per_day?;
+    accounts.find_map(|(model, quota)| {
+        let limit = quota.tokens_per_day?;
         let used = state.keys.spent.get(&Account { key, model })?.day(now_s).tokens;
         (used.saturating_mul(100) >= limit.saturating_mul(NOTABLE_QUOTA_PERCENT)).then(|| {
             format!(
