@@ -26,8 +26,6 @@ pub struct Entry {
     pub line: u32,
     /// Position in [`Index::models`].
     pub model: usize,
-    /// Prompt in common with the previous request in run order, rounded down to a block.
-    pub shared_bytes: u32,
 }
 
 impl Index {
@@ -48,18 +46,11 @@ impl Index {
                 length: request.body.len() as u32,
                 line: line.number,
                 model,
-                shared_bytes: 0,
             });
-            keys.push((model, prefix::blocks(request.body)));
+            keys.push((model, prefix::block_hashes(request.body)));
         }
         let mut order: Vec<u32> = (0..entries.len() as u32).collect();
         order.sort_by_key(|index| &keys[*index as usize]);
-        for pair in order.windows(2) {
-            let (previous, current) = (&keys[pair[0] as usize], &keys[pair[1] as usize]);
-            if previous.0 == current.0 {
-                entries[pair[1] as usize].shared_bytes = prefix::shared_bytes(&previous.1, &current.1);
-            }
-        }
         Ok(Self {
             entries,
             order,

@@ -7,19 +7,13 @@ use serde_json::Value;
 
 /// Members of any endpoint's body that make up the prompt, in the order of a chat template.
 const PROMPT_MEMBERS: [&str; 6] = ["tools", "system", "instructions", "messages", "input", "prompt"];
-/// About 60 tokens. Each block takes five bytes, so 200 MB of prompts take 4 MB.
-const BLOCK_BYTES: usize = u8::MAX as usize;
+/// About 60 tokens. Each block takes four bytes, so 200 MB of prompts take 3 MB.
+const BLOCK_BYTES: usize = 256;
 /// These first messages also end a block, so that a short common one counts. All could outweigh their text.
 const ALIGNED_PARTS: usize = 4;
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Block {
-    hash: [u8; 4],
-    bytes: u8,
-}
-
-/// The blocks of a body's prompt, independent of the order of keys, of white space and of escapes.
-pub(crate) fn blocks(body: &str) -> Box<[Block]> {
+/// Hashes a body's prompt, independent of the order of keys, of white space and of escapes.
+pub(crate) fn block_hashes(body: &str) -> Box<[u32]> {
     // A body of so many values could take gigabytes to parse. It only loses its place in the order.
     let values = body
         .bytes()
@@ -45,17 +39,12 @@ pub(crate) fn blocks(body: &str) -> Box<[Block]> {
         }
     }
     writer.end_block();
-    writer.blocks.into()
-}
-
-pub(crate) fn shared_bytes(one: &[Block], other: &[Block]) -> u32 {
-    let shared = one.iter().zip(other).take_while(|(one, other)| one == other);
-    shared.map(|(block, _)| u32::from(block.bytes)).sum()
+    writer.hashes.into()
 }
 
 #[derive(Default)]
 struct BlockWriter {
-    blocks: Vec<Block>,
+    hashes: Vec<u32>,
     pending: Vec<u8>,
 }
 
@@ -92,10 +81,7 @@ impl BlockWriter {
         if !self.pending.is_empty() {
             let mut hasher = DefaultHasher::new();
             hasher.write(&self.pending);
-            self.blocks.push(Block {
-                hash: (hasher.finish() as u32).to_le_bytes(),
-                bytes: self.pending.len() as u8,
-            });
+            self.hashes.push(hasher.finish() as u32);
             self.pending.clear();
         }
     }

@@ -74,25 +74,14 @@ fn documents_inside_one_message_are_adjacent_under_their_tools() {
         json!({ "model": "m", "messages": [{ "role": "user", "content": content }], "tools": tools })
     }));
     assert_eq!((runs(&index, 2), runs(&index, 14)), (2, 14));
-    let sharing = |bytes: u32| {
-        index
-            .entries
-            .iter()
-            .filter(|entry| entry.shared_bytes > bytes)
-            .count()
-    };
-    // The instructions have 5,200 bytes, and a document 1,100.
-    assert_eq!([0, 4_900, 6_000, 6_400].map(sharing), [138, 138, 126, 0]);
 }
 
 #[test]
-fn equal_prompts_of_different_models_share_nothing() {
+fn equal_prompts_keep_their_input_order_within_a_model() {
     let index = index_of(
         ["a", "b", "a"]
             .into_iter()
             .map(|model| json!({ "model": model, "prompt": "text" })),
     );
     assert_eq!(index.order, [0, 2, 1]);
-    let shared: Vec<u32> = index.entries.iter().map(|entry| entry.shared_bytes).collect();
-    assert_eq!(shared, [0, 0, 4]);
 }
