@@ -217,7 +217,7 @@ fn wait_reason(cause: RetryCause) -> Option<&'static str> {
 
 /// A panic fails the line: it would recur at every restart of the job.
 async fn run_line(context: &Context, spec: &JobSpec, body: Vec<u8>) -> LineOutcome {
-    let run = pomona_api::run_line(&context.backend, spec.owner.key(), spec.endpoint, body, None);
+    let run = pomona_api::run_line(&context.backend, spec.owner.key(), spec.endpoint, body);
     let outcome = AssertUnwindSafe(Box::pin(run)).catch_unwind().await;
     outcome.unwrap_or_else(|_| {
         let detail = "this request caused a panic: see the coordinator's log".into();
