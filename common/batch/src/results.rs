@@ -13,7 +13,7 @@ use crate::segment::{StoredLine, scan};
 /// Decides what requests without a finished line become.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ending {
-    /// All requests ran, so a missing result was lost with its segment.
+    /// Results are missing only if a segment was lost.
     Completed,
     Cancelled,
     Expired,
@@ -35,7 +35,7 @@ pub struct ResultCounts {
     pub unfinished: u32,
 }
 
-const LOST: &str = "the request ran, but no machine has its result any more; send it again";
+const LOST: &str = "the batch lost some of its results, and has none for this request; send it again";
 
 /// Writes one line for each request, in input order. Equal arguments give equal bytes, so a new leader can repeat it.
 pub fn write_results<R: Read + Seek>(
