@@ -287,16 +287,10 @@ impl Ingress {
             return (self.offload.track(generation, engine), here);
         }
         let (entry, leaves) = self.offload.admit(generation, engine);
-        // It would have to move at once.
+        // A long answer would have to leave a drained node after its first token.
         let is_drained = self.instructions.borrow().is_draining && generation.has_long_context();
-        (
-            entry,
-            if leaves || is_drained {
-                LocalModel::Busy
-            } else {
-                here
-            },
-        )
+        let is_busy = leaves || is_drained;
+        (entry, if is_busy { LocalModel::Busy } else { here })
     }
 
     /// Asks the targets until one grants; `None` if none does.

@@ -75,11 +75,13 @@ pub(crate) async fn should_migrate<T: Targets>(
     tokio::time::sleep_until(not_before).await;
     let (target, rest) = (failover.target(), failover.rest());
     let may_be_late = rest.class != Class::Batch && failover.is_silent();
+    // A short context finishes there, or fails over at the drain's deadline with a short pause. A long one stays for
+    // its first token: without a running answer, the drained node would unload the model while its KV is fetched.
+    let leaves_drain = rest.has_long_context() && !failover.is_silent();
     tokio::select! {
         biased;
         () = sheds(targets, target, rest, failover.has_begun()) => Migration::Shed,
-        // A short context finishes there, or fails over at the drain's deadline with a short pause.
-        () = targets.drains(target), if rest.has_long_context() => Migration::Shed,
+        () = targets.drains(target), if leaves_drain => Migration::Shed,
         () = targets.comes_late(target, rest, asked), if may_be_late => Migration::Late,
     }
 }

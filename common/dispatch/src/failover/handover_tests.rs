@@ -245,6 +245,14 @@ async fn a_short_context_finishes_on_a_drained_node() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_prompt_in_prefill_leaves_a_drained_node_only_after_its_first_token() {
+    let cluster = Cluster::new();
+    cluster.engines.lock().cached.clear();
+    drained(&cluster, &request(PROMPT, 1000), async {}).await;
+    assert_eq!(cluster.requests(), [(0, false), (1, true), (1, true), (1, false)]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_target_that_dies_in_its_warm_up_causes_no_pause() {
     let cluster = Cluster::new();
     let script = async {
