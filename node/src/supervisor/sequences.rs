@@ -152,6 +152,13 @@ impl Sequences {
         active.any(|active| active.parked.is_none() && works(active.generation.class))
     }
 
+    /// Whether another sequence of this class may fetch KV. A long queue of batch gets only half of the sockets, so
+    /// that an agent's conversation can still move here.
+    pub(super) fn may_fetch_kv(&self, class: Class) -> bool {
+        let holds = |active: &&Active| active.generation.class == Class::Batch && active.kv_fetch.is_some();
+        class != Class::Batch || self.active.values().filter(holds).count() < limits::KV_PENDING_TRANSFERS / 2
+    }
+
     /// Ends a sequence with an error.
     pub(super) fn fail(&mut self, sequence: u64, failure: Failure) {
         if let Some(active) = self.active.remove(&sequence) {
@@ -209,8 +216,31 @@ impl Sequences {
 #[cfg(test)]
 mod tests {
     use pomona_api::stop_pair;
+    use tokio_util::sync::CancellationToken;
 
     use super::*;
+
+    #[tokio::test]
+    async fn batch_leaves_sockets_for_the_kv_of_other_classes() -> Result<(), Box<dyn std::error::Error>> {
+        let (events, _receiver) = mpsc::channel(1);
+        let mut sequences = Sequences::default();
+        for _ in 0..limits::KV_PENDING_TRANSFERS / 2 {
+            assert!(sequences.may_fetch_kv(Class::Batch));
+            let generation = Generation {
+                class: Class::Batch,
+                ..Generation::canary("m".parse()?)
+            };
+            let added = sequences.add(generation, &events, stop_pair().1);
+            let active = added
+                .and_then(|sequence| sequences.get_mut(sequence))
+                .ok_or("not added")?;
+            active.is_submitted();
+            active.kv_fetch = Some(CancellationToken::new().drop_guard());
+        }
+        assert!(!sequences.may_fetch_kv(Class::Batch));
+        assert!(sequences.may_fetch_kv(Class::Interactive));
+        Ok(())
+    }
 
     #[tokio::test]
     async fn a_failed_step_is_retried_a_bounded_number_of_times_and_only_before_the_first_token()

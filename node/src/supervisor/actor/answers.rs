@@ -73,6 +73,12 @@ impl Actor {
 
     /// Gives a sequence to the engine, or parks it until its model is loaded.
     fn submit(&mut self, sequence: u64) {
+        let class = self
+            .sequences
+            .get_mut(sequence)
+            .map(|active| active.generation.class);
+        let may_fetch =
+            self.features.is_supported() && class.is_some_and(|class| self.sequences.may_fetch_kv(class));
         let Some(active) = self.sequences.get_mut(sequence) else {
             return;
         };
@@ -83,7 +89,7 @@ impl Actor {
         if let Some(engine) = self.engine.as_ref().filter(|_| ready) {
             let request = KvRequest::of(&active.generation);
             if let Some(request) = request.filter(|request| request.source != self.node)
-                && self.features.is_supported()
+                && may_fetch
                 && let Some((command, guard)) = self.kv_sockets.fetch(sequence, request)
                 && engine.send(command)
             {
