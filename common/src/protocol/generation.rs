@@ -139,10 +139,14 @@ impl Generation {
         self.class_reason == ClassReason::Default
     }
 
-    /// Whether its KV is worth copying to another node. Text, encodings and scored prompts use no cached KV.
+    /// False for text, encodings and scored prompts.
+    pub(crate) fn uses_cached_kv(&self) -> bool {
+        self.text.is_none() && self.encoding.is_none() && !self.scores_prompt
+    }
+
+    /// Whether its KV is worth copying to another node.
     pub fn has_long_context(&self) -> bool {
-        let uses_cache = self.text.is_none() && self.encoding.is_none() && !self.scores_prompt;
-        uses_cache && self.prompt.len() + self.resume.len() >= crate::limits::KV_TRANSFER_TOKENS
+        self.uses_cached_kv() && self.prompt.len() + self.resume.len() >= crate::limits::KV_TRANSFER_TOKENS
     }
 
     /// Checks the encoding of a peer's request, if it has one.

@@ -27,9 +27,7 @@ pub struct KvRequest {
 impl KvRequest {
     /// `None` without a source, and for generations that use no cached KV.
     pub fn of(generation: &Generation) -> Option<Self> {
-        let uses_cache =
-            !generation.scores_prompt && generation.text.is_none() && generation.encoding.is_none();
-        let source = generation.kv_source.filter(|_| uses_cache)?;
+        let source = generation.kv_source.filter(|_| generation.uses_cached_kv())?;
         Some(Self {
             request: generation.request,
             source,

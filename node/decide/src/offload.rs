@@ -191,7 +191,7 @@ impl Offloader {
         self.conversations.record(entry.turn, outcome, now);
     }
 
-    /// Running answers that should move, the shortest first: the next node has to prefill them again.
+    /// Running answers that should move, the shortest first: the next node has to fetch or prefill their context.
     pub fn surplus(&self) -> Vec<AnswerId> {
         if !self.is_limiting() {
             return Vec::new();
