@@ -15,7 +15,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// Bytes per second beside steps. Batches then fill a gigabit link with at most six interruptions a second.
 const MAX_RATE: f64 = 200e6;
 
-fn pause(took: Duration, bytes: usize) -> Duration {
+/// Time that steps get after a copy out of or into a row.
+pub(super) fn pause(took: Duration, bytes: usize) -> Duration {
     let at_max_rate = Duration::from_secs_f64(bytes as f64 / MAX_RATE);
     at_max_rate.max(PAUSE_FACTOR * took).clamp(MIN_PAUSE, MAX_PAUSE)
 }

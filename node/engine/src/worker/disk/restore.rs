@@ -12,7 +12,7 @@ use pomona_common::limits::KV_READ_WAIT;
 use pomona_sched::{Admission, BLOCK_TOKENS, SequenceId};
 use pomona_store::blocks::{BlockId, BlockStore, Pending};
 
-use super::export::BATCH_BYTES;
+use super::export::{BATCH_BYTES, pause};
 use super::fetch::Fetch;
 use super::{BlockPath, POLL_INTERVAL, extents};
 use crate::kv::{Extent, Import, KvSlabs};
@@ -22,8 +22,6 @@ use crate::worker::{Disconnected, Worker};
 const READS_IN_FLIGHT: usize = 2;
 /// Time without reads from disk after one took too long, so that a hung disk does not delay every request.
 const STALL_BACKOFF: Duration = Duration::from_secs(60);
-/// Time that interactive steps get after a block of another class, as a multiple of the block's.
-const PAUSE_FACTOR: u32 = 10;
 
 #[derive(Debug)]
 pub(super) struct Restore {
@@ -149,10 +147,6 @@ impl Worker {
                 wait = Duration::ZERO;
             }
         }
-        if wait.is_zero() {
-            let ended = self.now();
-            self.disk.restores_paused_until = ended + PAUSE_FACTOR * (ended - now);
-        }
         Ok(wait)
     }
 
@@ -237,7 +231,8 @@ impl Worker {
         mut import: Import,
         restore: &mut Restore,
     ) -> Result<bool, Disconnected> {
-        self.settle_rows()?;
+        // The wait for a queued step is not lost time, so it does not lengthen the pause.
+        let began = self.settle_rows()?;
         let (Some(sequence), Some(slot)) = (self.sequences.get_mut(&id), self.scheduler.kv_slot(id)) else {
             return Ok(false);
         };
@@ -246,6 +241,7 @@ impl Worker {
             return Ok(false);
         };
         let extent = import.extent;
+        let bytes = lane.kv.payload_bytes(extent).min(BATCH_BYTES);
         if extent.is_tail {
             self.scheduler.begin_tail(id);
         }
@@ -267,6 +263,8 @@ impl Worker {
             }
             Ok(true) => {}
         }
+        let now = self.now();
+        self.disk.restores_paused_until = now + pause(now - began, bytes);
         Ok(true)
     }
 }
