@@ -13,6 +13,7 @@ use pomona_sched::{KvOp, KvSlot, KvSource};
 use tempfile::TempDir;
 
 use super::*;
+use crate::decoder::mtp::fixture::with_head;
 use crate::kv::{Export, Import};
 use crate::worker::harness::{Answer, Engine, generation, with_long_context};
 
@@ -235,6 +236,37 @@ fn recurrent_states_come_from_a_peer() {
 #[test]
 fn sliding_windows_come_from_a_peer() {
     moved_answers_are_equal("gemma3", END);
+}
+
+#[test]
+fn kv_in_8_bits_and_an_mtp_head_come_from_a_peer() {
+    let (model, long) = (with_head("qwen3_5", |_| {}), with_long_context("qwen3_5"));
+    std::fs::copy(long.path().join("config.json"), model.path().join("config.json")).unwrap();
+    let [mut source, mut target] = [(); 2].map(|()| {
+        let mut engine = Engine::without_model(true, true, Some(3));
+        let options = ModelOptions {
+            kv_bits: Some(8),
+            ..ModelOptions::default()
+        };
+        engine.load(model.path(), options).unwrap();
+        assert!(
+            engine
+                .worker
+                .lanes
+                .values()
+                .all(|lane| lane.decoder.has_mtp_head())
+        );
+        engine
+    });
+    let generation = turn(END, seeded());
+    let expected = source.run(vec![generation.clone()]).remove(0);
+    let link = Link::intact(&mut source);
+    let moved = answer(&mut target, Some(&link), &generation, serving(&mut source));
+    moved.assert_equals(&expected, "8 bits with a head");
+    assert_eq!(moved.reuse.peer_tokens, END);
+    let drafts = |answer: &Answer| (answer.reuse.drafted_tokens, answer.reuse.accepted_tokens);
+    assert!(expected.reuse.drafted_tokens > 0);
+    assert_eq!(drafts(&moved), drafts(&expected));
 }
 
 #[test]
