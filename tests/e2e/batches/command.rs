@@ -118,7 +118,7 @@ fn detached_jobs(machine: &Machine, folder: &Path) {
         "{listed}"
     );
     let listed: Value = run(&["list", "--json"], 0).parse().unwrap();
-    assert_eq!(listed.as_array().unwrap().len(), 3, "{listed}");
+    assert_eq!(listed.as_array().unwrap().len(), 4, "{listed}");
     assert!(
         listed[0]["id"] == long && listed[0]["status"] == "in_progress",
         "{listed}"
