@@ -237,12 +237,6 @@ impl FrameSender {
             .map_err(closed)
     }
 
-    /// Lets every other stream of the session send first.
-    pub(crate) fn lower_priority(&self) {
-        // Fails only when the stream has ended already.
-        let _ = self.inner.set_priority(-1);
-    }
-
     /// Ends the stream after what was sent.
     pub fn finish(mut self) {
         // Fails only when the stream has ended already.
