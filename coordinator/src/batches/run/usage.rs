@@ -139,7 +139,6 @@ mod tests {
             own_joules: Some(2.5),
             metered_tokens: 15,
             lines_by_node: [(node, 2)].into(),
-            ..JobTotals::default()
         };
         assert_eq!(totals, expected);
     }
