@@ -277,7 +277,6 @@ impl<'a> Delivery<'a> {
             let text = farewell.lock();
             tables::inform(&format!("\n{text}"));
             #[expect(
-                clippy::exit,
                 clippy::disallowed_methods,
                 reason = "a call may block for minutes, and nothing needs cleaning up"
             )]
