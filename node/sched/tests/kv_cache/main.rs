@@ -157,7 +157,8 @@ fn batch_requests_that_arrive_together_share_the_prefill_of_their_prefix() {
     let (prefix, own, requests) = (2000, 500, 10);
     // Without checkpoints in the first row, the second request computes the prefix again.
     for (cost, prefills) in [(ATTENTION, 1), (RECURRENT, 2), (WINDOWED, 2)] {
-        let mut world = world_for(cost, 200_000);
+        // Room for ten windows beside the checkpoint.
+        let mut world = world_for(cost, 1_000_000);
         let submit = |token| {
             let tokens = [vec![2; prefix], vec![token; own]].concat();
             world.submit(Class::Batch, &tokens, &[], 50).unwrap()
