@@ -23,14 +23,14 @@ export const batches = {
     const columns = ["Batch", "Status", "Lines", "Machines", "Tokens", "Energy", "Cost"];
     const whenEmpty = error ? sentence(error) : value ? "There is no batch yet: try pomona batch run." : "Loading…";
     return [
-      h("div", {}, table("Batches", columns, rows, whenEmpty)),
-      jobs.length > rows.length && hint(`${number(jobs.length - rows.length)} older batches are not shown.`),
       h(
         "form",
         { onsubmit: (event) => event.preventDefault() },
         field("Price of a kWh", { type: "number", min: 0, step: "any", value: price, onchange: setPrice }),
       ),
       hint("Cost is the measured energy of your own Macs at this price. pomona report adds rent."),
+      h("div", { class: "batches" }, table("Batches", columns, rows, whenEmpty)),
+      jobs.length > rows.length && hint(`${number(jobs.length - rows.length)} older batches are not shown.`),
     ];
   },
 };
