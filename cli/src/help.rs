@@ -150,9 +150,15 @@ mod tests {
         let commands: Vec<&str> = lines.filter(|line| line.starts_with("pomona ")).collect();
         assert!(commands.len() > 50, "{commands:?}");
         for command in commands {
-            let words = command.split_whitespace();
+            let words = command
+                .split('\'')
+                .enumerate()
+                .flat_map(|(index, part)| match index % 2 {
+                    0 => Vec::from_iter(part.split_whitespace()),
+                    _ => vec![part],
+                });
             let words = words.take_while(|word| !matches!(*word, "#" | ">"));
-            let words = words.map(|word| word.trim_matches('\'')).chain(["--help"]);
+            let words = words.chain(["--help"]);
             let error = try_parse(&Vec::from_iter(words.map(OsString::from))).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::DisplayHelp, "`{command}`: {error}");
         }

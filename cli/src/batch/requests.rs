@@ -96,7 +96,7 @@ pub(super) fn from_rows<R: Read + Seek>(
 ) -> anyhow::Result<Option<u64>> {
     let (mut requests, mut rows) = (JobFile::new(requests), JobFile::new(rows));
     let template = &prompt.template;
-    if source.is_jsonl() {
+    if source.is_jsonl {
         rows.append(&prompt.layout(None))?;
         let mut lines = source.lines()?;
         while let Some(text) = lines.next_filled()? {
@@ -153,7 +153,7 @@ pub(super) fn from_batch_lines<R: Read + Seek>(
     source: &mut Source<R>,
     requests: impl Write,
 ) -> anyhow::Result<String> {
-    if !source.is_jsonl() {
+    if !source.is_jsonl {
         let header = Header::find(source, None)?;
         bail!(needs_prompt(header.row.cells.iter()));
     }

@@ -13,6 +13,7 @@ pub(super) struct Source<R> {
     pub(super) encoding: &'static Encoding,
     pub(super) has_bom: bool,
     pub(super) has_crlf: bool,
+    pub(super) is_jsonl: bool,
     /// The first line that is not blank.
     pub(super) first_line: String,
 }
@@ -32,11 +33,17 @@ impl<R: Read + Seek> Source<R> {
             file,
             has_bom: Encoding::for_bom(&start).is_some(),
             has_crlf: false,
+            is_jsonl: false,
             first_line: String::new(),
         };
-        (source.first_line, source.has_crlf) = {
+        (source.first_line, source.has_crlf, source.is_jsonl) = {
             let mut lines = source.lines()?;
-            (lines.next_filled()?.context("the file is empty")?, lines.is_crlf)
+            let (first, is_crlf) = (lines.next_filled()?.context("the file is empty")?, lines.is_crlf);
+            // JSONL below a comment is refused as JSONL, and not misread as CSV.
+            let is_comment = ["#", "//", "```"].iter().any(|mark| first.starts_with(mark));
+            let second = if is_comment { lines.next_filled()? } else { None };
+            let is_jsonl = second.as_ref().unwrap_or(&first).trim_start().starts_with('{');
+            (first, is_crlf, is_jsonl)
         };
         let first = source.first_line.trim();
         if first
@@ -46,10 +53,6 @@ impl<R: Read + Seek> Source<R> {
             bail!("this is a JSON array: put one object on each line, for example with `jq -c '.[]'`");
         }
         Ok(source)
-    }
-
-    pub(super) fn is_jsonl(&self) -> bool {
-        self.first_line.trim_start().starts_with('{')
     }
 
     /// Reads the file from its beginning.

@@ -100,6 +100,7 @@ impl<'a> Records<'a> {
     fn new(lines: Lines<'a>, delimiter: u8) -> Self {
         let feed = LineFeed {
             lines,
+            delimiter,
             pending: Cursor::default(),
             record_line: None,
             record_bytes: 0,
@@ -123,7 +124,8 @@ impl<'a> Records<'a> {
             feed.record_bytes = 0;
             // Every line is fed with its end, so only an open quote makes the parser read on.
             ensure!(!feed.is_at_end, unclosed_quote(line));
-            if record.iter().any(|cell| !cell.trim().is_empty()) {
+            // The fence ends a table that was copied from Markdown.
+            if record.as_slice() != "```" && record.iter().any(|cell| !cell.trim().is_empty()) {
                 let cells = record.iter().map(str::to_owned).collect();
                 return Ok(Some(Row { line, cells }));
             }
@@ -139,6 +141,7 @@ fn unclosed_quote(line: u64) -> String {
 /// Feeds the parser one line at a time: its own positions miss empty lines, and it accepts an unclosed quote.
 struct LineFeed<'a> {
     lines: Lines<'a>,
+    delimiter: u8,
     pending: Cursor<Vec<u8>>,
     record_line: Option<u64>,
     record_bytes: usize,
@@ -152,15 +155,39 @@ impl Read for LineFeed<'_> {
                 self.is_at_end = true;
                 return Ok(0);
             };
-            if !line.is_empty() || self.record_line.is_some() {
+            let is_continued = self.record_line.is_some();
+            if !line.is_empty() || is_continued {
                 let start = *self.record_line.get_or_insert(self.lines.number);
                 self.record_bytes += line.len() + 1;
                 if self.record_bytes > JOB_LINE_BYTES {
                     return Err(io::Error::other(unclosed_quote(start)));
                 }
             }
-            self.pending = Cursor::new((line + "\n").into_bytes());
+            self.pending = Cursor::new(without_spaces_before_quotes(
+                &(line + "\n"),
+                self.delimiter,
+                is_continued,
+            ));
         }
         self.pending.read(buffer)
     }
+}
+
+/// Makes `a, "b, c"` two cells, as its author meant: the parser honours a quote only as a cell's first byte.
+fn without_spaces_before_quotes(line: &str, delimiter: u8, mut is_in_quotes: bool) -> Vec<u8> {
+    let mut out = Vec::with_capacity(line.len());
+    let (mut cell_start, mut is_blank, mut is_quoted_cell) = (0, !is_in_quotes, is_in_quotes);
+    for byte in line.bytes() {
+        if byte == b'"' && is_blank {
+            out.truncate(cell_start);
+            is_quoted_cell = true;
+        }
+        out.push(byte);
+        is_in_quotes ^= byte == b'"' && is_quoted_cell;
+        is_blank &= byte == b' ';
+        if byte == delimiter && !is_in_quotes {
+            (cell_start, is_blank, is_quoted_cell) = (out.len(), true, false);
+        }
+    }
+    out
 }

@@ -66,7 +66,7 @@ impl Template {
     /// `bound` comes from [`Self::bind`], for the columns of `cells`.
     pub(super) fn fill(&self, bound: &[usize], cells: &[String]) -> String {
         let parts = self.parts.iter().zip(bound);
-        let pieces = parts.flat_map(|((literal, _), index)| [literal.as_str(), cells[*index].as_str()]);
+        let pieces = parts.flat_map(|((literal, _), index)| [literal.as_str(), cells[*index].trim()]);
         pieces.chain([self.tail.as_str()]).collect()
     }
 }

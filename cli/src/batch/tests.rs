@@ -75,6 +75,8 @@ fn untidy_csv_gives_the_same_rows() {
     for file in [
         PLAIN.to_owned(),
         PLAIN.trim_end().to_owned(),
+        PLAIN.replace("2,", "2,  "),
+        format!("```csv\n{PLAIN}```\n"),
         PLAIN.replace('\n', "\r"),
         format!("Full text\nExported on Monday, 3 May; by Jo\n\n{PLAIN}"),
         PLAIN.replace("\n2", "\n\n,\n  \nid,full text\n2"),
@@ -103,6 +105,11 @@ fn other_encodings_come_back_as_marked_utf8() {
 fn output_keeps_delimiter_and_line_ends_and_fills_short_rows() {
     for (file, expected) in [
         ("t;n\r\na,b,c;1,5\r\n", "t;n;answer;error\r\na,b,c;1,5;a,b,c;\r\n"),
+        (
+            "n,t\n5\" disk, \"a, \"\"b\"\"\n, \"\"c\"\n",
+            "n,t,answer,error\n\"5\"\" disk\",\"a, \"\"b\"\"\n, \"\"c\",\"a, \"\"b\"\"\n, \"\"c\",\n",
+        ),
+        ("n,t\n1, a \n", "n,t,answer,error\n1, a ,a,\n"),
         ("t\tn\na\n", "t\tn\tanswer\terror\na\t\ta\t\n"),
         ("sep=:\nt:n\na:1\n", "sep=:\nt:n:answer:error\na:1:a:\n"),
         ("t\nHi, Jo\nt\n", "t,answer,error\n\"Hi, Jo\",\"Hi, Jo\",\nt,t,\n"),
@@ -118,7 +125,7 @@ fn bad_files_name_the_cause_and_the_line() {
         "t\n{}",
         "a\n".repeat(pomona_common::limits::JOB_LINES as usize + 1)
     );
-    let cases: [(&[u8], &str); 12] = [
+    let cases: [(&[u8], &str); 13] = [
         (b"PK\x03\x04\x14\0", "workbook"),
         (b"\n \n", "the file is empty"),
         (b"t,n\n\n", "no rows below the header on line 1"),
@@ -139,6 +146,7 @@ fn bad_files_name_the_cause_and_the_line() {
             b"{\"t\":1}\n{\"u\":1}\n",
             "line 2: no column `t`; the columns are: u",
         ),
+        (b"# note\n{\"t\":1}\n", "line 1: not a complete JSON object"),
         (long.as_bytes(), "line 50002: a job has at most 50000 rows"),
     ];
     for (file, cause) in cases {
