@@ -1,10 +1,22 @@
-//! Finds the node that ran beside a coordinator, for backups of released versions, which lack the node's id.
+//! Tells which node runs on a coordinator's machine.
 
 use pomona_common::NodeId;
 use pomona_decide::ClusterState;
 
-/// `None` if there was none, or if it cannot be told from another coordinator's node. Only a node without a key can
-/// be resumed: its certificates come from the authority beside it.
+/// The coordinator that joined under a node's id, or else the founder for a node without a key.
+pub(crate) fn coordinator_beside(state: &ClusterState, node: NodeId) -> Option<u64> {
+    let joined_as = |id: Option<NodeId>| {
+        let mut coordinators = state.coordinators.iter();
+        let found = coordinators.find(|(_, record)| record.joined_as.map(|(joined, _)| joined) == id);
+        found.map(|(number, _)| *number)
+    };
+    let is_keyless = state.nodes.get(&node)?.key.is_none();
+    joined_as(Some(node)).or_else(|| joined_as(None).filter(|_| is_keyless))
+}
+
+/// For backups of released versions, which lack the node's id. `None` if there was none, or if it cannot be told from another
+/// coordinator's node. Only a node without a key can be resumed:
+/// its certificates come from the authority beside it.
 pub(crate) fn former_node(state: &ClusterState, number: u64) -> Option<NodeId> {
     let own = state.coordinators.get(&number)?;
     let mut keyless = Vec::from_iter(state.nodes.iter().filter(|(_, node)| node.key.is_none()));
@@ -57,6 +69,16 @@ mod tests {
             state.nodes.insert(NodeId::from_bits(id), record);
         }
         state
+    }
+
+    #[test]
+    fn only_a_coordinators_own_node_is_beside_it() {
+        let state = cluster(
+            &[(1, "studio", None), (2, "mini", None), (3, "laptop", Some(KEY))],
+            true,
+        );
+        let beside = [1, 2, 3, 4].map(|id| coordinator_beside(&state, NodeId::from_bits(id)));
+        assert_eq!(beside, [Some(1), Some(2), None, None]);
     }
 
     #[test]

@@ -191,10 +191,10 @@ impl Requests {
             let error = ErrorReply::new(StatusCode::TOO_MANY_REQUESTS, "overloaded", message);
             return error.with_retry_after(1).respond(dialect);
         };
-        let response = self
-            .backend
-            .batch_call(IngressId::Node(self.node), call, body)
-            .await;
+        // Both endpoints of one machine show the same jobs to callers without a key.
+        let beside = crate::former_node::coordinator_beside(&self.backend.replica.known(), self.node);
+        let ingress = beside.map_or(IngressId::Node(self.node), IngressId::Coordinator);
+        let response = self.backend.batch_call(ingress, call, body).await;
         response.unwrap_or_else(|error| error.respond(dialect))
     }
 

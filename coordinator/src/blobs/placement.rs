@@ -64,14 +64,7 @@ pub(super) fn members(state: &ClusterState) -> Vec<Member> {
 }
 
 fn node_member(state: &ClusterState, id: NodeId, record: &NodeRecord) -> Option<Member> {
-    // A node without a key runs beside a coordinator: the one that joined under its id, or else the founder.
-    let beside = state
-        .coordinators
-        .iter()
-        .find(|(_, coordinator)| match coordinator.joined_as {
-            Some((joined, _)) => joined == id,
-            None => record.key.is_none(),
-        });
+    let beside = crate::former_node::coordinator_beside(state, id);
     let rank = match record.role {
         MachineRole::Rented => return None,
         _ if beside.is_some() && record.key.is_none() => return None,
@@ -85,7 +78,7 @@ fn node_member(state: &ClusterState, id: NodeId, record: &NodeRecord) -> Option<
     Some(Member {
         holder: Holder::Node(id),
         name: record.name.clone(),
-        machine: beside.map_or(Holder::Node(id), |(number, _)| Holder::Coordinator(*number)),
+        machine: beside.map_or(Holder::Node(id), Holder::Coordinator),
         rank,
     })
 }

@@ -105,9 +105,9 @@ fn detached_jobs(machine: &Machine, folder: &Path) {
     );
 
     let short = detach("short.jsonl", input((0..5).map(chat)));
-    // Jobs without a key belong to the endpoint that the command calls.
+    // The command called the coordinator's endpoint.
     let client = Client {
-        port: machine.coordinator,
+        port: machine.node,
         key: "none",
     };
     assert_eq!(results(&short, 0), client.complete_output(&short, 5));

@@ -93,7 +93,7 @@ impl Call {
     pub(super) fn not_found(&self, kind: &str, id: &str) -> Error {
         let scope = match self.owner {
             BatchOwner::Key(_) => "this API key",
-            BatchOwner::Keyless(_) => "callers without a key at this endpoint",
+            BatchOwner::Keyless(_) => "callers without a key on this machine",
         };
         Error::not_found(format!(
             "no {kind} `{id:.64}` exists for {scope}: check the id, which may have expired or been deleted"
