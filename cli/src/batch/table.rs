@@ -159,7 +159,9 @@ impl Read for LineFeed<'_> {
             if !line.is_empty() || is_continued {
                 let start = *self.record_line.get_or_insert(self.lines.number);
                 self.record_bytes += line.len() + 1;
-                if self.record_bytes > JOB_LINE_BYTES {
+                // The parser would end an unclosed cell at a later row's opening quote, and merge the rows between.
+                let has_swallowed_rows = is_continued && has_text_after_closing_quote(&line, self.delimiter);
+                if has_swallowed_rows || self.record_bytes > JOB_LINE_BYTES {
                     return Err(io::Error::other(unclosed_quote(start)));
                 }
             }
@@ -171,6 +173,14 @@ impl Read for LineFeed<'_> {
         }
         self.pending.read(buffer)
     }
+}
+
+/// For a line that begins inside a quoted cell.
+fn has_text_after_closing_quote(line: &str, delimiter: u8) -> bool {
+    line.replace("\"\"", "")
+        .split_once('"')
+        .and_then(|(_, rest)| rest.trim_start_matches(' ').bytes().next())
+        .is_some_and(|byte| byte != delimiter)
 }
 
 /// Makes `a, "b, c"` two cells, as its author meant: the parser honours a quote only as a cell's first byte.

@@ -125,7 +125,7 @@ fn bad_files_name_the_cause_and_the_line() {
         "t\n{}",
         "a\n".repeat(pomona_common::limits::JOB_LINES as usize + 1)
     );
-    let cases: [(&[u8], &str); 13] = [
+    let cases: [(&[u8], &str); 14] = [
         (b"PK\x03\x04\x14\0", "workbook"),
         (b"\n \n", "the file is empty"),
         (b"t,n\n\n", "no rows below the header on line 1"),
@@ -138,6 +138,7 @@ fn bad_files_name_the_cause_and_the_line() {
             "line 6: 3 cells, but the header has 2",
         ),
         (b"t,n\na,1\n\n\"b,2\nc,3\n", "line 4: a quote opens"),
+        (b"n,t\n1,\"a\n2,b\n3,\"c\"\n", "line 2: a quote opens"),
         (b"t\n\xc3\xa4\xc3\xb6\n\xe9\n", "line 3 is not UTF-8"),
         (b"t,n\na\0b\n", "line 2 is not text"),
         (b"[\n {\"t\": 1}\n]", "JSON array"),
