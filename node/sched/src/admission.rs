@@ -52,6 +52,8 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
                 break;
             }
             if class == Class::Batch && waits_for_prefix(scheduler, id) {
+                // It keeps its claim on memory meanwhile.
+                blocked = blocked.or(scheduler.sequences[&id].is_blocked.then_some(id));
                 continue;
             }
             let Some(size) = row_size(scheduler, id) else {

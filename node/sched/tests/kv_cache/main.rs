@@ -216,6 +216,20 @@ fn a_stream_of_smaller_prompts_does_not_starve_a_large_one() {
 }
 
 #[test]
+fn a_large_prompt_keeps_its_claim_on_memory_while_it_waits_for_its_prefix() {
+    let mut world = world_for(ATTENTION, 32_768);
+    for tokens in [vec![2; 10_000], vec![3; 30_000]] {
+        world.submit(Class::Batch, &tokens, &[], 3).unwrap();
+        world.step(false);
+    }
+    // The first fits beside the large prompt and begins their common prefix. The second does not fit beside it.
+    for (tokens, admitted) in [(vec![3; 300], 1), (vec![4; 10_000], 0)] {
+        world.submit(Class::Batch, &tokens, &[], 3).unwrap();
+        assert_eq!(world.scheduler.admit(world.now).len(), admitted);
+    }
+}
+
+#[test]
 fn an_editors_completions_do_not_evict_a_conversation() {
     let mut world = world_for(ATTENTION, 65_536);
     let mut conversation = Conversation::new(60_000, 2);
