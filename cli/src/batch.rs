@@ -93,6 +93,16 @@ pub(crate) fn run(
             );
             show(&job, &text, json);
         }
+        BatchCommand::Delete { id } => {
+            let job = job::select(list(&client)?, id)?;
+            let id = &job.id;
+            anyhow::ensure!(
+                job.has_ended(),
+                "job {id} has not ended: wait for it, or stop it with `pomona batch cancel {id}`"
+            );
+            job.files().try_for_each(|file| client.delete_file(file))?;
+            show(&job, &format!("Deleted the files of job {id}."), json);
+        }
         BatchCommand::List => match list(&client)? {
             jobs if json => tables::print_json(&Vec::from_iter(jobs.iter().map(|job| &job.object))),
             jobs if jobs.is_empty() => tables::say("You have no jobs: `pomona batch run FILE` starts one."),
@@ -200,7 +210,7 @@ impl JobFiles {
             .rows
             .map(|rows| client.upload("rows.jsonl", &rows))
             .transpose();
-        let rows = rows.inspect_err(|_| client.delete_file(&input))?;
+        let rows = rows.inspect_err(|_| client.discard_file(&input))?;
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let request = json!({
             "input_file_id": input,
@@ -223,10 +233,10 @@ impl JobFiles {
         });
         // A job keeps its own input, and the rows file gives the order of its results.
         if job.is_err() || rows.is_some() {
-            client.delete_file(&input);
+            client.discard_file(&input);
         }
         if let (Err(_), Some(rows)) = (&job, &rows) {
-            client.delete_file(rows);
+            client.discard_file(rows);
         }
         job
     }

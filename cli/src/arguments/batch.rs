@@ -25,6 +25,11 @@ pub(crate) enum BatchCommand {
         /// The job's id, or a unique beginning of it.
         id: String,
     },
+    /// Delete the rows and answers of an ended job from the cluster. Its counts stay in the list.
+    Delete {
+        /// The job's id, or a unique beginning of it.
+        id: String,
+    },
 }
 
 #[derive(Debug, Args)]

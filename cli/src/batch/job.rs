@@ -74,6 +74,13 @@ impl Job {
         self.object["metadata"]["pomona_rows"].as_str()
     }
 
+    /// Without an input that another client uploaded, which other jobs may use.
+    pub(super) fn files(&self) -> impl Iterator<Item = &str> {
+        let input = self.file_name().map(|_| self.input_file_id.as_str());
+        let results = [self.output_file_id.as_deref(), self.error_file_id.as_deref()];
+        [input, self.rows_file()].into_iter().chain(results).flatten()
+    }
+
     pub(super) fn has_ended(&self) -> bool {
         matches!(
             self.status.as_str(),

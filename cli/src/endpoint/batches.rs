@@ -68,10 +68,22 @@ impl<'a> BatchClient<'a> {
         })
     }
 
+    /// A file that is gone already is no error.
+    pub(crate) fn delete_file(&self, id: &str) -> anyhow::Result<()> {
+        self.retry(|| match self.send_delete(id) {
+            Ok(response) if response.status() == StatusCode::NOT_FOUND => Ok(()),
+            sent => self.accepted(sent).map(drop),
+        })
+    }
+
     /// Tries once: a file that stays expires by itself.
-    pub(crate) fn delete_file(&self, id: &str) {
+    pub(crate) fn discard_file(&self, id: &str) {
+        drop(self.send_delete(id));
+    }
+
+    fn send_delete(&self, id: &str) -> Result<Response<Body>, ureq::Error> {
         let request = self.endpoint.agent.delete(self.url(&format!("files/{id}")));
-        drop(self.prepared(request, QUERY_SILENCE).call());
+        self.prepared(request, QUERY_SILENCE).call()
     }
 
     /// Returns the file's id. `name` needs no escaping.

@@ -124,6 +124,10 @@ fn detached_jobs(machine: &Machine, folder: &Path) {
         listed[0]["id"] == long && listed[0]["status"] == "in_progress",
         "{listed}"
     );
+    assert!(run(&["delete", &long], 1).contains("has not ended"));
+    run(&["delete", &short], 0);
+    run(&["delete", &short], 0);
+    run(&["results", &short, "--out", "-"], 1);
     run(&["cancel", &long[..16]], 0);
     let lines = results(&long, 3);
     assert_eq!(lines.len(), 500);
