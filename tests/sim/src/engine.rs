@@ -15,8 +15,8 @@ use pomona_common::machine::gate_counters::FirstToken;
 use pomona_common::protocol::engine::PromptStep;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
-    Accounting, Class, EngineKnobs, Failure, FinishReason, Generation, ModelName, ModelRecord,
-    PerClass, limits,
+    Accounting, Class, EngineKnobs, Failure, FinishReason, Generation, ModelName, ModelRecord, PerClass,
+    limits,
 };
 use pomona_sched::{Caching, Decision, NewSequence, Refusal, Scheduler, SequenceId, Steadiness, Step, Tier};
 use pomona_tests::Random;
