@@ -164,7 +164,13 @@ fn each_heavy_library_lives_in_one_crate() {
         ("minijinja", vec!["pomona-text"]),
         (
             "axum",
-            vec!["pomona-admin", "pomona-api", "pomona-coordinator", "pomona-node"],
+            vec![
+                "pomona-admin",
+                "pomona-api",
+                "pomona-coordinator",
+                "pomona-dispatch",
+                "pomona-node",
+            ],
         ),
         ("prometheus", vec!["pomona-api"]),
         ("macmon", vec!["pomona-probe"]),
