@@ -63,10 +63,10 @@ function prompt({ answers, reuse }) {
   const saved = reuse?.at(0);
   const tiers = saved
     ? {
-        "from memory": cached - saved.disk_tokens - saved.peer_tokens,
-        "from disk": saved.disk_tokens,
-        "from another Mac": saved.peer_tokens,
-      }
+      "from memory": cached - saved.disk_tokens - saved.peer_tokens,
+      "from disk": saved.disk_tokens,
+      "from another Mac": saved.peer_tokens,
+    }
     : { cached };
   const sources = Object.entries({ ...tiers, prefilled: answer.prompt_tokens - cached });
   return [
