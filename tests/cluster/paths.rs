@@ -59,6 +59,13 @@ pub(crate) fn run(scale: Scale) -> Value {
         seen_at(&coordinator) == NODE
     });
 
+    // The node logs its session after the coordinator has seen it.
+    eventually("the node has logged the fast line", SOON, || {
+        let log = node.log();
+        let latest = log.rsplit("session with coordinator").next();
+        latest.is_some_and(|rest| rest.starts_with(&format!(" address={COORDINATOR}:")))
+    });
+
     // Another address, as from DHCP, in the middle of an answer.
     let sessions = sessions(&node);
     std::thread::scope(|scope| {
