@@ -173,7 +173,7 @@ impl Access {
         Ok(Caller::with_key(secret.id(), record))
     }
 
-    /// The owner of a batch job, who was authenticated when the job was created.
+    /// Looks up the key of a batch job by id. Its secret was checked when the job was created.
     pub(crate) fn owner(&self, key: Option<KeyId>) -> Result<Caller, Denied> {
         let Some(id) = key else {
             return Ok(Caller::default());
