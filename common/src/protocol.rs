@@ -14,5 +14,6 @@ pub mod kv_permit;
 pub mod renew;
 pub mod sampling;
 pub mod store;
+pub mod stream_request;
 pub mod text_request;
 pub mod weights;

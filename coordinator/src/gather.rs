@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use pomona_api::Backend;
-use pomona_common::protocol::control::StreamRequest;
+use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{MachineRole, NodeId};
 use pomona_decide::ClusterState;
 use pomona_journal::{PAGE_BYTES, Page};

@@ -3,8 +3,8 @@
 #[cfg(test)]
 mod tests;
 
-use pomona_common::protocol::control::StreamRequest;
 use pomona_common::protocol::kv_permit::{KvPermit, KvRequest, KvTicket, KvVerdict};
+use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{Generation, NodeId};
 use pomona_decide::{ClusterState, KvRefusal, KvTransfer};
 

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use pomona_common::limits;
-use pomona_common::protocol::control::StreamRequest;
+use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_link::blobs::{self, BlobFolder};
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
 use pomona_raft::{Replica, RpcKind};

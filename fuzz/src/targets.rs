@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, StreamRequest, TextBundle};
+use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, TextBundle};
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
 use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
+use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::protocol::weights::{Manifest, WeightsRequest};
 use pomona_decide::{ClusterState, Command, Proposal, apply_proposal};
 use pomona_link::JoinToken;

@@ -14,7 +14,7 @@ use futures_util::stream;
 use pomona_admin::{Access, AdminError, AdminSocket, ErrorCode, Route, gates};
 use pomona_common::limits;
 use pomona_common::protocol::admin::{AdminCall, AdminFrame};
-use pomona_common::protocol::control::StreamRequest;
+use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;

@@ -7,7 +7,7 @@ use axum::body::Body;
 use axum::http::{Response, StatusCode};
 use pomona_api::ErrorReply;
 use pomona_common::protocol::batch_call::{BATCH_CALLS_SINCE, BatchCall};
-use pomona_common::protocol::control::StreamRequest;
+use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{MachineRole, limits};
 use pomona_dispatch::AcceptedCall;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use pomona_common::protocol::control::StreamRequest;
 use pomona_common::protocol::kv_permit::{KvRequest, KvTicket, KvVerdict};
+use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::protocol::weights::WeightsRequest;
 use pomona_common::{NodeId, limits};
 use pomona_link::{Dialler, Identity, LinkError, Purpose, Session, splice_kv};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_common::Failure;
-use pomona_common::protocol::control::StreamRequest;
+use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_link::blobs::{self, BlobFolder};
 use pomona_link::{FrameReceiver, FrameSender, LinkError};
 use tokio::task::spawn_blocking;

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use pomona_common::protocol::admin::{AdminCall, AdminFrame};
-use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, StreamRequest};
+use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
+use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{Generation, GenerationEvent, NodeId};
 use pomona_link::{Endpoint, FrameReceiver, FrameSender, Membership, Purpose, Session, any_port_toward};
 use pomona_tests::{Machine, SOON, eventually};

@@ -12,7 +12,7 @@ use axum::http::Response;
 use futures_util::{StreamExt, stream};
 use pomona_common::limits;
 use pomona_common::protocol::admin::{AdminFrame, DATA_BYTES};
-use pomona_common::protocol::control::StreamRequest;
+use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;

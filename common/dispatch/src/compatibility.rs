@@ -1,7 +1,7 @@
 //! Keeps requests from peers that are too old for them.
 
-use pomona_common::protocol::control::StreamRequest;
 use pomona_common::protocol::encoding::ENCODINGS_SINCE;
+use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{Failure, Generation, limits};
 
 /// Version of the protocol that brought frames of [`limits::REQUEST_FRAME_BYTES`].

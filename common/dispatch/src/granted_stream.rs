@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use pomona_api::StopHandle;
-use pomona_common::protocol::control::{StreamRequest, TextBundle};
+use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{Failure, Generation, ModelName, NodeId, SamplingDefaults};
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
 use tokio::sync::mpsc;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use pomona_api::{GenerationStream, stop_pair};
-use pomona_common::protocol::control::StreamRequest;
 use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{AnswerSource, Failure, TextRequest, limits};
 use pomona_link::{LinkError, Session};
 use tokio::sync::mpsc;

@@ -39,7 +39,7 @@ pub struct Generation {
     /// Only prompts with the same salt share a KV prefix, so that timing reveals no other caller's prompts.
     pub cache_salt: u64,
     /// Kinds of machine that may answer. Sent beside the generation, see
-    /// [`StreamRequest::GenerateIn`](crate::protocol::control::StreamRequest::GenerateIn).
+    /// [`StreamRequest::GenerateIn`](crate::protocol::stream_request::StreamRequest::GenerateIn).
     #[serde(skip)]
     pub pools: Pools,
     /// The request as text instead of token ids, for a model of another program's server. Sent beside the generation as

@@ -13,11 +13,12 @@ pub mod stored;
 use std::io::{Read, Write};
 
 use pomona_common::protocol::admin::AdminFrame;
-use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, StreamRequest, TextBundle};
+use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, TextBundle};
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
 use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
+use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::protocol::weights::{Manifest, WeightsRequest};
 use pomona_common::{SamplingDefaults, limits};
 use serde::Serialize;

@@ -7,7 +7,7 @@ use pomona_admin::{Empty, acceptance as api, unknown_name};
 use pomona_api::Backend;
 use pomona_common::ModelName;
 use pomona_common::policy::trial::{Trial, TrialNode, TrialStage, TrialView};
-use pomona_common::protocol::control::StreamRequest;
+use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_decide::knob_sets::{trial_forbidden, trial_pools};
 use pomona_ledger::{Book, Ledger};
 use serde_json::Value;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pomona_common::policy::spending::IngressId;
-use pomona_common::protocol::control::StreamRequest;
+use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{BatchOwner, ClusterId, FileId, KeyPrint, MachineRole, NodeId, TokenId, TokenVerifier};
 use pomona_decide::{Admits, BatchCommand, Command, NewFile, Reply, TokenRecord};
 use pomona_link::blobs::{self, BlobClient, BlobFolder};

@@ -9,14 +9,13 @@ use pomona_common::policy::trial::{Trial, TrialStage};
 use pomona_common::protocol::admin::{AdminCall, AdminFrame};
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::blobs::{BlobRequest, StoredBlob};
-use pomona_common::protocol::control::{
-    CoordinatorMessage, NodeMessage, PROTOCOL, StreamRequest, TextBundle,
-};
+use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, PROTOCOL, TextBundle};
 use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand, EngineEvent, ModelOptions};
 use pomona_common::protocol::generation::{Chunk, TokenLogprob};
 use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
 use pomona_common::protocol::kv_permit::{KvPermit, KvRequest, KvTicket};
 use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
+use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::protocol::weights::{Manifest, ManifestFile, WeightsRequest};
 use pomona_common::{
     Class, EncoderInput, Encoding, Energy, Failure, Generation, GenerationEvent, KeyId, MachineRole, NodeId,

@@ -3,7 +3,7 @@
 use std::fs::File;
 
 use pomona_common::protocol::blobs::{BLOBS_SINCE, BlobRequest, StoredBlob};
-use pomona_common::protocol::control::StreamRequest;
+use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{BlobRef, limits};
 
 use super::error::{BlobError, TransferError};
