@@ -172,7 +172,7 @@ impl Prices {
     /// Cost of so many tokens, rounded up.
     pub fn cost(&self, prompt_tokens: u64, answer_tokens: u64) -> Money {
         let cost = |price: Money, tokens: u64| u128::from(price.0) * u128::from(tokens);
-        let millionths = cost(self.input, prompt_tokens) + cost(self.output, answer_tokens);
+        let millionths = cost(self.input, prompt_tokens).saturating_add(cost(self.output, answer_tokens));
         let money = millionths.div_ceil(1_000_000);
         Money(u64::try_from(money).unwrap_or(u64::MAX))
     }
