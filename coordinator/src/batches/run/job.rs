@@ -24,7 +24,7 @@ pub(super) async fn run(context: Arc<Context>, id: BatchId) {
         let Some(job) = context.job(id) else {
             return;
         };
-        if matches!(error, RunError::Blob(_))
+        if matches!(error, RunError::Blob(_) | RunError::Task(_))
             && let Some(outcome) = outcome_without_results(&job, &error.to_string(), wall_s())
             && results::end(&context, (id, &job), outcome, [None, None])
                 .await
