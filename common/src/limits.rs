@@ -41,7 +41,7 @@ pub const EMBEDDED_TEXTS: usize = 2048;
 pub const ENCODER_INPUT_BYTES: usize = 1024 * 1024;
 /// Padded tokens of one part of a list: an editor's 128 texts make several parts, and a lost one costs little.
 pub const ENCODING_PART_TOKENS: usize = 4096;
-/// Parts of one batch list that run at once: two for each of eight machines, and a sixteenth of one queue.
+/// Most parts of one batch list that run at once: two for each of eight machines, and a sixteenth of one queue.
 pub const BATCH_PARTS_IN_FLIGHT: usize = 16;
 /// The same for other classes, whose parts run on the caller's machine first and have to leave it slots.
 pub const PARTS_IN_FLIGHT: usize = 4;

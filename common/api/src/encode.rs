@@ -8,6 +8,7 @@ mod inputs;
 mod parts;
 mod request;
 mod spread;
+mod window;
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -7,7 +7,7 @@ use pomona_common::{Class, EncoderInput, Encoding, limits};
 use pomona_text::InputTokens;
 
 /// A machine idles for up to one part at the end of a list. An engine fills its passes from several parts.
-const MIN_PART_TOKENS: usize = 256;
+const MIN_PART_TOKENS: usize = 128;
 
 #[derive(Debug)]
 pub(super) struct Part {
@@ -41,28 +41,30 @@ pub(super) fn split(inputs: &[InputTokens], class: Class) -> Vec<Part> {
             encoding,
         }
     };
-    let groups = group(&lengths, part_tokens(lengths.iter().sum(), class));
+    let groups = group(&lengths, class);
     groups.into_iter().map(part).collect()
 }
 
-/// A batch list ends with its slowest machine, so it is split finely enough to give each an even share.
-fn part_tokens(total: usize, class: Class) -> usize {
+/// A batch list ends with its slowest machine, so its parts shrink with the tokens that are left.
+fn part_tokens(left: usize, class: Class) -> usize {
     match class {
         Class::Batch => {
-            (total / limits::BATCH_PARTS_IN_FLIGHT).clamp(MIN_PART_TOKENS, limits::ENCODING_PART_TOKENS)
+            (left / limits::BATCH_PARTS_IN_FLIGHT).clamp(MIN_PART_TOKENS, limits::ENCODING_PART_TOKENS)
         }
         Class::Interactive | Class::Background => limits::ENCODING_PART_TOKENS,
     }
 }
 
 /// Indices of each part, longest inputs first. A part is bounded as if its inputs were padded to the longest one.
-fn group(lengths: &[usize], part_tokens: usize) -> Vec<Vec<usize>> {
+fn group(lengths: &[usize], class: Class) -> Vec<Vec<usize>> {
     let mut order: Vec<usize> = (0..lengths.len()).collect();
     order.sort_by_key(|index| Reverse(lengths[*index]));
     let (mut groups, mut rest) = (Vec::new(), order.as_slice());
+    let mut left: usize = lengths.iter().sum();
     while let Some(longest) = rest.first() {
-        let fitting = part_tokens / lengths[*longest].max(1);
+        let fitting = part_tokens(left, class) / lengths[*longest].max(1);
         let (group, after) = rest.split_at(fitting.clamp(1, limits::ENCODING_INPUTS).min(rest.len()));
+        left -= group.iter().map(|index| lengths[*index]).sum::<usize>();
         groups.push(group.to_vec());
         rest = after;
     }
@@ -77,7 +79,7 @@ mod tests {
     fn every_input_is_in_one_bounded_part_with_its_neighbours_by_length() {
         for (count, longest) in [(1, 1), (2048, 3), (2048, 512), (300, 9000), (97, 1)] {
             let lengths: Vec<usize> = (0..count).map(|index| 1 + index * 7919 % longest).collect();
-            let groups = group(&lengths, limits::ENCODING_PART_TOKENS);
+            let groups = group(&lengths, Class::Batch);
             for group in &groups {
                 let padded = group.len() * lengths[group[0]];
                 assert!(group.len() == 1 || padded <= limits::ENCODING_PART_TOKENS);
@@ -91,22 +93,17 @@ mod tests {
     }
 
     #[test]
-    fn two_machines_get_even_shares_of_an_editors_list() {
-        let lengths = Vec::from_iter((0..100).map(|index| 20 + index * 7 % 12 * 6));
-        let total: usize = lengths.iter().sum();
-        let groups = group(&lengths, part_tokens(total, Class::Batch));
-        let share: usize = groups
-            .iter()
-            .step_by(2)
-            .flatten()
-            .map(|index| lengths[*index])
-            .sum();
-        assert!((45..=55).contains(&(100 * share / total)), "{share} of {total}");
+    fn batch_parts_shrink_towards_the_end_of_a_list() {
+        let sizes = Vec::from_iter(group(&[64; 2048], Class::Batch).iter().map(Vec::len));
+        assert!(sizes.is_sorted_by_key(|size| Reverse(*size)), "{sizes:?}");
+        assert_eq!(sizes[0] * 64, limits::ENCODING_PART_TOKENS);
+        assert_eq!(sizes[sizes.len() - 2] * 64, MIN_PART_TOKENS);
     }
 
     #[test]
     fn parts_are_full() {
-        let sizes = |lengths: &[usize]| Vec::from_iter(group(lengths, 4096).iter().map(Vec::len));
+        let sizes =
+            |lengths: &[usize]| Vec::from_iter(group(lengths, Class::Interactive).iter().map(Vec::len));
         assert_eq!(sizes(&[256; 40]), [16, 16, 8]);
         assert_eq!(sizes(&[5, 5000, 5]), [1, 2]);
     }

@@ -6,10 +6,12 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use pomona_common::policy::timeouts::StallDetector;
-use pomona_common::{Accounting, Class, Energy, Failure, Generation, GenerationEvent, Vectors, limits};
+use pomona_common::{Accounting, Energy, Failure, Generation, GenerationEvent, Vectors, limits};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::parts::Part;
+use super::window::Window;
 use crate::answers::REFUSAL_DELAY;
 use crate::backend::{Backend, GenerationStream};
 use crate::deadline::Deadline;
@@ -25,6 +27,9 @@ pub(super) struct Spread<'a, B> {
     width: u32,
     /// When the request began, or its latest part finished.
     last_progress: Mutex<Instant>,
+    window: Mutex<Window>,
+    /// Signals that a machine has accepted a part, which may widen the window.
+    accepted: Notify,
 }
 
 struct FinishedPart {
@@ -38,6 +43,8 @@ impl<'a, B: Backend> Spread<'a, B> {
     pub(super) fn new(backend: &'a B, template: Generation, parts: &'a [Part], width: u32) -> Self {
         Self {
             backend,
+            window: Mutex::new(Window::new(template.class)),
+            accepted: Notify::new(),
             template,
             parts,
             width,
@@ -57,7 +64,11 @@ impl<'a, B: Backend> Spread<'a, B> {
             };
             let for_clouds = Err("the vectors and scores of another model are not comparable");
             match Box::pin(self.backend.generate(generation, for_clouds)).await {
-                Ok(stream) => return Ok(stream),
+                Ok(stream) => {
+                    self.window.lock().note_accepted(stream.source.node());
+                    self.accepted.notify_one();
+                    return Ok(stream);
+                }
                 Err(failure) => self.wait_to_retry(failure).await?,
             }
         }
@@ -65,10 +76,6 @@ impl<'a, B: Backend> Spread<'a, B> {
 
     /// One row for each input, in the request's order. `first` is the started part 0. An error cancels all parts.
     pub(super) async fn run(&self, first: GenerationStream, tally: &Tally) -> Result<Vec<Vec<f32>>, Failure> {
-        let in_flight = match self.template.class {
-            Class::Batch => limits::BATCH_PARTS_IN_FLIGHT,
-            Class::Interactive | Class::Background => limits::PARTS_IN_FLIGHT,
-        };
         let inputs: usize = self.parts.iter().map(|part| part.indices.len()).sum();
         let mut rows = vec![Vec::new(); inputs];
         tally.expect_parts(self.parts.len());
@@ -76,10 +83,15 @@ impl<'a, B: Backend> Spread<'a, B> {
         running.push(self.run_part(0, Some(first)));
         let mut waiting = 1..self.parts.len();
         loop {
-            for number in waiting.by_ref().take(in_flight - running.len()) {
+            let room = self.window.lock().size() - running.len();
+            for number in waiting.by_ref().take(room) {
                 running.push(self.run_part(number, None));
             }
-            let Some(finished) = running.next().await else {
+            let finished = tokio::select! {
+                finished = running.next() => finished,
+                () = self.accepted.notified() => continue,
+            };
+            let Some(finished) = finished else {
                 return Ok(rows);
             };
             let finished = finished?;
@@ -101,13 +113,17 @@ impl<'a, B: Backend> Spread<'a, B> {
         number: usize,
         mut started: Option<GenerationStream>,
     ) -> Result<FinishedPart, Failure> {
+        let began = Instant::now();
         loop {
             let stream = match started.take() {
                 Some(stream) => stream,
                 None => self.start(number).await?,
             };
             match self.receive(number, stream).await {
-                Ok(finished) => return Ok(finished),
+                Ok(finished) => {
+                    self.window.lock().note_finished(began.elapsed());
+                    return Ok(finished);
+                }
                 Err(failure) => self.wait_to_retry(failure).await?,
             }
         }
