@@ -28,6 +28,8 @@ const OTHER_MODEL: &str = "editor";
 const COLD_TOKENS: usize = 7_800;
 const WRITTEN_TOKENS: usize = 2_000;
 const DECODED_TOKENS: u32 = 128;
+/// Two answers in a row differ by more than the 5 % in question, so this ratio needs more samples than the others.
+const PAIRS_PER_ROUND: usize = 3;
 /// A cache whose size stays the same for this long has no writes in progress.
 const SETTLED: Duration = Duration::from_secs(1);
 const SETTLING_LOOKS: usize = 60;
@@ -218,29 +220,38 @@ fn decode_while_writing(
         &gguf,
         &[SPECULATION_OFF, DISK_CACHE_OFF],
     )?;
-    let decode = |pomona: &Single, round: usize| -> anyhow::Result<f64> {
+    let decode = |pomona: &Single, pair: usize| -> anyhow::Result<f64> {
         ask(
             pomona,
-            chat(&format!("{round}. {}", load::text(WRITTEN_TOKENS))),
+            chat(&format!("{pair}. {}", load::text(WRITTEN_TOKENS))),
             1,
         )?;
-        let mut body = chat(&format!("Write story number {round}."));
+        let mut body = chat(&format!("Write story number {pair}."));
         body["ignore_eos"] = true.into();
         let turn = ask(pomona, body, DECODED_TOKENS)?;
         Ok(turn.answer_tokens as f64 / turn.seconds)
     };
     let (mut on, mut off, mut written) = (Vec::new(), Vec::new(), Vec::new());
     let mut stored = with.cache_bytes()?;
-    for round in 0..rounds {
-        off.push(decode(&without, round)?);
-        on.push(decode(&with, round)?);
+    for pair in 0..rounds * PAIRS_PER_ROUND {
+        // The machine's speed drifts, so the sides take turns at being first.
+        let is_off_first = pair % 2 == 0;
+        if is_off_first {
+            off.push(decode(&without, pair)?);
+        }
+        on.push(decode(&with, pair)?);
         written.push(Ok(with.cache_bytes()?.saturating_sub(stored) as f64 / MIB));
         stored = settled_bytes(&with)?;
+        if !is_off_first {
+            off.push(decode(&without, pair)?);
+        }
     }
     group.median("written, MiB", written, Some(Bound::AtLeast(1.0)));
     group.median("on, tok/s", on.iter().copied().map(Ok).collect(), None);
     group.median("off, tok/s", off.iter().copied().map(Ok).collect(), None);
-    group.ratio("on over off", &on, &off, Bound::AtLeast(MIN_DECODE_WHILE_WRITING));
+    let ratios = on.iter().zip(&off).map(|(on, off)| Ok(on / off)).collect();
+    let bound = Some(Bound::AtLeast(MIN_DECODE_WHILE_WRITING));
+    group.median("on over off", ratios, bound);
     Ok(())
 }
 
