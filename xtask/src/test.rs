@@ -69,18 +69,16 @@ pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()
         cfg!(target_os = "linux") || !matches!(kind, Some(Kind::Cluster | Kind::KvMove | Kind::Clients)),
         "these tests need Linux's network namespaces; `cargo xtask test` runs here"
     );
-    let is_measured = matches!(
-        kind,
-        Some(Kind::Cluster | Kind::Offload | Kind::KvMove | Kind::Crowd)
-    );
+    // Their clients are so many that the tests themselves have to be optimised.
+    let is_optimised = matches!(kind, Some(Kind::Cluster | Kind::Crowd));
     report.step("set-up", mlx::ensure_for_packages)?;
-    let built = report.step("build", || Built::build(if is_measured { RELEASE } else { CI }))?;
+    let built = report.step("build", || Built::build(if is_optimised { RELEASE } else { CI }))?;
     let mut command = match kind {
         None => return all(&built, false, report),
         Some(Kind::Full) => return all(&built, true, report),
         Some(Kind::Cluster) => return cluster(&built, report),
-        Some(Kind::Offload) => return scenarios(RELEASE, &["--exact", "offload"], report),
-        Some(Kind::KvMove) => return scenarios(RELEASE, &["--exact", "kv_move"], report),
+        Some(Kind::Offload) => return measure_product("offload", report),
+        Some(Kind::KvMove) => return measure_product("kv_move", report),
         Some(Kind::Crowd) => return scenarios(RELEASE, &["--exact", "crowd"], report),
         Some(Kind::Batches) => return scenarios(CI, &["batch_"], report),
         Some(Kind::Update) => return scenarios(CI, &["--exact", "update"], report),
@@ -242,9 +240,20 @@ fn cluster(built: &Built, report: &mut Report) -> anyhow::Result<()> {
     scenarios(RELEASE, &[], report)
 }
 
-/// Scenarios of `tests/cluster` in full, all or those that `names` selects. The last line is their figures as JSON.
+/// One scenario on the optimised programs.
+fn measure_product(name: &str, report: &mut Report) -> anyhow::Result<()> {
+    let programs = report.step("product", up::build)?;
+    let mut command = cargo_test("cluster", CI);
+    command.env("POMONA_TEST_PROGRAMS", programs);
+    run_scenarios(command, &["--exact", name], report)
+}
+
 fn scenarios(profile: &str, names: &[&str], report: &mut Report) -> anyhow::Result<()> {
-    let mut command = cargo_test("cluster", profile);
+    run_scenarios(cargo_test("cluster", profile), names, report)
+}
+
+/// Scenarios of `tests/cluster` in full, all or those that `names` selects. The last line is their figures as JSON.
+fn run_scenarios(mut command: Command, names: &[&str], report: &mut Report) -> anyhow::Result<()> {
     command
         .args(["--", "--include-ignored"])
         .args(names)
