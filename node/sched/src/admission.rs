@@ -103,8 +103,9 @@ pub(crate) fn window_left(scheduler: &Scheduler, class: Class, now: Duration) ->
     if knobs.is_paused() || knobs.window_ms == 0 || queue.len() as u32 >= knobs.max_slots {
         return None;
     }
-    let model = &scheduler.sequences[id].model;
-    if batch_is_running(scheduler, class, model) {
+    let first = &scheduler.sequences[id];
+    // A sequence that ends with its prefill, such as an encoding, has no decode steps to share.
+    if first.left <= 1 || batch_is_running(scheduler, class, &first.model) {
         return None;
     }
     // Queue keys are not arrival times.

@@ -871,3 +871,14 @@ fn classes_are_admitted_by_priority() {
     }
     assert_eq!(entered, [3, 2, 1]);
 }
+
+#[test]
+fn batch_window_holds_back_answers_but_no_encodings() {
+    for (max_new, admitted) in [(2, vec![]), (1, vec![1])] {
+        let mut scheduler = Scheduler::new(EngineKnobs::default());
+        scheduler.add_model(name(0), 1, 4096);
+        let new = request(1, Class::Batch, 10, max_new);
+        scheduler.submit(new, Duration::ZERO).unwrap();
+        assert_eq!(admit(&mut scheduler, Duration::ZERO), admitted);
+    }
+}
