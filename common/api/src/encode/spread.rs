@@ -121,7 +121,8 @@ impl<'a, B: Backend> Spread<'a, B> {
             };
             match self.receive(number, stream).await {
                 Ok(finished) => {
-                    self.window.lock().note_finished(began.elapsed());
+                    let queue_ms = finished.accounting.queue_ms;
+                    self.window.lock().note_finished(began.elapsed(), queue_ms);
                     return Ok(finished);
                 }
                 Err(failure) => self.wait_to_retry(failure).await?,

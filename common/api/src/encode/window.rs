@@ -11,12 +11,15 @@ use pomona_common::{Class, NodeId, limits};
 const PARTS_PER_MACHINE: usize = 2;
 /// A part that is back this soon waited for the network rather than for its machine.
 const QUICK_PART: Duration = Duration::from_millis(50);
+/// A part that waits this long for a slot is behind other work. Each part that is held back would wait again.
+const LONG_QUEUE_MS: f64 = 1000.0;
 
 #[derive(Debug)]
 pub(super) struct Window {
     class: Class,
     machines: BTreeSet<NodeId>,
     quick_parts: usize,
+    has_queued: bool,
 }
 
 impl Window {
@@ -25,12 +28,16 @@ impl Window {
             class,
             machines: BTreeSet::new(),
             quick_parts: 0,
+            has_queued: false,
         }
     }
 
     pub(super) fn size(&self) -> usize {
         if self.class != Class::Batch {
             return limits::PARTS_IN_FLIGHT;
+        }
+        if self.has_queued {
+            return limits::BATCH_PARTS_IN_FLIGHT;
         }
         // Routing gives the one further part to an idle machine, if there is one.
         let size = PARTS_PER_MACHINE * self.machines.len() + 1 + self.quick_parts;
@@ -41,7 +48,8 @@ impl Window {
         self.machines.extend(machine);
     }
 
-    pub(super) fn note_finished(&mut self, took: Duration) {
+    pub(super) fn note_finished(&mut self, took: Duration, queue_ms: f64) {
+        self.has_queued |= queue_ms >= LONG_QUEUE_MS;
         self.quick_parts += usize::from(took < QUICK_PART);
     }
 }
@@ -69,11 +77,13 @@ mod tests {
     }
 
     #[test]
-    fn only_quick_parts_widen_the_window() {
+    fn only_quick_or_queued_parts_widen_the_window() {
         let mut window = with_machines(Class::Batch, 1);
-        window.note_finished(QUICK_PART);
+        window.note_finished(QUICK_PART, 0.0);
         assert_eq!(window.size(), 3);
-        window.note_finished(QUICK_PART / 2);
+        window.note_finished(QUICK_PART / 2, 0.0);
         assert_eq!(window.size(), 4);
+        window.note_finished(Duration::from_secs(2), LONG_QUEUE_MS);
+        assert_eq!(window.size(), limits::BATCH_PARTS_IN_FLIGHT);
     }
 }
