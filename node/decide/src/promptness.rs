@@ -201,7 +201,7 @@ impl Promptness {
         }
     }
 
-    /// An answer to a request that came to this node has ended.
+    /// An answer has ended that this node asked for or generated. Its own answers may be noted twice.
     pub fn note_answer(&mut self, generation: &Generation, accounting: &Accounting, now: Duration) {
         let Some(node) = accounting.node else {
             return;

@@ -162,6 +162,10 @@ impl Actor {
                 let agreed = &self.instructions.borrow().agreed;
                 let slo = SloSet::in_force(agreed.slos.as_ref(), Class::Interactive);
                 self.view.note_answer(&active.generation, accounting, &slo);
+                // Prompts from other endpoints are in this cache too. Those of batch would displace conversations.
+                if active.generation.class != Class::Batch && accounting.completion_tokens > 0 {
+                    self.prompts.note_answer(&active.generation, accounting);
+                }
                 // If the buffer has room for one event only, that is the end.
                 let energy = self.machine.energy(accounting.step_share_ms);
                 if let Some(energy) = energy.filter(|_| active.events.capacity() > 1) {
