@@ -497,7 +497,10 @@ impl Targets for Ingress {
     }
 
     fn ended(&self, generation: &Generation, accounting: &Accounting) {
-        self.supervisor.note_answer(generation, accounting);
+        // The supervisor notes its own answers.
+        if accounting.node != Some(self.id) {
+            self.supervisor.note_remote_answer(generation, accounting);
+        }
     }
 
     fn migrations(&self) -> &Semaphore {

@@ -338,8 +338,8 @@ impl Supervisor {
         self.prompts.note_strain(Strain::of(machine));
     }
 
-    /// Records a finished answer to a request that came to this node, wherever it was generated.
-    pub(crate) fn note_answer(&self, generation: &Generation, accounting: &Accounting) {
+    /// Records another node's answer to a request that came to this one.
+    pub(crate) fn note_remote_answer(&self, generation: &Generation, accounting: &Accounting) {
         self.prompts.note_answer(generation, accounting);
     }
 

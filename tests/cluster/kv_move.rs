@@ -32,8 +32,8 @@ const LONGER_QUESTIONS: [&str; 2] = [
     "Write a long poem about the best rows of this orchard.",
     "Describe the work of a whole year in this orchard at length.",
 ];
-/// Time before the laptop gets hot, which then takes some seconds more to decide.
-const COOL_TIME: Duration = Duration::from_secs(2);
+/// Time before the laptop gets hot, in which its usual decode rate is measured.
+const COOL_TIME: Duration = Duration::from_secs(12);
 /// A disk cache whose size stays the same for this long has no writes in progress.
 const SETTLED: Duration = Duration::from_secs(1);
 const MAX_PAUSE_OVER_COLD: f64 = 0.05;

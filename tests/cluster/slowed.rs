@@ -1,6 +1,6 @@
 //! A build halves a laptop's speed. Long prompts are then answered in the rack; the first one moves there before its
-//! first token. The laptop answers short ones, and all of them after the build. Real engines, each on a core of its
-//! own; another program shares the laptop's core, and the reading of a build is scripted.
+//! first token. The laptop answers short ones, those in its cache, and all of them after the build. Real engines, each
+//! on a core of its own; another program shares the laptop's core, and the reading of a build is scripted.
 
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
@@ -18,6 +18,8 @@ const SHORT_PROMPT_WORDS: usize = 40;
 /// Long prompts that set the baseline, and those in each later part.
 const BASELINE_PROMPTS: usize = 8;
 const PROMPTS_PER_PHASE: usize = 4;
+/// A prompt that gets into the laptop's cache through the coordinator's endpoint.
+const CACHED_CASE: usize = 1000;
 /// Time to report its readings.
 const REPORT_DELAY: Duration = Duration::from_secs(3);
 
@@ -39,7 +41,7 @@ pub(crate) fn run(_: Scale) -> Value {
     let mut ask = |words: usize, count: usize| -> Vec<(bool, f64)> {
         let mut one = || {
             asked += 1;
-            let (node, seconds) = ask(&laptop, asked, words);
+            let (node, seconds) = ask_case(laptop.node, asked, words);
             (node == own, seconds)
         };
         (0..count).map(|_| one()).collect()
@@ -61,8 +63,10 @@ pub(crate) fn run(_: Scale) -> Value {
     rack.stop();
     eventually("the rack is gone", SOON, || holders(&coordinator, MODEL) == 1);
     let alone = ask(LONG_PROMPT_WORDS, PROMPTS_PER_PHASE);
+    ask_case(coordinator.coordinator, CACHED_CASE, LONG_PROMPT_WORDS);
     rack.start_node("mlx");
     eventually("the rack is back", SOON, || holders(&coordinator, MODEL) == 2);
+    let (cached_at, _) = ask_case(laptop.node, CACHED_CASE, LONG_PROMPT_WORDS);
     drop(build);
     builds(false);
     let after = ask(LONG_PROMPT_WORDS, PROMPTS_PER_PHASE);
@@ -87,18 +91,19 @@ pub(crate) fn run(_: Scale) -> Value {
     );
     assert_eq!((here(&beside), here(&short)), (0, PROMPTS_PER_PHASE), "{figures}");
     assert_eq!(moved, 1, "{figures}");
+    assert_eq!(cached_at, own, "a cached prompt left the laptop");
     assert!(p50(&beside) < p50(&alone), "{figures}");
     figures
 }
 
-/// Requests one token for a new prompt; gives the node that answered, and the seconds that it took.
-fn ask(at: &Machine, nth: usize, words: usize) -> (String, f64) {
+/// Requests one token for a numbered prompt; gives the node that answered, and the seconds that it took.
+fn ask_case(port: u16, nth: usize, words: usize) -> (String, f64) {
     let text: String = (0..words)
         .map(|i| format!("{} ", (i * 7 + nth * 31) % 97))
         .collect();
     let began = Instant::now();
     let mut response = agent()
-        .post(format!("http://127.0.0.1:{}/v1/chat/completions", at.node))
+        .post(format!("http://127.0.0.1:{port}/v1/chat/completions"))
         .send_json(greedy(&format!("Case {nth}: {text}"), 1))
         .expect("an answer");
     let node = response.headers().get("x-pomona-node").expect("who answered");

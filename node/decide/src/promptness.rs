@@ -201,7 +201,7 @@ impl Promptness {
         }
     }
 
-    /// An answer has ended that this node asked for or generated. Its own answers may be noted twice.
+    /// An answer has ended that this node asked for or generated.
     pub fn note_answer(&mut self, generation: &Generation, accounting: &Accounting, now: Duration) {
         let Some(node) = accounting.node else {
             return;

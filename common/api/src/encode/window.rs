@@ -18,8 +18,8 @@ const LONG_QUEUE_MS: f64 = 1000.0;
 pub(super) struct Window {
     class: Class,
     machines: BTreeSet<NodeId>,
-    quick_parts: usize,
-    has_queued: bool,
+    /// Parts in flight beyond those that the machines need.
+    extra_parts: usize,
 }
 
 impl Window {
@@ -27,8 +27,7 @@ impl Window {
         Self {
             class,
             machines: BTreeSet::new(),
-            quick_parts: 0,
-            has_queued: false,
+            extra_parts: 0,
         }
     }
 
@@ -36,11 +35,8 @@ impl Window {
         if self.class != Class::Batch {
             return limits::PARTS_IN_FLIGHT;
         }
-        if self.has_queued {
-            return limits::BATCH_PARTS_IN_FLIGHT;
-        }
         // Routing gives the one further part to an idle machine, if there is one.
-        let size = PARTS_PER_MACHINE * self.machines.len() + 1 + self.quick_parts;
+        let size = PARTS_PER_MACHINE * self.machines.len() + 1 + self.extra_parts;
         size.min(limits::BATCH_PARTS_IN_FLIGHT)
     }
 
@@ -49,8 +45,11 @@ impl Window {
     }
 
     pub(super) fn note_finished(&mut self, took: Duration, queue_ms: f64) {
-        self.has_queued |= queue_ms >= LONG_QUEUE_MS;
-        self.quick_parts += usize::from(took < QUICK_PART);
+        if queue_ms >= LONG_QUEUE_MS {
+            self.extra_parts = limits::BATCH_PARTS_IN_FLIGHT;
+        } else if took < QUICK_PART {
+            self.extra_parts += 1;
+        }
     }
 }
 

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use pomona_clocks::wall_s;
 use pomona_common::BatchId;
-use pomona_decide::JobOutcome;
+use pomona_decide::{JobError, JobOutcome};
 use tokio::time::{sleep, timeout};
 
 use super::context::{Context, RunError};
 use super::lines::Lines;
 use super::recorder::Recorder;
 use super::results;
-use super::schedule::{due_outcome, outcome_without_results};
+use super::schedule::{due_outcome, job_error, outcome_without_results};
 use crate::blobs::BlobError;
 
 const INITIAL_PAUSE: Duration = Duration::from_millis(500);
@@ -24,8 +24,8 @@ pub(super) async fn run(context: Arc<Context>, id: BatchId) {
         let Some(job) = context.job(id) else {
             return;
         };
-        if matches!(error, RunError::Blob(_) | RunError::Task(_))
-            && let Some(outcome) = outcome_without_results(&job, &error.to_string(), wall_s())
+        if let Some(failure) = lasting_failure(&error)
+            && let Some(outcome) = outcome_without_results(&job, failure, wall_s())
             && results::end(&context, (id, &job), outcome, [None, None])
                 .await
                 .is_ok()
@@ -52,6 +52,16 @@ pub(super) async fn run(context: Arc<Context>, id: BatchId) {
     }
 }
 
+/// What a job fails with if this error lasts. Other errors are the cluster's, and pass.
+fn lasting_failure(error: &RunError) -> Option<JobError> {
+    let code = match error {
+        RunError::Blob(_) => "storage_unavailable",
+        RunError::Task(_) => "server_error",
+        _ => return None,
+    };
+    Some(job_error(code, &error.to_string()))
+}
+
 async fn attempt(context: &Arc<Context>, id: BatchId) -> Result<(), RunError> {
     // A new leader may not have applied its predecessor's last segment yet.
     context.replica().read().await?;
@@ -69,4 +79,19 @@ async fn attempt(context: &Arc<Context>, id: BatchId) -> Result<(), RunError> {
     let job = recorder.close().await?;
     let outcome = failure.or_else(|| due_outcome(&job, wall_s()));
     results::finish(context, (id, &job), outcome.ok_or(RunError::Outdated)?).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_storage_errors_and_panics_can_fail_a_job() {
+        let panic = tokio::spawn(async { panic!("planted") }).await.unwrap_err();
+        let full = std::io::Error::from(std::io::ErrorKind::StorageFull);
+        let code = |error: RunError| lasting_failure(&error).map(|failure| failure.code);
+        assert_eq!(code(panic.into()).as_deref(), Some("server_error"));
+        assert_eq!(code(full.into()).as_deref(), Some("storage_unavailable"));
+        assert_eq!(code(RunError::Outdated), None);
+    }
 }

@@ -22,7 +22,7 @@ pub(super) fn due_outcome(job: &JobRecord, now_s: u64) -> Option<JobOutcome> {
 }
 
 /// The outcome of a job whose results cannot be written, once further waiting is of no use.
-pub(super) fn outcome_without_results(job: &JobRecord, reason: &str, now_s: u64) -> Option<JobOutcome> {
+pub(super) fn outcome_without_results(job: &JobRecord, error: JobError, now_s: u64) -> Option<JobOutcome> {
     if job.segments.is_empty() {
         return due_outcome(job, now_s);
     }
@@ -30,7 +30,7 @@ pub(super) fn outcome_without_results(job: &JobRecord, reason: &str, now_s: u64)
         Some(cancelling_s) => cancelling_s.saturating_add(CANCEL_GRACE_S),
         None => job.spec.expires_s.saturating_add(STORAGE_GRACE_S),
     };
-    (now_s >= deadline_s).then(|| JobOutcome::Failed(job_error("storage_unavailable", reason)))
+    (now_s >= deadline_s).then_some(JobOutcome::Failed(error))
 }
 
 pub(super) fn job_error(code: &str, message: &str) -> JobError {
@@ -155,7 +155,8 @@ mod tests {
     #[test]
     fn finished_lines_wait_a_bounded_time_for_storage() {
         let mut job = job(0, 1);
-        let outcome = |job: &JobRecord, now_s| outcome_without_results(job, "full", now_s);
+        let error = job_error("storage_unavailable", "full");
+        let outcome = |job: &JobRecord, now_s| outcome_without_results(job, error.clone(), now_s);
         assert_eq!(outcome(&job, 0), None);
         job.status = JobStatus::Cancelling;
         assert_eq!(outcome(&job, 0), Some(JobOutcome::Cancelled));
@@ -165,7 +166,7 @@ mod tests {
         };
         job.segments.push(Segment { blob, lines: 1 });
         assert_eq!(outcome(&job, EXPIRES_S), None);
-        let failed = JobOutcome::Failed(job_error("storage_unavailable", "full"));
+        let failed = JobOutcome::Failed(error.clone());
         assert_eq!(outcome(&job, EXPIRES_S + STORAGE_GRACE_S), Some(failed.clone()));
         job.times.cancelling_s = Some(1);
         assert_eq!(outcome(&job, CANCEL_GRACE_S), None);
