@@ -44,6 +44,8 @@ pub struct Backend {
     /// Whether tokens are drawn on the device, and the next decode step is queued before they are read. Not on CPUs,
     /// where a new request would wait for two long steps.
     pub pipelines: bool,
+    /// Time that steps lose to sending KV, as a multiple of its copy's. A CPU also computes checksums and fills sockets.
+    pub kv_send_cost: u32,
     /// Replaces the measured depth of drafts, so that a test does not depend on times.
     pub fixed_draft_depth: Option<u32>,
     /// Whether kernels of our own can run.
@@ -84,6 +86,7 @@ impl Backend {
                 sorted_width_step: 1,
                 max_sorted_choices: i32::MAX,
                 pipelines: false,
+                kv_send_cost: 3,
                 fixed_draft_depth: None,
                 has_kernels: false,
                 quantizes_kv: false,
@@ -122,6 +125,7 @@ impl Backend {
             sorted_width_step: 1,
             max_sorted_choices: i32::MAX,
             pipelines: true,
+            kv_send_cost: 1,
             fixed_draft_depth: None,
             has_kernels: true,
             quantizes_kv: false,

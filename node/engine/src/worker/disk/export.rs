@@ -11,7 +11,7 @@ const PAUSE_FACTOR: u32 = 32;
 /// Shortest such pause, since each copy also empties the pipeline of a GPU.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 /// Longest one. After a copy that the system has delayed, a peer must not give up.
-const MAX_PAUSE: Duration = Duration::from_secs(2);
+const MAX_PAUSE: Duration = Duration::from_secs(3);
 /// Bytes per second beside steps. Batches then fill a gigabit link with at most six interruptions a second.
 const MAX_RATE: f64 = 200e6;
 
@@ -34,9 +34,9 @@ impl Worker {
         Ok(self.now())
     }
 
-    pub(super) fn pause_exports(&mut self, began: Duration, bytes: usize) {
-        let now = self.now();
-        self.disk.exports_paused_until = now + pause(now - began, bytes);
+    /// Gives steps time after an export that has cost them `lost`.
+    pub(super) fn pause_exports(&mut self, lost: Duration, bytes: usize) {
+        self.disk.exports_paused_until = self.now() + pause(lost, bytes);
     }
 }
 

@@ -108,7 +108,7 @@ impl Worker {
             self.scheduler.note_save_progress(began);
         }
         if !is_awaited {
-            self.pause_exports(began, copied);
+            self.pause_exports(self.now() - began, copied);
         } else if copied > 0 {
             // The node may have gone, and a stop has to finish the saves all the same.
             let _ = self.send_progress(began);

@@ -95,7 +95,7 @@ impl Worker {
         let began = self.settle_rows()?;
         match self.copy_batch(&mut serve) {
             Ok(bytes) => {
-                self.pause_exports(began, bytes);
+                self.pause_exports((self.now() - began) * self.backend.kv_send_cost, bytes);
                 self.disk.serves.push_back(serve);
             }
             Err(error) => tracing::warn!(error = %error.what(), "KV could not be copied for another node"),
