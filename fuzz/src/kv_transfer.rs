@@ -8,6 +8,7 @@ fn request() -> Request {
     Request {
         weights: "weights".to_owned(),
         layout: "layout".to_owned(),
+        other_layout: Some("other".to_owned()),
         salt: 3,
         needs_tail: true,
         cached: 2,
@@ -19,7 +20,11 @@ fn request() -> Request {
 fn messages() -> [Vec<u8>; 3] {
     [
         serde_json::to_vec(&request()).expect("plain data"),
-        serde_json::to_vec(&Offer { ends: vec![4, 8] }).expect("plain data"),
+        serde_json::to_vec(&Offer {
+            ends: vec![4, 8],
+            has_other_layout: true,
+        })
+        .expect("plain data"),
         (0..100).collect(),
     ]
 }

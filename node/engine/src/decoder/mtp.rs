@@ -13,6 +13,7 @@ use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use mlx_rs::fast::rms_norm;
 use mlx_rs::ops::concatenate;
+use pomona_store::DecoderConfig;
 
 use super::{Decoder, Layer};
 use crate::blocks::Linear;
@@ -46,6 +47,18 @@ impl MtpHead {
 impl Decoder {
     pub(crate) fn has_mtp_head(&self) -> bool {
         self.mtp_head.is_some()
+    }
+
+    /// The empty KV cache of this model without its head, or with one if it has none.
+    pub(crate) fn other_slabs(&self) -> Option<KvSlabs> {
+        let config = DecoderConfig {
+            has_mtp_head: !self.has_mtp_head(),
+            ..self.config.clone()
+        };
+        config
+            .delta
+            .is_some()
+            .then(|| KvSlabs::of(&config, &self.backend))
     }
 
     /// Writes the head's keys and values of a pass that has been through all layers, and its last hidden states.

@@ -16,6 +16,9 @@ pub struct Request {
     pub weights: String,
     /// Equal for engines whose payloads mean the same.
     pub layout: String,
+    /// The layout with an MTP head if the target has none, or the reverse. A head's bytes end a payload.
+    #[serde(default)]
+    pub other_layout: Option<String>,
     pub salt: u64,
     /// Whether a prefix can be continued only with the states and windows at its end.
     pub needs_tail: bool,
@@ -44,6 +47,9 @@ impl Request {
 pub struct Offer {
     /// Their lengths, ascending; none if it has nothing to give.
     pub ends: Vec<u32>,
+    /// Whether the payloads have the request's other layout.
+    #[serde(default)]
+    pub has_other_layout: bool,
 }
 
 impl Offer {
@@ -55,6 +61,7 @@ impl Offer {
         match ends.len() <= MAX_CHECKPOINTS + 1
             && ends.is_sorted_by(|a, b| a < b)
             && ends.iter().all(is_asked)
+            && (request.other_layout.is_some() || !offer.has_other_layout)
         {
             true => Ok(offer),
             false => Err(invalid("an offer does not match the request")),

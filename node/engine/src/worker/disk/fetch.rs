@@ -18,6 +18,8 @@ pub(super) struct Fetch {
     end: u32,
     /// Bytes of the offer, and the time of its arrival.
     offered: Option<(u64, Duration)>,
+    /// The other layout that was asked for; after the offer, only if the payloads have it.
+    other: Option<KvSlabs>,
 }
 
 impl Fetch {
@@ -34,14 +36,22 @@ impl Fetch {
     ) -> Option<VecDeque<Extent>> {
         let offer = self.awaits_offer().then(|| self.download.take_offer())??;
         let extents = extents(cached, &offer.ends, kv.cost().has_checkpoints());
-        let bytes = extents.iter().map(|extent| kv.payload_bytes(*extent) as u64);
+        self.other.take_if(|_| !offer.has_other_layout);
+        let bytes = extents
+            .iter()
+            .map(|extent| self.payload_bytes(kv, *extent) as u64);
         self.offered = Some((bytes.sum(), now));
         self.end = offer.ends.last().copied().unwrap_or(cached);
         Some(extents)
     }
 
-    pub(super) fn read(&self, bytes: usize) -> Pending {
-        self.download.read(bytes)
+    /// Size of a block as the source sends it.
+    pub(super) fn payload_bytes(&self, kv: &KvSlabs, extent: Extent) -> usize {
+        self.other.as_ref().unwrap_or(kv).payload_bytes(extent)
+    }
+
+    pub(super) fn read(&self, kv: &KvSlabs, extent: Extent) -> Pending {
+        self.download.read(self.payload_bytes(kv, extent))
     }
 }
 
@@ -58,10 +68,12 @@ impl Worker {
         let tokens = self.scheduler.restorable(id)?;
         let end = Some(tokens.len() as u32).filter(|end| *end >= cached + MIN_FETCHED_TOKENS)?;
         let generation = &self.sequences.get(&id)?.generation;
-        let kv = &self.lanes.get(&generation.model)?.kv;
+        let lane = self.lanes.get(&generation.model)?;
+        let (kv, other) = (&lane.kv, lane.decoder.other_slabs());
         let request = Request {
             weights: generation.digests.weights.clone(),
             layout: layout(kv),
+            other_layout: other.as_ref().map(layout),
             salt: generation.cache_salt,
             needs_tail: kv.cost().has_checkpoints(),
             cached,
@@ -74,6 +86,7 @@ impl Worker {
             download: download.ok()?,
             end,
             offered: None,
+            other,
         })
     }
 

@@ -48,6 +48,14 @@ impl Restore {
         matches!(self.source, Source::Disk(_))
     }
 
+    /// Size of a block as its source has it.
+    fn payload_bytes(&self, kv: &KvSlabs, extent: Extent) -> usize {
+        match &self.source {
+            Source::Disk(_) => kv.payload_bytes(extent),
+            Source::Peer(fetch) => fetch.payload_bytes(kv, extent),
+        }
+    }
+
     /// Keeps reads in flight. Returns whether a block is still expected.
     fn read_ahead(&mut self, store: Option<&BlockStore>, kv: &KvSlabs, now: Duration) -> bool {
         if let Source::Peer(fetch) = &mut self.source {
@@ -60,7 +68,7 @@ impl Restore {
         for extent in self.extents.iter().take(READS_IN_FLIGHT).skip(self.reads.len()) {
             let read = match &mut self.source {
                 Source::Disk(ids) => store.zip(ids.pop_front()).map(|(store, id)| store.read(id)),
-                Source::Peer(fetch) => Some(fetch.read(kv.payload_bytes(*extent))),
+                Source::Peer(fetch) => Some(fetch.read(kv, *extent)),
             };
             self.reads.extend(read.map(|read| (read, now)));
         }
@@ -196,7 +204,8 @@ impl Worker {
         };
         restore.reads.pop_front();
         let block = restore.extents.pop_front().zip(read.ok());
-        let block = block.filter(|(extent, payload)| lane.kv.payload_bytes(*extent) == payload.len());
+        let block =
+            block.filter(|(extent, payload)| restore.payload_bytes(&lane.kv, *extent) == payload.len());
         if block.is_none() {
             let from_disk = restore.is_from_disk();
             tracing::warn!(
@@ -204,7 +213,11 @@ impl Worker {
                 "a KV block is missing or damaged, so it is a cache miss"
             );
         }
-        Poll::Ready(block.map(|(extent, payload)| Import::new(extent, payload)))
+        Poll::Ready(block.map(|(extent, mut payload)| {
+            // Drops the KV of a peer's MTP head, or gives ours zeros, which make only its drafts worse.
+            payload.resize(lane.kv.payload_bytes(extent), 0);
+            Import::new(extent, payload)
+        }))
     }
 
     fn keeps_waiting(&mut self, id: SequenceId, restore: &Restore) -> bool {

@@ -128,23 +128,33 @@ impl Worker {
             cached, needs_tail, ..
         } = request;
         let is_authorised = request.weights == serve.weights && request.salt == serve.salt;
-        let lane = self.lanes.get(&serve.model);
+        // The layout is part of the names, so the disk needs no loaded model.
+        let path_of = |layout: &str| {
+            let chain = is_authorised.then(|| self.chain(&serve.weights, layout, serve.salt))??;
+            Some(BlockPath::new(chain, &request.tokens))
+        };
+        let stored_end = |path: Option<&BlockPath<'_>>, limit: u32| {
+            path?.stored_end(self.disk.store.as_ref()?, cached..limit, needs_tail)
+        };
+        let own = self.lanes.get(&serve.model).map(|lane| layout(&lane.kv));
+        let other = request.other_layout.as_ref().filter(|other| match &own {
+            Some(own) => own == *other,
+            None => {
+                let on_disk = |layout| stored_end(path_of(layout).as_ref(), request.tokens.len() as u32);
+                on_disk(other) > on_disk(&request.layout)
+            }
+        });
+        let chosen = other.unwrap_or(&request.layout);
         serve.uses_rows = is_authorised
             && self.disk.weights.get(&serve.model) == Some(&serve.weights)
-            && lane.is_some_and(|lane| layout(&lane.kv) == request.layout);
-        // The layout is part of the names, so the disk needs no loaded model.
-        let chain = is_authorised.then(|| self.chain(&serve.weights, &request.layout, serve.salt));
-        let path = chain
-            .flatten()
-            .map(|chain| BlockPath::new(chain, &request.tokens));
+            && own.as_ref() == Some(chosen);
+        let path = path_of(chosen);
         let longest = |limit: u32| {
             let tokens = request.tokens.get(..limit as usize)?;
             let in_rows = serve
                 .uses_rows
                 .then(|| self.scheduler.exportable(&serve.model, serve.salt, tokens));
-            let disk = path.as_ref().zip(self.disk.store.as_ref());
-            let on_disk = disk.and_then(|(path, store)| path.stored_end(store, cached..limit, needs_tail));
-            restore_target(true, cached, 0, in_rows).max(on_disk)
+            restore_target(true, cached, 0, in_rows).max(stored_end(path.as_ref(), limit))
         };
         let mut ends = request.checkpoints.clone();
         ends.retain(|at| longest(*at) == Some(*at));
@@ -164,7 +174,10 @@ impl Worker {
             .into_iter()
             .map(named)
             .collect();
-        serve.upload.send_offer(Offer { ends });
+        serve.upload.send_offer(Offer {
+            ends,
+            has_other_layout: other.is_some(),
+        });
         serve.tokens = Some(request.tokens);
     }
 

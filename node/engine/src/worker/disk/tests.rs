@@ -52,6 +52,11 @@ fn uncached(model: &TempDir, generation: &Generation) -> Answer {
 
 fn with_disk(model: &TempDir, folder: &Path) -> Engine {
     let mut engine = new_engine(model);
+    add_disk(&mut engine, folder);
+    engine
+}
+
+fn add_disk(engine: &mut Engine, folder: &Path) {
     engine.worker.set_disk_cache(DiskCacheSettings {
         folder: folder.display().to_string(),
         secret: [7; 32],
@@ -61,7 +66,6 @@ fn with_disk(model: &TempDir, folder: &Path) -> Engine {
         daily_write_bytes: 1 << 30,
         scopes: [0].into(),
     });
-    engine
 }
 
 /// What happens to the source's bytes, at an offset.
@@ -238,10 +242,39 @@ fn sliding_windows_come_from_a_peer() {
     moved_answers_are_equal("gemma3", END);
 }
 
-#[test]
-fn kv_in_8_bits_and_an_mtp_head_come_from_a_peer() {
+fn with_head_and_long_context() -> TempDir {
     let (model, long) = (with_head("qwen3_5", |_| {}), with_long_context("qwen3_5"));
     std::fs::copy(long.path().join("config.json"), model.path().join("config.json")).unwrap();
+    model
+}
+
+#[test]
+fn kv_moves_between_engines_with_and_without_an_mtp_head() {
+    let (model, generation) = (with_head_and_long_context(), turn(END, seeded()));
+    for source_has_head in [false, true] {
+        let folder = tempfile::tempdir().unwrap();
+        let mut source = Engine::new(model.path(), source_has_head, true);
+        add_disk(&mut source, folder.path());
+        let expected = source.run(vec![generation.clone()]).remove(0);
+        for origin in ["rows", "disk"] {
+            let case = format!("from {origin}, head at the source: {source_has_head}");
+            let mut target = Engine::new(model.path(), !source_has_head, true);
+            let mut lanes = target.worker.lanes.values();
+            assert_eq!(lanes.any(|lane| lane.decoder.has_mtp_head()), !source_has_head);
+            let link = Link::intact(&mut source);
+            let moved = answer(&mut target, Some(&link), &generation, serving(&mut source));
+            moved.assert_equals(&expected, &case);
+            assert_eq!(moved.reuse.peer_tokens, END, "{case}");
+            source.worker.save_before_stop();
+            let unload = EngineCommand::Unload("tiny".parse().unwrap());
+            source.worker.handle_command(unload).unwrap();
+        }
+    }
+}
+
+#[test]
+fn kv_in_8_bits_and_an_mtp_head_come_from_a_peer() {
+    let model = with_head_and_long_context();
     let [mut source, mut target] = [(); 2].map(|()| {
         let mut engine = Engine::without_model(true, true, Some(3));
         let options = ModelOptions {
