@@ -8,6 +8,7 @@ mod download;
 mod gguf_choice;
 mod hub;
 mod local;
+mod mtp_head;
 mod partials;
 mod retry;
 mod source;
@@ -24,7 +25,7 @@ use pomona_common::{ModelName, ModelRecord};
 use pomona_store::gguf::Gguf;
 use pomona_store::{
     ENCODER_SIDECARS, ModelFolder, POOLING_FILE, PUBLISHED_POOLING_FILE, StoreError, TEMPLATE_SIDECARS,
-    import,
+    import, mtp,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -201,13 +202,15 @@ impl Puller {
         folder: &Path,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<ModelRecord, PullError> {
-        ModelFolder::open_published(folder)?.vet()?;
+        let model = ModelFolder::open_published(folder)?;
+        model.vet()?;
         let entries = fs::read_dir(folder).map_err(io_error(folder))?;
         let names = entries
             .flatten()
             .filter_map(|entry| entry.file_name().into_string().ok());
         let pooling = Some(PUBLISHED_POOLING_FILE.to_owned()).filter(|file| folder.join(file).exists());
-        let files: Vec<String> = names.chain(pooling).filter(|name| wanted(name)).collect();
+        let mut files: Vec<String> = names.chain(pooling).filter(|name| wanted(name)).collect();
+        files.extend(model.mtp_head_file.map(|_| mtp::FILE.to_owned()));
         check_disk(
             &self.models,
             files.iter().map(|file| length(&folder.join(file))).sum(),

@@ -6,6 +6,7 @@ mod mixers;
 mod mtp;
 
 use std::collections::HashMap;
+use std::path::{Path, PathBuf};
 
 use mlx_rs::error::Exception;
 use mlx_rs::transforms::eval;
@@ -83,6 +84,7 @@ pub struct Loading {
     /// Bytes of the folder's weights.
     total: u64,
     wants_mtp_head: bool,
+    mtp_head_file: Option<PathBuf>,
 }
 
 impl Loading {
@@ -97,6 +99,7 @@ impl Loading {
             layers: Vec::new(),
             total: folder.weight_bytes(),
             wants_mtp_head: false,
+            mtp_head_file: folder.mtp_head_file.clone(),
         })
     }
 
@@ -137,7 +140,8 @@ impl Loading {
         };
         let mut decoder = self.source.finish(embedding, std::mem::take(&mut self.layers))?;
         if self.wants_mtp_head {
-            self.source.add_mtp_head(&mut decoder);
+            self.source
+                .add_mtp_head(&mut decoder, self.mtp_head_file.as_deref());
         }
         Ok(Some(decoder))
     }
@@ -162,8 +166,7 @@ impl Source {
     fn open(folder: &ModelFolder, backend: &Backend) -> Result<Self, LoadError> {
         let mut tensors = HashMap::new();
         for file in &folder.files {
-            let loaded = Array::load_safetensors(&file.path)
-                .map_err(|_| LoadError::File(file.path.display().to_string()))?;
+            let loaded = open_file(&file.path)?;
             let rename = |name: &str| names::of_text(name).or_else(|| names::of_mtp_head(name));
             let named = loaded
                 .into_iter()
@@ -353,7 +356,10 @@ impl Source {
     fn weight(&mut self, path: &str, out: u32, input: u32) -> Result<Weight, LoadError> {
         let name = format!("{path}.weight");
         let weight = self.take(&name)?;
-        let quantization = self.config.quantization.as_ref().and_then(|q| q.of(path));
+        let quantization = match names::of_mtp_head(path) {
+            Some(_) => self.mtp_packing(path, &weight, input),
+            None => self.config.quantization.as_ref().and_then(|q| q.of(path)),
+        };
         // A folder may leave some layers in floating point without naming them.
         let packed = self.tensors.contains_key(&format!("{path}.scales"));
         let Some(packing) = quantization.filter(|_| packed) else {
@@ -399,6 +405,10 @@ impl Source {
         self.read += tensor.nbytes() as u64;
         Ok(tensor)
     }
+}
+
+fn open_file(path: &Path) -> Result<HashMap<String, Array>, LoadError> {
+    Array::load_safetensors(path).map_err(|_| LoadError::File(path.display().to_string()))
 }
 
 /// Only a CPU dequantises groups of any size.

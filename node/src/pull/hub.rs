@@ -14,7 +14,7 @@ use super::source::{HubSource, is_gguf, is_path};
 use super::{PullError, Retries, gguf_choice, is_plain, is_safetensors, stored_name, wanted};
 
 const PUBLIC_HUB: &str = "https://huggingface.co";
-const JSON: &str = "application/json";
+pub(super) const JSON: &str = "application/json";
 /// Files on a page of the hub's tree. A model's summary with as many may be incomplete.
 const PAGE_FILES: usize = 1000;
 const MAX_PAGES: usize = 100;
@@ -37,6 +37,8 @@ pub struct Hub {
 pub struct Snapshot {
     pub(super) downloads: Downloads,
     pub(super) files: Vec<HubFile>,
+    /// Optional, and perhaps of another repository.
+    pub(super) mtp_head: Option<HubFile>,
 }
 
 pub(super) struct HubFile {
@@ -45,8 +47,22 @@ pub(super) struct HubFile {
     pub(super) cached: Vec<PathBuf>,
 }
 
-/// An entry of a repository's list.
-struct Entry {
+/// The files of a repository at one commit.
+pub(super) struct Listing {
+    pub(super) repository: ModelName,
+    revision: String,
+    /// The client that was given the list.
+    pub(super) downloads: Downloads,
+    entries: Vec<Entry>,
+}
+
+impl Listing {
+    pub(super) fn entry(&self, path: &str) -> Option<&Entry> {
+        self.entries.iter().find(|entry| entry.path == path)
+    }
+}
+
+pub(super) struct Entry {
     path: String,
     size: Option<u64>,
     checksum: Option<Checksum>,
@@ -55,7 +71,7 @@ struct Entry {
 impl Snapshot {
     /// Size of all files, if the hub gives it.
     pub fn bytes(&self) -> Option<u64> {
-        let mut sizes = self.files.iter().map(|file| file.remote.size);
+        let mut sizes = self.all_files().map(|file| file.remote.size);
         sizes.try_fold(0, |sum, size| size?.checked_add(sum))
     }
 
@@ -64,6 +80,10 @@ impl Snapshot {
         self.downloads.cancel = cancel;
         self.downloads.check_cancelled()?;
         Ok(self)
+    }
+
+    pub(super) fn all_files(&self) -> impl Iterator<Item = &HubFile> {
+        self.files.iter().chain(&self.mtp_head)
     }
 
     pub(super) fn is_gguf(&self) -> bool {
@@ -116,37 +136,57 @@ impl Hub {
     /// # Errors
     /// The hub cannot be reached, or has no such model in a format that Pomona reads.
     pub fn snapshot(&self, source: &HubSource) -> Result<Snapshot, PullError> {
-        let repository = &source.repository;
+        let listing = self.listing(source)?;
+        let selected = select(&listing.entries, source).map_err(|problem| PullError::Damaged {
+            file: source.repository.to_string(),
+            problem,
+        })?;
+        let has_safetensors = selected.iter().any(|entry| is_safetensors(&entry.path));
+        let files = selected.into_iter().map(|entry| self.file(&listing, entry));
+        Ok(Snapshot {
+            files: files.collect::<Result<_, _>>()?,
+            mtp_head: has_safetensors.then(|| self.mtp_head(&listing)).flatten(),
+            downloads: listing.downloads,
+        })
+    }
+
+    pub(super) fn listing(&self, source: &HubSource) -> Result<Listing, PullError> {
+        let repository = source.repository.clone();
         let (downloads, summary) = self.summary(source)?;
         let commit = summary["sha"].as_str().and_then(|sha| checksum::hex(sha, 40));
-        let revision = commit.as_deref().unwrap_or(&source.revision);
+        let revision = commit.unwrap_or_else(|| source.revision.clone());
         let siblings = summary["siblings"].as_array().into_iter().flatten();
         let mut entries: Vec<Entry> = siblings.filter_map(entry).collect();
         // Mirrors list names only.
         let is_complete =
             (1..PAGE_FILES).contains(&entries.len()) && entries.iter().all(|entry| entry.size.is_some());
-        if !is_complete && let Some(tree) = self.tree(&downloads, repository, revision)? {
+        if !is_complete && let Some(tree) = self.tree(&downloads, &repository, &revision)? {
             entries = tree;
         }
-        let selected = select(&entries, source).map_err(|problem| PullError::Damaged {
-            file: repository.to_string(),
-            problem,
-        })?;
-        let mut files = Vec::new();
-        for entry in selected {
-            let path = repository.as_str().split('/').chain(["resolve", revision]);
-            let url: String = self.url(path.chain(entry.path.split('/')))?.into();
-            files.push(HubFile {
-                cached: self.cached(repository, entry),
-                remote: RemoteFile {
-                    name: stored_name(&entry.path).to_owned(),
-                    size: entry.size.or_else(|| downloads.size(&url)),
-                    checksum: entry.checksum.clone(),
-                    url,
-                },
-            });
-        }
-        Ok(Snapshot { downloads, files })
+        Ok(Listing {
+            repository,
+            revision,
+            downloads,
+            entries,
+        })
+    }
+
+    pub(super) fn file(&self, listing: &Listing, entry: &Entry) -> Result<HubFile, PullError> {
+        let repository = &listing.repository;
+        let path = repository
+            .as_str()
+            .split('/')
+            .chain(["resolve", &listing.revision]);
+        let url: String = self.url(path.chain(entry.path.split('/')))?.into();
+        Ok(HubFile {
+            cached: self.cached(repository, entry),
+            remote: RemoteFile {
+                name: stored_name(&entry.path).to_owned(),
+                size: entry.size.or_else(|| listing.downloads.size(&url)),
+                checksum: entry.checksum.clone(),
+                url,
+            },
+        })
     }
 
     /// Returns the model's summary, and the client that was given it.

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use pomona_common::{ModelName, ModelRecord};
-use pomona_store::{ModelFolder, digest, import, preflight};
+use pomona_store::{ModelFolder, digest, import, mtp, preflight};
 
 use super::checksum::Checksum;
 use super::download::length;
@@ -57,7 +57,7 @@ impl Transfer<'_> {
         let Self {
             snapshot, staging, ..
         } = *self;
-        let is_listed = |name: &str| snapshot.files.iter().any(|file| file.remote.name == name);
+        let is_listed = |name: &str| snapshot.all_files().any(|file| file.remote.name == name);
         staging.retain(is_listed)?;
         let is_weights = |file: &&HubFile| snapshot.is_gguf() || is_safetensors(&file.remote.name);
         let (weights, mut small): (Vec<_>, Vec<_>) = snapshot.files.iter().partition(is_weights);
@@ -69,7 +69,7 @@ impl Transfer<'_> {
                 preflight::of_config(&self.head(file)?).map_err(PullError::Unsupported)?;
             }
         }
-        let origin = self.origin(&small, &weights);
+        let mut origin = self.origin(&small, &weights);
         if let Some(record) = origin.as_ref().and_then(|origin| self.stored(name, origin)) {
             let _ = fs::remove_dir_all(&staging.path);
             return Ok(record);
@@ -97,6 +97,14 @@ impl Transfer<'_> {
         if let Some(first) = gguf {
             import::import_gguf(&self.path(first), &staging.path)?;
             staging.retain(|name| !is_listed(name))?;
+        }
+        if let Some(head) = &snapshot.mtp_head
+            && let Err(error) = self.fetch_mtp_head(head)
+        {
+            snapshot.downloads.check_cancelled()?;
+            tracing::warn!(%error, "the model is stored without its MTP head: pull again to add it");
+            let _ = fs::remove_file(self.path(head));
+            origin = None;
         }
         let cancel = Some(&snapshot.downloads.cancel);
         let record = self.puller.settle(name, staging, cancel, self.progress)?;
@@ -137,6 +145,17 @@ impl Transfer<'_> {
         }
     }
 
+    fn fetch_mtp_head(&mut self, head: &HubFile) -> Result<(), PullError> {
+        // The check of the whole model reports a folder that does not open.
+        let model = ModelFolder::open_published(&self.staging.path).ok();
+        if let Some(model) = model.filter(ModelFolder::takes_mtp_file) {
+            check_disk(&self.staging.path, self.missing_bytes(&[head]))?;
+            self.fetch(head)?;
+            mtp::check(&self.path(head), &model.config)?;
+        }
+        Ok(())
+    }
+
     fn fetch_start(&mut self, file: &HubFile, bytes: u64) -> Result<(), PullError> {
         self.snapshot
             .downloads
@@ -170,7 +189,7 @@ impl Transfer<'_> {
                 file.remote.name
             );
         }
-        for file in weights {
+        for file in weights.iter().copied().chain(&self.snapshot.mtp_head) {
             origin += &format!(
                 "{} {}\n",
                 file.remote.checksum.as_ref()?.as_str(),

@@ -12,7 +12,7 @@ use pomona_common::{ModelDigests, ModelName, ModelRecord, ModelTask};
 use crate::config::DecoderConfig;
 use crate::encoder::{self, EncoderConfig};
 use crate::header::{self, TensorInfo};
-use crate::{StoreError, digest, names, text};
+use crate::{StoreError, digest, mtp, names, text};
 
 /// Longest JSON file that is read from a folder, tokenizers apart.
 pub(crate) const JSON_LIMIT: u64 = 16 * 1024 * 1024;
@@ -37,6 +37,8 @@ pub struct ModelFolder {
     pub files: Vec<TensorFile>,
     /// Bytes of an MTP head of Qwen's hybrid models. It is optional, so `files` and the model's record leave it out.
     pub mtp_head_bytes: u64,
+    /// The file of that head, if it is not among the model's weights.
+    pub mtp_head_file: Option<PathBuf>,
 }
 
 impl ModelFolder {
@@ -55,9 +57,13 @@ impl ModelFolder {
         shards::check(path, &files)?;
         let tensors = files.iter().flat_map(|file| &file.tensors);
         let of_head = tensors.filter(|(name, _)| names::of_mtp_head(name).is_some());
-        let mtp_head_bytes = match config.delta {
-            Some(_) => of_head.map(|(_, tensor)| tensor.bytes).sum(),
-            None => 0,
+        let (mtp_head_bytes, mtp_head_file) = match of_head.map(|(_, tensor)| tensor.bytes).sum() {
+            _ if config.delta.is_none() => (0, None),
+            0 => {
+                let file = path.join(mtp::FILE);
+                mtp::check(&file, &config).map_or((0, None), |bytes| (bytes, Some(file)))
+            }
+            bytes => (bytes, None),
         };
         let of_text = |file: TensorFile| TensorFile {
             tensors: file
@@ -73,7 +79,13 @@ impl ModelFolder {
             encoder,
             files: files.into_iter().map(of_text).collect(),
             mtp_head_bytes,
+            mtp_head_file,
         })
+    }
+
+    /// Whether it can use an MTP head, and has none among its weights.
+    pub fn takes_mtp_file(&self) -> bool {
+        self.config.delta.is_some() && (self.mtp_head_bytes == 0 || self.mtp_head_file.is_some())
     }
 
     pub fn task(&self) -> ModelTask {

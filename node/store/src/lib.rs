@@ -16,6 +16,7 @@ pub mod header;
 pub mod import;
 mod layers;
 pub mod manifest;
+pub mod mtp;
 pub mod names;
 mod normalize;
 pub mod preflight;

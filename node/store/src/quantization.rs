@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::names::{of_mtp_head, of_text};
+use crate::names::of_text;
 
 /// Quantisation of a model's layers.
 #[derive(Debug, Clone, PartialEq)]
@@ -70,7 +70,7 @@ impl Quantization {
                 Value::Object(_) => Some(packing(value)?),
                 _ => continue,
             };
-            if let Some(layer) = of_text(layer).or_else(|| of_mtp_head(layer)) {
+            if let Some(layer) = of_text(layer) {
                 overrides.insert(layer, packing);
             }
         }
@@ -95,28 +95,45 @@ fn packing(value: &Value) -> Result<Packing, String> {
             .and_then(Value::as_u64)
             .ok_or_else(|| format!("quantization.{name} is missing"))
     };
-    let (group_size, bits) = (number("group_size")?, number("bits")?);
-    let is_known = match mode {
-        Mode::Affine => matches!(bits, 2 | 3 | 4 | 5 | 6 | 8),
-        Mode::Mxfp4 => (group_size, bits) == (32, 4),
-        Mode::Mxfp8 => (group_size, bits) == (32, 8),
-        Mode::Nvfp4 => (group_size, bits) == (16, 4),
-    };
-    if !is_known {
-        return Err(format!(
-            "quantization to {bits} bits in groups of {group_size} is not supported"
-        ));
+    Packing::new(mode, number("group_size")?, number("bits")?)
+}
+
+impl Packing {
+    fn new(mode: Mode, group_size: u64, bits: u64) -> Result<Self, String> {
+        let is_known = match mode {
+            Mode::Affine => matches!(bits, 2 | 3 | 4 | 5 | 6 | 8),
+            Mode::Mxfp4 => (group_size, bits) == (32, 4),
+            Mode::Mxfp8 => (group_size, bits) == (32, 8),
+            Mode::Nvfp4 => (group_size, bits) == (16, 4),
+        };
+        if !is_known {
+            return Err(format!(
+                "quantization to {bits} bits in groups of {group_size} is not supported"
+            ));
+        }
+        if !(1..=4096).contains(&group_size) || group_size % 8 != 0 {
+            return Err(format!(
+                "quantization group_size {group_size} is not a multiple of 8"
+            ));
+        }
+        Ok(Self {
+            mode,
+            group_size: group_size as u32,
+            bits: bits as u32,
+        })
     }
-    if !(1..=4096).contains(&group_size) || group_size % 8 != 0 {
-        return Err(format!(
-            "quantization group_size {group_size} is not a multiple of 8"
-        ));
+
+    /// The packing that makes a row of `columns` weights so many 32-bit words and scales.
+    pub fn of_row(columns: u64, words: u64, scales: u64, has_biases: bool) -> Option<Self> {
+        let (group_size, bits) = (columns.checked_div(scales)?, (32 * words).checked_div(columns)?);
+        let modes: &[Mode] = match has_biases {
+            true => &[Mode::Affine],
+            false => &[Mode::Mxfp4, Mode::Mxfp8, Mode::Nvfp4],
+        };
+        modes
+            .iter()
+            .find_map(|mode| Self::new(*mode, group_size, bits).ok())
     }
-    Ok(Packing {
-        mode,
-        group_size: group_size as u32,
-        bits: bits as u32,
-    })
 }
 
 #[cfg(test)]
@@ -129,15 +146,31 @@ mod tests {
     fn per_layer_overrides_apply_and_false_skips_quantisation() -> Result<(), String> {
         let value = json!({
             "group_size": 32, "bits": 4, "mode": "mxfp4", "language_model.a": { "group_size": 64, "bits": 8 }, "b": false,
-            "language_model.mtp.fc": { "group_size": 64, "bits": 6 },
         });
         let quantization = Quantization::parse(Some(&value), None)?.ok_or("none")?;
         let of = |layer| quantization.of(layer).map(|packing| (packing.mode, packing.bits));
         assert_eq!(of("a"), Some((Mode::Affine, 8)));
         assert_eq!(of("b"), None);
-        assert_eq!(of("mtp.fc"), Some((Mode::Affine, 6)));
         assert_eq!(of("c"), Some((Mode::Mxfp4, 4)));
         Ok(())
+    }
+
+    #[test]
+    fn shapes_tell_the_packing() {
+        for (words, scales, has_biases, expected) in [
+            (640, 80, true, Some((Mode::Affine, 64, 4))),
+            (800, 160, true, Some((Mode::Affine, 32, 5))),
+            (640, 160, false, Some((Mode::Mxfp4, 32, 4))),
+            (1280, 160, false, Some((Mode::Mxfp8, 32, 8))),
+            (640, 320, false, Some((Mode::Nvfp4, 16, 4))),
+            (640, 80, false, None),
+            (640, 0, true, None),
+            (5120, 80, true, None),
+        ] {
+            let packing = Packing::of_row(5120, words, scales, has_biases);
+            let found = packing.map(|packing| (packing.mode, packing.group_size, packing.bits));
+            assert_eq!(found, expected, "{words}, {scales}");
+        }
     }
 
     #[test]

@@ -6,10 +6,12 @@ use serde_json::Value;
 
 use crate::encoder::tensors::is_of_bert;
 use crate::folder::ModelFolder;
-use crate::{SUPPORTED_MODELS_HINT, StoreError, text};
+use crate::{SUPPORTED_MODELS_HINT, StoreError, mtp, text};
 
 /// Tensor that is computed from the configuration; old files have it.
 const COMPUTED_TENSOR: &str = "rotary_emb.inv_freq";
+/// Tensor by which a folder with only an MTP head is recognised.
+const MTP_TENSOR: &str = "pre_fc_norm_hidden.weight";
 
 impl ModelFolder {
     /// Checks that answers would be the model's own: no tensor is left over, and the tokenizer's vocabulary is the
@@ -23,6 +25,11 @@ impl ModelFolder {
                 let problem = match &self.config.quant_method {
                     Some(method) if self.config.quantization.is_none() => format!(
                         "its weights are packed by `{method}`: take the model in MLX's format, or as GGUF"
+                    ),
+                    _ if file.tensors.keys().any(|name| name.ends_with(MTP_TENSOR)) => format!(
+                        "it is only an MTP head: pull its model, which brings the head along, or copy this file into \
+                         the model's folder as {}",
+                        mtp::FILE
                     ),
                     _ => format!("unexpected tensor `{name}` for this architecture: {SUPPORTED_MODELS_HINT}"),
                 };

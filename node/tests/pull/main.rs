@@ -3,6 +3,7 @@
 
 mod encoders;
 mod mock;
+mod mtp_heads;
 mod weights;
 mod wheels;
 
@@ -54,6 +55,7 @@ fn is_for_weights(request: &Request) -> bool {
 
 /// A machine with an empty store, and a hub for it.
 struct Site {
+    model: &'static str,
     hub: Hub,
     client: pull::Hub,
     models: tempfile::TempDir,
@@ -75,6 +77,7 @@ impl Site {
             },
         };
         Self {
+            model: MODEL,
             hub,
             client,
             models: tempfile::tempdir().unwrap(),
@@ -82,15 +85,18 @@ impl Site {
         }
     }
 
-    /// Pulls the model's name with a suffix.
-    fn pull(&mut self, suffix: &str) -> Result<ModelRecord, PullError> {
-        let source = HubSource::parse(&format!("{MODEL}{suffix}"), &self.client.endpoint).unwrap();
-        let puller = Puller {
+    fn puller(&self) -> Puller {
+        Puller {
             models: self.models.path().to_owned(),
             engine: None,
-        };
+        }
+    }
+
+    /// Pulls the model's name with a suffix.
+    fn pull(&mut self, suffix: &str) -> Result<ModelRecord, PullError> {
+        let source = HubSource::parse(&format!("{}{suffix}", self.model), &self.client.endpoint).unwrap();
         self.received.clear();
-        puller.pull(
+        self.puller().pull(
             &self.client.snapshot(&source)?,
             &source.default_name().unwrap(),
             &mut |progress| {

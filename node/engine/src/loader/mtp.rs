@@ -1,16 +1,19 @@
 //! Weights of the head for multi-token prediction.
 
-use mlx_rs::Dtype;
+use std::path::Path;
 
-use super::{LoadError, Source};
+use mlx_rs::{Array, Dtype};
+use pomona_store::{Packing, mtp};
+
+use super::{LoadError, Source, open_file};
 use crate::decoder::{Decoder, MtpHead};
 
 const EMBEDDING_NORM: &str = "mtp.pre_fc_norm_embedding.weight";
 
 impl Source {
     /// Gives the model its head. One that cannot be loaded is left out: it only makes answers faster.
-    pub(super) fn add_mtp_head(&mut self, decoder: &mut Decoder) {
-        match self.mtp_head() {
+    pub(super) fn add_mtp_head(&mut self, decoder: &mut Decoder, file: Option<&Path>) {
+        match self.mtp_head(file) {
             Ok(head) => {
                 tracing::info!("the model drafts with its MTP head");
                 decoder.mtp_head = Some(Box::new(head));
@@ -22,7 +25,14 @@ impl Source {
         }
     }
 
-    fn mtp_head(&mut self) -> Result<MtpHead, LoadError> {
+    fn mtp_head(&mut self, file: Option<&Path>) -> Result<MtpHead, LoadError> {
+        if let Some(file) = file {
+            let tensors = open_file(file)?.into_iter();
+            self.tensors
+                .extend(tensors.map(|(name, tensor)| (mtp::tensor_name(&name), tensor)));
+            // The model's form says nothing of another file's.
+            self.norms_lack_one = false;
+        }
         let hidden = self.config.hidden_size;
         self.norms_lack_one |= self.mtp_norms_lack_one()?;
         let head = MtpHead {
@@ -34,6 +44,14 @@ impl Source {
         };
         self.finish_part(head.input.arrays())?;
         Ok(head)
+    }
+
+    /// Reads a layer's packing from its shapes: the model's configuration does not describe a head from elsewhere.
+    pub(super) fn mtp_packing(&self, path: &str, weight: &Array, columns: u32) -> Option<Packing> {
+        let width = |array: &Array| array.shape().last().map(|width| *width as u64);
+        let scales = width(self.tensors.get(&format!("{path}.scales"))?)?;
+        let has_biases = self.tensors.contains_key(&format!("{path}.biases"));
+        Packing::of_row(columns.into(), width(weight)?, scales, has_biases)
     }
 
     /// Whether the head was copied from the original into a model that MLX converted. Qwen's weights of this norm lie

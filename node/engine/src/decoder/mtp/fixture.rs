@@ -8,7 +8,7 @@ use tempfile::TempDir;
 
 pub(crate) type Tensors = BTreeMap<String, Array>;
 
-pub(crate) const HIDDEN: i32 = 64;
+const HIDDEN: i32 = 64;
 const VOCAB: i32 = 96;
 
 fn matrix(rows: i32, columns: i32, number: impl Fn(i32, i32) -> f32) -> Array {

@@ -1,11 +1,10 @@
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use mlx_rs::{Array, Dtype};
 use pomona_sched::{KvOp, KvSlot};
-use pomona_store::ModelFolder;
+use pomona_store::{ModelFolder, mtp};
 
-use super::fixture::{self, Tensors, with_head};
+use super::fixture::{Tensors, with_head};
 use crate::backend::Backend;
 use crate::decoder::Decoder;
 use crate::kv::KvSlabs;
@@ -84,132 +83,23 @@ fn assert_close(got: &[f32], want: &[f32], case: &str) {
     }
 }
 
-/// The head of the tiny `qwen3_5` in scalar code, by the formulas of vLLM's `qwen3_5_mtp.py`.
-struct Reference {
-    weights: BTreeMap<String, Vec<f32>>,
-    keys: Vec<Vec<f32>>,
-    values: Vec<Vec<f32>>,
-}
-
-const DIM: usize = 32;
-
-fn dot(a: &[f32], b: &[f32]) -> f32 {
-    a.iter().zip(b).map(|(a, b)| a * b).sum()
-}
-
-fn sigmoid(x: f32) -> f32 {
-    1.0 / (1.0 + (-x).exp())
-}
-
-fn sum(a: &[f32], b: &[f32]) -> Vec<f32> {
-    a.iter().zip(b).map(|(a, b)| a + b).collect()
-}
-
-impl Reference {
-    fn product(&self, name: &str, x: &[f32]) -> Vec<f32> {
-        let rows = self.weights[&format!("{name}.weight")].chunks(x.len());
-        rows.map(|row| dot(row, x)).collect()
-    }
-
-    fn norm(&self, name: &str, x: &[f32]) -> Vec<f32> {
-        let size = (dot(x, x) / x.len() as f32 + 1e-5).sqrt();
-        let weights = &self.weights[&format!("{name}.weight")];
-        x.iter()
-            .zip(weights)
-            .map(|(x, weight)| x / size * weight)
-            .collect()
-    }
-
-    /// Normalises a head, and rotates its first quarter by halves.
-    fn rotated(&self, norm: &str, head: &[f32], position: usize) -> Vec<f32> {
-        let mut x = self.norm(&format!("mtp.layers.0.self_attn.{norm}"), head);
-        for nth in 0..4 {
-            let (sin, cos) = (position as f32 / 1e4f32.powf(nth as f32 / 4.0)).sin_cos();
-            (x[nth], x[nth + 4]) = (x[nth] * cos - x[nth + 4] * sin, x[nth] * sin + x[nth + 4] * cos);
-        }
-        x
-    }
-
-    fn attention(&mut self, x: &[f32]) -> Vec<f32> {
-        let position = self.keys.len();
-        let [queries, keys, values] =
-            ["q", "k", "v"].map(|name| self.product(&format!("mtp.layers.0.self_attn.{name}_proj"), x));
-        let keys = keys
-            .chunks(DIM)
-            .flat_map(|key| self.rotated("k_norm", key, position));
-        let keys: Vec<f32> = keys.collect();
-        self.keys.push(keys);
-        self.values.push(values);
-        let mut attended = Vec::new();
-        for (head, both) in queries.chunks(2 * DIM).enumerate() {
-            let (query, first) = (self.rotated("q_norm", &both[..DIM], position), head / 2 * DIM);
-            let score = |keys: &Vec<f32>| (dot(&query, &keys[first..]) / (DIM as f32).sqrt()).exp();
-            let scores: Vec<f32> = self.keys.iter().map(score).collect();
-            for (nth, gate) in both[DIM..].iter().enumerate() {
-                let column: Vec<f32> = self.values.iter().map(|values| values[first + nth]).collect();
-                attended.push(dot(&scores, &column) / scores.iter().sum::<f32>() * sigmoid(*gate));
-            }
-        }
-        self.product("mtp.layers.0.self_attn.o_proj", &attended)
-    }
-
-    /// The head's hidden state for the next pair of a hidden state and the token after it.
-    fn step(&mut self, hidden: &[f32], token: u32) -> Vec<f32> {
-        let embeddings = &self.weights["language_model.model.embed_tokens.weight"];
-        let embedding = embeddings.chunks(hidden.len()).nth(token as usize).unwrap();
-        let both = [
-            self.norm("mtp.pre_fc_norm_embedding", embedding),
-            self.norm("mtp.pre_fc_norm_hidden", hidden),
-        ];
-        let x = self.product("mtp.fc", &both.concat());
-        let normed = self.norm("mtp.layers.0.input_layernorm", &x);
-        let x = sum(&x, &self.attention(&normed));
-        let normed = self.norm("mtp.layers.0.post_attention_layernorm", &x);
-        let [gate, up] =
-            ["gate", "up"].map(|name| self.product(&format!("mtp.layers.0.mlp.{name}_proj"), &normed));
-        let inner: Vec<f32> = gate
-            .iter()
-            .zip(up)
-            .map(|(gate, up)| gate * sigmoid(*gate) * up)
-            .collect();
-        self.norm(
-            "mtp.norm",
-            &sum(&x, &self.product("mtp.layers.0.mlp.down_proj", &inner)),
-        )
-    }
-}
-
 #[test]
-fn the_mtp_head_matches_a_scalar_reference() {
-    let mut weights = BTreeMap::new();
-    let folder = with_head("qwen3_5", |tensors| {
-        weights.extend(
-            tensors
-                .iter()
-                .map(|(name, tensor)| (name.clone(), numbers(tensor))),
-        );
-    });
-    let decoder = load(folder.path());
-    let mut pass = decoder.begin(vec![feed(0, 0, &TOKENS[..FED])]).unwrap();
-    decoder
-        .advance(&mut pass, &mut two_rows(&decoder), decoder.layer_count())
-        .unwrap();
-    let places: Vec<i32> = (0..FED as i32).collect();
-    let of_model = numbers(&decoder.states_after(&pass, &places).unwrap());
-    let mut of_model = of_model.chunks(fixture::HIDDEN as usize);
-    let mut reference = Reference {
-        weights,
-        keys: Vec::new(),
-        values: Vec::new(),
-    };
-    let (mut predicted, mut want) = (Vec::new(), Vec::new());
-    for (position, token) in TOKENS.iter().enumerate().skip(1) {
-        predicted = reference.step(of_model.next().unwrap_or(&predicted), *token);
-        if position >= FED {
-            want.extend(reference.product("language_model.lm_head", &predicted));
+fn drafts_of_a_separate_head_match_mlx_vlm() {
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
+    for tiny in ["qwen3_5", "qwen3_5_moe_q4"] {
+        let (model, head) = (tests.join("tiny").join(tiny), tests.join("mtp").join(tiny));
+        let folder = tempfile::tempdir().unwrap();
+        for (from, to) in [
+            (model.join("config.json"), "config.json"),
+            (model.join("model.safetensors"), "model.safetensors"),
+            (head.join("model.safetensors"), mtp::FILE),
+        ] {
+            std::fs::copy(from, folder.path().join(to)).unwrap();
         }
+        let want: Vec<f32> =
+            serde_json::from_slice(&std::fs::read(head.join("logits.json")).unwrap()).unwrap();
+        assert_close(&after_one_pass(&load(folder.path())), &want, tiny);
     }
-    assert_close(&after_one_pass(&decoder), &want, "reference");
 }
 
 #[test]
@@ -271,22 +161,31 @@ fn subtract_one(tensors: &mut Tensors, prefix: &str) {
     }
 }
 
+fn as_original(tensors: &mut Tensors) {
+    subtract_one(tensors, "");
+    for (name, tensor) in tensors {
+        if name.ends_with("conv1d.weight") {
+            *tensor = tensor.swap_axes(1, 2).unwrap();
+        }
+    }
+}
+
 #[test]
 fn norms_of_an_mtp_head_are_shifted_once() {
     let logits = |edit: fn(&mut Tensors)| after_one_pass(&load(with_head("qwen3_5", edit).path()));
     let converted = logits(|_| {});
     let copied = logits(|tensors| subtract_one(tensors, "mtp."));
     assert_close(&copied, &converted, "the original's head in a converted model");
-    let original = logits(|tensors| {
-        subtract_one(tensors, "");
-        for (_, tensor) in tensors
-            .iter_mut()
-            .filter(|(name, _)| name.ends_with("conv1d.weight"))
-        {
-            *tensor = tensor.swap_axes(1, 2).unwrap();
-        }
+    assert_close(&logits(as_original), &converted, "the original");
+
+    let mut head = Tensors::new();
+    let folder = with_head("qwen3_5", |tensors| {
+        head.extend(tensors.extract_if(.., |name, _| name.starts_with("mtp.")));
+        as_original(tensors);
     });
-    assert_close(&original, &converted, "the original");
+    Array::save_safetensors(&head, None, folder.path().join(mtp::FILE)).unwrap();
+    let beside = after_one_pass(&load(folder.path()));
+    assert_close(&beside, &converted, "a converted head beside the original");
 }
 
 #[test]

@@ -1,0 +1,125 @@
+//! A model brings its MTP head along, and does without one.
+
+use pomona_store::{ModelFolder, mtp};
+
+use super::*;
+
+const QWEN: &str = "mlx-community/Qwen3.5-9B-4bit";
+const HEAD: &str = "mlx-community/Qwen3.5-9B-MTP-4bit";
+
+fn fixture(folder: &str) -> Files {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("engine/tests")
+        .join(folder);
+    let mut files = files();
+    for name in ["config.json", WEIGHTS] {
+        files.insert(name.to_owned(), fs::read(folder.join(name)).unwrap());
+    }
+    files
+}
+
+fn model() -> Files {
+    fixture("tiny/qwen3_5")
+}
+
+fn head() -> Files {
+    fixture("mtp/qwen3_5")
+}
+
+fn qwen_site(files: Files) -> Site {
+    let site = Site {
+        model: QWEN,
+        ..Site::new(files)
+    };
+    route_head(&site, None);
+    site
+}
+
+/// Redirects both names to the mocks, as the hub does for renamed models.
+fn route_head(site: &Site, head: Option<&Hub>) {
+    let routes = [(QWEN, Some(&site.hub)), (HEAD, head)]
+        .map(|(name, hub)| (name, hub.map(|hub| hub.endpoint.clone())));
+    site.hub.intercept(move |request| {
+        let (name, endpoint) = routes.iter().find(|(name, _)| request.path.contains(name))?;
+        Some(match endpoint {
+            Some(endpoint) => {
+                let location = format!("location: {endpoint}{}\r\n", request.path.replace(name, MODEL));
+                response("307 Temporary Redirect", &location, b"")
+            }
+            None => response("401 Unauthorized", "", b"{}"),
+        })
+    });
+}
+
+fn has_head(site: &Site) -> bool {
+    let folder = site.models.path().join(QWEN.replace('/', "--"));
+    let has_head = ModelFolder::open(&folder).unwrap().mtp_head_bytes > 0;
+    assert_eq!(folder.join(mtp::FILE).exists(), has_head);
+    has_head
+}
+
+#[test]
+fn a_later_pull_adds_the_head_and_keeps_the_digests() {
+    let (mut site, heads) = (qwen_site(model()), Hub::start(head()));
+    let plain = site.pull("").unwrap();
+    assert!(!has_head(&site));
+    site.hub.take_downloads();
+    route_head(&site, Some(&heads));
+    for downloads in [1, 0] {
+        assert_eq!(site.pull("").unwrap().digests, plain.digests);
+        assert!(has_head(&site));
+        let of_weights = |hub: &Hub| hub.take_downloads().into_iter().filter(is_for_weights).count();
+        assert_eq!((of_weights(&site.hub), of_weights(&heads)), (0, downloads));
+    }
+}
+
+#[test]
+fn a_failed_download_of_the_head_leaves_the_model_and_is_repeated() {
+    let (mut site, heads) = (qwen_site(model()), Hub::start(head()));
+    route_head(&site, Some(&heads));
+    let damaged = response("200 OK", "", &vec![0; head()[WEIGHTS].len()]);
+    for answer in [response("403 Forbidden", "", b""), damaged] {
+        heads.intercept(move |request| is_for_weights(request).then(|| answer.clone()));
+        site.pull("").unwrap();
+        assert!(!has_head(&site));
+    }
+    heads.intercept(|_| None);
+    site.pull("").unwrap();
+    assert!(has_head(&site));
+}
+
+#[test]
+fn a_whole_model_under_the_heads_name_is_not_downloaded() {
+    let (mut site, heads) = (qwen_site(model()), Hub::start(model()));
+    route_head(&site, Some(&heads));
+    site.pull("").unwrap();
+    assert!(!has_head(&site) && !heads.take_downloads().iter().any(is_for_weights));
+}
+
+#[test]
+fn a_head_in_the_models_repository_or_folder_is_taken_if_it_is_one() {
+    for (mut source, is_head) in [(head(), true), (model(), false)] {
+        let mut files = model();
+        files.insert(mtp::FILE.to_owned(), source.remove(WEIGHTS).unwrap());
+        let mut site = qwen_site(files.clone());
+        site.pull("").unwrap();
+        assert_eq!(has_head(&site), is_head);
+
+        let folder = tempfile::tempdir().unwrap();
+        for name in ["config.json", "tokenizer.json", WEIGHTS, mtp::FILE] {
+            fs::write(folder.path().join(name), &files[name]).unwrap();
+        }
+        let site = qwen_site(Files::new());
+        let imported = site
+            .puller()
+            .import(&QWEN.parse().unwrap(), folder.path(), &mut |_| {});
+        imported.unwrap();
+        assert_eq!(has_head(&site), is_head);
+    }
+}
+
+#[test]
+fn a_head_alone_is_refused_with_advice() {
+    let refusal = Site::new(head()).refusal("");
+    assert!(refusal.contains("only an MTP head: pull its model"), "{refusal}");
+}
