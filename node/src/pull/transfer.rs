@@ -69,14 +69,22 @@ impl Transfer<'_> {
                 preflight::of_config(&self.head(file)?).map_err(PullError::Unsupported)?;
             }
         }
-        let mut origin = self.origin(&small, &weights);
+        let origin = self.origin(&small, &weights);
         if let Some(record) = origin.as_ref().and_then(|origin| self.stored(name, origin)) {
             let _ = fs::remove_dir_all(&staging.path);
             return Ok(record);
         }
-        check_disk(&staging.path, self.missing_bytes(&weights))?;
+        let is_stored =
+            |file: &&HubFile| Some(length(&self.place.join(&file.remote.name))) == file.remote.size;
+        let has_stored_weights = weights.iter().all(is_stored);
+        // APFS copies by cloning, which takes no space.
+        if !(has_stored_weights && cfg!(target_os = "macos")) {
+            check_disk(&staging.path, self.missing_bytes(&weights))?;
+        }
         let mut missing = weights.clone();
         missing.retain(|file| !self.reuse(file));
+        check_disk(&staging.path, self.missing_bytes(&missing))?;
+        let has_same_weights = has_stored_weights && missing.is_empty();
         let gguf = weights.first().filter(|_| snapshot.is_gguf());
         if let Some(first) = gguf {
             let total = snapshot.bytes().unwrap_or(0);
@@ -98,14 +106,7 @@ impl Transfer<'_> {
             import::import_gguf(&self.path(first), &staging.path)?;
             staging.retain(|name| !is_listed(name))?;
         }
-        if let Some(head) = &snapshot.mtp_head
-            && let Err(error) = self.fetch_mtp_head(head)
-        {
-            snapshot.downloads.check_cancelled()?;
-            tracing::warn!(%error, "the model is stored without its MTP head: pull again to add it");
-            let _ = fs::remove_file(self.path(head));
-            origin = None;
-        }
+        self.add_mtp_head(has_same_weights)?;
         let cancel = Some(&snapshot.downloads.cancel);
         let record = self.puller.settle(name, staging, cancel, self.progress)?;
         if let Some(origin) = origin {
@@ -145,13 +146,27 @@ impl Transfer<'_> {
         }
     }
 
-    fn fetch_mtp_head(&mut self, head: &HubFile) -> Result<(), PullError> {
+    /// Adds the hub's head, or else the stored one if the weights are the same. Fails only if the pull is cancelled.
+    fn add_mtp_head(&mut self, has_same_weights: bool) -> Result<(), PullError> {
         // The check of the whole model reports a folder that does not open.
         let model = ModelFolder::open_published(&self.staging.path).ok();
-        if let Some(model) = model.filter(ModelFolder::takes_mtp_file) {
-            check_disk(&self.staging.path, self.missing_bytes(&[head]))?;
-            self.fetch(head)?;
-            mtp::check(&self.path(head), &model.config)?;
+        let Some(model) = model.filter(ModelFolder::takes_mtp_file) else {
+            return Ok(());
+        };
+        let (stored, to) = (self.place.join(mtp::FILE), self.staging.path.join(mtp::FILE));
+        if let Some(head) = &self.snapshot.mtp_head {
+            let fetched =
+                check_disk(&self.staging.path, self.missing_bytes(&[head])).and_then(|()| self.fetch(head));
+            let Err(error) = fetched.and_then(|()| Ok(mtp::check(&to, &model.config)?)) else {
+                return Ok(());
+            };
+            self.snapshot.downloads.check_cancelled()?;
+            tracing::warn!(%error, "the model's MTP head was not downloaded: pull again to add it");
+        }
+        let is_kept =
+            has_same_weights && mtp::check(&stored, &model.config).is_ok() && fs::copy(&stored, &to).is_ok();
+        if !is_kept {
+            let _ = fs::remove_file(&to);
         }
         Ok(())
     }
@@ -189,7 +204,7 @@ impl Transfer<'_> {
                 file.remote.name
             );
         }
-        for file in weights.iter().copied().chain(&self.snapshot.mtp_head) {
+        for file in weights {
             origin += &format!(
                 "{} {}\n",
                 file.remote.checksum.as_ref()?.as_str(),
@@ -205,6 +220,15 @@ impl Transfer<'_> {
             .ok()
             .filter(|kept| kept.starts_with(origin))?;
         let folder = ModelFolder::open(&self.place).ok()?;
+        if let Some(head) = self
+            .snapshot
+            .mtp_head
+            .as_ref()
+            .filter(|_| folder.takes_mtp_file())
+        {
+            let checksum = head.remote.checksum.as_ref()?;
+            checksum.verify(&self.place.join(mtp::FILE)).ok()?;
+        }
         let mut progress = super::checking(folder.weight_bytes(), self.progress);
         let found = folder.record(name.clone(), 0, &mut progress).ok()?;
         (kept == stamp(origin, &found)).then(|| store::record(&self.place, name.clone()).ok())?

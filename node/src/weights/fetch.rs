@@ -190,8 +190,8 @@ async fn dial(sources: &[SocketAddr], purpose: Purpose, identity: &Identity) -> 
     sessions
 }
 
-/// The first manifest that a source sends. Sources whose files differ from it, as by an MTP head, drop out at their
-/// first wrong chunk. If a node lies, its chunks fit, and the whole model does not.
+/// The first manifest that a source sends. All are the same but for an MTP head at their end, unless a node lies: then
+/// its chunks fit, and the whole model does not.
 async fn manifest(sessions: &[Session], record: &ModelRecord) -> Result<Manifest, String> {
     let mut why = "no source is reachable".to_owned();
     for session in sessions {

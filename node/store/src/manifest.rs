@@ -7,7 +7,7 @@ use std::path::Path;
 use pomona_common::protocol::weights::{CHUNK_BYTES, Manifest, ManifestFile, is_file_name};
 use sha2::{Digest, Sha256};
 
-use crate::StoreError;
+use crate::{StoreError, mtp};
 
 /// SHA-256 of a chunk.
 pub fn chunk_digest(bytes: &[u8]) -> [u8; 32] {
@@ -26,7 +26,8 @@ pub fn manifest_of(folder: &Path) -> Result<Manifest, StoreError> {
         .filter_map(|entry| entry.file_name().into_string().ok())
         .filter(|name| is_file_name(name))
         .collect();
-    names.sort();
+    // Requests name a file by its index, which must be the same in copies with and without an MTP head.
+    names.sort_by_key(|name| (name == mtp::FILE, name.clone()));
     let files = names.into_iter().map(|name| file(&folder.join(&name), name));
     let manifest = Manifest {
         files: files.collect::<Result<_, StoreError>>()?,

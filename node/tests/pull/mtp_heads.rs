@@ -1,5 +1,6 @@
 //! A model brings its MTP head along, and does without one.
 
+use pomona_store::manifest::manifest_of;
 use pomona_store::{ModelFolder, mtp};
 
 use super::*;
@@ -51,18 +52,24 @@ fn route_head(site: &Site, head: Option<&Hub>) {
     });
 }
 
+fn stored_folder(site: &Site) -> PathBuf {
+    site.models.path().join(QWEN.replace('/', "--"))
+}
+
 fn has_head(site: &Site) -> bool {
-    let folder = site.models.path().join(QWEN.replace('/', "--"));
+    let folder = stored_folder(site);
     let has_head = ModelFolder::open(&folder).unwrap().mtp_head_bytes > 0;
     assert_eq!(folder.join(mtp::FILE).exists(), has_head);
     has_head
 }
 
 #[test]
-fn a_later_pull_adds_the_head_and_keeps_the_digests() {
+fn a_later_pull_adds_the_head_and_keeps_digests_and_file_indices() {
     let (mut site, heads) = (qwen_site(model()), Hub::start(head()));
     let plain = site.pull("").unwrap();
     assert!(!has_head(&site));
+    let files = |site: &Site| manifest_of(&stored_folder(site)).unwrap().files;
+    let plain_files = files(&site);
     site.hub.take_downloads();
     route_head(&site, Some(&heads));
     for downloads in [1, 0] {
@@ -71,6 +78,30 @@ fn a_later_pull_adds_the_head_and_keeps_the_digests() {
         let of_weights = |hub: &Hub| hub.take_downloads().into_iter().filter(is_for_weights).count();
         assert_eq!((of_weights(&site.hub), of_weights(&heads)), (0, downloads));
     }
+    // A relay takes each chunk from any holder, by the index of its file.
+    assert!(files(&site).starts_with(&plain_files));
+}
+
+#[test]
+fn a_later_pull_repairs_the_head_and_keeps_one_that_the_hub_has_lost() {
+    let (mut site, heads) = (qwen_site(model()), Hub::start(head()));
+    route_head(&site, Some(&heads));
+    site.pull("").unwrap();
+    fs::write(stored_folder(&site).join(mtp::FILE), "damaged").unwrap();
+    site.pull("").unwrap();
+    assert!(has_head(&site));
+
+    route_head(&site, None);
+    let mut files = model();
+    files.insert(TEMPLATE.to_owned(), b"{{ messages }}".to_vec());
+    site.hub.state().commits.push(files.clone());
+    site.pull("").unwrap();
+    assert!(stored_folder(&site).join(TEMPLATE).exists() && has_head(&site));
+
+    *files.get_mut(WEIGHTS).unwrap().last_mut().unwrap() ^= 1;
+    site.hub.state().commits.push(files);
+    site.pull("").unwrap();
+    assert!(!has_head(&site), "other weights got the old head");
 }
 
 #[test]
