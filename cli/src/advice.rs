@@ -12,7 +12,7 @@ const MIN_TOKENS: u32 = 20_000;
 const MIN_WEIGHT_BYTES: u64 = 2_000_000_000;
 const TRAINED_TOKENS: u32 = 262_144;
 
-/// A model of the hub in 4 bits, with the architecture of Qwen 3.5.
+/// A model of the hub in 4 bits, with the architecture of Qwen 3.5 and an MTP head.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Candidate {
     pub(crate) name: &'static str,
@@ -60,14 +60,14 @@ pub(crate) struct Hardware {
 }
 
 impl Candidate {
-    /// Every fourth layer attends, with 4 key heads of 256 in bf16. The others keep a state of 128 × 128 in f32 for each
-    /// value head, and the last 3 inputs of their convolution.
+    /// Every fourth layer and the MTP head attend, with 4 key heads of 256 in bf16. The other layers keep a state of
+    /// 128 × 128 in f32 for each value head, and the last 3 inputs of their convolution.
     fn row_cost(&self) -> RowCost {
         let attending = self.layers / 4;
         let state = self.value_heads * 128 * 128 * 4;
         let convolution = 3 * (2 * 16 + self.value_heads) * 128 * 2;
         RowCost {
-            token: attending * 2 * 4 * 256 * 2,
+            token: (attending + 1) * 2 * 4 * 256 * 2,
             state: (self.layers - attending) * (state + convolution),
             window: None,
         }
@@ -80,8 +80,8 @@ impl Candidate {
         if self.download_bytes.saturating_add(reserved) > limit {
             return 0;
         }
-        // 4.5 bits for each parameter, with the scales.
-        let weights = self.parameters * 1_000_000 * 9 / 16;
+        // 4.5 bits for each parameter, with the scales. The head is about one more layer.
+        let weights = self.parameters * 1_000_000 * 9 / 16 * (self.layers + 1) / self.layers;
         let automatic = MemoryBudget::for_machine(hardware.memory, Some(hardware.gpu), weights);
         usable_context(self.row_cost(), hardware.kv_budget.unwrap_or(automatic.kv)).min(TRAINED_TOKENS)
     }
@@ -166,7 +166,7 @@ mod tests {
             ..mac(64, 9)
         };
         let (model, context) = agent_model(with_budget(GIB)).unwrap();
-        assert_eq!((model, context / 1000), (&CANDIDATES[1], 28));
+        assert_eq!((model, context / 1000), (&CANDIDATES[1], 25));
         assert_eq!(selected(with_budget(GIB / 4)), None);
         assert_eq!(selected(with_budget(u64::MAX)), None);
     }

@@ -23,6 +23,14 @@ use crate::ops;
 use crate::pass::{Feed, Pass, Span};
 use crate::states::{StateWrite, States};
 
+/// Part of the usable context that a head may take, as a divisor. Its KV takes up to a seventh in published models.
+const MAX_CONTEXT_LOSS_DIVISOR: u32 = 5;
+
+/// Judges a head by the usable contexts with and without it.
+pub(crate) fn is_worth_its_memory(with: u32, without: u32) -> bool {
+    with >= without - without / MAX_CONTEXT_LOSS_DIVISOR
+}
+
 #[derive(Debug)]
 pub(crate) struct MtpHead {
     pub(crate) embedding_norm: Array,

@@ -2,6 +2,7 @@ use pomona_common::machine::capacity::kv_floor;
 use pomona_sched::usable_context;
 
 use super::*;
+use crate::decoder::mtp::is_worth_its_memory;
 use crate::memory::{BudgetRule, GpuMemory};
 
 const GIB: u64 = 1 << 30;
@@ -115,10 +116,25 @@ fn usable_contexts_match_the_manual() {
         ("Qwen3-Coder-30B-A3B, KV in 8 bits", coder_30b(), 30.5),
     ];
     for (name, config, billions) in plain.into_iter().chain(quantized) {
-        let cost = slabs(&config, name.ends_with("8 bits")).cost();
+        // A head is about one more layer.
+        let heads = [false, config.delta.is_some()].map(|has_mtp_head| {
+            let head = f64::from(has_mtp_head) * billions / f64::from(config.num_hidden_layers);
+            let config = DecoderConfig {
+                has_mtp_head,
+                ..config.clone()
+            };
+            (slabs(&config, name.ends_with("8 bits")).cost(), billions + head)
+        });
         let macs = [(16, 9), (24, 9), (32, 8), (32, 9), (48, 9), (64, 9)];
         let cells = macs.map(|(memory, twelfths)| {
-            match context(cost, billions, memory * GIB, memory * GIB * twelfths / 12) / 1000 {
+            let [without, with] = heads
+                .map(|(cost, billions)| context(cost, billions, memory * GIB, memory * GIB * twelfths / 12));
+            match if is_worth_its_memory(with, without) {
+                with
+            } else {
+                without
+            } / 1000
+            {
                 0 => "–".to_owned(),
                 thousands => format!("{thousands}k"),
             }

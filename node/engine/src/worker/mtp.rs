@@ -5,17 +5,22 @@ mod tests;
 
 use pomona_common::ModelName;
 use pomona_sched::usable_context;
-use pomona_store::{DecoderConfig, ModelFolder};
+use pomona_store::{DecoderConfig, ModelFolder, mtp};
 
 use crate::backend::Backend;
+use crate::decoder::mtp::is_worth_its_memory;
 use crate::kv::KvSlabs;
 use crate::worker::Worker;
 
-/// Part of the usable context that a head may take, as a divisor. Its KV takes up to a seventh in published models.
-const MAX_CONTEXT_LOSS_DIVISOR: u32 = 4;
-
 impl Worker {
     pub(super) fn uses_mtp_head(&self, model: &ModelName, folder: &ModelFolder, backend: &Backend) -> bool {
+        let file = folder.path.join(mtp::FILE);
+        if folder.takes_mtp_file()
+            && file.exists()
+            && let Err(error) = mtp::check(&file, &folder.config)
+        {
+            tracing::warn!(%model, %error, "the model runs without its MTP head: pull it again");
+        }
         let is_wanted = folder.mtp_head_bytes > 0
             && folder.encoder.is_none()
             && self.scheduler.speculates()
@@ -37,7 +42,7 @@ impl Worker {
             }
         };
         let (with, without) = (context(true), context(false));
-        let fits = with >= without - without / MAX_CONTEXT_LOSS_DIVISOR;
+        let fits = is_worth_its_memory(with, without);
         if !fits {
             tracing::info!(%model, with, without, "the MTP head is left out: it would shorten the context too much");
         }
