@@ -32,8 +32,12 @@ const LONGER_QUESTIONS: [&str; 2] = [
     "Write a long poem about the best rows of this orchard.",
     "Describe the work of a whole year in this orchard at length.",
 ];
-/// Time before the laptop gets hot, in which its usual decode rate is measured.
-const COOL_TIME: Duration = Duration::from_secs(12);
+/// Time before the laptop gets hot, which then takes some seconds more to decide.
+const COOL_TIME: Duration = Duration::from_secs(2);
+/// Events that are closer than this come from one step with drafts.
+const MIN_STEP: Duration = Duration::from_millis(20);
+/// Reports and tokens take less than this in a step.
+const QUIET_STEP_BYTES: f64 = 100e3;
 /// A disk cache whose size stays the same for this long has no writes in progress.
 const SETTLED: Duration = Duration::from_secs(1);
 const MAX_PAUSE_OVER_COLD: f64 = 0.05;
@@ -116,7 +120,7 @@ fn check(figures: &Value, scale: Scale) {
         let ratio = |name: &str| row[name].as_f64().expect("a ratio");
         assert!(ratio("pause_over_cold") <= MAX_PAUSE_OVER_COLD, "{row}");
         assert!(
-            ratio("decode_while_sending_over_before") >= MIN_DECODE_WHILE_SENDING,
+            ratio("decode_while_sending_over_quiet") >= MIN_DECODE_WHILE_SENDING,
             "{row}"
         );
     }
@@ -242,7 +246,7 @@ fn next_turn(
     // Only now, so that the laptop had none of this turn; and only once, since it is hot later.
     let at_laptop = at_laptop.get_or_init(|| ask(laptop, laptop.node, body));
     let ttft_s = fetched.first.expect("content").as_secs_f64();
-    let mut figures = comparison(&fetched, at_laptop, transfer);
+    let mut figures = comparison(&fetched, at_laptop, &transfer);
     figures["ttft_s"] = ttft_s.into();
     figures["ttft_over_cold"] = (ttft_s / cold_s).into();
     figures
@@ -282,26 +286,34 @@ fn move_answer(laptop: &Machine, system: &str, undisturbed: &Streamed, heat: imp
         .windows(2)
         .map(|pair| (pair[1] - pair[0]).as_secs_f64());
     let pause_s = gaps.fold(0.0, f64::max);
-    let before = decode_rate(&moved.arrivals, moved.arrivals[0], transfer.began);
-    let while_sending = decode_rate(&moved.arrivals, transfer.began, transfer.ended);
-    let mut figures = comparison(&moved, undisturbed, transfer);
-    figures["tokens_before_transfer"] = moved.arrivals.partition_point(|at| *at < transfer.began).into();
+    let (all, quiet) = step_times(&moved.arrivals, &transfer);
+    let mean = |times: &[f64]| times.iter().sum::<f64>() / times.len() as f64;
+    let mut figures = comparison(&moved, undisturbed, &transfer);
     figures["longest_pause_s"] = pause_s.into();
     figures["pause_over_cold"] = (pause_s / undisturbed.first.expect("content").as_secs_f64()).into();
-    figures["decode_before_tok_s"] = before.into();
-    figures["decode_while_sending_tok_s"] = while_sending.into();
-    figures["decode_while_sending_over_before"] = (while_sending / before).into();
+    figures["steps"] = json!({ "while_sending": all.len(), "quiet": quiet.len(), "quiet_s": mean(&quiet) });
+    figures["decode_while_sending_over_quiet"] = (mean(&quiet) / mean(&all)).into();
     figures
 }
 
-/// Tokens a second, from the last arrival before a period to the last one in it.
-fn decode_rate(arrivals: &[Instant], from: Instant, to: Instant) -> f64 {
-    let [first, last] = [from, to].map(|time| arrivals.partition_point(|at| *at <= time).saturating_sub(1));
-    (last - first) as f64 / (arrivals[last] - arrivals[first]).as_secs_f64()
+/// Seconds of all steps during a transfer, and of those between its batches, in which nothing is sent.
+///
+/// Steps from before the transfer are no baseline: a shared host's speed changes by a third within a minute.
+fn step_times(arrivals: &[Instant], transfer: &Transfer) -> (Vec<f64>, Vec<f64>) {
+    let (mut all, mut quiet) = (Vec::new(), Vec::new());
+    for pair in arrivals.windows(2) {
+        let (from, to) = (pair[0], pair[1]);
+        if to > transfer.began && to <= transfer.ended && to - from >= MIN_STEP {
+            let seconds = (to - from).as_secs_f64();
+            all.push(seconds);
+            quiet.extend((transfer.bytes_between(from, to) < QUIET_STEP_BYTES).then_some(seconds));
+        }
+    }
+    (all, quiet)
 }
 
 /// Figures of an answer from the rack, beside the same one from the laptop.
-fn comparison(answer: &Streamed, expected: &Streamed, transfer: Transfer) -> Value {
+fn comparison(answer: &Streamed, expected: &Streamed, transfer: &Transfer) -> Value {
     let tokens = |answer: &Streamed| answer.usage["completion_tokens"].as_u64();
     json!({
         "prompt_tokens": answer.usage["prompt_tokens"], "peer_tokens": answer.accounting[0]["peer_tokens"],

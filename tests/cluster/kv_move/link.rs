@@ -54,11 +54,13 @@ pub(super) fn tcp_mb_s((from, address): (&str, &str), to: &str) -> f64 {
 }
 
 /// The time in which a machine sent nearly all of its bytes.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub(super) struct Transfer {
     pub(super) began: Instant,
     pub(super) ended: Instant,
     pub(super) mb: f64,
+    /// Readings of the interface's counter.
+    samples: Vec<(Instant, f64)>,
 }
 
 impl Transfer {
@@ -90,15 +92,24 @@ impl Transfer {
             began: reached(MARGIN),
             ended: reached(1.0 - MARGIN),
             mb: (last - first) / 1e6,
+            samples,
         };
         (result, transfer)
     }
 
-    pub(super) fn seconds(self) -> f64 {
+    pub(super) fn bytes_between(&self, from: Instant, to: Instant) -> f64 {
+        let sent = |time: Instant| {
+            let later = self.samples.partition_point(|(at, _)| *at <= time);
+            self.samples[later.saturating_sub(1)].1
+        };
+        sent(to) - sent(from)
+    }
+
+    pub(super) fn seconds(&self) -> f64 {
         (self.ended - self.began).as_secs_f64()
     }
 
-    pub(super) fn mb_s(self) -> f64 {
+    pub(super) fn mb_s(&self) -> f64 {
         self.mb * (1.0 - 2.0 * MARGIN) / self.seconds()
     }
 }
