@@ -14,7 +14,7 @@ use crate::{Scale, keep, quantile};
 
 /// Words of long prompts, which the laptop computes in some seconds, and of short ones.
 const LONG_PROMPT_WORDS: usize = 350;
-const SHORT_PROMPT_WORDS: usize = 40;
+const SHORT_PROMPT_WORDS: usize = 5;
 /// Long prompts that set the baseline, and those in each later part.
 const BASELINE_PROMPTS: usize = 8;
 const PROMPTS_PER_PHASE: usize = 4;

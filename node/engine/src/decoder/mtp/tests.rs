@@ -17,9 +17,14 @@ const TOKENS: [u32; 13] = [9, 41, 3, 77, 12, 90, 5, 28, 63, 17, 50, 34, 81];
 const FED: usize = 10;
 
 fn load(path: &Path) -> Decoder {
+    load_with(path, Backend::detect().keep_quantized)
+}
+
+fn load_with(path: &Path, keep_quantized: bool) -> Decoder {
     let folder = ModelFolder::open(path).unwrap();
     let backend = Backend {
         dtype: Dtype::Float32,
+        keep_quantized,
         ..Backend::detect()
     };
     let mut loading = Loading::open(&folder, &backend).unwrap().with_mtp_head(&folder);
@@ -98,7 +103,10 @@ fn drafts_of_a_separate_head_match_mlx_vlm() {
         }
         let want: Vec<f32> =
             serde_json::from_slice(&std::fs::read(head.join("logits.json")).unwrap()).unwrap();
-        assert_close(&after_one_pass(&load(folder.path())), &want, tiny);
+        for keep_quantized in [false, true] {
+            let got = after_one_pass(&load_with(folder.path(), keep_quantized));
+            assert_close(&got, &want, &format!("{tiny}, {keep_quantized}"));
+        }
     }
 }
 
