@@ -27,7 +27,7 @@ impl ModelFolder {
                         "its weights are packed by `{method}`: take the model in MLX's format, or as GGUF"
                     ),
                     _ if file.tensors.keys().any(|name| name.ends_with(MTP_TENSOR)) => format!(
-                        "it is only an MTP head: pull its model, which brings the head along, or copy this file into \
+                        "it is only an MTP head: pull its model, which brings the head along, or copy its weights into \
                          the model's folder as {}",
                         mtp::FILE
                     ),
