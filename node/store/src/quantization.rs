@@ -111,7 +111,7 @@ impl Packing {
                 "quantization to {bits} bits in groups of {group_size} is not supported"
             ));
         }
-        if !(1..=4096).contains(&group_size) || group_size % 8 != 0 {
+        if !(1..=4096).contains(&group_size) || !group_size.is_multiple_of(8) {
             return Err(format!(
                 "quantization group_size {group_size} is not a multiple of 8"
             ));

@@ -129,12 +129,9 @@ fn usable_contexts_match_the_manual() {
         let cells = macs.map(|(memory, twelfths)| {
             let [without, with] = heads
                 .map(|(cost, billions)| context(cost, billions, memory * GIB, memory * GIB * twelfths / 12));
-            match if is_worth_its_memory(with, without) {
-                with
-            } else {
-                without
-            } / 1000
-            {
+            let has_head = is_worth_its_memory(with, without);
+            let tokens = if has_head { with } else { without };
+            match tokens / 1000 {
                 0 => "–".to_owned(),
                 thousands => format!("{thousands}k"),
             }

@@ -17,17 +17,25 @@ const TOKENS: [u32; 13] = [9, 41, 3, 77, 12, 90, 5, 28, 63, 17, 50, 34, 81];
 const FED: usize = 10;
 
 fn load(path: &Path) -> Decoder {
-    load_with(path, Backend::detect().keep_quantized)
-}
-
-fn load_with(path: &Path, keep_quantized: bool) -> Decoder {
-    let folder = ModelFolder::open(path).unwrap();
     let backend = Backend {
         dtype: Dtype::Float32,
-        keep_quantized,
         ..Backend::detect()
     };
-    let mut loading = Loading::open(&folder, &backend).unwrap().with_mtp_head(&folder);
+    load_with(path, &backend)
+}
+
+/// Metal's operations on this machine's device, without kernels of our own.
+fn like_metal(dtype: Dtype) -> Backend {
+    Backend {
+        dtype,
+        has_kernels: false,
+        ..Backend::metal()
+    }
+}
+
+fn load_with(path: &Path, backend: &Backend) -> Decoder {
+    let folder = ModelFolder::open(path).unwrap();
+    let mut loading = Loading::open(&folder, backend).unwrap().with_mtp_head(&folder);
     (0..100).find_map(|_| loading.advance().unwrap()).unwrap()
 }
 
@@ -103,9 +111,15 @@ fn drafts_of_a_separate_head_match_mlx_vlm() {
         }
         let want: Vec<f32> =
             serde_json::from_slice(&std::fs::read(head.join("logits.json")).unwrap()).unwrap();
-        for keep_quantized in [false, true] {
-            let got = after_one_pass(&load_with(folder.path(), keep_quantized));
-            assert_close(&got, &want, &format!("{tiny}, {keep_quantized}"));
+        assert_close(&after_one_pass(&load(folder.path())), &want, tiny);
+        let in_type = |dtype| after_one_pass(&load_with(folder.path(), &like_metal(dtype)));
+        assert_close(&in_type(Dtype::Float32), &want, &format!("{tiny} like Metal"));
+        // A CPU multiplies unquantised experts only in f32.
+        if !tiny.contains("moe") {
+            let rounded = in_type(Dtype::Bfloat16);
+            let errors = rounded.iter().zip(&want).map(|(got, want)| (got - want).abs());
+            let mean_error = errors.sum::<f32>() / want.len() as f32;
+            assert!(mean_error < 0.1, "{tiny} in bf16: {mean_error}");
         }
     }
 }
