@@ -87,7 +87,9 @@ mod tests {
 
     #[tokio::test]
     async fn only_storage_errors_and_panics_can_fail_a_job() {
-        let panic = tokio::spawn(async { panic!("planted") }).await.unwrap_err();
+        let mut tasks = tokio::task::JoinSet::<()>::new();
+        tasks.spawn(async { panic!("planted") });
+        let panic = tasks.join_next().await.unwrap().unwrap_err();
         let full = std::io::Error::from(std::io::ErrorKind::StorageFull);
         let code = |error: RunError| lasting_failure(&error).map(|failure| failure.code);
         assert_eq!(code(panic.into()).as_deref(), Some("server_error"));
