@@ -241,7 +241,7 @@ mod tests {
     fn welcome_suggests_pull_until_an_agent_model_is_stored() {
         let gpu = Device::Gpu(MAC_16_GB);
         let ending =
-            "(6 GB, about 166,000 tokens of context):\n  pomona model pull mlx-community/Qwen3.5-9B-4bit";
+            "(6 GB, about 144,000 tokens of context):\n  pomona model pull mlx-community/Qwen3.5-9B-4bit";
         for models in [&[][..], &[model(270 << 20, 131_072)], &[model(5 << 30, 8192)]] {
             let text = printed(models, gpu);
             assert!(
