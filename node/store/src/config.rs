@@ -63,7 +63,7 @@ pub struct DecoderConfig {
     pub short_conv: Option<ShortConv>,
     /// Layers behind the last one for multi-token prediction, which are not needed.
     pub mtp_layers: u32,
-    /// Whether an MTP head runs with the model. Only the engine's loader sets it.
+    /// Whether an MTP head runs with the model. `config.json` never sets it.
     pub has_mtp_head: bool,
     /// Experts in place of the MLP, in some layers or all.
     pub experts: Option<ExpertsConfig>,
@@ -180,6 +180,15 @@ impl DecoderConfig {
     pub fn is_delta(&self, layer: u32) -> bool {
         let delta = self.delta.as_ref();
         delta.is_some_and(|delta| delta.layers.get(layer as usize) == Some(&true))
+    }
+
+    /// The same model with or without an MTP head.
+    #[must_use]
+    pub fn with_mtp_head(&self, has_mtp_head: bool) -> Self {
+        Self {
+            has_mtp_head,
+            ..self.clone()
+        }
     }
 
     /// The layer of the KV cache with the keys and values of an MTP head.

@@ -8,6 +8,8 @@ use crate::config::DecoderConfig;
 use crate::{StoreError, header, names};
 
 pub const FILE: &str = "mtp.safetensors";
+/// The tensor by which a head is recognised. It has the model's width.
+pub(crate) const HIDDEN_NORM: &str = "mtp.pre_fc_norm_hidden.weight";
 
 /// The name of one of the file's tensors within the model. mlx-vlm writes them without `mtp.`.
 pub fn tensor_name(name: &str) -> String {
@@ -21,7 +23,7 @@ pub fn tensor_name(name: &str) -> String {
 pub fn check(file: &Path, model: &DecoderConfig) -> Result<u64, StoreError> {
     let tensors = header::read(file)?;
     let fits = tensors.iter().any(|(name, tensor)| {
-        tensor_name(name) == "mtp.pre_fc_norm_hidden.weight" && tensor.shape == [u64::from(model.hidden_size)]
+        tensor_name(name) == HIDDEN_NORM && tensor.shape == [u64::from(model.hidden_size)]
     });
     match fits {
         true => Ok(tensors.values().map(|tensor| tensor.bytes).sum()),

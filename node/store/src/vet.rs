@@ -10,8 +10,6 @@ use crate::{SUPPORTED_MODELS_HINT, StoreError, mtp, text};
 
 /// Tensor that is computed from the configuration; old files have it.
 const COMPUTED_TENSOR: &str = "rotary_emb.inv_freq";
-/// Tensor by which a folder with only an MTP head is recognised.
-const MTP_TENSOR: &str = "pre_fc_norm_hidden.weight";
 
 impl ModelFolder {
     /// Checks that answers would be the model's own: no tensor is left over, and the tokenizer's vocabulary is the
@@ -20,13 +18,14 @@ impl ModelFolder {
     /// # Errors
     /// The file and what is wrong with it.
     pub fn vet(&self) -> Result<(), StoreError> {
+        let is_of_head = |name: &String| mtp::tensor_name(name) == mtp::HIDDEN_NORM;
         for file in &self.files {
             if let Some(name) = file.tensors.keys().find(|name| !self.takes(name)) {
                 let problem = match &self.config.quant_method {
                     Some(method) if self.config.quantization.is_none() => format!(
                         "its weights are packed by `{method}`: take the model in MLX's format, or as GGUF"
                     ),
-                    _ if file.tensors.keys().any(|name| name.ends_with(MTP_TENSOR)) => format!(
+                    _ if file.tensors.keys().any(is_of_head) => format!(
                         "it is only an MTP head: pull its model, which brings the head along, or copy its weights into \
                          the model's folder as {}",
                         mtp::FILE

@@ -13,7 +13,6 @@ use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use mlx_rs::fast::rms_norm;
 use mlx_rs::ops::concatenate;
-use pomona_store::DecoderConfig;
 
 use super::{Decoder, Layer};
 use crate::blocks::Linear;
@@ -59,14 +58,8 @@ impl Decoder {
 
     /// The empty KV cache of this model without its head, or with one if it has none.
     pub(crate) fn other_slabs(&self) -> Option<KvSlabs> {
-        let config = DecoderConfig {
-            has_mtp_head: !self.has_mtp_head(),
-            ..self.config.clone()
-        };
-        config
-            .delta
-            .is_some()
-            .then(|| KvSlabs::of(&config, &self.backend))
+        let other = || KvSlabs::of(&self.config.with_mtp_head(!self.has_mtp_head()), &self.backend);
+        self.config.delta.is_some().then(other)
     }
 
     /// Writes the head's keys and values of a pass that has been through all layers, and its last hidden states.

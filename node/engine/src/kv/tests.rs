@@ -119,10 +119,7 @@ fn usable_contexts_match_the_manual() {
         // A head is about one more layer.
         let heads = [false, config.delta.is_some()].map(|has_mtp_head| {
             let head = f64::from(has_mtp_head) * billions / f64::from(config.num_hidden_layers);
-            let config = DecoderConfig {
-                has_mtp_head,
-                ..config.clone()
-            };
+            let config = config.with_mtp_head(has_mtp_head);
             (slabs(&config, name.ends_with("8 bits")).cost(), billions + head)
         });
         let macs = [(16, 9), (24, 9), (32, 8), (32, 9), (48, 9), (64, 9)];

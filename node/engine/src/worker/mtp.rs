@@ -5,7 +5,7 @@ mod tests;
 
 use pomona_common::ModelName;
 use pomona_sched::usable_context;
-use pomona_store::{DecoderConfig, ModelFolder, mtp};
+use pomona_store::{ModelFolder, mtp};
 
 use crate::backend::Backend;
 use crate::decoder::mtp::is_worth_its_memory;
@@ -15,7 +15,8 @@ use crate::worker::Worker;
 impl Worker {
     pub(super) fn uses_mtp_head(&self, model: &ModelName, folder: &ModelFolder, backend: &Backend) -> bool {
         let file = folder.path.join(mtp::FILE);
-        if folder.takes_mtp_file()
+        if folder.mtp_head_bytes == 0
+            && folder.takes_mtp_file()
             && file.exists()
             && let Err(error) = mtp::check(&file, &folder.config)
         {
@@ -29,10 +30,7 @@ impl Worker {
             return false;
         }
         let context = |has_mtp_head: bool| {
-            let config = DecoderConfig {
-                has_mtp_head,
-                ..folder.config.clone()
-            };
+            let config = folder.config.with_mtp_head(has_mtp_head);
             let cost = KvSlabs::of(&config, backend).cost();
             let weights = folder.weight_bytes() + if has_mtp_head { folder.mtp_head_bytes } else { 0 };
             let (rule, gpu, loaded) = (self.budget_rule, self.gpu_memory, self.loaded_bytes());
