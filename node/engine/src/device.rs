@@ -3,7 +3,7 @@
 
 use std::ffi::CStr;
 
-use mlx_rs::Device;
+use mlx_rs::{Device, Stream};
 
 /// With the value `cpu`, this variable keeps the engine off the GPU.
 pub const DEVICE_VARIABLE: &str = "POMONA_ENGINE_DEVICE";
@@ -57,6 +57,22 @@ pub(crate) fn select_for_test() {
 pub unsafe fn disable_tf32() {
     // SAFETY: the caller's promise.
     unsafe { std::env::set_var("MLX_ENABLE_TF32", "0") };
+}
+
+/// Waits for the computations that this thread has queued. MLX forgets their errors, so no result may be read afterwards.
+pub(crate) fn synchronize() {
+    let stream = Stream::thread_local_or_default();
+    // SAFETY: the stream is live during the call.
+    unsafe { mlx_sys::mlx_synchronize(stream.as_ptr()) };
+}
+
+/// Whether an array has its values, without waiting for them.
+#[cfg(test)]
+pub(crate) fn is_computed(array: &mlx_rs::Array) -> bool {
+    let mut is_available = false;
+    // SAFETY: the array is live, and the pointer is valid for the write.
+    unsafe { mlx_sys::_mlx_array_is_available(&raw mut is_available, array.as_ptr()) };
+    is_available
 }
 
 fn gpus() -> i32 {

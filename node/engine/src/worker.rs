@@ -75,6 +75,13 @@ pub struct Worker {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Disconnected;
 
+impl Drop for Worker {
+    /// A step may still be computing, and would crash in the libraries that an exiting process shuts down.
+    fn drop(&mut self) {
+        crate::device::synchronize();
+    }
+}
+
 impl Worker {
     /// A worker without models; events go to `events`, which blocks when the node is slow.
     pub fn new(backend: Backend, events: SyncSender<EngineEvent>) -> Self {

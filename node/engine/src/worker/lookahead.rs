@@ -178,3 +178,26 @@ impl Worker {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use pomona_common::Sampling;
+
+    use super::*;
+    use crate::device::is_computed;
+    use crate::worker::harness::{ALPHABET, Engine, generation, with_long_context};
+
+    #[test]
+    fn stopping_waits_for_queued_work() {
+        let model = with_long_context("plain");
+        let mut engine = Engine::new(model.path(), false, true);
+        engine.start(generation(&ALPHABET, Sampling::greedy()));
+        engine.work_until(|worker| worker.queued.is_some());
+        // A tiny model's step would often end in time by chance.
+        let matrix = Array::ones::<f32>(&[1024, 1024]).unwrap();
+        let product = (0..4).fold(matrix.clone(), |product, _| product.matmul(&matrix).unwrap());
+        async_eval([&product]).unwrap();
+        drop(engine);
+        assert!(is_computed(&product));
+    }
+}

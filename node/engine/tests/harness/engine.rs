@@ -22,7 +22,7 @@ pub(crate) struct Engine {
 }
 
 impl Drop for Engine {
-    /// MLX does not bear the end of the process while it computes.
+    /// A process that exits while MLX computes can crash.
     fn drop(&mut self) {
         (self.commands, self.events) = (sync_channel(0).0, sync_channel(0).1);
         let _ = self.worker.take().map(JoinHandle::join);
