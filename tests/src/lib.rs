@@ -386,10 +386,14 @@ impl Drop for StopOnDrop<'_> {
 
 /// Waits for a state, not for a time.
 pub fn eventually(what: &str, within: Duration, mut check: impl FnMut() -> bool) {
-    let deadline = Instant::now() + within;
+    let began = Instant::now();
+    let mut checked = began;
     while !check() {
-        assert!(Instant::now() < deadline, "not within {within:?}: {what}");
-        std::thread::sleep(Duration::from_millis(20));
+        assert!(began.elapsed() < within, "not within {within:?}: {what}");
+        // Checks that start a process would take a third of a core during a long wait.
+        let pause = (10 * checked.elapsed()).min(began.elapsed() / 4);
+        std::thread::sleep(pause.clamp(Duration::from_millis(20), Duration::from_millis(200)));
+        checked = Instant::now();
     }
 }
 
