@@ -1,6 +1,7 @@
 //! KV follows a conversation to another node: real engines, on a tiny model with random weights.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use pomona_tests::{
     Machine, SOON, eventually, greedy, hold_request, send, stream_counting_start, stream_from,
@@ -119,4 +120,29 @@ fn real_engine_fetches_a_next_turn_only_for_its_key_and_from_a_live_node() {
     let missed = at_rack(&owner, &second);
     assert_eq!(count(&missed["pomona"], "cached_tokens"), 0, "{missed}");
     assert_same_answer(&missed, &second_at_laptop);
+}
+
+#[test]
+fn real_engine_fetches_a_next_turn_from_an_idle_mac_whose_lease_ends() {
+    let coordinator = founder();
+    let _rented = start_node(&coordinator, "rented");
+    let (key, first) = (create_key(&coordinator, "agent"), long_prompt("Row"));
+    complete(&coordinator, &key, &first);
+    let _rack = start_node(&coordinator, "rack");
+    eventually("the rented Mac reports its cache", SOON, || {
+        seen(&coordinator, "rented")["capacity"]["engine"]["cached"].as_u64() > Some(0)
+    });
+
+    let lease = ["node", "lease", "rented", "--hours", "1", "--drain-minutes", "60"];
+    let (is_set, _, errors) = coordinator.pomona(&lease);
+    assert!(is_set, "{errors}");
+    // The agent runs a tool, for several rounds of the planner.
+    std::thread::sleep(Duration::from_secs(2));
+    let next = complete(&coordinator, &key, &format!("{first}Which row is first?"));
+    assert_eq!(
+        next["pomona"][0]["node"],
+        seen(&coordinator, "rack")["id"],
+        "{next}"
+    );
+    assert!(count(&next["pomona"], "peer_tokens") > 0, "{next}");
 }

@@ -273,16 +273,16 @@ impl<'a> Planning<'a> {
             };
             // What runs there may finish until the deadline; new work goes elsewhere already.
             let busy = site.node.busy.contains(&model.name);
+            let is_wanted = policy.replicas != Replicas::Count(0);
+            let is_needed = busy || (is_wanted && site.is_kv_source());
             let why = match site.availability {
                 // No other node can answer before the copy has arrived.
                 Availability::Draining { .. }
-                    if site.node.serves
-                        && self.being_saved.contains(&model.name)
-                        && policy.replicas != Replicas::Count(0) =>
+                    if site.node.serves && self.being_saved.contains(&model.name) && is_wanted =>
                 {
                     continue;
                 }
-                Availability::Draining { until_s } if self.now_s >= until_s || (enough && !busy) => {
+                Availability::Draining { until_s } if self.now_s >= until_s || (enough && !is_needed) => {
                     "the node is drained".to_owned()
                 }
                 Availability::Draining { .. } => continue,

@@ -12,8 +12,8 @@ use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::{MachineRole, ModelDigests, ModelName, ModelRecord, NodeId};
 use pomona_decide::planner::{MAX_MOVES_PER_PLAN, RESERVE_BYTES};
 use pomona_decide::{
-    Availability, ClusterState, Command, Inventory, Keep, ModelPolicy, Move, NodeInventory, PlanOutcome,
-    Replicas, Reply, Transition, Verdict, apply, explain, plan,
+    Availability, ClusterState, Command, Inventory, Keep, Lease, ModelPolicy, Move, NodeInventory,
+    PlanOutcome, Replicas, Reply, Transition, Verdict, apply, explain, plan,
 };
 use proptest::prelude::*;
 
@@ -363,6 +363,36 @@ fn drained_node_keeps_its_replica_until_another_serves() {
     world.now_s = NOW_S + 60;
     world.settle();
     assert!(world.holders(0).is_empty());
+}
+
+#[test]
+fn cached_kv_keeps_a_model_until_the_end_of_a_leases_drain() {
+    let holders_after = |change: &dyn Fn(&mut World)| {
+        let mut world = World::new(&[2]);
+        world.add(1, MachineRole::Rented, 16, [0]);
+        world.add(2, MachineRole::Rack, 16, [0]);
+        world.settle();
+        world.inventory.get_mut(&node(1)).unwrap().has_cached_kv = true;
+        let lease = Lease::until(NOW_S + 600, 600);
+        world.state.leases.of_nodes.insert(node(1), lease);
+        change(&mut world);
+        world.settle();
+        world.holders(0)
+    };
+    assert_eq!(holders_after(&|world| world.now_s += 479), [1, 2]);
+    assert_eq!(holders_after(&|world| world.now_s += 480), [2]);
+    let empty_cache = |world: &mut World| world.inventory.get_mut(&node(1)).unwrap().has_cached_kv = false;
+    assert_eq!(holders_after(&empty_cache), [2]);
+    let drain = Command::SetAvailability {
+        node: node(1),
+        availability: Availability::Draining { until_s: NOW_S + 60 },
+    };
+    assert_eq!(holders_after(&|world| drop(apply(&mut world.state, &drain))), [2]);
+    let nowhere = ModelPolicy {
+        replicas: Replicas::Count(0),
+        ..ModelPolicy::default()
+    };
+    assert!(holders_after(&|world| world.policy(0, nowhere.clone())).is_empty());
 }
 
 #[test]

@@ -228,6 +228,14 @@ impl<'a> Site<'a> {
         }
     }
 
+    /// Whether next turns elsewhere may need its KV, which a rented Mac has only in memory. An operator's drain does not
+    /// wait for them.
+    pub(crate) fn is_kv_source(&self) -> bool {
+        self.lease_ends
+            && self.node.has_cached_kv
+            && !self.state.placement.availability(self.id).is_draining()
+    }
+
     /// Whether models in demand are copied to it.
     pub(crate) fn takes_copies(&self) -> bool {
         self.node.copy_on_demand

@@ -51,6 +51,8 @@ pub struct NodeInventory {
     pub loaded: BTreeSet<ModelName>,
     /// Of those, the ones that work on something.
     pub busy: BTreeSet<ModelName>,
+    /// Whether its engine caches prefixes in memory.
+    pub has_cached_kv: bool,
     /// Models that it was to load and could not.
     pub failed: BTreeSet<ModelName>,
     /// Joules that a token took there lately.
@@ -125,6 +127,7 @@ impl NodeInventory {
             dequantizes: report.dequantizes,
             loaded: names(|_| true),
             busy: names(|loaded| loaded.running > 0 || loaded.waiting > 0),
+            has_cached_kv: false,
             failed: report.failed.iter().cloned().collect(),
             joules_per_token,
             thermal: machine.thermal.value(),
@@ -144,6 +147,7 @@ impl NodeInventory {
 
     /// Adds what nodes report since protocol 18. Cached prefixes count as available, because a load evicts them.
     pub fn apply_capacity(&mut self, capacity: &NodeCapacity) {
+        self.has_cached_kv = capacity.evictable() > 0;
         let Some(total) = self.memory_total.filter(|_| !self.lacks_engine) else {
             return;
         };
