@@ -60,14 +60,15 @@ fn new_replica_fetches_weights_from_a_peer() {
     eventually("a copy is shown", SOON, || shows_progress(&coordinator, true));
     drop(held);
     let engine = nodes[1].engine_pid();
-    // The engine pauses for each look, so that no machine loads too fast to be seen.
+    // The engine runs only briefly between looks, so that no machine loads too fast to be seen.
     eventually("a load is shown", SOON, || {
+        send("CONT", engine);
+        std::thread::sleep(Duration::from_millis(20));
         send("STOP", engine);
         std::thread::sleep(Duration::from_millis(150));
-        let is_shown = shows_progress(&coordinator, false);
-        send("CONT", engine);
-        is_shown
+        shows_progress(&coordinator, false)
     });
+    send("CONT", engine);
     eventually("both answer", SOON, || loaded() == 2);
     let (first, second) = (
         nodes[0].json(&["model", "list"]),
