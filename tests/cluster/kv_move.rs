@@ -5,6 +5,7 @@
 //! engine, both nodes and the coordinator share the second.
 
 pub(crate) mod link;
+mod twin;
 
 use std::cell::OnceCell;
 use std::io::Write;
@@ -34,10 +35,6 @@ const LONGER_QUESTIONS: [&str; 2] = [
 ];
 /// Time before the laptop gets hot, which then takes some seconds more to decide.
 const COOL_TIME: Duration = Duration::from_secs(2);
-/// Events that are closer than this come from one step with drafts.
-const MIN_STEP: Duration = Duration::from_millis(20);
-/// Reports and tokens take less than this in a step.
-const QUIET_STEP_BYTES: f64 = 100e3;
 /// A disk cache whose size stays the same for this long has no writes in progress.
 const SETTLED: Duration = Duration::from_secs(1);
 const MAX_PAUSE_OVER_COLD: f64 = 0.05;
@@ -91,6 +88,11 @@ pub(crate) fn run(scale: Scale) -> Value {
         row(name, figures)
     };
     let direct = with_new_rack("next_turn", &fetch);
+    let twin = twin::start(&system);
+    let decoding = with_new_rack("decoding", &|| {
+        twin::decode_during([&laptop, &twin], &system, fetch)
+    });
+    drop(twin);
     let moved = with_new_rack("move", &|| {
         move_answer(&laptop, &system, &undisturbed, || power(70))
     });
@@ -98,31 +100,29 @@ pub(crate) fn run(scale: Scale) -> Value {
     lan.cut(&hosts[2], LAPTOP, true);
     let relayed = with_new_rack("relayed_turn", &fetch);
 
-    let figures =
-        json!({ "link": link, "cold": cold, "next_turn": direct, "move": moved, "relayed_turn": relayed });
+    let figures = json!({
+        "link": link, "cold": cold, "next_turn": direct, "decoding": decoding, "move": moved, "relayed_turn": relayed,
+    });
     keep("kv_move", &json!({ "figures": figures }));
     check(&figures, scale);
     figures
 }
 
 fn check(figures: &Value, scale: Scale) {
-    for (name, is_relayed) in [("next_turn", false), ("move", false), ("relayed_turn", true)] {
+    for name in ["next_turn", "decoding", "move", "relayed_turn"] {
         let row = &figures[name];
         assert!(
             row["peer_tokens"].as_u64() >= Some(PROMPT_TOKENS * 95 / 100),
             "{name}: {row}"
         );
         assert_eq!(row["same_text"], true, "{name}: {row}");
-        assert_eq!(row["relayed"], is_relayed, "{name}: {row}");
+        assert_eq!(row["relayed"], name == "relayed_turn", "{name}: {row}");
     }
     if scale == Scale::Full {
-        let row = &figures["move"];
-        let ratio = |name: &str| row[name].as_f64().expect("a ratio");
-        assert!(ratio("pause_over_cold") <= MAX_PAUSE_OVER_COLD, "{row}");
-        assert!(
-            ratio("decode_while_sending_over_quiet") >= MIN_DECODE_WHILE_SENDING,
-            "{row}"
-        );
+        let ratio = |path: &str| figures.pointer(path).and_then(Value::as_f64).expect("a ratio");
+        assert!(ratio("/move/pause_over_cold") <= MAX_PAUSE_OVER_COLD, "{figures}");
+        let speed = ratio("/decoding/sending/by_clock").min(ratio("/decoding/sending/by_cpu_time"));
+        assert!(speed >= MIN_DECODE_WHILE_SENDING, "{figures}");
     }
 }
 
@@ -286,30 +286,10 @@ fn move_answer(laptop: &Machine, system: &str, undisturbed: &Streamed, heat: imp
         .windows(2)
         .map(|pair| (pair[1] - pair[0]).as_secs_f64());
     let pause_s = gaps.fold(0.0, f64::max);
-    let (all, quiet) = step_times(&moved.arrivals, &transfer);
-    let mean = |times: &[f64]| times.iter().sum::<f64>() / times.len() as f64;
     let mut figures = comparison(&moved, undisturbed, &transfer);
     figures["longest_pause_s"] = pause_s.into();
     figures["pause_over_cold"] = (pause_s / undisturbed.first.expect("content").as_secs_f64()).into();
-    figures["steps"] = json!({ "while_sending": all.len(), "quiet": quiet.len(), "quiet_s": mean(&quiet) });
-    figures["decode_while_sending_over_quiet"] = (mean(&quiet) / mean(&all)).into();
     figures
-}
-
-/// Seconds of all steps during a transfer, and of those between its batches, in which nothing is sent.
-///
-/// Steps from before the transfer are no baseline: a shared host's speed changes by a third within a minute.
-fn step_times(arrivals: &[Instant], transfer: &Transfer) -> (Vec<f64>, Vec<f64>) {
-    let (mut all, mut quiet) = (Vec::new(), Vec::new());
-    for pair in arrivals.windows(2) {
-        let (from, to) = (pair[0], pair[1]);
-        if to > transfer.began && to <= transfer.ended && to - from >= MIN_STEP {
-            let seconds = (to - from).as_secs_f64();
-            all.push(seconds);
-            quiet.extend((transfer.bytes_between(from, to) < QUIET_STEP_BYTES).then_some(seconds));
-        }
-    }
-    (all, quiet)
 }
 
 /// Figures of an answer from the rack, beside the same one from the laptop.

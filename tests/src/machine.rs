@@ -85,6 +85,11 @@ impl Machine {
         processes::pin(self.pid(), core);
     }
 
+    /// Seconds of CPU time that its engine has used; Linux only.
+    pub fn engine_cpu_s(&self) -> f64 {
+        processes::cpu_s(self.engine_pid())
+    }
+
     /// A machine whose clocks [`Machine::sleep`] moves.
     pub fn with_clocks() -> Self {
         let mut machine = Self::empty();

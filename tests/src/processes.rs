@@ -62,6 +62,17 @@ pub(crate) fn pin(pid: u32, core: usize) {
     }
 }
 
+/// Seconds of user and system time of all threads; Linux only, where a tick has 10 ms.
+pub(crate) fn cpu_s(pid: u32) -> f64 {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("a running process");
+    let (_, fields) = stat.rsplit_once(')').expect("a name");
+    let ticks = fields.split_whitespace().skip(11).take(2);
+    ticks
+        .map(|ticks| ticks.parse::<f64>().expect("a number"))
+        .sum::<f64>()
+        / 100.0
+}
+
 /// Resident memory of a process, in KiB.
 pub(crate) fn rss_kib(pid: u32) -> u64 {
     let listed = ps(&["-o", "rss=", "-p", &pid.to_string()]);

@@ -56,11 +56,9 @@ pub(super) fn tcp_mb_s((from, address): (&str, &str), to: &str) -> f64 {
 /// The time in which a machine sent nearly all of its bytes.
 #[derive(Debug)]
 pub(super) struct Transfer {
-    pub(super) began: Instant,
-    pub(super) ended: Instant,
+    began: Instant,
+    ended: Instant,
     pub(super) mb: f64,
-    /// Readings of the interface's counter.
-    samples: Vec<(Instant, f64)>,
 }
 
 impl Transfer {
@@ -92,17 +90,8 @@ impl Transfer {
             began: reached(MARGIN),
             ended: reached(1.0 - MARGIN),
             mb: (last - first) / 1e6,
-            samples,
         };
         (result, transfer)
-    }
-
-    pub(super) fn bytes_between(&self, from: Instant, to: Instant) -> f64 {
-        let sent = |time: Instant| {
-            let later = self.samples.partition_point(|(at, _)| *at <= time);
-            self.samples[later.saturating_sub(1)].1
-        };
-        sent(to) - sent(from)
     }
 
     pub(super) fn seconds(&self) -> f64 {
