@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pomona_common::protocol::store::HubToken;
-use pomona_common::{MachineRole, ModelName, NodeId};
+use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{Access, Changed, Endpoint, Route};
@@ -15,6 +15,9 @@ pub const PULL: Endpoint<PullRequest, Pull> = Endpoint::post("/admin/v1/pulls", 
 /// The progress of a pull on each of its nodes.
 pub const PULL_PROGRESS: Endpoint<Pull, Vec<NodeProgress>> =
     Endpoint::post("/admin/v1/pulls/progress", Access::Operator);
+/// The progress of a model's update, which a pull on an operator's machine begins.
+pub const UPDATE_PROGRESS: Endpoint<(), UpdateProgress, 1> =
+    Endpoint::get("/admin/v1/updates/{*name}", Access::Member);
 /// The nodes that store a model.
 pub const COPIES: Endpoint<(), Copies, 1> = Endpoint::get("/admin/v1/copies/{*name}", Access::Member);
 /// Deletes a model from nodes, and with its last copy from the catalogue.
@@ -36,6 +39,7 @@ pub(crate) const ROUTES: &[Route] = &[
     REMOVE.route,
     PULL.route,
     PULL_PROGRESS.route,
+    UPDATE_PROGRESS.route,
     COPIES.route,
     REMOVE_COPIES.route,
     COPY_TO_NODE.route,
@@ -123,6 +127,15 @@ pub enum Stage {
     Failed {
         reason: String,
     },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpdateProgress {
+    /// The catalogue's version.
+    pub current: ModelRecord,
+    pub proposed: Option<ModelRecord>,
+    /// The nodes that hold the model, and how far each is with the proposed version.
+    pub nodes: Vec<NodeProgress>,
 }
 
 /// Decides from successive polls when a pull has ended.

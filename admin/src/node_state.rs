@@ -202,6 +202,9 @@ fn serving(facts: NodeFacts<'_>) -> (NodeState, String) {
         return (NodeState::Degraded, format!("it failed to load {blocked}"));
     }
     if let Some(model) = report.failed.first() {
+        let model = model
+            .next_version_of()
+            .map_or(model.to_string(), |model| format!("the new version of {model}"));
         let reason = format!("it failed to copy {model}: `pomona logs` there says why");
         return (NodeState::Degraded, reason);
     }

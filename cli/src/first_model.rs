@@ -43,7 +43,7 @@ fn pull(config: &Config, model: &ModelName, progress: &Progress) -> anyhow::Resu
         tables::say(&format!(
             "No model is here yet: downloading {model} ({size}). POMONA_FIRST_MODEL=none starts without."
         ));
-        let record = models::download(config, &snapshot, model, progress)?;
+        let record = models::download(&models::puller(config)?, &snapshot, model, progress)?;
         models::report(config, &record, false)?;
     }
     Ok(fs::write(config.state.join(MARKER), "")?)

@@ -7,7 +7,7 @@ use crate::id::ModelName;
 use crate::limits;
 
 /// Length of a SHA-256 digest in hex.
-const DIGEST_CHARS: usize = 64;
+pub(crate) const DIGEST_CHARS: usize = 64;
 
 /// SHA-256 digests, in hex, of what gives token ids their meaning and an answer its content.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -53,6 +53,16 @@ impl ModelDigests {
     pub fn is_adopted(&self) -> bool {
         self.weights.starts_with(ADOPTED_PREFIX)
     }
+
+    /// Whether an engine that has loaded one can answer for the other. It never sees the chat template.
+    pub fn loads_like(&self, other: &Self) -> bool {
+        self.weights == other.weights && self.tokenizer == other.tokenizer
+    }
+
+    pub(crate) fn is_plausible(&self) -> bool {
+        let digests = [&self.weights, &self.tokenizer, &self.template];
+        digests.iter().all(|digest| digest.len() <= DIGEST_CHARS)
+    }
 }
 
 impl ModelRecord {
@@ -72,14 +82,8 @@ impl ModelRecord {
 
     /// Whether digests and sizes are possible: the sender may be wrong.
     pub fn is_plausible(&self) -> bool {
-        let digests = [
-            &self.digests.weights,
-            &self.digests.tokenizer,
-            &self.digests.template,
-        ];
         let sizes = [self.weight_bytes, self.dequantized_bytes];
-        digests.iter().all(|digest| digest.len() <= DIGEST_CHARS)
-            && sizes.iter().all(|size| *size <= 8 * limits::MODEL_BYTES)
+        self.digests.is_plausible() && sizes.iter().all(|size| *size <= 8 * limits::MODEL_BYTES)
     }
 }
 

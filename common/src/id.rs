@@ -132,7 +132,21 @@ impl NodeId {
 #[serde(into = "String", try_from = "String")]
 pub struct ModelName(Arc<str>);
 
+/// Ends the name of a model's next version. Released programs ignore folders that end with `.partial`.
+pub const NEXT_VERSION_SUFFIX: &str = "_next-version.partial";
+
 impl ModelName {
+    /// The name under which a model's next version is stored, copied and loaded beside the current one.
+    #[must_use]
+    pub fn next_version(&self) -> Self {
+        Self(format!("{self}{NEXT_VERSION_SUFFIX}").into())
+    }
+
+    /// The model whose next version this names, if it does.
+    pub fn next_version_of(&self) -> Option<Self> {
+        self.0.strip_suffix(NEXT_VERSION_SUFFIX)?.parse().ok()
+    }
+
     /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
@@ -155,7 +169,8 @@ impl FromStr for ModelName {
 
     fn from_str(text: &str) -> Result<Self, IdError> {
         let refused = || IdError::NotAName(text.chars().take(160).collect());
-        if text.is_empty() || text.len() > limits::MODEL_NAME_CHARS {
+        let own = text.strip_suffix(NEXT_VERSION_SUFFIX).unwrap_or(text);
+        if text.is_empty() || own.len() > limits::MODEL_NAME_CHARS {
             return Err(refused());
         }
         let part_is_sound = |part: &str| {
@@ -235,6 +250,19 @@ mod tests {
             assert!(text.parse::<ModelName>().is_err(), "{text:?}");
         }
         assert!("a".repeat(200).parse::<ModelName>().is_err());
+    }
+
+    #[test]
+    fn every_model_has_a_valid_name_for_its_next_version() -> Result<(), IdError> {
+        for text in ["o/m", "m-", "m.", &"m".repeat(limits::MODEL_NAME_CHARS)] {
+            let name: ModelName = text.parse()?;
+            let next: ModelName = name.next_version().as_str().parse()?;
+            assert_eq!(
+                (name.next_version_of(), next.next_version_of()),
+                (None, Some(name))
+            );
+        }
+        Ok(())
     }
 
     #[test]

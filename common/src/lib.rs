@@ -12,6 +12,7 @@ mod host_port;
 pub mod id;
 pub mod limits;
 pub mod machine;
+pub mod model_versions;
 pub mod policy;
 pub mod protocol;
 pub mod quantile;

@@ -31,6 +31,7 @@ mod sampling;
 mod slo;
 mod status;
 mod tls;
+mod updates;
 mod usage;
 mod versioned;
 
@@ -97,6 +98,7 @@ fn routes() -> Routes {
         .merge(operators::routes())
         .merge(overview::routes())
         .merge(own_copies::routes())
+        .merge(updates::routes())
         .merge(placement::routes())
         .merge(prune::routes())
         .merge(pulls::routes())

@@ -22,6 +22,7 @@ use tracing::Instrument;
 
 use crate::admin_service::AdminService;
 use crate::clouds::Clouds;
+use crate::connected::Connected;
 use crate::dispatch::Dispatcher;
 use crate::router_slot::RouterSlot;
 use crate::sessions::Sessions;
@@ -105,15 +106,8 @@ impl CoordinatorBackend {
     /// Fetches what tokenising for a model needs, from a node that stores it.
     pub(crate) async fn fetch_text(&self, model: &ModelRecord) -> Result<TextBundle, Failure> {
         self.dispatcher.expect_replica(&model.name).await;
-        for connected in self.sessions.all().into_values() {
-            let has_it = connected
-                .stored()
-                .iter()
-                .any(|stored| stored.digests == model.digests);
-            if !has_it {
-                continue;
-            }
-            match pomona_dispatch::fetch_text(&connected.session, &model.name).await {
+        for (connected, name) in self.holders(model) {
+            match pomona_dispatch::fetch_text(&connected.session, &name).await {
                 Ok(bundle) => return Ok(bundle),
                 Err(error) => tracing::warn!(node = connected.name, %error, "failed to fetch the tokenizer"),
             }
@@ -121,16 +115,30 @@ impl CoordinatorBackend {
         Err(self.dispatcher.not_loaded(&model.name))
     }
 
+    /// The nodes that have a version, with its name there. Those with the latest update's stop tokens come first.
+    fn holders(&self, model: &ModelRecord) -> Vec<(Arc<Connected>, ModelName)> {
+        let state = self.replica.known();
+        let latest = state.versions.get(&model.name).map(|history| &history.files);
+        let mut holders = Vec::new();
+        for connected in self.sessions.all().into_values() {
+            match connected.find(&model.name, &model.digests) {
+                Some((name, files)) if Some(&files) == latest => holders.insert(0, (connected, name)),
+                Some((name, _)) => holders.push((connected, name)),
+                None => {}
+            }
+        }
+        holders
+    }
+
     /// A model's own sampling defaults; `None` while no node that stores it can send them.
     pub(crate) async fn own_sampling(&self, model: &ModelRecord) -> Option<SamplingDefaults> {
         if let Some(known) = self.own_sampling.known(model) {
             return Some(known);
         }
-        let mut holders = self.sessions.all();
-        holders.retain(|_, connected| connected.stores(model));
+        let holders = self.holders(model);
         let fetch = async {
-            for connected in holders.values() {
-                let fetched = pomona_dispatch::fetch_sampling(&connected.session, &model.name).await;
+            for (connected, name) in &holders {
+                let fetched = pomona_dispatch::fetch_sampling(&connected.session, name).await;
                 if fetched.is_some() {
                     return fetched;
                 }

@@ -11,10 +11,11 @@ use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::gate_counters::{GateCounters, Speeds};
 use pomona_common::machine::plausible::{keep_plausible_capacity, keep_short};
 use pomona_common::machine::report::{ModelProgress, NodeReport};
+use pomona_common::model_versions::ModelVersions;
 use pomona_common::policy::spending::Batch;
 use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::{Generation, KnobSet, MachineRole, ModelName, ModelRecord, limits};
+use pomona_common::{Generation, KnobSet, MachineRole, ModelDigests, ModelName, ModelRecord, limits};
 use pomona_decide::{Presence, presence};
 use pomona_link::Session;
 use pomona_routing::ReportAge;
@@ -52,6 +53,7 @@ pub(crate) struct Connected {
 #[derive(Debug, Clone, Default)]
 struct SoftState {
     stored: Vec<ModelRecord>,
+    versions: BTreeMap<ModelName, ModelVersions>,
     /// Models that left its store during this session.
     removed: BTreeSet<ModelName>,
     /// Models of the catalogue that it has asked for and does not store yet, and since when.
@@ -111,6 +113,51 @@ impl Connected {
             stored, requested, ..
         } = &mut *soft;
         requested.retain(|name, _| stored.iter().all(|record| record.name != *name));
+    }
+
+    pub(crate) fn set_versions(&self, model: ModelName, versions: ModelVersions) {
+        let known = &mut self.soft().versions;
+        known.remove(&model);
+        let is_its_own = versions.iter().all(|version| version.record.name == model);
+        if versions != ModelVersions::default()
+            && is_its_own
+            && versions.is_plausible()
+            && known.len() < limits::MODELS
+        {
+            known.insert(model, versions);
+        }
+    }
+
+    pub(crate) fn versions(&self) -> BTreeMap<ModelName, ModelVersions> {
+        self.soft().versions.clone()
+    }
+
+    /// The name under which it has a version of a model, and the digest of that version's files.
+    pub(crate) fn find(&self, model: &ModelName, digests: &ModelDigests) -> Option<(ModelName, String)> {
+        let soft = self.soft();
+        let Some(versions) = soft.versions.get(model) else {
+            let is_stored = soft
+                .stored
+                .iter()
+                .any(|own| own.name == *model && own.digests == *digests);
+            return is_stored.then(|| (model.clone(), String::new()));
+        };
+        let slots = [
+            (&versions.current, model.clone()),
+            (&versions.next, model.next_version()),
+        ];
+        slots.into_iter().find_map(|(version, name)| {
+            let version = version
+                .as_ref()
+                .filter(|version| version.record.digests == *digests)?;
+            Some((name, version.files.clone()))
+        })
+    }
+
+    /// Whether it has only other versions of a model.
+    pub(crate) fn lacks_version(&self, model: &ModelName, digests: &ModelDigests) -> bool {
+        let is_stored = self.soft().stored.iter().any(|own| own.name == *model);
+        is_stored && self.find(model, digests).is_none()
     }
 
     /// Orders a copy outside the plan, unless the model has arrived meanwhile.

@@ -149,6 +149,10 @@ fn on_message(sessions: &Sessions, id: NodeId, connected: &Connected, message: N
             connected.set_stored(models);
             sessions.changed.notify_one();
         }
+        NodeMessage::Versions(model, versions) => {
+            connected.set_versions(model, *versions);
+            sessions.changed.notify_one();
+        }
         // Handled in `exchange_messages`.
         NodeMessage::Renew { .. } | NodeMessage::Evicted => {}
         NodeMessage::Woke { slept_ms } => {

@@ -13,7 +13,7 @@ use pomona_common::machine::report::EngineReport;
 use pomona_common::{
     Accounting, Class, Failure, Generation, ModelName, NodeId, Pools, Seek, ShedLevel, TextRequest, limits,
 };
-use pomona_decide::{Command, plan};
+use pomona_decide::{ClusterState, Command, plan};
 use pomona_dispatch::{GrantedStream, Targets, Waiting, fails_everywhere, soonest_retry};
 use pomona_raft::Replica;
 use pomona_routing::{
@@ -22,7 +22,7 @@ use pomona_routing::{
 use tokio::sync::Semaphore;
 
 use crate::clouds::Clouds;
-use crate::connected::InFlight;
+use crate::connected::{Connected, InFlight};
 use crate::inventory::{inventory, is_stale};
 use crate::kv_permits;
 use crate::moves::Moves;
@@ -246,7 +246,9 @@ impl Dispatcher {
         self.sessions
             .all()
             .iter()
-            .filter(|(id, _)| !generation.excluded.contains(id))
+            .filter(|(id, connected)| {
+                !generation.excluded.contains(id) && !is_outdated(&state, connected, generation)
+            })
             .filter_map(|(id, connected)| {
                 let asked = (&generation.model, &generation.pools);
                 let rank = state.rank(&list, asked, *id)?;
@@ -381,8 +383,11 @@ impl Dispatcher {
         let list = state.fallback(generation.class);
         let nodes = state.plan.nodes.iter();
         nodes
-            .filter(|(id, target)| target.models.contains_key(model) && self.sessions.get(**id).is_some())
-            .filter(|(id, _)| !generation.excluded.contains(id))
+            .filter(|(id, target)| target.models.contains_key(model) && !generation.excluded.contains(id))
+            .filter(|(id, _)| {
+                let connected = self.sessions.get(**id);
+                connected.is_some_and(|connected| !is_outdated(&state, &connected, generation))
+            })
             .filter_map(|(id, _)| Some((id, state.rank(&list, (model, &generation.pools), *id)?)))
             .map(|(id, rank)| Candidate {
                 node: *id,
@@ -401,6 +406,14 @@ impl Dispatcher {
             })
             .collect()
     }
+}
+
+/// Whether a node lacks the version that a request needs. An engine may still have a replaced one that has left the store.
+fn is_outdated(state: &ClusterState, node: &Connected, generation: &Generation) -> bool {
+    let Generation { model, digests, .. } = generation;
+    state.versions.contains_key(model)
+        && !state.is_replaced(model, digests)
+        && node.lacks_version(model, digests)
 }
 
 /// Requests at a node that its report lacks, and those of the same class that wait. They count only against a handover:

@@ -23,6 +23,7 @@ pub(crate) fn inventory(sessions: &Sessions) -> Inventory {
             };
             let mut node = NodeInventory::of(&report, connected.report_age(), store, joules);
             node.lacks_encoders = connected.session.version() < ENCODINGS_SINCE;
+            node.versions = connected.versions();
             node.removed = connected.removed();
             node.copy_on_demand = sessions.copy_on_demand;
             let copy = connected.progress().into_iter().find(|progress| progress.is_copy);

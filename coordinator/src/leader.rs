@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::connected::Connected;
 use crate::inventory::{Usage, inventory, signals};
+use crate::model_updates;
 use crate::sessions::Sessions;
 
 /// Interval between rounds. A change starts one at once.
@@ -126,6 +127,7 @@ async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState)
         tracing::debug!(%error, "what keys took is not counted yet");
     }
     shed_work(replica, sessions, leading, now_s).await?;
+    update_models(replica, sessions, now_s).await;
     let seen = replica.known();
     let inventory = inventory(sessions);
     if leading
@@ -143,6 +145,14 @@ async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState)
         commit(replica, Command::Replan { step, now_s }).await?;
     }
     Ok(())
+}
+
+async fn update_models(replica: &Replica, sessions: &Sessions, now_s: u64) {
+    for command in model_updates::due(&replica.known(), &inventory(sessions), now_s) {
+        // An older coordinator refuses it in every round, which must neither stop planning nor fill the log.
+        let outcome = replica.write(command).await;
+        tracing::debug!(?outcome, "updating a model");
+    }
 }
 
 /// Registers a node that came without a token. Returns false while its role is not known yet.

@@ -31,6 +31,7 @@ mod leader;
 mod ledger;
 mod listening;
 mod members;
+mod model_updates;
 mod moves;
 mod peers;
 mod raft_link;

@@ -252,7 +252,8 @@ impl Requests {
     /// Like [`check`](Self::check), for a text request. The replicated log decides whether it may go to a cloud.
     fn check_text(&self, ask: &TextRequest) -> Result<(), Failure> {
         let model = self.backend.model(ask.model.as_str());
-        let Some(record) = model.filter(|record| record.digests == ask.digests) else {
+        let is_replaced = self.backend.replica.known().is_replaced(&ask.model, &ask.digests);
+        let Some(record) = model.filter(|record| record.digests == ask.digests || is_replaced) else {
             return Err(Failure::unknown_model(ask.model.as_str()));
         };
         let parts = match &ask.prompt {
@@ -290,7 +291,12 @@ impl Requests {
     /// Repeats the API's checks of a client's request, as far as token ids allow.
     fn check(&self, generation: &Generation) -> Result<(), Failure> {
         let model = self.backend.model(generation.model.as_str());
-        let Some(record) = model.filter(|record| record.digests == generation.digests) else {
+        let is_replaced = self
+            .backend
+            .replica
+            .known()
+            .is_replaced(&generation.model, &generation.digests);
+        let Some(record) = model.filter(|record| record.digests == generation.digests || is_replaced) else {
             return Err(Failure::unknown_model(generation.model.as_str()));
         };
         generation.check_encoding()?;

@@ -161,7 +161,7 @@ impl SentState {
         self.comfort = None;
     }
 
-    /// Orders to fetch planned models, last copies and requested ones that the node does not store, if their sources have changed.
+    /// Orders to fetch planned models, last copies, requested ones and updates that the node lacks, if they have changed.
     pub(crate) fn fetch_orders(
         &mut self,
         state: &ClusterState,
@@ -179,7 +179,7 @@ impl SentState {
         for name in &forbidden {
             connected.withdraw_copy(name);
         }
-        let missing: Vec<&ModelRecord> = target
+        let mut missing: Vec<&ModelRecord> = target
             .flat_map(|target| target.models.keys())
             // The next plan drops a deleted model, but a copy that has begun is not interrupted.
             .filter(|name| !removed.contains(*name) || state.placement.policy(name).copies_to(node))
@@ -188,11 +188,17 @@ impl SentState {
             .filter(|name| stored.iter().all(|own| own.name != **name))
             .filter_map(|name| state.catalogue.get(name))
             .collect();
+        let updates = sessions.version_orders.of(node, state, || inventory(sessions));
+        missing.extend(updates.iter().map(|copy| &copy.record));
         let mut fetch_orders = self.cancel_orders_except(&missing);
         let requester = connected.session.remote_address();
         for record in missing {
+            let update = updates.iter().find(|copy| copy.record.name == record.name);
             let mut holders = sessions.all();
-            holders.retain(|id, other| *id != node && other.stores(record));
+            holders.retain(|id, other| match update {
+                Some(copy) => *id != node && copy.sources.contains(id),
+                None => *id != node && other.stores(record),
+            });
             let sources: Vec<SocketAddr> = holders
                 .values()
                 .filter_map(|other| other.gives_at(requester))
@@ -201,7 +207,7 @@ impl SentState {
             let has = (sources, through);
             let is_nothing = has.0.is_empty() && !through;
             let sent = self.orders.get(&record.name);
-            if is_nothing || sent.is_some_and(|sent| sent.sources == has) {
+            if is_nothing || sent.is_some_and(|sent| sent.sources == has && sent.record == *record) {
                 continue;
             }
             if !has.0.is_empty() {

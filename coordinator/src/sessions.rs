@@ -11,6 +11,7 @@ use pomona_raft::Replica;
 
 use crate::connected::Connected;
 use crate::last_copy_orders::LastCopyOrders;
+use crate::model_updates::VersionOrders;
 use crate::telemetry::Collector;
 
 #[derive(Debug, Default)]
@@ -25,6 +26,7 @@ pub(crate) struct Sessions {
     /// Whether models in demand are copied to nodes without a policy.
     pub(crate) copy_on_demand: bool,
     pub(crate) last_copy_orders: LastCopyOrders,
+    pub(crate) version_orders: VersionOrders,
 }
 
 impl Sessions {

@@ -17,6 +17,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 
 use crate::connected::Connected;
+use crate::inventory::inventory;
 use crate::sessions::{Sessions, refusal};
 
 /// Chunks relayed at once for all nodes: at most 64 MiB in flight.
@@ -291,14 +292,25 @@ impl WeightsRelay {
         Some((next.session.clone(), id, next.in_use.clone()))
     }
 
-    /// Other nodes that serve the catalogue's version of a model through here.
+    /// Other nodes that serve the catalogue's version of a model, or an ordered update, through here.
     fn holders(&self, asker: NodeId, model: &ModelName) -> BTreeMap<NodeId, Arc<Connected>> {
         let state = self.replica.known();
-        let Some(record) = state.catalogue.get(model) else {
-            return BTreeMap::new();
-        };
+        let updates = self
+            .sessions
+            .version_orders
+            .of(asker, &state, || inventory(&self.sessions));
+        let update = updates.iter().find(|copy| copy.record.name == *model);
         let mut nodes = self.sessions.all();
-        nodes.retain(|id, node| *id != asker && node.stores(record) && node.gives_through());
+        nodes.retain(|id, node| {
+            let has_it = match update {
+                Some(copy) => copy.sources.contains(id),
+                None => state
+                    .catalogue
+                    .get(model)
+                    .is_some_and(|record| node.stores(record)),
+            };
+            has_it && *id != asker && node.gives_through()
+        });
         nodes
     }
 }

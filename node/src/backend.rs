@@ -108,7 +108,11 @@ impl Backend for NodeBackend {
 
     async fn text(&self, model: &ModelRecord) -> Result<Arc<ModelText>, Failure> {
         let (store, ingress, name) = (self.store.clone(), self.ingress.clone(), model.name.clone());
-        let here = store.models().borrow().iter().any(|own| own == model);
+        let here = store
+            .models()
+            .borrow()
+            .iter()
+            .any(|own| own.name == name && own.digests == model.digests);
         let load = || async move {
             if !here {
                 return ingress.fetch_text(&name).await;

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use pomona_common::machine::report::ModelProgress;
+use pomona_common::model_versions::ModelVersion;
 use pomona_common::{ModelDigests, ModelName, ModelRecord, NodeId};
 use pomona_link::{Identity, TransferThrottle};
 use tokio::sync::{mpsc, watch};
@@ -17,7 +18,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::credentials::Credentials;
 use crate::neighbours::Neighbours;
-use crate::store::fetch_folder;
+use crate::store::record::recorded;
+use crate::store::{fetch_folder, folder_of_name};
 use crate::vault::{State, Vault};
 use crate::weights::{FetchError, WeightSources, fetch};
 
@@ -192,6 +194,8 @@ impl FetchWorker {
             }
             return;
         }
+        // The sources of another version are of no use.
+        open.retain(|other, before| *other != name || before.record.digests == order.record.digests);
         // An order names either nodes or coordinators, so orders are merged.
         let open = open.entry(name).or_insert_with(|| order.clone());
         open.record = order.record;
@@ -209,7 +213,7 @@ impl FetchWorker {
     async fn fetch_model(&mut self, order: &FetchOrder) -> Result<(), FetchError> {
         let (name, digests) = (&order.record.name, &order.record.digests);
         self.writable(name).await?;
-        if self.models.join(name.as_folder()).exists() {
+        if self.has_arrived(&order.record) {
             return Ok(());
         }
         let identity = self
@@ -218,7 +222,7 @@ impl FetchWorker {
             .map_err(|error| FetchError::NoSource(name.to_string(), error.to_string()))?;
         let named = WeightSources::Nodes(order.nodes.clone());
         // A neighbour with other contents would discard the partial download.
-        let mut asks_neighbours = true;
+        let mut asks_neighbours = name.next_version_of().is_none();
         match self.fetch_from(order, named, &identity).await {
             Err(FetchError::NoSource(_, why)) => {
                 tracing::info!(model = %name, why, "none of the assigned source nodes serves the model")
@@ -252,6 +256,17 @@ impl FetchWorker {
         self.fetch_from(order, through, &identity).await
     }
 
+    /// Orders lag behind the store.
+    fn has_arrived(&self, ordered: &ModelRecord) -> bool {
+        let folder = folder_of_name(&self.models, &ordered.name);
+        let Some(model) = ordered.name.next_version_of() else {
+            return folder.exists();
+        };
+        recorded(&folder, &model).is_some_and(|ModelVersion { record, .. }| {
+            record.digests == ordered.digests && record.created_s == ordered.created_s
+        })
+    }
+
     /// Counts a partial fetch from the named nodes. Returns whether to try other sources now.
     fn is_broken_for_good(&mut self, name: &ModelName) -> bool {
         let times = self.broken.entry(name.clone()).or_default();
@@ -280,7 +295,9 @@ impl FetchWorker {
         sources: WeightSources,
         identity: &Identity,
     ) -> Result<(), FetchError> {
-        let (model, shown) = (order.record.name.clone(), self.progress.clone());
+        let name = &order.record.name;
+        let model = name.next_version_of().unwrap_or_else(|| name.clone());
+        let shown = self.progress.clone();
         let last_logged = Mutex::new(Instant::now());
         let progress = move |done: u64, total: u64| {
             shown.send_replace(Some(ModelProgress {

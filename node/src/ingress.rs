@@ -2,6 +2,7 @@
 //! with failover between them.
 
 mod kv_sources;
+mod models;
 mod refusals;
 
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use pomona_common::machine::capacity::ContextFit;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::{
-    Accounting, Aliases, AnswerSource, Class, Failure, Fallback, Generation, ModelName, ModelRecord, NodeId,
+    Accounting, Aliases, AnswerSource, Class, Failure, Fallback, Generation, ModelName, NodeId,
     SamplingDefaults, SamplingOverrides, Seek, ShedLevel, Slo, SloSet, TextRequest,
 };
 use pomona_dispatch::{GrantedStream, Targets, Waiting, fails_everywhere, soonest_retry};
@@ -133,38 +134,6 @@ impl Ingress {
             events,
             stop_handle,
         })
-    }
-
-    /// Models that can be requested: this store's, and the cluster's catalogue while a coordinator is in reach. Local
-    /// records win.
-    pub(crate) fn models(&self) -> Vec<ModelRecord> {
-        let mut models = self.store.models().borrow().to_vec();
-        if self.coordinators.any() {
-            let elsewhere = self.coordinators.catalogue();
-            let unknown = |record: &&ModelRecord| models.iter().all(|own| own.name != record.name);
-            let more: Vec<ModelRecord> = elsewhere.iter().filter(unknown).cloned().collect();
-            models.extend(more);
-            models.sort_by(|a, b| a.name.cmp(&b.name));
-        }
-        models
-    }
-
-    pub(crate) fn model(&self, name: &str) -> Option<ModelRecord> {
-        let find =
-            |models: &[ModelRecord]| models.iter().find(|record| record.name.as_str() == name).cloned();
-        find(&self.store.models().borrow()).or_else(|| {
-            let elsewhere = self.coordinators.any().then(|| self.coordinators.catalogue());
-            elsewhere.and_then(|elsewhere| find(&elsewhere))
-        })
-    }
-
-    /// The cluster's last known models that are not in this store, while no coordinator offers them.
-    pub(crate) fn unreachable_models(&self) -> Vec<ModelRecord> {
-        if self.has_elsewhere() || self.coordinators.is_revoked() {
-            return Vec::new();
-        }
-        let stored = self.store.models().borrow().clone();
-        self.instructions.borrow().models_elsewhere(&stored)
     }
 
     /// Largest usable context of a model on this node or any other, in tokens.
@@ -381,18 +350,6 @@ impl Ingress {
                 pomona_dispatch::ask(&session, self.id, generation, timeout).await
             }
         })
-    }
-
-    /// Whether this node has the content that the request was resolved for.
-    fn check_digests(&self, generation: &Generation) -> Result<(), Failure> {
-        let models = self.store.models();
-        let models = models.borrow();
-        let detail = match models.iter().find(|record| record.name == generation.model) {
-            Some(record) if record.digests == generation.digests => return Ok(()),
-            Some(_) => "this node stores a different model under this name",
-            None => "it is not in this node's store",
-        };
-        Err(not_loaded(&generation.model, detail))
     }
 
     /// Explains why no target could be asked.

@@ -20,6 +20,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use pomona_common::model_versions::{ModelVersion, newest_distinct};
 use pomona_common::protocol::engine::CANNOT_LOAD;
 use pomona_common::{ModelName, ModelRecord};
 use pomona_store::gguf::Gguf;
@@ -37,7 +38,7 @@ pub use self::retry::Retries;
 pub use self::source::HubSource;
 use self::staging::{Staging, check_disk, is_resumable};
 pub use self::wheel::{Index, Wheel};
-use crate::store::{unpack_folder, write_record};
+use crate::store::{next_folder, record, unpack_folder};
 
 /// Why a model is not pulled.
 #[derive(Debug, thiserror::Error)]
@@ -85,6 +86,11 @@ pub enum PullError {
     /// The engine says why it cannot load it.
     #[error("the engine cannot load this model: {0}")]
     Unloadable(String),
+    #[error(
+        "these files differ from the team's `{0}`, which only an operator updates, so nothing was changed: ask an \
+         operator to pull it, or keep them under another name with --name"
+    )]
+    NeedsOperator(ModelName),
 }
 
 /// What is being done, for a progress bar.
@@ -112,6 +118,27 @@ pub struct Puller {
     pub models: PathBuf,
     /// The engine's program, which is asked whether it could load a model before that is stored.
     pub engine: Option<PathBuf>,
+    pub served: Served,
+}
+
+/// The models that are in service. Other files under one of their names become its next version, and replace nothing.
+#[derive(Debug, Clone, Default)]
+pub struct Served {
+    pub models: Vec<ModelRecord>,
+    /// Whether this machine is known to have no operator's rights.
+    pub is_read_only: bool,
+}
+
+impl Served {
+    pub fn get(&self, name: &ModelName) -> Option<&ModelRecord> {
+        self.models.iter().find(|record| record.name == *name)
+    }
+
+    /// The version in service, if a pulled one differs from it.
+    pub fn replaced_by(&self, pulled: &ModelRecord) -> Option<&ModelRecord> {
+        self.get(&pulled.name)
+            .filter(|served| served.digests != pulled.digests)
+    }
 }
 
 impl Puller {
@@ -259,16 +286,52 @@ impl Puller {
         progress: &mut dyn FnMut(Progress),
     ) -> Result<ModelRecord, PullError> {
         let total = self.check(&staging.path)?.weight_bytes();
-        let record = write_record(&staging.path, name.clone(), &mut checking(total, progress))?;
+        let pulled =
+            record::write_version(&staging.path, name.clone(), None, &mut checking(total, progress))?;
         // Conversion and digests take minutes, in which the model may have been removed.
         if cancel.is_some_and(CancellationToken::is_cancelled) {
             let _ = fs::remove_dir_all(&staging.path);
             return Err(PullError::Cancelled);
         }
-        let place = self.models.join(name.as_folder());
+        self.put_in_place(&staging.path, pulled)
+    }
+
+    fn put_in_place(&self, staging: &Path, pulled: ModelVersion) -> Result<ModelRecord, PullError> {
+        let name = &pulled.record.name;
+        let is_update = self.served.replaced_by(&pulled.record).is_some();
+        if is_update && self.served.is_read_only {
+            return Err(PullError::NeedsOperator(name.clone()));
+        }
+        let (current_folder, next_folder) = (
+            self.models.join(name.as_folder()),
+            next_folder(&self.models, name),
+        );
+        let served = self.served.get(name);
+        let current = record::recorded(&current_folder, name);
+        let (created_s, replaces) = match current {
+            Some(current) if !is_update && current.files == pulled.files => {
+                (current.record.created_s, current.replaces)
+            }
+            current => {
+                let earlier = current
+                    .into_iter()
+                    .flat_map(|current| [vec![current.record.digests], current.replaces].concat());
+                let replaces = served
+                    .map(|served| served.digests.clone())
+                    .into_iter()
+                    .chain(earlier);
+                // Versions are ordered by this time, whatever the machines' clocks say.
+                let earliest_s = served.map_or(0, |served| served.created_s + 1);
+                (pulled.record.created_s.max(earliest_s), newest_distinct(replaces))
+            }
+        };
+        let pulled = record::set_history(staging, pulled, created_s, replaces)?;
+        // This pull supersedes an unfinished update.
+        let _ = fs::remove_dir_all(&next_folder);
+        let place = if is_update { next_folder } else { current_folder };
         let _ = fs::remove_dir_all(&place);
-        fs::rename(&staging.path, &place).map_err(io_error(&place))?;
-        Ok(record)
+        fs::rename(staging, &place).map_err(io_error(&place))?;
+        Ok(pulled.record)
     }
 }
 
@@ -348,6 +411,7 @@ mod tests {
         let puller = Puller {
             models: models.path().to_owned(),
             engine: None,
+            served: Served::default(),
         };
         let (name, cancel) = ("o/m".parse().unwrap(), CancellationToken::new());
         let tiny = Path::new(env!("CARGO_MANIFEST_DIR")).join("engine/tests/tiny/q4");

@@ -13,7 +13,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::files::{read_json, write_json};
 use crate::instructions::{Agreed, Instructed, Instructions};
-use crate::store::Store;
 use crate::supervisor::Supervisor;
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -27,6 +26,15 @@ struct OnDisk {
     /// What the cluster agrees on.
     #[serde(flatten)]
     agreed: Agreed,
+}
+
+const FILE: &str = "told.json";
+
+/// The cluster's models as the node with this folder last knew them.
+pub fn saved_catalogue(folder: &Path) -> Vec<ModelRecord> {
+    read_json::<OnDisk>(&folder.join(FILE))
+        .unwrap_or_default()
+        .catalogue
 }
 
 /// The instructions on disk. Clones share them.
@@ -46,7 +54,7 @@ impl SavedInstructions {
     /// # Errors
     /// The file is there and cannot be read.
     pub(crate) fn open(folder: &Path, cluster: ClusterId) -> io::Result<Self> {
-        let path = folder.join("told.json");
+        let path = folder.join(FILE);
         let on_disk: OnDisk = read_json(&path)?;
         let on_disk = if on_disk.cluster == Some(cluster) {
             on_disk
@@ -69,7 +77,7 @@ impl SavedInstructions {
     }
 
     /// Follows the saved instructions until a coordinator sends others.
-    pub(crate) async fn resume(&mut self, instructed: &Instructed, supervisor: &Supervisor, store: &Store) {
+    pub(crate) async fn resume(&mut self, instructed: &Instructed, supervisor: &Supervisor) {
         let OnDisk {
             target,
             catalogue,
@@ -92,7 +100,7 @@ impl SavedInstructions {
                 slos = versions.2,
                 "starting with the saved cluster settings"
             );
-            supervisor.follow(target, store).await;
+            supervisor.follow(target).await;
         }
     }
 

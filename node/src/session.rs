@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use pomona_common::machine::capacity::NodeCapacity;
+use pomona_common::model_versions::ModelVersions;
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
-use pomona_common::{KnobSet, ModelRecord, NodeId, StoreKey};
+use pomona_common::{KnobSet, ModelName, ModelRecord, NodeId, StoreKey};
 use pomona_link::{
     CERTIFICATE_LIFE, CloseCode, Dialler, FrameReceiver, FrameSender, Identity, LinkError, Purpose, Session,
     renew,
@@ -24,7 +25,7 @@ use crate::lease::Lease;
 use crate::reporter::{Reported, Reporter};
 use crate::requests::Requests;
 use crate::saved_instructions::SavedInstructions;
-use crate::store::Store;
+use crate::store::{Store, Versions};
 use crate::supervisor::Supervisor;
 use crate::vault::Vault;
 use crate::weights_pusher::WeightsPusher;
@@ -197,6 +198,7 @@ impl SessionContext {
         spending.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut sent_free_bytes = None;
         let mut sent_batch = None;
+        let mut sent_versions = Versions::new();
         let mut gone = self.lease.gone();
         gone.mark_changed();
         loop {
@@ -242,16 +244,43 @@ impl SessionContext {
                     }
                     let models = models.borrow_and_update().to_vec();
                     send.send(&NodeMessage::Store { models }).await?;
+                    self.send_versions(send, &mut sent_versions).await?;
                 }
                 changed = reports.changed() => {
                     if changed.is_err() {
                         return Ok(());
                     }
                     let reported = reports.borrow_and_update().clone();
+                    self.send_versions(send, &mut sent_versions).await?;
                     send_report(send, &reported, self.supervisor.capacity()).await?;
                 }
             }
         }
+    }
+
+    /// Sends the versions of the models that have changed since `sent`.
+    async fn send_versions(&self, send: &mut FrameSender, sent: &mut Versions) -> Result<(), LinkError> {
+        let mut now = Versions::clone(&self.store.versions().borrow());
+        for (record, outcome) in self.supervisor.view().borrow().test_loads.values() {
+            let versions = now.get_mut(&record.name);
+            let is_tested = |versions: &&mut ModelVersions| {
+                versions.next.as_ref().is_some_and(|next| next.record == *record)
+            };
+            if let Some(versions) = versions.filter(is_tested) {
+                versions.test_load = Some(outcome.clone());
+            }
+        }
+        let models: BTreeSet<&ModelName> = now.keys().chain(sent.keys()).collect();
+        for model in models
+            .into_iter()
+            .filter(|model| now.get(*model) != sent.get(*model))
+        {
+            let versions = now.get(model).cloned().unwrap_or_default();
+            send.send(&NodeMessage::Versions(model.clone(), Box::new(versions)))
+                .await?;
+        }
+        *sent = now;
+        Ok(())
     }
 
     /// Whether no answer for a coordinator runs.
@@ -357,7 +386,7 @@ impl SessionContext {
             | CoordinatorMessage::Spent { .. } => self.keys.learn(message),
             CoordinatorMessage::Target(target) => {
                 self.saved.learn_target(&target);
-                self.supervisor.follow(target, &self.store).await;
+                self.supervisor.follow(target).await;
             }
         }
     }

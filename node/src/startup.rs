@@ -222,9 +222,7 @@ impl Services {
         };
         let (folder, cluster) = (&self.state.folder, credentials.cluster());
         let mut saved = SavedInstructions::open(folder, cluster).map_err(state_error(folder))?;
-        saved
-            .resume(&self.instructed, &self.supervisor, &self.store)
-            .await;
+        saved.resume(&self.instructed, &self.supervisor).await;
         let own = (self.state.id, sharing.port);
         let discovery = discover(config, cluster, own, &self.coordinators, &sharing.neighbours);
         self.spawn_member_tasks(config, saved.clone(), tasks, stop);
@@ -274,6 +272,7 @@ impl Services {
         let puller = Puller {
             models: self.state.models.clone(),
             engine: engine_path(config).filter(|_| config.engine == EngineKind::Mlx),
+            served: crate::pull::Served::default(),
         };
         let hub = std::env::var("HF_ENDPOINT").ok();
         StoreRequests::new(puller, hub, self.state.vault.clone(), self.stop_writers.clone())

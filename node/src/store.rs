@@ -1,33 +1,35 @@
 //! The models on this machine: folders below one directory, each with a record that is computed
 //! once and kept beside it.
 
-use std::collections::BTreeMap;
+mod next_version;
+pub(crate) mod record;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
+use pomona_common::id::NEXT_VERSION_SUFFIX;
+use pomona_common::model_versions::{ModelVersion, ModelVersions};
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::weights::Manifest;
 use pomona_common::{ModelName, ModelRecord};
 use pomona_store::manifest::manifest_of;
 use pomona_store::{ModelFolder, StoreError};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::adopted::Adopted;
+pub use self::next_version::next_folder;
+use self::record::{MANIFEST, write_manifest};
 
 /// How often the directory is looked at: a pull by another process appears within this time.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
-/// The record, kept in the model's folder.
-const RECORD: &str = "pomona.json";
-/// The manifest, kept there as well.
-const MANIFEST: &str = "pomona.manifest";
-/// The hub's files that the model was made of, kept there as well.
+/// The hub's files that the model was made of, kept in its folder.
 pub(crate) const ORIGIN: &str = "pomona.origin";
 /// A folder that is being written; its name tells scans to leave it alone.
 pub(crate) const PARTIAL: &str = ".partial";
@@ -37,6 +39,8 @@ pub(crate) const PARTIAL: &str = ".partial";
 pub struct Store {
     folder: Arc<PathBuf>,
     models: watch::Receiver<Arc<Vec<ModelRecord>>>,
+    versions: watch::Receiver<Arc<Versions>>,
+    promotions: Arc<Promotions>,
     /// Whether the folder was read once.
     scanned: watch::Receiver<bool>,
     /// Manifests by model, each with the time of its file.
@@ -44,39 +48,89 @@ pub struct Store {
 }
 
 type Manifests = BTreeMap<ModelName, (SystemTime, Arc<Manifest>)>;
+pub(crate) type Versions = BTreeMap<ModelName, ModelVersions>;
+
+/// Models whose next version is to replace the current one. The scanning task does it, so no scan sees half of it.
+#[derive(Debug, Default)]
+struct Promotions {
+    requested: Mutex<BTreeSet<ModelName>>,
+    wake: Notify,
+}
 
 impl Store {
     /// Follows a folder until the stop.
     pub fn open(folder: PathBuf, tasks: &mut JoinSet<()>, stopped: CancellationToken) -> Self {
-        let (sender, models) = watch::channel(Arc::new(Vec::<ModelRecord>::new()));
+        let (publish_models, models) = watch::channel(Arc::new(Vec::<ModelRecord>::new()));
+        let (publish_versions, versions) = watch::channel(Arc::new(Versions::new()));
         let (read_once, scanned) = watch::channel(false);
-        let folder = Arc::new(folder);
-        let place = folder.clone();
+        let store = Self {
+            folder: Arc::new(folder),
+            models,
+            versions,
+            promotions: Arc::default(),
+            scanned,
+            manifests: Arc::default(),
+        };
+        let scanning = store.clone();
         tasks.spawn(async move {
             loop {
-                let (folder, known) = (place.clone(), sender.borrow().clone());
-                if let Ok(found) = tokio::task::spawn_blocking(move || rescan(&folder, &known)).await {
-                    sender.send_if_modified(|known| {
-                        let changed = **known != found;
-                        if changed {
-                            *known = Arc::new(found);
-                        }
-                        changed
-                    });
+                let store = scanning.clone();
+                if let Ok(found) = tokio::task::spawn_blocking(move || store.maintain()).await {
+                    let records = current_records(&found);
+                    publish(&publish_versions, found);
+                    publish(&publish_models, records);
                     read_once.send_replace(true);
                 }
                 tokio::select! {
                     () = tokio::time::sleep(RESCAN_INTERVAL) => {}
+                    () = scanning.promotions.wake.notified() => {}
                     () = stopped.cancelled() => return,
                 }
             }
         });
-        Self {
-            folder,
-            models,
-            scanned,
-            manifests: Arc::default(),
+        store
+    }
+
+    /// Promotes and expires next versions, and scans the folder.
+    fn maintain(&self) -> Versions {
+        let known = self.versions.borrow().clone();
+        let promoted = std::mem::take(&mut *self.promotions.requested.lock());
+        for (name, versions) in known.iter() {
+            let Some(next) = &versions.next else {
+                continue;
+            };
+            let folder = next_folder(&self.folder, name);
+            // Another pull may have replaced it since the request.
+            let outcome = if promoted.contains(name) && record::has_files_of(&folder, &next.record) {
+                next_version::promote(&self.folder, name)
+            } else if next_version::has_expired(&folder, next) {
+                crate::files::remove(&folder).map_err(StoreError::io(&folder))
+            } else {
+                Ok(())
+            };
+            if let Err(error) = outcome {
+                tracing::warn!(model = %name, %error, "cannot move or delete the model's next version");
+            }
         }
+        rescan(&self.folder, &known)
+    }
+
+    /// Has a model's next version replace the current one soon.
+    pub(crate) fn promote(&self, model: &ModelName) {
+        self.promotions.requested.lock().insert(model.clone());
+        self.promotions.wake.notify_one();
+    }
+
+    pub(crate) fn versions(&self) -> watch::Receiver<Arc<Versions>> {
+        self.versions.clone()
+    }
+
+    /// The folder with exactly the files of a version. `None` until a scan has noticed a change.
+    pub(crate) fn folder_of(&self, record: &ModelRecord) -> Option<PathBuf> {
+        let folders = [self.path(&record.name), next_folder(&self.folder, &record.name)];
+        folders
+            .into_iter()
+            .find(|folder| record::has_files_of(folder, record))
     }
 
     /// Subscribes to the list of models in the store.
@@ -108,7 +162,7 @@ impl Store {
 
     /// The folder of a model.
     pub fn path(&self, model: &ModelName) -> PathBuf {
-        self.folder.join(model.as_folder())
+        folder_of_name(&self.folder, model)
     }
 
     /// The manifest of a model: made when it came into the store, else now, and kept in memory.
@@ -117,8 +171,14 @@ impl Store {
     /// There is no such model, or it cannot be read.
     pub fn manifest(&self, model: &ModelName) -> Result<Arc<Manifest>, StoreError> {
         let folder = self.path(model);
-        let known = self.models.borrow().iter().any(|record| record.name == *model);
-        if !known {
+        let is_known = |name: &ModelName| {
+            let versions = self.versions.borrow();
+            versions.contains_key(name)
+                || name
+                    .next_version_of()
+                    .is_some_and(|name| versions.contains_key(&name))
+        };
+        if !is_known(model) {
             return Err(StoreError::invalid(&folder, "no such model"));
         }
         let mut manifests = self.manifests.lock();
@@ -147,7 +207,7 @@ impl Store {
         let made = fs::metadata(&path)
             .and_then(|meta| meta.modified())
             .map_err(StoreError::io(&path))?;
-        manifests.retain(|name, _| self.models.borrow().iter().any(|record| record.name == *name));
+        manifests.retain(|name, _| is_known(name));
         manifests.insert(model.clone(), (made, manifest.clone()));
         Ok(manifest)
     }
@@ -161,47 +221,81 @@ impl Store {
     }
 }
 
-/// Every sound model of a directory; the others are left out with a warning.
-pub fn scan(folder: &Path) -> Vec<ModelRecord> {
-    rescan(folder, &[])
+fn publish<T: PartialEq>(sender: &watch::Sender<Arc<T>>, found: T) {
+    if **sender.borrow() != found {
+        sender.send_replace(Arc::new(found));
+    }
 }
 
-/// As [`scan`], but a failed read keeps what is `known`: too many open files, say, must not unload a model.
-fn rescan(folder: &Path, known: &[ModelRecord]) -> Vec<ModelRecord> {
+/// The name of a next version means the current one once it is promoted, so that copies from here go on.
+pub(crate) fn folder_of_name(models: &Path, name: &ModelName) -> PathBuf {
+    let folder = models.join(name.as_folder());
+    match name.next_version_of() {
+        Some(model) if !folder.exists() => models.join(model.as_folder()),
+        _ => folder,
+    }
+}
+
+/// Every sound model of a directory; the others are left out with a warning.
+pub fn scan(folder: &Path) -> Vec<ModelRecord> {
+    current_records(&rescan(folder, &Versions::new()))
+}
+
+fn current_records(versions: &Versions) -> Vec<ModelRecord> {
+    let current = versions.values().filter_map(|versions| versions.current.as_ref());
+    current.map(|version| version.record.clone()).collect()
+}
+
+/// A failed read keeps what is `known`: too many open files, say, must not unload a model.
+fn rescan(folder: &Path, known: &Versions) -> Versions {
     let entries = match entries(folder) {
         Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Vec::new(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Versions::new(),
         Err(error) => {
             tracing::warn!(folder = %folder.display(), %error, "cannot read the store");
-            return known.to_vec();
+            return known.clone();
         }
     };
-    let read = |entry: &fs::DirEntry| {
-        let name = entry
-            .file_name()
-            .into_string()
-            .ok()
-            .filter(|name| !name.ends_with(PARTIAL))?;
-        let model = name_of_folder(&name)?;
-        let path = entry.path();
-        let found = match fs::metadata(&path) {
-            Ok(meta) if !meta.is_dir() => return None,
-            Ok(_) => record(&path, model.clone()),
-            Err(error) => Err(StoreError::io(&path)(error)),
+    let mut found = Versions::new();
+    for entry in entries {
+        let Some(name) = entry.file_name().to_str().and_then(name_of_folder) else {
+            continue;
         };
-        found.map(Some).unwrap_or_else(|error| {
-            let is_transient = matches!(&error, StoreError::Io { source, .. } if source.kind() != io::ErrorKind::NotFound);
-            let kept = known.iter().find(|record| is_transient && record.name == model);
-            match kept {
-                Some(_) => tracing::warn!(folder = %path.display(), %error, "cannot read a model, which stays listed"),
-                None => tracing::warn!(folder = %path.display(), %error, "skipping an unreadable model"),
+        if let Some(model) = name.next_version_of() {
+            let before = known.get(&model).and_then(|versions| versions.next.as_ref());
+            if let Some(version) = read_version(&entry.path(), &model, before) {
+                found.entry(model).or_default().next = Some(version);
             }
-            kept.cloned()
-        })
+        } else if !name.as_str().ends_with(PARTIAL) {
+            let before = known.get(&name).and_then(|versions| versions.current.as_ref());
+            if let Some(version) = read_version(&entry.path(), &name, before) {
+                found.entry(name).or_default().current = Some(version);
+            }
+        }
+    }
+    found
+}
+
+fn read_version(path: &Path, model: &ModelName, known: Option<&ModelVersion>) -> Option<ModelVersion> {
+    let found = match fs::metadata(path) {
+        Ok(meta) if !meta.is_dir() => return None,
+        Ok(_) => record::version(path, model.clone()),
+        Err(error) => Err(StoreError::io(path)(error)),
     };
-    let mut records: Vec<ModelRecord> = entries.iter().filter_map(read).collect();
-    records.sort_by(|a, b| a.name.cmp(&b.name));
-    records
+    let error = match found {
+        Ok(version) => return Some(version),
+        Err(error) => error,
+    };
+    let is_transient =
+        matches!(&error, StoreError::Io { source, .. } if source.kind() != io::ErrorKind::NotFound);
+    let kept = known.filter(|_| is_transient);
+    match kept {
+        Some(_) => {
+            tracing::warn!(folder = %path.display(), %error, "cannot read a model, which stays listed")
+        }
+        None => tracing::warn!(folder = %path.display(), %error, "skipping an unreadable model"),
+    }
+    kept.cloned()
 }
 
 fn entries(folder: &Path) -> io::Result<Vec<fs::DirEntry>> {
@@ -214,44 +308,14 @@ fn name_of_folder(folder: &str) -> Option<ModelName> {
 
 /// The model that a partial folder of any kind belongs to.
 pub(crate) fn name_of_partial(folder: &str) -> Option<ModelName> {
+    if let Some((model, _)) = folder.split_once(NEXT_VERSION_SUFFIX) {
+        return name_of_folder(model);
+    }
     let name = folder.strip_suffix(PARTIAL)?;
     let of_kind = name
         .strip_suffix(".fetch")
         .or_else(|| name.strip_suffix(".archive"));
     name_of_folder(of_kind.unwrap_or(name))
-}
-
-/// The record of a folder: the kept one when it is newer than every file, else a new one.
-pub(crate) fn record(folder: &Path, name: ModelName) -> Result<ModelRecord, StoreError> {
-    if let Some(adopted) = Adopted::read(folder) {
-        return Ok(adopted.map_err(StoreError::io(folder))?.record(name));
-    }
-    let kept = folder.join(RECORD);
-    let changed = |path: &Path| fs::metadata(path).and_then(|meta| meta.modified()).ok();
-    let newest = entries(folder)
-        .map_err(StoreError::io(folder))?
-        .iter()
-        .filter(|entry| {
-            [RECORD, MANIFEST, ORIGIN]
-                .iter()
-                .all(|own| entry.file_name() != *own)
-        })
-        .filter_map(|entry| changed(&entry.path()))
-        .max();
-    let bytes = match fs::read(&kept) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        // A new record would cost a read of all weights.
-        read => read.map_err(StoreError::io(&kept))?,
-    };
-    if changed(&kept)
-        .zip(newest)
-        .is_some_and(|(kept, newest)| kept >= newest)
-        && let Ok(record) = serde_json::from_slice::<ModelRecord>(&bytes)
-        && record.name == name
-    {
-        return Ok(record);
-    }
-    write_record(folder, name, &mut |_| {})
 }
 
 /// Checks a folder, computes its record and its manifest and keeps both there.
@@ -263,41 +327,12 @@ pub fn write_record(
     name: ModelName,
     progress: &mut dyn FnMut(u64),
 ) -> Result<ModelRecord, StoreError> {
-    write_record_of(folder, name, None, progress)
-}
-
-/// As [`write_record`], of a folder whose chunks are known to be those of a manifest.
-pub(crate) fn write_record_of(
-    folder: &Path,
-    name: ModelName,
-    manifest: Option<&Manifest>,
-    progress: &mut dyn FnMut(u64),
-) -> Result<ModelRecord, StoreError> {
-    let created_s = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |since| since.as_secs());
-    let record = ModelFolder::open(folder)?.record(name, created_s, progress)?;
-    match manifest {
-        Some(manifest) => write_manifest(folder, manifest)?,
-        None => write_manifest(folder, &manifest_of(folder)?)?,
-    }
-    let path = folder.join(RECORD);
-    let json =
-        serde_json::to_vec_pretty(&record).map_err(|error| StoreError::invalid(&path, error.to_string()))?;
-    fs::write(&path, json).map_err(StoreError::io(&path))?;
-    Ok(record)
+    Ok(record::write_version(folder, name, None, progress)?.record)
 }
 
 /// Folder of a partial download from other nodes.
 pub(crate) fn fetch_folder(models: &Path, name: &ModelName) -> PathBuf {
     models.join(format!("{}.fetch{PARTIAL}", name.as_folder()))
-}
-
-fn write_manifest(folder: &Path, manifest: &Manifest) -> Result<(), StoreError> {
-    let path = folder.join(MANIFEST);
-    let frame =
-        pomona_wire::encode(manifest).map_err(|error| StoreError::invalid(&path, error.to_string()))?;
-    fs::write(&path, frame).map_err(StoreError::io(&path))
 }
 
 /// Where a model is put together before it is moved to its name.
@@ -314,6 +349,8 @@ pub fn unpack_folder(models: &Path, name: &ModelName) -> PathBuf {
 mod tests {
     use std::os::unix::fs::symlink;
 
+    use super::record::RECORD;
+    use super::record::tests::{replace_weights, write_tiny_model};
     use super::*;
 
     /// A link to itself fails every read, for root too.
@@ -326,13 +363,8 @@ mod tests {
     fn model_is_dropped_when_absent_but_not_on_read_error() {
         let state = tempfile::tempdir().unwrap();
         let (models, model) = (state.path().join("models"), state.path().join("models/m"));
-        fs::create_dir_all(&model).unwrap();
-        let tiny = Path::new(env!("CARGO_MANIFEST_DIR")).join("engine/tests/tiny/q4");
-        for file in ["config.json", "model.safetensors"] {
-            fs::copy(tiny.join(file), model.join(file)).unwrap();
-        }
-        fs::write(model.join("tokenizer.json"), "{}").unwrap();
-        let known = scan(&models);
+        write_tiny_model(&model);
+        let known = rescan(&models, &Versions::new());
         assert_eq!(known.len(), 1);
 
         for path in [&model.join(RECORD), &model, &models] {
@@ -344,6 +376,30 @@ mod tests {
         }
         assert_eq!(rescan(&models, &known), known);
         fs::remove_dir_all(&model).unwrap();
-        assert_eq!(rescan(&models, &known), []);
+        assert!(rescan(&models, &known).is_empty());
+    }
+
+    #[test]
+    fn a_next_version_is_no_model_until_it_is_promoted() {
+        let models = tempfile::tempdir().unwrap();
+        let (models, name) = (models.path(), "o/m".parse::<ModelName>().unwrap());
+        let (current, next) = (models.join(name.as_folder()), next_folder(models, &name));
+        write_tiny_model(&current);
+        write_tiny_model(&next);
+        replace_weights(&next, true);
+        let before = rescan(models, &Versions::new()).remove(&name).unwrap();
+        let (old, new) = (before.current.unwrap().record, before.next.unwrap().record);
+        assert_eq!(scan(models), std::slice::from_ref(&old));
+        assert_eq!(folder_of_name(models, &name.next_version()), next);
+
+        next_version::promote(models, &name).unwrap();
+        let after = rescan(models, &Versions::new()).remove(&name).unwrap();
+        let promoted = after.current.unwrap();
+        assert_eq!(
+            (promoted.record, promoted.replaces, after.next),
+            (new, vec![old.digests], None)
+        );
+        assert_eq!(folder_of_name(models, &name.next_version()), current);
+        assert_eq!(entries(models).unwrap().len(), 1);
     }
 }

@@ -202,6 +202,7 @@ mod tests {
         let puller = Puller {
             models: state.join("models"),
             engine: None,
+            served: crate::pull::Served::default(),
         };
         std::fs::create_dir_all(&puller.models).unwrap();
         let endpoint = format!("http://{}/", hub.local_addr().unwrap());

@@ -3,6 +3,7 @@
 
 mod actor;
 mod capacity;
+mod engine_names;
 mod features;
 mod instructed;
 mod last_run;
@@ -23,11 +24,13 @@ use pomona_api::{StopHandle, StopSignal, stop_pair};
 use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::gate_counters::{FirstToken, Speeds};
 use pomona_common::machine::report::{EngineReport, MachineReport};
+use pomona_common::model_versions::TestLoad;
 use pomona_common::policy::plan::NodeTarget;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
-    Accounting, Class, EngineKnobs, Failure, Generation, ModelName, NodeId, Slo, SloSet, limits,
+    Accounting, Class, EngineKnobs, Failure, Generation, ModelDigests, ModelName, ModelRecord, NodeId, Slo,
+    SloSet, limits,
 };
 use pomona_node_decide::Strain;
 use pomona_probe::KillCause;
@@ -89,6 +92,10 @@ pub(crate) struct EngineView {
     /// Models of the target.
     pub(crate) wanted: BTreeSet<ModelName>,
     pub(crate) loaded: BTreeSet<ModelName>,
+    /// The versions that can answer: two of a model during its update.
+    loaded_versions: Vec<ModelRecord>,
+    /// Outcomes of the test loads of next versions.
+    pub(crate) test_loads: BTreeMap<ModelName, (ModelRecord, TestLoad)>,
     /// Models being loaded: bytes of weights read, and in all (0 when not known yet).
     pub(crate) loading: BTreeMap<ModelName, (u64, u64)>,
     /// Models that could not be loaded, and why.
@@ -119,6 +126,11 @@ fn is_judged(generation: &Generation) -> bool {
 }
 
 impl EngineView {
+    pub(crate) fn has_loaded(&self, model: &ModelName, digests: &ModelDigests) -> bool {
+        let mut loaded = self.loaded_versions.iter();
+        loaded.any(|record| record.name == *model && record.digests.loads_like(digests))
+    }
+
     /// Counts a finished answer. Interactive ones are compared with their service level.
     fn note_answer(&mut self, generation: &Generation, accounting: &Accounting, slo: &Slo) {
         let is_slow = slo.is_slow(accounting.completion_tokens, accounting.decode_ms);
@@ -208,7 +220,7 @@ pub(crate) enum Request {
     },
     Target {
         generation: u64,
-        models: BTreeMap<ModelName, PathBuf>,
+        models: BTreeSet<ModelName>,
     },
     /// The system killed the engine of an earlier process of this node.
     KilledBefore { model: ModelName, cause: KillCause },
@@ -320,15 +332,14 @@ impl Supervisor {
     }
 
     /// Sets what should be loaded.
-    pub(crate) async fn set_target(&self, generation: u64, models: BTreeMap<ModelName, PathBuf>) {
+    pub(crate) async fn set_target(&self, generation: u64, models: BTreeSet<ModelName>) {
         // Fails only when the node is stopping.
         let _ = self.requests.send(Request::Target { generation, models }).await;
     }
 
     /// Follows the target that coordinators have set for this node.
-    pub(crate) async fn follow(&self, target: NodeTarget, store: &Store) {
-        let models = target.models.into_keys();
-        let models = models.map(|name| (name.clone(), store.path(&name))).collect();
+    pub(crate) async fn follow(&self, target: NodeTarget) {
+        let models = target.models.into_keys().collect();
         self.set_target(target.generation, models).await;
     }
 
@@ -387,10 +398,7 @@ impl Supervisor {
             loop {
                 generation += 1;
                 let records = models.borrow_and_update().clone();
-                let target = records
-                    .iter()
-                    .map(|record| (record.name.clone(), store.path(&record.name)))
-                    .collect();
+                let target = records.iter().map(|record| record.name.clone()).collect();
                 supervisor.set_target(generation, target).await;
                 tokio::select! {
                     changed = models.changed() => if changed.is_err() { return },

@@ -4,6 +4,8 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
 
+use serde_json::Value;
+
 use crate::{MODEL, gguf, programs};
 
 /// Puts the default model into the store of a state folder, as `pomona model pull` leaves it.
@@ -19,13 +21,17 @@ pub(crate) fn copy_to(state: &Path) {
     fs::create_dir_all(&models).expect("a folder");
     // A running node skips folders with this ending.
     let partial = models.join(format!("{MODEL}.partial"));
-    // With the times of the files, by which a node trusts the stored digests.
     let copied = Command::new("cp")
         .arg("-Rp")
         .arg(template.join("node/models").join(MODEL))
         .arg(&partial)
         .status();
     assert!(copied.expect("cp").success());
+    // A node trusts a record without stamps that is newer than the files, and would otherwise hash the copy.
+    let path = partial.join("pomona.json");
+    let mut record: Value = serde_json::from_slice(&fs::read(&path).expect("a record")).expect("JSON");
+    record["stamps"].take();
+    fs::write(path, record.to_string()).expect("a record");
     fs::rename(partial, models.join(MODEL)).expect("a store without the model");
     lock.unlock().expect("a lock");
 }

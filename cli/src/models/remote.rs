@@ -144,8 +144,8 @@ fn wait_for_catalogue(config: &Config, record: &ModelRecord) -> anyhow::Result<(
         };
         ensure!(
             listed.record.digests == record.digests,
-            "{name} is stored here, but not copied: the cluster has a different model under that name. Pull \
-             it with another --name, or run `pomona model remove --all {name}` first"
+            "{name} is stored here, but not copied: the cluster still has another version. Pull it again when this \
+             machine's node runs"
         );
         Ok(!admin::call(config, &api::COPIES, [name], &())?.nodes.is_empty())
     })

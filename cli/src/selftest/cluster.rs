@@ -46,6 +46,7 @@ impl Cluster {
         let puller = Puller {
             models: state.join("node/models"),
             engine: None,
+            served: pomona_node::pull::Served::default(),
         };
         puller.import(&answers::MODEL.parse()?, &source, &mut |_| {})?;
         fs::write(&readings, READINGS)?;

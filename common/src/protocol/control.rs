@@ -11,6 +11,7 @@ use crate::machine::capacity::NodeCapacity;
 use crate::machine::gate_counters::{GateCounters, Speeds};
 use crate::machine::report::{ModelProgress, NodeReport};
 use crate::machine::role::MachineRole;
+use crate::model_versions::{MODEL_VERSIONS_SINCE, ModelVersions};
 use crate::policy::alias::Aliases;
 use crate::policy::fallback::Fallbacks;
 use crate::policy::key::KeyRecord;
@@ -90,6 +91,8 @@ pub enum NodeMessage {
     Progress(Vec<ModelProgress>),
     /// Memory of its engine, before each report.
     Capacity(Box<NodeCapacity>),
+    /// Its versions of one model, before the first report and after every change.
+    Versions(ModelName, Box<ModelVersions>),
 }
 
 impl NodeMessage {
@@ -98,6 +101,7 @@ impl NodeMessage {
         match self {
             NodeMessage::Progress(_) => Some(17),
             NodeMessage::Capacity(_) => Some(CONTEXTS_SINCE),
+            NodeMessage::Versions(..) => Some(MODEL_VERSIONS_SINCE),
             _ => None,
         }
     }

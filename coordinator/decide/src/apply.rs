@@ -13,6 +13,7 @@ mod operators;
 mod placement;
 mod token_uses;
 
+use pomona_common::model_versions::{ModelVersion, newest_distinct};
 use pomona_common::policy::plan::Plan;
 use pomona_common::{ClusterId, ModelName, ModelRecord, NodeId, limits};
 
@@ -71,6 +72,7 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
         RenameNode { node, name } => membership::rename_node(state, *node, name),
         SetRole { node, role } => membership::set_role(state, *node, *role),
         AddModel(record) => add_model(state, record),
+        UpdateModel(version) => update_model(state, version),
         RemoveModel(name) => remove_model(state, name),
         SetPlan(plan) => set_plan(state, plan),
         RecordKills { node, instance, total, now_s } => record_kills(state, *node, (*instance, *total), *now_s),
@@ -137,10 +139,28 @@ fn add_model(state: &mut ClusterState, record: &ModelRecord) -> Reply {
     }
 }
 
+fn update_model(state: &mut ClusterState, version: &ModelVersion) -> Reply {
+    let record = &version.record;
+    let listed = state.catalogue.get_mut(&record.name);
+    let Some(listed) = listed.filter(|listed| version.replaces.contains(&listed.digests)) else {
+        return Reply::Refused(format!("`{}` was changed or removed meanwhile", record.name));
+    };
+    let before = std::mem::replace(listed, record.clone());
+    let history = state.versions.entry(record.name.clone()).or_default();
+    let replaced = [before.digests].into_iter();
+    let replaced = replaced
+        .chain(std::mem::take(&mut history.replaced))
+        .chain(version.replaces.iter().cloned());
+    history.replaced = newest_distinct(replaced.filter(|digests| *digests != record.digests));
+    history.files.clone_from(&version.files);
+    Reply::Done
+}
+
 fn remove_model(state: &mut ClusterState, name: &ModelName) -> Reply {
     match state.catalogue.remove(name) {
         Some(_) => {
             placement::forget_model(state, name);
+            state.versions.remove(name);
             Reply::Done
         }
         None => Reply::Unchanged,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use pomona_common::model_versions::ModelVersion;
 use pomona_common::policy::key::{KeyHash, KeyRecord, KeyTerms};
 use pomona_common::policy::plan::Plan;
 use pomona_common::policy::spending::{Batch, IngressId};
@@ -281,6 +282,8 @@ pub enum Command {
         target: DialTarget,
         address: Option<HostPort>,
     },
+    /// Makes a version the catalogue's, if that is one of those it replaces. All settings of the model stay.
+    UpdateModel(Box<ModelVersion>),
 }
 
 impl From<BatchCommand> for Command {

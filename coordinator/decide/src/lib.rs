@@ -27,6 +27,7 @@ mod records;
 pub mod state;
 mod sustained;
 pub mod telemetry;
+pub mod updates;
 mod upgrade;
 
 pub use apply::apply;

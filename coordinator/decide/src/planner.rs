@@ -26,6 +26,7 @@ use crate::state::ClusterState;
 use copies::CopyGoal;
 pub use copies::MAX_CONCURRENT_COPIES;
 pub use explain::{Explanation, Verdict, explain};
+pub(crate) use fit::RESERVE_DISK_BYTES;
 pub use fit::{RESERVE_BYTES, RESERVE_NOW_BYTES};
 use fit::{Site, sites};
 pub use inventory::{Inventory, NodeInventory, StoreInventory};
@@ -121,6 +122,8 @@ impl<'a> Planning<'a> {
                     None => "no longer in the catalogue".to_owned(),
                     Some(model) => match site.may_hold(model) {
                         Ok(()) => continue,
+                        // Its running answers finish while the new version is copied.
+                        Err(Rejected::OtherContents) if site.is_outdated(model) => continue,
                         Err(rejected) => rejected.to_string(),
                     },
                 };
@@ -266,7 +269,7 @@ impl<'a> Planning<'a> {
     /// unless its last copy is still being saved.
     fn let_go(&mut self, model: &'a ModelRecord, policy: &ModelPolicy) {
         let staying = self.staying(model, policy);
-        let answering = self.answering(&staying, &model.name);
+        let answering = self.answering(&staying, model);
         let enough = match policy.replicas {
             Replicas::Everywhere => answering > 0,
             Replicas::Count(count) => answering >= (count as usize).min(staying.len()) && answering > 0,
@@ -290,9 +293,7 @@ impl<'a> Planning<'a> {
                     "the node is drained".to_owned()
                 }
                 Availability::Draining { .. } => continue,
-                _ if enough && site.node.failed.contains(&model.name) => {
-                    "it could not be loaded here".to_owned()
-                }
+                _ if enough && site.has_failed(model) => "it could not be loaded here".to_owned(),
                 _ if enough && site.quarantines(&model.name) => Rejected::Quarantined.to_string(),
                 // Batch is held and throttled there: running requests may finish.
                 _ if busy && site.relocates(&model.name, policy) => continue,
@@ -323,7 +324,7 @@ impl<'a> Planning<'a> {
                 return;
             };
             staying.retain(|stays| *stays != id);
-            if self.answering(&staying, &model.name) < count {
+            if self.answering(&staying, model) < count {
                 return;
             }
             let why = format!("surplus replica (the policy asks for {count}), and this node ranked lowest");
@@ -351,7 +352,7 @@ impl<'a> Planning<'a> {
                     || site.quarantines(&model.name)
                     || site.relocates(&model.name, policy);
                 // Where it cannot be loaded it does not count, unless it is to be everywhere.
-                let failed = site.node.failed.contains(&model.name);
+                let failed = site.has_failed(model);
                 welcome && !leaves && !(failed && policy.replicas != Replicas::Everywhere)
             })
         };
@@ -359,9 +360,11 @@ impl<'a> Planning<'a> {
     }
 
     /// How many of these answer for a model already.
-    fn answering(&self, ids: &[NodeId], model: &ModelName) -> usize {
+    fn answering(&self, ids: &[NodeId], model: &ModelRecord) -> usize {
         let sites = ids.iter().filter_map(|id| self.sites.get(id));
-        sites.filter(|site| site.node.loaded.contains(model)).count()
+        let answering =
+            sites.filter(|site| site.node.loaded.contains(&model.name) && !site.is_outdated(model));
+        answering.count()
     }
 
     /// The kinds of machine that have a replica, one node left out, if the policy asks for spread.

@@ -18,3 +18,4 @@ pub(crate) mod recent;
 pub(crate) mod reply;
 pub mod sets;
 pub(crate) mod token_uses;
+pub(crate) mod versions;

@@ -9,8 +9,9 @@ use std::net::SocketAddr;
 
 use pomona_common::policy::plan::Plan;
 use pomona_common::{
-    Aliases, Class, ClusterId, Fallbacks, HostPort, KeyPrint, KnobSet, MachineRole, ModelName, ModelRecord,
-    NodeId, REVOKED, SamplingOverrides, ShedLevel, Shedding, Slo, SloSet, TokenId, TokenVerifier, Watts,
+    Aliases, Class, ClusterId, Fallbacks, HostPort, KeyPrint, KnobSet, MachineRole, ModelDigests, ModelName,
+    ModelRecord, NodeId, REVOKED, SamplingOverrides, ShedLevel, Shedding, Slo, SloSet, TokenId,
+    TokenVerifier, Watts,
 };
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +29,7 @@ use crate::records::placement::{Availability, Placement};
 use crate::records::recent::Recent;
 use crate::records::sets::Sets;
 use crate::records::token_uses::TokenUses;
+use crate::records::versions::VersionHistory;
 
 /// The replicated state. Changed by [`crate::apply()`] alone.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -78,8 +80,9 @@ pub struct ClusterState {
     pub operators: Operators,
     pub batches: BatchBook,
     pub token_uses: BTreeMap<TokenId, TokenUses>,
-    /// New fields go after this one: older stored states are prefixes of newer ones, see `pomona_raft`.
     pub dials: BTreeMap<DialTarget, HostPort>,
+    /// New fields go last: older stored states are prefixes of newer ones, see `pomona_raft`.
+    pub versions: BTreeMap<ModelName, VersionHistory>,
 }
 
 /// A node as the cluster knows it.
@@ -157,6 +160,12 @@ impl ClusterState {
             record.name == text || (text.len() >= 4 && id.to_string().starts_with(text))
         });
         matching.map(|(id, _)| *id)
+    }
+
+    /// Whether these are the digests of a version that an update has replaced.
+    pub fn is_replaced(&self, model: &ModelName, digests: &ModelDigests) -> bool {
+        let history = self.versions.get(model);
+        history.is_some_and(|history| history.replaced.contains(digests))
     }
 
     /// The service level of a class.

@@ -70,6 +70,7 @@ impl Command {
             | Command::NoOp => 16,
             Command::Batch(_) => 17,
             Command::OpenMultiUseToken { .. } | Command::SetDial { .. } => 18,
+            Command::UpdateModel(_) => 19,
             Command::Audited(audited) => audited.command.since(),
         }
     }
@@ -78,7 +79,9 @@ impl Command {
 impl ClusterState {
     /// Version that is needed to read it.
     pub fn since(&self) -> u8 {
-        if !self.token_uses.is_empty() || !self.dials.is_empty() {
+        if !self.versions.is_empty() {
+            19
+        } else if !self.token_uses.is_empty() || !self.dials.is_empty() {
             18
         } else if self.batches != BatchBook::default() {
             17

@@ -113,7 +113,7 @@ fn describe(state: &ClusterState, command: &Command) -> Description {
         OpenOperatorToken { id, token, operator, .. } => describe_token(id, token, json!({ "operator": operator })),
         SetOwnDrain { node: id, until_s } => ("node.availability", node(id), own_drain(*until_s)),
         // Operators do not send these.
-        Found(_) | AdmitNode { .. } | MakeToken { .. } | ConsumeToken { .. } | AddModel(_) | SetPlan(_)
+        Found(_) | AdmitNode { .. } | MakeToken { .. } | ConsumeToken { .. } | AddModel(_) | UpdateModel(_) | SetPlan(_)
         | RecordKills { .. } | AnnounceCoordinator { .. } | Replan { .. } | UseModels { .. }
         | EndLease { .. } | DoubtNode(_) | TrustNode(_) | Shed { .. } | Unload { .. } | PassGate(_)
         | CountKills { .. } | ChargeKeys { .. } | ReserveSpill(_) | SettleSpill { .. }

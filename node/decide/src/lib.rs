@@ -10,6 +10,7 @@ pub mod pace;
 pub mod promptness;
 pub mod scarcity;
 pub mod tuning;
+pub mod version_change;
 pub mod watchdog;
 
 pub use ingress::{Attempt, IngressTarget, LocalModel, Reachable, attempts};

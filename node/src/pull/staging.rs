@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use pomona_common::ModelName;
+use pomona_common::id::NEXT_VERSION_SUFFIX;
 use pomona_store::StoreError;
 
 use super::download::length;
@@ -27,10 +28,10 @@ impl Staging {
         name: &ModelName,
         pull: impl FnOnce(&Self) -> Result<T, PullError>,
     ) -> Result<T, PullError> {
-        if name.as_str().ends_with(PARTIAL) {
+        if name.as_str().ends_with(PARTIAL) || format!("{name}{PARTIAL}").ends_with(NEXT_VERSION_SUFFIX) {
             return Err(PullError::Damaged {
                 file: name.to_string(),
-                problem: format!("names that end with {PARTIAL} are reserved: give another with --name"),
+                problem: "names with this ending are reserved: give another with --name".to_owned(),
             });
         }
         let path = partial_folder(models, name);
@@ -88,7 +89,10 @@ pub(super) fn is_resumable(error: &PullError) -> bool {
         PullError::Io { source, .. } | PullError::Store(StoreError::Io { source, .. }) => {
             !matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
         }
-        PullError::Store(_) | PullError::Unloadable(_) | PullError::Unsupported(_) => false,
+        PullError::Store(_)
+        | PullError::NeedsOperator(_)
+        | PullError::Unloadable(_)
+        | PullError::Unsupported(_) => false,
         _ => true,
     }
 }

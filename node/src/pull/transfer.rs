@@ -110,8 +110,9 @@ impl Transfer<'_> {
         let cancel = Some(&snapshot.downloads.cancel);
         let record = self.puller.settle(name, staging, cancel, self.progress)?;
         if let Some(origin) = origin {
+            let place = store::folder_of_name(&self.puller.models, &name.next_version());
             // Without it the next pull only takes longer.
-            let _ = fs::write(self.place.join(ORIGIN), stamp(&origin, &record));
+            let _ = fs::write(place.join(ORIGIN), stamp(&origin, &record));
         }
         Ok(record)
     }
@@ -231,7 +232,10 @@ impl Transfer<'_> {
         }
         let mut progress = super::checking(folder.weight_bytes(), self.progress);
         let found = folder.record(name.clone(), 0, &mut progress).ok()?;
-        (kept == stamp(origin, &found)).then(|| store::record(&self.place, name.clone()).ok())?
+        if kept != stamp(origin, &found) || self.puller.served.replaced_by(&found).is_some() {
+            return None;
+        }
+        Some(store::record::version(&self.place, name.clone()).ok()?.record)
     }
 
     /// Repeats a check of a download's start once from scratch: an earlier pull may have left that of another revision.

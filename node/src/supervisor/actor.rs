@@ -5,6 +5,7 @@ mod checked;
 mod ended;
 mod loads;
 mod tuning;
+mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -15,7 +16,7 @@ use pomona_common::policy::plan::NodeTarget;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{EngineKnobs, ModelName, NodeId, SloSet};
+use pomona_common::{EngineKnobs, ModelName, ModelRecord, NodeId, SloSet};
 use pomona_node_decide::tuning::TuningPermit;
 use pomona_node_decide::{Pacer, Watchdog};
 use pomona_probe::KillTally;
@@ -30,6 +31,7 @@ use crate::instructions::Instructions;
 use crate::kv_sockets::{KvSockets, PendingServe};
 use crate::store::Store;
 use crate::supervisor::capacity::LimitProbe;
+use crate::supervisor::engine_names::EngineNames;
 use crate::supervisor::last_run::LastRun;
 use crate::supervisor::machine_now::MachineNow;
 use crate::supervisor::process::EngineProcess;
@@ -38,6 +40,7 @@ use crate::supervisor::sequences::Sequences;
 use crate::supervisor::served::Served;
 use crate::supervisor::{EngineProgram, EngineView, Features, Request, Setup};
 use ended::RESTART_FIRST;
+use versions::VersionChanges;
 
 /// Interval between requests for the engine's report.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
@@ -73,9 +76,12 @@ pub(super) struct Actor {
     born: Instant,
     restart_at: Instant,
     restart_wait: Duration,
-    target: BTreeMap<ModelName, PathBuf>,
-    /// Digest of the weights that the engine was last told to load under each name.
-    loaded_weights: BTreeMap<ModelName, String>,
+    target: BTreeSet<ModelName>,
+    has_target: bool,
+    /// The version that the engine was last told to load under each model's name.
+    loaded_versions: BTreeMap<ModelName, ModelRecord>,
+    changes: VersionChanges,
+    pub(super) names: EngineNames,
     pub(super) sequences: Sequences,
     kv_sockets: KvSockets,
     pub(super) watchdog: Watchdog,
@@ -143,11 +149,14 @@ impl Actor {
             born: Instant::now(),
             restart_at: Instant::now(),
             restart_wait: RESTART_FIRST,
-            target: BTreeMap::new(),
+            target: BTreeSet::new(),
+            has_target: false,
             sequences: Sequences::default(),
             kv_sockets,
             watchdog: Watchdog::default(),
-            loaded_weights: BTreeMap::new(),
+            loaded_versions: BTreeMap::new(),
+            changes: VersionChanges::default(),
+            names: EngineNames::default(),
             wedged: false,
             tally: KillTally::default(),
             served: None,
@@ -169,6 +178,7 @@ impl Actor {
         self.view.capacity.gpu_limit = probe.early().await;
         self.view.is_probed = true;
         self.publish();
+        let mut stored = self.store.versions();
         let mut ticks = tokio::time::interval(REPORT_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -186,7 +196,14 @@ impl Actor {
                 },
                 sequence = self.sequences.next_stopped() => self.cancel(sequence),
                 Some(pending) = self.kv_sockets.serves.recv() => self.serve_kv(pending),
-                Ok(()) = self.instructions.changed() => self.instruct(),
+                Ok(()) = self.instructions.changed() => {
+                    self.instruct();
+                    self.reconcile();
+                }
+                Ok(()) = stored.changed() => {
+                    self.reconcile();
+                    self.publish();
+                }
                 () = self.features.changed() => self.features.send_pending(self.engine.as_ref()),
                 Some(bytes) = probe.limit() => self.on_late_limit(bytes),
                 Some(checked) = self.checking.join_next() => match checked {
@@ -219,8 +236,9 @@ impl Actor {
             Request::Target { generation, models } => {
                 if NodeTarget::replaces(generation, self.view.generation) {
                     self.view.generation = generation;
-                    self.view.wanted = models.keys().cloned().collect();
+                    self.view.wanted.clone_from(&models);
                     self.target = models;
+                    self.has_target = true;
                     self.view.failed.clear();
                     self.give_up_parked();
                     self.reconcile();
@@ -245,12 +263,14 @@ impl Actor {
     }
 
     /// Tells the engine to serve KV, unless it has other weights under that name. Shedding does not stop this.
-    fn serve_kv(&mut self, pending: PendingServe) {
-        let request = &pending.request;
-        let loaded = self.loaded_weights.get(&request.model);
+    fn serve_kv(&mut self, mut pending: PendingServe) {
+        let request = &mut pending.request;
+        let loaded = self.loaded_versions.get(&request.model);
+        let has_weights = loaded.is_none_or(|loaded| loaded.digests.weights == request.weights);
+        request.model = self.names.translate(&request.model);
         if let Some(engine) = &self.engine
             && self.features.is_supported()
-            && loaded.is_none_or(|weights| *weights == request.weights)
+            && has_weights
             && let Some(command) = self.kv_sockets.serve(pending)
         {
             engine.send(command);
@@ -319,8 +339,12 @@ impl Actor {
         self.publish();
     }
 
-    fn on_event(&mut self, event: EngineEvent) {
+    fn on_event(&mut self, mut event: EngineEvent) {
         self.watchdog.heard();
+        self.names.translate_event(&mut event);
+        if self.on_second_event(&event) {
+            return;
+        }
         match event {
             EngineEvent::Progress(done) => self.watchdog.progress(done),
             EngineEvent::Ready(build) => {
@@ -341,17 +365,7 @@ impl Actor {
                     self.publish();
                 }
             }
-            EngineEvent::Loaded { model } => {
-                self.prompts.forget(&model);
-                tracing::info!(%model, "model loaded");
-                self.view.loading.remove(&model);
-                self.view.failed.remove(&model);
-                self.view.loaded.insert(model.clone());
-                self.resume_parked(&model);
-                // The target may have changed while it loaded.
-                self.reconcile();
-                self.publish();
-            }
+            EngineEvent::Loaded { model } => self.on_loaded(model),
             EngineEvent::LoadFailed { model, reason } => {
                 tracing::error!(%model, reason, "failed to load the model");
                 self.view.loading.remove(&model);
@@ -375,7 +389,9 @@ impl Actor {
             EngineEvent::Capacity(capacity) => self.on_capacity(capacity),
             EngineEvent::Serves(pid) => self.on_serves(pid),
             EngineEvent::Sequence { sequence, event } => self.on_sequence_event(sequence, event),
-            EngineEvent::Report(report) => {
+            EngineEvent::Report(mut report) => {
+                // Coordinators then prefer other nodes.
+                report.models.retain(|model, _| !self.changes.is_draining(model));
                 let since = self.view.stalled_since.unwrap_or_else(Instant::now);
                 self.view.stalled_since = (report.standing() > 0).then_some(since);
                 self.view.report = Some(Arc::new(*report));
@@ -398,18 +414,32 @@ impl Actor {
             self.watch();
         }
         self.expire_parked();
-        // Forgets failures of models that left the store, so that repaired folders are tried again.
-        let store = self.store.models();
-        let known = store.borrow();
-        self.view
-            .failed
-            .retain(|model, _| known.iter().any(|record| record.name == *model));
-        drop(known);
+        // Forgets failures of versions that left the store, so that repaired folders are tried again.
+        let stored = self.store.models().borrow().clone();
+        self.view.failed.retain(|model, _| {
+            let failed = self.loaded_versions.get(model);
+            let is_same = |record: &ModelRecord| failed.is_none_or(|failed| failed.digests == record.digests);
+            stored
+                .iter()
+                .any(|record| record.name == *model && is_same(record))
+        });
         self.reconcile();
     }
 
+    pub(super) fn is_loading(&self) -> bool {
+        !self.view.loading.is_empty() || self.changes.is_loading()
+    }
+
     pub(super) fn publish(&self) {
-        self.publish.send_replace(self.view.clone());
+        let serving = self
+            .view
+            .loaded
+            .iter()
+            .filter_map(|model| self.loaded_versions.get(model));
+        self.publish.send_replace(EngineView {
+            loaded_versions: serving.chain(self.changes.loaded()).cloned().collect(),
+            ..self.view.clone()
+        });
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::Energy;
 use pomona_common::machine::report::MachineReport;
-use pomona_common::unit::Percent;
+use pomona_common::unit::{Bytes, Percent};
 use pomona_node_decide::tuning::PowerState;
 use pomona_node_decide::{Scarcity, Warmth};
 
@@ -19,6 +19,7 @@ pub(crate) struct MachineNow {
 struct Read {
     at: Duration,
     scarcity: Scarcity,
+    memory_available: Option<u64>,
     warmth: Warmth,
     /// `None` before the first reading.
     power_state: Option<PowerState>,
@@ -53,6 +54,7 @@ impl MachineNow {
         *read = Read {
             at,
             scarcity,
+            memory_available: machine.memory_available.value().map(Bytes::get),
             warmth: Warmth::of(machine),
             power_state: Some(PowerState::of(machine)),
             power: power.map(|watts| (watts.get().into(), machine.power_source.clone())),
@@ -68,6 +70,10 @@ impl MachineNow {
     /// Whether the whole system is short of memory, not only the engine.
     pub(super) fn is_short_of_memory(&self) -> bool {
         self.read().scarcity.is_short()
+    }
+
+    pub(super) fn memory_available(&self) -> Option<u64> {
+        self.read().memory_available
     }
 
     pub(super) fn warmth(&self) -> Warmth {

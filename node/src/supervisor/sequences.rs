@@ -146,10 +146,17 @@ impl Sequences {
         self.active.len()
     }
 
-    /// Whether the engine has a sequence of a class that `works` accepts.
-    pub(super) fn are_with_engine(&self, works: impl Fn(Class) -> bool) -> bool {
+    /// Whether the engine has a sequence that `is_its` accepts.
+    pub(super) fn any_with_engine(&self, is_its: impl Fn(&Generation) -> bool) -> bool {
         let mut active = self.active.values();
-        active.any(|active| active.parked.is_none() && works(active.generation.class))
+        active.any(|active| active.parked.is_none() && is_its(&active.generation))
+    }
+
+    /// Restarts the wait of a parked sequence.
+    pub(super) fn park_again(&mut self, sequence: u64) {
+        if let Some(active) = self.active.get_mut(&sequence) {
+            active.parked = Some(Instant::now());
+        }
     }
 
     /// Whether the engine has granted a sequence that has not ended.

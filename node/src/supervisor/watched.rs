@@ -14,8 +14,8 @@ impl Actor {
         let seen = EngineObservation {
             works: self
                 .sequences
-                .are_with_engine(|class| !may_stand(class, shed_level, self.pace, self.is_short)),
-            loads: !self.view.loading.is_empty(),
+                .any_with_engine(|one| !may_stand(one.class, shed_level, self.pace, self.is_short)),
+            loads: self.is_loading(),
             can_sing: !self.view.loaded.is_empty(),
         };
         match self.watchdog.tick(seen) {
@@ -32,7 +32,7 @@ impl Actor {
         let (Some(model), Some(engine)) = (self.view.loaded.iter().nth(nth), &self.engine) else {
             return;
         };
-        let generation = Box::new(Generation::canary(model.clone()));
+        let generation = Box::new(Generation::canary(self.names.translate(model)));
         if engine.send(EngineCommand::Start { sequence, generation }) {
             self.watchdog.sent(sequence);
         }

@@ -16,7 +16,8 @@ use tokio::task::JoinSet;
 use super::blocking;
 use super::partial::Partial;
 use super::work::{Piece, Work};
-use crate::store::{fetch_folder, write_record_of};
+use crate::store::record::{set_history, write_version};
+use crate::store::{fetch_folder, folder_of_name};
 
 /// Nodes that are asked at once.
 const MAX_SOURCES: usize = 4;
@@ -76,7 +77,14 @@ pub async fn fetch(
         .map_err(|why| FetchError::NoSource(name.clone(), why))?;
     let folder = fetch_folder(models, &record.name);
     let (at, listed) = (folder.clone(), manifest.clone());
+    let earlier = record
+        .name
+        .next_version_of()
+        .map(|_| folder_of_name(models, &record.name));
     let (partial, missing) = blocking(move || {
+        if let Some(earlier) = earlier {
+            seed(&at, &earlier, &listed)?;
+        }
         let partial = Partial::open(&at, listed)?;
         let missing = partial.missing()?;
         Ok((partial, missing))
@@ -125,23 +133,42 @@ pub async fn fetch(
         .map_err(io::Error::other)?
 }
 
+/// Begins an update's copy with the files of the version before, so that only changed chunks cross the network.
+fn seed(folder: &Path, earlier: &Path, manifest: &Manifest) -> io::Result<()> {
+    fs::create_dir_all(folder)?;
+    for file in &manifest.files {
+        let (from, to) = (earlier.join(&file.name), folder.join(&file.name));
+        if !to.exists() && fs::metadata(&from).is_ok_and(|meta| meta.len() == file.bytes) {
+            fs::copy(from, to)?;
+        }
+    }
+    Ok(())
+}
+
 /// Verifies the whole model and moves it to its place.
 fn settle(job: &Job, models: &Path, folder: &Path, record: &ModelRecord) -> Result<(), FetchError> {
     job.partial.sync()?;
     // Every chunk was checked against the manifest, so it is not computed again.
     let manifest = Some(job.partial.manifest());
-    let found = write_record_of(folder, record.name.clone(), manifest, &mut |_| {});
-    if found.as_ref().is_ok_and(|found| found.digests == record.digests) {
-        let place = models.join(record.name.as_folder());
-        if place.exists() {
-            fs::remove_dir_all(&place)?;
+    let name = record
+        .name
+        .next_version_of()
+        .unwrap_or_else(|| record.name.clone());
+    match write_version(folder, name, manifest, &mut |_| {}) {
+        Ok(found) if found.record.digests == record.digests => {
+            set_history(folder, found, record.created_s, Vec::new())?;
+            let place = models.join(record.name.as_folder());
+            if place.exists() {
+                fs::remove_dir_all(&place)?;
+            }
+            Ok(fs::rename(folder, &place)?)
         }
-        fs::rename(folder, &place)?;
-        return Ok(());
+        found => {
+            fs::remove_dir_all(folder)?;
+            found?;
+            Err(FetchError::OtherContents(record.name.to_string()))
+        }
     }
-    fs::remove_dir_all(folder)?;
-    found?;
-    Err(FetchError::OtherContents(record.name.to_string()))
 }
 
 /// Opens sessions with the sources and gets the manifest.

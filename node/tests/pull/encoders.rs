@@ -57,6 +57,7 @@ fn imported(files: &Files) -> ModelRecord {
     let puller = Puller {
         models: models.path().to_owned(),
         engine: None,
+        served: pomona_node::pull::Served::default(),
     };
     let record = puller.import(&MODEL.parse().unwrap(), source.path(), &mut |_| {});
     let config = fs::read(source.path().join("config.json")).unwrap();

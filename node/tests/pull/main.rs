@@ -89,6 +89,7 @@ impl Site {
         Puller {
             models: self.models.path().to_owned(),
             engine: None,
+            served: pomona_node::pull::Served::default(),
         }
     }
 

@@ -73,6 +73,7 @@ fn pull_wheel(hub: &Hub, wheel: &str, models: &Path) -> Result<(), PullError> {
     let puller = Puller {
         models: models.to_owned(),
         engine: None,
+        served: pomona_node::pull::Served::default(),
     };
     let name = MODEL.parse().unwrap();
     let record = puller.pull_wheel(&index, &wheel.parse().unwrap(), &name, &mut |_| {})?;
@@ -109,6 +110,7 @@ fn local_wheel_must_be_intact_and_hold_one_model() {
     let puller = Puller {
         models: models.path().to_owned(),
         engine: None,
+        served: pomona_node::pull::Served::default(),
     };
     let import = |bytes: &[u8]| {
         let file = models.path().join("x.whl");

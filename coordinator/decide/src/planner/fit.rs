@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use pomona_common::machine::capacity::{GpuLimit, MemoryBudget};
 use pomona_common::machine::conditions::PRESSURE_MAX;
+use pomona_common::model_versions::TestLoad;
 use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
@@ -20,7 +21,7 @@ pub const RESERVE_BYTES: u64 = 2 * 1024 * 1024 * 1024;
 /// is in use by those programs already.
 pub const RESERVE_NOW_BYTES: u64 = RESERVE_BYTES / 4;
 /// Room that stays on a disk: the system swaps there, and a Mac whose disk is full stops.
-const RESERVE_DISK_BYTES: u64 = 4 * 1024 * 1024 * 1024;
+pub(crate) const RESERVE_DISK_BYTES: u64 = 4 * 1024 * 1024 * 1024;
 /// Further disk that a copy on demand leaves for last copies and pulls, in multiples of the model and at most: nothing
 /// deletes such copies.
 const DEMAND_RESERVE_MODELS: u64 = 4;
@@ -65,7 +66,23 @@ impl<'a> Site<'a> {
         offered: Rc<BTreeSet<&'a str>>,
         now_s: u64,
     ) -> Self {
-        let mut stored: Vec<&ModelRecord> = node.stored.iter().collect();
+        // A next version that the catalogue has is about to replace the current one.
+        let newest = |current: &'a ModelRecord| {
+            let next = node
+                .versions
+                .get(&current.name)
+                .and_then(|versions| versions.next.as_ref());
+            let listed = state.catalogue.get(&current.name);
+            match (next, listed) {
+                (Some(next), Some(listed))
+                    if next.record.digests == listed.digests && !has_failed_test(node, &current.name) =>
+                {
+                    &next.record
+                }
+                _ => current,
+            }
+        };
+        let mut stored: Vec<&ModelRecord> = node.stored.iter().map(newest).collect();
         stored.sort_by(|a, b| a.name.cmp(&b.name));
         Self {
             id,
@@ -181,6 +198,20 @@ impl<'a> Site<'a> {
             None if self.offered.contains(model.digests.weights.as_str()) => Ok(()),
             None => Err(Rejected::NotStored),
         }
+    }
+
+    /// Whether it stores a replaced version of a model, and can be updated.
+    pub(crate) fn is_outdated(&self, model: &ModelRecord) -> bool {
+        let is_replaced = |own: &ModelRecord| self.state.is_replaced(&model.name, &own.digests);
+        self.node.versions.contains_key(&model.name) && self.stored(model).is_some_and(is_replaced)
+    }
+
+    /// Whether it has failed to copy or load a model, or the catalogue's version of it.
+    pub(crate) fn has_failed(&self, model: &ModelRecord) -> bool {
+        let name = &model.name;
+        let has_failed_update =
+            has_failed_test(self.node, name) || self.node.failed.contains(&name.next_version());
+        self.node.failed.contains(name) || (has_failed_update && self.is_outdated(model))
     }
 
     /// Whether the model is private and the machine is rented.
@@ -436,6 +467,11 @@ impl<'a> Site<'a> {
             _ => Ok(()),
         }
     }
+}
+
+fn has_failed_test(node: &NodeInventory, model: &ModelName) -> bool {
+    let versions = node.versions.get(model);
+    versions.is_some_and(|versions| matches!(versions.test_load, Some(TestLoad::Failed(_))))
 }
 
 /// The connected nodes that the cluster knows, each with what it holds by the plan in force, as far

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pomona_common::machine::capacity::{GpuLimit, NodeCapacity, kv_floor};
 use pomona_common::machine::conditions::Supply;
 use pomona_common::machine::report::{ADOPTED_BACKEND, NodeReport, Thermal};
+use pomona_common::model_versions::ModelVersions;
 use pomona_common::{ModelName, ModelRecord, NodeId};
 
 use pomona_routing::ReportAge;
@@ -15,6 +16,8 @@ pub type Inventory = BTreeMap<NodeId, NodeInventory>;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeInventory {
     pub stored: Vec<ModelRecord>,
+    /// Empty for a node whose program is too old to update models.
+    pub versions: BTreeMap<ModelName, ModelVersions>,
     /// Physical memory in bytes.
     pub memory_total: Option<u64>,
     /// Memory to be had without swapping, bytes.
@@ -109,6 +112,7 @@ impl NodeInventory {
         let works = [activity.indexing, activity.video, activity.capture];
         Self {
             stored: store.stored,
+            versions: BTreeMap::new(),
             serves: store.serves,
             disk_free: store.disk_free,
             copy_on_demand: false,

@@ -123,7 +123,9 @@ impl fmt::Display for Rejected {
                 f.write_str("it would shorten the context of a loaded model; the next request loads it")
             }
             Rejected::CrowdsContext => f.write_str("a copy would shorten the context of a model in demand"),
-            Rejected::OtherContents => f.write_str("it stores a different model under this name"),
+            Rejected::OtherContents => f.write_str(
+                "it stores a different model under this name: pull the model again on an operator's machine, or remove that copy",
+            ),
             Rejected::TooLarge { need, room } => {
                 write!(f, "needs {}, room for {}", Gib(*need), Gib(*room))
             }

@@ -70,8 +70,7 @@ async fn download_stage(node: &Connected, model: &ModelName, listed: Option<&Mod
     let reason = match call_store(node, StoreRequest::PullState(model.clone())).await {
         Ok(StoreReply::Pulling { file, done, total }) => return Stage::Downloading { file, done, total },
         Ok(StoreReply::Done) if node.stored().iter().any(differs) => format!(
-            "the catalogue has a different model under this name: run `pomona model remove --all {model}`, \
-             and pull again"
+            "the hub has a newer version than the catalogue: pull {model} without --node and --pool to update it"
         ),
         Ok(StoreReply::Done) => return blocked("downloaded, and not in the catalogue yet"),
         Ok(StoreReply::Idle) => {

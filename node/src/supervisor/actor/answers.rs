@@ -8,7 +8,7 @@ use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::{Class, Failure, Generation, ModelName, SloSet, limits};
 use tokio::sync::mpsc;
 
-use super::{Actor, loads};
+use super::Actor;
 use crate::supervisor::served::Served;
 
 impl Actor {
@@ -26,7 +26,7 @@ impl Actor {
     /// Fails requests that wait for a model that is not wanted here any more: they go elsewhere.
     pub(super) fn give_up_parked(&mut self) {
         let target = &self.target;
-        for sequence in self.sequences.parked(|model| !target.contains_key(model)) {
+        for sequence in self.sequences.parked(|model| !target.contains(model)) {
             let Some(active) = self.sequences.remove(sequence) else {
                 continue;
             };
@@ -46,7 +46,7 @@ impl Actor {
     ) {
         let model = &generation.model;
         let why_not = match self.view.failed.get(model) {
-            _ if !self.target.contains_key(model) => Some("it is not placed on this node".to_owned()),
+            _ if !self.target.contains(model) => Some("it is not placed on this node".to_owned()),
             why => why.cloned(),
         };
         let fit = ContextFit::of(&generation, self.view.capacity.context(model));
@@ -83,10 +83,21 @@ impl Actor {
             return;
         };
         let Generation { model, digests, .. } = &active.generation;
+        let serving = self
+            .loaded_versions
+            .get(model)
+            .filter(|_| self.view.loaded.contains(model));
         // A canary names no weights.
-        let is_current = digests.weights.is_empty() || !loads::differs(&self.loaded_weights, model, digests);
-        let ready = is_current && self.view.loaded.contains(model);
-        if let Some(engine) = self.engine.as_ref().filter(|_| ready) {
+        let is_serving =
+            serving.is_some_and(|serving| digests.weights.is_empty() || serving.digests.loads_like(digests));
+        let version = match is_serving {
+            true => Some(model.clone()).filter(|model| !self.changes.holds_back(model)),
+            false => self
+                .changes
+                .use_second(model, digests)
+                .then(|| model.next_version()),
+        };
+        if let (Some(engine), Some(version)) = (&self.engine, version) {
             let request = KvRequest::of(&active.generation);
             if let Some(request) = request.filter(|request| request.source != self.node)
                 && may_fetch
@@ -95,7 +106,11 @@ impl Actor {
             {
                 active.kv_fetch = Some(guard);
             }
-            if engine.send(self.features.start_command(sequence, &active.generation)) {
+            let generation = Generation {
+                model: self.names.translate(&version),
+                ..active.generation.clone()
+            };
+            if engine.send(self.features.start_command(sequence, &generation)) {
                 return active.is_submitted();
             }
         }
@@ -198,6 +213,11 @@ impl Actor {
 
     pub(super) fn expire_parked(&mut self) {
         for (sequence, model) in self.sequences.parked_longer_than(limits::QUEUE.wait) {
+            // The watchdog bounds a load, and a deadline the drain before it.
+            if self.changes.is_under_way(&model) {
+                self.sequences.park_again(sequence);
+                continue;
+            }
             let failure = Failure::ModelNotLoaded {
                 model: model.to_string(),
                 detail: "the engine did not restart in time".to_owned(),

@@ -42,7 +42,8 @@ impl Actor {
         // Not one that this node has ended, or an operator with a polite signal.
         let of_memory = signal.is_some_and(|signal| OF_MEMORY.contains(&signal)) && !self.wedged && !enforced;
         let mut cause = None;
-        if let Some(signal) = signal.filter(|_| of_memory && !in_trial) {
+        // A new version that does not fit says nothing about the serving one.
+        if let Some(signal) = signal.filter(|_| of_memory && !in_trial && !self.changes.is_loading()) {
             cause = self.tally.cause().map(|cause| cause.to_string());
             if let Some(suspect) = self.view.suspect(true).cloned() {
                 let by_signal = || format!("signal {signal}, cause not yet known");
@@ -71,6 +72,7 @@ impl Actor {
         self.view.speeds.steps_percent = None;
         self.view.loaded.clear();
         self.view.loading.clear();
+        self.forget_versions();
         self.wait_before_restart();
         for sequence in self.sequences.park_all() {
             self.sequences.fail(sequence, Failure::EngineLost);

@@ -1,0 +1,121 @@
+//! A pull that changes a served model: shows the update until the new version answers, or has failed.
+
+use std::net::TcpStream;
+use std::time::Duration;
+
+use anyhow::bail;
+use pomona_admin::ErrorCode;
+use pomona_admin::models::{self as api, NodeProgress, Stage, UpdateProgress};
+use pomona_admin::operators::WHOAMI;
+use pomona_cluster_config::Config;
+use pomona_common::{ModelRecord, ModelTask};
+use pomona_node::pull::Served;
+use pomona_node::store::{next_folder, scan};
+
+use super::remote::{describe, follow};
+use super::{folder, wait_until};
+use crate::progress::Progress;
+use crate::{admin, status, store_node};
+
+/// The cluster's models, as last known if it is out of reach, and those that a node without a cluster serves.
+pub(super) fn served(config: &Config) -> Served {
+    let mut models = match status::fetch(config) {
+        Ok(status) => status.models.into_iter().map(|model| model.record).collect(),
+        Err(_) => pomona_node::saved_catalogue(&config.state.join("node")),
+    };
+    let is_alone = !admin::has_coordinator(config) && !admin::is_member(config);
+    if is_alone && has_running_node(config) {
+        models = scan(&folder(config));
+    }
+    let identity = admin::is_member(config).then(|| admin::get(config, &WHOAMI).ok());
+    Served {
+        models,
+        is_read_only: identity.flatten().is_some_and(|identity| !identity.is_operator),
+    }
+}
+
+pub(super) fn has_running_node(config: &Config) -> bool {
+    TcpStream::connect_timeout(&config.own_node_http(), Duration::from_secs(1)).is_ok()
+}
+
+/// Whether a pull has left a next version that waits to replace the served one.
+pub(super) fn is_pending(config: &Config, pulled: &ModelRecord) -> bool {
+    next_folder(&folder(config), &pulled.name).exists()
+}
+
+/// Follows the update that a pull has begun. A version that fails is deleted.
+pub(super) fn finish(
+    config: &Config,
+    old: &ModelRecord,
+    new: &ModelRecord,
+    progress: &Progress,
+) -> anyhow::Result<()> {
+    let name = &new.name;
+    if old.task() == ModelTask::Embedding && !old.digests.loads_like(&new.digests) {
+        progress.inform(&format!(
+            "warning: the new version of {name} gives other vectors: rebuild every index that was made with it"
+        ));
+    }
+    let fetch = || admin::call(config, &api::UPDATE_PROGRESS, [name], &());
+    let is_offered =
+        has_running_node(config) || (admin::has_coordinator(config) && store_node::is_needed(config));
+    let outcome = match fetch() {
+        Err(error) if admin::code(&error) == Some(ErrorCode::UnknownRoute) => {
+            Err("the coordinator's Pomona is too old to update models: update it first".to_owned())
+        }
+        Ok(_) if is_offered => {
+            progress.inform(&format!(
+                "{name} has changed. The old version serves until the new one has loaded; keep this machine awake. The update continues after Ctrl-C."
+            ));
+            let stages = follow(progress, || Ok(stages(fetch()?, new)))?;
+            outcome(&fetch()?, new, &stages)
+        }
+        _ => return Ok(()),
+    };
+    if let Err(why) = outcome {
+        let _ = std::fs::remove_dir_all(next_folder(&folder(config), name));
+        bail!("{name} is not updated, and the old version keeps serving: {why}");
+    }
+    // A laptop that was not awaited follows by itself.
+    let _ = wait_until("", || Ok(!is_pending(config, new)));
+    progress.inform(&format!(
+        "{name} is updated. Its placement and aliases stay, and other copies follow."
+    ));
+    Ok(())
+}
+
+/// The holders' stages, and one for the cluster's switch, so that the wait ends with that.
+fn stages(update: UpdateProgress, new: &ModelRecord) -> Vec<NodeProgress> {
+    let cluster = |stage| NodeProgress {
+        node: "the cluster".to_owned(),
+        stage,
+    };
+    let blocked = |reason: &str| {
+        cluster(Stage::Blocked {
+            reason: reason.to_owned(),
+        })
+    };
+    if update.current.digests == new.digests {
+        return vec![cluster(Stage::Ready)];
+    }
+    if update.proposed.is_none_or(|proposed| proposed != *new) {
+        return vec![blocked("it does not see this version, or has a newer one")];
+    }
+    let mut stages = update.nodes;
+    let has_failed = |node: &NodeProgress| matches!(node.stage, Stage::Failed { .. });
+    if stages.is_empty() || !stages.iter().all(has_failed) {
+        stages.push(blocked(
+            "it switches when its machines are ready, and all coordinators have this version of Pomona",
+        ));
+    }
+    stages
+}
+
+fn outcome(update: &UpdateProgress, new: &ModelRecord, stages: &[NodeProgress]) -> Result<(), String> {
+    if update.current.digests == new.digests {
+        return Ok(());
+    }
+    let unready = stages.iter().filter(|node| node.stage != Stage::Ready);
+    let reasons = unready.map(|node| format!("\n  {}: {}", node.node, describe(&node.stage)));
+    Err(reasons.collect())
+}

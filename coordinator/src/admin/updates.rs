@@ -1,0 +1,53 @@
+//! Reports the progress of a model's update.
+
+use pomona_admin::models::{self as api, NodeProgress, Stage, UpdateProgress};
+use pomona_common::{ModelName, NodeId};
+use pomona_decide::updates::HolderStage;
+
+use super::{Admin, AdminCaller, AdminError, Routes, bad_request, not_found};
+use crate::inventory::inventory;
+use crate::model_updates::with_updates;
+
+pub(super) fn routes() -> Routes {
+    Routes::new().add(&api::UPDATE_PROGRESS, progress)
+}
+
+async fn progress(admin: AdminCaller, [name]: [String; 1], (): ()) -> Result<UpdateProgress, AdminError> {
+    let model: ModelName = name.parse().map_err(bad_request)?;
+    let state = admin.backend.replica.known();
+    let current = state.catalogue.get(&model).cloned();
+    let mut progress = UpdateProgress {
+        current: current.ok_or_else(|| not_found(format!("the cluster has no model `{model}`")))?,
+        proposed: None,
+        nodes: Vec::new(),
+    };
+    with_updates(&state, &inventory(&admin.backend.sessions), |updates| {
+        let Some(proposal) = updates.proposal(&model) else {
+            return;
+        };
+        progress.proposed = Some(proposal.version.record.clone());
+        for (id, holder) in updates.holders(proposal.version) {
+            progress.nodes.push(NodeProgress {
+                node: state.node_name(id),
+                stage: stage(&admin, id, &model, holder),
+            });
+        }
+    });
+    Ok(progress)
+}
+
+fn stage(admin: &Admin, node: NodeId, model: &ModelName, holder: HolderStage) -> Stage {
+    let reported = admin.backend.sessions.get(node).map(|node| node.progress());
+    let copy = reported
+        .into_iter()
+        .flatten()
+        .find(|one| one.is_copy && one.model == *model);
+    let (done, total) = copy.map_or((0, 0), |copy| (copy.done, copy.total));
+    match holder {
+        HolderStage::Copying => Stage::Copying { done, total },
+        HolderStage::Loading => Stage::Loading { done: 0, total: 0 },
+        HolderStage::Ready => Stage::Ready,
+        HolderStage::Blocked(reason) => Stage::Blocked { reason },
+        HolderStage::Failed(reason) => Stage::Failed { reason },
+    }
+}

@@ -1,0 +1,74 @@
+//! Carries out updates of models: orders the copies, and changes the catalogue when they are ready.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use pomona_admin::access::{Caller, Role};
+use pomona_common::NodeId;
+use pomona_decide::updates::{Updates, VersionCopy};
+use pomona_decide::{AuditRecord, Audited, ClusterState, Command, Inventory};
+
+use crate::former_node::coordinator_beside;
+
+/// Time for which the orders are reused.
+const ORDERS_TTL: Duration = Duration::from_millis(500);
+
+/// Calls `read` with the updates that these nodes report.
+pub(crate) fn with_updates<T>(
+    state: &ClusterState,
+    inventory: &Inventory,
+    read: impl FnOnce(Updates<'_>) -> T,
+) -> T {
+    let is_operator = |node: &NodeId| {
+        Caller::Node(*node).role(state) == Role::Operator || coordinator_beside(state, *node).is_some()
+    };
+    let operators: BTreeSet<NodeId> = inventory.keys().copied().filter(is_operator).collect();
+    read(Updates {
+        state,
+        inventory,
+        operators: &operators,
+    })
+}
+
+/// The changes of the catalogue that are ready, each with its audit record.
+pub(crate) fn due(state: &ClusterState, inventory: &Inventory, now_s: u64) -> Vec<Command> {
+    with_updates(state, inventory, |updates| {
+        let proposals = state.catalogue.keys().filter_map(|model| updates.proposal(model));
+        let mut commands = Vec::new();
+        for proposal in proposals.filter(|proposal| updates.is_ready(proposal.version)) {
+            let new = &proposal.version.record;
+            let record = AuditRecord {
+                by: Caller::Node(proposal.by).audit_name(state).unwrap_or_default(),
+                action: "model.update".to_owned(),
+                subject: new.name.to_string(),
+                detail: format!("weights {}", new.digests.weights),
+                at_s: now_s,
+            };
+            let command = Command::UpdateModel(Box::new(proposal.version.clone()));
+            commands.push(Command::Audited(Box::new(Audited { record, command })));
+        }
+        commands
+    })
+}
+
+/// Cached, because every session asks after each message.
+#[derive(Debug, Default)]
+pub(crate) struct VersionOrders(Mutex<Option<(Instant, Vec<VersionCopy>)>>);
+
+impl VersionOrders {
+    pub(crate) fn of(
+        &self,
+        node: NodeId,
+        state: &ClusterState,
+        inventory: impl FnOnce() -> Inventory,
+    ) -> Vec<VersionCopy> {
+        let mut cached = self.0.lock();
+        cached.take_if(|(at, _)| at.elapsed() >= ORDERS_TTL);
+        let (_, copies) = cached.get_or_insert_with(|| {
+            let copies = with_updates(state, &inventory(), |updates| updates.copies());
+            (Instant::now(), copies)
+        });
+        copies.iter().filter(|copy| copy.node == node).cloned().collect()
+    }
+}

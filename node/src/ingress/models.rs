@@ -1,0 +1,70 @@
+//! Which models, and which of their versions, the node's endpoint offers.
+
+use pomona_common::{Failure, Generation, ModelRecord};
+
+use super::{Ingress, not_loaded};
+
+impl Ingress {
+    /// Models that can be requested: this store's, and the cluster's catalogue while a coordinator is in reach.
+    pub(crate) fn models(&self) -> Vec<ModelRecord> {
+        let mut models = self.store.models().borrow().to_vec();
+        if self.coordinators.any() {
+            for listed in self.coordinators.catalogue().iter() {
+                match models.iter_mut().find(|own| own.name == listed.name) {
+                    Some(own) if self.prefers_own(own, listed) => {}
+                    Some(own) => own.clone_from(listed),
+                    None => models.push(listed.clone()),
+                }
+            }
+            models.sort_by(|a, b| a.name.cmp(&b.name));
+        }
+        models
+    }
+
+    pub(crate) fn model(&self, name: &str) -> Option<ModelRecord> {
+        let find =
+            |models: &[ModelRecord]| models.iter().find(|record| record.name.as_str() == name).cloned();
+        let own = find(&self.store.models().borrow());
+        let listed = find(&self.coordinators.catalogue()).filter(|_| self.coordinators.any());
+        match (own, listed) {
+            (Some(own), Some(listed)) if !self.prefers_own(&own, &listed) => Some(listed),
+            (own, listed) => own.or(listed),
+        }
+    }
+
+    /// An outdated chat model answers until the new version is here. Vectors of two versions must not mix.
+    fn prefers_own(&self, own: &ModelRecord, listed: &ModelRecord) -> bool {
+        let is_loaded = || {
+            self.supervisor
+                .view()
+                .borrow()
+                .has_loaded(&own.name, &own.digests)
+        };
+        own.digests == listed.digests || (own.task().is_chat() && listed.task().is_chat() && is_loaded())
+    }
+
+    /// The cluster's last known models that are not in this store, while no coordinator offers them.
+    pub(crate) fn unreachable_models(&self) -> Vec<ModelRecord> {
+        if self.has_elsewhere() || self.coordinators.is_revoked() {
+            return Vec::new();
+        }
+        let stored = self.store.models().borrow().clone();
+        self.instructions.borrow().models_elsewhere(&stored)
+    }
+
+    /// Whether this node has the version that the request was resolved for, in its store or still in its engine.
+    pub(super) fn check_digests(&self, generation: &Generation) -> Result<(), Failure> {
+        let Generation { model, digests, .. } = generation;
+        let stored = self.store.versions().borrow().clone();
+        let Some(versions) = stored.get(model) else {
+            return Err(not_loaded(model, "it is not in this node's store"));
+        };
+        let is_stored = versions
+            .iter()
+            .any(|version| version.record.digests.loads_like(digests));
+        match is_stored || self.supervisor.view().borrow().has_loaded(model, digests) {
+            true => Ok(()),
+            false => Err(not_loaded(model, "this node stores another version of it")),
+        }
+    }
+}
