@@ -161,7 +161,7 @@ pub const KEY_MODELS: usize = 16;
 pub const BATCH_ENTRIES: usize = 256;
 /// Longest time for which a rotated secret is still accepted; longer ones are shortened to it.
 pub const KEY_GRACE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
-/// Entries of the audit log in the replicated state, which is written with every command.
+/// Entries of the audit log in the replicated state, which each commit copies in memory.
 pub const AUDIT_KEPT: usize = 256;
 /// Characters that an entry of the audit log says of what was changed, and how.
 pub const AUDIT_DETAIL_CHARS: usize = 512;
@@ -177,6 +177,8 @@ pub const TOKEN_LIFE: Duration = Duration::from_secs(600);
 pub const TOKEN_LIFE_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Coordinators of a cluster: more make writes slower and nothing safer.
 pub const COORDINATORS: usize = 5;
+/// Longest round trip between coordinators that Raft's time limits are made for.
+pub const COORDINATOR_ROUND_TRIP_MS: u64 = 250;
 /// Recent commands that are remembered, so that a retry after a lost answer is not applied twice: far more than a
 /// cluster writes in those seconds.
 pub const RAFT_RECENT: u64 = 256;
@@ -226,7 +228,7 @@ pub const WARM_UPS: u32 = 3;
 pub const WARM_UP_WAIT: Duration = Duration::from_secs(15 * 60);
 /// Lifetime of batch files and of ended jobs, unless the client asks for a shorter one: OpenAI's default.
 pub const BATCH_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
-/// Batch jobs of a cluster. This and the next bounds keep the replicated state, which each commit writes whole, small.
+/// Batch jobs of a cluster. This and the next bounds keep the replicated state, which each commit copies, small.
 pub const BATCH_JOBS: u64 = 512;
 /// Batch jobs that have not ended: each has up to `JOB_SEGMENTS` references in the state.
 pub const BATCH_RUNNING_JOBS: u64 = 128;
@@ -310,11 +312,11 @@ pub const JOB_BYTES_IN_FLIGHT: u64 = 4 * 1024 * 1024;
 pub const JOB_UNSEALED_LINES: u32 = 8192;
 /// Attempts at a line that loses its engine or stalls, as it may be the cause.
 pub const JOB_LINE_ATTEMPTS: u32 = 3;
-/// Raft log entries between snapshots (openraft's own default).
-pub const RAFT_LOG_ENTRIES: u64 = 5000;
+/// Raft log entries between snapshots, and those kept before one. A longer log makes each append write another page.
+pub const RAFT_LOG_ENTRIES: u64 = 1000;
 pub const RAFT_SNAPSHOT_BYTES: usize = 64 * 1024 * 1024;
-/// One chunk of a snapshot on its way to another coordinator.
-pub const RAFT_SNAPSHOT_CHUNK_BYTES: u64 = 1024 * 1024;
+/// Log entries, or a part of a snapshot, in one call to another coordinator: about 2 s at 1 Mbit/s.
+pub const RAFT_CHUNK_BYTES: u64 = 256 * 1024;
 /// Tokens that repeat a cycle before the loop guard ends an answer. Tables and test data repeat for far fewer.
 pub const LOOP_TOKENS: usize = 2048;
 /// Longest cycle that the loop guard finds. It has then been written three times, so a second copy of a file is safe.

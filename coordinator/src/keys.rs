@@ -14,8 +14,8 @@ const USAGE_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time limit for a report: a write takes as long as an election at most.
 const USAGE_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time limit for the last report of a coordinator that stops.
-const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time limit for the last report of a coordinator that stops: a write through a far leader takes five round trips.
+const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Updates the endpoint's keys from the replicated state until `stop` is cancelled.
 pub(crate) async fn follow(replica: Replica, access: Access, stop: CancellationToken) {

@@ -9,10 +9,11 @@
 //!   coordinator has then forgotten what it acknowledged since, and neither votes nor leads until it has the others'
 //!   state.
 //! - A command that some coordinator cannot read yet is refused, with that coordinator's number.
-//! - Elections begin 460 to 860 ms after the last heartbeat, spaced by the coordinators' numbers so that votes do not
-//!   split.
+//! - Coordinators may be 250 ms apart. Elections begin 650 ms after the last heartbeat (`timing`).
+//! - A commit writes its entries, and only every few thousand commits the whole state (`journal`).
 #![forbid(unsafe_code)]
 
+mod journal;
 mod log_store;
 mod members;
 mod network;
@@ -22,6 +23,7 @@ mod replica;
 mod restored;
 mod state_machine;
 mod tables;
+mod timing;
 mod writing;
 
 use std::io::Cursor;

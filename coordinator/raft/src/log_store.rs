@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{Entry, LogId, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError, Vote};
+use pomona_common::limits;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 
 use crate::TypeConfig;
@@ -116,6 +117,22 @@ impl LogStore {
         Ok(entries)
     }
 
+    /// Reads entries from `start` on, until `end` or until they fill one message.
+    fn chunk(&self, start: u64, end: u64) -> DbResult<Vec<Entry<TypeConfig>>> {
+        let table = self.db.begin_read()?.open_table(LOG)?;
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        for item in table.range::<u64>(start..end)? {
+            let (_, value) = item?;
+            entries.push(decode(value.value())?);
+            bytes += value.value().len() as u64;
+            if bytes >= limits::RAFT_CHUNK_BYTES {
+                break;
+            }
+        }
+        Ok(entries)
+    }
+
     fn state(&self) -> DbResult<LogState<TypeConfig>> {
         let purged: Option<LogId<u64>> = get(&self.db, META, "purged")?;
         let table = self.db.begin_read()?.open_table(LOG)?;
@@ -137,6 +154,15 @@ impl RaftLogReader<TypeConfig> for LogStore {
     ) -> Result<Vec<Entry<TypeConfig>>, Fault> {
         let bounds = (range.start_bound().cloned(), range.end_bound().cloned());
         self.entries(bounds)
+            .map_err(|error| IoError::read_logs(&error).into())
+    }
+
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<Entry<TypeConfig>>, Fault> {
+        self.chunk(start, end)
             .map_err(|error| IoError::read_logs(&error).into())
     }
 }

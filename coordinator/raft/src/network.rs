@@ -11,9 +11,10 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
     VoteRequest, VoteResponse,
 };
-use openraft::{EmptyNode, Entry, EntryPayload, RaftNetwork, RaftNetworkFactory};
+use openraft::{EmptyNode, Entry, EntryPayload, LogId, RaftNetwork, RaftNetworkFactory, Vote};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::Mutex;
 
 use crate::TypeConfig;
 use crate::tables::{decode, encode_since};
@@ -121,6 +122,26 @@ pub(crate) struct Network {
 pub(crate) struct Peer {
     caller: Caller,
     id: u64,
+    /// Never locked: the mutex only makes the future `Sync`.
+    transfer: Mutex<Option<Transfer>>,
+}
+
+/// A call with entries. It outlives openraft's deadline, and the retry waits for its answer: large entries on a slow
+/// line would otherwise start over for ever.
+struct Transfer {
+    vote: Vote<u64>,
+    previous: Option<LogId<u64>>,
+    last: LogId<u64>,
+    answer: RpcFuture,
+}
+
+impl Transfer {
+    /// Whether `request` begins with the same entries. A leader's log only grows within its term.
+    fn is_prefix_of(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+        self.vote == request.vote
+            && self.previous == request.prev_log_id
+            && request.entries.iter().any(|entry| entry.log_id == self.last)
+    }
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
@@ -130,6 +151,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
         Peer {
             caller: self.caller.clone(),
             id,
+            transfer: Mutex::new(None),
         }
     }
 }
@@ -152,15 +174,19 @@ impl Peer {
         E: std::error::Error + DeserializeOwned,
     {
         let body = encode_since(request, since).map_err(|error| NetworkError::new(&error))?;
-        let answer = self
-            .caller
-            .call(self.id, kind, body)
-            .await
-            .map_err(|error| Unreachable::new(&error))?;
-        let answer: Result<A, RaftError<u64, E>> =
-            decode(&answer).map_err(|error| NetworkError::new(&error))?;
-        answer.map_err(|error| RPCError::RemoteError(RemoteError::new(self.id, error)))
+        let mut answer = self.caller.call(self.id, kind, body);
+        receive(self.id, &mut answer).await
     }
+}
+
+async fn receive<A, E>(peer: u64, answer: &mut RpcFuture) -> Result<A, RpcError<E>>
+where
+    A: DeserializeOwned,
+    E: std::error::Error + DeserializeOwned,
+{
+    let bytes = answer.await.map_err(|error| Unreachable::new(&error))?;
+    let decoded: Result<A, RaftError<u64, E>> = decode(&bytes).map_err(|error| NetworkError::new(&error))?;
+    decoded.map_err(|error| RPCError::RemoteError(RemoteError::new(peer, error)))
 }
 
 impl RaftNetwork<TypeConfig> for Peer {
@@ -169,8 +195,35 @@ impl RaftNetwork<TypeConfig> for Peer {
         request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RpcError<openraft::error::Infallible>> {
-        let since = request.entries.iter().map(since).max().unwrap_or_default();
-        self.call(RpcKind::Append, &request, since).await
+        // A read check must not get the answer to an earlier call.
+        let Some(last) = request.entries.last().map(|entry| entry.log_id) else {
+            return self.call(RpcKind::Append, &request, 0).await;
+        };
+        let slot = self.transfer.get_mut();
+        let transfer = match slot.take() {
+            Some(running) if running.is_prefix_of(&request) => running,
+            _ => {
+                let since = request.entries.iter().map(since).max().unwrap_or_default();
+                let body = encode_since(&request, since).map_err(|error| NetworkError::new(&error))?;
+                Transfer {
+                    vote: request.vote,
+                    previous: request.prev_log_id,
+                    last,
+                    answer: self.caller.call(self.id, RpcKind::Append, body),
+                }
+            }
+        };
+        let sent = transfer.last;
+        let transfer = slot.insert(transfer);
+        let response: Result<AppendEntriesResponse<u64>, RpcError<openraft::error::Infallible>> =
+            receive(self.id, &mut transfer.answer).await;
+        *slot = None;
+        match response? {
+            AppendEntriesResponse::Success if sent != last => {
+                Ok(AppendEntriesResponse::PartialSuccess(Some(sent)))
+            }
+            other => Ok(other),
+        }
     }
 
     async fn install_snapshot(

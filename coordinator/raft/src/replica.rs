@@ -6,40 +6,25 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::{Config, EmptyNode, LogId, Raft, RaftMetrics, SnapshotPolicy};
+use openraft::{EmptyNode, LogId, Raft, RaftMetrics};
 use pomona_common::limits;
 use pomona_decide::ClusterState;
 use redb::Database;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
+use tokio::task::JoinSet;
 
-use crate::TypeConfig;
 use crate::log_store::LogStore;
 use crate::network::{Caller, Network, RpcKind, Transport};
 use crate::restored::FileIdentity;
 use crate::state_machine::{self, StateMachine};
 use crate::tables::{decode, encode};
+use crate::{TypeConfig, timing};
 
 /// Memory for redb's page cache: the whole state is a few hundred kilobytes.
 const CACHE_BYTES: usize = 4 * 1024 * 1024;
 
 pub(crate) const LOG_FILE: &str = "log.redb";
 pub(crate) const STATE_FILE: &str = "state.redb";
-
-const HEARTBEAT_MS: u64 = 70;
-/// Half of the shortest election timeout: openraft waits this long once for the leader's lease, and once more before a
-/// follower stands for election. Six heartbeats may be lost in these 460 ms. openraft draws the timeout only once per
-/// process, and two similar ones split the vote again and again, so they are spaced by the coordinators' numbers,
-/// further apart than a vote takes.
-const ELECTION_FIRST_MS: u64 = 230;
-/// Half of the difference between the election timeouts of neighbouring numbers.
-const ELECTION_STEP_MS: u64 = 50;
-
-/// Half of a coordinator's election timeout, as a range of one value.
-fn election_ms(id: u64) -> std::ops::Range<u64> {
-    let step = id % limits::COORDINATORS as u64;
-    let wait = ELECTION_FIRST_MS + step * ELECTION_STEP_MS;
-    wait..wait + 1
-}
 
 #[derive(Debug, Clone)]
 pub struct ReplicaConfig {
@@ -106,6 +91,8 @@ pub struct Replica {
     /// Distinguishes this process from another one with the same number.
     instance: u128,
     pub(crate) is_catching_up: watch::Sender<bool>,
+    /// Owns the task of heartbeats and elections.
+    timers: Arc<Mutex<JoinSet<()>>>,
 }
 
 impl Replica {
@@ -158,26 +145,15 @@ impl Replica {
             source: Box::new(source),
         };
         let (applying, state) = StateMachine::open(machine.clone()).map_err(failed)?;
-        let members = state_machine::read(&machine).map_err(failed)?.membership;
+        let members = applying.applied().membership.clone();
+        let applied_index = applying.applied().log_id.map_or(0, |id| id.index);
         let has_peers = members.nodes().count() > 1;
         let is_only_voter = members.voter_ids().eq([config.id]);
         let is_catching_up = log.is_copy().map_err(failed)? || (has_peers && is_only_voter);
         if is_catching_up || has_peers {
             log.step_down(config.id).map_err(failed)?;
         }
-        let election = election_ms(config.id);
-        let raft_config = Config {
-            cluster_name: "pomona".into(),
-            heartbeat_interval: HEARTBEAT_MS,
-            election_timeout_min: election.start,
-            election_timeout_max: election.end,
-            install_snapshot_timeout: 5000,
-            snapshot_max_chunk_size: limits::RAFT_SNAPSHOT_CHUNK_BYTES,
-            snapshot_policy: SnapshotPolicy::LogsSinceLast(limits::RAFT_LOG_ENTRIES),
-            enable_elect: !is_catching_up,
-            ..Config::default()
-        };
-        let raft_config = raft_config
+        let raft_config = timing::config(!is_catching_up)
             .validate()
             .map_err(|error| RaftError::Stopped(error.to_string()))?;
         let caller = Caller::new(transport);
@@ -192,6 +168,19 @@ impl Replica {
         )
         .await
         .map_err(|error| RaftError::Stopped(error.to_string()))?;
+        // A start builds a snapshot without purging, so frequent restarts would let the log grow.
+        if let Some(index) = applied_index.checked_sub(limits::RAFT_LOG_ENTRIES) {
+            let purged = raft.trigger().purge_log(index).await;
+            purged.map_err(|error| RaftError::Stopped(error.to_string()))?;
+        }
+        let is_catching_up = watch::Sender::new(is_catching_up);
+        let mut timers = JoinSet::new();
+        timers.spawn(timing::run(
+            raft.clone(),
+            config.id,
+            caller.clone(),
+            is_catching_up.subscribe(),
+        ));
         Ok(Self {
             raft,
             caller,
@@ -200,7 +189,8 @@ impl Replica {
             log,
             machine,
             instance: crate::writing::random_id()?,
-            is_catching_up: watch::Sender::new(is_catching_up),
+            is_catching_up,
+            timers: Arc::new(Mutex::new(timers)),
         })
     }
 
@@ -336,8 +326,8 @@ impl Replica {
         Ok(Some(applied))
     }
 
-    /// Takes a snapshot of the applied state, deletes the log before it, and returns when both are done. Also happens
-    /// automatically, every `limits::RAFT_LOG_ENTRIES` commands.
+    /// Stores the state whole, deletes the log before it, and returns when both are done. Both also happen by
+    /// themselves, as the journal and the log grow.
     ///
     /// # Errors
     /// Raft has stopped, or it took longer than `at_most`.
@@ -346,6 +336,7 @@ impl Replica {
         let Some(applied) = self.snapshot(at_most).await? else {
             return Ok(());
         };
+        state_machine::fold_journal(&self.machine).map_err(|error| stopped(&error))?;
         self.raft
             .trigger()
             .purge_log(applied.index)
@@ -388,7 +379,10 @@ impl Replica {
 
     /// Stops Raft; what was acknowledged is on disk.
     pub async fn stop(&self) {
+        self.timers.lock().await.shutdown().await;
         // Fails only when the core has stopped already.
         let _ = self.raft.shutdown().await;
+        // On a full disk the journal stays, and the next start replays it.
+        let _ = state_machine::fold_journal(&self.machine);
     }
 }

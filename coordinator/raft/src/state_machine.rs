@@ -1,5 +1,4 @@
-//! The applied state in redb, in one transaction with the log id it was applied up to, and in
-//! memory for readers.
+//! The applied state: in memory for readers, and on disk through the journal before a command is acknowledged.
 
 use std::io::Cursor;
 use std::sync::Arc;
@@ -11,14 +10,12 @@ use openraft::{
 };
 use pomona_decide::{ClusterState, Reply, apply_proposal};
 use pomona_wire::stored::Added;
-use redb::{Database, ReadableDatabase, TableDefinition};
+use redb::Database;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 
-use crate::TypeConfig;
-use crate::tables::{
-    self, DbResult, Values, decode_grown, encode_grown, get, get_grown, put, put_bytes, write,
-};
+use crate::tables::{DbResult, decode_grown, encode_grown, write};
+use crate::{TypeConfig, journal};
 
 /// Empty values of what each version of stored values added at the end of the state: the four collections of
 /// `Placement`, the two of `Leases`, the late nodes, the two of `Offload` with the sets of knobs, the five of the
@@ -60,12 +57,10 @@ pub fn decode_state(bytes: &[u8]) -> std::io::Result<ClusterState> {
     decode_grown(bytes, ADDED)
 }
 
-const STATE: Values = TableDefinition::new("state_machine");
-
 type IoError = StorageIOError<u64>;
 type Fault = StorageError<u64>;
 
-/// State that is written in one transaction.
+/// The state, with the log id that it was applied up to.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Applied {
     pub(crate) log_id: Option<LogId<u64>>,
@@ -73,77 +68,114 @@ pub(crate) struct Applied {
     pub(crate) state: ClusterState,
 }
 
-pub(crate) fn read(db: &Database) -> DbResult<Applied> {
-    Ok(get_grown(db, STATE, "applied", ADDED)?.unwrap_or_default())
+impl Applied {
+    fn apply(&mut self, entry: &Entry<TypeConfig>) -> Reply {
+        self.log_id = Some(entry.log_id);
+        match &entry.payload {
+            EntryPayload::Blank => Reply::Unchanged,
+            EntryPayload::Normal(proposal) => apply_proposal(&mut self.state, entry.log_id.index, proposal),
+            EntryPayload::Membership(membership) => {
+                self.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
+                Reply::Done
+            }
+        }
+    }
+
+    fn encode(&self) -> std::io::Result<Vec<u8>> {
+        encode_grown(self, ADDED, self.state.since())
+    }
 }
 
-/// Replaces the state, and deletes the snapshot of the old one.
+pub(crate) fn read(db: &Database) -> DbResult<Applied> {
+    let stored = journal::read(db)?;
+    let mut applied: Applied = match &stored.state {
+        Some(bytes) => decode_grown(bytes, ADDED)?,
+        None => Applied::default(),
+    };
+    for entry in &stored.entries {
+        applied.apply(entry);
+    }
+    Ok(applied)
+}
+
+/// Replaces the stored state, and deletes its journal.
 pub(crate) fn replace(db: &Database, applied: &Applied) -> DbResult<()> {
+    let bytes = applied.encode()?;
+    write(db, |transaction| journal::put_whole(transaction, &bytes))
+}
+
+/// Stores the state whole, so that another version of the program has no commands to replay.
+pub(crate) fn fold_journal(db: &Database) -> DbResult<()> {
+    if !journal::is_journalled(db)? {
+        return Ok(());
+    }
+    // Reads within the transaction, which keeps a concurrent commit out.
     write(db, |transaction| {
-        let bytes = encode_grown(applied, ADDED, applied.state.since())?;
-        put_bytes(transaction, STATE, "applied", &bytes)?;
-        transaction.open_table(STATE)?.remove("snapshot")?;
-        Ok(())
+        journal::put_whole(transaction, &read(db)?.encode()?)
     })
 }
 
-/// Copies the state and its snapshot to another database.
+/// Copies the state to another database.
 pub(crate) fn copy(from: &Database, to: &Database) -> DbResult<()> {
-    tables::copy(&from.begin_read()?, to, STATE)
+    replace(to, &read(from)?)
 }
+
+type EncodedSnapshot = (SnapshotMeta<u64, EmptyNode>, Vec<u8>);
 
 #[derive(Debug, Clone)]
 pub(crate) struct StateMachine {
     db: Arc<Database>,
     applied: Applied,
     published: watch::Sender<Arc<ClusterState>>,
+    /// Only in memory: the applied state is durable, and openraft builds a snapshot at the start if it needs one.
+    snapshot: Arc<Mutex<Option<EncodedSnapshot>>>,
 }
 
 impl StateMachine {
     pub(crate) fn open(db: Arc<Database>) -> DbResult<(Self, watch::Sender<Arc<ClusterState>>)> {
-        write(&db, |transaction| {
-            transaction.open_table(STATE)?;
-            Ok(())
-        })?;
+        journal::open(&db)?;
         let applied = read(&db)?;
         let published = watch::Sender::new(Arc::new(applied.state.clone()));
         let machine = Self {
             db,
             applied,
             published: published.clone(),
+            snapshot: Arc::default(),
         };
         Ok((machine, published))
     }
 
-    fn save(&self) -> DbResult<()> {
-        write(&self.db, |transaction| {
-            let since = self.applied.state.since();
-            let bytes = encode_grown(&self.applied, ADDED, since)?;
-            put_bytes(transaction, STATE, "applied", &bytes)
-        })?;
+    pub(crate) fn applied(&self) -> &Applied {
+        &self.applied
+    }
+
+    fn publish(&self) {
         self.published.send_replace(Arc::new(self.applied.state.clone()));
-        Ok(())
+    }
+
+    async fn keep_snapshot(&self, meta: &SnapshotMeta<u64, EmptyNode>, data: Vec<u8>) {
+        let mut latest = self.snapshot.lock().await;
+        // A build may end after a newer snapshot was received.
+        if latest
+            .as_ref()
+            .is_none_or(|(kept, _)| kept.last_log_id <= meta.last_log_id)
+        {
+            *latest = Some((meta.clone(), data));
+        }
     }
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, Fault> {
-        // Reads the database, not this clone: the snapshot is exactly what was synced last.
-        let build = || -> DbResult<(SnapshotMeta<u64, EmptyNode>, Vec<u8>)> {
-            let applied = read(&self.db)?;
-            let index = applied.log_id.map_or(0, |id| id.index);
-            let meta = SnapshotMeta {
-                last_log_id: applied.log_id,
-                last_membership: applied.membership.clone(),
-                snapshot_id: format!("snapshot-{index}"),
-            };
-            let data = encode_state(&applied.state)?;
-            write(&self.db, |transaction| {
-                put(transaction, STATE, "snapshot", &(meta.clone(), data.clone()))
-            })?;
-            Ok((meta, data))
+        let index = self.applied.log_id.map_or(0, |id| id.index);
+        let meta = SnapshotMeta {
+            last_log_id: self.applied.log_id,
+            last_membership: self.applied.membership.clone(),
+            snapshot_id: format!("snapshot-{index}"),
         };
-        let (meta, data) = build().map_err(|error| IoError::write_snapshot(None, &error))?;
+        let data =
+            encode_state(&self.applied.state).map_err(|error| IoError::write_snapshot(None, &error))?;
+        self.keep_snapshot(&meta, data.clone()).await;
         Ok(Snapshot {
             meta,
             snapshot: Box::new(Cursor::new(data)),
@@ -165,22 +197,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         I: IntoIterator<Item = Entry<TypeConfig>> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
+        let entries: Vec<Entry<TypeConfig>> = entries.into_iter().collect();
         let mut replies = Vec::new();
-        for entry in entries {
-            self.applied.log_id = Some(entry.log_id);
-            replies.push(match entry.payload {
-                EntryPayload::Blank => Reply::Unchanged,
-                EntryPayload::Normal(proposal) => {
-                    apply_proposal(&mut self.applied.state, entry.log_id.index, &proposal)
-                }
-                EntryPayload::Membership(membership) => {
-                    self.applied.membership = StoredMembership::new(Some(entry.log_id), membership);
-                    Reply::Done
-                }
-            });
+        for entry in &entries {
+            replies.push(self.applied.apply(entry));
         }
-        self.save()
+        journal::append(&self.db, entries, || self.applied.encode())
             .map_err(|error| IoError::write_state_machine(&error))?;
+        self.publish();
         Ok(replies)
     }
 
@@ -205,17 +229,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             membership: meta.last_membership.clone(),
             state,
         };
-        self.save().map_err(fault)?;
-        write(&self.db, |transaction| {
-            put(transaction, STATE, "snapshot", &(meta.clone(), data))
-        })
-        .map_err(|error| fault(error).into())
+        replace(&self.db, &self.applied).map_err(fault)?;
+        self.publish();
+        self.keep_snapshot(meta, data).await;
+        Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, Fault> {
-        let stored: Option<(SnapshotMeta<u64, EmptyNode>, Vec<u8>)> =
-            get(&self.db, STATE, "snapshot").map_err(|error| IoError::read_snapshot(None, &error))?;
-        Ok(stored.map(|(meta, data)| Snapshot {
+        let latest = self.snapshot.lock().await.clone();
+        Ok(latest.map(|(meta, data)| Snapshot {
             meta,
             snapshot: Box::new(Cursor::new(data)),
         }))

@@ -76,20 +76,7 @@ pub(crate) fn put_bytes(
 }
 
 pub(crate) fn get<T: DeserializeOwned>(db: &Database, table: Values, key: &str) -> DbResult<Option<T>> {
-    get_grown(db, table, key, &[])
-}
-
-/// Like [`get`], for a value to which newer versions have added fields at the end.
-pub(crate) fn get_grown<T: DeserializeOwned>(
-    db: &Database,
-    table: Values,
-    key: &str,
-    added: Added<'_>,
-) -> DbResult<Option<T>> {
     let table = db.begin_read()?.open_table(table)?;
-    let value = table
-        .get(key)?
-        .map(|guard| decode_grown(guard.value(), added))
-        .transpose()?;
+    let value = table.get(key)?.map(|guard| decode(guard.value())).transpose()?;
     Ok(value)
 }

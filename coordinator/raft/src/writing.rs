@@ -8,7 +8,7 @@ use std::time::Duration;
 use openraft::EmptyNode;
 use pomona_decide::{ClusterState, Command, Proposal, Reply, TOO_LATE};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::network::{CallError, RpcKind};
 use crate::replica::{RaftError, Replica};
@@ -16,8 +16,9 @@ use crate::tables::{decode, encode, encode_since};
 
 /// Time limit for committing a command: longer than an election takes.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time limit for one attempt at one leader. An election reveals a dead leader sooner.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1000);
+/// Time limit for one attempt at one leader. A forwarded write takes up to three round trips and four syncs, and large
+/// entries take longer. An election reveals a dead leader sooner.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Pause between attempts, when there is no leader or the new one does not know yet that it was elected.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -154,17 +155,22 @@ impl Replica {
         // Whether the command may be in a log somewhere.
         let mut sent = false;
         loop {
-            let reply = match self.leader() {
-                None => self.call_any_peer(kind, body).await,
-                Some(own) if own == self.config.id => with_attempt_timeout(here()).await,
-                Some(other) => {
-                    let asked = with_attempt_timeout(self.call_leader(other, kind, body));
-                    tokio::select! {
-                        reply = asked => reply,
-                        // A dead leader does not answer: retry as soon as another one is known.
-                        () = self.leader_other_than(other) => LeaderReply::Failed("the leader changed".into()),
-                    }
+            let leader = self.leader();
+            let attempt = async {
+                match leader {
+                    None => self.call_any_peer(kind, body).await,
+                    Some(own) if own == self.config.id => with_attempt_timeout(here()).await,
+                    Some(other) => with_attempt_timeout(self.call_leader(other, kind, body)).await,
                 }
+            };
+            let reply = tokio::select! {
+                biased;
+                // Boxed, so that the futures of all callers stay small.
+                reply = timeout_at(deadline, Box::pin(attempt)) => {
+                    reply.unwrap_or_else(|_| LeaderReply::Failed("timed out".into()))
+                }
+                // A dead leader does not answer: retry as soon as the leader has changed.
+                () = self.leader_other_than(leader) => LeaderReply::Failed("the leader changed".into()),
             };
             match reply {
                 LeaderReply::Done(value) => return Ok(value),
@@ -216,12 +222,10 @@ impl Replica {
         answer
     }
 
-    async fn leader_other_than(&self, leader: u64) {
+    async fn leader_other_than(&self, leader: Option<u64>) {
         let mut metrics = self.raft.metrics();
         // Fails only when Raft has stopped, which is a change as well.
-        let _ = metrics
-            .wait_for(|metrics| metrics.current_leader != Some(leader))
-            .await;
+        let _ = metrics.wait_for(|metrics| metrics.current_leader != leader).await;
     }
 
     pub(crate) async fn wait_applied(&self, index: u64) -> Result<(), RaftError> {

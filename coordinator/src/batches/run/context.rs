@@ -20,7 +20,7 @@ use crate::peers::Peers;
 
 /// Time for which a segment collects lines.
 const SEAL_DELAY: Duration = Duration::from_secs(2);
-/// Least time between segments of any jobs, as each commit writes the whole state.
+/// Least time between segments of any jobs, as each is a commit, which every coordinator syncs.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 const PROPOSAL_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Passes over whole inputs at a time. Each takes a core, and memory for an index.

@@ -1,0 +1,152 @@
+//! Coordinators on a long line keep their quorum: for writes, reads, large entries, snapshots and elections.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
+
+#[path = "support/disk.rs"]
+mod disk;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use disk::{Disk, History};
+use pomona_common::{ClusterId, NodeId};
+use pomona_decide::{Command, MemberChange, Reply};
+use pomona_raft::{CallError, Replica, ReplicaConfig, RpcKind, Transport};
+use tokio::time::{Instant, sleep};
+
+const ONE_WAY: Duration = Duration::from_millis(125);
+/// A slow sync at the receiver, added to every call.
+const SYNC: Duration = Duration::from_millis(40);
+/// Calls above this size take longer than openraft's deadline, as in QUIC's slow start.
+const LARGE_BYTES: usize = 32 * 1024;
+const LARGE_DELAY: Duration = Duration::from_millis(700);
+const PATIENCE: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+struct Cluster {
+    up: Mutex<BTreeMap<u64, Replica>>,
+    is_far: AtomicBool,
+}
+
+#[derive(Clone)]
+struct Line {
+    from: u64,
+    cluster: Arc<Cluster>,
+}
+
+impl Transport for Line {
+    fn peers(&self) -> Vec<u64> {
+        let up = self.cluster.up.lock().unwrap();
+        up.keys().copied().filter(|number| *number != self.from).collect()
+    }
+
+    fn version(&self, _: u64) -> Option<u16> {
+        Some(u16::from(pomona_raft::STORED))
+    }
+
+    async fn call(&self, peer: u64, kind: RpcKind, body: Vec<u8>) -> Result<Vec<u8>, CallError> {
+        let replica = self.cluster.up.lock().unwrap().get(&peer).cloned();
+        let replica = replica.ok_or(CallError::NotConnected)?;
+        let is_far = self.cluster.is_far.load(Ordering::Relaxed);
+        if is_far {
+            sleep(ONE_WAY).await;
+        }
+        if body.len() > LARGE_BYTES {
+            sleep(LARGE_DELAY).await;
+        }
+        let answer = replica.serve(kind, &body).await;
+        if is_far {
+            sleep(SYNC + ONE_WAY).await;
+        }
+        answer.map_err(|error| CallError::Unanswered(std::io::Error::other(error)))
+    }
+}
+
+async fn start(cluster: &Arc<Cluster>, id: u64) -> Replica {
+    let history = History::default();
+    let [log, machine] = [0, 1].map(|number| Disk::database(number, Vec::new(), &history).unwrap());
+    let config = ReplicaConfig {
+        id,
+        folder: PathBuf::new(),
+    };
+    let line = Line {
+        from: id,
+        cluster: cluster.clone(),
+    };
+    let replica = Replica::start_on(config, log, machine, line).await.unwrap();
+    cluster.up.lock().unwrap().insert(id, replica.clone());
+    replica
+}
+
+/// Returns three voters that are far apart, the leader first.
+async fn far_cluster() -> (Arc<Cluster>, [Replica; 3]) {
+    let cluster = Arc::new(Cluster::default());
+    let first = start(&cluster, 1).await;
+    let second = start(&cluster, 2).await;
+    let third = start(&cluster, 3).await;
+    first.found().await.unwrap();
+    assert!(first.wait_for_leader(PATIENCE).await);
+    commit(&first, &Command::Found(ClusterId::from_bits(5))).await;
+    for change in [
+        MemberChange::AddLearner(2),
+        MemberChange::AddLearner(3),
+        MemberChange::SetVoters([1, 2, 3].into()),
+    ] {
+        first.change_members(change).await.unwrap();
+    }
+    cluster.is_far.store(true, Ordering::Relaxed);
+    (cluster, [first, second, third])
+}
+
+/// Repeats a write that timed out, so that a busy machine does not fail the test.
+async fn commit(through: &Replica, command: &Command) -> Reply {
+    let began = Instant::now();
+    loop {
+        match through.write(command.clone()).await {
+            Ok(reply) => return reply,
+            Err(error) => assert!(began.elapsed() < PATIENCE, "{error}"),
+        }
+    }
+}
+
+fn admit(node: u128) -> Command {
+    Command::AdmitNode {
+        id: NodeId::from_bits(node),
+        name: format!("node {node}"),
+        now_s: 1,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn far_coordinators_write_read_and_replace_their_leader() {
+    let (cluster, [first, second, third]) = far_cluster().await;
+    commit(&second, &admit(1)).await;
+    assert_eq!(third.read().await.unwrap().nodes.len(), 1);
+    cluster.up.lock().unwrap().remove(&1);
+    first.stop().await;
+    commit(&second, &admit(2)).await;
+    assert_eq!(second.known().nodes.len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_entries_and_snapshots_reach_far_coordinators() {
+    let (cluster, [first, second, _]) = far_cluster().await;
+    let away = cluster.up.lock().unwrap().remove(&3).unwrap();
+    away.stop().await;
+    let large = Command::RenameNode {
+        node: NodeId::from_bits(9),
+        name: "n".repeat(LARGE_BYTES),
+    };
+    let admission = admit(1);
+    tokio::join!(commit(&first, &large), commit(&first, &admission));
+    assert_eq!(second.read().await.unwrap().nodes.len(), 1);
+
+    first.compact(PATIENCE).await.unwrap();
+    let fourth = start(&cluster, 4).await;
+    first.change_members(MemberChange::AddLearner(4)).await.unwrap();
+    let mut state = fourth.state();
+    let caught_up = state.wait_for(|state| state.nodes.len() == 1);
+    assert!(tokio::time::timeout(PATIENCE, caught_up).await.is_ok());
+}
