@@ -27,6 +27,8 @@ pub struct CoordinatorStatus {
     pub behind: Option<u64>,
     pub leads: bool,
     pub connected: bool,
+    /// Round trip from the answering coordinator; `None` for itself, and without a session.
+    pub round_trip_ms: Option<u64>,
     /// Whether it is the one that answers.
     pub this: bool,
     /// Newest version of the stored state that it reads.

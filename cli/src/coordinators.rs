@@ -1,5 +1,7 @@
 //! The coordinators of the cluster.
 
+pub(crate) mod distance;
+
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -52,7 +54,10 @@ fn list(config: &Config, json: bool) -> anyhow::Result<()> {
         return Ok(());
     }
     let rows = listed.value.iter().map(row).collect();
-    tables::table(&["NUMBER", "NAME", "ADDRESS", "ROLE", "STATE"], rows);
+    tables::table(
+        &["NUMBER", "NAME", "ADDRESS", "ROLE", "STATE", "ROUND TRIP"],
+        rows,
+    );
     for warning in warnings(&listed.value) {
         tables::say(&warning);
     }
@@ -77,10 +82,11 @@ fn row(coordinator: &CoordinatorStatus) -> Vec<String> {
         or_dash(coordinator.address),
         role,
         state.to_owned(),
+        or_dash(coordinator.round_trip_ms.map(|ms| format!("{ms} ms"))),
     ]
 }
 
-/// Warnings about the number and the machines of the voters.
+/// Warnings about the number, the machines and the distances of the voters.
 pub(crate) fn warnings(coordinators: &[CoordinatorStatus]) -> Vec<String> {
     let voters = Vec::from_iter(coordinators.iter().filter(|one| one.votes));
     let mut warnings = Vec::new();
@@ -93,6 +99,9 @@ pub(crate) fn warnings(coordinators: &[CoordinatorStatus]) -> Vec<String> {
         ));
     } else if voters.len() > 1 && reachable == quorum {
         warnings.push("warning: the loss of one more coordinator stops all changes".to_owned());
+    }
+    for cause in distance::too_far(coordinators) {
+        warnings.push(format!("warning: {cause}; {}", distance::ADVICE));
     }
     for laptop in voters.iter().filter(|one| one.laptop) {
         warnings.push(format!(

@@ -39,6 +39,7 @@ pub(super) fn listed(replica: &Replica, peers: &Peers) -> Vec<CoordinatorStatus>
     records
         .map(|(number, record)| {
             let this = *number == replica.number();
+            let round_trip = peers.session(*number).map(|session| session.round_trip());
             CoordinatorStatus {
                 number: *number,
                 name: record.name.clone(),
@@ -48,6 +49,7 @@ pub(super) fn listed(replica: &Replica, peers: &Peers) -> Vec<CoordinatorStatus>
                 behind: members.learners.get(number).copied().flatten(),
                 leads: leader == Some(*number),
                 connected: this || connected.contains(number),
+                round_trip_ms: round_trip.map(|trip| trip.as_millis() as u64),
                 this,
                 stored_version: if this {
                     Some(u16::from(STORED))

@@ -6,6 +6,7 @@ use pomona_admin::status::Status;
 use pomona_common::MachineRole;
 
 use super::{CLUSTER, COORDINATOR_HERE, Finding, Level, finding, good};
+use crate::coordinators::distance;
 use crate::doctor::facts::Facts;
 
 /// A coordinator on the LAN answers sooner.
@@ -165,6 +166,9 @@ fn raft(facts: &Facts, what: &'static str, status: &Status) -> Vec<Finding> {
             format!("coordinator {} has stopped writing: {why}", status.raft.number),
             "check its disk for free space and errors, and restart it",
         ));
+    }
+    for cause in distance::too_far(&status.coordinators) {
+        all.push(finding(Level::Warning, what, cause, distance::ADVICE));
     }
     if status.raft.leader.is_none() {
         all.push(finding(

@@ -199,6 +199,26 @@ fn cluster_troubles() -> [(Facts, Level, &'static str); 6] {
 }
 
 #[test]
+fn a_far_coordinator_is_named_with_its_round_trip() {
+    let mut status = Status::default();
+    status.raft.leader = Some(1);
+    status
+        .coordinators
+        .push(pomona_admin::coordinators::CoordinatorStatus {
+            number: 2,
+            round_trip_ms: Some(700),
+            ..Default::default()
+        });
+    let facts = Facts {
+        status: Some(Ok(status)),
+        ..healthy()
+    };
+    let findings = super::cluster::cluster(&facts);
+    assert_eq!(findings[0].level, Level::Warning);
+    assert!(findings[0].found.contains("coordinator 2 is 700 ms"));
+}
+
+#[test]
 fn every_finding_has_a_remedy() {
     for (facts, level, what) in machine_troubles().into_iter().chain(cluster_troubles()) {
         assert_eq!(worst(&facts), [(level, what)]);
