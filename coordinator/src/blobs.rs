@@ -1,6 +1,7 @@
-//! The cluster's blobs, as one coordinator reaches them. A blob is on two of the team's own machines where there are
-//! two. The state names blobs, but not their holders: those are asked.
+//! The cluster's blobs, as one coordinator reaches them. A blob is on two of the team's own machines, or on one
+//! until a second can take it. The state names blobs, but not their holders: those are asked.
 
+mod copies;
 mod holders;
 mod placement;
 #[cfg(test)]
@@ -11,13 +12,15 @@ use std::fmt::Display;
 use std::fs::File;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use pomona_common::{BlobRef, Holder, limits};
-use pomona_decide::ClusterState;
+use pomona_decide::{ClusterState, JobRecord};
 pub(crate) use pomona_link::blobs::{BlobError, BlobWriter};
 use pomona_link::blobs::{Pin, SealedBlob, TransferError};
 use pomona_raft::Replica;
 use tokio_util::sync::CancellationToken;
 
+use self::copies::{CopyCounts, CopyStatus};
 use self::holders::{Absence, Holders};
 use self::placement::{Member, members, targets};
 use crate::peers::Peers;
@@ -26,20 +29,12 @@ use crate::sessions::Sessions;
 /// Machines that an error names.
 const MAX_NAMED_MACHINES: usize = 3;
 
-/// What a commit does if the cluster has a second machine, but none takes a copy now.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Copies {
-    /// It fails, so that the sender keeps its data.
-    Required,
-    /// It succeeds, and the leader adds the copy later: results can be computed again, so they are no reason to wait.
-    IfReachable,
-}
-
 /// Clones share it.
 #[derive(Clone)]
 pub(crate) struct Blobs {
     replica: Replica,
     holders: Holders,
+    counts: Arc<Mutex<CopyCounts>>,
 }
 
 /// A stored blob, which is safe from deletion while this lives: keep it until the proposal that names it has returned.
@@ -69,6 +64,7 @@ impl Blobs {
         Self {
             replica,
             holders: Holders::new(peers, sessions),
+            counts: Arc::default(),
         }
     }
 
@@ -76,52 +72,52 @@ impl Blobs {
         BlobWriter::create(self.holders.folder())
     }
 
-    /// Fails early for an upload that would find no second machine.
-    pub(crate) fn check_copies(&self) -> Result<(), BlobError> {
-        let members = members(&self.replica.known());
-        let mut reasons = Vec::new();
-        for member in targets(&members, self.holders.own()) {
-            match self.holders.client(member.holder) {
-                Ok(_) => return Ok(()),
-                Err(absence) => reasons.push(reason(member, &absence)),
-            }
-        }
-        summary(&reasons).map_or(Ok(()), |why| Err(BlobError::NoSecondCopy(why)))
-    }
-
-    /// Returns once the blob is on this machine's disk, and on another one's as `copies` demands.
-    pub(crate) async fn commit(&self, writer: BlobWriter, copies: Copies) -> Result<Committed, BlobError> {
+    /// Returns once the blob is on this machine's disk, and on another one's if any takes it now. Otherwise the leader
+    /// adds that copy later.
+    pub(crate) async fn commit(&self, writer: BlobWriter) -> Result<Committed, BlobError> {
         let sealed = writer.seal().await?;
         // Pinned before any holder can list it.
         let committed = Committed {
             pin: self.holders.folder().pin(sealed.blob(), limits::BLOB_PIN_LINGER),
             replica: self.replica.clone(),
         };
-        // The other copy comes first, so that a refused upload leaves nothing here.
-        match self.copy_elsewhere(&sealed).await {
-            Err(BlobError::NoSecondCopy(why)) if copies == Copies::IfReachable => {
-                tracing::debug!(why, "a blob has one copy for now");
-            }
-            copied => copied?,
-        }
+        let is_copied = self.copy_elsewhere(&sealed).await?;
         sealed.store().await?;
+        let machines = 1 + usize::from(is_copied);
+        self.counts.lock().add_committed(committed.blob(), machines);
         Ok(committed)
     }
 
-    async fn copy_elsewhere(&self, sealed: &SealedBlob) -> Result<(), BlobError> {
+    /// Returns whether a machine took the copy. One that has just fallen asleep delays this until its session ends.
+    async fn copy_elsewhere(&self, sealed: &SealedBlob) -> Result<bool, BlobError> {
         let members = members(&self.replica.known());
         let mut reasons = Vec::new();
         for member in targets(&members, self.holders.own()) {
             match self.holders.client(member.holder) {
                 Err(absence) => reasons.push(reason(member, &absence)),
                 Ok(client) => match self.holders.put(&client, sealed.blob(), sealed.reader()?).await {
-                    Ok(()) => return Ok(()),
+                    Ok(()) => return Ok(true),
                     Err(TransferError::Local(error)) => return Err(error),
                     Err(error) => reasons.push(reason(member, &error)),
                 },
             }
         }
-        summary(&reasons).map_or(Ok(()), |why| Err(BlobError::NoSecondCopy(why)))
+        if let Some(why) = summary(&reasons) {
+            tracing::debug!(why, "a blob has one copy for now");
+        }
+        Ok(false)
+    }
+
+    pub(crate) fn copies(&self, blobs: &[BlobRef]) -> CopyStatus {
+        let members = members(&self.replica.known());
+        CopyStatus {
+            machines: self.counts.lock().fewest(blobs),
+            has_other_machine: !targets(&members, self.holders.own()).is_empty(),
+        }
+    }
+
+    pub(crate) fn copies_of_job(&self, state: &ClusterState, job: &JobRecord) -> CopyStatus {
+        self.copies(&copies::blobs_of(state, job))
     }
 
     /// Opens a blob, after fetching it if it is not here. The file stays readable when the blob is deleted.
@@ -175,7 +171,7 @@ impl Blobs {
         })
     }
 
-    /// Deletes unused blobs and restores lost copies while this coordinator leads.
+    /// Counts copies. While this coordinator leads, it also deletes unused blobs and restores lost copies.
     pub(crate) async fn run(self, stop: CancellationToken) {
         stop.run_until_cancelled(upkeep::run(&self)).await;
     }

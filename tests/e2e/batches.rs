@@ -3,6 +3,7 @@
 mod bad_input;
 mod command;
 mod failover;
+mod one_copy;
 
 use pomona_common::ModelTask;
 use pomona_tests::batches::{

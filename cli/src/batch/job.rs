@@ -43,6 +43,7 @@ pub(super) struct Details {
     metered_tokens: u64,
     machines: Vec<Machine>,
     pub(super) waiting: Option<String>,
+    copies_warning: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -118,6 +119,12 @@ impl Job {
             self.request_counts.failed.to_string(),
             ago(self.created_at),
         ]
+    }
+
+    /// The cluster's warning, if the job's data lacks its second copy.
+    pub(super) fn copies_warning(&self) -> Option<String> {
+        let warning = self.details.copies_warning.as_deref()?;
+        Some(format!("warning: the job's data has {}", printable(warning)))
     }
 
     /// Tokens, energy, cost and machines.

@@ -105,6 +105,12 @@ impl Survey {
             .is_some_and(|blobs| blobs.contains_key(&blob))
     }
 
+    /// Counts the machines that had a blob when they were last listed.
+    pub(super) fn machines_with(&self, blob: BlobRef, members: &[Member]) -> usize {
+        let holding = members.iter().filter(|member| self.has(member.holder, blob));
+        BTreeSet::from_iter(holding.map(|member| member.machine)).len()
+    }
+
     pub(super) fn is_present(&self, holder: Holder) -> bool {
         self.listings.contains_key(&holder) && !self.absent_for.contains_key(&holder)
     }

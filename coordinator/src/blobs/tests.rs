@@ -119,10 +119,10 @@ impl Cluster {
         }
     }
 
-    async fn commit(&self, content: &[u8], copies: Copies) -> Result<Committed, BlobError> {
+    async fn commit(&self, content: &[u8]) -> Result<Committed, BlobError> {
         let mut writer = self.blobs.create()?;
         writer.append(content).await?;
-        self.blobs.commit(writer, copies).await
+        self.blobs.commit(writer).await
     }
 
     async fn add_file(&self, id: u128, committed: Committed) -> BlobRef {
@@ -159,27 +159,31 @@ fn read(mut file: File) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn an_uploaded_blob_needs_a_second_machine_but_a_result_does_not() {
+async fn a_blob_has_one_copy_until_a_second_machine_can_take_it() {
     let cluster = Cluster::start(&[]).await;
-    let alone = cluster.commit(b"alone", Copies::Required).await.unwrap();
-    cluster.lose_copy(0, alone.blob());
+    let copies = |blob: BlobRef| {
+        let status = cluster.blobs.copies(&[blob]);
+        (status.machines, status.has_other_machine)
+    };
+    let first = cluster.add_file(1, cluster.commit(b"alone").await.unwrap()).await;
+    assert_eq!(copies(first), (Some(1), false));
     cluster.admit(1, "mini", MachineRole::Rack).await;
     cluster.admit(2, "air", MachineRole::Laptop).await;
-    assert!(cluster.blobs.check_copies().is_err());
 
     let _full = cluster.connect(1, |_| Some(0)).await;
-    cluster.blobs.check_copies().unwrap();
-    let refusal = cluster.commit(b"upload", Copies::Required).await.err().unwrap();
-    let why = "mini: its disk is full; air: it is not connected";
-    assert!(refusal.to_string().contains(why), "{refusal}");
-    assert_eq!((refusal.status(), cluster.files()), (503, [0, 0, 0]));
-
-    let result = cluster.commit(b"result", Copies::IfReachable).await.unwrap();
-    cluster.add_file(1, result).await;
-    assert_eq!(cluster.files(), [1, 0, 0]);
-    let _awake = cluster.connect(2, |_| None).await;
+    let pending = cluster.commit(b"upload").await.unwrap();
     cluster.round().await;
-    assert_eq!(cluster.files(), [1, 0, 1]);
+    let second = cluster.add_file(2, pending).await;
+    assert_eq!((copies(second), cluster.files()), ((Some(1), true), [2, 0, 0]));
+
+    let awake = cluster.connect(2, |_| None).await;
+    let mut upkeep = Upkeep::default();
+    assert!(!upkeep.round(&cluster.blobs).await.unwrap());
+    upkeep.round(&cluster.blobs).await.unwrap();
+    assert_eq!(cluster.files(), [2, 0, 2]);
+    drop(awake);
+    upkeep.round(&cluster.blobs).await.unwrap();
+    assert_eq!([first, second].map(copies), [(Some(2), true); 2]);
     cluster.blobs.replica.stop().await;
 }
 
@@ -187,7 +191,7 @@ async fn an_uploaded_blob_needs_a_second_machine_but_a_result_does_not() {
 async fn a_blob_opens_while_any_holder_has_it_intact() {
     let cluster = Cluster::start(&[("mini", MachineRole::Rack)]).await;
     let (mini, content) = (cluster.connect(1, |_| None).await, large_content());
-    let committed = cluster.commit(&content, Copies::Required).await.unwrap();
+    let committed = cluster.commit(&content).await.unwrap();
     let blob = cluster.add_file(1, committed).await;
     assert_eq!(cluster.files(), [1, 1, 0]);
 
@@ -221,9 +225,9 @@ async fn a_blob_is_deleted_everywhere_unless_a_proposal_is_on_its_way() {
     let cluster = Cluster::start(&[("mini", MachineRole::Rack)]).await;
     let _mini = cluster.connect(1, |_| None).await;
     let delete = |id| cluster.write(BatchCommand::DeleteFile(FileId::from_bits(id)).into());
-    let first = cluster.commit(b"same", Copies::Required).await.unwrap();
+    let first = cluster.commit(b"same").await.unwrap();
     cluster.add_file(1, first).await;
-    let second = cluster.commit(b"same", Copies::Required).await.unwrap();
+    let second = cluster.commit(b"same").await.unwrap();
     delete(1).await;
     cluster.round().await;
     assert_eq!(cluster.files(), [1, 1, 0], "before the proposal");
@@ -245,7 +249,7 @@ async fn coordinators_exchange_blobs_on_their_raft_session() {
     server.spawn(async move { raft_link::serve(&accepted, &replica, peers.ledger(), peers.blobs()).await });
     let client = BlobClient::new(dialled).unwrap();
     let content = large_content();
-    let committed = cluster.commit(&content, Copies::Required).await.unwrap();
+    let committed = cluster.commit(&content).await.unwrap();
     let blob = committed.blob();
     assert_eq!(client.pinned().await.unwrap(), [blob]);
 

@@ -1,4 +1,5 @@
 //! The leader's round: it lists all holders, deletes what the state no longer names, and restores lost copies.
+//! Followers only list, to count the copies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -21,6 +22,7 @@ const REPAIR_TIME: Duration = Duration::from_secs(5);
 /// A change of this starts a round.
 #[derive(Default, PartialEq)]
 struct Trigger {
+    is_leader: bool,
     named: BTreeSet<BlobRef>,
     /// Each member, and whether it is connected.
     members: Vec<(Holder, bool)>,
@@ -35,6 +37,7 @@ impl Trigger {
         }
         let observe = |member: &Member| (member.holder, blobs.holders.client(member.holder).is_ok());
         Self {
+            is_leader: blobs.replica.is_leader(),
             named: named(&state),
             members: members(&state).iter().map(observe).collect(),
         }
@@ -56,13 +59,16 @@ pub(super) async fn run(blobs: &Blobs) {
             }
             return;
         }
-        if !blobs.replica.is_leader() {
-            (upkeep, handled) = (Upkeep::default(), Trigger::default());
-            continue;
-        }
         let trigger = Trigger::of(blobs);
         if !is_settled || trigger != handled || last_round.elapsed() >= MAX_ROUND_INTERVAL {
-            is_settled = upkeep.round(blobs).await.unwrap_or(false);
+            is_settled = true;
+            if blobs.replica.is_leader() {
+                is_settled = upkeep.round(blobs).await.unwrap_or(false);
+            } else if !trigger.named.is_empty() {
+                upkeep.count_copies(blobs, &blobs.replica.known()).await;
+            }
+            // A holder that fell asleep during the round may be back before the next poll.
+            is_settled &= Trigger::of(blobs).members == trigger.members;
             (handled, last_round) = (trigger, Instant::now());
         }
     }
@@ -79,7 +85,7 @@ impl Upkeep {
     pub(super) async fn round(&mut self, blobs: &Blobs) -> Result<bool, RaftError> {
         let before = blobs.replica.known();
         let members = members(&before);
-        self.list(blobs, &members).await;
+        self.count_copies(blobs, &before).await;
         let in_use = read_in_use(blobs, &members).await?;
         let is_clean = self.delete(blobs, &in_use).await;
         // The copies of newer blobs may have arrived after the listings.
@@ -87,6 +93,20 @@ impl Upkeep {
         wanted.retain(|blob| in_use.named.contains(blob));
         let has_copied = self.restore_copies(blobs, &members, wanted).await;
         Ok(is_clean && !has_copied)
+    }
+
+    /// Lists all holders. The blobs of `before` were committed earlier, so their copies are in the listings.
+    async fn count_copies(&mut self, blobs: &Blobs, before: &ClusterState) {
+        let members = members(before);
+        self.list(blobs, &members).await;
+        let mut counts = blobs.counts.lock();
+        for blob in named(before) {
+            counts.set_listed(blob, self.survey.machines_with(blob, &members));
+        }
+        // A blob stays pinned until the state names it, so the pins are read first.
+        let mut in_use = BTreeSet::from_iter(blobs.holders.folder().pinned());
+        in_use.extend(named(&blobs.replica.known()));
+        counts.retain(|blob| in_use.contains(blob));
     }
 
     async fn list(&mut self, blobs: &Blobs, members: &[Member]) {

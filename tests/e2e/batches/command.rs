@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{LONG_ANSWER, chat, start};
 
 /// Runs `pomona batch` in a folder: exit status, stdout and stderr.
-fn batch(machine: &Machine, folder: &Path, arguments: &[&str]) -> (i32, String, String) {
+pub(super) fn batch(machine: &Machine, folder: &Path, arguments: &[&str]) -> (i32, String, String) {
     let mut command = machine.command(&[&["batch"], arguments].concat());
     let output = command.current_dir(folder).output().unwrap();
     let [out, errors] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());

@@ -10,12 +10,6 @@ pub enum BlobError {
         "the coordinator's disk is full, and nothing was stored: delete files or batches, or free space on that machine"
     )]
     DiskFull,
-    /// Names each other machine with the reason why it took no copy.
-    #[error(
-        "no second machine can keep a copy ({0}), so nothing was stored: try again when one can, or remove machines \
-         that are gone for good"
-    )]
-    NoSecondCopy(String),
     /// Names each machine that may have the blob with the reason why it did not send it.
     #[error(
         "no reachable machine has this data ({0}): try again when the others are back, or remove machines that are \
@@ -36,7 +30,7 @@ impl BlobError {
     pub fn status(&self) -> u16 {
         match self {
             BlobError::DiskFull => 507,
-            BlobError::NoSecondCopy(_) | BlobError::Unavailable(_) => 503,
+            BlobError::Unavailable(_) => 503,
             BlobError::Lost => 410,
             BlobError::Io(_) => 500,
         }

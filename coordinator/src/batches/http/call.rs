@@ -108,9 +108,7 @@ impl Call {
         self.service.tombstones.lock().number(self.owner, id)
     }
 
-    /// Admits an upload, unless it could not be stored on two machines.
     pub(super) async fn begin_upload(&self) -> Result<(OwnedSemaphorePermit, BlobWriter), Error> {
-        self.service.blobs.check_copies()?;
         let permit = acquire(&self.service.uploads, "uploads").await?;
         Ok((permit, self.service.blobs.create()?))
     }

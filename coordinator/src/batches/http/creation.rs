@@ -20,7 +20,6 @@ use super::repeats::Attempt;
 use super::upload::{self, SizeLimit};
 use super::{files, jobs};
 use crate::backend::CoordinatorBackend;
-use crate::blobs::Copies;
 use crate::random::random;
 
 const PARAMETERS_LIMIT: SizeLimit = SizeLimit {
@@ -108,7 +107,7 @@ pub(super) async fn from_body(call: &Call, body: Body) -> Result<Response, Error
         Ok(outcome.map(|valid| (valid, converted)))
     });
     let (valid, converted) = validation.await?.map_err(|faults| refusal(&faults))?;
-    let committed = call.service.blobs.commit(converted, Copies::Required).await?;
+    let committed = call.service.blobs.commit(converted).await?;
     let spec = JobSpec {
         lines: valid.lines,
         model: valid.model,

@@ -64,7 +64,6 @@ impl From<BlobError> for Error {
     fn from(error: BlobError) -> Self {
         let code = match error {
             BlobError::DiskFull => "disk_full",
-            BlobError::NoSecondCopy(_) => "no_second_copy",
             BlobError::Unavailable(_) => "file_unavailable",
             BlobError::Lost => "file_lost",
             BlobError::Io(_) => "internal_error",

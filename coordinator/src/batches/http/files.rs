@@ -7,14 +7,13 @@ use pomona_api::{fields, json_response};
 use pomona_clocks::wall_s;
 use pomona_common::{FileId, limits};
 use pomona_decide::{BatchCommand, ClusterState, FileRecord, NewFile};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::call::Call;
 use super::error::Error;
 use super::objects;
 use super::paging::{Listing, PageRequest};
 use super::upload::{self, SizeLimit};
-use crate::blobs::Copies;
 use crate::random::random;
 
 const FILE_LIMIT: SizeLimit = SizeLimit {
@@ -31,6 +30,12 @@ pub(super) fn lookup(call: &Call, state: &ClusterState, text: &str) -> Result<(F
     found.ok_or_else(|| call.not_found("file", text))
 }
 
+fn render(call: &Call, id: FileId, file: &FileRecord) -> Value {
+    let mut object = objects::file(id, file);
+    call.service.blobs.copies(&[file.blob]).add_to(&mut object);
+    object
+}
+
 pub(super) async fn create(call: &Call, body: Body) -> Result<Response, Error> {
     let announced = upload::announced_bytes(&call.headers)?;
     let least_bytes = announced.saturating_sub(limits::BATCH_FORM_BYTES as u64);
@@ -41,7 +46,7 @@ pub(super) async fn create(call: &Call, body: Body) -> Result<Response, Error> {
     }
     let (_permit, mut writer) = call.begin_upload().await?;
     let form = upload::read_form(&call.headers, body, FILE_LIMIT, &mut writer).await?;
-    let committed = call.service.blobs.commit(writer, Copies::Required).await?;
+    let committed = call.service.blobs.commit(writer).await?;
     let id = FileId::from_bits(random().map_err(Error::internal)?);
     let file = NewFile {
         id,
@@ -53,7 +58,7 @@ pub(super) async fn create(call: &Call, body: Body) -> Result<Response, Error> {
     };
     call.propose(BatchCommand::AddFile(file)).await?;
     let (_, file) = lookup(call, &call.known(), &id.public())?;
-    Ok(json_response(StatusCode::OK, &objects::file(id, &file)))
+    Ok(json_response(StatusCode::OK, &render(call, id, &file)))
 }
 
 pub(super) async fn list(call: &Call) -> Result<Response, Error> {
@@ -70,13 +75,13 @@ pub(super) async fn list(call: &Call) -> Result<Response, Error> {
         name.is_some_and(|name| purpose.as_deref().is_none_or(|wanted| wanted == name))
     });
     let files = files.map(|(id, file)| (file.number, (id, file))).collect();
-    let page = request.page(files, |(id, file)| objects::file(id, file));
+    let page = request.page(files, |(id, file)| render(call, id, file));
     Ok(json_response(StatusCode::OK, &page))
 }
 
 pub(super) async fn retrieve(call: &Call, text: &str) -> Result<Response, Error> {
     let (id, file) = call.find(|state| lookup(call, state, text)).await?;
-    Ok(json_response(StatusCode::OK, &objects::file(id, &file)))
+    Ok(json_response(StatusCode::OK, &render(call, id, &file)))
 }
 
 pub(super) async fn content(call: &Call, text: &str) -> Result<Response, Error> {

@@ -28,12 +28,14 @@ fn render(call: &Call, state: &ClusterState, id: BatchId, job: &JobRecord) -> Va
     // The SDKs join a path to their own base URL, which is right behind any proxy.
     let is_sdk = call.headers.contains_key(RETRY_COUNT_HEADER);
     let base_url = if is_sdk { "" } else { call.base_url.as_str() };
-    objects::job(
+    let mut object = objects::job(
         id,
         job,
         base_url,
         objects::details(state, job, waiting.as_deref()),
-    )
+    );
+    call.service.blobs.copies_of_job(state, job).add_to(&mut object);
+    object
 }
 
 /// Responds with a job as it is in `state`.

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::context::{Context, RunError};
 use super::usage;
-use crate::blobs::{BlobWriter, Copies};
+use crate::blobs::BlobWriter;
 
 /// Finished lines that are not committed yet. Their bodies are in a temporary file.
 struct OpenSegment {
@@ -146,7 +146,7 @@ async fn commit(
         writer = spawn_blocking(move || io::copy(&mut file, &mut writer).map(|_| writer)).await??;
         lines += segment.lines;
     }
-    let committed = context.blobs.commit(writer, Copies::IfReachable).await?;
+    let committed = context.blobs.commit(writer).await?;
     let segment = NewSegment {
         job: id,
         sealed,

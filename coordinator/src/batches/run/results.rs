@@ -7,7 +7,7 @@ use pomona_decide::{BatchCommand, JobEnd, JobOutcome, JobRecord};
 
 use super::context::{Context, RunError};
 use super::schedule::job_error;
-use crate::blobs::{BlobError, BlobWriter, Committed, Copies};
+use crate::blobs::{BlobError, BlobWriter, Committed};
 use crate::random::random;
 
 /// The output and the error file, unless they are empty.
@@ -62,7 +62,7 @@ pub(super) async fn finish(
 async fn commit(context: &Context, writer: BlobWriter) -> Result<Option<Committed>, BlobError> {
     match writer.bytes() {
         0 => Ok(None),
-        _ => context.blobs.commit(writer, Copies::IfReachable).await.map(Some),
+        _ => context.blobs.commit(writer).await.map(Some),
     }
 }
 

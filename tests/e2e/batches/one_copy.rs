@@ -1,0 +1,49 @@
+//! A team's only coordinator runs jobs while the laptop beside it sleeps.
+
+use std::fs;
+
+use pomona_tests::batches::{Client, blobs, has_ended, id_of, input};
+use pomona_tests::{Machine, SOON, eventually};
+use serde_json::Value;
+
+use super::command::batch;
+use super::{chat, start};
+use crate::offload::node;
+
+#[test]
+fn job_runs_with_one_copy_beside_a_sleeping_laptop() {
+    let mini = start(Machine::empty());
+    let laptop = node(&mini, "air", "laptop", "none", None);
+    let client = Client {
+        port: mini.node,
+        key: "none",
+    };
+    eventually("the laptop takes copies", SOON, || {
+        client.try_upload(b"{}").1["pomona"]["copies"] == 2
+    });
+
+    // Its session outlasts this by seconds, so the upload is first offered to it.
+    laptop.signal("STOP");
+    let (status, file) = client.try_upload(input((0..3).map(chat)).as_bytes());
+    assert!(status == 200 && file["pomona"]["copies"] == 1, "{file}");
+    let id = id_of(&client.try_create(&id_of(&file)).1);
+    let ended = client.wait_for(&id, has_ended);
+    client.complete_output(&id, 3);
+    assert!(
+        ended["pomona"]["copies_warning"].to_string().contains("one copy"),
+        "{ended}"
+    );
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("night.jsonl"), input([chat(7)])).unwrap();
+    let (code, _, errors) = batch(&mini, folder.path(), &["run", "night.jsonl"]);
+    assert!(code == 0 && errors.contains("one copy"), "{errors}");
+
+    laptop.signal("CONT");
+    eventually("the second copy is made", SOON, || {
+        let batch = client.batch(&id);
+        batch["pomona"]["copies"] == 2 && batch["pomona"]["copies_warning"].is_null()
+    });
+    let output = format!("/v1/files/{}", ended["output_file_id"].as_str().unwrap());
+    let bytes = client.ok("GET", &output, &Value::Null)["bytes"].as_u64();
+    assert!(blobs(&laptop).values().any(|stored| Some(*stored) == bytes));
+}
