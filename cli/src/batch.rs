@@ -3,6 +3,8 @@
 mod answers;
 mod job;
 mod layout;
+mod object;
+mod records;
 mod requests;
 mod source;
 mod table;
@@ -66,6 +68,9 @@ pub(crate) fn run(
                 false => Some(Delivery::new(&options.output, folder, json, progress)?),
             };
             let job = files.submit(&client, &options.file)?;
+            if let Some(warning) = job.copies_warning() {
+                tables::inform(&warning);
+            }
             if let Some(delivery) = delivery {
                 let rows = counted(job.request_counts.total, "row");
                 tables::inform(&format!(
@@ -187,16 +192,14 @@ impl JobFiles {
             temperature: options.temperature,
         };
         let rows = temporary()?;
-        let header = requests::from_rows(
+        let converted = requests::from_rows(
             &mut source,
             &prompt,
             BufWriter::new(&requests),
             BufWriter::new(&rows),
         );
-        if let Some(line @ 2..) = header.with_context(name)? {
-            tables::inform(&format!(
-                "The header is on line {line}; the lines above it are left out."
-            ));
+        for note in converted.with_context(name)?.notes() {
+            tables::inform(&note);
         }
         if options.model.is_none() {
             tables::inform(&format!(
@@ -304,12 +307,16 @@ impl<'a> Delivery<'a> {
 
     fn deliver(&self, mut client: BatchClient<'_>, job: Job) -> anyhow::Result<ExitCode> {
         let id = job.id.clone();
+        let had_one_copy = job.copies_warning().is_some();
         *self.farewell.lock() = format!(
             "The job goes on. `pomona batch results {id}` writes its answers, `pomona batch cancel {id}` stops it."
         );
         client.patience = LONG_OUTAGE;
         let again = || format!("no answers are written; `pomona batch results {id}` tries again");
         let job = wait::until_ended(&client, job, self.progress).with_context(again)?;
+        if !had_one_copy && let Some(warning) = job.copies_warning() {
+            tables::inform(&warning);
+        }
         if let Err(error) = job.check().with_context(|| format!("job {id} failed")) {
             // It may have finished some rows before.
             anyhow::ensure!(job.output_file_id.is_some(), error);
@@ -413,6 +420,12 @@ fn summary(status: &str, written: &Written, path: &Path) -> String {
         lines.push(format!(
             "cut       {} at --max-tokens",
             counted(written.cut, "answer")
+        ));
+    }
+    if written.empty > 0 {
+        lines.push(format!(
+            "empty     {} without text in the prompt's columns, and so without an answer",
+            counted(written.empty, "row")
         ));
     }
     lines.join("\n")

@@ -5,10 +5,10 @@ use std::io::{BufRead, Write};
 
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::layout::{CsvLayout, Layout, Row};
-use super::requests::cell;
+use super::object::Object;
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub(super) struct Written {
@@ -18,6 +18,8 @@ pub(super) struct Written {
     /// Answers without an error that end at the user's token limit.
     pub(super) cut: u64,
     pub(super) first_error: Option<String>,
+    /// Rows that were not sent, because the prompt's columns are empty.
+    pub(super) empty: u64,
 }
 
 impl Written {
@@ -108,6 +110,22 @@ impl<R: BufRead> Results<R> {
         Ok(written)
     }
 
+    fn answer(&mut self, row: &Row, layout: &Layout) -> anyhow::Result<Answer> {
+        if row.is_skipped {
+            return Ok(Answer {
+                value: layout.properties.is_none().then_some("").into(),
+                ..Answer::default()
+            });
+        }
+        Ok(match self.take(&row.custom_id())? {
+            (text, None) => Answer::read(&serde_json::from_str(&text)?, layout),
+            (_, error) => Answer {
+                error,
+                ..Answer::default()
+            },
+        })
+    }
+
     /// Writes each row of a rows file with its answer.
     pub(super) fn write_rows(mut self, rows: R, out: &mut dyn Write) -> anyhow::Result<Written> {
         const UNREADABLE: &str = "the job's rows are damaged, or from a newer version of this program";
@@ -121,13 +139,8 @@ impl<R: BufRead> Results<R> {
         let mut written = Written::default();
         for line in lines {
             let row: Row = serde_json::from_str(&line?).context(UNREADABLE)?;
-            let answer = match self.take(&row.custom_id())? {
-                (text, None) => Answer::read(&serde_json::from_str(&text)?, &layout),
-                (_, error) => Answer {
-                    error,
-                    ..Answer::default()
-                },
-            };
+            let answer = self.answer(&row, &layout)?;
+            written.empty += u64::from(row.is_skipped);
             written.count(&format!("line {}", row.line), answer.error.as_deref());
             written.cut += u64::from(answer.is_cut && answer.error.is_none());
             match &mut sink {
@@ -249,19 +262,21 @@ impl Answer {
         values.push(self.error.into());
         let guarded = |value: Value| match value {
             Value::String(text) => as_text(&text).into_owned(),
-            other => cell(other),
+            Value::Null => String::new(),
+            other => other.to_string(),
         };
         values.into_iter().map(guarded).collect()
     }
 
-    /// Adds two members to the text of an object that has at least one.
+    /// Adds two members to the text of an object.
     fn appended_to(self, object: &str) -> anyhow::Result<String> {
-        let members: Map<String, Value> = serde_json::from_str(object)?;
+        let names = Object::parse(object)?.names;
         let [answer, error] =
-            ["answer", "error"].map(|name| unused_name(name, |name| members.contains_key(name)));
+            ["answer", "error"].map(|name| unused_name(name, |name| names.iter().any(|used| used == name)));
         let open = object.trim().strip_suffix('}').unwrap_or(object);
+        let comma = if names.is_empty() { "" } else { "," };
         Ok(format!(
-            r#"{open},"{answer}":{},"{error}":{}}}"#,
+            r#"{open}{comma}"{answer}":{},"{error}":{}}}"#,
             self.value,
             Value::from(self.error)
         ))

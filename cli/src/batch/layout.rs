@@ -29,9 +29,20 @@ pub(super) struct Row {
     pub(super) line: u64,
     /// For JSONL the line's text, which keeps the spelling of its numbers.
     pub(super) cells: Vec<String>,
+    /// All of the prompt's columns are empty, so the row has no request.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_skipped: bool,
 }
 
 impl Row {
+    pub(super) fn new(line: u64, cells: Vec<String>) -> Self {
+        Self {
+            line,
+            cells,
+            is_skipped: false,
+        }
+    }
+
     pub(super) fn custom_id(&self) -> String {
         format!("line-{}", self.line)
     }

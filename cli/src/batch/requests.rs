@@ -4,7 +4,7 @@
 
 use std::io::{Read, Seek, Write};
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, bail, ensure};
 use encoding_rs::UTF_8;
 use pomona_common::BatchEndpoint;
 use pomona_common::limits::{JOB_INPUT_BYTES, JOB_LINES};
@@ -12,9 +12,11 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use super::layout::{CsvLayout, Layout, Row};
+use super::object::Object;
 use super::source::Source;
 use super::table::Header;
 use super::template::Template;
+use crate::format::counted;
 
 /// Without a limit, one answer that repeats itself would hold a slot for hours.
 const DEFAULT_MAX_TOKENS: u32 = 4096;
@@ -87,65 +89,134 @@ pub(super) fn parse_schema(bytes: &[u8]) -> anyhow::Result<Value> {
     Ok(Value::Object(schema))
 }
 
-/// Writes a request for each row, and the rows file. Returns the header's line if the file is CSV.
-pub(super) fn from_rows<R: Read + Seek>(
+/// What the user should know about a file that became a job.
+#[derive(Debug, Default)]
+pub(super) struct Converted {
+    /// `None` for JSONL.
+    header_line: Option<u64>,
+    /// Rows without a request.
+    skipped: u64,
+    first_skipped_line: Option<u64>,
+}
+
+impl Converted {
+    pub(super) fn notes(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        if let Some(line @ 2..) = self.header_line {
+            notes.push(format!(
+                "The header is on line {line}; the lines above it are left out."
+            ));
+        }
+        if let Some(line) = self.first_skipped_line {
+            notes.push(format!(
+                "warning: the prompt's columns are empty in {}, first on line {line}. Such rows keep their place, but are not sent to the model.",
+                counted(self.skipped, "row")
+            ));
+        }
+        notes
+    }
+}
+
+/// Writes a request for each row that has text in the prompt's columns, and the rows file.
+pub(super) fn from_rows<R: Read + Seek, W: Write>(
     source: &mut Source<R>,
     prompt: &Prompt,
-    requests: impl Write,
-    rows: impl Write,
-) -> anyhow::Result<Option<u64>> {
-    let (mut requests, mut rows) = (JobFile::new(requests), JobFile::new(rows));
-    let template = &prompt.template;
+    requests: W,
+    rows: W,
+) -> anyhow::Result<Converted> {
+    let mut conversion = Conversion {
+        prompt,
+        requests: JobFile::new(requests),
+        rows: JobFile::new(rows),
+        converted: Converted::default(),
+    };
     if source.is_jsonl {
-        rows.append(&prompt.layout(None))?;
+        conversion.read_jsonl(source)?;
+    } else {
+        conversion.read_csv(source)?;
+    }
+    ensure!(
+        conversion.requests.count > 0,
+        "the prompt's columns are empty in every row, so there is nothing to ask: name another column in --prompt"
+    );
+    conversion.requests.finish()?;
+    conversion.rows.finish()?;
+    Ok(conversion.converted)
+}
+
+struct Conversion<'a, W> {
+    prompt: &'a Prompt,
+    requests: JobFile<W>,
+    rows: JobFile<W>,
+    converted: Converted,
+}
+
+impl<W: Write> Conversion<'_, W> {
+    /// A member that an object lacks is empty, but one that all objects lack is a mistake in the prompt.
+    fn read_jsonl<R: Read + Seek>(&mut self, source: &mut Source<R>) -> anyhow::Result<()> {
+        let prompt = self.prompt;
+        self.rows.append(&prompt.layout(None))?;
+        let mut first_names = None;
+        let mut found: Vec<Option<usize>> = Vec::new();
         let mut lines = source.lines()?;
         while let Some(text) = lines.next_filled()? {
             let line = lines.number;
-            let (names, values): (Vec<_>, Vec<_>) = object(&text, line)?
-                .into_iter()
-                .map(|(name, value)| (name, cell(value)))
-                .unzip();
-            let bound = template.bind(&names).with_context(|| format!("line {line}"))?;
-            let row = Row {
-                line,
-                cells: vec![text],
-            };
-            requests.add_request(
-                line,
-                &prompt.request(&row, &template.fill(&bound, &values)).to_string(),
-            )?;
-            rows.append(&row)?;
+            let at_line = || format!("line {line}");
+            let object = Object::parse(&text).with_context(at_line)?;
+            let located = prompt.template.locate(&object.names).with_context(at_line)?;
+            found.resize(located.len(), None);
+            let mut values = Vec::new();
+            for (index, earlier) in located.into_iter().zip(&mut found) {
+                *earlier = earlier.or(index);
+                let value = index.map(|index| object.text(index)).transpose();
+                values.push(value.with_context(at_line)?.unwrap_or_default());
+            }
+            first_names.get_or_insert(object.names);
+            self.add(Row::new(line, vec![text]), &values)?;
         }
-        return requests.finish().and(rows.finish()).map(|()| None);
+        prompt
+            .template
+            .require(&found, &first_names.unwrap_or_default())?;
+        Ok(())
     }
-    let header = Header::find(source, Some(template))?;
-    let bound = template.bind(&header.row.cells)?;
-    rows.append(&prompt.layout(Some(CsvLayout {
-        header: header.row.cells.clone(),
-        delimiter: header.delimiter,
-        has_sep_line: header.has_sep_line,
-        // The output is UTF-8, which Excel recognises only by the mark.
-        has_bom: source.has_bom || source.encoding != UTF_8,
-        has_crlf: source.has_crlf,
-    })))?;
-    header.read_rows(source.lines()?, |row| {
-        requests.add_request(
-            row.line,
-            &prompt
-                .request(row, &template.fill(&bound, &row.cells))
-                .to_string(),
-        )?;
-        rows.append(row)
-    })?;
-    ensure!(
-        requests.count > 0,
-        "there are no rows below the header on line {}",
-        header.row.line
-    );
-    requests
-        .finish()
-        .and(rows.finish())
-        .map(|()| Some(header.row.line))
+
+    fn read_csv<R: Read + Seek>(&mut self, source: &mut Source<R>) -> anyhow::Result<()> {
+        let prompt = self.prompt;
+        let header = Header::find(source, Some(&prompt.template))?;
+        let bound = prompt.template.bind(&header.row.cells)?;
+        self.converted.header_line = Some(header.row.line);
+        self.rows.append(&prompt.layout(Some(CsvLayout {
+            header: header.row.cells.clone(),
+            delimiter: header.delimiter,
+            has_sep_line: header.has_sep_line,
+            // The output is UTF-8, which Excel recognises only by the mark.
+            has_bom: source.has_bom || source.encoding != UTF_8,
+            has_crlf: source.has_crlf,
+        })))?;
+        header.read_rows(source.lines()?, |row| {
+            let values = Vec::from_iter(bound.iter().map(|index| row.cells[*index].clone()));
+            self.add(row, &values)
+        })?;
+        ensure!(
+            self.requests.count + self.converted.skipped > 0,
+            "there are no rows below the header on line {}",
+            header.row.line
+        );
+        Ok(())
+    }
+
+    /// `values` has one value for each placeholder.
+    fn add(&mut self, mut row: Row, values: &[String]) -> anyhow::Result<()> {
+        if let Some(text) = self.prompt.template.fill(values) {
+            let request = self.prompt.request(&row, &text);
+            self.requests.add_request(row.line, &request.to_string())?;
+        } else {
+            row.is_skipped = true;
+            self.converted.skipped += 1;
+            self.converted.first_skipped_line.get_or_insert(row.line);
+        }
+        self.rows.append(&row)
+    }
 }
 
 /// Copies OpenAI's batch lines, and returns their route. The cluster validates them.
@@ -161,10 +232,11 @@ pub(super) fn from_batch_lines<R: Read + Seek>(
     let mut lines = source.lines()?;
     while let Some(text) = lines.next_filled()? {
         if route.is_none() {
-            let first = object(&text, lines.number)?;
-            let is_request = first.get("body").is_some_and(Value::is_object);
-            ensure!(is_request, needs_prompt(first.keys()));
-            route = first.get("url").and_then(Value::as_str).map(str::to_owned);
+            let first = Object::parse(&text).with_context(|| format!("line {}", lines.number))?;
+            let is_request = first.start_of("body") == Some("{");
+            ensure!(is_request, needs_prompt(first.names.iter()));
+            let url = first.start_of("url");
+            route = url.and_then(|url| serde_json::from_str::<String>(url).ok());
             ensure!(
                 route.is_some(),
                 "line {}: `url` is missing: add one such as \"/v1/chat/completions\"",
@@ -186,24 +258,6 @@ fn needs_prompt<'a>(columns: impl Iterator<Item = &'a String>) -> String {
         "these are not lines of OpenAI's Batch API: say what to ask about each row, as in --prompt 'Summarise: {{{:.60}}}'",
         pomona_report::document::printable(example.unwrap_or("text"))
     )
-}
-
-fn object(text: &str, line: u64) -> anyhow::Result<Map<String, Value>> {
-    serde_json::from_str(text).map_err(|error| {
-        anyhow!(
-            "line {line}: not a complete JSON object (column {}): JSONL has one object on each line",
-            error.column()
-        )
-    })
-}
-
-/// A JSON value as the text of a cell.
-pub(super) fn cell(value: Value) -> String {
-    match value {
-        Value::Null => String::new(),
-        Value::String(text) => text,
-        other => other.to_string(),
-    }
 }
 
 /// A file to upload, which refuses to outgrow a job's limits.

@@ -38,7 +38,8 @@ impl<R: Read + Seek> Source<R> {
         };
         (source.first_line, source.has_crlf, source.is_jsonl) = {
             let mut lines = source.lines()?;
-            let (first, is_crlf) = (lines.next_filled()?.context("the file is empty")?, lines.is_crlf);
+            let first = lines.next_filled()?.context("the file is empty")?;
+            let is_crlf = lines.end == "\r\n";
             // JSONL below a comment is refused as JSONL, and not misread as CSV.
             let is_comment = ["#", "//", "```"].iter().any(|mark| first.starts_with(mark));
             let second = if is_comment { lines.next_filled()? } else { None };
@@ -66,7 +67,7 @@ impl<R: Read + Seek> Source<R> {
         Ok(Lines {
             input: Box::new(BufReader::new(decoded)),
             number: 0,
-            is_crlf: false,
+            end: "",
         })
     }
 }
@@ -75,12 +76,20 @@ pub(super) struct Lines<'a> {
     input: Box<dyn BufRead + 'a>,
     /// Of the line that was read last, from 1.
     pub(super) number: u64,
-    is_crlf: bool,
+    /// The LF, CRLF or CR after that line.
+    pub(super) end: &'static str,
 }
 
 impl Lines<'_> {
     /// Returns a line without its LF, CRLF or CR.
     pub(super) fn next_line(&mut self) -> anyhow::Result<Option<String>> {
+        let line = self.next_verbatim()?;
+        // Files that were joined have a byte order mark in the middle.
+        Ok(line.map(|text| text.trim_start_matches('\u{feff}').to_owned()))
+    }
+
+    /// The same for a line that continues a cell, where a byte order mark is text.
+    pub(super) fn next_verbatim(&mut self) -> anyhow::Result<Option<String>> {
         if self.input.fill_buf()?.is_empty() {
             return Ok(None);
         }
@@ -101,8 +110,14 @@ impl Lines<'_> {
                 break end;
             }
         };
-        self.is_crlf = end == Some(b'\r') && self.input.fill_buf()?.first() == Some(&b'\n');
-        self.input.consume(usize::from(self.is_crlf));
+        let is_crlf = end == Some(b'\r') && self.input.fill_buf()?.first() == Some(&b'\n');
+        self.input.consume(usize::from(is_crlf));
+        self.end = match end {
+            Some(b'\r') if is_crlf => "\r\n",
+            Some(b'\r') => "\r",
+            Some(_) => "\n",
+            None => "",
+        };
         ensure!(
             !bytes.contains(&0),
             "line {number} is not text: save the file as UTF-8"
@@ -110,8 +125,7 @@ impl Lines<'_> {
         let text = String::from_utf8(bytes).map_err(|_| {
             anyhow!("line {number} is not UTF-8, as the rest of the file is: retype its special characters")
         })?;
-        // Files that were joined have a byte order mark in the middle.
-        Ok(Some(text.trim_start_matches('\u{feff}').to_owned()))
+        Ok(Some(text))
     }
 
     pub(super) fn next_filled(&mut self) -> anyhow::Result<Option<String>> {

@@ -50,24 +50,48 @@ impl Template {
         BTreeSet::from_iter(known).len()
     }
 
-    /// Returns the index of each placeholder's column.
-    pub(super) fn bind(&self, columns: &[String]) -> anyhow::Result<Vec<usize>> {
+    /// Returns the index of each placeholder's column, if there is one.
+    pub(super) fn locate(&self, columns: &[String]) -> anyhow::Result<Vec<Option<usize>>> {
         let index = |(_, name): &(String, String)| match positions(columns, name)[..] {
-            [index] => Ok(index),
-            [] => bail!(
-                "no column `{name}`; the columns are: {} (`{{{{` and `}}}}` put a brace into the prompt)",
-                listed(columns)
-            ),
+            [] => Ok(None),
+            [index] => Ok(Some(index)),
             _ => bail!("several columns are named `{name}`: rename all but one"),
         };
         self.parts.iter().map(index).collect()
     }
 
-    /// `bound` comes from [`Self::bind`], for the columns of `cells`.
-    pub(super) fn fill(&self, bound: &[usize], cells: &[String]) -> String {
-        let parts = self.parts.iter().zip(bound);
-        let pieces = parts.flat_map(|((literal, _), index)| [literal.as_str(), cells[*index].trim()]);
-        pieces.chain([self.tail.as_str()]).collect()
+    /// Fails for a placeholder that [`Self::locate`] did not find. The error lists `columns`.
+    pub(super) fn require(
+        &self,
+        located: &[Option<usize>],
+        columns: &[String],
+    ) -> anyhow::Result<Vec<usize>> {
+        let mut indices = Vec::new();
+        for ((_, name), index) in self.parts.iter().zip(located) {
+            let Some(index) = index else {
+                bail!(
+                    "no column `{name}`; the columns are: {} (`{{{{` and `}}}}` put a brace into the prompt)",
+                    listed(columns)
+                );
+            };
+            indices.push(*index);
+        }
+        Ok(indices)
+    }
+
+    /// Returns the index of each placeholder's column.
+    pub(super) fn bind(&self, columns: &[String]) -> anyhow::Result<Vec<usize>> {
+        self.require(&self.locate(columns)?, columns)
+    }
+
+    /// Fills in one value for each placeholder. `None` if all are blank: the model would make up an answer.
+    pub(super) fn fill(&self, values: &[String]) -> Option<String> {
+        if values.iter().all(|value| value.trim().is_empty()) {
+            return None;
+        }
+        let parts = self.parts.iter().zip(values);
+        let pieces = parts.flat_map(|((literal, _), value)| [literal.as_str(), value.trim()]);
+        Some(pieces.chain([self.tail.as_str()]).collect())
     }
 }
 
@@ -100,7 +124,9 @@ mod tests {
     fn filled(template: &str, columns: &[&str], cells: &[&str]) -> anyhow::Result<String> {
         let owned = |texts: &[&str]| Vec::from_iter(texts.iter().map(|text| (*text).to_owned()));
         let template = Template::parse(template)?;
-        Ok(template.fill(&template.bind(&owned(columns))?, &owned(cells)))
+        let bound = template.bind(&owned(columns))?;
+        let values = Vec::from_iter(bound.iter().map(|index| cells[*index].to_owned()));
+        Ok(template.fill(&values).unwrap_or_default())
     }
 
     #[test]

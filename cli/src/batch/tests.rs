@@ -77,7 +77,7 @@ fn untidy_csv_gives_the_same_rows() {
         PLAIN.trim_end().to_owned(),
         PLAIN.replace("2,", "2,  "),
         format!("```csv\n{PLAIN}```\n"),
-        PLAIN.replace('\n', "\r"),
+        PLAIN.replace('\n', "\r").replace(";\r", ";\n"),
         format!("Full text\nExported on Monday, 3 May; by Jo\n\n{PLAIN}"),
         PLAIN.replace("\n2", "\n\n,\n  \nid,full text\n2"),
         PLAIN.replace("’s", "’s,,"),
@@ -125,7 +125,7 @@ fn bad_files_name_the_cause_and_the_line() {
         "t\n{}",
         "a\n".repeat(pomona_common::limits::JOB_LINES as usize + 1)
     );
-    let cases: [(&[u8], &str); 14] = [
+    let cases: [(&[u8], &str); 18] = [
         (b"PK\x03\x04\x14\0", "workbook"),
         (b"\n \n", "the file is empty"),
         (b"t,n\n\n", "no rows below the header on line 1"),
@@ -143,10 +143,11 @@ fn bad_files_name_the_cause_and_the_line() {
         (b"t,n\na\0b\n", "line 2 is not text"),
         (b"[\n {\"t\": 1}\n]", "JSON array"),
         (b"{\"t\":1}\n\n{\"t\":\n", "line 3: not a complete JSON object"),
-        (
-            b"{\"t\":1}\n{\"u\":1}\n",
-            "line 2: no column `t`; the columns are: u",
-        ),
+        (b"{\"u\":1}\n{\"v\":1}\n", "no column `t`; the columns are: u"),
+        (b"t,n\n,1\n ,2\n", "empty in every row"),
+        (b"n,t,u\n1,\"A 27\" screen, dim\"\n", "line 2: a stray quote"),
+        (b"n,t\n1,\"A 27\" screen\ndim\"\n", "line 2: a stray quote"),
+        (b"n,t\n1,\"Say \\\"hi\\\", Jo\"\n", "line 2: a stray quote"),
         (b"# note\n{\"t\":1}\n", "line 1: not a complete JSON object"),
         (long.as_bytes(), "line 50002: a job has at most 50000 rows"),
     ];
@@ -154,6 +155,71 @@ fn bad_files_name_the_cause_and_the_line() {
         let error = format!("{:#}", convert(file, &prompt("{t}", None)).unwrap_err());
         assert!(error.contains(cause), "{cause}: {error}");
     }
+}
+
+#[test]
+fn cells_come_back_unchanged() {
+    for (typed, cell) in [
+        (r#""The 27" screen flickers""#, r#""The 27" screen flickers""#),
+        (r#""Great, really" lamp"#, r#""Great, really" lamp"#),
+        (r#""a \"b\"""#, r#""a \"b\"""#),
+        (r#" "a" or "b""#, r#" "a" or "b""#),
+        (r#"5" by 7""#, r#"5" by 7""#),
+        ("\"a\r\n\r\nb\rc\n\u{feff}d\r\"", "a\r\n\r\nb\rc\n\u{feff}d\r"),
+        ("\"a\n```\n\"\"\"", "a\n```\n\""),
+        ("007.10e400", "007.10e400"),
+    ] {
+        for end in ["\n", "\r\n", "\r"] {
+            let out = answered_text(&format!("t,u,n{end}a,{typed},1{end}b,x,2\"{end}"), "{t}");
+            let records = csv::Reader::from_reader(out.as_bytes()).into_records();
+            let rows = Vec::from_iter(records.map(Result::unwrap));
+            assert_eq!(rows[0], vec!["a", cell, "1", "a", ""], "{out:?}");
+            assert_eq!(rows[1], vec!["b", "x", "2\"", "b", ""], "{out:?}");
+        }
+    }
+}
+
+#[test]
+fn rows_without_text_keep_their_place_and_have_no_request() {
+    let empty = r#""answer":"","error":null}"#;
+    for (file, template, expected, skipped) in [
+        (
+            "n,t,u\n1,,\n2,,a\n3, \u{a0},\"\n\"\nTotal\n",
+            "Q{t}{u}",
+            "n,t,u,answer,error\n1,,,,\n2,,a,Qa,\n3, \u{a0},\"\n\",,\nTotal,,,,\n".to_owned(),
+            3,
+        ),
+        (
+            "t\n\"\"\n0\n \n",
+            "Q{t}",
+            "t,answer,error\n,,\n0,Q0,\n ,,\n".to_owned(),
+            2,
+        ),
+        (
+            "{}\n{\"t\":null}\n{\"t\":0}\n{\"t\":NaN}\n{\"u\":1}\n",
+            "Q{t}",
+            format!(
+                "{{{empty}\n{{\"t\":null,{empty}\n{{\"t\":0,\"answer\":\"Q0\",\"error\":null}}\n\
+                 {{\"t\":NaN,{empty}\n{{\"u\":1,{empty}\n"
+            ),
+            4,
+        ),
+    ] {
+        let prompt = prompt(template, None);
+        let (out, written) = answered(file.as_bytes(), &prompt);
+        assert_eq!(out, expected);
+        assert_eq!((written.empty, written.errors), (skipped, 0));
+        let mut source = Source::open(Cursor::new(file)).unwrap();
+        let converted = requests::from_rows(&mut source, &prompt, io::sink(), io::sink());
+        let notes = converted.unwrap().notes().concat();
+        assert!(notes.contains(&format!("empty in {skipped} rows")), "{notes}");
+    }
+}
+
+#[test]
+fn rows_files_of_released_versions_are_read() {
+    let row: layout::Row = serde_json::from_str(r#"{"line":2,"cells":["a"]}"#).unwrap();
+    assert!(!row.is_skipped);
 }
 
 #[test]
@@ -204,6 +270,11 @@ fn json_objects_come_back_as_written() {
         answered_text(file, "{t}"),
         "{\"id\": 123456789012345678901234, \"t\": \"=a\",\"answer\":\"=a\",\"error\":null}\n\
          {\"t\":[1],\"answer\":0,\"answer_2\":\"[1]\",\"error\":null}\n"
+    );
+    let open = r#"{"z": NaN, "y": [-Infinity, 1e999], "t": 0.10, "a": "\ud83d", "a": 1"#;
+    assert_eq!(
+        answered_text(&format!("{open}}}"), "{t}"),
+        format!("{open},\"answer\":\"0.10\",\"error\":null}}\n")
     );
 }
 
