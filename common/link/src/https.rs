@@ -5,13 +5,16 @@
 //! names and private addresses.
 
 mod acceptor;
+mod advice;
 mod certificates;
+mod error;
 mod issuer;
 mod names;
 mod source;
 #[cfg(test)]
 mod tests;
 
-pub use certificates::{Certificates, TlsError};
+pub use certificates::Certificates;
+pub use error::TlsError;
 pub use names::{Names, local_name, own_addresses};
 pub use source::Tls;

@@ -11,7 +11,8 @@ use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::certificates::{Certificates, TlsError};
+use super::certificates::Certificates;
+use super::error::TlsError;
 use crate::tls::provider;
 
 pub(super) struct Acceptor {

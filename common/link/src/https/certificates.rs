@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,31 +12,14 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
+use super::advice;
+use super::error::TlsError;
 use crate::tls::provider;
 
 /// The year 10000, after every date of X.509.
 const END_OF_TIME: Duration = Duration::from_secs(253_402_300_800);
-
-/// Why an endpoint cannot use a certificate.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TlsError {
-    #[error("cannot read the TLS file {path}: {cause}")]
-    Read { path: PathBuf, cause: String },
-    #[error(
-        "the TLS certificate is invalid ({0}): give a complete PEM file, with the server's certificate first"
-    )]
-    Certificate(String),
-    #[error(
-        "the TLS key is invalid ({0}): give a PEM file without a password, of RSA (2048 to 4096 bits), P-256, P-384 or Ed25519"
-    )]
-    Key(String),
-    #[error(
-        "the TLS certificate does not match its key: give the key that the file's first certificate was issued for"
-    )]
-    Mismatch,
-    #[error("the cluster issued no TLS certificate: {0}")]
-    NotIssued(String),
-}
+/// First byte of a certificate or a key in DER.
+const DER_SEQUENCE: u8 = 0x30;
 
 /// What an endpoint presents.
 #[derive(Debug)]
@@ -64,6 +47,7 @@ impl Certificates {
     }
 
     pub(super) fn of_chain(chain: &[u8], key: &[u8]) -> Result<Self, TlsError> {
+        advice::check_formats(chain, key)?;
         let pair = pair(parse(chain)?, key)?;
         Ok(Self {
             by_name: pair.clone(),
@@ -137,22 +121,70 @@ pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {
     })
 }
 
-fn parse(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+fn is_der(file: &[u8]) -> bool {
+    file.first() == Some(&DER_SEQUENCE) && !advice::contains(file, b"-----BEGIN")
+}
+
+/// Editors on Windows write the mark, which would hide the first section of a PEM file.
+fn without_bom(file: &[u8]) -> &[u8] {
+    file.strip_prefix("\u{feff}".as_bytes()).unwrap_or(file)
+}
+
+fn parse(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    if is_der(file) {
+        return Ok(vec![CertificateDer::from(file.to_vec())]);
+    }
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(without_bom(file)).collect();
     match chain {
-        Ok(chain) if chain.is_empty() => Err(TlsError::Certificate("the file has no certificate".into())),
+        Ok(chain) if chain.is_empty() => Err(advice::no_certificate(file)),
         Ok(chain) => Ok(chain),
-        Err(_) => Err(TlsError::Certificate("the file is cut off or damaged".into())),
+        Err(_) => Err(TlsError::Certificate(
+            "the file is cut off or damaged; give a complete PEM file".into(),
+        )),
     }
 }
 
-fn pair(chain: Vec<CertificateDer<'static>>, key: &[u8]) -> Result<Arc<CertifiedKey>, TlsError> {
-    let key = PrivateKeyDer::from_pem_slice(key)
-        .map_err(|_| TlsError::Key("the file has no complete private key".into()))?;
-    match CertifiedKey::from_der(chain, key, &provider()) {
-        Ok(pair) => Ok(Arc::new(pair)),
-        Err(rustls::Error::InconsistentKeys(_)) => Err(TlsError::Mismatch),
-        Err(rustls::Error::InvalidCertificate(error)) => Err(TlsError::Certificate(error.to_string())),
-        Err(error) => Err(TlsError::Key(error.to_string())),
+fn parse_key(file: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let key = if is_der(file) {
+        PrivateKeyDer::try_from(file.to_vec()).ok()
+    } else {
+        PrivateKeyDer::from_pem_slice(without_bom(file)).ok()
+    };
+    key.ok_or_else(|| advice::no_key(file))
+}
+
+/// An authority's key, given by mistake, must not make its certificate the server's.
+fn has_issued_another(certificate: &CertificateDer<'_>, chain: &[CertificateDer<'_>]) -> bool {
+    let Ok(issuer) = webpki::EndEntityCert::try_from(certificate) else {
+        return false;
+    };
+    for der in chain {
+        if let Ok(other) = webpki::EndEntityCert::try_from(der)
+            && other.issuer() == issuer.subject()
+            && other.subject() != issuer.subject()
+        {
+            return true;
+        }
     }
+    false
+}
+
+/// The server's certificate is the one with the key, wherever it is in the chain.
+fn pair(mut chain: Vec<CertificateDer<'static>>, key: &[u8]) -> Result<Arc<CertifiedKey>, TlsError> {
+    let key = parse_key(key)?;
+    let signer = provider().key_provider.load_private_key(key.clone_key());
+    let signer = signer.map_err(|_| advice::unusable_key(key.secret_der()))?;
+    if let Some(public_key) = signer.public_key()
+        && let Some(at) = chain.iter().position(|der| advice::contains(der, &public_key))
+        && !has_issued_another(&chain[at], &chain)
+    {
+        // This also orders the issuers of a chain that begins with its root.
+        chain[..=at].reverse();
+    }
+    if let Some(leaf) = chain.first() {
+        advice::check_leaf(leaf)?;
+    }
+    let pair = CertifiedKey::new(chain, signer);
+    pair.keys_match().map_err(|_| TlsError::Mismatch)?;
+    Ok(Arc::new(pair))
 }

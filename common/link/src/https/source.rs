@@ -13,7 +13,8 @@ use tokio::time::sleep;
 use tokio_rustls::server::TlsStream;
 
 use super::acceptor::Acceptor;
-use super::certificates::{Certificates, TlsError, read_file};
+use super::certificates::{Certificates, read_file};
+use super::error::TlsError;
 use super::names::{Names, own_addresses};
 use crate::authority::Authority;
 use crate::files::write_private;

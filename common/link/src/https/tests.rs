@@ -105,6 +105,26 @@ async fn files_are_reloaded_only_as_a_matching_pair() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_reload_orders_a_chain_and_ignores_a_certificate_of_version_1() {
+    let folder = tempfile::tempdir().unwrap();
+    let ((old, old_key), (new, new_key)) = (self_signed(), self_signed());
+    let (certificate, key) = write(folder.path(), &old, &old_key);
+    let tls = Tls::from_files(&certificate, &key).unwrap();
+    let version_1 = include_str!("../../tests/certificates/version-1.crt");
+    let its_key = include_str!("../../tests/certificates/p256.key");
+    let (reversed, marked) = (format!("{old}{new}"), format!("\u{feff}{old}"));
+    for (certificate, key, served) in [
+        (version_1, its_key, &old),
+        (reversed.as_str(), new_key.as_str(), &new),
+        (marked.as_str(), old_key.as_str(), &old),
+    ] {
+        write(folder.path(), certificate, key);
+        sleep(A_WHILE).await;
+        assert_eq!(connect(&tls, served, "ai.test").await, Ok(()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_replaced_symbolic_link_is_followed() {
     let folder = tempfile::tempdir().unwrap();
     let (live, next) = (folder.path().join("live.pem"), folder.path().join("next.pem"));
