@@ -30,6 +30,7 @@ use pomona_store::{
 };
 use tokio_util::sync::CancellationToken;
 
+pub use self::download::RANGE_BYTES;
 use self::download::{Downloads, length};
 pub use self::hub::{Hub, Snapshot};
 pub use self::local::{Homes, locate};

@@ -143,6 +143,7 @@ impl StoreRequests {
             token: token.map(|token| token.secret),
             cache: None,
             retries: pull::Retries::PATIENT,
+            range_bytes: pull::RANGE_BYTES,
         }
     }
 

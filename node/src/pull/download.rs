@@ -4,6 +4,7 @@
 use std::cell::Cell;
 use std::fs::{self, OpenOptions};
 use std::io::{Read, Write};
+use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -21,6 +22,8 @@ const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) const FILE_BYTES: u64 = 1 << 40;
 /// Size limit of a list of files.
 const LISTING_BYTES: u64 = 32 << 20;
+/// Larger files are downloaded in ranges of this size: the hub's CDN refuses a response above 50 GB with status 400.
+pub const RANGE_BYTES: u64 = 8 << 30;
 
 /// A file at a server.
 pub(super) struct RemoteFile {
@@ -41,6 +44,7 @@ pub(super) struct Downloads {
     /// A server that never answered gets few attempts: the machine is probably offline.
     has_answered: Cell<bool>,
     pub(super) cancel: CancellationToken,
+    pub(super) range_bytes: u64,
 }
 
 enum AttemptError {
@@ -78,6 +82,7 @@ impl Downloads {
             retries,
             has_answered: Cell::new(false),
             cancel: CancellationToken::new(),
+            range_bytes: RANGE_BYTES,
         }
     }
 
@@ -114,6 +119,12 @@ impl Downloads {
     /// The length that the server announces for a file.
     pub(super) fn size(&self, url: &str) -> Option<u64> {
         let response = self.request(url, &[]).ok()?;
+        // The file is too large for one response.
+        if response.status() == 400 {
+            let response = self.request(url, &[("range", "bytes=0-0")]).ok()?;
+            let (_, size) = header(&response, "content-range")?.rsplit_once('/')?;
+            return size.parse().ok();
+        }
         response
             .body()
             .content_length()
@@ -221,13 +232,37 @@ impl Downloads {
     ) -> Result<(), AttemptError> {
         let limit = file.size.unwrap_or(FILE_BYTES);
         let have = Some(length(path)).filter(|have| file.checksum.is_some() && *have <= limit);
-        let have = have.unwrap_or(0);
+        let mut have = have.unwrap_or(0);
         if have > 0 && have >= bytes.min(limit) {
             return Ok(());
         }
-        let response = self.request_from(file, path, have)?;
-        let is_resumed = response.status() == 206;
-        let mut done = if is_resumed { have } else { 0 };
+        loop {
+            let large_size = file.size.filter(|size| *size > self.range_bytes);
+            let end = large_size.map(|size| size.min(have.saturating_add(self.range_bytes)));
+            let response = self.request_range(file, path, have, end)?;
+            let start = if response.status() == 206 { have } else { 0 };
+            have = self.receive(file, path, response, start..bytes, progress)?;
+            let Some(size) = file.size.filter(|size| have < bytes.min(*size)) else {
+                return Ok(());
+            };
+            if end != Some(have) {
+                return Err(transient(format!("the body ended at {have} of {size} bytes")));
+            }
+        }
+    }
+
+    /// Writes a body from the start of `wanted`, until that or the body ends. Returns the file's length.
+    fn receive(
+        &self,
+        file: &RemoteFile,
+        path: &Path,
+        response: Response<Body>,
+        wanted: Range<u64>,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<u64, AttemptError> {
+        let limit = file.size.unwrap_or(FILE_BYTES);
+        let is_resumed = wanted.start > 0;
+        let mut done = wanted.start;
         let disk_error = |error| AttemptError::Permanent(io_error(path)(error));
         let mut out = OpenOptions::new()
             .create(true)
@@ -241,16 +276,11 @@ impl Downloads {
             .or_else(|| response.body().content_length()?.checked_add(done));
         let mut body = response.into_body().into_reader();
         let mut buffer = vec![0; 1 << 18];
-        while done < bytes {
+        while done < wanted.end {
             self.check_cancelled().map_err(AttemptError::Permanent)?;
             let n = body.read(&mut buffer).map_err(transient)?;
             if n == 0 {
-                return match file.size {
-                    Some(size) if done < size => {
-                        Err(transient(format!("the body ended at {done} of {size} bytes")))
-                    }
-                    _ => Ok(()),
-                };
+                break;
             }
             done += n as u64;
             if done > limit {
@@ -265,23 +295,31 @@ impl Downloads {
                 total: total.unwrap_or(0),
             });
         }
-        Ok(())
+        Ok(done)
     }
 
-    /// Returns a response with the whole file, or with its rest.
-    fn request_from(
+    /// Returns a response with the whole file, or with its bytes from `from` to `end`, or else to its own end.
+    fn request_range(
         &self,
         file: &RemoteFile,
         path: &Path,
         from: u64,
+        end: Option<u64>,
     ) -> Result<Response<Body>, AttemptError> {
-        let response = match from {
-            0 => self.request(&file.url, &[])?,
-            from => self.request(&file.url, &[("range", &format!("bytes={from}-"))])?,
+        let range = match end {
+            Some(end) => Some(format!("bytes={from}-{}", end.saturating_sub(1))),
+            None => (from > 0).then(|| format!("bytes={from}-")),
         };
+        let response = match &range {
+            Some(range) => self.request(&file.url, &[("range", range.as_str())])?,
+            None => self.request(&file.url, &[])?,
+        };
+        let sent = header(&response, "content-range");
+        let is_misplaced = sent.is_some_and(|sent| !sent.starts_with(&format!("bytes {from}-")));
         let problem = match response.status().as_u16() {
             200 => return Ok(response),
-            206 if from > 0 => return Ok(response),
+            206 if is_misplaced => "the server sent another range than the requested one".to_owned(),
+            206 if range.is_some() => return Ok(response),
             416 => {
                 let _ = fs::remove_file(path);
                 return Err(transient("the server refused to resume"));

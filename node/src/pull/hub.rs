@@ -31,6 +31,8 @@ pub struct Hub {
     /// The cache of the hub's own clients, which is only read.
     pub cache: Option<PathBuf>,
     pub retries: Retries,
+    /// Larger files are downloaded in ranges of this size.
+    pub range_bytes: u64,
 }
 
 /// The files that make one model, all of one commit.
@@ -128,6 +130,7 @@ impl Hub {
                 .or_else(|| path("HUGGINGFACE_HUB_CACHE"))
                 .or_else(|| in_home("hub")),
             retries: Retries::PATIENT,
+            range_bytes: super::RANGE_BYTES,
         }
     }
 
@@ -152,7 +155,8 @@ impl Hub {
 
     pub(super) fn listing(&self, source: &HubSource) -> Result<Listing, PullError> {
         let repository = source.repository.clone();
-        let (downloads, summary) = self.summary(source)?;
+        let (mut downloads, summary) = self.summary(source)?;
+        downloads.range_bytes = self.range_bytes;
         let commit = summary["sha"].as_str().and_then(|sha| checksum::hex(sha, 40));
         let revision = commit.unwrap_or_else(|| source.revision.clone());
         let siblings = summary["siblings"].as_array().into_iter().flatten();

@@ -4,6 +4,7 @@
 mod encoders;
 mod mock;
 mod mtp_heads;
+mod ranges;
 mod weights;
 mod wheels;
 
@@ -75,6 +76,7 @@ impl Site {
                 max_delay: Duration::from_millis(1),
                 ..Retries::PATIENT
             },
+            range_bytes: pull::RANGE_BYTES,
         };
         Self {
             model: MODEL,
@@ -120,7 +122,7 @@ impl Site {
         let weights = files().remove(WEIGHTS).unwrap();
         self.hub.intercept(move |request| {
             let sent = if request.from.is_none() { 5_000 } else { 0 };
-            is_for_weights(request).then(|| ranged(&weights, request.from, sent))
+            is_for_weights(request).then(|| ranged(&weights, request, sent))
         });
         let refusal = self.refusal("");
         assert!(

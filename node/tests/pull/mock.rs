@@ -23,6 +23,8 @@ pub(crate) struct Request {
     pub(crate) token: Option<String>,
     /// Start of the requested range.
     pub(crate) from: Option<usize>,
+    /// Its last byte, unless it is open.
+    pub(crate) to: Option<usize>,
     pub(crate) is_to_cdn: bool,
 }
 
@@ -46,6 +48,8 @@ pub(crate) struct State {
     pub(crate) listing: Listing,
     /// Bodies of files break off after so many bytes.
     pub(crate) cut_after: Option<usize>,
+    /// The real CDN's 50 GB. A larger file is served only in closed ranges of at most this size.
+    pub(crate) response_limit: Option<usize>,
     pub(crate) requests: Vec<Request>,
     interceptor: Option<Interceptor>,
 }
@@ -98,13 +102,15 @@ fn read_request(socket: &TcpStream) -> Request {
     let lines = BufReader::new(socket).lines().map_while(Result::ok);
     let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
     let after = |prefix: &str| head.iter().find_map(|line| line.strip_prefix(prefix));
+    let range = after("range: bytes=").and_then(|range| range.split_once('-'));
     Request {
         path: after("GET ")
             .unwrap_or_default()
             .trim_end_matches(" HTTP/1.1")
             .to_owned(),
         token: after("authorization: Bearer ").map(str::to_owned),
-        from: after("range: bytes=").map(|range| range.trim_end_matches('-').parse().unwrap()),
+        from: range.map(|(from, _)| from.parse().unwrap()),
+        to: range.and_then(|(_, to)| to.parse().ok()),
         is_to_cdn: after("host: localhost").is_some(),
     }
 }
@@ -157,7 +163,12 @@ impl State {
         }
         let (commit, file) = path.strip_prefix("/files/")?.split_once('/')?;
         let bytes = self.commits[commit.parse::<usize>().ok()?].get(file)?;
-        Some(ranged(bytes, request.from, self.cut_after.unwrap_or(bytes.len())))
+        let asked = request.from.zip(request.to);
+        let asked = asked.map_or(bytes.len(), |(from, to)| to + 1 - from);
+        if request.is_to_cdn && self.response_limit.is_some_and(|limit| asked > limit) {
+            return Some(response("400 Bad Request", "", b"<h1>400</h1>"));
+        }
+        Some(ranged(bytes, request, self.cut_after.unwrap_or(bytes.len())))
     }
 
     fn commit(&self, revision: &str) -> Option<usize> {
@@ -219,15 +230,17 @@ pub(crate) fn response(status: &str, headers: &str, body: &[u8]) -> Vec<u8> {
     [head.as_bytes(), body].concat()
 }
 
-/// Announces the rest of a file, and sends at most `sent` bytes of it.
-pub(crate) fn ranged(bytes: &[u8], from: Option<usize>, sent: usize) -> Vec<u8> {
-    let (rest, len) = (bytes.get(from.unwrap_or(0)..).unwrap_or_default(), bytes.len());
-    let mut answer = match from {
+/// Announces the requested part of a file, and sends at most `sent` bytes of it.
+pub(crate) fn ranged(bytes: &[u8], request: &Request, sent: usize) -> Vec<u8> {
+    let len = bytes.len();
+    let end = request.to.map_or(len, |to| len.min(to + 1));
+    let rest = bytes.get(request.from.unwrap_or(0)..end).unwrap_or_default();
+    let mut answer = match request.from {
         None => response("200 OK", "", rest),
         Some(_) if rest.is_empty() => response("416 Range Not Satisfiable", "", b""),
         Some(from) => response(
             "206 Partial Content",
-            &format!("content-range: bytes {from}-{}/{len}\r\n", len - 1),
+            &format!("content-range: bytes {from}-{}/{len}\r\n", end - 1),
             rest,
         ),
     };
