@@ -1,5 +1,10 @@
 // Requests to the endpoint that served the page. Credentials last as long as the tab that holds them.
 
+/** The path below which a proxy serves the endpoint, without a final slash; empty without a proxy. */
+export const PREFIX = location.pathname.replace(/\/+$/, "");
+/** Endpoints below different prefixes share an origin, but no credentials. */
+const CREDENTIALS_ITEM = `credentials${PREFIX}`;
+
 export class Refusal extends Error {
   /** @param {number} status @param {string} message */
   constructor(status, message) {
@@ -9,14 +14,17 @@ export class Refusal extends Error {
 }
 
 /** @returns {Record<string, string>} */
-export const credentials = () => JSON.parse(sessionStorage.getItem("credentials") ?? "{}");
+export const credentials = () => JSON.parse(sessionStorage.getItem(CREDENTIALS_ITEM) ?? "{}");
 
 /** @param {Record<string, string>} headers */
 export function setCredentials(headers) {
-  sessionStorage.setItem("credentials", JSON.stringify(headers));
+  sessionStorage.setItem(CREDENTIALS_ITEM, JSON.stringify(headers));
 }
 
-/** @param {string} method @param {string} path @param {unknown} [body] @param {AbortSignal} [signal] */
+/**
+ * @param {string} method @param {string} path Relative to the page.
+ * @param {unknown} [body] @param {AbortSignal} [signal]
+ */
 export async function request(method, path, body, signal) {
   const response = await fetch(path, { method, headers: credentials(), body: JSON.stringify(body), signal });
   if (response.ok) return response;
@@ -26,7 +34,7 @@ export async function request(method, path, body, signal) {
 
 /** @param {string} method @param {string} path @param {unknown} [body] */
 export async function admin(method, path, body) {
-  return (await request(method, `/page/admin/${path}`, body)).json();
+  return (await request(method, `page/admin/${path}`, body)).json();
 }
 
 /**

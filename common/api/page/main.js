@@ -1,7 +1,7 @@
 // Signs in, follows the endpoint's events, and draws the chosen view.
 
 import { identity } from "./access.js";
-import { credentials, events, messageOf, Refusal, request, setCredentials } from "./api.js";
+import { credentials, events, messageOf, PREFIX, Refusal, request, setCredentials } from "./api.js";
 import { h, patch } from "./dom.js";
 import { changed, loadHistory, receive, report, state } from "./state.js";
 import { batches } from "./views/batches.js";
@@ -37,8 +37,8 @@ const RECONNECT_DELAY_MS = 2000;
 const SILENCE_TIMEOUT_MS = 20_000;
 const SESSION_HEADER = "x-pomona-session";
 
-/** Passes an operator's session to other tabs of this origin, so that it is never stored beyond them. */
-const tabs = new BroadcastChannel("session");
+/** Passes an operator's session to other tabs of this page, so that it is never stored beyond them. */
+const tabs = new BroadcastChannel(`session${PREFIX}`);
 
 let connection = new AbortController();
 let timer = 0;
@@ -64,7 +64,7 @@ async function navigate() {
   state.notice = "";
   const secret = new URLSearchParams(location.hash.slice(1)).get("secret");
   if (secret) {
-    history.replaceState(null, "", "/");
+    history.replaceState(null, "", `${PREFIX}/`);
     await report(redeem(secret), "");
   }
   changed();
@@ -72,7 +72,7 @@ async function navigate() {
 
 /** @param {string} secret */
 async function redeem(secret) {
-  const { token } = await (await request("POST", "/page/session", secret)).json();
+  const { token } = await (await request("POST", "page/session", secret)).json();
   signIn({ [SESSION_HEADER]: token });
   tabs.postMessage({ token, isNew: true });
 }
@@ -91,7 +91,7 @@ async function follow() {
   const { signal } = connection = new AbortController();
   let hasHistory = false;
   try {
-    for await (const event of events(await request("GET", "/page/events", undefined, signal))) {
+    for await (const event of events(await request("GET", "page/events", undefined, signal))) {
       // Without a history the lines begin now.
       if (event.cluster?.nodes && !hasHistory) loadHistory(event.endpoint.now_s).catch(() => {});
       hasHistory = Boolean(event.cluster?.nodes);
@@ -145,7 +145,7 @@ function draw() {
     h(
       "header",
       {},
-      h("strong", {}, h("img", { src: "/page/files/icon.svg", alt: "" }), "Pomona"),
+      h("strong", {}, h("img", { src: "page/files/icon.svg", alt: "" }), "Pomona"),
       h("nav", {}, links),
       badge(endpoint?.is_operator ? ROLE_LABELS[role] ?? "operator" : endpoint?.key?.name ?? "guest", ""),
     ),

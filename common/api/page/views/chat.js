@@ -76,7 +76,7 @@ async function send({ model, prompt }, form) {
   form.prompt.value = "";
   changed();
   try {
-    await read(await request("POST", "/v1/chat/completions", body, signal), turn);
+    await read(await request("POST", "v1/chat/completions", body, signal), turn);
   } catch (error) {
     if (!signal.aborted) turn.error = messageOf(error);
   }

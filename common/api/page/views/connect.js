@@ -1,12 +1,14 @@
+import { PREFIX } from "../api.js";
 import { h } from "../dom.js";
 import { clusterStatus, warnings } from "../status.js";
 import { changed, state } from "../state.js";
 import { badge, choice, copyable, hint, noModel } from "../widgets.js";
 
-const manual = await (await fetch("/page/files/clients.md")).text();
+const manual = await (await fetch("page/files/clients.md")).text();
 const MANUAL_ADDRESS = "http://127.0.0.1:7710";
 const MANUAL_PORT = "Port: 7710";
-const IS_LOCAL = /^(localhost|127\.[\d.]+|\[::1\])$/.test(location.hostname);
+/** A viewer who came through a proxy's prefix needs it in every URL, even on this machine. */
+const IS_LOCAL = !PREFIX && /^(localhost|127\.[\d.]+|\[::1\])$/.test(location.hostname);
 
 /** Sections of the manual with a quoted note, or whose first block of code names the endpoint. */
 const TOOLS = manual.split("\n## ").map((section) => ({
@@ -31,7 +33,7 @@ export const connect = {
     /** @param {string} code */
     const filled = (code) =>
       code.replaceAll(MANUAL_ADDRESS, origin)
-        .replace(MANUAL_PORT, `Port: ${port}`)
+        .replace(MANUAL_PORT, PREFIX ? `URL: ${origin}` : `Port: ${port}`)
         .replace(/\bnone\b/g, needsKey ? "YOUR_KEY" : "none")
         .replaceAll("my-model", () => model);
     const readiness = not_ready.length ? badge("not ready", "bad") : badge("ready", "good");
@@ -76,7 +78,7 @@ export const connect = {
  * @param {Endpoint} endpoint
  */
 function forTools({ is_node, own_node, needs_key }) {
-  const served = { origin: location.origin, needsKey: needs_key };
+  const served = { origin: location.origin + PREFIX, needsKey: needs_key };
   if (!IS_LOCAL) return { ...served, label: is_node ? "Base URL" : "The team" };
   if (is_node) return { ...served, label: "This Mac" };
   if (!own_node) return { ...served, label: "Base URL" };

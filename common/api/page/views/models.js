@@ -28,7 +28,7 @@ export const models = {
         h("h2", {}, "Add a model"),
         hint("It is downloaded to the machine that serves this page. Replicas bring it to others."),
         form(
-          ({ model }) => report(request("POST", `/page/pulls/${encodeURIComponent(model)}`), ""),
+          ({ model }) => report(request("POST", `page/pulls/${encodeURIComponent(model)}`), ""),
           field("Name on Hugging Face", {
             name: "model",
             placeholder: "mlx-community/Qwen3.5-9B-4bit",
@@ -36,7 +36,7 @@ export const models = {
             required: true,
           }),
           h("button", { disabled: pull?.is_running }, "Pull"),
-          pull?.is_running && button("Cancel", () => report(request("DELETE", "/page/pulls"), "")),
+          pull?.is_running && button("Cancel", () => report(request("DELETE", "page/pulls"), "")),
         ),
         pull?.model && pullState(pull, value?.models ?? []),
       ),

@@ -4,8 +4,10 @@ use axum::extract::Path;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
-/// Allows nothing from other origins, and no way to turn text into markup or code.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+/// Allows nothing from other origins, and no way to turn text into markup or code. The hash is of the script in
+/// `index.html`.
+const POLICY: &str = "default-src 'none'; script-src 'self' 'sha256-/V8aBuhkmF8yyVUui9mGKx0/ZuxL381tnQulTuDpDfE='; \
+    style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 macro_rules! embed {
@@ -65,4 +67,32 @@ pub(super) async fn file(Path(name): Path<String>) -> Response {
         (header::CACHE_CONTROL, "no-cache"),
     ];
     (headers, *text).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use base64::Engine;
+    use base64::engine::general_purpose::STANDARD;
+    use sha2::{Digest, Sha256};
+
+    use super::*;
+
+    #[test]
+    fn no_path_leaves_the_prefix_of_a_proxy() {
+        for (name, text) in FILES.iter().filter(|(name, _)| *name != "clients.md") {
+            for opening in ['"', '`', '('] {
+                for path in ["/page/", "/v1/", "/api/"] {
+                    assert!(!text.contains(&format!("{opening}{path}")), "{name}: {path}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn policy_allows_the_inline_script() {
+        let (_, rest) = FILES[0].1.split_once("<script>").unwrap();
+        let (script, _) = rest.split_once("</script>").unwrap();
+        let hash = STANDARD.encode(Sha256::digest(script.as_bytes()));
+        assert!(POLICY.contains(&format!("'sha256-{hash}'")), "{hash}");
+    }
 }
