@@ -22,6 +22,8 @@ pub struct ModelDigests {
 
 /// Prefix of the digests of models on other programs' servers.
 const ADOPTED_PREFIX: &str = "adopted:";
+/// End of the digest of a reranker that answers `yes` or `no`.
+const YES_NO_SUFFIX: &str = ":yes-no";
 
 impl ModelDigests {
     /// Digests of a model on another program's server. Its files are out of reach, so only its name identifies it:
@@ -40,6 +42,18 @@ impl ModelDigests {
             ModelTask::Chat => digest.to_owned(),
             task => format!("{task}:{digest}").chars().take(DIGEST_CHARS).collect(),
         }
+    }
+
+    /// As [`ModelDigests::of_weights`], for a reranker that answers `yes` or `no`.
+    pub fn of_yes_no_weights(digest: &str) -> String {
+        let marked = Self::of_weights(ModelTask::Rerank, digest);
+        let start: String = marked.chars().take(DIGEST_CHARS - YES_NO_SUFFIX.len()).collect();
+        start + YES_NO_SUFFIX
+    }
+
+    /// Whether it is such a reranker, which older nodes cannot open.
+    pub fn is_yes_no(&self) -> bool {
+        self.weights.ends_with(YES_NO_SUFFIX)
     }
 
     /// The model's task. Adopted servers do not tell theirs, so their models count as chat models.

@@ -55,14 +55,18 @@ pub struct EncoderSpec {
     pub has_segments: bool,
     /// Whether texts are put in lower case before the tokenizer sees them.
     pub lowercase: bool,
-    /// The model's default prompt, which precedes every text.
+    /// The model's default prompt, which precedes every text; with `asks_yes_no`, the default instruction.
     pub prefix: String,
+    /// Whether a pair goes into the prompt of Qwen3's reranker, whose logit is that of `yes` less that of `no`.
+    pub asks_yes_no: bool,
 }
 
 /// Makes endpoints of older releases refuse a chat with the cause.
 const TEMPLATE_START: &str =
     "{{ raise_exception('this is an embedding or rerank model, which cannot chat') }}{# ";
 const TEMPLATE_END: &str = " #}";
+/// Absent for other models, whose templates keep their digests.
+const YES_NO_FIELD: &str = " prompt=yes_no";
 
 impl EncoderSpec {
     /// Turns a reranker's logit into its score.
@@ -78,7 +82,7 @@ impl EncoderSpec {
     pub fn as_template(&self) -> String {
         format!(
             "{TEMPLATE_START}task={} width={} max_tokens={} normalized={} sigmoid={} segments={} lowercase={} \
-             prefix={}{TEMPLATE_END}",
+             prefix={}{}{TEMPLATE_END}",
             self.task,
             self.width,
             self.max_tokens,
@@ -87,6 +91,7 @@ impl EncoderSpec {
             self.has_segments,
             self.lowercase,
             hex::encode(&self.prefix),
+            if self.asks_yes_no { YES_NO_FIELD } else { "" },
         )
     }
 
@@ -111,6 +116,7 @@ impl EncoderSpec {
             has_segments: field("segments")?.parse().ok()?,
             lowercase: field("lowercase")?.parse().ok()?,
             prefix: String::from_utf8(prefix?).ok()?,
+            asks_yes_no: fields.contains(YES_NO_FIELD),
         })
     }
 }
@@ -137,6 +143,19 @@ mod tests {
         assert_eq!(EncoderSpec::of_template(template), Some(spec));
         assert_eq!(EncoderSpec::of_template("{{ messages }}"), None);
         assert_eq!(EncoderSpec::of_template(&template.replace("c3a9", "c3a")), None);
+    }
+
+    #[test]
+    fn template_of_a_yes_no_reranker_is_stable_and_round_trips() {
+        let spec = EncoderSpec {
+            task: ModelTask::Rerank,
+            prefix: "a".into(),
+            asks_yes_no: true,
+            ..EncoderSpec::default()
+        };
+        let template = spec.as_template();
+        assert!(template.ends_with(" segments=false lowercase=false prefix=61 prompt=yes_no #}"));
+        assert_eq!(EncoderSpec::of_template(&template), Some(spec));
     }
 
     #[test]

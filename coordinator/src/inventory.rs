@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pomona_common::protocol::encoding::ENCODINGS_SINCE;
+use pomona_common::protocol::encoding::{ENCODINGS_SINCE, YES_NO_SINCE};
 use pomona_common::{ModelName, NodeId};
 use pomona_decide::{ClusterState, Inventory, NodeInventory, NodeSignals, StoreInventory};
 
@@ -24,6 +24,7 @@ pub(crate) fn inventory(sessions: &Sessions) -> Inventory {
             let mut node = NodeInventory::of(&report, connected.report_age(), store, joules);
             node.lacks_encoders = connected.session.version() < ENCODINGS_SINCE;
             node.versions = connected.versions();
+            node.lacks_yes_no = connected.session.version() < YES_NO_SINCE;
             node.removed = connected.removed();
             node.copy_on_demand = sessions.copy_on_demand;
             let copy = connected.progress().into_iter().find(|progress| progress.is_copy);

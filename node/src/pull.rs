@@ -25,8 +25,8 @@ use pomona_common::protocol::engine::CANNOT_LOAD;
 use pomona_common::{ModelName, ModelRecord};
 use pomona_store::gguf::Gguf;
 use pomona_store::{
-    ENCODER_SIDECARS, ModelFolder, POOLING_FILE, PUBLISHED_POOLING_FILE, StoreError, TEMPLATE_SIDECARS,
-    import, mtp,
+    ENCODER_SIDECARS, ModelFolder, POOLING_FILE, PUBLISHED_POOLING_FILE, Provenance, StoreError,
+    TEMPLATE_SIDECARS, import, mtp, normalize_encoder,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -216,6 +216,7 @@ impl Puller {
         Staging::run(&self.models, name, |staging| {
             staging.retain(|_| false)?;
             import::import_gguf(file, &staging.path)?;
+            normalize_encoder(&staging.path, &Provenance::of_path(file, name.as_str()))?;
             self.settle(name, staging, None, progress)
         })
     }
@@ -249,6 +250,7 @@ impl Puller {
                 let to = staging.path.join(stored_name(file));
                 fs::copy(folder.join(file), &to).map_err(io_error(&to))?;
             }
+            normalize_encoder(&staging.path, &Provenance::of_path(folder, name.as_str()))?;
             self.settle(name, staging, None, progress)
         })
     }

@@ -60,6 +60,7 @@ mod page;
 mod placement;
 mod protocols;
 mod pulls;
+mod qwen3_reranker;
 mod report;
 mod resume;
 mod roles;

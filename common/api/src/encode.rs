@@ -5,6 +5,7 @@
 
 mod answer;
 mod inputs;
+mod instruction;
 mod parts;
 mod request;
 mod spread;
@@ -180,6 +181,7 @@ async fn forward<B: Backend>(
     (request, body_bytes, lease): (EncodeRequest, usize, Lease),
     labels: &mut Labels,
 ) -> Result<Outcome, Refusal> {
+    instruction::checked(&request.completion, None)?;
     let endpoint = Endpoint {
         protocol: Protocol::Embeddings,
         class: call.class,

@@ -20,8 +20,19 @@ pub(crate) fn task_mismatch(model: &ModelRecord, wanted: ModelTask) -> Failure {
     };
     let (kind, _, route) = describe(model.task());
     let (wanted_kind, work, _) = describe(wanted);
+    let remedy = match (model.task(), wanted) {
+        (ModelTask::Chat, ModelTask::Embedding) => {
+            ". If it is Qwen3-Embedding, which versions before 0.4.0 could store as a chat model, run `pomona pull` \
+             for it again"
+        }
+        (ModelTask::Chat, ModelTask::Rerank) => {
+            ". If it is Qwen3-Reranker, which versions before 0.4.0 stored as a chat model, run `pomona pull` for it \
+             again, from a folder or repository with that name"
+        }
+        _ => "",
+    };
     let message = format!(
-        "`{}` does not support {work}: it is {kind}, for {route}; choose {wanted_kind}",
+        "`{}` does not support {work}: it is {kind}, for {route}; choose {wanted_kind}{remedy}",
         model.name
     );
     Failure::invalid("model", InvalidCode::Unsupported, message)

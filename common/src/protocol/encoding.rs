@@ -8,6 +8,8 @@ use crate::protocol::failure::{Failure, InvalidCode};
 
 /// Version of the protocol that brought encodings.
 pub const ENCODINGS_SINCE: u16 = 21;
+/// Version of the protocol from which nodes run rerankers that answer `yes` or `no`.
+pub const YES_NO_SINCE: u16 = 23;
 
 /// Division of a generation's prompt into independent inputs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,7 +21,8 @@ pub struct Encoding {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EncoderInput {
     pub tokens: u32,
-    /// Tokens with type id 0; the rest has type id 1. Equal to `tokens` unless the input is a pair.
+    /// Tokens with type id 0; the rest has type id 1. Equal to `tokens` unless the input is a pair. For a reranker
+    /// that answers `yes` or `no`, the tokens before its prompt's suffix.
     pub first_segment: u32,
 }
 

@@ -2,6 +2,7 @@
 
 #[cfg(test)]
 mod tests;
+pub(crate) mod yes_no;
 
 use pomona_common::EncoderSpec;
 use tokenizers::{Encoding, PostProcessor, Tokenizer, TruncationParams, truncate_encodings};
@@ -10,7 +11,8 @@ use tokenizers::{Encoding, PostProcessor, Tokenizer, TruncationParams, truncate_
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InputTokens {
     pub ids: Vec<u32>,
-    /// Number of leading tokens with type 0: all, except in a pair of a model with token types.
+    /// Number of leading tokens with type 0: all, except in a pair of a model with token types. In the prompt of
+    /// Qwen3's reranker, those before its suffix.
     pub first_segment: u32,
 }
 

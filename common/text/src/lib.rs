@@ -229,7 +229,25 @@ impl ModelText {
         document: &str,
         truncate: bool,
     ) -> Result<InputTokens, InputError> {
+        self.encode_instructed_pair(None, query, document, truncate)
+    }
+
+    /// As [`ModelText::encode_pair`]. The instruction replaces the default one of a model that answers `yes` or `no`.
+    ///
+    /// # Errors
+    /// As [`ModelText::encode_input`].
+    pub fn encode_instructed_pair(
+        &self,
+        instruction: Option<&str>,
+        query: &str,
+        document: &str,
+        truncate: bool,
+    ) -> Result<InputTokens, InputError> {
         let spec = self.encoder().ok_or(InputError::NoEncoder)?;
+        if spec.asks_yes_no {
+            let instruction = instruction.unwrap_or(spec.prefix.as_str());
+            return encoder::yes_no::encode(self, instruction, (query, document), spec.max_tokens, truncate);
+        }
         encoder::encode(&self.tokenizer, spec, (query, Some(document)), truncate)
     }
 

@@ -37,6 +37,8 @@ pub struct Decoder {
     pub(crate) norm: Array,
     /// `None` when the embedding serves as head.
     pub(crate) head: Option<Linear>,
+    /// Of a reranker: its product with a last hidden state is the logit of `yes` less that of `no`.
+    pub(crate) yes_no_direction: Option<Vec<f32>>,
     /// Rope of most layers, and that of sliding-window layers where they have their own.
     pub(crate) ropes: Vec<Rope>,
     pub(crate) per_layer_embeddings: Option<PerLayerEmbeddings>,

@@ -60,8 +60,8 @@
 //! by halves.
 //!
 //! BERT and XLM-RoBERTa have an encoder of their own, without a KV cache; Qwen3-Embedding is the decoder without its
-//! head. `tests/make_encoders.py` makes tiny ones with the results of transformers. `worker/encodings.rs` describes
-//! their steps.
+//! head, and Qwen3-Reranker has two rows of it. `tests/make_encoders.py` and `tests/make_rerankers.py` make tiny ones
+//! with the results of transformers and mlx-lm. `worker/encodings.rs` describes their steps.
 //!
 //! Sampling depends on seed, position and token (the Gumbel-max trick). It runs on the host for CPUs, penalties,
 //! log-probabilities and grammars. Grammars mask the logits first; where an answer continues elsewhere, their state is

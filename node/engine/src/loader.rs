@@ -4,6 +4,7 @@ mod encoder;
 mod experts;
 mod mixers;
 mod mtp;
+mod yes_no;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -21,6 +22,7 @@ use crate::blocks::{Embedding, Linear, Rope};
 use crate::decoder::{Decoder, Layer, Mixer, Mlp, PerLayerEmbeddings, PerLayerInput};
 use crate::delta::SharedKernel;
 pub(crate) use encoder::EncoderLoading;
+use yes_no::YesNo;
 
 /// Why a folder does not become a model.
 #[derive(Debug, thiserror::Error)]
@@ -157,6 +159,7 @@ struct Source {
     tensors: HashMap<String, Array>,
     config: DecoderConfig,
     is_tied: bool,
+    yes_no: Option<YesNo>,
     backend: Backend,
     /// Whether weights of norms are stored less one.
     norms_lack_one: bool,
@@ -184,13 +187,18 @@ impl Source {
         let is_made_by_others = |(name, tensor): (&String, &Array)| {
             name.ends_with(".linear_attn.conv1d.weight") && tensor.dim(-1) != 1
         };
+        let yes_no = folder.encoder.as_ref().and_then(|encoder| encoder.yes_no);
         Ok(Self {
             norms_lack_one: (folder.config.is_gemma && folder.config.gemma4.is_none())
                 || tensors.iter().any(is_made_by_others),
             tensors,
             config: folder.config.clone(),
-            // A model that embeds needs no head.
+            // A model that embeds needs no head, and one that reranks only two of its rows.
             is_tied: folder.is_tied() || folder.encoder.is_some(),
+            yes_no: yes_no.map(|tokens| YesNo {
+                tokens,
+                is_tied: folder.is_tied(),
+            }),
             backend: backend.of_model(folder),
             delta_kernel: SharedKernel::new(),
             reads: true,
@@ -238,6 +246,7 @@ impl Source {
             per_layer_embeddings: self.per_layer_embeddings()?,
             ropes: Rope::of_model(&config, factors.as_deref(), &self.backend),
             norm: self.norm("model.norm.weight", config.hidden_size)?,
+            yes_no_direction: self.yes_no_direction(&embedding)?,
             backend: self.backend.clone(),
             embedding,
             layers,

@@ -11,7 +11,7 @@ const MIN_LENGTH: f32 = 1e-12;
 pub(crate) fn pool(states: &[f32], width: usize, config: &EncoderConfig) -> Vec<f32> {
     let pooled = match config.pooling {
         Pooling::Cls => &states[..width],
-        Pooling::Last => &states[states.len() - width..],
+        Pooling::Last | Pooling::YesNo => &states[states.len() - width..],
         Pooling::Mean => states,
     };
     let mut vector = vec![0.0; width];

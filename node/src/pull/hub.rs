@@ -37,6 +37,7 @@ pub struct Hub {
 
 /// The files that make one model, all of one commit.
 pub struct Snapshot {
+    pub(super) repository: ModelName,
     pub(super) downloads: Downloads,
     pub(super) files: Vec<HubFile>,
     /// Optional, and perhaps of another repository.
@@ -149,6 +150,7 @@ impl Hub {
         Ok(Snapshot {
             files: files.collect::<Result<_, _>>()?,
             mtp_head: has_safetensors.then(|| self.mtp_head(&listing)).flatten(),
+            repository: listing.repository,
             downloads: listing.downloads,
         })
     }

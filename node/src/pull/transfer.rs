@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use pomona_common::{ModelName, ModelRecord};
-use pomona_store::{ModelFolder, digest, import, mtp, preflight};
+use pomona_store::{ModelFolder, Provenance, digest, import, mtp, normalize_encoder, preflight};
 
 use super::checksum::Checksum;
 use super::download::length;
@@ -107,6 +107,8 @@ impl Transfer<'_> {
             staging.retain(|name| !is_listed(name))?;
         }
         self.add_mtp_head(has_same_weights)?;
+        let provenance = Provenance::of_repository(snapshot.repository.as_str(), name.as_str());
+        normalize_encoder(&staging.path, &provenance)?;
         let cancel = Some(&snapshot.downloads.cancel);
         let record = self.puller.settle(name, staging, cancel, self.progress)?;
         if let Some(origin) = origin {

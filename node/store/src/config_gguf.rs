@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use crate::gguf::{Gguf, MetaValue};
 use crate::quants::GROUP;
-use crate::{SUPPORTED_MODELS_HINT, StoreError};
+use crate::{SUPPORTED_MODELS_HINT, StoreError, with_working_encoders};
 
 /// Keys that are read below, or that say nothing of the arithmetic.
 const KNOWN_KEYS: [&str; 25] = [
@@ -166,9 +166,9 @@ impl Metadata<'_> {
             ));
         }
         if self.optional("attention.causal") == Some(0.0) {
-            return Err(
-                "it is an embedding model (non-causal attention), and cannot generate text".to_owned(),
-            );
+            return Err(with_working_encoders(
+                "it is an embedding model (non-causal attention), which is not read from GGUF",
+            ));
         }
         Ok(())
     }

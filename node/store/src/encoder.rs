@@ -1,16 +1,17 @@
-//! `config.json` of embedding and rerank models: BERT, XLM-RoBERTa and Qwen3-Embedding.
+//! `config.json` of embedding and rerank models: BERT, XLM-RoBERTa, and Qwen3's embedder and reranker.
 
 pub(crate) mod modules;
+pub(crate) mod qwen3;
 pub(crate) mod tensors;
 #[cfg(test)]
 mod tests;
 
 use pomona_common::{EncoderSpec, ModelTask, limits};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::SUPPORTED_MODELS_HINT;
 use crate::config::DecoderConfig;
+use crate::{SUPPORTED_MODELS_HINT, with_working_encoders};
 
 /// Key of the settings that an import folds into `config.json`, where digests and copies cover them.
 const SECTION: &str = "pomona_encoder";
@@ -23,16 +24,21 @@ pub struct EncoderConfig {
     /// `None` for Qwen3, which is a decoder with pooling.
     pub bert: Option<BertConfig>,
     pub pooling: Pooling,
+    /// The tokens `yes` and `no`, with [`Pooling::YesNo`].
+    pub yes_no: Option<[u32; 2]>,
     pub spec: EncoderSpec,
 }
 
 /// The token whose state becomes the vector, or the mean of all.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Pooling {
     Cls,
     Mean,
     Last,
+    /// The last token, for its logits of `yes` and `no`. Older releases refuse the model, and quote this name.
+    #[serde(rename = "yes and no, which needs Pomona 0.4.0")]
+    YesNo,
 }
 
 /// Parameters of BERT and XLM-RoBERTa beyond the shape of their layers.
@@ -53,6 +59,7 @@ pub struct BertConfig {
 #[serde(default)]
 struct Section {
     pooling: Option<Pooling>,
+    yes_no: Option<[u32; 2]>,
     normalize: bool,
     max_tokens: Option<u32>,
     lowercase: bool,
@@ -76,8 +83,12 @@ struct RawBert {
 /// Parses the `config.json` of any model. For BERT, the [`DecoderConfig`] gives only sizes and quantisation.
 pub(crate) fn parse(bytes: &[u8]) -> Result<(DecoderConfig, Option<EncoderConfig>), String> {
     let json: Value = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
-    let (mut config, bert) = match is_bert(&json) {
-        true => bert_of(&json).map(|(config, bert)| (config, Some(bert)))?,
+    parse_json(&json, bytes).map_err(|problem| refusal(&json, problem))
+}
+
+fn parse_json(json: &Value, bytes: &[u8]) -> Result<(DecoderConfig, Option<EncoderConfig>), String> {
+    let (mut config, bert) = match is_bert(json) {
+        true => bert_of(json).map(|(config, bert)| (config, Some(bert)))?,
         false => (DecoderConfig::parse(bytes)?, None),
     };
     let section = match json.get(SECTION) {
@@ -91,13 +102,21 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<(DecoderConfig, Option<EncoderConfig
             "embedding models of model_type `{model_type}` are not supported: {SUPPORTED_MODELS_HINT}"
         ));
     }
-    let is_reranker = is_reranker(&json)?;
-    let pooling = is_reranker.then_some(Pooling::Cls).or(section.pooling).ok_or(
+    let has_classifier = is_reranker(json)?;
+    let pooling = has_classifier.then_some(Pooling::Cls).or(section.pooling).ok_or(
         "no pooling is known for it: pull the model in the layout of sentence-transformers, with modules.json",
     )?;
     config.context = config.context.min(section.max_tokens.unwrap_or(u32::MAX));
-    // Encoders need no language model head, and their files often have none.
-    config.tie_word_embeddings = Some(true);
+    let asks_yes_no = pooling == Pooling::YesNo;
+    let is_reranker = has_classifier || asks_yes_no;
+    let yes_no = section.yes_no.filter(|_| asks_yes_no);
+    let has_answers = yes_no.is_some_and(|[yes, no]| yes.max(no) < config.vocab_size);
+    if !asks_yes_no {
+        // Other encoders need no language model head, and their files often have none.
+        config.tie_word_embeddings = Some(true);
+    } else if bert.is_some() || !has_answers {
+        return Err("the model's head lacks the tokens `yes` and `no`".into());
+    }
     let spec = EncoderSpec {
         task: match is_reranker {
             true => ModelTask::Rerank,
@@ -106,13 +125,40 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<(DecoderConfig, Option<EncoderConfig
         width: if is_reranker { 1 } else { config.hidden_size },
         max_tokens: config.context,
         is_normalized: section.normalize && !is_reranker,
-        has_sigmoid: is_reranker && has_sigmoid(&json, section.activation.as_deref())?,
+        has_sigmoid: asks_yes_no || (has_classifier && has_sigmoid(json, section.activation.as_deref())?),
         has_segments: bert.is_some_and(|bert| bert.type_vocab_size > 1),
         lowercase: section.lowercase,
         prefix: section.prefix,
+        asks_yes_no,
     };
     check_limits(&spec)?;
-    Ok((config, Some(EncoderConfig { bert, pooling, spec })))
+    let encoder = EncoderConfig {
+        bert,
+        pooling,
+        yes_no,
+        spec,
+    };
+    Ok((config, Some(encoder)))
+}
+
+/// Names working models in the refusal of a configuration, if that is not a chat model's.
+pub(crate) fn refusal(json: &Value, problem: String) -> String {
+    let architecture = json["architectures"][0].as_str().unwrap_or_default();
+    let is_headless = architecture.ends_with("Model") && !architecture.ends_with("LMHeadModel");
+    let heads = ["ForMaskedLM", "ForSequenceClassification"];
+    let is_encoder = json.get(SECTION).is_some()
+        || json["model_type"].as_str().is_some_and(is_encoder_family)
+        || is_headless
+        || heads.iter().any(|head| architecture.ends_with(head));
+    match is_encoder {
+        true => with_working_encoders(&problem),
+        false => problem,
+    }
+}
+
+/// Whether a `model_type`, or the architecture of a GGUF file, is one of embedding models and rerankers.
+pub(crate) fn is_encoder_family(family: &str) -> bool {
+    family.contains("bert") || family.contains("embed") || matches!(family, "mpnet" | "new" | "gte")
 }
 
 /// Judges a BERT by `config.json` alone, before its other files are there; `None` for other families.

@@ -166,10 +166,15 @@ impl ModelFolder {
         let mut paths = vec![config_path.as_path()];
         paths.extend(self.files.iter().map(|file| file.path.as_path()));
         let bundle = self.text()?;
+        let digest = digest::of_files(&paths, progress)?;
+        let weights = match &self.encoder {
+            Some(encoder) if encoder.spec.asks_yes_no => ModelDigests::of_yes_no_weights(&digest),
+            _ => ModelDigests::of_weights(self.task(), &digest),
+        };
         Ok(ModelRecord {
             name,
             digests: ModelDigests {
-                weights: ModelDigests::of_weights(self.task(), &digest::of_files(&paths, progress)?),
+                weights,
                 tokenizer: digest::of_bytes(&bundle.tokenizer_json),
                 template: digest::of_bytes(bundle.chat_template.as_bytes()),
             },

@@ -11,7 +11,10 @@ use serde_json::{Value, json};
 
 use crate::gguf::{Gguf, GgufTensor, GgufType};
 use crate::quants::{self, GROUP};
-use crate::{SUPPORTED_MODELS_HINT, StoreError, config_gguf, generation_config, tokenizer_gguf};
+use crate::{
+    SUPPORTED_MODELS_HINT, StoreError, config_gguf, encoder, generation_config, tokenizer_gguf,
+    with_working_encoders,
+};
 
 /// GGUF's names of the architectures that the engine runs.
 const ARCHITECTURES: [&str; 5] = ["llama", "qwen2", "qwen3", "qwen3moe", "gemma3"];
@@ -65,6 +68,13 @@ pub(crate) fn keep_text(gguf: &mut Gguf) {
 /// Returns the file's architecture, if the engine runs it.
 pub(crate) fn architecture(gguf: &Gguf) -> Result<&str, StoreError> {
     let architecture = gguf.text("general.architecture").unwrap_or("unknown");
+    // Pooling type 0 is none.
+    let pooling = gguf.number(&format!("{architecture}.pooling_type"));
+    if encoder::is_encoder_family(architecture) || pooling.is_some_and(|pooling| pooling > 0.0) {
+        let problem =
+            format!("it is an embedding model or reranker (`{architecture}`), which is not read from GGUF");
+        return Err(StoreError::invalid(&gguf.path, with_working_encoders(&problem)));
+    }
     if !ARCHITECTURES.contains(&architecture) {
         let problem = format!("the architecture `{architecture}` is not supported: {SUPPORTED_MODELS_HINT}");
         return Err(StoreError::invalid(&gguf.path, problem));

@@ -20,6 +20,7 @@ pub mod mtp;
 pub mod names;
 mod normalize;
 pub mod preflight;
+mod provenance;
 pub mod quantization;
 mod quants;
 pub mod text;
@@ -32,9 +33,20 @@ pub use encoder::{BertConfig, EncoderConfig, Pooling};
 pub use error::StoreError;
 pub use folder::{ModelFolder, TensorFile};
 pub use generation_config::sampling_defaults;
-pub use normalize::{ENCODER_SIDECARS, POOLING_FILE, PUBLISHED_POOLING_FILE, TEMPLATE_SIDECARS, normalize};
+pub use normalize::{
+    ENCODER_SIDECARS, POOLING_FILE, PUBLISHED_POOLING_FILE, TEMPLATE_SIDECARS, normalize, normalize_encoder,
+};
+pub use provenance::Provenance;
 pub use quantization::{Packing, Quantization};
 pub use text::text_bundle;
 
 /// What to do about a model that the engine cannot follow.
 const SUPPORTED_MODELS_HINT: &str = "docs/models.md lists the supported models";
+
+/// Adds the way out to the refusal of an embedding model or reranker.
+fn with_working_encoders(problem: &str) -> String {
+    format!(
+        "{problem}; sentence-transformers/all-MiniLM-L6-v2 works for embeddings, and \
+         cross-encoder/ms-marco-MiniLM-L6-v2 for reranking"
+    )
+}

@@ -4,9 +4,12 @@
 use std::fs;
 use std::path::Path;
 
+use serde_json::Value;
+
 use crate::encoder::modules::{self, Sidecars};
+use crate::encoder::qwen3::{self, Candidate, Recognized};
 use crate::folder::{self, JSON_LIMIT, ModelFolder, shards};
-use crate::{StoreError, text};
+use crate::{Provenance, StoreError, text, with_working_encoders};
 
 /// Files of multimodal processors that may hold the only chat template, the preferred one first.
 pub const TEMPLATE_SIDECARS: [&str; 2] = ["chat_template.json", "processor_config.json"];
@@ -26,18 +29,18 @@ impl ModelFolder {
     /// # Errors
     /// As [`ModelFolder::open`], or it has modules that are not supported.
     pub fn open_published(path: &Path) -> Result<Self, StoreError> {
-        match folded_config(path)? {
-            Some(json) => Self::with_config(path, json.as_bytes()),
+        match encoder_files(path, &Provenance::default())? {
+            Some(files) => Self::with_config(path, files.config.to_string().as_bytes()),
             None => Self::open(path),
         }
     }
 }
 
-/// Returns an encoder's `config.json` with the settings of its sidecars; `None` if the file stays as it is.
-fn folded_config(path: &Path) -> Result<Option<String>, StoreError> {
+/// Returns an encoder's `config.json` with its settings; `None` if the files stay as they are.
+fn encoder_files(path: &Path, provenance: &Provenance) -> Result<Option<Recognized>, StoreError> {
     let config = folder::read_limited(&path.join("config.json"), JSON_LIMIT)?;
     // Opening the folder reports a damaged file.
-    let Ok(config) = serde_json::from_slice(&config) else {
+    let Ok(config) = serde_json::from_slice::<Value>(&config) else {
         return Ok(None);
     };
     let read = |name: &str| text::optional_json(&path.join(name));
@@ -51,8 +54,44 @@ fn folded_config(path: &Path) -> Result<Option<String>, StoreError> {
         model: read(MODEL_FILE)?,
         tokenizer: read("tokenizer_config.json")?,
     };
-    let folded = modules::fold(config, &sidecars).map_err(|problem| StoreError::invalid(path, problem))?;
-    Ok(folded.map(|config| format!("{config:#}\n")))
+    let refused = |problem: String| StoreError::invalid(path, with_working_encoders(&problem));
+    if let Some(config) = modules::fold(config.clone(), &sidecars).map_err(refused)? {
+        return Ok(Some(Recognized {
+            config,
+            tokenizer: None,
+        }));
+    }
+    if !qwen3::is_candidate(&config) {
+        return Ok(None);
+    }
+    // Vetting reports a missing or damaged tokenizer.
+    let tokenizer = text::tokenizer_json(path).unwrap_or_default();
+    let Ok(tokenizer) = serde_json::from_slice::<Value>(&tokenizer) else {
+        return Ok(None);
+    };
+    let template = text::template_of(path, &sidecars.tokenizer)?;
+    let candidate = Candidate {
+        config: &config,
+        files: &sidecars,
+        tokenizer: &tokenizer,
+        template: &template,
+        provenance,
+    };
+    candidate.recognize().map_err(refused)
+}
+
+/// Writes an encoder's settings into `config.json`. [`normalize()`] does that too, but knows none of the model's names.
+///
+/// # Errors
+/// It is an encoder that is not supported, or the folder cannot be read or written.
+pub fn normalize_encoder(path: &Path, provenance: &Provenance) -> Result<(), StoreError> {
+    let Some(Recognized { config, tokenizer }) = encoder_files(path, provenance)? else {
+        return Ok(());
+    };
+    if let Some(tokenizer) = tokenizer {
+        replace(&path.join("tokenizer.json"), &tokenizer.to_string())?;
+    }
+    replace(&path.join("config.json"), &format!("{config:#}\n"))
 }
 
 /// Files are replaced, never written through: they may be links.
@@ -73,9 +112,7 @@ pub fn normalize(path: &Path) -> Result<(), StoreError> {
         let index = path.join(shards::INDEX);
         fs::remove_file(&index).map_err(StoreError::io(&index))?;
     }
-    if let Some(config) = folded_config(path)? {
-        replace(&path.join("config.json"), &config)?;
-    }
+    normalize_encoder(path, &Provenance::default())?;
     let tokenizer_config = text::optional_json(&path.join("tokenizer_config.json"))?;
     if !text::template_of(path, &tokenizer_config)?.trim().is_empty() {
         return Ok(());

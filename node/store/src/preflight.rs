@@ -20,6 +20,15 @@ pub struct Preflight {
 /// # Errors
 /// Why it cannot run.
 pub fn of_config(json: &[u8]) -> Result<Preflight, String> {
+    judge(json).map_err(
+        |problem| match serde_json::from_slice::<serde_json::Value>(json) {
+            Ok(config) => encoder::refusal(&config, problem),
+            Err(_) => problem,
+        },
+    )
+}
+
+fn judge(json: &[u8]) -> Result<Preflight, String> {
     if let Some(shape) = encoder::bert_shape(json) {
         return Ok(Preflight {
             config: Some(shape?),

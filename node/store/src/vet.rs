@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::encoder::tensors::is_of_bert;
 use crate::folder::ModelFolder;
-use crate::{SUPPORTED_MODELS_HINT, StoreError, mtp, text};
+use crate::{SUPPORTED_MODELS_HINT, StoreError, mtp, text, with_working_encoders};
 
 /// Tensor that is computed from the configuration; old files have it.
 const COMPUTED_TENSOR: &str = "rotary_emb.inv_freq";
@@ -30,6 +30,13 @@ impl ModelFolder {
                          the model's folder as {}",
                         mtp::FILE
                     ),
+                    // Heads of classifiers, and the projections of converted embedding models.
+                    _ if self.encoder.is_some()
+                        || name.starts_with("score.")
+                        || name.starts_with("dense.") =>
+                    {
+                        with_working_encoders(&format!("unexpected tensor `{name}` for this architecture"))
+                    }
                     _ => format!("unexpected tensor `{name}` for this architecture: {SUPPORTED_MODELS_HINT}"),
                 };
                 return Err(StoreError::invalid(&file.path, problem));

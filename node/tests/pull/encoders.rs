@@ -1,14 +1,15 @@
-//! Embedding models in the layout of sentence-transformers.
+//! Embedding models and rerankers, in the layout of sentence-transformers and after conversion.
 
 use std::fs;
+use std::path::Path;
 
 use pomona_common::{EncoderSpec, ModelRecord, ModelTask};
-use pomona_node::pull::Puller;
+use pomona_node::pull::{HubSource, Puller};
 use pomona_node::store::write_record;
 use pomona_store::ModelFolder;
 use serde_json::{Value, json};
 
-use super::mock::Files;
+use super::mock::{Files, response};
 use super::{MODEL, Site, WEIGHTS, files, weights};
 
 fn add(files: &mut Files, name: &str, content: &Value) {
@@ -98,4 +99,96 @@ fn sidecars_do_not_change_a_model_that_is_stored_already() {
     let mut with_sidecars = files();
     add_modules(&mut with_sidecars, "Normalize", "lasttoken");
     assert_eq!(digests(&with_sidecars), digests(&files()));
+}
+
+/// A Qwen3 whose files are those of a chat model, unless its tokenizer appends `<|endoftext|>`.
+fn qwen3(appends_end: bool) -> Files {
+    let mut files = files();
+    let tiny = Path::new(env!("CARGO_MANIFEST_DIR")).join("engine/tests/encoders/qwen3_reranker_q4");
+    let read = |name: &str| serde_json::from_slice::<Value>(&fs::read(tiny.join(name)).unwrap()).unwrap();
+    let mut config = read("config.json");
+    config.as_object_mut().unwrap().remove("pomona_encoder");
+    let mut tokenizer = read("tokenizer.json");
+    if appends_end {
+        let single = json!([{ "Sequence": { "id": "A" } }, { "SpecialToken": { "id": "<|endoftext|>" } }]);
+        tokenizer["post_processor"] = json!({ "type": "TemplateProcessing", "single": single });
+    }
+    add(&mut files, "config.json", &config);
+    add(&mut files, "tokenizer.json", &tokenizer);
+    files.insert(WEIGHTS.to_owned(), fs::read(tiny.join(WEIGHTS)).unwrap());
+    files
+}
+
+#[test]
+fn converted_qwen3_gets_its_task_at_a_pull_and_keeps_it_once_stored() {
+    let mut with_card = qwen3(false);
+    let card = "---\nbase_model: Qwen/Qwen3-Reranker-0.6B\n---\n";
+    with_card.insert("README.md".to_owned(), card.as_bytes().to_vec());
+    for (files, task) in [
+        (qwen3(false), ModelTask::Chat),
+        (qwen3(true), ModelTask::Embedding),
+        (with_card, ModelTask::Rerank),
+    ] {
+        let record = imported(&files);
+        assert!(record.is_plausible());
+        assert_eq!(record.task(), task);
+        assert_eq!(record.digests.is_yes_no(), task == ModelTask::Rerank);
+        let stored_earlier = write_record(folder_of(&files).path(), MODEL.parse().unwrap(), &mut |_| {});
+        assert_eq!(stored_earlier.unwrap().task(), ModelTask::Chat);
+    }
+}
+
+#[test]
+fn qwen3_of_the_hub_is_recognised_by_its_tokenizer_or_its_repository() {
+    assert_eq!(
+        Site::new(qwen3(true)).pull("").unwrap().task(),
+        ModelTask::Embedding
+    );
+    let site = Site::new(qwen3(false));
+    let repository = "mlx-community/Qwen3-Reranker-0.6B-4bit";
+    let endpoint = site.hub.endpoint.clone();
+    site.hub.intercept(move |request| {
+        let location = format!(
+            "location: {endpoint}{}\r\n",
+            request.path.replace(repository, MODEL)
+        );
+        let is_renamed = request.path.contains(repository);
+        is_renamed.then(|| response("307 Temporary Redirect", &location, b""))
+    });
+    let source = HubSource::parse(repository, &site.client.endpoint).unwrap();
+    let pull = || {
+        let snapshot = site.client.snapshot(&source).unwrap();
+        site.puller()
+            .pull(&snapshot, &MODEL.parse().unwrap(), &mut |_| {})
+            .unwrap()
+    };
+    let record = pull();
+    assert_eq!(record.task(), ModelTask::Rerank);
+    assert_eq!(pull().digests, record.digests);
+}
+
+#[test]
+fn refusals_of_embedding_models_name_one_that_works() {
+    let of_family = |model_type: &str, architecture: &str| {
+        let mut files = files();
+        add(
+            &mut files,
+            "config.json",
+            &json!({ "model_type": model_type, "architectures": [architecture] }),
+        );
+        files
+    };
+    let gguf = Files::from([("model.gguf".to_owned(), weights::gguf("nomic-bert", 128, 0))]);
+    for (files, cause, is_encoder) in [
+        (of_family("nomic_bert", "NomicBertModel"), "`nomic_bert`", true),
+        (of_family("mpnet", "MPNetForMaskedLM"), "`mpnet`", true),
+        (of_family("t5", "T5EncoderModel"), "`t5`", true),
+        (bert("Dense", "mean"), "`Dense`", true),
+        (gguf, "`nomic-bert`", true),
+        (of_family("gpt2", "GPT2LMHeadModel"), "`gpt2`", false),
+    ] {
+        let refusal = Site::new(files).refusal("");
+        assert!(refusal.contains(cause), "{refusal}");
+        assert_eq!(refusal.contains("all-MiniLM-L6-v2"), is_encoder, "{refusal}");
+    }
 }

@@ -17,6 +17,7 @@ pub(super) fn tokenize(
 ) -> Result<Vec<InputTokens>, Failure> {
     let query = request.query().map(|query| bounded("query", query, truncate));
     let query = query.transpose()?;
+    let instruction = super::instruction::checked(&request.completion, text.encoder())?;
     let field = if query.is_some() { "documents" } else { "input" };
     let tokenize_one = |(index, input): (usize, &Value)| {
         let name = format!("{field}[{index}]");
@@ -25,7 +26,7 @@ pub(super) fn tokenize(
             Value::String(input) => {
                 let input = bounded(&name, input, truncate)?;
                 match query {
-                    Some(query) => text.encode_pair(query, input, truncate),
+                    Some(query) => text.encode_instructed_pair(instruction, query, input, truncate),
                     None => text.encode_input(input, truncate),
                 }
             }

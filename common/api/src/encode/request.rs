@@ -191,6 +191,7 @@ pub(super) fn parse_rerank(body: &[u8]) -> Result<(EncodeRequest, Writer), Failu
     };
     let mut completion = CompletionRequest::new(model, vec![Prompt::Input(documents.into())]);
     completion.said.insert("query".to_owned(), query.into());
+    super::instruction::take(&mut fields, &mut completion)?;
     completion.service_tier = text(&fields, "service_tier")?;
     let options = Ok(Options::parse(&fields)?);
     Ok((EncodeRequest { completion, options }, writer))

@@ -363,6 +363,23 @@ async fn bad_inputs_and_mismatched_models_are_refused_with_their_cause() {
 }
 
 #[tokio::test]
+async fn chat_model_names_the_new_pull_and_only_qwen3_takes_an_instruction() {
+    let backend = Encoders::new();
+    for (route, model, instruction, expected) in [
+        ("/v1/embeddings", "chat", "", "run `pomona pull`"),
+        ("/v1/rerank", "chat", "", "run `pomona pull`"),
+        ("/v1/rerank", "rerank", "Find code", "only by Qwen3's reranker"),
+        ("/v1/rerank", "adopted", "Find code", "only by Qwen3's reranker"),
+    ] {
+        let body = json!({
+            "model": model, "input": "a", "query": "a", "documents": ["a"], "instruction": instruction,
+        });
+        let (status, _, answer) = backend.post(route, &body).await;
+        assert!(status == 400 && answer.to_string().contains(expected), "{answer}");
+    }
+}
+
+#[tokio::test]
 async fn adopted_servers_get_whole_lists_and_judge_their_own_fields() {
     let backend = Encoders::new();
     let sent = || -> Value {

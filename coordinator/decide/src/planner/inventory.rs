@@ -40,6 +40,8 @@ pub struct NodeInventory {
     pub lacks_engine: bool,
     /// Whether its version is too old for encoder models.
     pub lacks_encoders: bool,
+    /// Whether it is too old for rerankers that answer `yes` or `no`.
+    pub lacks_yes_no: bool,
     /// Whether it gives weights to other nodes.
     pub serves: bool,
     /// Free bytes of the disk with its store.
@@ -81,7 +83,7 @@ pub struct StoreInventory {
 impl NodeInventory {
     /// Whether its version would refuse the model's files.
     pub fn is_too_old_for(&self, model: &ModelRecord) -> bool {
-        self.lacks_encoders && !model.task().is_chat()
+        (self.lacks_encoders && !model.task().is_chat()) || (self.lacks_yes_no && model.digests.is_yes_no())
     }
 
     /// What the last report says, with what is in the node's store.
@@ -127,6 +129,7 @@ impl NodeInventory {
             has_dedicated_gpu: runs_on("cuda"),
             lacks_engine: report.kv_budget_bytes == 0,
             lacks_encoders: false,
+            lacks_yes_no: false,
             lent: runs_on(ADOPTED_BACKEND),
             dequantizes: report.dequantizes,
             loaded: names(|_| true),

@@ -107,7 +107,9 @@ impl fmt::Display for Rejected {
                 f.write_str("the model is private and this machine is rented: `pomona cloud private`")
             }
             Rejected::NoEngine => f.write_str("it runs no engine"),
-            Rejected::NoEncoders => f.write_str("its version cannot run encoder models: update it"),
+            Rejected::NoEncoders => {
+                f.write_str("its version cannot run encoder models of this kind: update it")
+            }
             Rejected::Lent => f.write_str("an adopted server has its GPU: run `pomona engine show` there"),
             Rejected::NotStored => f.write_str(
                 "not in its store, and no other node can supply it: run `pomona model pull` there",

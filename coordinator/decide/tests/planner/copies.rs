@@ -177,6 +177,22 @@ fn an_encoder_is_not_copied_to_an_older_node() {
 }
 
 #[test]
+fn a_yes_no_reranker_is_not_copied_to_a_node_that_knows_only_other_encoders() {
+    let mut world = World::new(&[]);
+    let mut model = record(0, 0);
+    model.digests.weights = ModelDigests::of_yes_no_weights(&"a".repeat(64));
+    (model.weight_bytes, model.kv_bytes_per_token) = (100 << 20, 0);
+    apply(&mut world.state, &Command::AddModel(model));
+    world.join(0, (Laptop, 32, 500, &[0]));
+    world.join(1, (Rack, 32, 500, &[]));
+    world.join(2, (Rack, 32, 500, &[]));
+    world.node(1).lacks_yes_no = true;
+    world.used(0, 0);
+    world.settle_with_copies();
+    assert_eq!(world.holders(0), [0, 2]);
+}
+
+#[test]
 fn the_setting_a_policy_privacy_or_a_cordon_prevents_a_copy() {
     let is_copied = |change: &dyn Fn(&mut World)| {
         let mut world = cluster(&[5], &[(Laptop, 32, 500, &[0]), (Rented, 32, 500, &[])]);

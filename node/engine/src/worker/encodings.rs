@@ -55,6 +55,16 @@ impl Worker {
             ))),
             (Some(encoding), Some(config)) => {
                 encoding.check(generation.prompt.len())?;
+                // Older endpoints send a pair without the prompt, and so without its suffix.
+                let lacks_suffix = encoding
+                    .inputs
+                    .iter()
+                    .any(|input| input.first_segment == input.tokens);
+                if config.spec.asks_yes_no && lacks_suffix && generation.class_reason != ClassReason::Canary {
+                    return Err(unsupported(format!(
+                        "{model} needs Pomona 0.4.0 on the machine whose endpoint is called: update that machine"
+                    )));
+                }
                 let (tokens, context) = (encoding.longest(), config.spec.max_tokens);
                 match tokens <= context {
                     true => Ok(()),
@@ -184,7 +194,11 @@ impl Worker {
                 && let Some((_, place)) = encoded.pending().first()
                 && place.end == span.start + span.len
             {
-                encoded.push(pooling::pool(state, width, config));
+                let vector = match &lane.decoder.yes_no_direction {
+                    Some(direction) => vec![state.iter().zip(direction).map(|(a, b)| a * b).sum::<f32>()],
+                    None => pooling::pool(state, width, config),
+                };
+                encoded.push(vector);
             }
         }
         Ok(())

@@ -20,12 +20,25 @@ pub(crate) struct Sidecars {
     pub(crate) tokenizer: Value,
 }
 
-/// Returns the configuration with its section; `None` for a chat model, and if the section is there already.
+impl Sidecars {
+    /// Class names of the modules, in order.
+    pub(super) fn module_names(&self) -> Vec<&str> {
+        let modules = self.modules.as_array().into_iter().flatten();
+        modules
+            .map(|module| class_name(module["type"].as_str().unwrap_or_default()))
+            .collect()
+    }
+
+    pub(super) fn max_tokens(&self) -> Option<u32> {
+        // Tokenizers without a limit name 1e30.
+        let tokens = |value: &Value| u32::try_from(value.as_u64()?).ok();
+        tokens(&self.transformer["max_seq_length"]).or(tokens(&self.tokenizer["model_max_length"]))
+    }
+}
+
+/// Returns the configuration with its section; `None` for a decoder without pooling, and if the section is there already.
 pub(crate) fn fold(mut config: Value, files: &Sidecars) -> Result<Option<Value>, String> {
-    let modules = files.modules.as_array().into_iter().flatten();
-    let modules: Vec<&str> = modules
-        .map(|module| class_name(module["type"].as_str().unwrap_or_default()))
-        .collect();
+    let modules = files.module_names();
     let has_pooling = modules.contains(&"Pooling");
     let is_encoder = has_pooling || is_bert(&config);
     if !is_encoder || !config.is_object() || config.get(SECTION).is_some() {
@@ -50,14 +63,10 @@ pub(crate) fn fold(mut config: Value, files: &Sidecars) -> Result<Option<Value>,
             return Err("1_Pooling/config.json is missing: copy it from the original model".into());
         }
     };
-    // Tokenizers without a limit name 1e30.
-    let tokens = |value: &Value| u32::try_from(value.as_u64()?).ok();
-    let max_tokens =
-        tokens(&files.transformer["max_seq_length"]).or(tokens(&files.tokenizer["model_max_length"]));
     config[SECTION] = json!({
         "pooling": pooling,
         "normalize": modules.contains(&"Normalize"),
-        "max_tokens": max_tokens,
+        "max_tokens": files.max_tokens(),
         "lowercase": files.transformer["do_lower_case"] == true,
         "prefix": prefix,
         "activation": files.model["activation_fn"].as_str(),
@@ -65,7 +74,7 @@ pub(crate) fn fold(mut config: Value, files: &Sidecars) -> Result<Option<Value>,
     Ok(Some(config))
 }
 
-fn default_prompt(model: &Value) -> Result<&str, String> {
+pub(super) fn default_prompt(model: &Value) -> Result<&str, String> {
     let Some(name) = model["default_prompt_name"].as_str() else {
         return Ok("");
     };

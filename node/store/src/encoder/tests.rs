@@ -66,6 +66,7 @@ fn pooling_length_and_default_prompt_come_from_the_sidecars() {
         has_segments: true,
         lowercase: true,
         prefix: "query: ".into(),
+        asks_yes_no: false,
     };
     assert_eq!(encoder.spec, expected);
 }
@@ -79,7 +80,9 @@ fn xlm_roberta_counts_positions_from_behind_its_padding() {
         tokenizer: json!({ "model_max_length": 1e30 }),
         ..pooled("cls")
     };
-    let EncoderConfig { bert, pooling, spec } = imported(bert(&config), &files).unwrap();
+    let EncoderConfig {
+        bert, pooling, spec, ..
+    } = imported(bert(&config), &files).unwrap();
     assert_eq!((bert.unwrap().first_position, pooling), (2, Pooling::Cls));
     assert_eq!(spec.max_tokens, 8192);
     assert!(!spec.has_segments && !spec.is_normalized);
@@ -110,7 +113,7 @@ fn reranker_has_a_sigmoid_unless_its_files_name_the_identity() {
 }
 
 #[test]
-fn qwen3_embeds_only_with_a_pooling_module() {
+fn modules_make_qwen3_an_embedder_only_with_pooling() {
     for pooling in [json!({ "pooling_mode_lasttoken": true }), Value::Null] {
         let encoder = imported(qwen3(), &sidecars(&["Transformer", "Pooling"], pooling)).unwrap();
         assert_eq!((encoder.bert, encoder.pooling), (None, Pooling::Last));

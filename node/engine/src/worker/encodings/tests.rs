@@ -1,4 +1,5 @@
-//! Tiny encoders in a worker, against the results of transformers that `tests/make_encoders.py` has saved.
+//! Tiny encoders in a worker, against the results of transformers that `tests/make_encoders.py` has saved, and
+//! those of mlx-lm from `tests/make_rerankers.py`.
 
 use std::sync::mpsc::{Receiver, sync_channel};
 
@@ -12,13 +13,16 @@ use pomona_sched::Tier;
 use super::*;
 use crate::backend::Backend;
 
-const MODELS: [&str; 6] = [
+const MODELS: [&str; 9] = [
     "bert",
     "bert_unnormalized",
     "bert_reranker",
     "xlmr",
     "xlmr_reranker",
     "qwen3",
+    "qwen3_reranker",
+    "qwen3_reranker_q4",
+    "qwen3_reranker_tied_q4",
 ];
 /// One of each kind of step.
 const KINDS: [&str; 2] = ["bert", "qwen3"];
@@ -348,6 +352,25 @@ fn unfit_requests_fail_and_the_canary_succeeds() {
             "{name}: {results:?}"
         );
     }
+}
+
+#[test]
+fn yes_no_reranker_refuses_the_pairs_of_an_older_endpoint_and_answers_the_canary() {
+    let mut engine = Engine::new("qwen3_reranker_q4", in_f32());
+    engine.goldens[0].first_segment = engine.goldens[0].tokens.len() as u32;
+    engine.start(1, Class::Interactive, 0..2);
+    let canary = Generation::canary("tiny".parse().unwrap());
+    engine.worker.start(2, canary).unwrap();
+    let results = engine.results();
+    let is_refused = matches!(
+        &results[&1][..],
+        [GenerationEvent::Failed(Failure::Invalid { message, .. })] if message.contains("update that machine")
+    );
+    assert!(is_refused, "{results:?}");
+    assert!(
+        matches!(results[&2][..], [GenerationEvent::Finished { .. }]),
+        "{results:?}"
+    );
 }
 
 #[test]
