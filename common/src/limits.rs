@@ -258,6 +258,8 @@ pub const JOB_RETRY_WINDOW: Duration = Duration::from_secs(30 * 60);
 pub const JOB_SEGMENTS: usize = 32;
 /// Requests of one batch job, as at OpenAI.
 pub const JOB_LINES: u32 = 50_000;
+/// Embedding inputs of one job. OpenAI takes 50,000; this many vectors of 1,024 numbers fit one owner's bytes.
+pub const JOB_EMBEDDING_INPUTS: u64 = 1_000_000;
 /// A job's JSONL file: OpenAI's 200 MB, in either meaning.
 pub const JOB_INPUT_BYTES: u64 = 200 * 1024 * 1024;
 /// The body that creates a job in Anthropic's dialect: its 256 MB, in either meaning.

@@ -61,6 +61,17 @@ pub(crate) fn members<'a, const N: usize>(object: &'a str, names: [&str; N]) -> 
     found
 }
 
+/// Counts the elements of a valid array that is not empty.
+pub(crate) fn count_elements(array: &str) -> u64 {
+    let mut rest = array.strip_prefix('[').unwrap_or_default().as_bytes();
+    let mut count = 0;
+    while let Some(end) = Nesting::default().find_delimiter(rest) {
+        rest = &rest[end + 1..];
+        count += 1;
+    }
+    count
+}
+
 /// Rewrites valid JSON so that no reader finds a line break in it; Python's `splitlines` also breaks at Unicode's.
 pub(crate) fn single_line(text: &str) -> Cow<'_, str> {
     let mut text = Cow::Borrowed(text);

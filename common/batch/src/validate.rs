@@ -7,6 +7,7 @@ use pomona_common::{BatchDialect, BatchEndpoint, limits};
 use sha2::{Digest, Sha256};
 
 use crate::fault::Fault;
+use crate::json;
 use crate::lines::Lines;
 use crate::request::Request;
 
@@ -74,12 +75,26 @@ fn other_format(line: &[u8]) -> Option<&'static str> {
     })
 }
 
+/// The vectors that a request asks for. A list of token ids is one input.
+fn embedding_inputs(request: &Request<'_>) -> u64 {
+    if request.endpoint != BatchEndpoint::Embeddings {
+        return 0;
+    }
+    let [input] = json::members(request.body, ["input"]);
+    let input = input.unwrap_or_default();
+    match input.strip_prefix('[').map(str::trim_ascii_start) {
+        Some(elements) if elements.starts_with(['"', '[']) => json::count_elements(input),
+        _ => 1,
+    }
+}
+
 /// The checks that span requests.
 pub(crate) struct Validator<'a> {
     dialect: BatchDialect,
     endpoint: Option<BatchEndpoint>,
     check: Check<'a>,
     requests: u32,
+    embedding_inputs: u64,
     /// The first line of each `custom_id`, by digest to bound the memory.
     custom_ids: BTreeMap<[u8; 32], u32>,
     models: BTreeMap<String, u32>,
@@ -93,6 +108,7 @@ impl<'a> Validator<'a> {
             endpoint,
             check,
             requests: 0,
+            embedding_inputs: 0,
             custom_ids: BTreeMap::new(),
             models: BTreeMap::new(),
             faults: Vec::new(),
@@ -123,6 +139,14 @@ impl<'a> Validator<'a> {
             return Err(Fault::new("duplicate_custom_id", Some("custom_id"), message));
         }
         (self.check)(request)?;
+        self.embedding_inputs += embedding_inputs(request);
+        if self.embedding_inputs > limits::JOB_EMBEDDING_INPUTS {
+            let message = format!(
+                "a batch has at most {} embedding inputs in all its requests; split it",
+                limits::JOB_EMBEDDING_INPUTS
+            );
+            return Err(Fault::new("too_many_inputs", Some("input"), message));
+        }
         if !self.models.contains_key(&request.model) {
             if self.models.len() == limits::JOB_MODELS {
                 let message = format!("a batch names at most {} models; split it", limits::JOB_MODELS);
@@ -134,7 +158,9 @@ impl<'a> Validator<'a> {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.faults.len() >= limits::JOB_FAULTS || self.requests > limits::JOB_LINES
+        self.faults.len() >= limits::JOB_FAULTS
+            || self.requests > limits::JOB_LINES
+            || self.embedding_inputs > limits::JOB_EMBEDDING_INPUTS
     }
 
     /// Ends with a fault that prevents further reading.

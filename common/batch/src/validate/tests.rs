@@ -183,3 +183,31 @@ fn reading_goes_on_after_a_long_line_and_stops_in_an_endless_one() {
         ]
     );
 }
+
+#[test]
+fn embedding_inputs_are_bounded_across_lines() {
+    let line = |id: usize, input: &str| {
+        format!(
+            r#"{{"custom_id":"{id}","method":"POST","url":"/v1/embeddings","body":{{"model":"m","input":{input}}}}}"#
+        )
+    };
+    let list = format!(
+        "[{}]",
+        vec![r#""""#; limits::JOB_EMBEDDING_INPUTS as usize / 100 - 1].join(",")
+    );
+    let almost = Vec::from_iter((0..100).map(|id| line(id, &list))).join("\n");
+    let many = |element: &str, count: usize| format!("[ {} ]", vec![element; count].join(", "));
+    for (last, fits) in [
+        (many(r#""a, b""#, 100), true),
+        (many(r#""a""#, 101), false),
+        (many("7", 500), true),
+        (many("[7, 8]", 101), false),
+    ] {
+        let file = format!("{almost}\n{}", line(100, &last));
+        let outcome = validate(&mut file.as_bytes(), None, &mut |_| Ok(())).unwrap();
+        let faults = outcome.err().unwrap_or_default();
+        let found = Vec::from_iter(faults.iter().map(|fault| (fault.code.as_str(), fault.line)));
+        let expected = Vec::from_iter((!fits).then_some(("too_many_inputs", Some(101))));
+        assert_eq!(found, expected);
+    }
+}
