@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use pomona_common::policy::spending::IngressId;
 use pomona_common::{BatchId, BatchOwner, ModelName, NodeId};
-use pomona_decide::{ClusterState, JobRecord};
+use pomona_decide::{ClusterState, FilePurpose, JobRecord};
 use pomona_ledger::Tokens;
 use serde::{Deserialize, Serialize};
 
@@ -12,8 +12,51 @@ use crate::{Access, Endpoint, Route};
 
 /// Batch jobs with their progress, machines and usage: unfinished ones first, then the newest.
 pub const LIST: Endpoint<(), Vec<ListedJob>> = Endpoint::get("/admin/v1/batches", Access::Operator);
+/// Cancels any owner's job.
+pub const CANCEL: Endpoint<(), ListedJob, 1> =
+    Endpoint::post("/admin/v1/batches/{id}/cancellation", Access::Operator);
+/// The jobs and files that revoking a node would delete.
+pub const OF_NODE: Endpoint<(), BatchData, 1> =
+    Endpoint::get("/admin/v1/nodes/{node}/batches", Access::OwnNode);
 
-pub(crate) const ROUTES: &[Route] = &[LIST.route];
+pub(crate) const ROUTES: &[Route] = &[LIST.route, CANCEL.route, OF_NODE.route];
+
+/// The response to the removal of a key, a node or a coordinator. Released coordinators send only `changed`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Removal {
+    pub changed: bool,
+    #[serde(default, skip_serializing_if = "BatchData::is_empty")]
+    pub deleted: BatchData,
+    /// Passed from a coordinator to the node on its machine.
+    #[serde(default, skip_serializing_if = "BatchData::is_empty")]
+    pub kept: BatchData,
+}
+
+/// The jobs and uploaded files of some owners.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct BatchData {
+    pub jobs: Vec<ListedJob>,
+    pub uploads: usize,
+}
+
+impl BatchData {
+    /// Lists the jobs oldest first.
+    pub fn of(state: &ClusterState, is_owner: impl Fn(BatchOwner) -> bool) -> Self {
+        let mut jobs = Vec::from_iter(&state.batches.jobs);
+        jobs.retain(|(_, job)| is_owner(job.spec.owner));
+        jobs.sort_by_key(|(_, job)| job.number);
+        let files = state.batches.files.values();
+        let uploads = files.filter(|file| file.purpose == FilePurpose::Batch && is_owner(file.owner));
+        Self {
+            jobs: Vec::from_iter(jobs.into_iter().map(|(id, job)| listed(state, *id, job, None))),
+            uploads: uploads.count(),
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.jobs.is_empty() && self.uploads == 0
+    }
+}
 
 /// Times are in seconds since 1970.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -65,7 +108,7 @@ pub fn list(state: &ClusterState, waiting: impl Fn(&JobRecord) -> Option<String>
         .collect()
 }
 
-fn listed(state: &ClusterState, id: BatchId, job: &JobRecord, waiting: Option<String>) -> ListedJob {
+pub fn listed(state: &ClusterState, id: BatchId, job: &JobRecord, waiting: Option<String>) -> ListedJob {
     let (spec, totals) = (&job.spec, &job.totals);
     let input = spec.input_file.and_then(|id| state.batches.files.get(&id));
     let error = job.errors.first().map(|error| match error.line {

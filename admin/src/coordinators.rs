@@ -4,13 +4,14 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Access, Changed, Endpoint, Route};
+use crate::batches::Removal;
+use crate::{Access, Endpoint, Route};
 
 /// All coordinators as the answering one sees them; without a quorum this may be out of date.
 pub const LIST: Endpoint<(), Vec<CoordinatorStatus>> =
     Endpoint::get("/admin/v1/coordinators", Access::Member);
 /// Removes a coordinator from the cluster.
-pub const REMOVE: Endpoint<(), Changed, 1> =
+pub const REMOVE: Endpoint<(), Removal, 1> =
     Endpoint::delete("/admin/v1/coordinators/{number}", Access::Operator);
 
 pub(crate) const ROUTES: &[Route] = &[LIST.route, REMOVE.route];

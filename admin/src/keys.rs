@@ -7,7 +7,8 @@ use pomona_common::policy::spending::Amount;
 use pomona_common::{Class, KeyId, MachineRole, ModelName};
 use serde::{Deserialize, Serialize};
 
-use crate::{Access, Changed, Endpoint, Route};
+use crate::batches::Removal;
+use crate::{Access, Endpoint, Route};
 
 /// The keys with their terms and use, without secrets.
 pub const LIST: Endpoint<(), Vec<Key>> = Endpoint::get("/admin/v1/keys", Access::Operator);
@@ -17,7 +18,7 @@ pub const CREATE: Endpoint<NewKey, CreatedKey> = Endpoint::post("/admin/v1/keys"
 pub const CHANGE: Endpoint<TermsChange, ChangedKey, 1> =
     Endpoint::patch("/admin/v1/keys/{key}", Access::Operator);
 /// Revokes a key.
-pub const REVOKE: Endpoint<(), Changed, 1> = Endpoint::delete("/admin/v1/keys/{key}", Access::Operator);
+pub const REVOKE: Endpoint<(), Removal, 1> = Endpoint::delete("/admin/v1/keys/{key}", Access::Operator);
 /// Gives a key a new secret, and returns it once.
 pub const ROTATE: Endpoint<Rotation, RotatedKey, 1> =
     Endpoint::post("/admin/v1/keys/{key}/rotation", Access::Operator);

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use pomona_common::{MachineRole, NodeId, TokenId};
 use serde::{Deserialize, Serialize};
 
+use crate::batches::Removal;
 use crate::leases::LeaseTerms;
 use crate::{Access, Changed, Endpoint, Route};
 
@@ -22,13 +23,13 @@ pub const SHOW_NODE: Endpoint<(), NodeIdentity, 1> = Endpoint::get("/admin/v1/no
 pub const CHANGE_NODE: Endpoint<NodeChange, Changed, 1> =
     Endpoint::patch("/admin/v1/nodes/{node}", Access::Operator);
 /// Refuses a node's id and key for good.
-pub const REVOKE_NODE: Endpoint<(), Changed, 1> =
+pub const REVOKE_NODE: Endpoint<(), Removal, 1> =
     Endpoint::delete("/admin/v1/nodes/{node}", Access::Operator);
 /// Approves a node that joined under manual approval.
 pub const APPROVE_NODE: Endpoint<(), Changed, 1> =
     Endpoint::post("/admin/v1/nodes/{node}/approval", Access::Operator);
 /// Revokes the calling node. That ends its session, so the response may not arrive.
-pub const LEAVE: Endpoint<(), Changed, 1> =
+pub const LEAVE: Endpoint<(), Removal, 1> =
     Endpoint::post("/admin/v1/nodes/{node}/departure", Access::OwnNode);
 /// Moves a listener of this coordinator between loopback and all interfaces.
 pub const LISTEN: Endpoint<ListenRequest, ListenAddress> = Endpoint::put("/admin/v1/listen", Access::Local);

@@ -79,6 +79,21 @@ pub(crate) fn own_status(config: &Config) -> Option<Reply<Status>> {
     })
 }
 
+/// Asks for something that a command can do without; `None` after any failure. It does not affect later calls.
+pub(crate) fn call_within<R: DeserializeOwned, const N: usize>(
+    config: &Config,
+    limit: Duration,
+    endpoint: &Endpoint<(), R, N>,
+    parameters: [&dyn Display; N],
+) -> Option<R> {
+    let client = Client::new(config.state.join("admin.sock"), user(config));
+    BlockingClient::new(client).ok()?.run(async |client| {
+        let call = client.call(endpoint, parameters, &());
+        let reply = tokio::time::timeout(limit, call).await.ok()?.ok()?;
+        Some(reply.value)
+    })
+}
+
 /// The code of a call that was refused.
 pub(crate) fn code(error: &anyhow::Error) -> Option<ErrorCode> {
     error.downcast_ref::<AdminError>().map(|error| error.code)

@@ -1,5 +1,6 @@
 //! `pomona batch`: a client of `/v1/files` and `/v1/batches` for people without an SDK.
 
+mod all_owners;
 mod answers;
 mod job;
 mod layout;
@@ -35,7 +36,7 @@ use crate::endpoint::Endpoint;
 use crate::endpoint::batches::BatchClient;
 use crate::format::counted;
 use crate::progress::Progress;
-use crate::{admin, report, runtime, tables};
+use crate::{report, runtime, tables};
 use answers::{ResultFile, Results, Written};
 use job::Job;
 use requests::Prompt;
@@ -57,7 +58,7 @@ pub(crate) fn run(
     json: bool,
     progress: &Progress,
 ) -> anyhow::Result<ExitCode> {
-    let endpoint = Endpoint::new(config);
+    let endpoint = Endpoint::for_batches(config);
     let client = BatchClient::new(&endpoint, progress);
     match command {
         BatchCommand::Run(options) => {
@@ -89,15 +90,7 @@ pub(crate) fn run(
             let job = job::select(list(&client)?, id)?;
             return Delivery::new(output, Path::new(""), json, progress)?.deliver(client, job);
         }
-        BatchCommand::Cancel { id } => {
-            let id = job::select(list(&client)?, id)?.id;
-            let job = Job::read(client.post(&format!("batches/{id}/cancel"), &json!({}))?)?;
-            let text = format!(
-                "Job {id} is {}. `pomona batch results {id}` writes the rows that are done.",
-                job.status
-            );
-            show(&job, &text, json);
-        }
+        BatchCommand::Cancel { id } => cancel(config, &client, id, json)?,
         BatchCommand::Delete { id } => {
             let job = job::select(list(&client)?, id)?;
             let id = &job.id;
@@ -108,20 +101,30 @@ pub(crate) fn run(
             job.files().try_for_each(|file| client.delete_file(file))?;
             show(&job, &format!("Deleted the files of job {id}."), json);
         }
-        BatchCommand::List => match list(&client)? {
+        BatchCommand::List { all: true } => all_owners::list(config, json)?,
+        BatchCommand::List { all: false } => match list(&client)? {
             jobs if json => tables::print_json(&Vec::from_iter(jobs.iter().map(|job| &job.object))),
             jobs if jobs.is_empty() => {
                 tables::say("You have no jobs: `pomona batch run FILE` starts one.");
-                if endpoint.is_node() && admin::has_coordinator(config) {
-                    tables::inform(
-                        "Jobs from before `pomona listen --http` are listed again after `pomona listen --http --off`.",
-                    );
-                }
             }
             jobs => tables::table(&job::LIST_HEADER, jobs.iter().map(Job::list_row).collect()),
         },
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn cancel(config: &Config, client: &BatchClient<'_>, typed: &str, json: bool) -> anyhow::Result<()> {
+    let id = match list(client).and_then(|jobs| job::select(jobs, typed)) {
+        Ok(job) => job.id,
+        Err(error) => return all_owners::cancel(config, typed, json, error),
+    };
+    let job = Job::read(client.post(&format!("batches/{id}/cancel"), &json!({}))?)?;
+    let text = format!(
+        "Job {id} is {}. `pomona batch results {id}` writes the rows that are done.",
+        job.status
+    );
+    show(&job, &text, json);
+    Ok(())
 }
 
 fn show(job: &Job, text: &str, json: bool) {

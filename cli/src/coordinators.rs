@@ -6,15 +6,18 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use pomona_admin::batches::BatchData;
 use pomona_admin::coordinators::{CoordinatorStatus, LIST, REMOVE};
 use pomona_admin::status::STATUS;
 use pomona_cluster_config::Config;
+use pomona_common::BatchOwner;
+use pomona_common::policy::spending::IngressId;
 
 use crate::admin::{self, is_running, user};
 use crate::arguments::CoordinatorCommand;
 use crate::format::or_dash;
 use crate::node_commands::confirmed;
-use crate::{membership, service, tables};
+use crate::{job_losses, membership, service, tables};
 
 /// Handing over takes two commits; longer means that no coordinator can take over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -35,7 +38,7 @@ pub(crate) fn run(
         }
         CoordinatorCommand::UninstallService => service::uninstall(config, "coordinator"),
         CoordinatorCommand::Remove { number } => {
-            admin::call(config, &REMOVE, [&number], &())?;
+            job_losses::report(&admin::call(config, &REMOVE, [&number], &())?);
             tables::say(&format!(
                 "Coordinator {number} is removed, and the others refuse it. It had the cluster's CA key: if you no longer\n\
                  control its machine, create a new cluster."
@@ -117,6 +120,12 @@ fn recover(config: &Config, yes: bool) -> anyhow::Result<()> {
     if is_running(config) {
         bail!("stop this machine's coordinator first, and start it again afterwards");
     }
+    if let Ok((own, state)) = pomona_coordinator::stored_state(config) {
+        job_losses::announce(&BatchData::of(&state, |owner| {
+            matches!(owner, BatchOwner::Keyless(IngressId::Coordinator(number))
+                if number != own && state.node_beside(number).is_none())
+        }));
+    }
     let question = "The other coordinators are removed permanently, and changes that only they have are lost. Continue? [y/N] ";
     if !yes && !confirmed(question)? {
         bail!("nothing was changed");
@@ -153,7 +162,7 @@ fn hand_over(config: &Config) -> anyhow::Result<()> {
         );
     }
     let number = own.number;
-    admin::call(config, &REMOVE, [&number], &())?;
+    job_losses::report(&admin::call(config, &REMOVE, [&number], &())?);
     let deadline = Instant::now() + HANDOVER_TIMEOUT;
     while Instant::now() < deadline {
         if !admin::get(config, &STATUS)?.raft.member {

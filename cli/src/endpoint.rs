@@ -125,6 +125,21 @@ impl Endpoint {
         }
     }
 
+    /// The endpoint with this machine's batch jobs: its node's, if its coordinator is stopped or was removed.
+    pub(crate) fn for_batches(config: &Config) -> Self {
+        let endpoint = Self::new(config);
+        let has_both =
+            admin::has_coordinator(config) && Settings::of_running(&config.state, "node").is_some();
+        if !has_both || has_serving_coordinator(config) {
+            return endpoint;
+        }
+        Self {
+            base: format!("http://{}/v1", running_config(config, "node").own_node_http()),
+            server: ("node", "pomona node"),
+            ..endpoint
+        }
+    }
+
     /// The endpoint of a cluster that does not know the user's key.
     pub(crate) fn without_key(config: &Config) -> Self {
         Self {
@@ -259,8 +274,7 @@ impl Endpoint {
     }
 }
 
-/// The address of this machine's running node, if it needs no key while the coordinator beside it does. Otherwise the
-/// coordinator is asked, where batch jobs without a key are kept apart from the node's.
+/// The address of this machine's running node, if it needs no key while the coordinator beside it does.
 fn keyless_node(config: &Config) -> Option<SocketAddr> {
     if !admin::has_coordinator(config) {
         return None;
@@ -269,6 +283,11 @@ fn keyless_node(config: &Config) -> Option<SocketAddr> {
     let [coordinator, node] = ["coordinator", "node"].map(|part| running_config(config, part));
     let is_better = coordinator.needs_keys(coordinator.coordinator_http) && !node.needs_keys(node.node_http);
     is_better.then(|| node.own_node_http())
+}
+
+fn has_serving_coordinator(config: &Config) -> bool {
+    let listed = admin::call_within(config, QUERY_TIMEOUT, &pomona_admin::coordinators::LIST, []);
+    listed.is_some_and(|coordinators| coordinators.iter().any(|one| one.this))
 }
 
 /// Prefers a loaded model, and then any other to the starter model.

@@ -11,7 +11,7 @@ use pomona_common::{Class, MachineRole, ModelName, limits};
 
 use crate::arguments::keys::{KeyCommand, KeyOptions};
 use crate::format::{counted, until};
-use crate::{admin, agreed, tables};
+use crate::{admin, agreed, job_losses, tables};
 
 /// Value that lifts a restriction.
 const ANY: &str = "any";
@@ -49,8 +49,9 @@ pub(crate) fn run(config: &Config, command: &KeyCommand, json: bool) -> anyhow::
             warn_of_missing(&changed.missing_models);
         }
         KeyCommand::Revoke { key } => {
-            admin::call(config, &api::REVOKE, [&named(key)?], &())?;
+            let removal = admin::call(config, &api::REVOKE, [&named(key)?], &())?;
             tables::say(&format!("Revoked the key `{key}`."));
+            job_losses::report(&removal);
         }
     }
     Ok(())

@@ -13,7 +13,7 @@ use crate::arguments::Leave;
 use crate::join::is_accepted;
 use crate::last_copies::{IfBlocked, holdings, wait_until_empty};
 use crate::node_commands::{confirmed, drain};
-use crate::{run, service, tables};
+use crate::{job_losses, run, service, tables};
 
 /// A call that fails later than this met a frozen coordinator, and a probe would only add to the wait.
 const PROMPT_FAILURE: Duration = Duration::from_secs(2);
@@ -29,6 +29,7 @@ pub(crate) fn run(config: &Config, options: &Leave) -> anyhow::Result<()> {
     let own = belonging(config)?.context("this machine is in no cluster")?;
     let node = own.node.to_string();
     let is_graceful = !options.force && can_drain(config, &own)?;
+    job_losses::announce_of_node(config, &node);
     let question =
         "Leave the cluster? Joining again needs a new token, and a rented machine deletes its models. [y/N] ";
     if !options.yes && !confirmed(question)? {

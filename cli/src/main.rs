@@ -28,6 +28,7 @@ mod format;
 mod gates;
 mod help;
 mod import;
+mod job_losses;
 mod join;
 mod keys;
 mod knobs;

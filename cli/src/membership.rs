@@ -11,7 +11,7 @@ use crate::admin::{call, has_coordinator, reply};
 use crate::arguments::{CreateToken, TokenCommand};
 use crate::join::addresses::is_private;
 use crate::node_commands::confirmed;
-use crate::{dial, last_copies, leases, listen, tables};
+use crate::{dial, job_losses, last_copies, leases, listen, tables};
 
 pub(crate) fn token(config: &Config, command: &TokenCommand, json: bool) -> anyhow::Result<()> {
     match command {
@@ -201,8 +201,12 @@ pub(crate) fn approve(config: &Config, node: &str, yes: bool) -> anyhow::Result<
 pub(crate) fn revoke(config: &Config, node: &str, yes: bool) -> anyhow::Result<()> {
     let question = format!("Remove {node} from the cluster for good? [y/N] ");
     // Scripts written for version 0.1.0 have no `--yes`.
-    last_copies::confirm_loss(config, node, &question, !yes && is_interactive())?;
-    call(config, &api::REVOKE_NODE, [&node], &())?;
+    let asks = !yes && is_interactive();
+    if asks {
+        job_losses::announce_of_node(config, node);
+    }
+    last_copies::confirm_loss(config, node, &question, asks)?;
+    job_losses::report(&call(config, &api::REVOKE_NODE, [&node], &())?);
     tables::say(&format!(
         "{node} is revoked. With a new token (`pomona token create`) the machine joins as a new node."
     ));

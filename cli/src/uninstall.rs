@@ -9,7 +9,7 @@ use crate::node_commands::{confirmed, own_node};
 use crate::service::control::{self, Installed};
 use crate::update::installation::{Installation, or_absent};
 use crate::update::saved_state;
-use crate::{leave, run, tables};
+use crate::{job_losses, leave, run, tables};
 
 pub(crate) fn run(config: &Config, options: &Uninstall, json: bool) -> anyhow::Result<()> {
     let installation = match &options.prefix {
@@ -24,6 +24,13 @@ pub(crate) fn run(config: &Config, options: &Uninstall, json: bool) -> anyhow::R
             || (installation.is_some() && Installation::of_program(&service.program) == installation)
     });
     let node = own_node(config).ok().filter(|_| is_member(config));
+    match &node {
+        Some(node) => job_losses::announce_of_node(config, node),
+        None => job_losses::announce_of_own_cluster(
+            config,
+            "The inputs and results of these jobs will be deleted",
+        ),
+    }
     ensure!(
         options.yes || confirmed(question(config))?,
         "cancelled: nothing was changed"

@@ -1,18 +1,7 @@
-//! Tells which node runs on a coordinator's machine.
+//! Finds the node of a restored coordinator's machine.
 
 use pomona_common::NodeId;
 use pomona_decide::ClusterState;
-
-/// The coordinator that joined under a node's id, or else the founder for a node without a key.
-pub(crate) fn coordinator_beside(state: &ClusterState, node: NodeId) -> Option<u64> {
-    let joined_as = |id: Option<NodeId>| {
-        let mut coordinators = state.coordinators.iter();
-        let found = coordinators.find(|(_, record)| record.joined_as.map(|(joined, _)| joined) == id);
-        found.map(|(number, _)| *number)
-    };
-    let is_keyless = state.nodes.get(&node)?.key.is_none();
-    joined_as(Some(node)).or_else(|| joined_as(None).filter(|_| is_keyless))
-}
 
 /// For backups of released versions, which lack the node's id. `None` if there was none, or if it cannot be told from another
 /// coordinator's node. Only a node without a key can be resumed:
@@ -26,6 +15,7 @@ pub(crate) fn former_node(state: &ClusterState, number: u64) -> Option<NodeId> {
     // The founder has no record of a join, so its node is the one that no other coordinator accounts for.
     let others = || state.coordinators.values().filter_map(|other| other.joined_as);
     keyless.retain(|(id, _)| others().all(|(joined, _)| joined != **id));
+    keyless.retain(|(id, _)| !state.former_coordinators.contains(*id));
     let any_removed = (1..=state.last_coordinator).any(|other| state.has_removed_coordinator(other));
     if keyless.len() > 1 || any_removed {
         keyless.retain(|(_, node)| node.name == own.name);
@@ -77,7 +67,7 @@ mod tests {
             &[(1, "studio", None), (2, "mini", None), (3, "laptop", Some(KEY))],
             true,
         );
-        let beside = [1, 2, 3, 4].map(|id| coordinator_beside(&state, NodeId::from_bits(id)));
+        let beside = [1, 2, 3, 4].map(|id| state.coordinator_beside(NodeId::from_bits(id)));
         assert_eq!(beside, [Some(1), Some(2), None, None]);
     }
 

@@ -19,7 +19,10 @@ pub fn recover(config: &Config, by: &str) -> Result<Vec<u64>, CoordinatorError> 
         let others = state.coordinators.keys().filter(|other| **other != number);
         lost.extend(others.copied());
         let remove = |other: &u64| {
-            let command = Command::RemoveCoordinator(*other);
+            let command = Command::RetireCoordinator {
+                number: *other,
+                heir: state.node_beside(*other),
+            };
             let record = record_of(state, &command, by);
             Command::Audited(Box::new(Audited { record, command }))
         };

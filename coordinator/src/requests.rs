@@ -164,6 +164,8 @@ impl Requests {
                 let _permit = self.admin_calls.try_acquire().map_err(full)?;
                 admin_proxy::serve_call(&self.backend, self.node, *call, (send, receive)).await
             }
+            // The node then offers the call to another coordinator.
+            StreamRequest::Batch(_) if self.is_removed() => Ok(()),
             StreamRequest::Batch(call) => {
                 pomona_dispatch::serve_batch_call((send, receive), |body| self.batch_call(*call, body)).await
             }
@@ -179,6 +181,11 @@ impl Requests {
         }
     }
 
+    fn is_removed(&self) -> bool {
+        let replica = &self.backend.replica;
+        replica.known().has_removed_coordinator(replica.number())
+    }
+
     async fn batch_call(&self, call: BatchCall, body: Body) -> Response<Body> {
         let dialect = Dialect::of_path(&call.path);
         if Caller::Node(self.node).role(&self.backend.replica.known()) == Role::Rented {
@@ -191,9 +198,7 @@ impl Requests {
             let error = ErrorReply::new(StatusCode::TOO_MANY_REQUESTS, "overloaded", message);
             return error.with_retry_after(1).respond(dialect);
         };
-        // Both endpoints of one machine show the same jobs to callers without a key.
-        let beside = crate::former_node::coordinator_beside(&self.backend.replica.known(), self.node);
-        let ingress = beside.map_or(IngressId::Node(self.node), IngressId::Coordinator);
+        let ingress = IngressId::Node(self.node);
         let response = self.backend.batch_call(ingress, call, body).await;
         response.unwrap_or_else(|error| error.respond(dialect))
     }

@@ -4,6 +4,7 @@ mod bad_input;
 mod command;
 mod failover;
 mod one_copy;
+mod owners;
 
 use pomona_common::ModelTask;
 use pomona_tests::batches::{

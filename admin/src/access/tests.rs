@@ -16,6 +16,7 @@ const LOCAL_ONLY: &[&str] = &["POST backup", "PUT listen"];
 const ANY_NODE: &[&str] = &["GET ping", "GET status", "GET whoami"];
 const OWN_NODE: &[&str] = &[
     "GET nodes/{node}",
+    "GET nodes/{node}/batches",
     "GET nodes/{node}/last-copies",
     "GET nodes/{node}/spare-copies",
     "DELETE nodes/{node}/spare-copies/{*name}",

@@ -12,7 +12,11 @@ pub(crate) enum BatchCommand {
     /// have an error.
     Run(BatchRun),
     /// List your jobs, newest first.
-    List,
+    List {
+        /// List the jobs of all owners, and why they wait. For operators.
+        #[arg(long)]
+        all: bool,
+    },
     /// Wait for a job, and write its rows with their answers. The original file is not needed.
     Results {
         /// The job's id, or a unique beginning of it.
@@ -20,7 +24,7 @@ pub(crate) enum BatchCommand {
         #[command(flatten)]
         output: BatchOutput,
     },
-    /// Stop a job. Its finished rows remain available.
+    /// Stop a job. Its finished rows remain available. An operator can stop any owner's job.
     Cancel {
         /// The job's id, or a unique beginning of it.
         id: String,

@@ -12,7 +12,7 @@ use pomona_cluster_config::Config;
 use pomona_link::{Authority, JoinToken};
 
 use crate::node_commands::{confirmed, own_node};
-use crate::{admin, run, service, status, tables};
+use crate::{admin, job_losses, run, service, status, tables};
 
 /// Entries of the node's folder that belong to the machine. All others came from its cluster.
 const MACHINE_ENTRIES: [&str; 7] = [
@@ -41,6 +41,7 @@ pub(super) fn is_needed(config: &Config, token: &JoinToken) -> bool {
 /// Checks that the cluster may be given up, and returns the configuration to join with.
 pub(super) fn prepare(config: &Config, token: &JoinToken, is_agreed: bool) -> anyhow::Result<Config> {
     refuse_other_members(config)?;
+    job_losses::announce_of_own_cluster(config, "These jobs and their results will no longer be reachable");
     let question = "This machine has a cluster of its own. Replace it? Its models stay; its keys, aliases and batch jobs no longer apply. [y/N] ";
     if !(is_agreed || io::stdin().is_terminal() && confirmed(question)?) {
         bail!(

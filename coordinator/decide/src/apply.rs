@@ -80,6 +80,8 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
             coordinators::announce(state, *number, name, *laptop, *address)
         }
         RemoveCoordinator(number) => coordinators::remove(state, *number),
+        RetireCoordinator { number, heir } => coordinators::retire(state, *number, *heir),
+        GiveBatchesToCoordinator(node) => batches::give_to_coordinator(state, *node),
         Replan { step, now_s } => placement::advance(state, step, *now_s),
         SetPolicy { model, policy } => placement::set_policy(state, model, policy),
         SetAvailability { node, availability } => operators::set_availability(state, *node, *availability),

@@ -86,16 +86,32 @@ impl BatchBook {
         self.refuses(owner, wanted)
     }
 
+    /// Why this owner's jobs start no further lines. Lines that have run are always stored.
+    pub fn refuses_results(&self, owner: BatchOwner) -> Option<String> {
+        // This runs for every line, and the plain sum is a cheap upper bound.
+        let most_bytes = self.blobs().map(|blob| blob.bytes).fold(0, u64::saturating_add);
+        [Some(owner), None].into_iter().find_map(|scope| {
+            let limit = Footprint::limits(scope).bytes;
+            let is_full = most_bytes >= limit && self.footprint(scope, |_| true).bytes >= limit;
+            is_full.then(|| {
+                format!(
+                    "{} has reached its limit of {} GiB of files and results: free room with `pomona batch delete` or \
+                     `DELETE /v1/files/ID`, or cancel this batch to get its finished lines",
+                    subject(scope),
+                    limit >> 30
+                )
+            })
+        })
+    }
+
     pub(crate) fn refuses(&self, owner: BatchOwner, wanted: Footprint) -> Option<String> {
         [Some(owner), None].into_iter().find_map(|scope| {
             let used = self.footprint(scope, |job| !self.is_evictable(job));
             let (limit, remedy) = exceeded(used, wanted, Footprint::limits(scope))?;
-            let subject = match scope {
-                Some(BatchOwner::Key(_)) => "this key",
-                Some(BatchOwner::Keyless(_)) => "this machine",
-                None => "the cluster",
-            };
-            Some(format!("{subject} has reached its limit of {limit}: {remedy}"))
+            Some(format!(
+                "{} has reached its limit of {limit}: {remedy}",
+                subject(scope)
+            ))
         })
     }
 
@@ -137,6 +153,14 @@ impl BatchBook {
         }
         sum.bytes = blobs.into_values().fold(0, u64::saturating_add);
         sum
+    }
+}
+
+fn subject(scope: Option<BatchOwner>) -> &'static str {
+    match scope {
+        Some(BatchOwner::Key(_)) => "this key",
+        Some(BatchOwner::Keyless(_)) => "this machine",
+        None => "the cluster",
     }
 }
 

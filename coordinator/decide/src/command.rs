@@ -96,7 +96,7 @@ pub enum Command {
         /// Where the others and the nodes reach it.
         address: SocketAddr,
     },
-    /// Takes a coordinator out of the cluster.
+    /// Takes a coordinator out of the cluster, and deletes its batch jobs and files. See `RetireCoordinator`.
     RemoveCoordinator(u64),
     /// Takes a step from the target in force to the next.
     Replan {
@@ -284,6 +284,10 @@ pub enum Command {
     },
     /// Makes a version the catalogue's, if that is one of those it replaces. All settings of the model stay.
     UpdateModel(Box<ModelVersion>),
+    /// Takes a coordinator out of the cluster. Its batch jobs and files go to `heir`, the node on its machine.
+    RetireCoordinator { number: u64, heir: Option<NodeId> },
+    /// Gives a node's batch jobs and files to the coordinator on its machine.
+    GiveBatchesToCoordinator(NodeId),
 }
 
 impl From<BatchCommand> for Command {

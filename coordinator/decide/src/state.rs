@@ -1,6 +1,7 @@
 //! What all coordinators agree on.
 
 mod dials;
+mod machines;
 mod spills;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +32,8 @@ use crate::records::sets::Sets;
 use crate::records::token_uses::TokenUses;
 use crate::records::versions::VersionHistory;
 
-/// The replicated state. Changed by [`crate::apply()`] alone.
+/// The replicated state. Changed by [`crate::apply()`] alone. New fields go last: older stored states are prefixes of
+/// newer ones, see `pomona_raft`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ClusterState {
     /// Set once, by the first command.
@@ -81,8 +83,9 @@ pub struct ClusterState {
     pub batches: BatchBook,
     pub token_uses: BTreeMap<TokenId, TokenUses>,
     pub dials: BTreeMap<DialTarget, HostPort>,
-    /// New fields go last: older stored states are prefixes of newer ones, see `pomona_raft`.
     pub versions: BTreeMap<ModelName, VersionHistory>,
+    /// Node ids of machines whose coordinator was removed. Such a node may have no key, like the founder's.
+    pub former_coordinators: BTreeSet<NodeId>,
 }
 
 /// A node as the cluster knows it.

@@ -70,8 +70,15 @@ impl Command {
             | Command::NoOp => 16,
             Command::Batch(_) => 17,
             Command::OpenMultiUseToken { .. } | Command::SetDial { .. } => 18,
-            Command::UpdateModel(_) => 19,
+            Command::UpdateModel(_) | Command::RetireCoordinator { .. } | Command::GiveBatchesToCoordinator(_) => 19,
             Command::Audited(audited) => audited.command.since(),
+        }
+    }
+
+    fn retires(&self, coordinator: u64) -> bool {
+        match self {
+            Command::Audited(audited) => audited.command.retires(coordinator),
+            other => matches!(other, Command::RetireCoordinator { number, .. } if *number == coordinator),
         }
     }
 }
@@ -79,7 +86,7 @@ impl Command {
 impl ClusterState {
     /// Version that is needed to read it.
     pub fn since(&self) -> u8 {
-        if !self.versions.is_empty() {
+        if !self.versions.is_empty() || !self.former_coordinators.is_empty() {
             19
         } else if !self.token_uses.is_empty() || !self.dials.is_empty() {
             18
@@ -108,7 +115,10 @@ pub fn too_new(
         return None;
     }
     let since = u16::from(command.since());
-    let mut others = others.into_iter();
+    // A coordinator that is lost need not read its own removal.
+    let mut others = others
+        .into_iter()
+        .filter(|(number, version)| version.is_some() || !command.retires(*number));
     let (number, version) = others.find(|(_, version)| version.is_none_or(|version| version < since))?;
     Some(match version {
         Some(_) => {

@@ -7,7 +7,8 @@ use pomona_admin::audit::{CHANGES, SPILLS};
 use pomona_clocks::wall_s;
 use pomona_common::{KeyId, NodeId, TokenId, Versioned};
 use pomona_decide::{
-    AuditEntry, AuditRecord, Audited, Availability, ClusterState, Command, DialTarget, Reply, TokenRecord,
+    AuditEntry, AuditRecord, Audited, Availability, BatchCommand, ClusterState, Command, DialTarget, Reply,
+    TokenRecord,
 };
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -85,7 +86,8 @@ fn describe(state: &ClusterState, command: &Command) -> Description {
         SetLease { node: id, lease, .. } => ("node.lease", node(id), text(lease)),
         Evict { node: id, .. } => ("node.evict", node(id), none()),
         SetComfort { node: id, comfort } => ("node.comfort", node(id), text(comfort)),
-        RemoveCoordinator(number) => ("coordinator.remove", number.to_string(), none()),
+        Batch(command) => describe_batch(state, command),
+        RemoveCoordinator(number) | RetireCoordinator { number, .. } => ("coordinator.remove", number.to_string(), none()),
         RemoveModel(name) => ("model.remove", name.to_string(), none()),
         SetPolicy { model, policy } => ("model.place", model.to_string(), text(policy)),
         SetKnobs(made) => ("knobs.set", version(&made.set), text(made)),
@@ -117,8 +119,19 @@ fn describe(state: &ClusterState, command: &Command) -> Description {
         | RecordKills { .. } | AnnounceCoordinator { .. } | Replan { .. } | UseModels { .. }
         | EndLease { .. } | DoubtNode(_) | TrustNode(_) | Shed { .. } | Unload { .. } | PassGate(_)
         | CountKills { .. } | ChargeKeys { .. } | ReserveSpill(_) | SettleSpill { .. }
-        | NoOp | Batch(_) | Audited(_) => ("other", none(), none()),
+        | NoOp | GiveBatchesToCoordinator(_) | Audited(_) => ("other", none(), none()),
     }
+}
+
+fn describe_batch(state: &ClusterState, command: &BatchCommand) -> Description {
+    if let BatchCommand::Cancel { job: id, .. } = command
+        && let Some(job) = state.batches.jobs.get(id)
+    {
+        let listed = pomona_admin::batches::listed(state, *id, job, None);
+        let detail = json!({ "owner": listed.owner, "has_key": listed.has_key });
+        return ("batch.cancel", listed.id, text(&detail));
+    }
+    ("other", String::new(), String::new())
 }
 
 /// Leaves out the token's verifier. The fields of `more` are added to the detail.

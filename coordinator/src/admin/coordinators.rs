@@ -2,12 +2,16 @@
 
 use std::future::{Ready, ready};
 
-use pomona_admin::Changed;
+use pomona_admin::access::Caller;
+use pomona_admin::batches::{BatchData, Removal};
 use pomona_admin::coordinators::{self as api, CoordinatorStatus};
+use pomona_admin::{Changed, ErrorCode};
+use pomona_common::policy::spending::IngressId;
+use pomona_common::{BatchOwner, NodeId};
 use pomona_decide::Command;
 use pomona_raft::{Replica, STORED, Transport};
 
-use super::{AdminCaller, AdminError, Routes, bad_request, conflict, write};
+use super::{AdminCaller, AdminError, Routes, bad_request, conflict, current, write};
 use crate::peers::Peers;
 
 pub(super) fn routes() -> Routes {
@@ -18,7 +22,7 @@ fn list(admin: AdminCaller, []: [String; 0], (): ()) -> Ready<Result<Vec<Coordin
     ready(Ok(listed(&admin.backend.replica, &admin.peers)))
 }
 
-async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Changed, AdminError> {
+async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Removal, AdminError> {
     let invalid = |_| {
         bad_request(format!(
             "`{number}` is not a coordinator's number; see `pomona coordinator list`"
@@ -28,7 +32,50 @@ async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Cha
     if let Some(why) = admin.blobs.refuses_removal(number).await {
         return Err(conflict(why));
     }
-    write(&admin, Command::RemoveCoordinator(number)).await
+    let state = current(&admin).await?;
+    let replica = &admin.backend.replica;
+    let is_move = admin.origin == Caller::Local && number == replica.number();
+    // Only the machine itself knows a node that has not started yet.
+    let own = is_move.then(|| own_node(&admin)).flatten();
+    let own = own.filter(|node| !state.revoked.contains_key(node));
+    let heir = own.or_else(|| state.node_beside(number));
+    let owner = BatchOwner::Keyless(IngressId::Coordinator(number));
+    let data = BatchData::of(&state, |other| other == owner);
+    let would_lose = is_move && heir.is_some() && !data.is_empty() && state.coordinators.len() > 1;
+    // An older coordinator makes the leader refuse it. Other refusals apply to the released command too.
+    let retired = write(&admin, Command::RetireCoordinator { number, heir }).await;
+    let (Changed { changed }, is_kept) = match retired {
+        Ok(changed) => (changed, heir.is_some()),
+        Err(error) if error.code != ErrorCode::Conflict => return Err(error),
+        Err(why) if would_lose => {
+            return Err(conflict(format!(
+                "this machine's batch jobs and files would be deleted, so nothing was changed: {why}. To give them \
+                 up, run `pomona coordinator remove {number}` on another coordinator's machine"
+            )));
+        }
+        Err(_) => (write(&admin, Command::RemoveCoordinator(number)).await?, false),
+    };
+    let (kept, deleted) = match is_kept {
+        true => (data, BatchData::default()),
+        false => (BatchData::default(), data),
+    };
+    Ok(Removal {
+        changed,
+        deleted,
+        kept,
+    })
+}
+
+fn own_node(admin: &AdminCaller) -> Option<NodeId> {
+    let folder = admin.authority_folder.parent()?.join("node");
+    let read = |name: &str| {
+        std::fs::read_to_string(folder.join(name))
+            .ok()?
+            .trim()
+            .parse()
+            .ok()
+    };
+    read("membership/node").or_else(|| read("id"))
 }
 
 /// All coordinators as seen from here; without a quorum this may be out of date.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use pomona_admin::batches::Removal;
 use pomona_admin::keys::{
     self as api, ChangedKey, CreatedKey, Key, KeyUse, NewKey, RotatedKey, Rotation, TermsChange,
 };
@@ -10,10 +11,11 @@ use pomona_admin::{Changed, ErrorCode, misspelling_of, unknown_name};
 use pomona_clocks::wall_s;
 use pomona_common::policy::key::{KeyRecord, KeyTerms};
 use pomona_common::policy::spending::{Account, Windows};
-use pomona_common::{KeyId, ModelName, Pools};
+use pomona_common::{BatchOwner, KeyId, ModelName, Pools};
 use pomona_decide::{ClusterState, Command};
 use pomona_keys::KeySecret;
 
+use super::batches::remove_owner;
 use super::{
     Admin, AdminCaller, AdminError, Routes, bad_request, conflict, current, not_found, unavailable, write,
 };
@@ -155,9 +157,9 @@ async fn change(
     })
 }
 
-async fn revoke(admin: AdminCaller, [key]: [String; 1], (): ()) -> Result<Changed, AdminError> {
+async fn revoke(admin: AdminCaller, [key]: [String; 1], (): ()) -> Result<Removal, AdminError> {
     let (_, id) = find(&admin, &key).await?;
-    write(&admin, Command::RevokeKey(id)).await
+    remove_owner(&admin, BatchOwner::Key(id), Command::RevokeKey(id)).await
 }
 
 async fn list(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Vec<Key>, AdminError> {

@@ -2,18 +2,22 @@
 
 use std::time::Duration;
 
+use pomona_admin::batches::{BatchData, OF_NODE, Removal};
 use pomona_admin::membership::{
     self as api, CreatedToken, ListenAddress, ListenRequest, Listener, NodeChange, NodeIdentity, Token,
     TokenRequest,
 };
 use pomona_admin::{Changed, unknown_name};
 use pomona_clocks::wall_s;
-use pomona_common::{MachineRole, NodeId, TokenId, limits};
+use pomona_common::policy::spending::IngressId;
+use pomona_common::{BatchOwner, MachineRole, NodeId, TokenId, limits};
 use pomona_decide::{Admits, ClusterState, Command, TokenRecord, TokenUses};
 use pomona_link::JoinToken;
 
 use super::audit::record_action;
-use super::{Admin, AdminCaller, AdminError, Routes, bad_request, current, not_found, unavailable, write};
+use super::{
+    Admin, AdminCaller, AdminError, Routes, bad_request, batches, current, not_found, unavailable, write,
+};
 use crate::address::reachable;
 
 pub(super) fn routes() -> Routes {
@@ -26,6 +30,7 @@ pub(super) fn routes() -> Routes {
         .add(&api::REVOKE_NODE, revoke_node)
         .add(&api::APPROVE_NODE, approve_node)
         .add(&api::LEAVE, revoke_node)
+        .add(&OF_NODE, batches_of_node)
         .add(&api::LISTEN, listen)
 }
 
@@ -149,11 +154,18 @@ async fn listen(
     Ok(ListenAddress { address })
 }
 
-async fn revoke_node(admin: AdminCaller, [node]: [String; 1], (): ()) -> Result<Changed, AdminError> {
+async fn revoke_node(admin: AdminCaller, [node]: [String; 1], (): ()) -> Result<Removal, AdminError> {
     let node = find(&admin, &node).await?;
     admin.gatherer.read_before_removal(node).await;
+    batches::give_to_coordinator(&admin, node).await;
+    let owner = BatchOwner::Keyless(IngressId::Node(node));
     let now_s = wall_s();
-    write(&admin, Command::RevokeNode { node, now_s }).await
+    batches::remove_owner(&admin, owner, Command::RevokeNode { node, now_s }).await
+}
+
+async fn batches_of_node(admin: AdminCaller, [node]: [String; 1], (): ()) -> Result<BatchData, AdminError> {
+    let node = find(&admin, &node).await?;
+    Ok(batches::lost_with(&admin, node))
 }
 
 async fn show_node(admin: AdminCaller, [node]: [String; 1], (): ()) -> Result<NodeIdentity, AdminError> {

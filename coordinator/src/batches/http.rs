@@ -46,9 +46,10 @@ async fn handle(
         Some(rest) => (BatchDialect::Anthropic, rest),
         None => (BatchDialect::OpenAi, path.strip_prefix("/v1/").unwrap_or(path)),
     };
+    let owner = service.backend.replica.known().batch_owner(caller.owner);
     let call = Call {
         service,
-        owner: caller.owner,
+        owner,
         base_url: caller.base_url,
         dialect,
         query: parameters::query(head.uri.query().unwrap_or_default()),

@@ -26,6 +26,9 @@ pub(crate) fn reason(backend: &CoordinatorBackend, job: &JobRecord) -> Option<St
     if let Some(why) = key.and_then(|key| daily_limit(&state, key, model, now_s)) {
         return Some(why);
     }
+    if let Some(why) = state.batches.refuses_results(job.spec.owner) {
+        return Some(why);
+    }
     let older = older_jobs(&state, job);
     if older >= limits::ACTIVE_JOBS_OF_OWNER {
         return Some(format!(

@@ -64,7 +64,7 @@ pub(super) fn members(state: &ClusterState) -> Vec<Member> {
 }
 
 fn node_member(state: &ClusterState, id: NodeId, record: &NodeRecord) -> Option<Member> {
-    let beside = crate::former_node::coordinator_beside(state, id);
+    let beside = state.coordinator_beside(id);
     let rank = match record.role {
         MachineRole::Rented => return None,
         _ if beside.is_some() && record.key.is_none() => return None,

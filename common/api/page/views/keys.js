@@ -22,6 +22,7 @@ export const keys = {
   openTo: "operator",
   render({ models, encoders, now_s }) {
     const { value, error } = poll("keys");
+    poll("batches");
     const rows = (value ?? []).map((key) => row(key, now_s));
     const whenEmpty = error ? sentence(error) : value ? "There is no API key yet." : "Loading…";
     return [
@@ -117,7 +118,10 @@ function rotate({ id, name }, hours) {
 
 /** @param {ListedKey} key */
 function revoke({ id, name }) {
-  if (!confirm(`Revoke ${name}? Clients that use it are refused from now on.`)) return;
+  // The latest listing serves, so that a revocation never waits for one.
+  const jobs = (poll("batches").value ?? []).filter((job) => job.has_key && job.owner === name);
+  const losses = jobs.map((job) => `\nBatch job ${job.id} (${job.status}) is deleted with its results.`).join("");
+  if (!confirm(`Revoke ${name}? Clients that use it are refused from now on.${losses}`)) return;
   const revocation = admin("DELETE", `keys/${id}`).then(() => issued = issued?.id === id ? null : issued);
   report(revocation, `Revoked the key ${name}.`);
 }

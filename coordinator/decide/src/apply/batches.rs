@@ -1,7 +1,7 @@
 //! Commands on the files and jobs of the batch APIs.
 
 use pomona_common::policy::spending::IngressId;
-use pomona_common::{BatchDialect, BatchId, BatchOwner, BlobRef, FileId, limits};
+use pomona_common::{BatchDialect, BatchId, BatchOwner, BlobRef, FileId, NodeId, limits};
 
 use crate::batch_command::{BatchCommand, JobEnd, JobOutcome, NewFile, NewJob, NewSegment};
 use crate::batch_quota::Footprint;
@@ -31,6 +31,25 @@ pub(super) fn apply(state: &mut ClusterState, command: &BatchCommand) -> Reply {
 pub(super) fn forget_owner(state: &mut ClusterState, owner: BatchOwner) {
     state.batches.files.retain(|_, file| file.owner != owner);
     state.batches.jobs.retain(|_, job| job.spec.owner != owner);
+}
+
+pub(super) fn change_owner(state: &mut ClusterState, from: BatchOwner, to: BatchOwner) {
+    let book = &mut state.batches;
+    let of_files = book.files.values_mut().map(|file| &mut file.owner);
+    let of_jobs = book.jobs.values_mut().map(|job| &mut job.spec.owner);
+    for owner in of_files.chain(of_jobs) {
+        if *owner == from {
+            *owner = to;
+        }
+    }
+}
+
+pub(super) fn give_to_coordinator(state: &mut ClusterState, node: NodeId) -> Reply {
+    let from = BatchOwner::Keyless(IngressId::Node(node));
+    let to = state.batch_owner(from);
+    let has_changed = to != from && state.batches.has_owner(from);
+    change_owner(state, from, to);
+    done_if(has_changed)
 }
 
 fn done_if(has_changed: bool) -> Reply {

@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 
 use pomona_common::policy::spending::IngressId;
-use pomona_common::{KeyPrint, NodeId, limits};
+use pomona_common::{BatchOwner, KeyPrint, NodeId, limits};
 
-use super::keys;
+use super::{batches, keys};
 use crate::records::coordinators::CoordinatorRecord;
 use crate::records::names::printable;
 use crate::records::reply::Reply;
@@ -66,6 +66,20 @@ pub(super) fn admit(state: &mut ClusterState, name: &str, joined_as: (NodeId, Ke
     };
     state.coordinators.insert(state.last_coordinator, record);
     Reply::Done
+}
+
+/// As [`remove`], but the machine keeps its batch jobs and files.
+pub(super) fn retire(state: &mut ClusterState, number: u64, heir: Option<NodeId>) -> Reply {
+    let is_removable = state.coordinators.len() > 1;
+    if let Some(record) = state.coordinators.get(&number).filter(|_| is_removable) {
+        let joined = record.joined_as.map(|(node, _)| node);
+        state.former_coordinators.extend(joined);
+        if let Some(heir) = heir.filter(|heir| !state.revoked.contains_key(heir)) {
+            let from = BatchOwner::Keyless(IngressId::Coordinator(number));
+            batches::change_owner(state, from, BatchOwner::Keyless(IngressId::Node(heir)));
+        }
+    }
+    remove(state, number)
 }
 
 pub(super) fn remove(state: &mut ClusterState, number: u64) -> Reply {

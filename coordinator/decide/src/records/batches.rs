@@ -49,22 +49,8 @@ pub(crate) fn is_past_retention(job: &JobRecord, now_s: u64) -> bool {
 }
 
 impl BatchBook {
-    /// Finds a file of this owner that has not expired.
-    pub fn file(&self, owner: BatchOwner, id: FileId, now_s: u64) -> Option<&FileRecord> {
-        let file = self.files.get(&id);
-        file.filter(|file| file.owner == owner && now_s < file.expires_s)
-    }
-
     pub fn job(&self, owner: BatchOwner, id: BatchId) -> Option<&JobRecord> {
         self.jobs.get(&id).filter(|job| job.spec.owner == owner)
-    }
-
-    /// Lists the files of this owner that have not expired, newest first.
-    pub fn files_of(&self, owner: BatchOwner, now_s: u64) -> Vec<(FileId, &FileRecord)> {
-        let files = self.files.keys();
-        let mut files = Vec::from_iter(files.filter_map(|id| Some((*id, self.file(owner, *id, now_s)?))));
-        files.sort_by_key(|(_, file)| Reverse(file.number));
-        files
     }
 
     /// Lists the jobs of this owner, newest first.
@@ -73,6 +59,11 @@ impl BatchBook {
         let mut jobs = Vec::from_iter(jobs.filter_map(|id| Some((*id, self.job(owner, *id)?))));
         jobs.sort_by_key(|(_, job)| Reverse(job.number));
         jobs
+    }
+
+    pub fn has_owner(&self, owner: BatchOwner) -> bool {
+        self.files.values().any(|file| file.owner == owner)
+            || self.jobs.values().any(|job| job.spec.owner == owner)
     }
 
     /// Iterates over every reference to a blob. A digest may occur more than once.

@@ -59,11 +59,13 @@ pub(super) async fn from_file(call: &Call, body: Body) -> Result<Response, Error
         return Err(fields::out_of_range("input_file_id", "a file with the purpose `batch`").into());
     }
     spec.input_file = Some(file_id);
+    // The file may be from before its machine became a coordinator.
+    spec.owner = file.owner;
     let attempt = new_attempt(call, &spec, file.blob.digest)?;
     if let Some(response) = respond_if_created(call, &state, attempt, &spec) {
         return response;
     }
-    if let Some(why) = state.batches.refuses_job(call.owner, 0) {
+    if let Some(why) = state.batches.refuses_job(spec.owner, 0) {
         return Err(Error::refused(why));
     }
     let mut input = call.service.blobs.open(&file.blob).await?;

@@ -24,7 +24,7 @@ const FILE_LIMIT: SizeLimit = SizeLimit {
 /// Finds a file of the caller by its public id.
 pub(super) fn lookup(call: &Call, state: &ClusterState, text: &str) -> Result<(FileId, FileRecord), Error> {
     let found = FileId::from_public(text).and_then(|id| {
-        let file = state.batches.file(call.owner, id, wall_s())?;
+        let file = state.file_for(call.owner, id, wall_s())?;
         objects::purpose_name(file.purpose).map(|_| (id, file.clone()))
     });
     found.ok_or_else(|| call.not_found("file", text))
@@ -66,10 +66,10 @@ pub(super) async fn list(call: &Call) -> Result<Response, Error> {
     let state = call.current().await?;
     let request = PageRequest::parse(&call.query, Listing::Files, |text| {
         // Time 0 admits a file that has expired since the last page.
-        let file = FileId::from_public(text).and_then(|id| state.batches.file(call.owner, id, 0));
+        let file = FileId::from_public(text).and_then(|id| state.file_for(call.owner, id, 0));
         file.map(|file| file.number).or_else(|| call.deleted_number(text))
     })?;
-    let files = state.batches.files_of(call.owner, wall_s()).into_iter();
+    let files = state.files_for(call.owner, wall_s()).into_iter();
     let files = files.filter(|(_, file)| {
         let name = objects::purpose_name(file.purpose);
         name.is_some_and(|name| purpose.as_deref().is_none_or(|wanted| wanted == name))

@@ -18,7 +18,7 @@ use crate::batches::waiting;
 /// Finds a job of the caller, in the dialect of the route, by its public id.
 fn lookup<'a>(call: &Call, state: &'a ClusterState, text: &str) -> Result<(BatchId, &'a JobRecord), Error> {
     let id = BatchId::from_public(text, call.dialect);
-    let found = id.and_then(|id| Some((id, state.batches.job(call.owner, id)?)));
+    let found = id.and_then(|id| Some((id, state.job_for(call.owner, id)?)));
     let found = found.filter(|(_, job)| job.spec.dialect == call.dialect);
     found.ok_or_else(|| call.not_found("batch", text))
 }
@@ -56,7 +56,7 @@ pub(super) async fn list(call: &Call) -> Result<Response, Error> {
             .map(|(_, job)| job.number)
             .or_else(|| call.deleted_number(text))
     })?;
-    let jobs = state.batches.jobs_of(call.owner).into_iter();
+    let jobs = state.jobs_for(call.owner).into_iter();
     let jobs = jobs.filter(|(_, job)| job.spec.dialect == call.dialect);
     let jobs = jobs.map(|(id, job)| (job.number, (id, job))).collect();
     let page = request.page(jobs, |(id, job)| render(call, &state, id, job));
@@ -94,7 +94,7 @@ fn results_file(call: &Call, state: &ClusterState, text: &str) -> Result<FileRec
     }
     let file = job
         .output_file
-        .and_then(|id| state.batches.file(call.owner, id, wall_s()));
+        .and_then(|id| state.file_for(call.owner, id, wall_s()));
     file.cloned().ok_or_else(|| match job.errors.first() {
         Some(error) => Error::not_found(format!(
             "this batch failed, and has no results: {}",

@@ -64,9 +64,12 @@ impl Recorder {
         })
     }
 
-    /// Whether commits lag so far that no further line should start.
+    /// Whether no further line should start: commits lag, or results have reached their limit.
     pub(super) fn is_full(&self) -> bool {
+        let state = self.context.replica().known();
+        let job = state.batches.jobs.get(&self.id);
         self.open.totals.lines() >= limits::JOB_UNSEALED_LINES
+            || job.is_some_and(|job| state.batches.refuses_results(job.spec.owner).is_some())
     }
 
     pub(super) async fn add(&mut self, index: u32, result: LineResult) -> Result<(), RunError> {

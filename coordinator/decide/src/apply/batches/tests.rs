@@ -9,6 +9,7 @@ use crate::command::Command;
 use crate::records::batch_jobs::{JobSpec, Segment};
 
 mod bounds;
+mod owners;
 mod retention;
 
 const KEY: KeyId = KeyId::from_bits(1);
@@ -196,7 +197,7 @@ fn a_job_runs_through_finalizing_to_completed() {
     assert_eq!(job.times.in_progress_s, Some(NOW_S));
     assert_eq!(job.times.finalizing_s, Some(NOW_S + 60));
     assert_eq!(job.ended_as(JobStatus::Completed), Some(NOW_S + 60));
-    let files = state.batches.files_of(OWNER, NOW_S);
+    let files = state.files_for(OWNER, NOW_S);
     assert_eq!(
         [Some(files[1].0), Some(files[0].0)],
         [job.output_file, job.error_file]

@@ -47,7 +47,7 @@ fn retention_follows_the_requested_lifetimes_and_spares_running_jobs() {
             Reply::Unchanged
         );
         assert_eq!(
-            state.batches.files_of(OWNER, now_s).len(),
+            state.files_for(OWNER, now_s).len(),
             files,
             "hidden before it is pruned"
         );
@@ -67,8 +67,8 @@ fn owners_see_only_their_own_and_lose_it_when_revoked() {
         commit(&mut state, &BatchCommand::AddFile(file(owner, number)));
         commit(&mut state, &BatchCommand::CreateJob(job(owner, number)));
     }
-    assert!(state.batches.job(KEYLESS, JOB).is_none() && state.batches.file(KEYLESS, INPUT, NOW_S).is_none());
-    assert!(state.batches.job(OWNER, JOB).is_some() && state.batches.file(OWNER, INPUT, NOW_S).is_some());
+    assert!(state.batches.job(KEYLESS, JOB).is_none() && state.file_for(KEYLESS, INPUT, NOW_S).is_none());
+    assert!(state.batches.job(OWNER, JOB).is_some() && state.file_for(OWNER, INPUT, NOW_S).is_some());
     let of_keyless = NewSegment {
         job: BatchId::from_bits(2),
         ..segment(0, 1)
