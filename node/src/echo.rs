@@ -17,6 +17,10 @@ use pomona_common::{
 };
 use pomona_wire::WireError;
 
+/// An answer that may be longer than this is open-ended: its client named no length, and the model's context is large.
+const OPEN_TOKENS: u32 = 100_000;
+/// Length at which an open-ended answer stops by itself, as a model's does.
+const OPEN_ANSWER_TOKENS: u32 = 10_000;
 /// Commands that may wait.
 const COMMAND_QUEUE_CAPACITY: usize = 4096;
 
@@ -151,11 +155,13 @@ fn next_output(generation: &Generation, emitted: u32, width: u32) -> (Generation
         tokens: vec![token(&generation.prompt, emitted)],
         logprobs: Vec::new(),
     };
-    let is_last = emitted + 1 >= generation.max_tokens;
-    (
-        GenerationEvent::Chunk(chunk),
-        is_last.then_some(FinishReason::Length),
-    )
+    let (length, reason) = if generation.max_tokens > OPEN_TOKENS {
+        (OPEN_ANSWER_TOKENS, FinishReason::Stop)
+    } else {
+        (generation.max_tokens, FinishReason::Length)
+    };
+    let is_last = emitted + 1 >= length;
+    (GenerationEvent::Chunk(chunk), is_last.then_some(reason))
 }
 
 impl Echo {
