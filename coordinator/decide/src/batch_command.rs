@@ -26,6 +26,8 @@ pub enum BatchCommand {
     Prune {
         now_s: u64,
     },
+    /// Forgets segments that no machine has, so that their lines run again.
+    DropSegments(LostSegments),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,4 +81,14 @@ pub struct JobEnd {
     pub output: Option<(FileId, BlobRef)>,
     pub errors: Option<(FileId, BlobRef)>,
     pub now_s: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct LostSegments {
+    pub job: BatchId,
+    /// The job's count of sealed segments as the runner knows it.
+    pub sealed: u64,
+    pub lost: Vec<BlobRef>,
+    /// Of the segments that remain.
+    pub totals: JobTotals,
 }

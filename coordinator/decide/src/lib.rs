@@ -31,7 +31,7 @@ pub mod updates;
 mod upgrade;
 
 pub use apply::apply;
-pub use batch_command::{BatchCommand, JobEnd, JobOutcome, NewFile, NewJob, NewSegment};
+pub use batch_command::{BatchCommand, JobEnd, JobOutcome, LostSegments, NewFile, NewJob, NewSegment};
 pub use command::{Audited, Command};
 pub use coordinators::{MemberChange, Members, next_member_change};
 pub use gates::{GateBook, GateWatch, Transition};

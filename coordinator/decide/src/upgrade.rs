@@ -68,6 +68,7 @@ impl Command {
             | Command::OpenOperatorToken { .. }
             | Command::SetOwnDrain { .. }
             | Command::NoOp => 16,
+            Command::Batch(crate::batch_command::BatchCommand::DropSegments(_)) => 19,
             Command::Batch(_) => 17,
             Command::OpenMultiUseToken { .. } | Command::SetDial { .. } => 18,
             Command::UpdateModel(_) | Command::RetireCoordinator { .. } | Command::GiveBatchesToCoordinator(_) => 19,

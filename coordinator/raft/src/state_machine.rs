@@ -38,7 +38,7 @@ const ADDED: Added<'static> = &[
     (16, &[0; 3]),
     (17, &[0; 3]),
     (18, &[0; 2]),
-    (19, &[0; 1]),
+    (19, &[0; 2]),
 ];
 
 /// Encodes a state in the oldest released version that can hold its contents.

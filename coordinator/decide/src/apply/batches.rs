@@ -1,5 +1,7 @@
 //! Commands on the files and jobs of the batch APIs.
 
+mod lost_segments;
+
 use pomona_common::policy::spending::IngressId;
 use pomona_common::{BatchDialect, BatchId, BatchOwner, BlobRef, FileId, NodeId, limits};
 
@@ -23,6 +25,7 @@ pub(super) fn apply(state: &mut ClusterState, command: &BatchCommand) -> Reply {
         BatchCommand::Finish(end) => finish(&mut state.batches, end),
         BatchCommand::DeleteJob(id) => delete_job(&mut state.batches, *id),
         BatchCommand::Prune { now_s } => Ok(prune(&mut state.batches, *now_s)),
+        BatchCommand::DropSegments(lost) => lost_segments::drop_segments(&mut state.batches, lost),
     };
     outcome.unwrap_or_else(Reply::Refused)
 }

@@ -10,6 +10,7 @@ use crate::records::batch_jobs::{JobSpec, Segment};
 
 mod bounds;
 mod owners;
+mod losses;
 mod retention;
 
 const KEY: KeyId = KeyId::from_bits(1);
