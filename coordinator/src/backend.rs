@@ -24,6 +24,7 @@ use crate::admin_service::AdminService;
 use crate::clouds::Clouds;
 use crate::connected::Connected;
 use crate::dispatch::Dispatcher;
+use crate::job_waits::JobWaits;
 use crate::router_slot::RouterSlot;
 use crate::sessions::Sessions;
 
@@ -31,6 +32,7 @@ pub(crate) struct CoordinatorBackend {
     pub(crate) admin: AdminService,
     /// The handlers of the Batch and Files APIs.
     pub(crate) batch_routes: RouterSlot,
+    pub(crate) job_waits: JobWaits,
     pub(crate) replica: Replica,
     pub(crate) sessions: Arc<Sessions>,
     /// Clouds in this coordinator's configuration.
@@ -55,6 +57,7 @@ impl CoordinatorBackend {
         Self {
             admin: AdminService::default(),
             batch_routes: RouterSlot::default(),
+            job_waits: JobWaits::default(),
             dispatcher: Dispatcher::new(replica.clone(), sessions.clone(), clouds.clone()),
             clouds,
             replica,

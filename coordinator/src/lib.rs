@@ -23,6 +23,7 @@ mod error;
 mod former_node;
 mod gather;
 mod inventory;
+mod job_waits;
 mod joining;
 mod keys;
 mod kv_permits;

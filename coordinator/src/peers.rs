@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::job_waits::JobWaits;
 use crate::ledger::AsyncLedger;
 use crate::{duplicate, raft_link};
 
@@ -32,6 +33,7 @@ struct Inner {
     endpoint: Arc<Endpoint>,
     ledger: AsyncLedger,
     blobs: BlobFolder,
+    job_waits: JobWaits,
     began: Instant,
     table: Mutex<PeerTable>,
     wake_dialer: Notify,
@@ -70,6 +72,7 @@ impl Peers {
             endpoint,
             ledger: AsyncLedger::new(ledger),
             blobs,
+            job_waits: JobWaits::default(),
             began: Instant::now(),
             table: Mutex::new(table),
             wake_dialer: Notify::new(),
@@ -88,6 +91,11 @@ impl Peers {
     /// This coordinator's blobs, which its peers read and write.
     pub(crate) fn blobs(&self) -> &BlobFolder {
         &self.0.blobs
+    }
+
+    /// The reasons of waiting jobs, as this coordinator's peers read them.
+    pub(crate) fn job_waits(&self) -> &JobWaits {
+        &self.0.job_waits
     }
 
     /// Ends all sessions; they are dialled anew.
@@ -221,7 +229,7 @@ impl Peers {
             tracing::info!(peer, address = %session.remote_address(), "coordinator connected");
         }
         tokio::select! {
-            () = raft_link::serve(&session, replica, &self.0.ledger, &self.0.blobs) => {}
+            () = raft_link::serve(&session, replica, &self.0.ledger, &self.0.blobs, &self.0.job_waits) => {}
             () = removed(replica, peer) => {
                 session.close("this coordinator was removed from the cluster");
             }

@@ -13,6 +13,7 @@ use pomona_raft::{Replica, RpcKind};
 use tokio::task::JoinSet;
 use tokio::time::timeout_at;
 
+use crate::job_waits::JobWaits;
 use crate::ledger::AsyncLedger;
 
 /// Time limit for a call, snapshots included.
@@ -24,6 +25,8 @@ const MAX_MESSAGE_BYTES: usize = limits::RAFT_SNAPSHOT_BYTES;
 pub(crate) const LEDGER_CODE: u8 = 64;
 /// Adds the usage records of a batch job to the ledger.
 pub(crate) const RECORDS_CODE: u8 = 80;
+/// Reads the reasons for which batch jobs wait.
+pub(crate) const JOB_WAITS_CODE: u8 = 83;
 
 /// Calls the coordinator at the other end.
 pub(crate) async fn call(session: &Session, code: u8, body: &[u8]) -> Result<Vec<u8>, LinkError> {
@@ -40,15 +43,22 @@ pub(crate) async fn call(session: &Session, code: u8, body: &[u8]) -> Result<Vec
 }
 
 /// Answers the calls of another coordinator until its session ends.
-pub(crate) async fn serve(session: &Session, replica: &Replica, ledger: &AsyncLedger, folder: &BlobFolder) {
+pub(crate) async fn serve(
+    session: &Session,
+    replica: &Replica,
+    ledger: &AsyncLedger,
+    folder: &BlobFolder,
+    waits: &JobWaits,
+) {
     let mut calls = JoinSet::new();
     loop {
         tokio::select! {
             stream = session.accept() => match stream {
                 Ok((send, receive)) => {
                     let (replica, ledger, folder) = (replica.clone(), ledger.clone(), folder.clone());
+                    let waits = waits.clone();
                     calls.spawn(async move {
-                        if let Err(error) = answer(send, receive, replica, ledger, folder).await {
+                        if let Err(error) = answer(send, receive, replica, ledger, folder, waits).await {
                             tracing::debug!(%error, "raft call failed");
                         }
                     });
@@ -66,6 +76,7 @@ async fn answer(
     replica: Replica,
     ledger: AsyncLedger,
     folder: BlobFolder,
+    waits: JobWaits,
 ) -> Result<(), LinkError> {
     let deadline = tokio::time::Instant::now() + CALL_TIMEOUT;
     let late = |_| LinkError::Deadline(CALL_TIMEOUT);
@@ -91,6 +102,7 @@ async fn answer(
         RECORDS_CODE => add_records(ledger, &body)
             .await
             .map_err(|error| error.to_string()),
+        JOB_WAITS_CODE => serde_json::to_vec(&waits.all()).map_err(|error| error.to_string()),
         code => replica
             .serve(kind(code).ok_or_else(bad)?, &body)
             .await

@@ -5,6 +5,7 @@ mod command;
 mod failover;
 mod one_copy;
 mod owners;
+mod losses;
 
 use pomona_common::ModelTask;
 use pomona_tests::batches::{
@@ -144,7 +145,11 @@ fn limit_holds_a_job_back(machine: &Machine, line_tokens: u64) {
     );
     let batch = client.cancel(&id);
     let [output, errors] = ["output_file_id", "error_file_id"].map(|file| client.lines(&batch[file]));
-    assert_eq!(output.len() + errors.len(), 60);
+    let counts = json!({ "total": 60, "completed": output.len(), "failed": errors.len() });
+    assert_eq!(
+        (output.len() + errors.len(), &batch["request_counts"]),
+        (60, &counts)
+    );
     assert!(tokens_of(&output) <= limit, "{batch}");
     assert_billed_once(machine, "limited", &output);
 }

@@ -14,7 +14,7 @@ use pomona_common::{Class, KeyId, ModelName, Pools};
 use pomona_keys::{Denied, KeyRing, KeySecret, Meter, PREFIX, Reserved};
 
 pub(crate) use self::line::LineSink;
-pub use self::line::PendingCharge;
+pub use self::line::{LineOptions, PendingCharge};
 use crate::operators::Operators;
 use crate::responses::{CallerStore, ResponseStore};
 

@@ -242,6 +242,7 @@ impl Answers {
                 let rest = choice.text.as_ref().map(AnswerText::finish).unwrap_or_default();
                 let first = after_first(&mut choice.first_of_prompt, std::iter::empty());
                 self.tell(index, Vec::new(), first);
+                self.note_filled_context(index, reason);
                 self.account(index, accounting);
                 let ending = match reason {
                     FinishReason::Length => Ending::Length,
@@ -254,6 +255,19 @@ impl Answers {
                 self.fail(in_tokens(failure, tokens));
             }
             None => self.fail(Failure::NodeLost),
+        }
+    }
+
+    /// Notes an answer that is shorter than its request and its model allow, and is no loop.
+    fn note_filled_context(&self, index: usize, reason: FinishReason) {
+        let running = &self.running;
+        let choice = &self.choices[index];
+        let tokens = running.prompt(index).tokens.saturating_add(choice.tokens);
+        let asked = running.request.max_tokens.unwrap_or(u32::MAX);
+        let is_short = choice.tokens < asked && tokens < running.model.context;
+        let is_by_length = matches!(reason, FinishReason::Length) && choice.cycle_tokens.is_none();
+        if is_by_length && is_short && running.text.is_some() {
+            running.tally.context_filled(tokens);
         }
     }
 
@@ -411,7 +425,7 @@ fn deadline(running: &Running, choices: usize) -> Deadline {
 /// No protocol can take a call back, and some clients would complete its arguments and run it.
 fn broken_call() -> Failure {
     Failure::Internal {
-        detail: "the model produced a malformed tool call: send the request again".into(),
+        detail: crate::error::MALFORMED_CALL.into(),
     }
 }
 

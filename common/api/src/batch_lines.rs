@@ -10,7 +10,7 @@ use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, Response};
 use pomona_common::{BatchEndpoint, Class, Failure, KeyId, ModelName, ModelTask, RequestId};
 
-use crate::access::{Caller, LineSink, PendingCharge};
+use crate::access::{Caller, LineOptions, LineSink, PendingCharge};
 use crate::backend::Backend;
 use crate::body::{RequestBody, check_size};
 use crate::completions::{complete, parse, random};
@@ -23,12 +23,15 @@ use crate::responses::CallerStore;
 
 /// Wait after a transient error that names no time.
 const DEFAULT_RETRY_S: u64 = 1;
+/// Tokens by which a context must exceed a cut answer, so that the node that cut it does not count as larger.
+const CUT_MARGIN_TOKENS: u32 = 16;
 
 #[derive(Debug)]
 pub enum LineOutcome {
     /// The line was answered, or refused for good.
     Done(LineResult),
-    /// Dropping `result` leaves no record and no charge. It is for a caller that gives up.
+    /// Dropping `result` leaves no record and no charge. It is for a caller that gives up, and may be an answer
+    /// that a node's usable context has cut.
     Retry {
         cause: RetryCause,
         after: Duration,
@@ -99,10 +102,21 @@ pub async fn run_line<B: Backend>(
     endpoint: BatchEndpoint,
     body: Vec<u8>,
 ) -> LineOutcome {
+    run_line_with(backend, key, endpoint, body, LineOptions::default()).await
+}
+
+/// Like [`run_line`], for a caller that chooses nodes or watches the line.
+pub async fn run_line_with<B: Backend>(
+    backend: &Arc<B>,
+    key: Option<KeyId>,
+    endpoint: BatchEndpoint,
+    body: Vec<u8>,
+    options: LineOptions,
+) -> LineOutcome {
     let Ok(owner) = backend.access().owner(key) else {
         return LineOutcome::KeyInvalid;
     };
-    let sink = LineSink::default();
+    let sink = LineSink::new(options);
     let caller = owner.for_line(sink.clone());
     let (head, body) = Box::pin(respond(backend, &caller, protocol(endpoint), body))
         .await
@@ -118,7 +132,11 @@ pub async fn run_line<B: Backend>(
         record,
         charge,
     };
-    match head.extensions.get::<Retryable>() {
+    let cut = sink.cut_at().map(|tokens| Retryable {
+        cause: RetryCause::TooSmall(tokens.saturating_add(CUT_MARGIN_TOKENS)),
+        after_s: None,
+    });
+    match head.extensions.get::<Retryable>().copied().or(cut) {
         Some(retry) => LineOutcome::Retry {
             cause: retry.cause,
             after: Duration::from_secs(retry.after_s.unwrap_or(DEFAULT_RETRY_S)),

@@ -7,6 +7,8 @@ use pomona_common::{BatchDialect, Failure};
 use pomona_keys::Denied;
 use serde_json::{Value, json};
 
+pub(crate) const MALFORMED_CALL: &str = "the model produced a malformed tool call: send the request again";
+
 /// Why a request is not answered.
 #[derive(Debug)]
 pub(crate) enum Refusal {
@@ -88,8 +90,13 @@ impl From<BatchDialect> for Dialect {
 pub enum RetryCause {
     /// A limit of its key is reached.
     Quota,
+    /// Its key's terms do not allow it, until an operator changes them.
+    Forbidden,
     Overloaded,
+    /// Also a model or an alias that does not exist at the moment.
     ModelNotLoaded,
+    /// The nodes that were asked have too little memory. It needs a usable context of so many tokens.
+    TooSmall(u32),
     NodeLost,
     /// Its engine died, stalled or failed a step, which the request may have caused.
     Interrupted,
@@ -99,18 +106,29 @@ impl RetryCause {
     fn of(failure: &Failure) -> Option<Self> {
         match failure {
             Failure::Overloaded { .. } => Some(Self::Overloaded),
-            Failure::ModelNotLoaded { .. } | Failure::Unreachable { .. } => Some(Self::ModelNotLoaded),
+            Failure::ModelNotLoaded { .. } | Failure::Unreachable { .. } | Failure::UnknownModel { .. } => {
+                Some(Self::ModelNotLoaded)
+            }
+            Failure::ContextExceeded { tokens, context } => {
+                Some(Self::TooSmall(context.saturating_add(1).max(*tokens)))
+            }
+            Failure::Internal { detail } if detail == MALFORMED_CALL => None,
             Failure::NodeLost => Some(Self::NodeLost),
             Failure::EngineLost
             | Failure::StepFailed { .. }
             | Failure::TimedOut { .. }
             | Failure::CloudLost { .. }
-            | Failure::NoCloud { .. } => Some(Self::Interrupted),
-            Failure::Invalid { .. }
-            | Failure::UnknownModel { .. }
-            | Failure::TooLarge { .. }
-            | Failure::ContextExceeded { .. }
-            | Failure::Internal { .. } => None,
+            | Failure::NoCloud { .. }
+            | Failure::Internal { .. } => Some(Self::Interrupted),
+            Failure::Invalid { .. } | Failure::TooLarge { .. } => None,
+        }
+    }
+
+    fn of_denied(denied: &Denied) -> Option<Self> {
+        match denied {
+            Denied::Limited { .. } => Some(Self::Quota),
+            Denied::Model(_) | Denied::Class(_) | Denied::TooMuch { .. } => Some(Self::Forbidden),
+            Denied::Missing | Denied::Invalid | Denied::Metrics => None,
         }
     }
 }
@@ -132,7 +150,7 @@ pub struct ErrorReply {
     pub message: String,
     /// Text that Anthropic's clients look for instead.
     anthropic_message: Option<Box<str>>,
-    retry_after_s: Option<u64>,
+    retry_after_s: Option<u32>,
     retry_cause: Option<RetryCause>,
 }
 
@@ -165,7 +183,7 @@ impl ErrorReply {
 
     #[must_use]
     pub fn with_retry_after(mut self, seconds: u64) -> Self {
-        self.retry_after_s = Some(seconds);
+        self.retry_after_s = Some(u32::try_from(seconds).unwrap_or(u32::MAX));
         self
     }
 
@@ -209,7 +227,7 @@ impl ErrorReply {
     pub fn respond(&self, dialect: Dialect) -> Response<Body> {
         let mut response = json_response(self.status, &self.body(dialect));
         if let Some(cause) = self.retry_cause {
-            let after_s = self.retry_after_s;
+            let after_s = self.retry_after_s.map(u64::from);
             response.extensions_mut().insert(Retryable { cause, after_s });
         }
         let headers = response.headers_mut();
@@ -239,7 +257,7 @@ impl From<&Failure> for ErrorReply {
             _ => None,
         };
         let retry_after_s = match failure {
-            Failure::Overloaded { retry_after_s, .. } => Some((*retry_after_s).into()),
+            Failure::Overloaded { retry_after_s, .. } => Some(*retry_after_s),
             _ => None,
         };
         let (message, anthropic_message) = match *failure {
@@ -295,14 +313,14 @@ impl From<&Denied> for ErrorReply {
             ),
         };
         let retry_after_s = match denied {
-            Denied::Limited { retry_after_s, .. } => Some(*retry_after_s),
+            Denied::Limited { retry_after_s, .. } => u32::try_from(*retry_after_s).ok(),
             _ => None,
         };
         Self {
             kind,
             parameter: matches!(denied, Denied::Model(_)).then(|| "model".to_owned()),
             retry_after_s,
-            retry_cause: retry_after_s.map(|_| RetryCause::Quota),
+            retry_cause: RetryCause::of_denied(denied),
             ..Self::new(status, code, denied.to_string())
         }
     }
@@ -319,6 +337,7 @@ impl From<&Refusal> for ErrorReply {
                 parameter,
             } => Self {
                 parameter: Some(parameter.to_owned()),
+                retry_cause: None,
                 ..Self::from(&Failure::ContextExceeded { tokens, context })
             },
         }

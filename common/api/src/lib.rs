@@ -99,9 +99,9 @@ pub fn own_program() -> std::io::Result<std::path::PathBuf> {
     })
 }
 
-pub use access::{Access, PendingCharge};
+pub use access::{Access, LineOptions, PendingCharge};
 pub use backend::{Backend, GenerationStream, Reported};
-pub use batch_lines::{LineOutcome, LineResult, check_line, run_line};
+pub use batch_lines::{LineOutcome, LineResult, check_line, run_line, run_line_with};
 pub use batch_routes::{BatchCaller, batch_request, rented_endpoint};
 pub use error::{Dialect, ErrorReply, RetryCause, json_response};
 pub use fill::fill_body;

@@ -113,11 +113,10 @@ fn check(model: &ModelRecord, bundle: &TextBundle) -> Result<(), Failure> {
     if same {
         return Ok(());
     }
-    Err(Failure::Internal {
-        detail: format!(
-            "the tokenizer or chat template of `{}` does not match the catalogue's digest",
-            model.name
-        ),
+    // Nodes have other files for a moment while the model is updated.
+    Err(Failure::ModelNotLoaded {
+        model: model.name.to_string(),
+        detail: "a node's tokenizer or chat template does not match the catalogue's digest".to_owned(),
     })
 }
 

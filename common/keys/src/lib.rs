@@ -13,7 +13,7 @@ mod meter;
 mod ring;
 mod secret;
 
-pub use answer_length::default_answer_lengths;
+pub use answer_length::{default_answer_lengths, line_reservation};
 pub use deferred::DeferredUsage;
 pub use denied::{Bound, Denied};
 pub use learned::KeyCache;

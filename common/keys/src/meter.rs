@@ -17,6 +17,7 @@ use crate::ring::KeyRing;
 const BUSY_RETRY_S: u64 = 1;
 /// A minute and the one after it: by then all windows of now are over.
 const MINUTES_S: u64 = 120;
+const TOKENS_A_MINUTE: &str = "tokens a minute";
 /// Account-minutes kept while the cluster takes no reports: sixteen for each of all keys.
 const FRESH_MAX: usize = 65_536;
 
@@ -175,7 +176,7 @@ impl Meter {
             let checks: [(Option<u64>, &str, Window, u64); 2] = [
                 (
                     limits.tokens_per_minute,
-                    "tokens a minute",
+                    TOKENS_A_MINUTE,
                     Windows::minute,
                     MINUTES_S,
                 ),
@@ -191,6 +192,13 @@ impl Meter {
                     continue;
                 };
                 let bound = bound(limit, of, account);
+                // A line of a job may exceed a minute's limit, and must not need a minute without other requests.
+                let may_exceed = reserved.deferred.is_some() && of == TOKENS_A_MINUTE;
+                let tokens = if may_exceed {
+                    tokens.min(limit.div_ceil(2))
+                } else {
+                    tokens
+                };
                 if tokens > limit {
                     let needed = tokens;
                     return Err(Denied::TooMuch { needed, bound });

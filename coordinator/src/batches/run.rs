@@ -12,11 +12,14 @@
 mod context;
 mod job;
 mod lines;
+mod members;
 mod queue;
 mod recorder;
+mod recovery;
 mod results;
 mod schedule;
 mod shares;
+mod stall;
 mod usage;
 mod window;
 
@@ -24,9 +27,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pomona_clocks::wall_s;
-use pomona_common::BatchId;
-use pomona_decide::BatchCommand;
+use pomona_common::{BatchId, limits};
+use pomona_decide::{BatchCommand, JobRecord};
 use pomona_raft::Replica;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
@@ -34,11 +38,15 @@ use tokio_util::sync::CancellationToken;
 
 use crate::backend::CoordinatorBackend;
 use crate::blobs::Blobs;
+use crate::job_waits::Reasons;
 use crate::peers::Peers;
+use crate::raft_link;
 use context::Context;
+use members::Members;
 
 /// Leadership and expiry change without a change of the state.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) fn start(
@@ -51,10 +59,17 @@ pub(crate) fn start(
     let (backend, blobs, peers, stop) = (backend.clone(), blobs.clone(), peers.clone(), stop.clone());
     tasks.spawn(async move {
         let replica = &backend.replica;
+        let members = Arc::new(Mutex::new(Members::default()));
         let follow_leadership = async {
             loop {
                 if replica.is_leader() {
-                    lead(Context::new(backend.clone(), blobs.clone(), peers.clone())).await;
+                    lead(Context::new(
+                        backend.clone(),
+                        blobs.clone(),
+                        peers.clone(),
+                        members.clone(),
+                    ))
+                    .await;
                 }
                 sleep(POLL_INTERVAL).await;
             }
@@ -66,6 +81,8 @@ pub(crate) fn start(
         };
         tokio::select! {
             () = follow_leadership => {}
+            () = observe(&backend, &members) => {}
+            () = share_waits(&backend, &peers) => {}
             () = prune(replica) => {}
             () = pomona_clocks::keep_awake(has_work) => {}
             () = stop.cancelled() => {}
@@ -78,17 +95,86 @@ async fn lead(context: Arc<Context>) {
     let mut changes = context.replica().state();
     let mut tasks = JoinSet::new();
     let mut running: BTreeMap<BatchId, AbortHandle> = BTreeMap::new();
+    let waits = &context.backend.job_waits;
+    waits.replace(Reasons::new());
     while context.replica().is_leader() {
         while tasks.try_join_next().is_some() {}
         running.retain(|_, task| !task.is_finished());
         let state = changes.borrow_and_update().clone();
-        for id in schedule::jobs_to_start(&state.batches, |id| running.contains_key(&id), wall_s()) {
-            running.insert(id, tasks.spawn(job::run(context.clone(), id)));
+        let is_waiting = |job: &JobRecord| waits.get(job.number).is_some();
+        let is_running = |id: BatchId| running.contains_key(&id);
+        let starting = schedule::jobs_to_start(&state.batches, is_running, is_waiting, wall_s());
+        let mut unfinished = Vec::new();
+        for (id, job) in state
+            .batches
+            .jobs
+            .iter()
+            .filter(|(_, job)| !job.status.has_ended())
+        {
+            unfinished.push(job.number);
+            if starting.contains(id) {
+                waits.set(job.number, None);
+                running.insert(*id, tasks.spawn(job::run(context.clone(), *id)));
+            } else if !running.contains_key(id) {
+                waits.set(job.number, Some(no_place()));
+            }
         }
+        waits.retain(|number| unfinished.contains(&number));
         if let Ok(Err(_)) = timeout(POLL_INTERVAL, changes.changed()).await {
             return;
         }
     }
+}
+
+fn no_place() -> String {
+    format!(
+        "it is queued behind older batches: {} run at once, and {} of one owner",
+        limits::ACTIVE_JOBS,
+        limits::ACTIVE_JOBS_OF_OWNER
+    )
+}
+
+/// Remembers the nodes' memory on every coordinator, as any may lead when a node has left.
+async fn observe(backend: &CoordinatorBackend, members: &Mutex<Members>) {
+    loop {
+        members
+            .lock()
+            .observe(&backend.replica.known(), &backend.sessions);
+        sleep(OBSERVE_INTERVAL).await;
+    }
+}
+
+/// Lets every coordinator name the reasons that the leader has noted.
+async fn share_waits(backend: &CoordinatorBackend, peers: &Peers) {
+    loop {
+        sleep(OBSERVE_INTERVAL).await;
+        if backend.replica.is_leader() {
+            peers.job_waits().replace(backend.job_waits.all());
+            continue;
+        }
+        let reasons = waits_of_leader(&backend.replica, peers).await;
+        if !backend.replica.is_leader() {
+            backend.job_waits.replace(reasons.unwrap_or_default());
+        }
+    }
+}
+
+/// `None` without unfinished jobs, and if the leader is absent or older.
+async fn waits_of_leader(replica: &Replica, peers: &Peers) -> Option<Reasons> {
+    if replica
+        .known()
+        .batches
+        .jobs
+        .values()
+        .all(|job| job.status.has_ended())
+    {
+        return None;
+    }
+    let session = peers.session(replica.leader()?)?;
+    let answer = raft_link::call(&session, raft_link::JOB_WAITS_CODE, &[])
+        .await
+        .ok()?;
+    serde_json::from_slice(&answer).ok()
 }
 
 /// Deletes files and jobs that are past their retention.

@@ -1,11 +1,11 @@
-//! Explains why a job makes no progress, from what any coordinator knows.
+//! Explains why a job makes no progress, from what any coordinator knows and from what the leader has noted.
 
 use std::time::Duration;
 
 use pomona_api::{Backend, Reported};
 use pomona_clocks::wall_s;
 use pomona_common::policy::spending::Account;
-use pomona_common::{Class, KeyId, ModelName, limits};
+use pomona_common::{Class, KeyId, ModelName};
 use pomona_decide::{ClusterState, JobRecord, JobStatus};
 
 use crate::backend::CoordinatorBackend;
@@ -16,8 +16,20 @@ const NOTABLE_STALL: Duration = Duration::from_secs(10);
 const NOTABLE_QUOTA_PERCENT: u64 = 95;
 const MAX_NAMED_MACHINES: usize = 3;
 
-/// `None` if the job runs, has ended, or waits for an unknown reason.
+/// `None` if the job runs or has ended.
 pub(crate) fn reason(backend: &CoordinatorBackend, job: &JobRecord) -> Option<String> {
+    if job.status.has_ended() {
+        return None;
+    }
+    if backend.replica.leader().is_none() {
+        return Some("the coordinators have no leader: see `pomona coordinator list`".to_owned());
+    }
+    let noted = backend.job_waits.get(job.number);
+    noted.or_else(|| evident_reason(backend, job))
+}
+
+/// The reason that the state and the nodes' reports show, without sending a line.
+pub(super) fn evident_reason(backend: &CoordinatorBackend, job: &JobRecord) -> Option<String> {
     if job.status != JobStatus::InProgress {
         return None;
     }
@@ -29,16 +41,13 @@ pub(crate) fn reason(backend: &CoordinatorBackend, job: &JobRecord) -> Option<St
     if let Some(why) = state.batches.refuses_results(job.spec.owner) {
         return Some(why);
     }
-    let older = older_jobs(&state, job);
-    if older >= limits::ACTIVE_JOBS_OF_OWNER {
-        return Some(format!(
-            "it is queued behind {older} older batches of the same owner"
-        ));
-    }
     let mut holders = backend.reports();
     let Some(model) = model else {
         return holders.is_empty().then(|| "no node is connected".to_owned());
     };
+    if !state.catalogue.contains_key(model) {
+        return Some(format!("the model `{model}` was removed: pull it again"));
+    }
     holders.retain(|holder| {
         let engine = holder.report.engine.as_ref();
         engine.is_some_and(|engine| engine.models.contains_key(model))
@@ -59,12 +68,6 @@ pub(crate) fn reason(backend: &CoordinatorBackend, job: &JobRecord) -> Option<St
     let mut obstacles = obstacles.collect::<Option<Vec<String>>>()?;
     obstacles.truncate(MAX_NAMED_MACHINES);
     Some(obstacles.join("; "))
-}
-
-fn older_jobs(state: &ClusterState, job: &JobRecord) -> usize {
-    let jobs = state.batches.jobs_of(job.spec.owner).into_iter();
-    jobs.filter(|(_, other)| other.status == JobStatus::InProgress && other.number < job.number)
-        .count()
 }
 
 /// Why a machine that has the model runs no batch work.

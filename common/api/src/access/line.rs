@@ -1,9 +1,11 @@
 //! Collects the usage of a batch line, which is charged and logged only once its result is durable.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use pomona_clocks::wall_s;
+use pomona_common::NodeId;
 use pomona_common::policy::spending::Spent;
 use pomona_keys::DeferredUsage;
 
@@ -39,6 +41,15 @@ impl Drop for PendingCharge {
     }
 }
 
+/// Settings of one attempt at a line.
+#[derive(Debug, Clone, Default)]
+pub struct LineOptions {
+    /// Nodes that would cut its answer.
+    pub excluded: Vec<NodeId>,
+    /// Set when a node has accepted it.
+    pub is_granted: Arc<AtomicBool>,
+}
+
 /// Takes the place of the usage log and of the meter's reports for one line. Clones share it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LineSink(Arc<Mutex<Collected>>);
@@ -47,9 +58,36 @@ pub(crate) struct LineSink(Arc<Mutex<Collected>>);
 struct Collected {
     record: Option<String>,
     charge: PendingCharge,
+    options: LineOptions,
+    cut_at: Option<u32>,
 }
 
 impl LineSink {
+    pub(crate) fn new(options: LineOptions) -> Self {
+        Self(Arc::new(Mutex::new(Collected {
+            options,
+            ..Collected::default()
+        })))
+    }
+
+    pub(crate) fn excluded(&self) -> Vec<NodeId> {
+        self.0.lock().options.excluded.clone()
+    }
+
+    pub(crate) fn set_granted(&self) {
+        self.0.lock().options.is_granted.store(true, Ordering::Relaxed);
+    }
+
+    /// Notes that a node's usable context ended an answer, at so many tokens of prompt and answer.
+    pub(crate) fn set_cut(&self, tokens: u32) {
+        let mut collected = self.0.lock();
+        collected.cut_at = collected.cut_at.max(Some(tokens));
+    }
+
+    pub(crate) fn cut_at(&self) -> Option<u32> {
+        self.0.lock().cut_at
+    }
+
     pub(crate) fn set_record(&self, record: Option<String>) {
         self.0.lock().record = record;
     }

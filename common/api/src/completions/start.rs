@@ -8,7 +8,7 @@ use pomona_common::{
     Class, ClassReason, Failure, Generation, ModelRecord, Pools, RequestId, Sampling, Seek, Slo, TextRequest,
     limits,
 };
-use pomona_keys::{Denied, default_answer_lengths};
+use pomona_keys::{Denied, default_answer_lengths, line_reservation};
 
 use super::{first_source, random};
 use crate::access::{Caller, KeyReservation};
@@ -106,7 +106,7 @@ impl Start<'_> {
     }
 
     /// Reserves what a request may take from the limits of its key. Without a length from the client, an answer is as
-    /// long as they allow, up to the default length.
+    /// long as they allow, up to the default length. Lines of batch jobs are never shortened.
     fn reserve(&mut self, reservation: &KeyReservation) -> Result<(), Denied> {
         let (prompts, choices) = (&self.resolved.prompts, u64::from(self.request.choices));
         let reads = if self.request.scores_prompt() { choices } else { 1 };
@@ -115,6 +115,13 @@ impl Start<'_> {
             .map(|prompt| u64::from(prompt.tokens) * reads)
             .sum();
         let answers = prompts.len() as u64 * choices;
+        if let Some(terms) = self.caller.terms().filter(|_| self.caller.is_line()) {
+            let longest = prompts.iter().map(|prompt| u64::from(self.max_tokens(prompt)));
+            let longest = longest.sum::<u64>() * choices;
+            let asked = self.request.max_tokens.is_some().then_some(longest);
+            let tokens = line_reservation(terms, &self.model.name, prompt_tokens, (asked, answers));
+            return reservation.reserve(tokens);
+        }
         let is_open = self.request.max_tokens.is_none() || self.request.has_default_length;
         let terms = self.caller.terms().filter(|_| is_open);
         let lengths =
@@ -221,7 +228,7 @@ impl Start<'_> {
             encoding: None,
             kv_source: None,
             loop_guard: (!is_implied).then_some(has_guard),
-            excluded: Vec::new(),
+            excluded: self.caller.line().map(|line| line.excluded()).unwrap_or_default(),
         }
     }
 }

@@ -139,7 +139,12 @@ async fn a_failed_attempt_names_its_cause_and_leaves_no_usage() {
             midway(Failure::StepFailed { detail: "NaN".into() }),
             Some(RetryCause::Interrupted),
         ),
-        (Err(too_long), None),
+        (Err(too_long), Some(RetryCause::TooSmall(9))),
+        (Err(Failure::unknown_model("m")), Some(RetryCause::ModelNotLoaded)),
+        (
+            midway(Failure::Internal { detail: "bug".into() }),
+            Some(RetryCause::Interrupted),
+        ),
     ] {
         let backend = with_key(script, KeyTerms::default());
         let outcome = run_chat(&backend).await;
@@ -201,10 +206,47 @@ async fn a_result_names_the_loop_that_ended_it() {
             accounting: pomona_common::Accounting::default(),
         };
         events.push((0, finished));
-        let result = done(run_chat(&with_key(Ok(events), KeyTerms::default())).await);
+        let result = match run_chat(&with_key(Ok(events), KeyTerms::default())).await {
+            LineOutcome::Done(result) if cycle.is_some() => result,
+            // Two of nine tokens: the node's context was full.
+            LineOutcome::Retry { cause, result, .. } if cycle.is_none() => {
+                assert_eq!(cause, RetryCause::TooSmall(PROMPT_TOKENS as u32 + 2 + 16));
+                result
+            }
+            other => panic!("{other:?}"),
+        };
         let body: Value = serde_json::from_slice(&result.body).unwrap();
         assert_eq!(body["choices"][0]["finish_reason"], "length");
         assert_eq!(body["pomona"][0]["cycle_tokens"], json!(cycle));
         assert_eq!(body["pomona"][0]["ended_by"], json!(cycle.map(|_| "loop_guard")));
+    }
+}
+
+#[tokio::test]
+async fn only_a_fault_of_its_own_fails_a_line() {
+    let limited = |name: &str, limit: u64| {
+        let mut terms = KeyTerms::default();
+        terms.set_limit(name, Some(limit)).unwrap();
+        terms
+    };
+    let other_model = KeyTerms {
+        models: ["other".parse().unwrap()].into(),
+        ..KeyTerms::default()
+    };
+    for (terms, prompt_tokens, expected) in [
+        (other_model, 300, Err(RetryCause::Forbidden)),
+        (limited("tokens_per_day", 100), 300, Err(RetryCause::Forbidden)),
+        (limited("tpm", 100), 300, Ok(200)),
+        // Beyond the trained context.
+        (KeyTerms::default(), 3000, Ok(400)),
+    ] {
+        let backend = with_key(Ok(script(Some(finished()))), terms);
+        let line = body(Protocol::Chat, prompt_tokens, false).to_string();
+        let outcome = run_line(&backend, Some(KEY), BatchEndpoint::Chat, line.into()).await;
+        let seen = match retry_cause(&outcome) {
+            Some(cause) => Err(cause),
+            None => Ok(done(outcome).status),
+        };
+        assert_eq!(seen, expected);
     }
 }

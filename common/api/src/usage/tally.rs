@@ -62,6 +62,9 @@ impl Tally {
         stats: Arc<IngressStats>,
         log: UsageLog,
     ) -> Self {
+        if let Some(line) = &info.line {
+            line.set_granted();
+        }
         Self {
             at_ms: wall_ms(),
             info,
@@ -69,6 +72,13 @@ impl Tally {
             stats,
             log,
             progress: Mutex::default(),
+        }
+    }
+
+    /// Notes that a node's usable context ended an answer, at so many tokens of prompt and answer.
+    pub(crate) fn context_filled(&self, tokens: u32) {
+        if let Some(line) = &self.info.line {
+            line.set_cut(tokens);
         }
     }
 

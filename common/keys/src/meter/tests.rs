@@ -209,3 +209,26 @@ fn usage_batch_is_resent_until_acknowledged() -> Result<(), IdError> {
     );
     Ok(())
 }
+
+#[test]
+fn a_line_beyond_the_minute_runs_when_half_of_it_is_free() -> Result<(), IdError> {
+    let model = "org/m".parse()?;
+    let record = record(KeyLimits {
+        tokens_per_minute: Some(1000),
+        tokens_per_day: Some(9000),
+        ..KeyLimits::default()
+    });
+    let (mut meter, ring) = (Meter::new(1), KeyRing::default());
+    let mut run = |tokens: u64, at_s: u64| -> Result<(), Denied> {
+        let mut line = meter.begin_deferred(&ring, (KEY, &record), &model, at_s)?;
+        let outcome = meter.reserve(&ring, &record, &mut line, tokens, at_s);
+        meter.end(line, if outcome.is_ok() { tokens } else { 0 }, at_s);
+        outcome
+    };
+    assert_eq!(run(400, 0), Ok(()));
+    assert_eq!(run(2600, 1), Ok(()));
+    assert_eq!(retry_after(&run(2600, 2)), Some(108));
+    assert_eq!(run(2600, 110), Ok(()));
+    assert!(matches!(run(9001, 500), Err(Denied::TooMuch { .. })));
+    Ok(())
+}

@@ -70,7 +70,8 @@ pub(super) fn details(state: &ClusterState, job: &JobRecord, waiting: Option<&st
 fn openai_batch(id: BatchId, job: &JobRecord) -> Value {
     let (spec, totals) = (&job.spec, &job.totals);
     let errors = (!job.errors.is_empty()).then(|| json!({ "object": "list", "data": job.errors }));
-    let counts = json!({ "total": spec.lines, "completed": totals.succeeded, "failed": totals.failed });
+    let (completed, failed) = openai_counts(job);
+    let counts = json!({ "total": spec.lines, "completed": completed, "failed": failed });
     let usage = json!({
         "input_tokens": totals.prompt_tokens,
         "input_tokens_details": { "cached_tokens": totals.cached_tokens },
@@ -105,6 +106,17 @@ fn openai_batch(id: BatchId, job: &JobRecord) -> Value {
     })
 }
 
+/// Completed and failed requests. Once the job has ended, they are the lines of its output and error file.
+fn openai_counts(job: &JobRecord) -> (u32, u32) {
+    let totals = &job.totals;
+    if !job.status.has_ended() {
+        return (totals.succeeded, totals.failed);
+    }
+    let completed = job.output_file.map_or(0, |_| totals.succeeded);
+    let failed = job.error_file.map_or(0, |_| totals.failed + job.remaining());
+    (completed, failed)
+}
+
 fn message_batch(id: BatchId, job: &JobRecord, base_url: &str) -> Value {
     let id = id.public(BatchDialect::Anthropic);
     let status = match job.status {
@@ -132,6 +144,7 @@ fn message_counts(job: &JobRecord) -> Value {
     let (succeeded, failed, rest) = (job.totals.succeeded, job.totals.failed, job.remaining());
     let [processing, succeeded, errored, canceled, expired] = match job.status {
         JobStatus::InProgress | JobStatus::Finalizing | JobStatus::Cancelling => [job.spec.lines, 0, 0, 0, 0],
+        JobStatus::Failed if job.output_file.is_none() => [0, 0, job.spec.lines, 0, 0],
         JobStatus::Completed | JobStatus::Failed => [0, succeeded, failed + rest, 0, 0],
         JobStatus::Cancelled => [0, succeeded, failed, rest, 0],
         JobStatus::Expired => [0, succeeded, failed, 0, rest],
@@ -161,6 +174,7 @@ mod tests {
         let mut record = samples::job(dialect);
         record.status = status;
         record.times.ended_s = status.has_ended().then_some(120);
+        record.output_file = status.has_ended().then_some(FileId::from_bits(1));
         record
     }
 
@@ -185,6 +199,21 @@ mod tests {
             ("/pomona/joules", json!(null)),
         ] {
             assert_eq!(object.pointer(pointer), Some(&expected), "{pointer}");
+        }
+    }
+
+    #[test]
+    fn counts_of_an_ended_openai_batch_are_the_lines_of_its_files() {
+        assert_eq!(
+            openai_counts(&with_status(BatchDialect::OpenAi, JobStatus::Cancelling)),
+            (3, 1)
+        );
+        for status in [JobStatus::Cancelled, JobStatus::Expired, JobStatus::Failed] {
+            let mut record = with_status(BatchDialect::OpenAi, status);
+            record.error_file = Some(FileId::from_bits(2));
+            assert_eq!(openai_counts(&record), (3, 7));
+            (record.output_file, record.error_file) = (None, None);
+            assert_eq!(openai_counts(&record), (0, 0));
         }
     }
 

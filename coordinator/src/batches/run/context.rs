@@ -5,17 +5,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pomona_common::BatchId;
-use pomona_decide::{BatchCommand, JobRecord, Reply};
+use pomona_clocks::wall_s;
+use pomona_common::{BatchId, BatchOwner, ModelName, ModelRecord};
+use pomona_decide::{BatchCommand, Command, JobRecord, Reply};
 use pomona_raft::{RaftError, Replica};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::{Instant, sleep};
 
+use super::members::{Members, Room};
 use super::shares::Shares;
 use crate::backend::CoordinatorBackend;
 use crate::blobs::{BlobError, Blobs};
 use crate::error::CoordinatorError;
+use crate::inventory::is_stale;
 use crate::peers::Peers;
 
 /// Time for which a segment collects lines.
@@ -53,6 +56,7 @@ pub(super) struct Context {
     pub(super) backend: Arc<CoordinatorBackend>,
     pub(super) blobs: Blobs,
     pub(super) peers: Peers,
+    members: Arc<Mutex<Members>>,
     shares: Mutex<Shares>,
     /// The job that may start a line now.
     turn: watch::Sender<Option<BatchId>>,
@@ -61,11 +65,17 @@ pub(super) struct Context {
 }
 
 impl Context {
-    pub(super) fn new(backend: Arc<CoordinatorBackend>, blobs: Blobs, peers: Peers) -> Arc<Self> {
+    pub(super) fn new(
+        backend: Arc<CoordinatorBackend>,
+        blobs: Blobs,
+        peers: Peers,
+        members: Arc<Mutex<Members>>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             backend,
             blobs,
             peers,
+            members,
             shares: Mutex::default(),
             turn: watch::Sender::new(None),
             next_commit: Mutex::new(Instant::now()),
@@ -88,6 +98,25 @@ impl Context {
     pub(super) fn job_at(&self, id: BatchId, sealed: u64) -> Result<JobRecord, RunError> {
         let job = self.job(id).filter(|job| job.sealed == sealed);
         job.ok_or(RunError::Outdated)
+    }
+
+    /// The contexts that the cluster has for an owner's lines, by the latest reports.
+    pub(super) fn room(&self, owner: BatchOwner, model: &ModelRecord) -> Room {
+        let state = self.replica().known();
+        let mut members = self.members.lock();
+        members.observe(&state, &self.backend.sessions);
+        members.room(&state, owner, model)
+    }
+
+    /// Records the demand of lines that are not sent, so that the member that they wait for loads their models.
+    pub(super) async fn keep_in_demand(&self, mut models: Vec<ModelName>) {
+        let now_s = wall_s();
+        models.retain(|model| is_stale(&self.replica().known(), model, now_s));
+        if !models.is_empty()
+            && let Err(error) = self.replica().write(Command::UseModels { models, now_s }).await
+        {
+            tracing::debug!(%error, "failed to record model demand");
+        }
     }
 
     /// Changes the shares, and wakes the job whose turn it is then.

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_clocks::wall_s;
-use pomona_common::BatchId;
-use pomona_decide::{JobError, JobOutcome};
-use tokio::time::{sleep, timeout};
+use pomona_common::{BatchId, limits};
+use pomona_decide::{JobError, JobOutcome, JobRecord};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::context::{Context, RunError};
 use super::lines::Lines;
 use super::recorder::Recorder;
-use super::results;
 use super::schedule::{due_outcome, job_error, outcome_without_results};
+use super::{recovery, results};
 use crate::blobs::BlobError;
 
 const INITIAL_PAUSE: Duration = Duration::from_millis(500);
@@ -20,9 +20,13 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(context: Arc<Context>, id: BatchId) {
     let (mut pause, mut sealed) = (INITIAL_PAUSE, 0);
+    let mut unavailable_since = None;
     while let Err(error) = Box::pin(attempt(&context, id)).await {
         let Some(job) = context.job(id) else {
             return;
+        };
+        let Err(error) = Box::pin(recover(&context, (id, &job), error, &mut unavailable_since)).await else {
+            continue;
         };
         if let Some(failure) = lasting_failure(&error)
             && let Some(outcome) = outcome_without_results(&job, failure, wall_s())
@@ -37,6 +41,8 @@ pub(super) async fn run(context: Arc<Context>, id: BatchId) {
         }
         let batch = id.public(job.spec.dialect);
         tracing::warn!(batch, %error, retry_in = ?pause, "a batch is paused");
+        let reason = format!("it is paused: {error}");
+        context.backend.job_waits.set(job.number, Some(reason));
         // A cancellation or the expiry ends the pause.
         let due = due_outcome(&job, wall_s());
         let changed = async {
@@ -49,6 +55,38 @@ pub(super) async fn run(context: Arc<Context>, id: BatchId) {
         };
         let _ = timeout(pause, changed).await;
         pause = (pause * 2).min(MAX_PAUSE);
+    }
+}
+
+/// Mends an error that lost segments have caused. Any other one is returned.
+async fn recover(
+    context: &Context,
+    (id, job): (BatchId, &JobRecord),
+    error: RunError,
+    unavailable_since: &mut Option<(u64, Instant)>,
+) -> Result<(), RunError> {
+    // A job that has progressed since had all its segments.
+    let earlier = unavailable_since
+        .take()
+        .filter(|(sealed, _)| *sealed == job.sealed);
+    let is_overdue = match &error {
+        RunError::Blob(BlobError::Lost) => false,
+        RunError::Blob(BlobError::Unavailable(_)) => {
+            let since = earlier.map_or_else(Instant::now, |(_, since)| since);
+            *unavailable_since = Some((job.sealed, since));
+            // Results that cannot be computed again are worth a longer wait.
+            let may_run = job.times.cancelling_s.is_none() && wall_s() < job.spec.expires_s;
+            if !may_run || since.elapsed() < limits::BLOB_HOLDER_ABSENCE {
+                return Err(error);
+            }
+            true
+        }
+        _ => return Err(error),
+    };
+    if recovery::drop_lost_segments(context, (id, job), is_overdue).await? {
+        Ok(())
+    } else {
+        Err(error)
     }
 }
 
@@ -72,7 +110,12 @@ async fn attempt(context: &Arc<Context>, id: BatchId) -> Result<(), RunError> {
     let failure = match due_outcome(&job, wall_s()) {
         Some(_) => None,
         None => match Lines::load(context, id, &job).await {
-            Err(RunError::Blob(BlobError::Lost)) => Some(results::lost_outcome()),
+            Err(RunError::Blob(BlobError::Lost)) => {
+                if !recovery::is_input_lost(context, &job).await {
+                    return Err(BlobError::Lost.into());
+                }
+                Some(results::lost_outcome())
+            }
             lines => lines?.send(&mut recorder).await?.map(JobOutcome::Failed),
         },
     };

@@ -1,29 +1,38 @@
 //! Keeps a job's lines in flight until it has none left or has to stop.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use parking_lot::Mutex;
-use pomona_api::{ErrorReply, LineOutcome, LineResult, PendingCharge, RetryCause};
+use pomona_api::{Backend, ErrorReply, LineOptions, LineOutcome, LineResult, PendingCharge, RetryCause};
 use pomona_batch::{Entry, Index};
 use pomona_clocks::wall_s;
-use pomona_common::{BatchId, Failure, RequestId};
+use pomona_common::{BatchId, Failure, ModelName, RequestId};
 use pomona_decide::{JobError, JobRecord, JobSpec};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep};
 
 use super::context::{Context, RunError};
+use super::members::Room;
 use super::queue::{Line, Queue};
 use super::recorder::Recorder;
 use super::schedule::{due_outcome, job_error};
+use super::stall::{self, Signs};
 use super::window;
+use crate::batches::waiting;
 
 /// Interval at which a job notices new slots, the end of a back-off, a cancellation and its expiry.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
+/// A limit per minute has room again within this time.
+const MINUTE_WINDOWS: Duration = Duration::from_secs(120);
+/// HTTP status of a prompt that exceeds a context.
+const REFUSED_STATUS: u16 = 400;
 /// A byte of a request takes about this many times the memory of a byte of a response.
 const RESPONSE_WEIGHT_DIVISOR: u64 = 8;
 
@@ -32,12 +41,15 @@ struct Attempt {
     line: Line,
     /// Its part of the bytes in flight.
     bytes: u64,
+    /// Whether smaller nodes were excluded.
+    is_steered: bool,
     outcome: LineOutcome,
 }
 
 pub(super) struct Lines {
     context: Arc<Context>,
     id: BatchId,
+    number: u64,
     spec: Arc<JobSpec>,
     input: Arc<Mutex<File>>,
     entries: Vec<Entry>,
@@ -50,7 +62,13 @@ pub(super) struct Lines {
     /// Size of the latest response. Vectors are far larger than their texts.
     response_bytes: u64,
     /// Reasons to wait that were logged.
-    logged: BTreeSet<&'static str>,
+    logged: Vec<RetryCause>,
+    /// Whether a node has accepted each line in flight, by index.
+    grants: BTreeMap<u32, Arc<AtomicBool>>,
+    /// Time of the latest result, since `began`.
+    last_result: Duration,
+    /// Message of the latest refusal, unless lines have run since.
+    refusal: Option<String>,
     failure: Option<JobError>,
 }
 
@@ -79,6 +97,7 @@ impl Lines {
         Ok(Self {
             context: context.clone(),
             id,
+            number: job.number,
             spec: Arc::new(job.spec.clone()),
             input: Arc::new(Mutex::new(input)),
             entries: index.entries,
@@ -88,14 +107,22 @@ impl Lines {
             began: Instant::now(),
             window: 0,
             response_bytes: 0,
-            logged: BTreeSet::new(),
+            logged: Vec::new(),
+            grants: BTreeMap::new(),
+            last_result: Duration::ZERO,
+            refusal: None,
             failure: None,
         })
     }
 
     /// Returns the error that fails the whole job, if any. Lines that still run then are cancelled.
     pub(super) async fn send(mut self, recorder: &mut Recorder) -> Result<Option<JobError>, RunError> {
+        let mut next_review = Instant::now();
         while !self.should_stop() {
+            if Instant::now() >= next_review {
+                Box::pin(self.review()).await;
+                next_review = Instant::now() + REVIEW_INTERVAL;
+            }
             while !recorder.is_full() && self.start_line() {}
             if recorder.is_full() {
                 self.context.with_shares(|shares| shares.withdraw(self.id));
@@ -152,72 +179,197 @@ impl Lines {
             return false;
         }
         self.queue.pop(now);
+        let options = self.options(line);
+        let is_steered = !options.excluded.is_empty();
+        self.grants.insert(line.index, options.is_granted.clone());
         let (context, spec, input) = (self.context.clone(), self.spec.clone(), self.input.clone());
         self.running.spawn(async move {
             let body = spawn_blocking(move || entry.read_body(&mut *input.lock())).await??;
-            let outcome = run_line(&context, &spec, body).await;
-            Ok(Attempt { line, bytes, outcome })
+            let outcome = run_line(&context, &spec, body, options).await;
+            Ok(Attempt {
+                line,
+                bytes,
+                is_steered,
+                outcome,
+            })
         });
         true
+    }
+
+    /// Keeps a line away from the nodes that are known to be too small for it.
+    fn options(&self, line: Line) -> LineOptions {
+        let mut options = LineOptions::default();
+        if line.min_context > 0
+            && let Some((_, room)) = self.room(line.model)
+        {
+            options.excluded = room.excluded(line.min_context);
+        }
+        options
     }
 
     async fn on_attempt(&mut self, attempt: Attempt, recorder: &mut Recorder) -> Result<(), RunError> {
         let (line, now) = (attempt.line, self.began.elapsed());
         self.context
             .with_shares(|shares| shares.release(self.id, attempt.bytes));
+        self.grants.remove(&line.index);
         let result = match attempt.outcome {
             LineOutcome::Done(result) => {
                 self.queue.on_done(line);
                 Some(result)
             }
-            LineOutcome::Retry { cause, after, result } => match wait_reason(cause) {
-                Some(reason) => {
-                    self.queue.on_refused(line, after, now);
-                    if matches!(cause, RetryCause::ModelNotLoaded) {
-                        self.queue.postpone(line.model);
-                    }
-                    if self.logged.insert(reason) {
-                        let batch = self.id.public(self.spec.dialect);
-                        tracing::info!(batch, reason, "lines of a batch wait, and are sent again");
-                    }
+            LineOutcome::Retry { cause, after, result } => match cause {
+                RetryCause::TooSmall(tokens) => self.on_too_small(line, (tokens, attempt.is_steered), result),
+                RetryCause::Interrupted => (!self.queue.on_interrupted(line, now)).then_some(result),
+                RetryCause::Quota
+                | RetryCause::Forbidden
+                | RetryCause::Overloaded
+                | RetryCause::ModelNotLoaded
+                | RetryCause::NodeLost => {
+                    self.on_refused(line, (cause, after), &result);
                     None
                 }
-                None => (!self.queue.on_interrupted(line, now)).then_some(result),
             },
             LineOutcome::KeyInvalid => {
-                let message = "the API key of this batch has expired or was revoked";
-                self.failure = Some(job_error("invalid_api_key", message));
+                self.on_invalid_key(line);
                 None
             }
         };
         if let Some(result) = result {
+            self.last_result = now;
+            if !self.queue.is_held(now) {
+                self.refusal = None;
+            }
             self.response_bytes = result.body.len() as u64;
             recorder.add(line.index, result).await?;
         }
         Ok(())
+    }
+
+    /// Sets a line aside if a member may hold more of it. Otherwise its error or its cut answer is final.
+    fn on_too_small(
+        &mut self,
+        mut line: Line,
+        (tokens, is_steered): (u32, bool),
+        result: LineResult,
+    ) -> Option<LineResult> {
+        let is_answer = result.status != REFUSED_STATUS;
+        // An answer that ends no later on a larger node was not cut by its context.
+        let is_repeated = is_answer && is_steered && tokens <= line.min_context;
+        let is_final = self.room(line.model).is_some_and(|(_, room)| {
+            // If no node is smaller, the one that answered had room for more.
+            let has_room_everywhere = !room.must_wait(tokens) && room.excluded(tokens).is_empty();
+            !room.may_hold(tokens) || (is_answer && has_room_everywhere)
+        });
+        if is_repeated || is_final {
+            self.queue.on_done(line);
+            return Some(result);
+        }
+        line.min_context = tokens;
+        self.queue.set_aside(line);
+        None
+    }
+
+    /// Queues a line again that was refused through no fault of its own.
+    fn on_refused(&mut self, line: Line, (cause, after): (RetryCause, Duration), result: &LineResult) {
+        let now = self.began.elapsed();
+        // Smaller lines, or those of another model, may still be allowed.
+        let is_lasting =
+            cause == RetryCause::Forbidden || (cause == RetryCause::Quota && after > MINUTE_WINDOWS);
+        if is_lasting || line.min_context > 0 {
+            self.queue.on_passed_over(line, after, now);
+        } else {
+            self.queue.on_refused(line, after, now);
+        }
+        if is_lasting || cause == RetryCause::ModelNotLoaded {
+            self.queue.postpone(line.model);
+        }
+        let reason = error_message(&result.body);
+        if !self.logged.contains(&cause) {
+            self.logged.push(cause);
+            let batch = self.id.public(self.spec.dialect);
+            tracing::info!(batch, reason, "lines of a batch wait, and are sent again");
+        }
+        self.refusal = Some(reason);
+    }
+
+    /// Fails the job, unless the endpoint has merely not learned the key yet.
+    fn on_invalid_key(&mut self, line: Line) {
+        let state = self.context.replica().known();
+        let key = self.spec.owner.key().and_then(|key| state.keys.keys.get(&key));
+        if key.is_some_and(|key| key.expires_s.is_none_or(|end_s| wall_s() < end_s)) {
+            self.queue.on_refused(line, Duration::ZERO, self.began.elapsed());
+        } else {
+            let message = "the API key of this batch has expired or was revoked";
+            self.failure = Some(job_error("invalid_api_key", message));
+        }
+    }
+
+    /// One of the job's models with its contexts; `None` while it does not exist.
+    fn room(&self, model: usize) -> Option<(ModelName, Room)> {
+        let (record, _) = pomona_api::find_model(&*self.context.backend, &self.models[model]).ok()?;
+        let room = self.context.room(self.spec.owner, &record);
+        Some((record.name, room))
+    }
+
+    /// Queues the lines whose member is back, and notes why the job waits.
+    async fn review(&mut self) {
+        let mut set_aside = None;
+        let mut wanted = Vec::new();
+        for model in self.queue.models_set_aside() {
+            let Some((name, room)) = self.room(model) else {
+                self.queue.restore(model, |_| false);
+                continue;
+            };
+            if self.queue.restore(model, |line| room.must_wait(line.min_context)) > 0 {
+                set_aside = room.wait_reason(&name);
+                wanted.push(name);
+            }
+        }
+        let signs = Signs {
+            quiet: self.began.elapsed().saturating_sub(self.last_result),
+            is_granted: self.grants.values().any(|grant| grant.load(Ordering::Relaxed)),
+            refusal: self.refusal.clone(),
+            set_aside: set_aside.filter(|_| !self.queue.has_runnable()),
+        };
+        let reason = stall::reason(signs, || self.evident_reason());
+        self.context.backend.job_waits.set(self.number, reason);
+        self.context.keep_in_demand(wanted).await;
+    }
+
+    fn evident_reason(&self) -> Option<String> {
+        let job = self.context.job(self.id)?;
+        waiting::evident_reason(&self.context.backend, &job).or_else(|| {
+            // An answer that has lost its node looks for another one for minutes.
+            let (name, room) = self.room(0)?;
+            let reports = self.context.backend.reports();
+            let engines = reports
+                .iter()
+                .filter_map(|reported| reported.report.engine.as_ref());
+            let mut loaded = engines.filter_map(|engine| engine.models.get(&name));
+            let is_idle = loaded.all(|model| model.running == 0 && model.waiting == 0);
+            let is_stranded = self.models.len() == 1 && is_idle && room.has_absent_holder();
+            is_stranded.then(|| format!("its lines wait for an absent machine that has `{name}`"))
+        })
     }
 }
 
 impl Drop for Lines {
     fn drop(&mut self) {
         self.context.with_shares(|shares| shares.remove(self.id));
+        self.context.backend.job_waits.set(self.number, None);
     }
 }
 
-/// Describes a cause that is retried until the job expires; `None` if the line itself may be at fault.
-fn wait_reason(cause: RetryCause) -> Option<&'static str> {
-    match cause {
-        RetryCause::Quota => Some("the API key has reached a limit"),
-        RetryCause::Overloaded => Some("the nodes are at capacity"),
-        RetryCause::ModelNotLoaded => Some("the model is not loaded"),
-        RetryCause::NodeLost => Some("a node disconnected"),
-        RetryCause::Interrupted => None,
-    }
+/// The message of an error in either dialect.
+fn error_message(body: &[u8]) -> String {
+    let error: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
+    let message = error["error"]["message"].as_str();
+    message.unwrap_or("its lines are refused").to_owned()
 }
 
 /// A panic fails the line: it would recur at every restart of the job.
-async fn run_line(context: &Context, spec: &JobSpec, body: Vec<u8>) -> LineOutcome {
-    let run = pomona_api::run_line(&context.backend, spec.owner.key(), spec.endpoint, body);
+async fn run_line(context: &Context, spec: &JobSpec, body: Vec<u8>, options: LineOptions) -> LineOutcome {
+    let run = pomona_api::run_line_with(&context.backend, spec.owner.key(), spec.endpoint, body, options);
     let outcome = AssertUnwindSafe(Box::pin(run)).catch_unwind().await;
     outcome.unwrap_or_else(|_| {
         let detail = "this request caused a panic: see the coordinator's log".into();

@@ -1,6 +1,6 @@
 //! The lines of a job that have no result yet, in the order in which they start. Times are of one clock.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use pomona_common::limits;
@@ -10,12 +10,16 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 /// Time for an engine to restart.
 const INTERRUPTED_DELAY: Duration = Duration::from_secs(1);
+/// Lines that are passed over in a row before the job backs off.
+const MAX_PASSED_OVER: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Line {
     pub(super) index: u32,
     /// Index of its model among those of the job.
     pub(super) model: usize,
+    /// Usable context that it is known to need, in tokens; 0 if no node was too small for it.
+    pub(super) min_context: u32,
     interruptions: u32,
 }
 
@@ -27,6 +31,10 @@ pub(super) struct Queue {
     /// crashes engines does not use up the attempts of its neighbours.
     interrupted: VecDeque<(Duration, Line)>,
     is_retry_running: bool,
+    /// Lines that wait for a node with a larger context.
+    set_aside: Vec<Line>,
+    /// Lines passed over since the last result.
+    passed_over: usize,
     backoff: Duration,
     held_until: Duration,
 }
@@ -39,6 +47,7 @@ impl Queue {
             let line = Line {
                 index,
                 model,
+                min_context: 0,
                 interruptions: 0,
             };
             match queue.models.back_mut() {
@@ -50,7 +59,12 @@ impl Queue {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.models.is_empty() && self.interrupted.is_empty()
+        !self.has_runnable() && self.set_aside.is_empty()
+    }
+
+    /// Whether it has lines that are not set aside.
+    pub(super) fn has_runnable(&self) -> bool {
+        !self.models.is_empty() || !self.interrupted.is_empty()
     }
 
     /// Whether the job backs off after a refusal.
@@ -86,15 +100,12 @@ impl Queue {
     pub(super) fn on_done(&mut self, line: Line) {
         self.is_retry_running &= line.interruptions == 0;
         self.backoff = Duration::ZERO;
+        self.passed_over = 0;
     }
 
     /// Returns a line that was refused through no fault of its own, and backs off for at least `after`, within bounds.
     pub(super) fn on_refused(&mut self, line: Line, after: Duration, now: Duration) {
-        // Lines that were sent together count as one refusal.
-        if !self.is_held(now) {
-            self.backoff = (self.backoff * 2).clamp(INITIAL_BACKOFF, MAX_BACKOFF);
-            self.held_until = now + self.backoff.max(after).min(MAX_BACKOFF);
-        }
+        self.hold(after, now);
         if line.interruptions > 0 {
             self.is_retry_running = false;
             self.interrupted
@@ -103,6 +114,60 @@ impl Queue {
             lines.push_front(line);
         } else {
             self.models.push_front([line].into());
+        }
+    }
+
+    /// Returns a line whose refusal need not apply to the others. They go first, until many are refused in a row.
+    pub(super) fn on_passed_over(&mut self, line: Line, after: Duration, now: Duration) {
+        self.is_retry_running &= line.interruptions == 0;
+        self.push_back(line, now + MAX_BACKOFF);
+        self.passed_over += 1;
+        let queued: usize = self.models.iter().map(VecDeque::len).sum();
+        if self.passed_over > queued.min(MAX_PASSED_OVER) {
+            self.hold(after, now);
+        }
+    }
+
+    /// Keeps a line out of the way until [`Queue::restore`].
+    pub(super) fn set_aside(&mut self, line: Line) {
+        self.is_retry_running &= line.interruptions == 0;
+        self.set_aside.push(line);
+    }
+
+    pub(super) fn models_set_aside(&self) -> BTreeSet<usize> {
+        self.set_aside.iter().map(|line| line.model).collect()
+    }
+
+    /// Queues the lines that were set aside, except those that still have to wait. Returns the number of those.
+    pub(super) fn restore(&mut self, model: usize, must_wait: impl Fn(&Line) -> bool) -> usize {
+        let mut waiting = 0;
+        for line in std::mem::take(&mut self.set_aside) {
+            if line.model == model && !must_wait(&line) {
+                self.push_back(line, Duration::ZERO);
+            } else {
+                waiting += usize::from(line.model == model);
+                self.set_aside.push(line);
+            }
+        }
+        waiting
+    }
+
+    /// `due` applies to a line that was interrupted.
+    fn push_back(&mut self, line: Line, due: Duration) {
+        if line.interruptions > 0 {
+            self.interrupted.push_back((due, line));
+        } else if let Some(lines) = self.models.iter_mut().find(|lines| lines[0].model == line.model) {
+            lines.push_back(line);
+        } else {
+            self.models.push_back([line].into());
+        }
+    }
+
+    fn hold(&mut self, after: Duration, now: Duration) {
+        // Lines that were sent together count as one refusal.
+        if !self.is_held(now) {
+            self.backoff = (self.backoff * 2).clamp(INITIAL_BACKOFF, MAX_BACKOFF);
+            self.held_until = now + self.backoff.max(after).min(MAX_BACKOFF);
         }
     }
 
@@ -169,6 +234,36 @@ mod tests {
     }
 
     #[test]
+    fn lines_that_are_passed_over_let_the_others_run_and_then_back_off() {
+        let mut queue = Queue::new((0..30).map(|index| (index, 0)));
+        let mut done = 0;
+        while !queue.is_held(START) {
+            let line = queue.pop(START).unwrap();
+            if line.index < 20 {
+                queue.on_passed_over(line, MAX_BACKOFF, START);
+            } else {
+                queue.on_done(line);
+                done += 1;
+            }
+        }
+        assert_eq!((done, pop_all(&mut queue, START).len()), (10, 20));
+    }
+
+    #[test]
+    fn a_line_that_is_set_aside_neither_blocks_nor_ends_the_job() {
+        let mut queue = Queue::new((0..3).map(|index| (index, 0)));
+        let long = queue.pop(START).unwrap();
+        queue.set_aside(long);
+        assert_eq!(pop_all(&mut queue, START).len(), 2);
+        assert!(!queue.is_held(START) && !queue.has_runnable() && !queue.is_empty());
+        assert_eq!(queue.restore(0, |_| true), 1);
+        assert_eq!(queue.restore(1, |_| false), 0);
+        assert_eq!(queue.peek(START), None);
+        assert_eq!(queue.restore(0, |_| false), 0);
+        assert_eq!(pop_all(&mut queue, START), [long]);
+    }
+
+    #[test]
     fn a_line_that_crashes_engines_fails_alone() {
         let (mut queue, mut now) = (Queue::new((0..10).map(|index| (index, 0))), START);
         let (mut failed, mut crashes) = (Vec::new(), 0);
@@ -193,11 +288,14 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 100, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn every_line_ends_exactly_once(events in prop::collection::vec((0..4u8, 0..6usize), 0..200)) {
+        fn every_line_ends_exactly_once(events in prop::collection::vec((0..6u8, 0..6usize), 0..200)) {
             let mut queue = Queue::new((0..30).map(|index| (index, index as usize / 10)));
             let (mut running, mut ended, mut now) = (Vec::new(), Vec::new(), START);
             for (event, which) in events.into_iter().chain([(0, 0); 100]) {
                 now += MAX_BACKOFF;
+                for model in queue.models_set_aside() {
+                    queue.restore(model, |_| false);
+                }
                 let room = 6 - running.len();
                 running.extend(std::iter::from_fn(|| queue.pop(now)).take(room));
                 let Some(at) = which.checked_rem(running.len()) else {
@@ -211,6 +309,8 @@ mod tests {
                     }
                     1 => ended.extend((!queue.on_interrupted(line, now)).then_some(line.index)),
                     2 => queue.on_refused(line, Duration::ZERO, now),
+                    3 => queue.on_passed_over(line, Duration::ZERO, now),
+                    4 => queue.set_aside(line),
                     _ => {
                         queue.on_refused(line, Duration::ZERO, now);
                         queue.postpone(line.model);

@@ -6,6 +6,7 @@ use pomona_common::{BatchDialect, BatchId, BlobRef, FileId};
 use pomona_decide::{BatchCommand, JobEnd, JobOutcome, JobRecord};
 
 use super::context::{Context, RunError};
+use super::recovery;
 use super::schedule::job_error;
 use crate::blobs::{BlobError, BlobWriter, Committed};
 use crate::random::random;
@@ -17,7 +18,8 @@ pub(super) fn lost_outcome() -> JobOutcome {
     JobOutcome::Failed(job_error("file_lost", &BlobError::Lost.to_string()))
 }
 
-/// Writes the results and ends the job. A job that lost a segment fails, and still returns its other lines.
+/// Writes the results and ends the job. A lost segment is an error, after which its lines run again. Beside an older
+/// coordinator it fails the job, which still returns its other lines.
 pub(super) async fn finish(
     context: &Context,
     (id, job): (BatchId, &JobRecord),
@@ -37,7 +39,9 @@ pub(super) async fn finish(
     for segment in &job.segments {
         match context.blobs.open(&segment.blob).await {
             // Under this ending, lines without a result are reported as lost.
-            Err(BlobError::Lost) => (outcome, ending) = (lost_outcome(), Ending::Completed),
+            Err(BlobError::Lost) if !recovery::is_possible(context) => {
+                (outcome, ending) = (lost_outcome(), Ending::Completed)
+            }
             opened => segments.push(opened?),
         }
     }

@@ -43,10 +43,11 @@ pub(super) fn job_error(code: &str, message: &str) -> JobError {
 }
 
 /// Jobs to start beside the running ones: all that only have to end, and others as far as there is room. Owners with
-/// fewer running jobs go first, then older jobs.
+/// fewer running jobs go first, then older jobs. A running job that waits takes no room.
 pub(super) fn jobs_to_start(
     book: &BatchBook,
     is_running: impl Fn(BatchId) -> bool,
+    is_waiting: impl Fn(&JobRecord) -> bool,
     now_s: u64,
 ) -> Vec<BatchId> {
     let (mut starting, mut waiting) = (Vec::new(), Vec::new());
@@ -54,6 +55,7 @@ pub(super) fn jobs_to_start(
     for (&id, job) in book.jobs.iter().filter(|(_, job)| !job.status.has_ended()) {
         match (is_running(id), due_outcome(job, now_s).is_some()) {
             (true, true) => {}
+            (true, false) if is_waiting(job) => {}
             (true, false) => *active.entry(job.spec.owner).or_default() += 1,
             (false, true) => starting.push(id),
             (false, false) => waiting.push((job.number, id, job.spec.owner)),
@@ -112,6 +114,15 @@ mod tests {
 
     /// Numbers of the jobs that start, given each job's key in order of creation.
     fn started(keys: impl Iterator<Item = u128>, running: u128, now_s: u64) -> Vec<u128> {
+        started_beside(keys, (running, 0), now_s)
+    }
+
+    /// The same, if the first of the running jobs wait.
+    fn started_beside(
+        keys: impl Iterator<Item = u128>,
+        (running, waiting): (u128, u64),
+        now_s: u64,
+    ) -> Vec<u128> {
         let jobs = (0..).zip(keys);
         let jobs =
             jobs.map(|(number, key): (u64, u128)| (BatchId::from_bits(number.into()), job(number, key)));
@@ -119,7 +130,7 @@ mod tests {
             jobs: jobs.collect(),
             ..BatchBook::default()
         };
-        let ids = jobs_to_start(&book, |id| id.bits() < running, now_s);
+        let ids = jobs_to_start(&book, |id| id.bits() < running, |job| job.number < waiting, now_s);
         ids.into_iter().map(|id| id.bits()).collect()
     }
 
@@ -128,6 +139,15 @@ mod tests {
         let keys = || std::iter::repeat_n(1, 40).chain([2]);
         assert_eq!(started(keys(), 0, 0), [0, 40, 1, 2, 3, 4, 5, 6, 7]);
         assert_eq!(started(keys(), 7, 0), [40, 7]);
+    }
+
+    #[test]
+    fn waiting_jobs_hold_no_place_in_the_cluster_or_of_their_owner() {
+        assert!(started_beside(0..34, (32, 0), 0).is_empty());
+        assert_eq!(started_beside(0..34, (32, 1), 0), [32]);
+        let one_owner = || std::iter::repeat_n(1, 10);
+        assert!(started_beside(one_owner(), (8, 0), 0).is_empty());
+        assert_eq!(started_beside(one_owner(), (8, 8), 0), [8, 9]);
     }
 
     #[test]

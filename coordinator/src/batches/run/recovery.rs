@@ -1,0 +1,83 @@
+//! Takes lost segments out of a job, as after a restore, so that their lines run again.
+
+use std::fs::File;
+use std::io;
+
+use pomona_common::BatchId;
+use pomona_decide::{BatchCommand, ClusterState, JobRecord, JobTotals, LostSegments};
+
+use super::context::{Context, RunError};
+use super::usage;
+use crate::blobs::BlobError;
+
+/// Whether all coordinators can apply the command.
+pub(super) fn is_possible(context: &Context) -> bool {
+    let probe = BatchCommand::DropSegments(LostSegments {
+        job: BatchId::from_bits(0),
+        sealed: 0,
+        lost: Vec::new(),
+        totals: JobTotals::default(),
+    });
+    context.replica().too_new(&probe.into()).is_none()
+}
+
+pub(super) async fn is_input_lost(context: &Context, job: &JobRecord) -> bool {
+    match &job.input {
+        Some(input) => matches!(context.blobs.open(input).await, Err(BlobError::Lost)),
+        None => false,
+    }
+}
+
+/// Returns whether a segment was dropped. With `is_overdue`, so are those that only an absent machine may have.
+pub(super) async fn drop_lost_segments(
+    context: &Context,
+    (id, job): (BatchId, &JobRecord),
+    is_overdue: bool,
+) -> Result<bool, RunError> {
+    // Without the input no line could run again.
+    context
+        .blobs
+        .open(job.input.as_ref().ok_or(RunError::Outdated)?)
+        .await?;
+    let mut kept = Vec::new();
+    let mut lost = Vec::new();
+    for segment in &job.segments {
+        match context.blobs.open(&segment.blob).await {
+            Err(BlobError::Lost) => lost.push(segment.blob),
+            Err(BlobError::Unavailable(_)) if is_overdue => lost.push(segment.blob),
+            opened => kept.push(opened?),
+        }
+    }
+    if lost.is_empty() {
+        return Ok(false);
+    }
+    let state = context.replica().known();
+    let totals = context.pass(move || totals_of(kept, &state)).await?;
+    let lines = job.totals.lines().saturating_sub(totals.lines());
+    let command = LostSegments {
+        job: id,
+        sealed: job.sealed,
+        lost,
+        totals,
+    };
+    context.propose(BatchCommand::DropSegments(command)).await?;
+    let batch = id.public(job.spec.dialect);
+    tracing::warn!(
+        batch,
+        lines,
+        "results of a batch are lost, so their lines run again"
+    );
+    Ok(true)
+}
+
+fn totals_of(segments: Vec<File>, state: &ClusterState) -> io::Result<JobTotals> {
+    let mut totals = JobTotals::default();
+    for mut segment in segments {
+        for line in pomona_batch::scan(&mut segment)? {
+            let record = line.read_usage(&mut segment)?;
+            let record = std::str::from_utf8(&record).ok();
+            totals.add(&usage::line_totals(line.succeeded(), record, state));
+        }
+    }
+    Ok(totals)
+}
