@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use pomona_api::Backend;
+use pomona_common::NodeId;
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
-use pomona_common::{MachineRole, NodeId};
-use pomona_decide::Command;
+use pomona_decide::{ClusterState, Command};
 use pomona_link::{Authority, CERTIFICATE_LIFE, FrameReceiver, FrameSender, LinkError, Role, Session, join};
 use pomona_raft::Replica;
 use tokio::task::JoinSet;
@@ -13,6 +14,7 @@ use tokio::task::JoinSet;
 use crate::backend::CoordinatorBackend;
 use crate::certificate::trust_again;
 use crate::connected::{Connected, Hello};
+use crate::rented::{is_rented, private_copies};
 use crate::requests::Requests;
 use crate::sent_state::SentState;
 use crate::sessions::{Sessions, refusal};
@@ -78,15 +80,20 @@ async fn exchange_messages(
     let _guard = backend.sessions.register(id, connected.clone())?;
     let version = env!("CARGO_PKG_VERSION").to_owned();
     send.send(&CoordinatorMessage::Welcome { version }).await?;
-    let role = replica.known().nodes.get(&id).map(|record| record.role);
-    if role == Some(MachineRole::Rented) {
+    let mut requests = JoinSet::new();
+    if is_rented(&replica.known(), id) {
         let key = authority.store_key(id, key)?;
         send.send(&CoordinatorMessage::StoreKey(key)).await?;
+        let sessions = backend.sessions.clone();
+        requests.spawn(private_copies::delete(
+            replica.clone(),
+            sessions,
+            connected.clone(),
+        ));
     }
     tracing::info!(node = %id, name = connected.name, "node connected");
     let mut sent = SentState::default();
     let handler = Arc::new(Requests::new(id, backend.clone()));
-    let mut requests = JoinSet::new();
     if replica.known().late.contains(&id) {
         requests.spawn(trust_again(replica.clone(), id));
     }
@@ -94,14 +101,7 @@ async fn exchange_messages(
     let mut checks = tokio::time::interval(CERTIFICATE_CHECK_INTERVAL);
     loop {
         let seen = state.borrow_and_update().clone();
-        let mut updates = sent.updates(&seen, id, replica.number());
-        let report = connected
-            .report()
-            .filter(|_| !seen.has_removed_coordinator(replica.number()));
-        updates.extend(report.and_then(|(_, report)| sent.comfort(&seen, id, &report.machine.chip)));
-        updates.extend(sent.contexts(&seen, &backend.sessions));
-        let fetch_orders = sent.fetch_orders(&seen, id, &connected, &backend.sessions);
-        for message in updates.into_iter().chain(fetch_orders) {
+        for message in unsent(&mut sent, &seen, id, &connected, backend) {
             send.send(&message).await?;
         }
         tokio::select! {
@@ -141,6 +141,27 @@ async fn exchange_messages(
             },
         }
     }
+}
+
+/// Messages with all that the node has not been sent yet.
+fn unsent(
+    sent: &mut SentState,
+    state: &Arc<ClusterState>,
+    id: NodeId,
+    connected: &Connected,
+    backend: &CoordinatorBackend,
+) -> Vec<CoordinatorMessage> {
+    let number = backend.replica.number();
+    let is_member = !state.has_removed_coordinator(number);
+    let needs_keys = is_member && backend.access().is_required();
+    // First, so that a rented node's endpoint closes before it learns the catalogue.
+    let mut updates = Vec::from_iter(sent.keys_required(state, id, needs_keys));
+    updates.extend(sent.updates(state, id, number));
+    let report = connected.report().filter(|_| is_member);
+    updates.extend(report.and_then(|(_, report)| sent.comfort(state, id, &report.machine.chip)));
+    updates.extend(sent.contexts(state, id, &backend.sessions));
+    updates.extend(sent.fetch_orders(state, id, connected, &backend.sessions));
+    updates
 }
 
 fn on_message(sessions: &Sessions, id: NodeId, connected: &Connected, message: NodeMessage) {

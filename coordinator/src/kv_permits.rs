@@ -9,6 +9,7 @@ use pomona_common::{Generation, NodeId};
 use pomona_decide::{ClusterState, KvRefusal, KvTransfer};
 
 use crate::random::random;
+use crate::rented::may_dial;
 use crate::sessions::Sessions;
 
 /// Whether `target` may fetch KV from the generation's source. `ingress` is the node that forwarded the request.
@@ -77,6 +78,7 @@ async fn grant(
     let reply = source.call(&order, 1).await;
     let is_port_open = reply.map_err(|why| format!("the source {why}"))? == [1];
     let address = source.gives_at(asker.session.remote_address());
+    let address = address.filter(|_| may_dial(state, target, ticket.source));
     Ok(KvVerdict::Granted {
         ticket,
         address: address.filter(|address| is_port_open || address.ip().is_loopback()),

@@ -39,6 +39,7 @@ mod raft_link;
 mod random;
 mod reception;
 mod recover;
+mod rented;
 mod requests;
 mod router_slot;
 mod sent_state;

@@ -20,8 +20,8 @@ use pomona_common::{
 use pomona_link::{FrameReceiver, FrameSender, LinkError};
 use tokio::sync::Semaphore;
 
-use crate::admin_proxy;
 use crate::backend::CoordinatorBackend;
+use crate::{admin_proxy, rented};
 
 /// Time limit for the request after a node has opened a stream.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -89,6 +89,11 @@ impl Requests {
             Ok(request) => request.whole(),
             Err(error) => return tracing::debug!(%error, "a node opened a stream and sent no request"),
         };
+        let needs_keys = self.backend.access().is_required();
+        let refusal = rented::refusal(&self.backend.replica.known(), self.node, needs_keys, &request);
+        if let Some(failure) = refusal {
+            return refuse(&request, failure, (send, receive)).await;
+        }
         let is_fetch = matches!(
             request,
             StreamRequest::FetchText(_) | StreamRequest::FetchSampling(_) | StreamRequest::AdminQuery(_)
@@ -322,5 +327,14 @@ impl Requests {
             return invalid(InvalidCode::ContextLengthExceeded, why);
         }
         Ok(())
+    }
+}
+
+/// Tells a node why it gets no answer. A fetch has no frame for that, so the reset of its stream tells it.
+async fn refuse(request: &StreamRequest, failure: Failure, stream: (FrameSender, FrameReceiver)) {
+    tracing::debug!(%failure, "refused a node's request");
+    if matches!(request, StreamRequest::Generate(_) | StreamRequest::Spill(_)) {
+        // The node may have left.
+        let _ = pomona_dispatch::serve(Err(failure), 0, stream).await;
     }
 }

@@ -2,7 +2,7 @@
 
 mod keys;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -13,6 +13,7 @@ use pomona_decide::{ClusterState, Lease, Sets};
 
 use crate::connected::Connected;
 use crate::inventory::inventory;
+use crate::rented::{hidden_models, is_rented, may_dial, may_know};
 use crate::sessions::Sessions;
 
 /// Versions and values that the node has.
@@ -21,6 +22,9 @@ pub(crate) struct SentState {
     generation: Option<u64>,
     coordinators: Vec<(u64, SocketAddr)>,
     catalogue: Option<Vec<ModelRecord>>,
+    /// Private models that were left out of what was sent.
+    hidden: BTreeSet<ModelName>,
+    keys_required: Option<bool>,
     members: Vec<NodeId>,
     /// Sent in every session: the node may remember a lease that was removed.
     lease: Option<Option<Lease>>,
@@ -75,9 +79,15 @@ impl SentState {
                 self.coordinators.clone_from(&coordinators);
                 updates.push(CoordinatorMessage::Coordinators(coordinators));
             }
+            let listed = || {
+                state
+                    .catalogue
+                    .values()
+                    .filter(|model| may_know(state, node, &model.name))
+            };
             let known = self.catalogue.as_ref();
-            if known.is_none_or(|known| !known.iter().eq(state.catalogue.values())) {
-                let models: Vec<ModelRecord> = state.catalogue.values().cloned().collect();
+            if known.is_none_or(|known| !known.iter().eq(listed())) {
+                let models: Vec<ModelRecord> = listed().cloned().collect();
                 self.catalogue = Some(models.clone());
                 updates.push(CoordinatorMessage::Catalogue { applied, models });
             }
@@ -94,8 +104,7 @@ impl SentState {
             updates
                 .extend(unsent_set(&state.fallbacks, &mut self.fallbacks).map(CoordinatorMessage::Fallbacks));
             updates.extend(unsent_set(&state.slos, &mut self.slos).map(CoordinatorMessage::Slos));
-            updates.extend(unsent_set(&state.aliases, &mut self.aliases).map(CoordinatorMessage::Aliases));
-            updates.extend(unsent_set(&state.sampling, &mut self.sampling).map(CoordinatorMessage::Sampling));
+            updates.extend(self.model_settings(state, node));
             let shedding = state.shedding(node);
             if self.shedding != Some(shedding) {
                 self.shedding = Some(shedding);
@@ -107,8 +116,9 @@ impl SentState {
             }
             updates.extend(self.keys.updates(state, node, applied));
         }
-        if !self.members.iter().eq(state.nodes.keys()) {
-            self.members = state.nodes.keys().copied().collect();
+        let peers = || state.nodes.keys().filter(|peer| may_dial(state, **peer, node));
+        if !self.members.iter().eq(peers()) {
+            self.members = peers().copied().collect();
             updates.push(CoordinatorMessage::Members(self.members.clone()));
         }
         if let Some(target) = state.plan.nodes.get(&node)
@@ -118,6 +128,38 @@ impl SentState {
             updates.push(CoordinatorMessage::Target(target.clone()));
         }
         updates
+    }
+
+    /// Changed settings that name models, without the models that the node must not learn of.
+    fn model_settings(&mut self, state: &ClusterState, node: NodeId) -> Vec<CoordinatorMessage> {
+        let hidden = hidden_models(state, node);
+        if hidden != self.hidden {
+            // A node takes other contents under the version that it has.
+            self.aliases = None;
+            self.sampling = None;
+            self.hidden = hidden;
+        }
+        let mut updates = Vec::new();
+        if let Some(mut aliases) = unsent_set(&state.aliases, &mut self.aliases) {
+            aliases.models.retain(|_, model| !self.hidden.contains(model));
+            updates.push(CoordinatorMessage::Aliases(aliases));
+        }
+        if let Some(mut sampling) = unsent_set(&state.sampling, &mut self.sampling) {
+            sampling.models.retain(|model, _| !self.hidden.contains(model));
+            updates.push(CoordinatorMessage::Sampling(sampling));
+        }
+        updates
+    }
+
+    /// Whether this coordinator requires API keys, for a rented node that has not been sent that.
+    pub(crate) fn keys_required(
+        &mut self,
+        state: &ClusterState,
+        node: NodeId,
+        is_required: bool,
+    ) -> Option<CoordinatorMessage> {
+        let is_new = is_rented(state, node) && self.keys_required.replace(is_required) != Some(is_required);
+        is_new.then_some(CoordinatorMessage::KeysRequired(is_required))
     }
 
     /// Watts limit of a machine with this chip, if it has changed since the last call.
@@ -138,12 +180,13 @@ impl SentState {
     pub(crate) fn contexts(
         &mut self,
         state: &ClusterState,
+        node: NodeId,
         sessions: &Sessions,
     ) -> Option<CoordinatorMessage> {
         let all = sessions.contexts();
         let listed = || {
             all.iter()
-                .filter(|(model, _)| state.catalogue.contains_key(*model))
+                .filter(|(model, _)| state.catalogue.contains_key(*model) && may_know(state, node, model))
         };
         if listed().eq(&self.contexts) {
             return None;
@@ -154,11 +197,13 @@ impl SentState {
         Some(CoordinatorMessage::Contexts(self.contexts.clone()))
     }
 
-    /// Has shedding, drain and comfort sent again: another coordinator may have sent other values, and be gone.
+    /// Has shedding, drain, comfort and the need for keys sent again: another coordinator's messages may have
+    /// replaced them.
     pub(crate) fn repeat_shedding(&mut self) {
         self.shedding = None;
         self.is_draining = None;
         self.comfort = None;
+        self.keys_required = None;
     }
 
     /// Orders to fetch planned models, last copies, requested ones and updates that the node lacks, if they have changed.
@@ -185,6 +230,8 @@ impl SentState {
             .filter(|name| !removed.contains(*name) || state.placement.policy(name).copies_to(node))
             .chain(&last_copies)
             .chain(&requested)
+            // The plan follows a private mark only in its next round.
+            .filter(|name| may_know(state, node, name))
             .filter(|name| stored.iter().all(|own| own.name != **name))
             .filter_map(|name| state.catalogue.get(name))
             .collect();
@@ -200,8 +247,9 @@ impl SentState {
                 None => *id != node && other.stores(record),
             });
             let sources: Vec<SocketAddr> = holders
-                .values()
-                .filter_map(|other| other.gives_at(requester))
+                .iter()
+                .filter(|(id, _)| may_dial(state, node, **id))
+                .filter_map(|(_, other)| other.gives_at(requester))
                 .collect();
             let through = holders.values().any(|other| other.gives_through());
             let has = (sources, through);

@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 
 use crate::connected::Connected;
 use crate::inventory::inventory;
+use crate::rented::may_know;
 use crate::sessions::{Sessions, refusal};
 
 /// Chunks relayed at once for all nodes: at most 64 MiB in flight.
@@ -295,6 +296,9 @@ impl WeightsRelay {
     /// Other nodes that serve the catalogue's version of a model, or an ordered update, through here.
     fn holders(&self, asker: NodeId, model: &ModelName) -> BTreeMap<NodeId, Arc<Connected>> {
         let state = self.replica.known();
+        if !may_know(&state, asker, model) {
+ return BTreeMap::new();
+}
         let updates = self
             .sessions
             .version_orders

@@ -1,13 +1,15 @@
 //! API keys at this node's own endpoint: learned from coordinators, and kept on disk for when none is in reach; and
 //! their usage here.
 
+use std::collections::BTreeSet;
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use pomona_api::Access;
+use pomona_api::{Access, Tenancy};
 use pomona_clocks::wall_s;
 use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::{ClusterId, MachineRole, Pools};
@@ -35,14 +37,34 @@ pub(crate) struct Keys {
 struct OnDisk {
     cluster: Option<ClusterId>,
     learned: KeyCache,
+    #[serde(default)]
+    required_by: BTreeSet<u64>,
 }
 
 #[derive(Debug)]
 struct KeyState {
     cluster: Option<ClusterId>,
     learned: KeyCache,
+    /// Coordinators that require keys. Only rented nodes are told.
+    required_by: BTreeSet<u64>,
     path: PathBuf,
     is_written: bool,
+}
+
+impl KeyState {
+    fn tenancy(&self) -> Tenancy {
+        let needs_keys = !self.required_by.is_empty();
+        // A new node hears of the requirement before its role.
+        if self
+            .learned
+            .role
+            .map_or(needs_keys, |role| role == MachineRole::Rented)
+        {
+            Tenancy::Rented { needs_keys }
+        } else {
+            Tenancy::Team
+        }
+    }
 }
 
 /// The role that the node whose state is in `folder` knew last.
@@ -59,18 +81,20 @@ impl Keys {
         let path = folder.join(FILE);
         let on_disk: OnDisk = read_json(&path)?;
         // Another cluster's keys open nothing here.
-        let learned = if on_disk.cluster == cluster {
-            on_disk.learned
+        let on_disk = if on_disk.cluster == cluster {
+            on_disk
         } else {
-            KeyCache::default()
+            OnDisk::default()
         };
-        access.learn(|ring| learned.fill(ring));
+        access.learn(|ring| on_disk.learned.fill(ring));
         let kept = KeyState {
             cluster,
-            learned,
+            learned: on_disk.learned,
+            required_by: on_disk.required_by,
             path,
             is_written: true,
         };
+        access.set_tenancy(kept.tenancy());
         Ok(Self {
             access,
             learned: Arc::new(Mutex::new(kept)),
@@ -134,8 +158,39 @@ impl Keys {
             _ => false,
         };
         if is_new {
+            self.access.set_tenancy(kept.tenancy());
             kept.is_written = false;
             self.changes.notify_one();
+        }
+    }
+
+    /// Records whether a coordinator requires keys.
+    pub(crate) fn learn_requirement(&self, coordinator: u64, is_required: bool) {
+        self.change_requirements(|required_by| {
+            if is_required {
+                required_by.insert(coordinator);
+            } else {
+                required_by.remove(&coordinator);
+            }
+        });
+    }
+
+    /// Forgets the requirements of removed coordinators.
+    pub(crate) fn learn_coordinators(&self, coordinators: &[(u64, SocketAddr)]) {
+        let is_listed = |number: &u64| coordinators.iter().any(|(listed, _)| listed == number);
+        // A list without any is from a coordinator that has not caught up.
+        if !coordinators.is_empty() {
+            self.change_requirements(|required_by| required_by.retain(is_listed));
+        }
+    }
+
+    fn change_requirements(&self, change: impl FnOnce(&mut BTreeSet<u64>)) {
+        let mut kept = self.kept();
+        let before = kept.required_by.clone();
+        change(&mut kept.required_by);
+        if kept.required_by != before {
+            self.access.set_tenancy(kept.tenancy());
+            kept.is_written = false;
         }
     }
 
@@ -173,6 +228,7 @@ impl Keys {
         let on_disk = || OnDisk {
             cluster: kept.cluster,
             learned: kept.learned.clone(),
+            required_by: kept.required_by.clone(),
         };
         (!is_written).then(|| (kept.path.clone(), on_disk()))
     }
@@ -212,6 +268,36 @@ mod tests {
         assert!(!again.is_empty() && again.role() == Some(role));
         let other = open(cluster(2))?;
         assert!(other.is_empty() && other.role().is_none());
+        Ok(())
+    }
+
+    #[test]
+    fn a_rented_node_needs_keys_until_no_coordinator_requires_them() -> io::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let open = || {
+            Keys::open(
+                folder.path(),
+                Access::new(false, 1),
+                Some(ClusterId::from_bits(1)),
+            )
+        };
+        let keys = open()?;
+        keys.learn(CoordinatorMessage::Keys {
+            applied: 1,
+            ids: Vec::new(),
+            role: MachineRole::Rented,
+        });
+        keys.learn_requirement(1, true);
+        keys.learn_requirement(2, true);
+        keys.learn_requirement(3, false);
+        let (path, on_disk) = keys.unwritten().unwrap();
+        write_json(&path, &on_disk)?;
+
+        let restarted = open()?;
+        restarted.learn_requirement(1, false);
+        assert_eq!(restarted.kept().tenancy(), Tenancy::Rented { needs_keys: true });
+        restarted.learn_coordinators(&[(1, ([127, 0, 0, 1], 7712).into())]);
+        assert_eq!(restarted.kept().tenancy(), Tenancy::Rented { needs_keys: false });
         Ok(())
     }
 }

@@ -340,6 +340,7 @@ impl SessionContext {
                     tracing::error!(%error, "failed to save the coordinators' addresses: check the disk");
                 }
                 coordinators.learn_cluster(&list);
+                self.keys.learn_coordinators(&list);
             }
             CoordinatorMessage::Catalogue { applied, models } => {
                 coordinators.learn_catalogue(session.peer().role, applied, models);
@@ -384,6 +385,11 @@ impl SessionContext {
             CoordinatorMessage::Keys { .. }
             | CoordinatorMessage::Key { .. }
             | CoordinatorMessage::Spent { .. } => self.keys.learn(message),
+            CoordinatorMessage::KeysRequired(is_required) => {
+                if let Some(number) = session.peer().role.coordinator() {
+                    self.keys.learn_requirement(number, is_required);
+                }
+            }
             CoordinatorMessage::Target(target) => {
                 self.saved.learn_target(&target);
                 self.supervisor.follow(target).await;

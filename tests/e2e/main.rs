@@ -61,6 +61,7 @@ mod placement;
 mod protocols;
 mod pulls;
 mod qwen3_reranker;
+mod rented;
 mod report;
 mod resume;
 mod roles;

@@ -17,12 +17,14 @@ pub(crate) use self::line::LineSink;
 pub use self::line::{LineOptions, PendingCharge};
 use crate::operators::Operators;
 use crate::responses::{CallerStore, ResponseStore};
+use crate::routes::is_about_machine;
 
 /// Keys known to an endpoint. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Access {
     /// Whether a key is required, as on endpoints that other machines can reach.
     required: Arc<AtomicBool>,
+    tenancy: Arc<Mutex<Tenancy>>,
     /// Web pages that may ask.
     origins: Arc<[String]>,
     operators: Arc<Operators>,
@@ -35,6 +37,18 @@ pub struct Access {
 struct Inner {
     ring: KeyRing,
     meter: Meter,
+}
+
+/// Whose machine an endpoint runs on.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Tenancy {
+    #[default]
+    Team,
+    /// A rented machine, which is given no keys.
+    Rented {
+        /// Whether a coordinator requires keys, so that no request can be served here.
+        needs_keys: bool,
+    },
 }
 
 /// Caller; without a key it may do everything, where none is required.
@@ -74,6 +88,7 @@ impl Access {
         };
         Self {
             required: Arc::new(required.into()),
+            tenancy: Arc::default(),
             origins: Arc::new([]),
             metrics_keys: None,
             operators: Arc::default(),
@@ -135,6 +150,23 @@ impl Access {
     /// Call it before the endpoint begins to listen on another address.
     pub fn set_required(&self, required: bool) {
         self.required.store(required, Ordering::SeqCst);
+    }
+
+    pub fn set_tenancy(&self, tenancy: Tenancy) {
+        *self.tenancy.lock() = tenancy;
+    }
+
+    /// Authenticates a request for a path. A rented machine refuses one that has or needs a key.
+    pub(crate) fn caller_of(&self, path: &str, headers: &HeaderMap) -> Result<Caller, Denied> {
+        let caller = self.caller(headers);
+        let Tenancy::Rented { needs_keys } = *self.tenancy.lock() else {
+            return caller;
+        };
+        match caller {
+            Ok(caller) if !needs_keys || is_about_machine(path) => Ok(caller),
+            Ok(_) | Err(Denied::Missing) => Err(Denied::Rented { has_key: false }),
+            Err(_) => Err(Denied::Rented { has_key: true }),
+        }
     }
 
     /// Updates the known keys.

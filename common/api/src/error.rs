@@ -288,12 +288,12 @@ impl From<&Failure> for ErrorReply {
 impl From<&Denied> for ErrorReply {
     fn from(denied: &Denied) -> Self {
         let (status, kind, code) = match denied {
-            Denied::Missing => (
+            Denied::Missing | Denied::Rented { has_key: false } => (
                 StatusCode::UNAUTHORIZED,
                 "authentication_error",
                 "missing_api_key",
             ),
-            Denied::Invalid => (
+            Denied::Invalid | Denied::Rented { has_key: true } => (
                 StatusCode::UNAUTHORIZED,
                 "authentication_error",
                 "invalid_api_key",

@@ -99,7 +99,7 @@ pub fn own_program() -> std::io::Result<std::path::PathBuf> {
     })
 }
 
-pub use access::{Access, LineOptions, PendingCharge};
+pub use access::{Access, LineOptions, PendingCharge, Tenancy};
 pub use backend::{Backend, GenerationStream, Reported};
 pub use batch_lines::{LineOutcome, LineResult, check_line, run_line, run_line_with};
 pub use batch_routes::{BatchCaller, batch_request, rented_endpoint};

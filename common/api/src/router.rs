@@ -140,7 +140,7 @@ async fn identify<B: Backend>(
     let caller = if operator.is_some() || is_open(path) {
         Ok(Caller::default())
     } else {
-        backend.access().caller(request.headers())
+        backend.access().caller_of(path, request.headers())
     };
     let caller = caller.and_then(|caller| {
         if path == METRICS {

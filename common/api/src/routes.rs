@@ -154,6 +154,11 @@ pub(crate) fn is_batch_api(path: &str) -> bool {
         .any(|root| rest.starts_with(root))
 }
 
+/// Whether a path of a node only reports that machine's own state.
+pub(crate) fn is_about_machine(path: &str) -> bool {
+    ["/health", METRICS, "/v1/ready", "/v1/batch/stats"].contains(&path)
+}
+
 /// Whether a path needs no key on any endpoint.
 pub(crate) fn is_open(path: &str) -> bool {
     let mut open = ROUTES.iter().filter(|row| row.open_to == EVERYBODY);

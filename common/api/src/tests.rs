@@ -2,6 +2,7 @@
 
 mod batch_lines;
 mod batch_routes;
+mod callers;
 mod cursor;
 mod encoders;
 mod fake;

@@ -15,6 +15,14 @@ pub enum Denied {
     /// Unknown, revoked, rotated away, or past its end; strangers do not learn which.
     #[error("invalid API key: it is unknown, expired, revoked or rotated")]
     Invalid,
+    /// The endpoint is a rented machine's, which cannot check a key.
+    #[error(
+        "a rented machine's endpoint holds no API keys, and serves no request that has or needs one: send it to a coordinator or one of the team's own machines"
+    )]
+    Rented {
+        /// Whether a key came.
+        has_key: bool,
+    },
     /// The key has other models.
     #[error("this API key may not use the model `{0}`")]
     Model(ModelName),

@@ -129,7 +129,7 @@ pub enum CoordinatorMessage {
         applied: u64,
         models: Vec<ModelRecord>,
     },
-    /// Nodes of the cluster: only they get weights.
+    /// Nodes that may connect for weights and KV.
     Members(Vec<NodeId>),
     /// A model of the node's target that it has to fetch, and its sources; no sources cancel the fetch.
     Fetch {
@@ -208,6 +208,8 @@ pub enum CoordinatorMessage {
         applied: u64,
         is_draining: bool,
     },
+    /// Whether the sender requires API keys, to a rented node, after the welcome and every change.
+    KeysRequired(bool),
 }
 
 impl CoordinatorMessage {
@@ -218,6 +220,7 @@ impl CoordinatorMessage {
             CoordinatorMessage::Contexts(_) => Some(CONTEXTS_SINCE),
             CoordinatorMessage::Sampling(_) => Some(SAMPLING_SINCE),
             CoordinatorMessage::Draining { .. } => Some(KV_TRANSFERS_SINCE),
+            CoordinatorMessage::KeysRequired(_) => Some(23),
             _ => None,
         }
     }

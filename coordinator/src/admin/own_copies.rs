@@ -28,7 +28,8 @@ async fn copy(
     let state = admin.backend.replica.known();
     let node = state.node_name(id);
     // No other names: a rented machine does not know the catalogue.
-    let record = state.catalogue.get(&model);
+    let is_hidden = admin.rented_node().is_some() && state.clouds.is_private(&model);
+    let record = state.catalogue.get(&model).filter(|_| !is_hidden);
     let record = record.ok_or_else(|| not_found(format!("the cluster has no model `{model}`")))?;
     let refused = |rejected: Rejected| match rejected {
         Rejected::NotStored => unavailable(format!(

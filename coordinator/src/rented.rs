@@ -1,0 +1,90 @@
+//! Decides what a rented node may have and ask for. It is outside the team, and its program is not trusted.
+
+pub(crate) mod private_copies;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::protocol::stream_request::StreamRequest;
+use pomona_common::{Failure, MachineRole, ModelName, NodeId, Pools};
+use pomona_decide::ClusterState;
+use pomona_keys::Denied;
+
+pub(crate) fn is_rented(state: &ClusterState, node: NodeId) -> bool {
+    let record = state.nodes.get(&node);
+    record.is_some_and(|record| record.role == MachineRole::Rented)
+}
+
+/// Whether a node may learn anything of a model. One that is not known here yet could be rented.
+pub(crate) fn may_know(state: &ClusterState, node: NodeId, model: &ModelName) -> bool {
+    state.reaches(model, &Pools::default(), node)
+}
+
+/// The models that a node must not learn of.
+pub(crate) fn hidden_models(state: &ClusterState, node: NodeId) -> BTreeSet<ModelName> {
+    let private = state.clouds.private.iter();
+    private
+        .filter(|model| !may_know(state, node, model))
+        .cloned()
+        .collect()
+}
+
+/// Whether `asker` may connect to `holder` for weights and KV. A node sends any model to a peer that it admits, so
+/// while a model is private, rented nodes get the team's through the relay, which checks each name.
+pub(crate) fn may_dial(state: &ClusterState, asker: NodeId, holder: NodeId) -> bool {
+    state.clouds.private.is_empty() || !is_rented(state, asker) || is_rented(state, holder)
+}
+
+/// Why a node's request is refused, if it is. `needs_keys` says whether this coordinator requires API keys.
+///
+/// Endpoints check keys, and rented nodes have none to check, so all of their requests count as keyless.
+pub(crate) fn refusal(
+    state: &ClusterState,
+    node: NodeId,
+    needs_keys: bool,
+    request: &StreamRequest,
+) -> Option<Failure> {
+    let (model, names_key) = work_of(request)?;
+    if needs_keys || names_key {
+        if is_rented(state, node) {
+            let denied = Denied::Rented { has_key: names_key };
+            return Some(Failure::invalid("", InvalidCode::Unsupported, denied.to_string()));
+        }
+        // The node then asks a coordinator that knows its role.
+        if !state.nodes.contains_key(&node) {
+            return Some(Failure::NodeLost);
+        }
+    }
+    (!may_know(state, node, model)).then(|| Failure::unknown_model(model.as_str()))
+}
+
+/// The model that a request uses, and whether it claims the cache or the budget of an API key.
+fn work_of(request: &StreamRequest) -> Option<(&ModelName, bool)> {
+    match request {
+        StreamRequest::Generate(generation)
+        | StreamRequest::GenerateIn(generation, _)
+        | StreamRequest::GenerateText(generation, ..)
+        | StreamRequest::GenerateBetter(generation, ..)
+        | StreamRequest::GenerateWith(generation, _) => {
+            let text_has_key = generation.text.as_ref().is_some_and(|text| text.key.is_some());
+            Some((&generation.model, generation.cache_salt != 0 || text_has_key))
+        }
+        StreamRequest::Spill(text) | StreamRequest::SpillWith(text, _) => {
+            Some((&text.model, text.key.is_some()))
+        }
+        StreamRequest::FetchText(model) | StreamRequest::FetchSampling(model) => Some((model, false)),
+        // Their handlers check the node's role.
+        StreamRequest::AdminQuery(_)
+        | StreamRequest::Admin(_)
+        | StreamRequest::Batch(_)
+        | StreamRequest::PermitKv(_) => None,
+        // Only nodes answer these.
+        StreamRequest::FetchUsage(_)
+        | StreamRequest::TryKnobs(_)
+        | StreamRequest::Store(_)
+        | StreamRequest::Blob(_)
+        | StreamRequest::ExpectKv(_) => None,
+    }
+}
