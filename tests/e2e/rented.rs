@@ -2,7 +2,11 @@
 
 use pomona_tests::{MODEL, Machine, SOON, eventually, get_from, greedy, post_to};
 
+/// The status of a chat; 0 while the endpoint is not up.
 fn chat(port: u16, model: &str) -> u16 {
+    if get_from(port, "/healthz").0 != 200 {
+        return 0;
+    }
     let mut body = greedy("Hello", 2);
     body["model"] = model.into();
     post_to(port, "/v1/chat/completions", &body).0
