@@ -50,7 +50,10 @@ assert client.ps().models[0].context_length > 0
 tool_loop(stream=False)
 tool_loop(stream=True)
 lines = client.generate(MODEL, "And tomorrow?", options=ollama.Options(num_ctx=8192), stream=True)
+lines = list(lines)
 assert "".join(line.response for line in lines) == "It will rain."
+assert lines[-1]["context"]
+assert client.pull(MODEL).status == "success"
 
 for refused, status, cause in [
     (lambda: client.show("missing"), 404, "does not exist"),

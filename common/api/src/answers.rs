@@ -113,6 +113,11 @@ impl Answers {
         self.choices[index].cycle_tokens
     }
 
+    /// The tokens of an answer so far; none unless the request returns its context.
+    pub(crate) fn token_ids(&self, index: usize) -> &[u32] {
+        self.choices[index].token_ids.as_deref().unwrap_or_default()
+    }
+
     /// The first answer that has not ended.
     pub(crate) fn unfinished(&self) -> Option<usize> {
         self.choices.iter().position(|choice| choice.accounting.is_none())

@@ -36,6 +36,9 @@ pub(crate) fn as_text(
     if is_fill && !is_adopted {
         return Err("inline completions are not sent to clouds");
     }
+    if !request.context.is_empty() {
+        return Err("`context` has token ids, which only Pomona's engine reads");
+    }
     means_the_same(request, is_fill)?;
     // Continue sends 12 with each inline completion, and local servers take them.
     if request.stops.len() > 4 && !(is_adopted && crate::fill::is_fill(request)) {

@@ -27,6 +27,8 @@ pub(crate) struct Choice {
     pub(crate) tokens: u32,
     /// Of those, the reasoning's.
     pub(crate) reasoning_tokens: u32,
+    /// Their ids, where the answer returns them.
+    pub(crate) token_ids: Option<Vec<u32>>,
     /// First token of a scored prompt, until it is sent.
     pub(crate) first_of_prompt: Option<u32>,
     budget: Option<ReasoningBudget>,
@@ -60,6 +62,7 @@ impl Choice {
             check: AnswerCheck::new(request.output.as_ref().filter(|_| running.text.is_some())),
             tokens: 0,
             reasoning_tokens: 0,
+            token_ids: request.returns_context.then(Vec::new),
             first_of_prompt: running.first_scored(index),
             budget: budget.map(|(tokens, generation)| ReasoningBudget::new(tokens, generation)),
             first_part: None,
@@ -108,6 +111,9 @@ impl Choice {
     /// Returns whether the token completed any text.
     fn read_token(&mut self, token: u32, deltas: &mut Vec<Delta>) -> bool {
         self.tokens += 1;
+        if let Some(ids) = &mut self.token_ids {
+            ids.push(token);
+        }
         self.reasoning_tokens += u32::from(self.reader.parser().is_reasoning());
         if let Some(budget) = &mut self.budget {
             budget.push(token);

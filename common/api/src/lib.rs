@@ -43,6 +43,7 @@ mod messages;
 mod metrics;
 mod model_task;
 mod naming;
+mod next_turn;
 mod ollama;
 mod ollama_routes;
 mod operators;

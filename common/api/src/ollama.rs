@@ -1,6 +1,7 @@
 //! Requests and responses of Ollama's API. `ollama_routes` has the handlers.
 
 mod answer;
+mod context;
 pub(crate) mod models;
 mod request;
 

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Extension, State};
-use axum::http::{Response, StatusCode};
+use axum::http::{HeaderValue, Response, StatusCode, header};
 use axum::routing::{MethodFilter, MethodRouter, get, on};
-use pomona_common::{Class, ModelRecord};
+use pomona_common::{Class, Failure, ModelRecord};
 use serde_json::{Map, Value, json};
 
 use crate::access::Caller;
@@ -29,13 +29,14 @@ const VERSION: &str = "0.24.0";
 /// Longest body that is checked for having no input, and so is parsed twice.
 const EMPTY_REQUEST_BYTES: usize = 2048;
 
-const PULL: &str = "use `pomona model pull OWNER/MODEL`, or `pomona model pull ollama:NAME` for a model that Ollama \
-                    has on this machine; `pomona models` lists what this cluster serves";
+const PULL: &str = "use `pomona model pull OWNER/MODEL`, or `pomona model pull ollama:NAME` for a chat model that \
+                    Ollama has on this machine. Its embedding models cannot be imported: \
+                    `pomona model pull sentence-transformers/all-MiniLM-L6-v2` gets one that works. \
+                    `pomona models` lists what this cluster serves";
 const CREATE: &str =
     "use `pomona model pull FILE --name NAME`, and `pomona model sampling` for its parameters";
 /// Routes that manage models, with the command to use instead.
-const REFUSED: [(MethodFilter, &str, &str); 6] = [
-    (MethodFilter::POST, "/api/pull", PULL),
+const REFUSED: [(MethodFilter, &str, &str); 5] = [
     (
         MethodFilter::POST,
         "/api/push",
@@ -71,6 +72,7 @@ pub(crate) fn routes<B: Backend>() -> Router<Arc<B>> {
         .route("/api/tags", listing(models::tags::<B>))
         .route("/api/ps", listing(models::loaded::<B>))
         .route("/api/show", post_route(Dialect::Ollama, show::<B>))
+        .route("/api/pull", post_route(Dialect::Ollama, pull::<B>))
         .route("/api/chat", running::<B>(Route::Chat))
         .route("/api/generate", running::<B>(Route::Generate))
         .route("/api/embed", running::<B>(Route::Embed))
@@ -153,9 +155,33 @@ async fn show<B: Backend>(posted: Posted<B>, body: RequestBody) -> Response<Body
     respond(shown.await)
 }
 
+/// Succeeds for a model that is served, and downloads nothing. Clients pull a name that `/api/tags` spells otherwise.
+async fn pull<B: Backend>(posted: Posted<B>, body: RequestBody) -> Response<Body> {
+    let (name, is_streamed) = match body.parse(models::parse_pull).await {
+        Ok((parsed, _)) => parsed,
+        Err(failure) => return respond(Err(failure.into())),
+    };
+    let success = json!({ "status": "success" });
+    match authorize(&*posted.backend, &posted.caller, &name) {
+        Ok(_) if is_streamed => {
+            let mut response = Response::new(Body::from(format!("{success}\n")));
+            let kind = HeaderValue::from_static("application/x-ndjson");
+            response.headers_mut().insert(header::CONTENT_TYPE, kind);
+            response
+        }
+        Ok(_) => respond(Ok(success)),
+        Err(Refusal::Failed(Failure::UnknownModel { .. })) => not_managed(PULL),
+        Err(refusal) => respond(Err(refusal)),
+    }
+}
+
 async fn refuse(body: Body, remedy: &'static str) -> Response<Body> {
     // A client that is still writing would not see the answer.
     read_small(body).await;
+    not_managed(remedy)
+}
+
+fn not_managed(remedy: &str) -> Response<Body> {
     let text = format!("Pomona does not manage models through Ollama's API: {remedy}");
     respond(Err(unsupported("", &text).into()))
 }

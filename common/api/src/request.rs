@@ -37,6 +37,10 @@ pub(crate) struct CompletionRequest {
     pub(crate) model: String,
     /// One for a chat.
     pub(crate) prompts: Vec<Prompt>,
+    /// Token ids of earlier turns, which go before the prompt: Ollama's `context`.
+    pub(crate) context: Vec<u32>,
+    /// Whether the answer has the context for a next turn.
+    pub(crate) returns_context: bool,
     /// Bytes of the conversation that came from stored responses, and not in the body.
     pub(crate) stored_bytes: usize,
     /// What the format of its answer holds of the body.
@@ -76,6 +80,8 @@ impl CompletionRequest {
         Self {
             model,
             prompts,
+            context: Vec::new(),
+            returns_context: false,
             stored_bytes: 0,
             format_size: Size::default(),
             tools: Tools::default(),

@@ -13,6 +13,7 @@ use crate::conversation::without_images;
 use crate::error::Refusal;
 use crate::lanes::LANES;
 use crate::model_task::{require_task, task_mismatch};
+use crate::next_turn;
 use crate::prompt_size::PromptSize;
 use crate::request::{CompletionRequest, Prompt};
 
@@ -141,7 +142,11 @@ fn resolve_one(
             if request.echo {
                 echo.clone_from(plain);
             }
-            text.encode_prompt(plain).map_err(encode_error)?
+            // A context has the tokens that begin a text.
+            match request.context.is_empty() {
+                true => text.encode_prompt(plain).map_err(encode_error)?,
+                false => text.encode(plain).map_err(encode_error)?,
+            }
         }
         Prompt::Fill(fill) => {
             let encoded = crate::fill::encode(text, fill, model, usable_context)?;
@@ -161,6 +166,7 @@ fn resolve_one(
         }
         Prompt::Input(_) => return Err(task_mismatch(model, ModelTask::Embedding).into()),
     };
+    let ids = after_context(text, &request.context, ids)?;
     if ids.is_empty() {
         return Err(invalid("the prompt is empty".into()).into());
     }
@@ -185,6 +191,21 @@ fn resolve_one(
     })
 }
 
+/// Puts the token ids of earlier turns before a prompt's.
+fn after_context(text: &ModelText, context: &[u32], mut ids: Vec<u32>) -> Result<Vec<u32>, Failure> {
+    let vocab = text.vocab();
+    if let Some(id) = context.iter().find(|id| **id >= vocab) {
+        let message = format!(
+            "`context` is another model's: token id {id} is outside the vocabulary of {vocab} tokens. Leave it out to begin a new conversation"
+        );
+        return Err(Failure::invalid("context", InvalidCode::InvalidValue, message));
+    }
+    if !context.is_empty() {
+        ids = [context, ids.as_slice()].concat();
+    }
+    Ok(ids)
+}
+
 /// Applies the chat template and tokenises.
 fn encode_chat(
     text: &ModelText,
@@ -207,11 +228,20 @@ fn encode_chat(
         variables: &variables,
         grammar: request.output.as_ref().map(|output| output.grammar.as_str()),
     };
-    let rendered = text
-        .render_chat(&conversation)
-        .map_err(|error| invalid(error.to_string()))?;
+    let is_whole = request.context.is_empty();
+    let rendered = match is_whole {
+        true => text.render_chat(&conversation),
+        false => next_turn::render(text, &conversation),
+    };
+    let rendered = rendered.map_err(|error| invalid(error.to_string()))?;
     size.check(text, &rendered.text)?;
-    let encoded = text.encode_chat(&conversation, &rendered.text);
+    let encoded = match is_whole {
+        true => text.encode_chat(&conversation, &rendered.text),
+        false => text.encode(&rendered.text).map(|ids| EncodedChat {
+            ids,
+            boundaries: Vec::new(),
+        }),
+    };
     Ok((rendered, encoded.map_err(|error| invalid(error.to_string()))?))
 }
 

@@ -59,6 +59,7 @@ impl Size {
     pub(super) fn of_request(request: &CompletionRequest) -> Self {
         let mut size = Self::default();
         size.add_text(&request.model);
+        size.bytes += size_of_val(request.context.as_slice());
         request.service_tier.iter().for_each(|tier| size.add_text(tier));
         request.prompts.iter().for_each(|prompt| size.add_prompt(prompt));
         let format = request.output.iter().flat_map(|output| &output.format);

@@ -3,7 +3,7 @@
 use pomona_text::Call;
 use serde_json::{Value, json};
 
-use super::timestamp;
+use super::{context, timestamp};
 use crate::answers::{Answers, Ending, Event, Scored};
 use crate::chat::chat_logprobs;
 use crate::conversation::as_object;
@@ -19,6 +19,8 @@ pub(crate) struct OllamaFormat {
     is_load: bool,
     /// Number of the call whose arguments are arriving. Calls are sent whole.
     open_call: usize,
+    /// The text that was streamed, where the last line has a context.
+    streamed: String,
     ending: Ending,
 }
 
@@ -45,6 +47,7 @@ impl Format for OllamaFormat {
         finish(
             self.object(running, parts, &answer.logprobs),
             answers,
+            &answer.text(),
             &answer.ending,
         )
     }
@@ -65,13 +68,19 @@ impl Format for OllamaFormat {
                 {
                     return String::new();
                 }
+                if running.request.returns_context {
+                    self.streamed.push_str(&parts.text);
+                }
                 self.object(running, parts, &logprobs)
             }
             Event::End(_, ending) => {
                 self.ending = ending;
                 return String::new();
             }
-            Event::Complete => finish(self.object(running, Parts::default(), &[]), answers, &self.ending),
+            Event::Complete => {
+                let body = self.object(running, Parts::default(), &[]);
+                finish(body, answers, &self.streamed, &self.ending)
+            }
             // Go's client fails on an empty line.
             Event::KeepAlive => self.object(running, Parts::default(), &[]),
             Event::Failed(failure) => ErrorReply::from(&failure).body(Dialect::Ollama),
@@ -86,6 +95,7 @@ impl OllamaFormat {
             is_chat,
             is_load: false,
             open_call: 0,
+            streamed: String::new(),
             ending: Ending::Stop,
         }
     }
@@ -155,14 +165,17 @@ fn call_json(running: &Running, nth: usize, call: &Call) -> Value {
     })
 }
 
-/// Adds the reason, counts and durations of the last object.
-fn finish(mut body: Value, answers: &Answers, ending: &Ending) -> Value {
+/// Adds the reason, context, counts and durations of the last object.
+fn finish(mut body: Value, answers: &Answers, text: &str, ending: &Ending) -> Value {
     let nanoseconds = |ms: f64| Value::from((ms * 1e6) as u64);
     body["done"] = true.into();
     body["done_reason"] = match ending {
         Ending::Length => "length".into(),
         Ending::Stop | Ending::StopString(_) | Ending::Calls => "stop".into(),
     };
+    if let Some(context) = context::after(answers, text, ending) {
+        body["context"] = context.into();
+    }
     body["total_duration"] = (answers.running.began.elapsed().as_nanos() as u64).into();
     if let Some(accounting) = answers.accountings().first() {
         body["load_duration"] = nanoseconds(accounting.queue_ms);

@@ -1,8 +1,8 @@
 //! The catalogue as `/api/tags`, `/api/ps` and `/api/show` describe it.
 
-use pomona_common::{Failure, ModelRecord, ModelTask, hex};
+use pomona_common::{Failure, ModelRecord, ModelTask, SamplingDefaults, hex};
 use pomona_text::ModelText;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
 use super::request::model;
@@ -10,7 +10,7 @@ use super::timestamp;
 use crate::access::Caller;
 use crate::backend::Backend;
 use crate::context_limit::usable_context;
-use crate::fields::{object, text};
+use crate::fields::{boolean, object, text};
 use crate::naming::{DEFAULT_TAG, listed};
 
 /// The catalogue has no architectures, but clients need one to find `ARCHITECTURE.context_length`.
@@ -40,11 +40,24 @@ pub(crate) fn loaded<B: Backend>(backend: &B, caller: &Caller) -> Value {
     json!({ "models": models.iter().map(describe).collect::<Value>() })
 }
 
-/// The name in a body of `/api/show`. Older clients send it as `name`.
+/// The name in a body of `/api/show`.
 pub(crate) fn parse_show(body: &[u8]) -> Result<String, Failure> {
+    model_or_name(&object(body)?)
+}
+
+/// The name in a body of `/api/pull`, and whether the answer is a stream.
+pub(crate) fn parse_pull(body: &[u8]) -> Result<(String, bool), Failure> {
     let fields = object(body)?;
-    let name = text(&fields, "name")?.filter(|name| !name.is_empty());
-    model(&fields).or_else(|missing| name.ok_or(missing))
+    Ok((
+        model_or_name(&fields)?,
+        boolean(&fields, "stream")?.unwrap_or(true),
+    ))
+}
+
+/// Older clients send `name`.
+fn model_or_name(fields: &Map<String, Value>) -> Result<String, Failure> {
+    let name = text(fields, "name")?.filter(|name| !name.is_empty());
+    model(fields).or_else(|missing| name.ok_or(missing))
 }
 
 pub(crate) async fn show<B: Backend>(backend: &B, record: &ModelRecord) -> Value {
@@ -61,15 +74,36 @@ pub(crate) async fn show<B: Backend>(backend: &B, record: &ModelRecord) -> Value
     };
     let mut info = json!({ "general.architecture": ARCHITECTURE, "general.basename": record.name });
     info[format!("{ARCHITECTURE}.context_length")] = usable_context(backend, record).into();
+    let parameters = match text {
+        Some(_) => parameters(&backend.sampling_defaults(record).await),
+        None => Vec::new(),
+    };
+    let mut modelfile = vec![format!("FROM {}\n", record.name)];
+    modelfile.extend(parameters.iter().map(|line| format!("PARAMETER {line}\n")));
     json!({
-        "modelfile": "",
-        "parameters": "",
+        "modelfile": modelfile.concat(),
+        "parameters": parameters.join("\n"),
         "template": template,
         "details": details(record),
         "model_info": info,
         "capabilities": capabilities,
         "modified_at": timestamp(record.created_s),
     })
+}
+
+/// Sampling defaults as lines of a name in Ollama's options and a value.
+fn parameters(defaults: &SamplingDefaults) -> Vec<String> {
+    let mut lines = Vec::new();
+    for field in SamplingDefaults::FIELDS {
+        if let Some(value) = defaults.get(field) {
+            lines.push(format!(
+                "{} {}",
+                field.replace("repetition", "repeat"),
+                value as f32
+            ));
+        }
+    }
+    lines
 }
 
 fn capabilities(task: ModelTask, text: Option<&ModelText>) -> Vec<&'static str> {
@@ -158,6 +192,13 @@ mod tests {
         assert_eq!(adopted["details"]["parameter_size"], "");
         assert_eq!(adopted["digest"].as_str().map(str::len), Some(64));
         assert_ne!(adopted["digest"], own["digest"]);
+    }
+
+    #[test]
+    fn parameters_have_ollamas_names() {
+        let values = json!({ "temperature": 0.6, "top_k": 20, "repetition_penalty": 1.05 });
+        let lines = parameters(&serde_json::from_value(values).unwrap());
+        assert_eq!(lines, ["temperature 0.6", "top_k 20", "repeat_penalty 1.05"]);
     }
 
     #[test]

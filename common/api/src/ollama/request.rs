@@ -5,6 +5,7 @@ use pomona_text::{Fill, Message};
 use serde_json::{Map, Value, json};
 
 use super::answer::OllamaFormat;
+use super::context;
 use crate::conversation::{Builder, Content};
 use crate::fields::{
     asks, boolean, integer, list, missing, object, out_of_range, refuse, text, unknown_type, unsupported,
@@ -42,15 +43,18 @@ pub(crate) fn parse_chat(body: &[u8]) -> Result<(CompletionRequest, OllamaFormat
 
 pub(crate) fn parse_generate(body: &[u8]) -> Result<(CompletionRequest, OllamaFormat), Failure> {
     let fields = object(body)?;
-    if asks(&fields, "context") {
-        let text = "`context` is not supported: send the conversation to /api/chat";
+    let is_raw = boolean(&fields, "raw")? == Some(true);
+    if is_raw && asks(&fields, "context") {
+        let text = "`context` cannot be combined with `raw`: put the earlier text into the prompt";
         return Err(unsupported("context", text));
     }
     refuse(&fields, &["tools", "width", "height", "steps"])?;
-    let request = match prompt(&fields)? {
+    let mut request = match prompt(&fields)? {
         Some(prompt) => common(&fields, prompt)?,
         None => return Ok((load(&fields)?, OllamaFormat::load(false))),
     };
+    request.returns_context = !is_raw;
+    context::apply(&mut request, &fields)?;
     Ok((request, OllamaFormat::new(false)))
 }
 
@@ -141,9 +145,16 @@ fn prompt(fields: &Fields) -> Result<Option<Prompt>, Failure> {
         builder.push("user", content(fields, prompt)?);
         return Ok(Some(Prompt::Chat(builder.finish("prompt")?)));
     }
-    if let Some(name) = ["system", "images"].into_iter().find(|name| asks(fields, name)) {
-        let text = format!("`{name}` cannot be combined with a raw prompt or a `suffix`");
-        return Err(unsupported(name, &text));
+    if asks(fields, "images") {
+        let text = "`images` cannot be combined with a raw prompt or a `suffix`";
+        return Err(unsupported("images", text));
+    }
+    // Beside a suffix, Ollama ignores it.
+    if asks(fields, "system") && suffix.is_empty() {
+        return Err(unsupported(
+            "system",
+            "`system` cannot be combined with a raw prompt",
+        ));
     }
     Ok(Some(match suffix.is_empty() {
         true => Prompt::Text(prompt),

@@ -13,7 +13,7 @@ use pomona_text::Fill;
 use serde_json::{Value, json};
 use tower_service::Service;
 
-use super::reciter::{PAUSE, Reciter};
+use super::reciter::{PAUSE, Reciter, text_of};
 use super::{Script, scripted};
 use crate::Backend;
 use crate::ollama::{parse_chat, parse_generate};
@@ -182,11 +182,58 @@ async fn generate_applies_the_template_unless_the_prompt_is_raw() {
         assert_eq!(model.last_prompt(), prompt);
     }
     assert_eq!(last_generation(&model).max_tokens, limits::SHORT_MAX_TOKENS);
-    let (request, _) = parse_generate(br#"{"model":"m","prompt":"","suffix":"b"}"#).unwrap();
+    let (request, _) = parse_generate(br#"{"model":"m","prompt":"","suffix":"b","system":"Be"}"#).unwrap();
     assert_eq!(
         request.prompts,
         [Prompt::Fill(Fill::new(String::new(), "b".into()))]
     );
+}
+
+fn context_text(reply: &Reply) -> String {
+    let ids: Vec<u32> = serde_json::from_value(reply.last()["context"].take()).unwrap();
+    text_of(&ids)
+}
+
+#[tokio::test]
+async fn generate_continues_from_the_context_that_it_returns() {
+    let answer = "<think>Hm.</think>Twelve.";
+    let model = Reciter::new(answer);
+    for stream in [true, false] {
+        let mut context = Value::Null;
+        let mut expected = String::new();
+        for prompt in ["Hi", "And?", "Why?"] {
+            let fields = json!({ "prompt": prompt, "context": context, "stream": stream });
+            let reply = post(&model, "generate", fields).await;
+            expected.extend(["(user)", prompt, "(assistant)"]);
+            assert_eq!(model.last_prompt(), expected);
+            expected.push_str(answer);
+            assert_eq!(context_text(&reply), expected);
+            assert_eq!(reply.joined("/response"), "Twelve.");
+            context = reply.last()["context"].take();
+        }
+    }
+    let stopped = json!({ "prompt": "Hi", "options": { "stop": ["lve"] } });
+    assert!(context_text(&post(&model, "generate", stopped).await).ends_with("</think>Twe"));
+    let raw = post(&model, "generate", json!({ "prompt": "Hi", "raw": true })).await;
+    let chat = post(&model, "chat", greeting(json!({}))).await;
+    assert!(raw.last()["context"].is_null() && chat.last()["context"].is_null());
+    let full = json!({ "prompt": "Hi", "context": vec![97; 2048] });
+    post(&model, "generate", full)
+        .await
+        .assert_error(400, "maximum context length");
+}
+
+#[tokio::test]
+async fn a_pull_of_a_served_model_succeeds() {
+    let model = Reciter::new("");
+    for (body, content_type) in [
+        (r#"{"model":"m:latest"}"#, "application/x-ndjson"),
+        (r#"{"model":"","name":"m","stream":false}"#, "application/json"),
+    ] {
+        let reply = send(&model, "POST /api/pull", &[], body).await;
+        assert_eq!((reply.status, reply.content_type.as_str()), (200, content_type));
+        assert_eq!(reply.lines(), [json!({ "status": "success" })]);
+    }
 }
 
 #[tokio::test]
@@ -282,7 +329,11 @@ async fn fields_that_cannot_be_honoured_are_refused_by_name() {
         ),
         ("options", json!({ "num_predict": "many" }), "`num_predict`"),
         ("options", json!([]), "`options`"),
-        ("context", json!([1, 2]), "/api/chat"),
+        ("context", json!([1, 128]), "another model's"),
+        ("context", json!([1, -1]), "`context`"),
+        ("context", json!([1.5]), "`context`"),
+        ("context", json!([1, 1 << 24]), "`context`"),
+        ("context", json!("1"), "`context`"),
         ("template", json!("Q: {{ .Prompt }}"), "`template`"),
         ("format", json!("xml"), "`format`"),
         ("think", json!(1), "`think`"),
@@ -296,6 +347,8 @@ async fn fields_that_cannot_be_honoured_are_refused_by_name() {
     }
     let raw = json!({ "prompt": "Hi", "raw": true, "system": "Be" });
     post(&model, "generate", raw).await.assert_error(400, "`system`");
+    let raw = json!({ "prompt": "Hi", "raw": true, "context": [1] });
+    post(&model, "generate", raw).await.assert_error(400, "`context`");
     assert!(model.generations.lock().unwrap().is_empty());
 }
 
@@ -362,7 +415,7 @@ async fn keys_apply_to_every_route() {
         send(&model, "GET /api/tags", &headers, "").await.last()["models"],
         json!([])
     );
-    for route in ["show", "chat", "generate", "embed", "embeddings"] {
+    for route in ["show", "pull", "chat", "generate", "embed", "embeddings"] {
         let reply = send(
             &model,
             &format!("POST /api/{route}"),
