@@ -67,6 +67,8 @@ enum Command {
     Test {
         /// One of the longer tests, instead of the usual ones.
         kind: Option<test::Kind>,
+        #[command(flatten)]
+        sequence: test::SequenceOptions,
     },
     /// Check format, lints, dependencies, documentation and tidiness; writes nothing.
     Verify,
@@ -111,7 +113,7 @@ fn main() -> ExitCode {
         Command::Up => up::up(),
         Command::Build => up::prepare().map(|programs| println!("pomona is in {}", programs.display())),
         Command::Dist { target, url } => dist::dist(target, url.as_deref()),
-        Command::Test { kind } => test::test(kind, &mut report),
+        Command::Test { kind, sequence } => test::test(kind, &sequence, &mut report),
         Command::Verify => mlx::ensure().and_then(|()| verify::verify(&mut report)),
         Command::CheckDarwin => mlx::ensure().and_then(|()| darwin::check(&mut report)),
         Command::Fix => commands::run("fmt", commands::cargo().arg("fmt")).and_then(|()| page::format()),

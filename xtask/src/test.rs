@@ -3,6 +3,7 @@
 mod journeys;
 mod nextest;
 mod selection;
+mod sequence;
 
 use std::process::Command;
 
@@ -10,6 +11,7 @@ use clap::ValueEnum;
 
 use self::nextest::Built;
 use self::selection::Group;
+pub(crate) use self::sequence::Options as SequenceOptions;
 use crate::commands::{CI, RELEASE, cargo_test, run};
 use crate::report::Report;
 use crate::{
@@ -29,6 +31,8 @@ pub(crate) enum Kind {
     Cluster,
     /// The commands of the guide on real engines, with restarts and changes of network. Needs root.
     Journeys,
+    /// Many seeded sequences of operators' commands, with jobs and streams in flight.
+    Sequence,
     /// A hot laptop sheds batch work.
     Offload,
     /// A long conversation leaves a laptop with its KV, over a link of 1 Gbit/s. Needs root.
@@ -68,12 +72,13 @@ const LONG_TESTS: [(Group, &str); 8] = [
 ];
 const DEVICE_VARIABLE: &str = "POMONA_ENGINE_DEVICE";
 const METAL_ON_CPU: &str = "metal-on-cpu";
-const REAL_PROCESSES: &str = "binary(=e2e) or binary(=cluster) or binary(=bad_input) or binary(=journeys)";
+const REAL_PROCESSES: &str =
+    "binary(=e2e) or binary(=cluster) or binary(=bad_input) or binary(=journeys) or binary(=sequence)";
 /// The engine's tests that run again with Metal's paths. The others have those always, or compute nothing with MLX.
 const ON_METALS_PATHS: &str = "package(pomona-engine) and not test(/^(metal_rules|worker::(failure|tuning))::|metal_source|_on_a_gpu$/)";
 
 /// What CI runs, or one of the kinds.
-pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()> {
+pub(crate) fn test(kind: Option<Kind>, seeds: &SequenceOptions, report: &mut Report) -> anyhow::Result<()> {
     anyhow::ensure!(
         cfg!(target_os = "linux")
             || !matches!(
@@ -99,6 +104,7 @@ pub(crate) fn test(kind: Option<Kind>, report: &mut Report) -> anyhow::Result<()
         Some(Kind::Install) => return install(&built, report),
         Some(Kind::E2e) => usual(&built, REAL_PROCESSES, false, report)?,
         Some(Kind::Journeys) => long_journeys(&built, report)?,
+        Some(Kind::Sequence) => sequence::command(&built, seeds),
         Some(Kind::Servers) => other_servers(&built)?,
         Some(Kind::Clients) => clients(&built)?,
         Some(Kind::Page) => page_with_pictures(&built)?,

@@ -1,0 +1,89 @@
+//! A tiny Llama for the echo engine. Each character is a token, and the chat template adds one for each version.
+
+use std::fs;
+use std::path::Path;
+
+use serde_json::{Map, Value, json};
+
+pub(crate) const CONTEXT: usize = 8192;
+const WIDTH: usize = 32;
+/// The printable ASCII characters, and the end of an answer.
+const VOCAB: usize = 96;
+const END: &str = "</s>";
+
+/// Every version has another template, and every second one other weights too.
+pub(crate) fn write(folder: &Path, version: usize) {
+    let config = json!({
+        "model_type": "llama", "hidden_size": WIDTH, "intermediate_size": WIDTH, "num_hidden_layers": 1,
+        "num_attention_heads": 1, "head_dim": WIDTH, "vocab_size": VOCAB, "rms_norm_eps": 1e-5,
+        "max_position_embeddings": CONTEXT, "tie_word_embeddings": false,
+    });
+    let template = "v".repeat(version) + "{% for m in messages %}{{ m.content }}{% endfor %}";
+    fs::create_dir_all(folder).unwrap();
+    for (name, content) in [
+        ("config.json", config.to_string()),
+        ("tokenizer.json", tokenizer().to_string()),
+        ("tokenizer_config.json", json!({ "eos_token": END }).to_string()),
+        ("chat_template.jinja", template),
+    ] {
+        fs::write(folder.join(name), content).unwrap();
+    }
+    let value = version.div_ceil(2) as f32 / 100.0;
+    fs::write(folder.join("model.safetensors"), weights(value)).unwrap();
+}
+
+pub(crate) fn truncate_weights(folder: &Path) {
+    let file = folder.join("model.safetensors");
+    let bytes = fs::read(&file).unwrap();
+    fs::write(file, &bytes[..bytes.len() / 2]).unwrap();
+}
+
+/// Whether no token of the echo engine is lost or repeated: it steps by 7 through 50 token ids.
+pub(crate) fn is_unbroken(answer: &str) -> bool {
+    let mut pairs = answer.as_bytes().windows(2);
+    pairs.all(|pair| (i32::from(pair[1]) - i32::from(pair[0])).rem_euclid(50) == 7)
+}
+
+fn tokenizer() -> Value {
+    let tokens = (' '..='~').map(String::from).chain([END.to_owned()]);
+    let vocab = Map::from_iter(tokens.zip(0_u32..).map(|(token, id)| (token, Value::from(id))));
+    let end = json!({
+        "id": VOCAB - 1, "content": END, "special": true,
+        "single_word": false, "lstrip": false, "rstrip": false, "normalized": false,
+    });
+    json!({
+        "version": "1.0", "added_tokens": [end], "decoder": { "type": "Fuse" },
+        "model": { "type": "BPE", "vocab": vocab, "merges": [] },
+    })
+}
+
+fn weights(value: f32) -> Vec<u8> {
+    let mut shapes = vec![
+        ("model.embed_tokens".to_owned(), vec![VOCAB, WIDTH]),
+        ("lm_head".to_owned(), vec![VOCAB, WIDTH]),
+        ("model.norm".to_owned(), vec![WIDTH]),
+    ];
+    for norm in ["input", "post_attention"] {
+        shapes.push((format!("model.layers.0.{norm}_layernorm"), vec![WIDTH]));
+    }
+    for part in ["q", "k", "v", "o"] {
+        shapes.push((
+            format!("model.layers.0.self_attn.{part}_proj"),
+            vec![WIDTH, WIDTH],
+        ));
+    }
+    for part in ["gate", "up", "down"] {
+        shapes.push((format!("model.layers.0.mlp.{part}_proj"), vec![WIDTH, WIDTH]));
+    }
+    let mut header = Map::new();
+    let mut data: Vec<u8> = Vec::new();
+    for (name, shape) in shapes {
+        let start = data.len();
+        data.extend(value.to_le_bytes().repeat(shape.iter().product::<usize>()));
+        let entry = json!({ "dtype": "F32", "shape": shape, "data_offsets": [start, data.len()] });
+        header.insert(format!("{name}.weight"), entry);
+    }
+    let mut header = Value::Object(header).to_string().into_bytes();
+    header.resize(header.len().next_multiple_of(8), b' ');
+    [(header.len() as u64).to_le_bytes().to_vec(), header, data].concat()
+}

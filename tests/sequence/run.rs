@@ -1,0 +1,85 @@
+//! Runs one seed, and reports its failure.
+
+use std::fs;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use pomona_tests::programs;
+
+use crate::chats::RunningAnswer;
+use crate::expected::Expected;
+use crate::failure::{Failure, Outcome, fail};
+use crate::step::{Kind, machine_name};
+use crate::world::World;
+use crate::{checks, jobs, perform, plan};
+
+const LOG_TAIL_LINES: usize = 25;
+
+pub(crate) struct FailedSeed {
+    /// The kind of the failed step, and its check.
+    pub(crate) group: String,
+    pub(crate) report: String,
+}
+
+pub(crate) fn run(seed: u64) -> Result<(), FailedSeed> {
+    let mut world = World::new();
+    let mut stage = "the start".to_owned();
+    // The shared helpers panic, and the other seeds go on.
+    let ran = catch_unwind(AssertUnwindSafe(|| follow_plan(&mut world, seed, &mut stage)));
+    let outcome = ran.unwrap_or_else(|panic| {
+        let message = panic.downcast_ref::<String>().cloned();
+        fail("the test does not panic", message.unwrap_or_default())
+    });
+    outcome.map_err(|failure| FailedSeed {
+        group: format!("{stage}: {}", failure.check),
+        report: report(&world, seed, &stage, &failure),
+    })
+}
+
+fn follow_plan(world: &mut World, seed: u64, stage: &mut String) -> Outcome {
+    let mut expected = Expected::founded();
+    perform::found(world, &expected)?;
+    checks::all(world, &expected)?;
+    for step in plan::plan(seed) {
+        *stage = format!("{:?}", step.kind);
+        world.transcript.push(format!("# {stage}"));
+        let answer = match step.kind {
+            Kind::Submit | Kind::SubmitWithKey => None,
+            _ => RunningAnswer::start(world, &expected, &step)?,
+        };
+        expected.apply(&step);
+        perform::perform(world, &expected, &step)?;
+        checks::all(world, &expected)?;
+        if let Some(answer) = answer {
+            answer.finish()?;
+        }
+    }
+    *stage = "the end".to_owned();
+    jobs::end_whole(world, &expected)?;
+    checks::all(world, &expected)
+}
+
+/// Also saves the whole logs beside the programs.
+fn report(world: &World, seed: u64, stage: &str, failure: &Failure) -> String {
+    let folder = programs().join(format!("sequence-logs/{seed}"));
+    let _ = fs::remove_dir_all(&folder);
+    fs::create_dir_all(&folder).unwrap();
+    let mut lines = vec![format!("── seed {seed}")];
+    lines.extend(world.transcript.iter().cloned());
+    lines.push(format!(
+        "FAILED at {stage}: {}\n{}",
+        failure.check, failure.detail
+    ));
+    fs::write(folder.join("steps.txt"), lines.join("\n")).unwrap();
+    for (number, machine) in world.machines.iter().enumerate() {
+        let log = machine.log();
+        let file = folder.join(format!("{}.log", machine_name(number)));
+        fs::write(&file, &log).unwrap();
+        lines.push(format!("── the end of {}", file.display()));
+        let skipped = log.lines().count().saturating_sub(LOG_TAIL_LINES);
+        lines.extend(log.lines().skip(skipped).map(str::to_owned));
+    }
+    lines.push(format!(
+        "── to repeat it: cargo xtask test sequence --first-seed {seed} --seeds 1"
+    ));
+    lines.join("\n")
+}

@@ -1,0 +1,154 @@
+//! The steps of a sequence.
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Kind {
+    PullNew,
+    PullChanged,
+    PullUnchanged,
+    /// A new version with a truncated weight file.
+    PullBroken,
+    /// A changed model, on a machine that is not an operator's.
+    PullWithoutGrant,
+    RemoveModel,
+    AddRack,
+    AddLaptop,
+    AddOperator,
+    AddRented,
+    AddCoordinator,
+    /// A node's machine becomes a coordinator.
+    Promote,
+    Move,
+    Drain,
+    Uncordon,
+    Evict,
+    Backup,
+    /// The machine of the backup loses its disk, and is restored.
+    Restore,
+    CreateKey,
+    RotateKey,
+    LimitKey,
+    RevokeKey,
+    Restart,
+    Kill,
+    KillAll,
+    /// A machine stands still until it is declared lost.
+    Freeze,
+    SwitchOff,
+    FallAsleep,
+    Return,
+    Submit,
+    SubmitWithKey,
+    Cancel,
+    /// An operator's command that must be refused.
+    Mistake,
+    CommandWithoutGrant,
+}
+
+/// Every kind with its weight in a draw. Kinds that need an earlier step weigh more.
+pub(crate) const KINDS: [(Kind, usize); 34] = [
+    (Kind::PullNew, 3),
+    (Kind::PullChanged, 7),
+    (Kind::PullUnchanged, 2),
+    (Kind::PullBroken, 2),
+    (Kind::PullWithoutGrant, 3),
+    (Kind::RemoveModel, 2),
+    (Kind::AddRack, 1),
+    (Kind::AddLaptop, 1),
+    (Kind::AddOperator, 2),
+    (Kind::AddRented, 3),
+    (Kind::AddCoordinator, 4),
+    (Kind::Promote, 3),
+    (Kind::Move, 9),
+    (Kind::Drain, 3),
+    (Kind::Uncordon, 15),
+    (Kind::Evict, 9),
+    (Kind::Backup, 5),
+    (Kind::Restore, 18),
+    (Kind::CreateKey, 1),
+    (Kind::RotateKey, 2),
+    (Kind::LimitKey, 2),
+    (Kind::RevokeKey, 2),
+    (Kind::Restart, 2),
+    (Kind::Kill, 2),
+    (Kind::KillAll, 1),
+    (Kind::Freeze, 1),
+    (Kind::SwitchOff, 2),
+    (Kind::FallAsleep, 2),
+    (Kind::Return, 12),
+    (Kind::Submit, 1),
+    (Kind::SubmitWithKey, 1),
+    (Kind::Cancel, 2),
+    (Kind::Mistake, 3),
+    (Kind::CommandWithoutGrant, 2),
+];
+
+impl Kind {
+    pub(crate) fn is_pull(self) -> bool {
+        matches!(
+            self,
+            Self::PullNew
+                | Self::PullChanged
+                | Self::PullUnchanged
+                | Self::PullBroken
+                | Self::PullWithoutGrant
+        )
+    }
+
+    pub(crate) fn changes_members(self) -> bool {
+        matches!(
+            self,
+            Self::AddRack
+                | Self::AddLaptop
+                | Self::AddOperator
+                | Self::AddRented
+                | Self::AddCoordinator
+                | Self::Promote
+                | Self::Move
+                | Self::Evict
+        )
+    }
+
+    /// Whether the step ends or freezes the processes of its subject.
+    pub(crate) fn interrupts(self) -> bool {
+        matches!(
+            self,
+            Self::Promote
+                | Self::Move
+                | Self::Evict
+                | Self::Restore
+                | Self::Restart
+                | Self::Kill
+                | Self::KillAll
+                | Self::Freeze
+                | Self::SwitchOff
+                | Self::FallAsleep
+        )
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Step {
+    pub(crate) kind: Kind,
+    /// The machine that runs the command, or whose endpoint is called.
+    pub(crate) at: usize,
+    /// The number of the model, machine, key or job that the step acts on.
+    pub(crate) subject: usize,
+    /// A random number for the remaining choices, such as a limit or an endpoint.
+    pub(crate) variant: usize,
+}
+
+impl Step {
+    pub(crate) fn choose<T: Clone>(&self, choices: &[T]) -> Option<T> {
+        choices.get(self.variant % choices.len().max(1)).cloned()
+    }
+}
+
+pub(crate) const MODELS: [&str; 2] = ["alpha", "beta"];
+
+pub(crate) fn machine_name(machine: usize) -> String {
+    format!("m{machine}")
+}
+
+pub(crate) fn key_name(key: usize) -> String {
+    format!("key{key}")
+}

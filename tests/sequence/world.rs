@@ -1,0 +1,235 @@
+//! The real machines of one seed, and the transcript of what was done on them.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use pomona_tests::Machine;
+use pomona_tests::batches::Client;
+use serde_json::Value;
+
+use crate::expected::Expected;
+use crate::failure::{Outcome, TIMEOUT, fail};
+use crate::step::machine_name;
+
+const ENGINE: &str = "echo:50";
+/// Endpoints on loopback ignore a value that is not a key.
+pub(crate) const NO_KEY: &str = "none";
+/// Errors after which the manual says to repeat the command.
+const PASSING_ERRORS: [&str; 2] = ["nothing was changed", "no quorum"];
+const ATTEMPTS: usize = 3;
+
+/// The result of a command.
+pub(crate) struct Ended {
+    pub(crate) status: Option<i32>,
+    pub(crate) out: String,
+    pub(crate) errors: String,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Endpoint {
+    pub(crate) machine: usize,
+    pub(crate) port: u16,
+    role: &'static str,
+}
+
+impl Endpoint {
+    pub(crate) fn client(self, key: &str) -> Client<'_> {
+        Client { port: self.port, key }
+    }
+}
+
+impl std::fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "the {} of {}", self.role, machine_name(self.machine))
+    }
+}
+
+pub(crate) struct World {
+    pub(crate) machines: Vec<Machine>,
+    /// Every secret that was shown, valid or not.
+    pub(crate) secrets: Vec<String>,
+    pub(crate) job_ids: Vec<String>,
+    pub(crate) transcript: Vec<String>,
+    /// The machine whose processes stand still.
+    pub(crate) frozen: Option<usize>,
+    /// The working folder of commands, with models and backups.
+    folder: tempfile::TempDir,
+}
+
+impl World {
+    pub(crate) fn new() -> Self {
+        Self {
+            machines: Vec::new(),
+            secrets: Vec::new(),
+            job_ids: Vec::new(),
+            transcript: Vec::new(),
+            frozen: None,
+            folder: tempfile::tempdir().unwrap(),
+        }
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    pub(crate) fn note(&mut self, machine: usize, event: &str) {
+        self.transcript
+            .push(format!("{}: {event}", machine_name(machine)));
+    }
+
+    /// The endpoints of these machines: each one's node, and its coordinator.
+    pub(crate) fn endpoints(&self, expected: &Expected, machines: &[usize]) -> Vec<Endpoint> {
+        let mut endpoints = Vec::new();
+        for &machine in machines {
+            let mut add = |port: u16, role: &'static str| endpoints.push(Endpoint { machine, port, role });
+            add(self.machines[machine].node, "node");
+            if expected.is_coordinator(machine) {
+                add(self.machines[machine].coordinator, "coordinator");
+            }
+        }
+        endpoints
+    }
+
+    pub(crate) fn secret(&self, expected: &Expected, key: Option<usize>) -> &str {
+        match key {
+            Some(key) => self.secrets[expected.keys[&key].secret].as_str(),
+            None => NO_KEY,
+        }
+    }
+
+    pub(crate) fn add_machine(&mut self) {
+        let mut machine = Machine::empty();
+        machine.set("POMONA_NODE_NAME", machine_name(self.machines.len()));
+        machine.set("POMONA_ENGINE", ENGINE);
+        self.machines.push(machine);
+    }
+
+    pub(crate) fn start(&mut self, expected: &Expected, machine: usize) {
+        let command = if expected.is_coordinator(machine) {
+            "up"
+        } else {
+            "node"
+        };
+        self.transcript
+            .push(format!("{}$ pomona {command} &", machine_name(machine)));
+        self.machines[machine].start_with(&[command], ENGINE);
+    }
+
+    pub(crate) fn stop(&mut self, machine: usize) {
+        self.note(machine, "SIGTERM");
+        self.machines[machine].stop();
+    }
+
+    pub(crate) fn kill(&mut self, machine: usize) {
+        self.note(machine, "SIGKILL");
+        self.machines[machine].kill();
+    }
+
+    pub(crate) fn freeze(&mut self, machine: usize) {
+        self.note(machine, "SIGSTOP");
+        self.frozen = Some(machine);
+        self.machines[machine].signal("STOP");
+    }
+
+    pub(crate) fn thaw(&mut self) {
+        if let Some(machine) = self.frozen.take() {
+            self.note(machine, "SIGCONT");
+            self.machines[machine].signal("CONT");
+        }
+    }
+
+    /// Empties the state folder of a stopped machine, except for the test's log.
+    pub(crate) fn lose_disk(&mut self, machine: usize) {
+        self.note(machine, "its state folder is deleted");
+        for entry in fs::read_dir(self.machines[machine].state.path()).unwrap() {
+            let path = entry.unwrap().path();
+            if path.is_dir() {
+                fs::remove_dir_all(path).unwrap();
+            } else if !path.ends_with("log") {
+                fs::remove_file(path).unwrap();
+            }
+        }
+    }
+
+    /// Runs a command that must succeed, and returns its output.
+    pub(crate) fn run(&mut self, machine: usize, line: &str) -> Outcome<String> {
+        let mut ended = self.try_run(machine, line)?;
+        for _ in 1..ATTEMPTS {
+            if ended.status == Some(0) || !PASSING_ERRORS.iter().any(|error| ended.errors.contains(error)) {
+                break;
+            }
+            std::thread::sleep(Duration::from_secs(2));
+            ended = self.try_run(machine, line)?;
+        }
+        if ended.status != Some(0) {
+            return fail("the command succeeds", ended.errors);
+        }
+        Ok(ended.out)
+    }
+
+    /// Runs a command that must succeed, and returns a text field of its JSON.
+    pub(crate) fn run_for(&mut self, machine: usize, line: &str, field: &str) -> Outcome<String> {
+        let printed: Value = serde_json::from_str(&self.run(machine, &format!("--json {line}"))?).unwrap();
+        Ok(printed[field].as_str().unwrap().to_owned())
+    }
+
+    pub(crate) fn try_run(&mut self, machine: usize, line: &str) -> Outcome<Ended> {
+        self.transcript
+            .push(format!("{}$ pomona {line}", machine_name(machine)));
+        let ended = self.execute(machine, line)?;
+        for printed in ended.errors.lines() {
+            self.transcript.push(format!("    {printed}"));
+        }
+        Ok(ended)
+    }
+
+    /// The JSON of a command that changes nothing. It stays out of the transcript.
+    pub(crate) fn query(&self, machine: usize, line: &str) -> Result<Value, String> {
+        let ended = self.execute(machine, &format!("--json {line}"));
+        let ended = ended.map_err(|failure| failure.detail)?;
+        serde_json::from_str(&ended.out).map_err(|_| format!("`pomona {line}`: {}", ended.errors))
+    }
+
+    fn execute(&self, machine: usize, line: &str) -> Outcome<Ended> {
+        let arguments = Vec::from_iter(line.split(' '));
+        let mut child = self.machines[machine]
+            .command(&arguments)
+            .current_dir(self.folder.path())
+            .env_remove("POMONA_API_KEY")
+            .stdin(Stdio::null())
+            .stdout(File::create(self.path("out")).unwrap())
+            .stderr(File::create(self.path("errors")).unwrap())
+            .spawn()
+            .unwrap();
+        let began = Instant::now();
+        while child.try_wait().unwrap().is_none() && began.elapsed() < TIMEOUT {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        let has_ended = child.try_wait().unwrap().is_some();
+        if !has_ended {
+            child.kill().unwrap();
+        }
+        let ended = Ended {
+            status: child.wait().unwrap().code(),
+            out: fs::read_to_string(self.path("out")).unwrap(),
+            errors: fs::read_to_string(self.path("errors")).unwrap(),
+        };
+        if !has_ended {
+            let printed = format!("`pomona {line}`: {}{}", ended.out, ended.errors);
+            return fail("the command ends", printed);
+        }
+        Ok(ended)
+    }
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        // A frozen engine would not notice the end of its node.
+        self.thaw();
+        for machine in &mut self.machines {
+            machine.kill();
+        }
+    }
+}
