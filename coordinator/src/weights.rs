@@ -297,8 +297,8 @@ impl WeightsRelay {
     fn holders(&self, asker: NodeId, model: &ModelName) -> BTreeMap<NodeId, Arc<Connected>> {
         let state = self.replica.known();
         if !may_know(&state, asker, model) {
- return BTreeMap::new();
-}
+            return BTreeMap::new();
+        }
         let updates = self
             .sessions
             .version_orders

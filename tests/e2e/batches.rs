@@ -3,9 +3,9 @@
 mod bad_input;
 mod command;
 mod failover;
+mod losses;
 mod one_copy;
 mod owners;
-mod losses;
 
 use pomona_common::ModelTask;
 use pomona_tests::batches::{

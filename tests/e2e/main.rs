@@ -77,6 +77,7 @@ mod step_failure;
 mod sticky;
 mod telemetry;
 mod tls;
+mod updates;
 mod upkeep;
 mod vectors;
 mod weights;

@@ -2,11 +2,11 @@
 
 use pomona_tests::batches::{self, Client, custom_id, has_ended, id_of};
 use serde_json::{Value, json};
+use pomona_tests::model_folder::{CONTEXT, is_unbroken};
 
 use crate::chats;
 use crate::expected::{Expected, Job};
 use crate::failure::{Outcome, fail, wait_for};
-use crate::model_folder::{CONTEXT, is_unbroken};
 use crate::step::{MODELS, Step, key_name};
 use crate::world::{NO_KEY, World};
 

@@ -13,7 +13,6 @@ mod checks;
 mod expected;
 mod failure;
 mod jobs;
-mod model_folder;
 mod perform;
 mod plan;
 mod refusals;

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use pomona_tests::model_folder;
+
 use crate::expected::Expected;
 use crate::failure::{Outcome, fail};
 use crate::step::{Kind, MODELS, Step, key_name, machine_name};
 use crate::world::World;
-use crate::{chats, checks, jobs, model_folder, refusals};
+use crate::{chats, checks, jobs, refusals};
 
 /// Longer than the silence after which a node is lost.
 const FREEZE: Duration = Duration::from_secs(3);

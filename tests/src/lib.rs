@@ -25,6 +25,7 @@ pub mod linear;
 mod machine;
 pub mod mdns_forger;
 pub mod memory_group;
+pub mod model_folder;
 mod ports;
 mod processes;
 mod random;

@@ -71,7 +71,9 @@ impl Command {
             Command::Batch(crate::batch_command::BatchCommand::DropSegments(_)) => 19,
             Command::Batch(_) => 17,
             Command::OpenMultiUseToken { .. } | Command::SetDial { .. } => 18,
-            Command::UpdateModel(_) | Command::RetireCoordinator { .. } | Command::GiveBatchesToCoordinator(_) => 19,
+            Command::UpdateModel(_)
+            | Command::RetireCoordinator { .. }
+            | Command::GiveBatchesToCoordinator(_) => 19,
             Command::Audited(audited) => audited.command.since(),
         }
     }

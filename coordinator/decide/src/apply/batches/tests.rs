@@ -9,8 +9,8 @@ use crate::command::Command;
 use crate::records::batch_jobs::{JobSpec, Segment};
 
 mod bounds;
-mod owners;
 mod losses;
+mod owners;
 mod retention;
 
 const KEY: KeyId = KeyId::from_bits(1);

@@ -1,18 +1,18 @@
-//! A tiny Llama for the echo engine. Each character is a token, and the chat template adds one for each version.
+//! Versions of a tiny Llama. Each character is a token, and the chat template adds one for each version.
 
 use std::fs;
 use std::path::Path;
 
 use serde_json::{Map, Value, json};
 
-pub(crate) const CONTEXT: usize = 8192;
+pub const CONTEXT: usize = 8192;
 const WIDTH: usize = 32;
 /// The printable ASCII characters, and the end of an answer.
 const VOCAB: usize = 96;
 const END: &str = "</s>";
 
 /// Every version has another template, and every second one other weights too.
-pub(crate) fn write(folder: &Path, version: usize) {
+pub fn write(folder: &Path, version: usize) {
     let config = json!({
         "model_type": "llama", "hidden_size": WIDTH, "intermediate_size": WIDTH, "num_hidden_layers": 1,
         "num_attention_heads": 1, "head_dim": WIDTH, "vocab_size": VOCAB, "rms_norm_eps": 1e-5,
@@ -28,18 +28,22 @@ pub(crate) fn write(folder: &Path, version: usize) {
     ] {
         fs::write(folder.join(name), content).unwrap();
     }
-    let value = version.div_ceil(2) as f32 / 100.0;
-    fs::write(folder.join("model.safetensors"), weights(value)).unwrap();
+    fs::write(folder.join("model.safetensors"), weights(version)).unwrap();
 }
 
-pub(crate) fn truncate_weights(folder: &Path) {
+/// The character that a real engine's greedy answer repeats.
+pub fn favourite(version: usize) -> char {
+    char::from(b'A' + version.div_ceil(2) as u8)
+}
+
+pub fn truncate_weights(folder: &Path) {
     let file = folder.join("model.safetensors");
     let bytes = fs::read(&file).unwrap();
     fs::write(file, &bytes[..bytes.len() / 2]).unwrap();
 }
 
 /// Whether no token of the echo engine is lost or repeated: it steps by 7 through 50 token ids.
-pub(crate) fn is_unbroken(answer: &str) -> bool {
+pub fn is_unbroken(answer: &str) -> bool {
     let mut pairs = answer.as_bytes().windows(2);
     pairs.all(|pair| (i32::from(pair[1]) - i32::from(pair[0])).rem_euclid(50) == 7)
 }
@@ -57,7 +61,7 @@ fn tokenizer() -> Value {
     })
 }
 
-fn weights(value: f32) -> Vec<u8> {
+fn weights(version: usize) -> Vec<u8> {
     let mut shapes = vec![
         ("model.embed_tokens".to_owned(), vec![VOCAB, WIDTH]),
         ("lm_head".to_owned(), vec![VOCAB, WIDTH]),
@@ -79,7 +83,11 @@ fn weights(value: f32) -> Vec<u8> {
     let mut data: Vec<u8> = Vec::new();
     for (name, shape) in shapes {
         let start = data.len();
-        data.extend(value.to_le_bytes().repeat(shape.iter().product::<usize>()));
+        for index in 0..shape.iter().product::<usize>() {
+            let is_favoured = name == "lm_head" && index / WIDTH == favourite(version) as usize - ' ' as usize;
+            let value: f32 = if is_favoured { 0.5 } else { 0.01 };
+            data.extend(value.to_le_bytes());
+        }
         let entry = json!({ "dtype": "F32", "shape": shape, "data_offsets": [start, data.len()] });
         header.insert(format!("{name}.weight"), entry);
     }

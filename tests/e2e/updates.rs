@@ -1,0 +1,146 @@
+//! A pull of a changed model updates it across the cluster, and no request fails meanwhile.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use pomona_common::ModelTask;
+use pomona_tests::model_folder::{self, favourite};
+use pomona_tests::{Machine, SOON, StopOnDrop, encoder_folder, eventually, hold_request, post_to};
+use serde_json::{Value, json};
+
+const CHAT: &str = "/v1/chat/completions";
+
+fn chat(model: &str, max_tokens: u32) -> Value {
+    let messages = json!([{ "role": "user", "content": "Hi" }]);
+    json!({ "model": model, "messages": messages, "max_tokens": max_tokens, "temperature": 0 })
+}
+
+fn pull_source(machine: &Machine) -> (bool, String) {
+    let source = machine.path("source");
+    let (ok, _, errors) = machine.pomona(&["pull", source.to_str().unwrap(), "--name", "m"]);
+    (ok, errors)
+}
+
+fn pull(machine: &Machine, version: usize) -> (bool, String) {
+    model_folder::write(&machine.path("source"), version);
+    pull_source(machine)
+}
+
+#[track_caller]
+fn update(machine: &Machine, version: usize) {
+    let (ok, errors) = pull(machine, version);
+    assert!(ok, "{errors}\n{}", machine.log());
+}
+
+/// The version that answers at a port, by the length of its chat template.
+fn version_at(port: u16, model: &str) -> Option<u64> {
+    std::net::TcpStream::connect(("127.0.0.1", port)).ok()?;
+    let (_, body) = post_to(port, CHAT, &chat(model, 1));
+    Some(body["usage"]["prompt_tokens"].as_u64()? - 2)
+}
+
+fn digests(machine: &Machine) -> Value {
+    machine.json(&["model", "list"])[0]["digests"].clone()
+}
+
+/// Runs `work` while every port is asked again and again, and returns the answers, which all have to succeed.
+fn under_requests(ports: &[u16], work: impl FnOnce()) -> Vec<String> {
+    let is_done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let asking = scope.spawn(|| {
+            let mut answers = Vec::new();
+            while !is_done.load(Ordering::Relaxed) {
+                for port in ports {
+                    let (status, body) = post_to(*port, CHAT, &chat("m", 8));
+                    assert_eq!(status, 200, "{body}");
+                    answers.push(body["choices"][0]["message"]["content"].as_str().unwrap().to_owned());
+                }
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            answers
+        });
+        let stop = StopOnDrop(&is_done);
+        work();
+        drop(stop);
+        asking.join().unwrap()
+    })
+}
+
+#[test]
+fn an_update_keeps_policy_aliases_and_running_answers_and_reaches_a_machine_that_was_away() {
+    let (mut studio, mut air) = (Machine::empty(), Machine::empty());
+    update(&studio, 0);
+    studio.start_up("echo:20");
+    eventually("it answers", SOON, || version_at(studio.coordinator, "m") == Some(0));
+    air.join(&studio, &["token", "create", "--name", "air"]);
+    update(&air, 0);
+    air.start_node("echo:20");
+    assert!(studio.pomona(&["model", "alias", "gpt-*", "m"]).0);
+    assert!(studio.pomona(&["model", "place", "m", "--keep", "always"]).0);
+    eventually("the laptop knows the team", SOON, || version_at(air.node, "gpt-5") == Some(0));
+    let (policy, before) = (studio.json(&["plan", "explain", "m"])["policy"].clone(), digests(&air));
+
+    let (ok, errors) = pull(&air, 1);
+    assert!(!ok && errors.contains("nothing was changed"), "{errors}");
+    assert_eq!(digests(&air), before);
+
+    let ports = [studio.coordinator, studio.node, air.node];
+    // At 20 ms a token it outlasts the test.
+    let running = hold_request(studio.coordinator, chat("m", 8000));
+    under_requests(&ports, || {
+        update(&studio, 1);
+        eventually("all have it", SOON, || ports.iter().all(|port| version_at(*port, "gpt-5") == Some(1)));
+    });
+    assert_eq!(studio.json(&["plan", "explain", "m"])["policy"], policy);
+    assert_eq!(crate::pulls::audited(&studio, "model.update").len(), 1);
+    let is_running = || studio.json(&["nodes"]).as_array().unwrap().iter().any(|node| node["report"]["engine"]["models"]["m"]["running"] == 1);
+    // Longer than an idle old version stays loaded.
+    std::thread::sleep(Duration::from_secs(6));
+    assert!(is_running(), "the old version still answers");
+    drop(running);
+
+    air.stop();
+    update(&studio, 3);
+    studio.stop();
+    update(&studio, 4);
+    studio.start_up("echo:20");
+    air.start_node("echo:20");
+    eventually("the offline pull reaches both", SOON, || {
+        ports.iter().all(|port| version_at(*port, "m") == Some(4)) && digests(&air) == digests(&studio)
+    });
+}
+
+#[test]
+fn a_real_engine_changes_weights_with_and_without_memory_for_both_and_keeps_them_if_the_new_ones_fail() {
+    let mut mini = Machine::empty();
+    let readings = mini.path("readings.json");
+    mini.set("POMONA_PROBE_SCRIPT", readings.to_str().unwrap());
+    // The engine refuses this setting for an embedding model, but only when it loads one.
+    mini.configure("[models.m]\nkv_bits = 8\n");
+    update(&mini, 0);
+    mini.start_up("mlx");
+    eventually("it answers", SOON, || version_at(mini.coordinator, "m") == Some(0));
+    let ports = [mini.coordinator, mini.node];
+    let answer_of = |version| favourite(version).to_string().repeat(8);
+    let answer = || post_to(mini.node, CHAT, &chat("m", 8)).1["choices"][0]["message"]["content"].clone();
+
+    for (old, new, available) in [(0, 1, 8_u64 << 30), (1, 3, 1)] {
+        std::fs::write(&readings, json!({ "memory_available_bytes": available }).to_string()).unwrap();
+        eventually("the reading arrives", SOON, || {
+            mini.json(&["nodes"])[0]["report"]["machine"]["memory_available"].to_string().contains(&available.to_string())
+        });
+        let answers = under_requests(&ports, || {
+            std::fs::remove_dir_all(mini.path("source")).unwrap();
+            encoder_folder::write(&mini.path("source"), ModelTask::Embedding);
+            let (ok, errors) = pull_source(&mini);
+            assert!(!ok && errors.contains("old version keeps serving") && errors.contains("kv_bits"), "{errors}");
+            assert_eq!(answer(), answer_of(old));
+            std::fs::remove_dir_all(mini.path("source")).unwrap();
+            update(&mini, new);
+            assert_eq!(answer(), answer_of(new));
+        });
+        assert!(answers.iter().all(|text| *text == answer_of(old) || *text == answer_of(new)), "{answers:?}");
+    }
+    let log = mini.log();
+    assert!(log.contains("is_alone=true") && log.contains("is_alone=false"), "{log}");
+}
