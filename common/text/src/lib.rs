@@ -12,7 +12,9 @@ mod channels;
 mod conversation;
 mod encoder;
 mod fim;
+mod input_limits;
 mod jinja;
+mod openai_ids;
 mod parser;
 mod python_json;
 mod reasoning;
@@ -34,6 +36,7 @@ pub use conversation::{AnswerStart, Conversation, Image, Message, Rendered, Requ
 pub use encoder::{InputError, InputTokens};
 pub use fim::{ContextFile, EditorContext, EncodedFill, Fill, has_fill_marks};
 pub use jinja::TemplateError;
+pub use openai_ids::SpecialTokens;
 pub use parser::AnswerParser;
 pub use stops::StopStrings;
 

@@ -102,3 +102,21 @@ fn input_without_tokens_and_chat_model_are_refused() {
     assert_eq!(chat.task(), ModelTask::Chat);
     assert_eq!(chat.encode_input("a", true), Err(InputError::NoEncoder));
 }
+
+#[test]
+fn request_lowers_the_context_or_cuts_a_document() {
+    let text = model(&bert(), spec().as_template());
+    assert_eq!(
+        text.encode_input_within("a b a", 4, true).unwrap().ids,
+        [CLS, A, B, SEP]
+    );
+    assert_eq!(
+        text.encode_input_within("a b a b a b", 99, true)
+            .unwrap()
+            .ids
+            .len(),
+        7
+    );
+    assert_eq!(text.first_tokens("ä  b a", 2), Ok("ä  b"));
+    assert_eq!(text.first_tokens("a b ", 2), Ok("a b "));
+}
