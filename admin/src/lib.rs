@@ -28,6 +28,7 @@ pub mod sampling;
 pub mod slo;
 pub mod status;
 pub mod tls;
+pub mod truncation;
 pub mod usage;
 pub mod versioned;
 
@@ -79,6 +80,7 @@ pub fn routes() -> impl Iterator<Item = &'static Route> {
         slo::ROUTES,
         status::ROUTES,
         tls::ROUTES,
+        truncation::ROUTES,
         usage::ROUTES,
     ];
     AREAS.iter().copied().flatten()

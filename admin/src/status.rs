@@ -8,7 +8,7 @@ use pomona_common::machine::gate_counters::Speeds;
 use pomona_common::machine::report::{EngineReport, NodeReport};
 use pomona_common::policy::plan::NodeTarget;
 use pomona_common::{
-    ClusterId, HostPort, Line, MachineRole, ModelName, ModelRecord, ModelTask, NodeId, Watts,
+    ClusterId, HostPort, LengthRefusals, Line, MachineRole, ModelName, ModelRecord, ModelTask, NodeId, Watts,
 };
 use pomona_decide::{Availability, Lease, Presence, ShedRecord};
 use serde::{Deserialize, Serialize};
@@ -51,6 +51,8 @@ pub struct Status {
     pub restricted: bool,
     /// `None` in a restricted view, and from released coordinators.
     pub team: Option<TeamEndpoint>,
+    /// Models that refused a long input within a day, and do not cut such inputs.
+    pub length_refusals: LengthRefusals,
 }
 
 /// The `/v1` of the coordinator that answers.
@@ -188,6 +190,7 @@ impl Status {
             last_copies: Vec::new(),
             restricted: true,
             team: None,
+            length_refusals: LengthRefusals::default(),
         }
     }
 }

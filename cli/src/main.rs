@@ -61,6 +61,7 @@ mod store_node;
 mod tables;
 mod tickets;
 mod tls;
+mod truncate;
 mod uninstall;
 mod update;
 mod versions;
@@ -240,6 +241,9 @@ fn dispatch_model(
             settings,
             reset,
         } => sampling::run(config, model.as_deref(), &settings, reset, json),
+        ModelCommand::Truncate { model, setting } => {
+            truncate::run(config, model.as_deref(), setting.as_deref(), json)
+        }
         ModelCommand::Place(place) => plan::place(config, &place),
         ModelCommand::Prune(prune) => models::prune(config, &prune, json),
         ModelCommand::Remove(remove) => models::remove(config, &remove, json),

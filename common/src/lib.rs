@@ -39,6 +39,7 @@ pub use policy::knobs::{ClassKnobs, EngineKnobs, KnobSet};
 pub use policy::sampling_defaults::{SamplingDefaults, SamplingOverrides};
 pub use policy::shedding::{ShedLevel, Shedding};
 pub use policy::slo::{SLO_NAMES, Slo, SloSet};
+pub use policy::truncation::{LengthRefusal, LengthRefusals, Truncation};
 pub use policy::versioned::Versioned;
 pub use protocol::encoding::{EncoderInput, Encoding, Vectors};
 pub use protocol::failure::Failure;

@@ -35,9 +35,11 @@ pub const JSON_OBJECT_KEYS: usize = 1024;
 pub const MESSAGES: usize = 65_536;
 /// Tools of one request; agents with many extensions send hundreds.
 pub const TOOLS: usize = 2048;
-/// Texts of one request for embeddings, as OpenAI's API has it.
+/// Texts whose vectors are written at once, which is OpenAI's limit for a whole list.
 pub const EMBEDDED_TEXTS: usize = 2048;
-/// One of those texts: 32 bytes for each of 32 Ki tokens. Tokenising takes a hundred times that in memory.
+/// Numbers that the response to a longer list may hold in memory: as JSON they take 50 MiB. A larger one is streamed.
+pub const BUFFERED_VECTOR_VALUES: usize = 4 * 1024 * 1024;
+/// One text to embed: 32 bytes for each of 32 Ki tokens. Tokenising takes a hundred times that in memory.
 pub const ENCODER_INPUT_BYTES: usize = 1024 * 1024;
 /// Padded tokens of one part of a list: an editor's 128 texts make several parts, and a lost one costs little.
 pub const ENCODING_PART_TOKENS: usize = 4096;

@@ -15,4 +15,5 @@ pub mod slo;
 pub mod spending;
 pub mod timeouts;
 pub mod trial;
+pub mod truncation;
 pub mod versioned;

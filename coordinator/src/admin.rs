@@ -32,6 +32,7 @@ mod slo;
 mod status;
 mod tls;
 mod updates;
+mod truncation;
 mod usage;
 mod versioned;
 
@@ -106,6 +107,7 @@ fn routes() -> Routes {
         .merge(slo::routes())
         .merge(status::routes())
         .merge(tls::routes())
+        .merge(truncation::routes())
         .merge(usage::routes())
 }
 

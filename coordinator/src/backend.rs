@@ -13,8 +13,8 @@ use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::{
-    Aliases, Class, Failure, Generation, ModelName, ModelRecord, NodeId, SamplingDefaults, SamplingOverrides,
-    Slo, TextRequest,
+    Aliases, Class, Failure, Generation, LengthRefusals, ModelName, ModelRecord, NodeId, SamplingDefaults,
+    SamplingOverrides, Slo, TextRequest, Truncation,
 };
 use pomona_raft::Replica;
 use pomona_text::ModelText;
@@ -133,6 +133,23 @@ impl CoordinatorBackend {
         holders
     }
 
+    /// Refusals of long inputs at any endpoint, of the models that would still refuse.
+    pub(crate) fn length_refusals(&self) -> LengthRefusals {
+        let mut refusals = self.ingress_stats.length_refusals();
+        let state = self.replica.known();
+        refusals
+            .0
+            .retain(|model, _| state.catalogue.contains_key(model) && !self.truncates(model));
+        refusals.made_by(&format!("coordinator {}", self.replica.number()))
+    }
+
+    /// Adds the refusals that a node reports.
+    pub(crate) fn learn_length_refusals(&self, mut refusals: LengthRefusals, node: &str) {
+        let state = self.replica.known();
+        refusals.0.retain(|model, _| state.catalogue.contains_key(model));
+        self.ingress_stats.learn_length_refusals(refusals.made_by(node));
+    }
+
     /// A model's own sampling defaults; `None` while no node that stores it can send them.
     pub(crate) async fn own_sampling(&self, model: &ModelRecord) -> Option<SamplingDefaults> {
         if let Some(known) = self.own_sampling.known(model) {
@@ -193,6 +210,10 @@ impl Backend for CoordinatorBackend {
 
     async fn text(&self, model: &ModelRecord) -> Result<Arc<ModelText>, Failure> {
         self.texts.get(model, || self.fetch_text(model)).await
+    }
+
+    fn truncates(&self, model: &ModelName) -> bool {
+        Truncation::is_on(self.replica.known().truncation.current(), model)
     }
 
     async fn sampling_defaults(&self, model: &ModelRecord) -> SamplingDefaults {

@@ -17,7 +17,7 @@ use crate::connected::{Connected, Hello};
 use crate::rented::{is_rented, private_copies};
 use crate::requests::Requests;
 use crate::sent_state::SentState;
-use crate::sessions::{Sessions, refusal};
+use crate::sessions::refusal;
 
 /// Time limit for a node's hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -124,7 +124,7 @@ async fn exchange_messages(
                     }
                 }
                 Some(NodeMessage::Evicted) => revoke_evicted(replica, id).await,
-                Some(message) => on_message(&backend.sessions, id, &connected, message),
+                Some(message) => on_message(backend, id, &connected, message),
                 None => return Ok(()),
             },
             // Without a majority, a node is served for no longer than its certificate is valid.
@@ -160,11 +160,14 @@ fn unsent(
     let report = connected.report().filter(|_| is_member);
     updates.extend(report.and_then(|(_, report)| sent.comfort(state, id, &report.machine.chip)));
     updates.extend(sent.contexts(state, id, &backend.sessions));
+    let role = state.nodes.get(&id).map(|record| record.role);
+    updates.extend(sent.length_refusals(role, backend.length_refusals()));
     updates.extend(sent.fetch_orders(state, id, connected, &backend.sessions));
     updates
 }
 
-fn on_message(sessions: &Sessions, id: NodeId, connected: &Connected, message: NodeMessage) {
+fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, message: NodeMessage) {
+    let sessions = &backend.sessions;
     match message {
         NodeMessage::Hello { models, .. } | NodeMessage::Store { models } => {
             connected.set_stored(models);
@@ -199,6 +202,7 @@ fn on_message(sessions: &Sessions, id: NodeId, connected: &Connected, message: N
         NodeMessage::KillCauses(causes) => connected.set_kill_causes(causes),
         NodeMessage::Configured(knobs) => connected.set_configured(*knobs),
         NodeMessage::Spent(batch) => connected.set_spent(batch),
+        NodeMessage::LengthRefusals(refusals) => backend.learn_length_refusals(refusals, &connected.name),
         NodeMessage::Report(mut report) => {
             sessions.collector.ingest(id, &mut report);
             if connected.set_report(*report) {

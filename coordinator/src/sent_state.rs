@@ -7,7 +7,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use pomona_common::protocol::control::CoordinatorMessage;
-use pomona_common::{ModelName, ModelRecord, NodeId, Shedding, Versioned, Watts};
+use pomona_common::{
+    LengthRefusals, MachineRole, ModelName, ModelRecord, NodeId, Shedding, Versioned, Watts,
+};
 use pomona_decide::planner::policy_allows_copy;
 use pomona_decide::{ClusterState, Lease, Sets};
 
@@ -38,6 +40,9 @@ pub(crate) struct SentState {
     aliases: Option<u64>,
     /// Version of the sampling overrides.
     sampling: Option<u64>,
+    /// Version of the models that cut long inputs.
+    truncation: Option<u64>,
+    length_refusals: LengthRefusals,
     /// Sent in every session, like the lease.
     shedding: Option<Shedding>,
     is_draining: Option<bool>,
@@ -137,6 +142,7 @@ impl SentState {
             // A node takes other contents under the version that it has.
             self.aliases = None;
             self.sampling = None;
+            self.truncation = None;
             self.hidden = hidden;
         }
         let mut updates = Vec::new();
@@ -147,6 +153,10 @@ impl SentState {
         if let Some(mut sampling) = unsent_set(&state.sampling, &mut self.sampling) {
             sampling.models.retain(|model, _| !self.hidden.contains(model));
             updates.push(CoordinatorMessage::Sampling(sampling));
+        }
+        if let Some(mut truncation) = unsent_set(&state.truncation, &mut self.truncation) {
+            truncation.models.retain(|model| !self.hidden.contains(model));
+            updates.push(CoordinatorMessage::Truncation(truncation));
         }
         updates
     }
@@ -195,6 +205,19 @@ impl SentState {
             .map(|(model, context)| (model.clone(), *context))
             .collect();
         Some(CoordinatorMessage::Contexts(self.contexts.clone()))
+    }
+
+    /// Refusals of long inputs, if they have changed since the last call. They name the team's models and machines.
+    pub(crate) fn length_refusals(
+        &mut self,
+        role: Option<MachineRole>,
+        refusals: LengthRefusals,
+    ) -> Option<CoordinatorMessage> {
+        if role == Some(MachineRole::Rented) || refusals == self.length_refusals {
+            return None;
+        }
+        self.length_refusals = refusals.clone();
+        Some(CoordinatorMessage::LengthRefusals(refusals))
     }
 
     /// Has shedding, drain, comfort and the need for keys sent again: another coordinator's messages may have

@@ -126,6 +126,10 @@ impl Backend for NodeBackend {
         self.texts.get(model, load).await
     }
 
+    fn truncates(&self, model: &ModelName) -> bool {
+        self.ingress.truncates(model)
+    }
+
     async fn sampling_defaults(&self, model: &ModelRecord) -> SamplingDefaults {
         let load = async {
             let is_same = |own: &ModelRecord| own.name == model.name && own.digests == model.digests;

@@ -14,7 +14,7 @@ use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::{
     Accounting, Aliases, AnswerSource, Class, Failure, Fallback, Generation, ModelName, NodeId,
-    SamplingDefaults, SamplingOverrides, Seek, ShedLevel, Slo, SloSet, TextRequest,
+    SamplingDefaults, SamplingOverrides, Seek, ShedLevel, Slo, SloSet, TextRequest, Truncation,
 };
 use pomona_dispatch::{GrantedStream, Targets, Waiting, fails_everywhere, soonest_retry};
 use pomona_node_decide::offload::{LocalEngine, Location};
@@ -150,6 +150,10 @@ impl Ingress {
             .aliases
             .clone()
             .unwrap_or_default()
+    }
+
+    pub(crate) fn truncates(&self, model: &ModelName) -> bool {
+        Truncation::is_on(self.instructions.borrow().agreed.truncation.as_ref(), model)
     }
 
     pub(crate) fn sampling_overrides(&self, model: &ModelName) -> SamplingDefaults {

@@ -6,7 +6,8 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::policy::trial::{TRIAL_LEASE, Trial, TrialStage};
 use pomona_common::{
-    Aliases, Fallbacks, KnobSet, ModelRecord, SamplingOverrides, Shedding, SloSet, Versioned, Watts,
+    Aliases, Fallbacks, KnobSet, ModelRecord, SamplingOverrides, Shedding, SloSet, Truncation, Versioned,
+    Watts,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -49,6 +50,7 @@ pub(crate) struct Agreed {
     pub(crate) slos: Option<SloSet>,
     pub(crate) aliases: Option<Aliases>,
     pub(crate) sampling: Option<SamplingOverrides>,
+    pub(crate) truncation: Option<Truncation>,
 }
 
 /// A handle on them; clones share them.

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use pomona_api::IngressStats;
 use pomona_cluster_config::Config;
-use pomona_common::ModelName;
 use pomona_common::machine::gate_counters::{GateCounters, Speeds};
 use pomona_common::machine::plausible::keep_plausible_readings;
 use pomona_common::machine::report::{MachineReport, ModelProgress, NodeReport, REPORT_VERSION};
 use pomona_common::unit::{Bytes, Reading};
+use pomona_common::{LengthRefusals, ModelName};
 use pomona_probe::{Probe, ProcessScope};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -22,6 +22,7 @@ use crate::supervisor::{EngineView, ProcessTree, Supervisor};
 #[derive(Debug, Clone)]
 pub(crate) struct Reporter {
     latest: watch::Receiver<Arc<Reported>>,
+    ingress_stats: Arc<IngressStats>,
 }
 
 /// The data that is sent to coordinators once a second.
@@ -32,6 +33,7 @@ pub(crate) struct Reported {
     pub(crate) speeds: Speeds,
     pub(crate) kill_causes: BTreeMap<ModelName, String>,
     pub(crate) progress: Vec<ModelProgress>,
+    pub(crate) length_refusals: LengthRefusals,
 }
 
 impl Reporter {
@@ -51,6 +53,10 @@ impl Reporter {
             report: Arc::new(first),
             ..Reported::default()
         }));
+        let reporter = Self {
+            latest,
+            ingress_stats: ingress_stats.clone(),
+        };
         tasks.spawn(async move {
             let (mut sequence, mut absurd) = (0, 0);
             loop {
@@ -91,6 +97,7 @@ impl Reporter {
                     speeds,
                     kill_causes,
                     progress,
+                    length_refusals: ingress_stats.length_refusals(),
                 }));
                 tokio::select! {
                     () = tokio::time::sleep(interval) => {}
@@ -98,7 +105,12 @@ impl Reporter {
                 }
             }
         });
-        Self { latest }
+        reporter
+    }
+
+    /// Adds the refusals of other endpoints to the next reports.
+    pub(crate) fn relay(&self, refusals: LengthRefusals) {
+        self.ingress_stats.learn_length_refusals(refusals);
     }
 
     /// Subscribes to the latest report.

@@ -379,6 +379,10 @@ impl SessionContext {
             CoordinatorMessage::Sampling(set) => {
                 self.instructed.agree(|agreed| &mut agreed.sampling, *set);
             }
+            CoordinatorMessage::Truncation(set) => {
+                self.instructed.agree(|agreed| &mut agreed.truncation, *set);
+            }
+            CoordinatorMessage::LengthRefusals(refusals) => self.reporter.relay(refusals),
             CoordinatorMessage::Aliases(set) => {
                 self.instructed.agree(|agreed| &mut agreed.aliases, *set);
             }
@@ -411,6 +415,10 @@ async fn send_report(
     send.send(&NodeMessage::Report(Box::new(report))).await?;
     if !reported.progress.is_empty() {
         send.send(&NodeMessage::Progress(reported.progress.clone()))
+            .await?;
+    }
+    if !reported.length_refusals.0.is_empty() {
+        send.send(&NodeMessage::LengthRefusals(reported.length_refusals.clone()))
             .await?;
     }
     if !reported.kill_causes.is_empty() {

@@ -153,3 +153,68 @@ fn real_engine_reloads_a_model_whose_weights_were_replaced() {
         post_to(machine.node, "/v1/embeddings", &body).0 == 200
     });
 }
+
+#[test]
+fn truncation_holds_at_every_endpoint_and_refusals_reach_doctor() {
+    let mut coordinator = Machine::empty();
+    coordinator.start_coordinator();
+    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
+    let mut node = Machine::empty();
+    pull(&node, ModelTask::Embedding);
+    node.join(
+        &coordinator,
+        &["token", "create", "--role", "rack", "--name", "mini"],
+    );
+    node.start_node("echo");
+    let ports = [node.node, coordinator.coordinator];
+    let long = json!({ "model": "embedding", "input": ["a", "z".repeat(100)] });
+    let is_cut = |port| {
+        std::net::TcpStream::connect(("127.0.0.1", port)).is_ok()
+            && post_to(port, "/v1/embeddings", &long).1["pomona"]["truncated_inputs"] == 1
+    };
+    eventually("it is loaded", SOON, || {
+        holders(&coordinator).iter().any(|(_, loaded)| *loaded)
+    });
+    let with_empty = json!({ "model": "embedding", "input": ["a", ""] });
+    eventually("an empty text is embedded", SOON, || {
+        post_to(coordinator.coordinator, "/api/embed", &with_empty).1["embeddings"][1].is_array()
+    });
+
+    let command = "pomona model truncate embedding on";
+    for _ in 0..3 {
+        let (status, answer) = post_to(node.node, "/v1/embeddings", &long);
+        assert!(status == 400 && answer.to_string().contains(command), "{answer}");
+    }
+    eventually("it is logged once", SOON, || {
+        node.log().matches(command).count() == 1
+    });
+    eventually("the coordinator knows", SOON, || {
+        coordinator.json(&["status"])["length_refusals"]["embedding"]["machine"] == "mini"
+    });
+    assert!(coordinator.pomona(&["doctor", "--json"]).1.contains(command));
+
+    let (is_set, _, errors) = coordinator.pomona(&["model", "truncate", "absent", "on"]);
+    assert!(!is_set && errors.contains("no model is named"), "{errors}");
+    assert!(coordinator.pomona(&["model", "truncate", "embedding", "on"]).0);
+    for port in ports {
+        eventually("the input is cut", SOON, || is_cut(port));
+    }
+    assert_eq!(
+        node.json(&["model", "truncate"])["truncate"],
+        json!({ "embedding": true })
+    );
+    assert_eq!(coordinator.json(&["status"])["length_refusals"], json!({}));
+
+    coordinator.kill();
+    node.stop();
+    node.start_node("echo");
+    eventually("it holds away from the cluster", SOON, || is_cut(ports[0]));
+    coordinator.start_coordinator();
+    eventually("it holds after a restart", SOON, || is_cut(ports[1]));
+    eventually("it is switched off", SOON, || {
+        coordinator.pomona(&["model", "truncate", "embedding", "off"]).0
+    });
+    eventually("the node refuses", SOON, || {
+        post_to(ports[0], "/v1/embeddings", &long).0 == 400
+    });
+}

@@ -83,6 +83,7 @@ fn of_nodes(own_key: &[u8]) -> Vec<(NodeMessage, bool)> {
         (NodeMessage::Store { models: Vec::new() }, true),
         (NodeMessage::Report(Box::default()), true),
         (NodeMessage::Capacity(Box::default()), true),
+        (NodeMessage::LengthRefusals(Default::default()), true),
         (NodeMessage::Serves { port: 1 }, true),
         (NodeMessage::Woke { slept_ms: u64::MAX }, true),
         // It was not told to: it stays a member.
@@ -124,6 +125,7 @@ fn of_coordinators() -> Vec<CoordinatorMessage> {
         CoordinatorMessage::Evict,
         CoordinatorMessage::Contexts(Default::default()),
         CoordinatorMessage::Sampling(Default::default()),
+        CoordinatorMessage::Truncation(Default::default()),
         CoordinatorMessage::Draining {
             applied: u64::MAX,
             is_draining: true,

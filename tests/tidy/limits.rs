@@ -32,7 +32,6 @@ fn limits_table_matches_the_code() {
         ("Answers (`n`)", count(limits::CHOICES as usize)),
         ("`top_logprobs`", count(limits::TOP_LOGPROBS as usize)),
         ("Entries of `logit_bias`", count(limits::LOGIT_BIAS_ENTRIES)),
-        ("Texts for embeddings", count(limits::EMBEDDED_TEXTS)),
         ("Requests of one class at once", count(limits::REQUESTS_OF_CLASS)),
         ("Memory for bodies", mib(limits::BODIES_MEMORY_BYTES)),
         (

@@ -26,7 +26,7 @@ const OWN_NODE: &[&str] = &[
     "PUT nodes/{node}/availability",
     "PUT nodes/{node}/comfort",
 ];
-/// The areas that laptop and rack nodes could read in 0.2.0, `copies`, which `plan` shows too, and `tls`.
+/// The areas that laptop and rack nodes could read in 0.2.0, `copies`, which `plan` shows too, `tls` and `truncation`.
 const READABLE: &[&str] = &[
     "acceptance",
     "aliases",
@@ -42,6 +42,7 @@ const READABLE: &[&str] = &[
     "shedding",
     "slo",
     "tls",
+    "truncation",
 ];
 
 fn token(admits: Admits) -> TokenRecord {

@@ -53,6 +53,16 @@ pub(crate) enum ModelCommand {
         #[arg(long, requires = "model", conflicts_with = "settings")]
         reset: bool,
     },
+    /// Show or set whether an embedding or rerank model cuts long inputs instead of refusing them.
+    ///
+    /// The setting holds at every endpoint, unless a request has `truncate`. Without arguments, list all such models.
+    Truncate {
+        /// The model, as `pomona models` shows it.
+        model: Option<String>,
+        /// Whether it cuts an input to its context; off at first.
+        #[arg(value_parser = ["on", "off"])]
+        setting: Option<String>,
+    },
     /// Delete a model from this machine, or from other machines.
     ///
     /// It lists the deleted and the remaining copies. With its last copy a model leaves the catalogue.

@@ -1,6 +1,7 @@
 //! What the facts about a machine mean for its user. Pure.
 
 mod cluster;
+mod long_inputs;
 mod tuning;
 
 use std::fmt;
@@ -101,6 +102,7 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     all.extend(coordinators(facts));
     all.extend(discovery(facts));
     all.extend(cluster(facts));
+    all.extend(facts.status.iter().flatten().flat_map(long_inputs::findings));
     all.extend(services(facts));
     all
 }

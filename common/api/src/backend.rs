@@ -89,6 +89,9 @@ pub trait Backend: Send + Sync + 'static {
         std::future::ready(SamplingDefaults::default())
     }
 
+    /// Whether an encoder cuts long inputs where a request does not decide.
+    fn truncates(&self, model: &ModelName) -> bool;
+
     /// Starts an answer: comes back when a slot is granted or refused. `text` is the same request for a cloud, or
     /// why none may answer it.
     fn generate(

@@ -1,6 +1,6 @@
 //! Embeddings as adopted servers make them: requests and answers go through as they are. `encode` has the routes.
 
-use pomona_common::{Failure, limits};
+use pomona_common::Failure;
 use serde_json::{Map, Value};
 
 use crate::answers::{Answers, Event};
@@ -19,20 +19,8 @@ pub(crate) fn parse(body: &[u8]) -> Result<CompletionRequest, Failure> {
 pub(crate) fn from_fields(fields: &Map<String, Value>) -> Result<CompletionRequest, Failure> {
     let model = text(fields, "model")?.ok_or_else(|| missing("model"))?;
     let input = fields.get("input").ok_or_else(|| missing("input"))?;
-    match input {
-        Value::String(_) => {}
-        // One input, which the model's context bounds.
-        Value::Array(ids) if ids.iter().all(Value::is_number) => {}
-        Value::Array(items) if items.len() > limits::EMBEDDED_TEXTS => {
-            let text = format!(
-                "a list of at most {}, not {}",
-                limits::EMBEDDED_TEXTS,
-                items.len()
-            );
-            return Err(out_of_range("input", &text));
-        }
-        Value::Array(_) => {}
-        _ => return Err(wrong_type("input", "a string or a list")),
+    if !input.is_string() && !input.is_array() {
+        return Err(wrong_type("input", "a string or a list"));
     }
     if !asks(fields, "input") {
         return Err(out_of_range("input", "a string or a non-empty list"));
@@ -79,7 +67,7 @@ mod tests {
         let said: Vec<&str> = request.said.keys().map(String::as_str).collect();
         assert_eq!(said, ["encoding_format"]);
         let many = |item: &str| read(&format!("\"input\":[{}]", vec![item; 3000].join(",")));
-        assert!(many("7").is_ok() && many("[7]").is_err());
+        assert!(many("7").is_ok() && many("[7]").is_ok());
         for bad in [
             "\"n\":1",
             "\"input\":\"\"",

@@ -1,31 +1,44 @@
 //! Requests to encoders: embeddings and reranking, by the cluster's engines or by an adopted server.
 //!
 //! A list is tokenised (`inputs`), split by length (`parts`), and sent as several generations at once (`spread`).
-//! Keys, metrics and the usage log see one request.
+//! A very long one runs in `sections`. Keys, metrics and the usage log see one request.
 
 mod answer;
 mod inputs;
 mod instruction;
+mod options;
 mod parts;
+mod ranking;
 mod request;
+mod rerank;
+mod sections;
 mod spread;
+mod summary;
+mod vectors;
 mod window;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, header};
 use axum::routing::MethodRouter;
-use pomona_common::{Class, ClassReason, Failure, Generation, ModelRecord, ModelTask, Pools, RequestId};
+use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::{Class, ClassReason, Failure, Generation, ModelName, ModelRecord, Pools, RequestId};
+use pomona_text::ModelText;
 use tracing::field::display;
 use tracing::{Instrument, Span};
 
-pub(crate) use self::answer::Embedded;
 use self::answer::{Outcome, Writer};
+use self::options::Options;
+use self::parts::Part;
 pub(crate) use self::request::EmbedRequest;
 use self::request::EncodeRequest;
+use self::sections::{Remainder, section_inputs};
 use self::spread::Spread;
+use self::summary::Summary;
+pub(crate) use self::vectors::VectorForm;
 use crate::access::{Caller, KeyReservation};
 use crate::answers::Answers;
 use crate::backend::Backend;
@@ -75,12 +88,16 @@ pub(crate) fn embeddings_route<B: Backend>() -> MethodRouter<Arc<B>> {
 }
 
 pub(crate) fn rerank_route<B: Backend>() -> MethodRouter<Arc<B>> {
-    route("/v1/rerank", request::parse_rerank)
+    route("/v1/rerank", rerank::parse)
+}
+
+pub(crate) fn rerank_v2_route<B: Backend>() -> MethodRouter<Arc<B>> {
+    route("/v2/rerank", rerank::parse_v2)
 }
 
 /// Whether the body of a request to `/v1/rerank` can be understood.
 pub(crate) fn check_rerank(body: &[u8]) -> Result<(), Failure> {
-    request::parse_rerank(body).map(drop)
+    rerank::parse(body).map(drop)
 }
 
 fn route<B: Backend>(route: &'static str, parse: fn(&[u8]) -> Parsed) -> MethodRouter<Arc<B>> {
@@ -109,15 +126,14 @@ pub(crate) fn embeddings_model(body: &[u8]) -> Result<String, Failure> {
     request::parse_embeddings(body).map(|(request, _)| request.completion.model)
 }
 
-/// Answers another protocol's request for embeddings. `write` may run on a blocking thread.
+/// Answers another protocol's request for embeddings.
 pub(crate) async fn embed<B: Backend>(
     backend: &Arc<B>,
     call: Call<'_>,
     body: RequestBody,
     parse: fn(&[u8]) -> Result<EmbedRequest, Failure>,
-    write: fn(&Embedded) -> serde_json::Result<Vec<u8>>,
 ) -> Response<Body> {
-    let parse = move |body: &[u8]| request::translated(parse(body)?, write);
+    let parse = move |body: &[u8]| request::translated(parse(body)?);
     serve(backend, call, body, parse).await
 }
 
@@ -131,8 +147,13 @@ async fn serve<B: Backend>(
     let span = labels.span(call.route, call.caller);
     let answered = Box::pin(answer(backend, call, body, parse, &mut labels));
     let response = match answered.instrument(span.clone()).await {
-        Ok(json) => {
-            let mut response = Response::new(Body::from(json));
+        Ok((body, truncated_inputs)) => {
+            let mut response = Response::new(body);
+            if let Some(count) = truncated_inputs {
+                response
+                    .headers_mut()
+                    .insert("x-pomona-truncated-inputs", HeaderValue::from(count));
+            }
             let kind = HeaderValue::from_static("application/json");
             response.headers_mut().insert(header::CONTENT_TYPE, kind);
             response
@@ -147,31 +168,49 @@ async fn serve<B: Backend>(
     labels.attach(response)
 }
 
-/// The body of the response.
+/// The body of the response, and the number of cut inputs if that is known.
 async fn answer<B: Backend>(
     backend: &Arc<B>,
     call: Call<'_>,
     body: RequestBody,
     parse: impl FnOnce(&[u8]) -> Parsed + Send + 'static,
     labels: &mut Labels,
-) -> Result<Vec<u8>, Refusal> {
+) -> Result<(Body, Option<usize>), Refusal> {
     let body_bytes = body.len();
-    let ((request, writer), lease) = body.parse(parse).await?;
+    let ((mut request, writer), lease) = body.parse(parse).await?;
     let lease = lease.fit(&request.completion)?;
+    if request.is_model_implied {
+        request.completion.model = rerank::implied_model(&**backend, call.caller)?;
+    }
     let (model, alias) = find_model(&**backend, &request.completion.model)?;
-    let outcome = if model.digests.is_adopted() {
-        Box::pin(forward(backend, call, (request, body_bytes, lease), labels)).await?
-    } else {
-        let admitted = admit(&**backend, call, &request, (model, alias), labels)?;
-        Box::pin(encode(&**backend, call, request, admitted, labels)).await?
+    if model.digests.is_adopted() {
+        let outcome = Box::pin(forward(backend, call, (request, body_bytes, lease), labels)).await?;
+        return Ok((write(writer, outcome, labels).await?, None));
+    }
+    let admitted = admit(&**backend, call, &request, (model, alias), labels)?;
+    let (rows, summary, remainder) = Box::pin(encode(backend, call, request, admitted, labels)).await?;
+    let truncated_inputs = summary.truncated_inputs;
+    let body = match writer {
+        Writer::Vectors(form) if !remainder.sections.is_empty() => {
+            remainder.into_body(form, rows, summary, lease)
+        }
+        writer => {
+            drop(remainder);
+            write(writer, Outcome::Encoded { rows, summary }, labels).await?
+        }
     };
+    Ok((body, truncated_inputs))
+}
+
+async fn write(writer: Writer, outcome: Outcome, labels: &Labels) -> Result<Body, Failure> {
+    let request = labels.id;
     if outcome.bytes() <= INLINE_WRITE_BYTES {
-        return Ok(writer.write(outcome)?);
+        return writer.write(request, outcome).map(Body::from);
     }
     let class = labels.class.map_or(Class::Interactive, |(class, _)| class);
     // A long list has millions of numbers to format.
-    let written = LANES.run((class, outcome.bytes()), move || writer.write(outcome));
-    Ok(written.await??)
+    let written = LANES.run((class, outcome.bytes()), move || writer.write(request, outcome));
+    written.await?.map(Body::from)
 }
 
 /// Passes a request on to an adopted server.
@@ -231,14 +270,17 @@ fn admit<B: Backend>(
     })
 }
 
+/// The rows of a list's first section, which for all but the longest lists is the only one, and what follows them.
+type Encoded<B> = (Vec<Vec<f32>>, Summary, Remainder<B>);
+
 /// Runs a request on the cluster's engines.
 async fn encode<B: Backend>(
-    backend: &B,
+    backend: &Arc<B>,
     call: Call<'_>,
     request: EncodeRequest,
     admitted: Admitted,
     labels: &mut Labels,
-) -> Result<Outcome, Refusal> {
+) -> Result<Encoded<B>, Refusal> {
     let (id, began, key) = (labels.id, Instant::now(), call.caller.key());
     let (model, (class, class_reason)) = (&admitted.model, admitted.class);
     let is_promised = is_promised(backend.slo(class), call.caller, &admitted.pools);
@@ -251,22 +293,23 @@ async fn encode<B: Backend>(
         refusal
     };
     let stats = backend.ingress_stats();
-    let _permit = stats.permit(class).map_err(refuse)?;
+    let permit = stats.permit(class).map_err(refuse)?;
     stats.count(class, class_reason);
     let options = request.options.clone()?;
     let text = backend.text(model).await.map_err(refuse)?;
     let spec = text.encoder().cloned();
     let spec = spec.ok_or_else(|| task_mismatch(model, request.task()))?;
     options.check(&spec)?;
-    let lane = (class, request.text_bytes());
-    let split =
-        move || inputs::tokenize(&text, &request, options.truncate).map(|all| parts::split(&all, class));
-    let parts = LANES.run(lane, split).await.map_err(refuse)??;
-    let prompt_tokens: u32 = parts.iter().map(parts::Part::tokens).sum();
+    let tokenized = tokenize(&**backend, call, (&model.name, text), (request, options), class);
+    let (mut sections, truncated_inputs) = tokenized.await.map_err(refuse)?;
+    let prompt_tokens: u32 = sections.iter().flatten().map(Part::tokens).sum();
+    let all_parts: usize = sections.iter().map(Vec::len).sum();
     if let Some(reservation) = &admitted.reservation {
         reservation.reserve(prompt_tokens.into())?;
     }
-    let spread = Spread::new(backend, template(id, call.caller, &admitted), &parts, spec.width);
+    let template = template(id, call.caller, &admitted);
+    let parts = sections.pop_front().unwrap_or_default();
+    let spread = Spread::new(&**backend, template.clone(), &parts, spec.width);
     let first = spread.start(0).await.map_err(refuse)?;
     labels.set_source(&first.source);
     let info = RequestInfo {
@@ -283,19 +326,70 @@ async fn encode<B: Backend>(
         line: call.caller.line(),
     };
     let tally = Tally::new(info, admitted.reservation, stats.clone(), backend.usage().clone());
+    tally.expect_parts(all_parts);
     let rows = spread.run(first, &tally).await;
     let mut rows = rows.inspect_err(|failure| tally.failed(error::code(failure)))?;
-    for row in &mut rows {
-        match spec.task {
-            ModelTask::Rerank => row.iter_mut().for_each(|logit| *logit = spec.score(*logit)),
-            _ => answer::shorten(row, options.dimensions, spec.is_normalized),
+    answer::finish(&mut rows, &spec, options);
+    let summary = Summary {
+        request: id,
+        model: model.name.to_string(),
+        prompt_tokens,
+        truncated_inputs: Some(truncated_inputs),
+    };
+    let remainder = Remainder {
+        backend: backend.clone(),
+        template,
+        spec,
+        options,
+        sections,
+        tally,
+        _permit: permit,
+    };
+    Ok((rows, summary, remainder))
+}
+
+/// The parts of each section, and the number of cut inputs.
+async fn tokenize<B: Backend>(
+    backend: &B,
+    call: Call<'_>,
+    (model, text): (&ModelName, Arc<ModelText>),
+    (request, options): (EncodeRequest, Options),
+    class: Class,
+) -> Result<(VecDeque<Vec<Part>>, usize), Failure> {
+    let width = text.encoder().map_or(1, |spec| spec.width);
+    let per_section = section_inputs(request.inputs().len(), width, call.caller.line().is_some())?;
+    let truncate = options.truncate.unwrap_or_else(|| backend.truncates(model));
+    let lane = (class, request.text_bytes());
+    let split = move || -> Result<(VecDeque<Vec<Part>>, usize), Failure> {
+        let inputs = inputs::tokenize(&text, &request, options, truncate)?;
+        let mut sections = VecDeque::new();
+        for section in inputs.tokens.chunks(per_section) {
+            sections.push_back(parts::split(section, class));
+        }
+        Ok((sections, inputs.truncated))
+    };
+    let mut tokenized = LANES.run(lane, split).await?;
+    // The model's setting would not help a request that has decided for itself.
+    if options.truncate.is_none()
+        && !truncate
+        && let Err(Failure::Invalid {
+            message,
+            code: InvalidCode::ContextLengthExceeded,
+            ..
+        }) = &mut tokenized
+    {
+        *message = format!("{message}; `pomona model truncate {model} on` makes that the model's default");
+        if backend
+            .ingress_stats()
+            .note_length_refusal(model, pomona_clocks::wall_s())
+        {
+            tracing::warn!(
+                reason = message.as_str(),
+                "refused a long input; logged once a minute for each model"
+            );
         }
     }
-    Ok(Outcome::Encoded {
-        model: model.name.clone(),
-        rows,
-        prompt_tokens,
-    })
+    tokenized
 }
 
 /// The fields that all parts of a request share.

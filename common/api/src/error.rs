@@ -128,7 +128,7 @@ impl RetryCause {
         match denied {
             Denied::Limited { .. } => Some(Self::Quota),
             Denied::Model(_) | Denied::Class(_) | Denied::TooMuch { .. } => Some(Self::Forbidden),
-            Denied::Missing | Denied::Invalid | Denied::Metrics => None,
+            Denied::Missing | Denied::Invalid | Denied::Metrics | Denied::Rented { .. } => None,
         }
     }
 }

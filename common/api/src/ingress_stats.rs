@@ -6,11 +6,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use pomona_common::{Accounting, Class, ClassReason, Failure, Histogram, PerClass, Reuse, limits};
+use pomona_clocks::wall_s;
+use pomona_common::{
+    Accounting, Class, ClassReason, Failure, Histogram, LengthRefusal, LengthRefusals, ModelName, PerClass,
+    Reuse, limits,
+};
 use serde::Serialize;
 
 /// Among so many requests, one ends within seconds.
 const FULL_RETRY_S: u32 = 5;
+/// An indexer that meets one long input usually meets thousands.
+const REFUSAL_LOG_INTERVAL_S: u64 = 60;
 
 #[derive(Debug, Default)]
 pub struct IngressStats {
@@ -38,6 +44,10 @@ struct Counted {
     /// By class and budget: requests with that budget, and those that missed it.
     missed: BTreeMap<(Class, Budget), (u64, u64)>,
     tokens: TokenCounts,
+    /// Of all endpoints of the cluster.
+    length_refusals: LengthRefusals,
+    /// Time of each model's latest refusal in the log.
+    logged_refusals_s: BTreeMap<ModelName, u64>,
 }
 
 /// Prompt tokens by source, and drafts, of the answers of Pomona's own engines.
@@ -123,6 +133,35 @@ impl IngressStats {
         tokens.accepted += u64::from(reuse.accepted_tokens);
     }
 
+    /// Records that a model refused a long input, and returns whether to log it.
+    pub(crate) fn note_length_refusal(&self, model: &ModelName, at_s: u64) -> bool {
+        let refusal = LengthRefusal {
+            at_s,
+            machine: String::new(),
+        };
+        let mut counted = self.counted();
+        counted
+            .length_refusals
+            .merge(LengthRefusals([(model.clone(), refusal)].into()), at_s);
+        let logged = &mut counted.logged_refusals_s;
+        logged.retain(|_, logged_s| logged_s.abs_diff(at_s) < REFUSAL_LOG_INTERVAL_S);
+        if logged.contains_key(model) {
+            return false;
+        }
+        logged.insert(model.clone(), at_s);
+        true
+    }
+
+    pub fn learn_length_refusals(&self, refusals: LengthRefusals) {
+        self.counted().length_refusals.merge(refusals, wall_s());
+    }
+
+    pub fn length_refusals(&self) -> LengthRefusals {
+        let mut counted = self.counted();
+        counted.length_refusals.expire(wall_s());
+        counted.length_refusals.clone()
+    }
+
     pub(crate) fn tokens(&self) -> TokenCounts {
         self.counted().tokens
     }
@@ -143,5 +182,18 @@ impl IngressStats {
 
     fn counted(&self) -> MutexGuard<'_, Counted> {
         self.counted.lock()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_are_logged_once_a_minute_for_each_model() {
+        let stats = IngressStats::default();
+        let refusals = [("a", 100), ("a", 159), ("b", 159), ("a", 160), ("a", 161)];
+        let logged = refusals.map(|(model, at_s)| stats.note_length_refusal(&model.parse().unwrap(), at_s));
+        assert_eq!(logged, [true, false, true, true, false]);
     }
 }

@@ -114,10 +114,10 @@ async fn run<B: Backend>(route: Route, posted: Posted<B>, body: RequestBody) -> 
     match route {
         Route::Chat => complete(backend, endpoint(Protocol::OllamaChat), caller, headers, body).await,
         Route::Generate => complete(backend, endpoint(Protocol::OllamaGenerate), caller, headers, body).await,
-        Route::Embed => encode::embed(backend, call("/api/embed"), body, embed::parse, embed::write).await,
+        Route::Embed => encode::embed(backend, call("/api/embed"), body, embed::parse).await,
         Route::Embeddings => {
             let call = call("/api/embeddings");
-            encode::embed(backend, call, body, embed::parse_single, embed::write_single).await
+            encode::embed(backend, call, body, embed::parse_single).await
         }
     }
 }

@@ -30,7 +30,9 @@ use crate::{metrics, ollama_routes, page, stats};
 /// The routes over a backend, for the machine with this state folder. The page calls `admin`, the admin API.
 pub fn router<B: Backend>(backend: Arc<B>, state: &std::path::Path, admin: Router) -> Router {
     let of_classes = Class::ALL.into_iter().fold(Router::new(), |router, class| {
-        router.nest(&format!("/{class}/v1"), answering().layer(Extension(class)))
+        router
+            .nest(&format!("/{class}/v1"), answering().layer(Extension(class)))
+            .merge(other_rerank_routes(&format!("/{class}")).layer(Extension(class)))
     });
     let cors = cors(backend.access().origins());
     let router = Router::new()
@@ -43,6 +45,7 @@ pub fn router<B: Backend>(backend: Arc<B>, state: &std::path::Path, admin: Route
         .route("/infill", generating::<B>(Protocol::Infill))
         .nest("/v1", answering())
         .merge(of_classes)
+        .merge(other_rerank_routes(""))
         .merge(ollama_routes::routes())
         // A client that posts here lacks the path of the API.
         .route("/", get(page::index).fallback(not_found))
@@ -94,6 +97,16 @@ fn answering<B: Backend>() -> Router<Arc<B>> {
             post_route(Dialect::Anthropic, count::<B>),
         )
         .merge(batch_routes::routes::<B>())
+}
+
+/// The paths of Cohere's current API and of Text Embeddings Inference, below a prefix.
+fn other_rerank_routes<B: Backend>(prefix: &str) -> Router<Arc<B>> {
+    Router::new()
+        .route(
+            &format!("{prefix}/v2/rerank"),
+            crate::encode::rerank_v2_route::<B>(),
+        )
+        .route(&format!("{prefix}/rerank"), crate::encode::rerank_route::<B>())
 }
 
 fn generating<B: Backend>(protocol: Protocol) -> MethodRouter<Arc<B>> {

@@ -5,6 +5,7 @@ use crate::policy::fallback::Fallbacks;
 use crate::policy::knobs::KnobSet;
 use crate::policy::sampling_defaults::SamplingOverrides;
 use crate::policy::slo::SloSet;
+use crate::policy::truncation::Truncation;
 
 pub trait Versioned: Clone + PartialEq {
     const NAME: &'static str;
@@ -57,6 +58,15 @@ impl Versioned for SloSet {
 impl Versioned for SamplingOverrides {
     const NAME: &'static str = "sampling";
     const SHOWN_BY: &'static str = "model sampling";
+
+    fn version(&self) -> u64 {
+        self.version
+    }
+}
+
+impl Versioned for Truncation {
+    const NAME: &'static str = "truncation";
+    const SHOWN_BY: &'static str = "model truncate";
 
     fn version(&self) -> u64 {
         self.version

@@ -21,6 +21,7 @@ use crate::policy::sampling_defaults::SamplingOverrides;
 use crate::policy::shedding::Shedding;
 use crate::policy::slo::SloSet;
 use crate::policy::spending::{Account, Batch, Charged, Windows};
+use crate::policy::truncation::{LengthRefusals, Truncation};
 use crate::protocol::kv_permit::KV_TRANSFERS_SINCE;
 use crate::store_key::StoreKey;
 use crate::unit::Watts;
@@ -37,6 +38,8 @@ pub const OLDEST_PROTOCOL: u16 = 13;
 pub(crate) const CONTEXTS_SINCE: u16 = 18;
 /// Version of the protocol that brought sampling defaults.
 pub(crate) const SAMPLING_SINCE: u16 = 19;
+/// Version of the protocol that brought the truncation of models.
+const TRUNCATION_SINCE: u16 = 23;
 
 /// Sent by the node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -93,6 +96,8 @@ pub enum NodeMessage {
     Capacity(Box<NodeCapacity>),
     /// Its versions of one model, before the first report and after every change.
     Versions(ModelName, Box<ModelVersions>),
+    /// Refusals of long inputs that it knows, after each report while there are any.
+    LengthRefusals(LengthRefusals),
 }
 
 impl NodeMessage {
@@ -102,6 +107,7 @@ impl NodeMessage {
             NodeMessage::Progress(_) => Some(17),
             NodeMessage::Capacity(_) => Some(CONTEXTS_SINCE),
             NodeMessage::Versions(..) => Some(MODEL_VERSIONS_SINCE),
+            NodeMessage::LengthRefusals(_) => Some(TRUNCATION_SINCE),
             _ => None,
         }
     }
@@ -210,6 +216,10 @@ pub enum CoordinatorMessage {
     },
     /// Whether the sender requires API keys, to a rented node, after the welcome and every change.
     KeysRequired(bool),
+    /// Models that cut long inputs, sent like the knobs.
+    Truncation(Box<Truncation>),
+    /// Refusals of long inputs, after every change. Coordinators learn each other's through their nodes.
+    LengthRefusals(LengthRefusals),
 }
 
 impl CoordinatorMessage {
@@ -221,6 +231,9 @@ impl CoordinatorMessage {
             CoordinatorMessage::Sampling(_) => Some(SAMPLING_SINCE),
             CoordinatorMessage::Draining { .. } => Some(KV_TRANSFERS_SINCE),
             CoordinatorMessage::KeysRequired(_) => Some(23),
+            CoordinatorMessage::Truncation(_) | CoordinatorMessage::LengthRefusals(_) => {
+                Some(TRUNCATION_SINCE)
+            }
             _ => None,
         }
     }

@@ -44,6 +44,7 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
         SetSlos(made) => state.slos.add(made),
         SetAliases(made) => state.aliases.add(made),
         SetSampling(made) => state.sampling.add(made),
+        SetTruncation(made) => state.truncation.add(made),
         ApproveCloud { cloud, approval } => clouds::approve(state, cloud, approval),
         RevokeCloud(cloud) => clouds::revoke(state, cloud),
         SetPrivate { model, private } => clouds::set_private(state, model, *private),

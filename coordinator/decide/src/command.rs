@@ -9,7 +9,7 @@ use pomona_common::policy::plan::Plan;
 use pomona_common::policy::spending::{Batch, IngressId};
 use pomona_common::{
     Aliases, CloudName, ClusterId, Fallbacks, HostPort, KeyId, KeyPrint, KnobSet, MachineRole, ModelName,
-    ModelRecord, Money, NodeId, SamplingOverrides, ShedLevel, SloSet, TokenId,
+    ModelRecord, Money, NodeId, SamplingOverrides, ShedLevel, SloSet, TokenId, Truncation,
 };
 use serde::{Deserialize, Serialize};
 
@@ -288,6 +288,8 @@ pub enum Command {
     RetireCoordinator { number: u64, heir: Option<NodeId> },
     /// Gives a node's batch jobs and files to the coordinator on its machine.
     GiveBatchesToCoordinator(NodeId),
+    /// Makes a set of the models that cut long inputs.
+    SetTruncation(Revision<Truncation>),
 }
 
 impl From<BatchCommand> for Command {

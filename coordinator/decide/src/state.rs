@@ -12,7 +12,7 @@ use pomona_common::policy::plan::Plan;
 use pomona_common::{
     Aliases, Class, ClusterId, Fallbacks, HostPort, KeyPrint, KnobSet, MachineRole, ModelDigests, ModelName,
     ModelRecord, NodeId, REVOKED, SamplingOverrides, ShedLevel, Shedding, Slo, SloSet, TokenId,
-    TokenVerifier, Watts,
+    TokenVerifier, Truncation, Watts,
 };
 use serde::{Deserialize, Serialize};
 
@@ -86,6 +86,8 @@ pub struct ClusterState {
     pub versions: BTreeMap<ModelName, VersionHistory>,
     /// Node ids of machines whose coordinator was removed. Such a node may have no key, like the founder's.
     pub former_coordinators: BTreeSet<NodeId>,
+    /// Models that cut long inputs.
+    pub truncation: Sets<Truncation>,
 }
 
 /// A node as the cluster knows it.

@@ -1,6 +1,7 @@
 //! Rolling updates of coordinators. Commands and states carry the version that their content needs, and a command is
 //! written only once every coordinator can read it.
 
+use crate::batch_command::BatchCommand;
 use crate::command::Command;
 use crate::records::batches::BatchBook;
 use crate::records::operators::Operators;
@@ -68,10 +69,10 @@ impl Command {
             | Command::OpenOperatorToken { .. }
             | Command::SetOwnDrain { .. }
             | Command::NoOp => 16,
-            Command::Batch(crate::batch_command::BatchCommand::DropSegments(_)) => 19,
+            Command::Batch(command) if matches!(**command, BatchCommand::DropSegments(_)) => 19,
             Command::Batch(_) => 17,
             Command::OpenMultiUseToken { .. } | Command::SetDial { .. } => 18,
-            Command::UpdateModel(_)
+            Command::UpdateModel(_) | Command::SetTruncation(_)
             | Command::RetireCoordinator { .. }
             | Command::GiveBatchesToCoordinator(_) => 19,
             Command::Audited(audited) => audited.command.since(),
@@ -89,7 +90,7 @@ impl Command {
 impl ClusterState {
     /// Version that is needed to read it.
     pub fn since(&self) -> u8 {
-        if !self.versions.is_empty() || !self.former_coordinators.is_empty() {
+        if !self.versions.is_empty() || !self.former_coordinators.is_empty() || self.truncation != Sets::default() {
             19
         } else if !self.token_uses.is_empty() || !self.dials.is_empty() {
             18

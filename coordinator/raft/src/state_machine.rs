@@ -21,8 +21,8 @@ use crate::{TypeConfig, journal};
 /// `Placement`, the two of `Leases`, the late nodes, the two of `Offload` with the sets of knobs, the five of the
 /// gates, the three of the keys, the audit log, the sets of fallbacks, the six collections of the clouds with their
 /// log, the sets of service levels, those of aliases, those of sampling overrides, the three collections of
-/// `Operators`, the two collections and the counter of `BatchBook`, and the uses of tokens with the
-/// addresses to dial.
+/// `Operators`, the two collections and the counter of `BatchBook`, the uses of tokens with the
+/// addresses to dial, and the sets of truncation.
 const ADDED: Added<'static> = &[
     (4, &[0; 4]),
     (5, &[0; 2]),
@@ -38,7 +38,7 @@ const ADDED: Added<'static> = &[
     (16, &[0; 3]),
     (17, &[0; 3]),
     (18, &[0; 2]),
-    (19, &[0; 2]),
+    (19, &[0; 3]),
 ];
 
 /// Encodes a state in the oldest released version that can hold its contents.
@@ -384,6 +384,7 @@ mod tests {
             encode(&pomona_decide::Operators::default())?,
             encode(&pomona_decide::BatchBook::default())?,
             encode(&(ClusterState::default().token_uses, ClusterState::default().dials))?,
+            encode(&ClusterState::default().truncation)?,
         ];
         for ((version, added), empty) in ADDED.iter().zip(empty) {
             assert_eq!(**added, empty[1..], "what version {version} added");

@@ -95,6 +95,7 @@ fn describe(state: &ClusterState, command: &Command) -> Description {
         SetSlos(made) => ("slo.set", version(&made.set), text(made)),
         SetAliases(made) => ("model.alias", version(&made.set), text(made)),
         SetSampling(made) => ("model.sampling", version(&made.set), text(made)),
+        SetTruncation(made) => ("model.truncate", version(&made.set), text(made)),
         CloseTicket(number) => ("ticket.close", number.to_string(), none()),
         ForgiveKills { node: id, model } => ("kills.forgive", node(id), model.to_string()),
         MakeKey { id, record } => {

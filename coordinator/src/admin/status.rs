@@ -61,6 +61,7 @@ async fn status(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Status, A
         last_copies: last_copies::at_risk(&admin),
         restricted: false,
         team: Some(team_endpoint(admin.listening.http())),
+        length_refusals: backend.length_refusals(),
     };
     Ok(match admin.rented_node() {
         Some(node) => status.restricted_to(node),

@@ -1,74 +1,25 @@
-//! Writes vectors and scores as each protocol has them.
+//! Turns the result of the cluster's engines, or of an adopted server, into the body of a response.
 
-use std::time::{Duration, Instant};
+use pomona_common::{EncoderSpec, Failure, ModelTask, RequestId};
+use serde_json::Value;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use pomona_common::{Failure, ModelName};
-use serde::Serialize;
-use serde_json::{Value, json};
+use super::options::Options;
+use super::ranking::Ranking;
+use super::summary::{Summary, unwritable};
+use super::vectors::VectorForm;
 
 #[derive(Debug)]
 pub(super) enum Outcome {
     /// From the cluster's engines: a vector or one score for each input.
-    Encoded {
-        model: ModelName,
-        rows: Vec<Vec<f32>>,
-        prompt_tokens: u32,
-    },
+    Encoded { rows: Vec<Vec<f32>>, summary: Summary },
     /// The response of an adopted server, to a request of `body_bytes`.
     Forwarded { body: Value, body_bytes: usize },
 }
 
-/// Embeddings for another protocol to write.
-#[derive(Debug)]
-pub(crate) struct Embedded {
-    /// As the client wrote it.
-    pub(crate) model: String,
-    pub(crate) vectors: Vec<Vec<f32>>,
-    pub(crate) prompt_tokens: u32,
-    pub(crate) took: Duration,
-}
-
 #[derive(Debug)]
 pub(super) enum Writer {
-    Embeddings {
-        is_base64: bool,
-    },
-    Ranking {
-        top_n: usize,
-        /// Empty unless the client wants them back.
-        documents: Vec<String>,
-    },
-    Translated {
-        model: String,
-        began: Instant,
-        write: fn(&Embedded) -> serde_json::Result<Vec<u8>>,
-    },
-}
-
-/// Serialised directly: a `Value` takes many times the memory of a number, and prints it with the digits of an `f64`.
-#[derive(Serialize)]
-struct EmbeddingList<'a> {
-    object: &'static str,
-    data: Vec<Embedding<'a>>,
-    model: &'a str,
-    usage: Value,
-}
-
-#[derive(Serialize)]
-struct Embedding<'a> {
-    object: &'static str,
-    index: usize,
-    embedding: Numbers<'a>,
-}
-
-#[derive(Serialize)]
-#[serde(untagged)]
-enum Numbers<'a> {
-    Float(&'a [f32]),
-    /// Little-endian `f32`s.
-    Base64(String),
+    Vectors(VectorForm),
+    Ranking(Ranking),
 }
 
 impl Outcome {
@@ -79,138 +30,89 @@ impl Outcome {
             Outcome::Forwarded { body_bytes, .. } => *body_bytes,
         }
     }
-
-    fn model(&self) -> &str {
-        match self {
-            Outcome::Encoded { model, .. } => model.as_str(),
-            Outcome::Forwarded { body, .. } => body["model"].as_str().unwrap_or_default(),
-        }
-    }
-
-    fn prompt_tokens(&self) -> u32 {
-        match self {
-            Outcome::Encoded { prompt_tokens, .. } => *prompt_tokens,
-            Outcome::Forwarded { body, .. } => {
-                let usage = &body["usage"];
-                let tokens = usage["prompt_tokens"].as_u64().or(usage["total_tokens"].as_u64());
-                tokens.and_then(|tokens| tokens.try_into().ok()).unwrap_or(0)
-            }
-        }
-    }
-
-    fn into_vectors(self) -> Option<Vec<Vec<f32>>> {
-        match self {
-            Outcome::Encoded { rows, .. } => Some(rows),
-            Outcome::Forwarded { body, .. } => {
-                let mut items: Vec<&Value> = body["data"].as_array()?.iter().collect();
-                items.sort_by_key(|item| item["index"].as_u64());
-                let vector = |item: &Value| -> Option<Vec<f32>> {
-                    let numbers = item["embedding"].as_array()?.iter();
-                    numbers.map(|number| Some(number.as_f64()? as f32)).collect()
-                };
-                items.into_iter().map(vector).collect()
-            }
-        }
-    }
-
-    /// Each document's index and score.
-    fn scores(&self) -> Option<Vec<(usize, f64)>> {
-        match self {
-            Outcome::Encoded { rows, .. } => {
-                let scores = rows.iter().flatten().map(|score| f64::from(*score));
-                Some(scores.enumerate().collect())
-            }
-            Outcome::Forwarded { body, .. } => {
-                let items = body["results"].as_array().or(body["data"].as_array())?;
-                let score = |item: &Value| {
-                    Some((
-                        item["index"].as_u64()? as usize,
-                        item["relevance_score"].as_f64()?,
-                    ))
-                };
-                items.iter().map(score).collect()
-            }
-        }
-    }
 }
 
 impl Writer {
-    pub(super) fn write(self, outcome: Outcome) -> Result<Vec<u8>, Failure> {
-        let prompt_tokens = outcome.prompt_tokens();
-        let usage = json!({ "prompt_tokens": prompt_tokens, "total_tokens": prompt_tokens });
+    pub(super) fn write(self, request: RequestId, outcome: Outcome) -> Result<Vec<u8>, Failure> {
         let lacks = |what: &str| Failure::Internal {
             detail: format!("the response of the adopted server has no {what}"),
         };
-        let written = match (self, outcome) {
-            (Writer::Embeddings { .. }, Outcome::Forwarded { body, .. }) => serde_json::to_vec(&body),
-            (Writer::Embeddings { is_base64 }, Outcome::Encoded { model, rows, .. }) => {
-                serde_json::to_vec(&EmbeddingList {
-                    object: "list",
-                    data: embeddings(&rows, is_base64),
-                    model: model.as_str(),
-                    usage,
-                })
+        match (self, outcome) {
+            (Writer::Vectors(form), Outcome::Encoded { rows, summary }) => {
+                form.write(0, &rows, Some(&summary))
             }
-            (Writer::Ranking { top_n, documents }, outcome) => {
-                let results = ranking(
-                    outcome.scores().ok_or_else(|| lacks("scores"))?,
-                    top_n,
-                    &documents,
-                );
-                // Open WebUI reads `results`, Continue reads `data`.
-                serde_json::to_vec(&json!({
-                    "object": "list",
-                    "model": outcome.model(),
-                    "results": results,
-                    "data": results,
-                    "usage": usage,
-                }))
+            (Writer::Vectors(VectorForm::OpenAi { .. }), Outcome::Forwarded { body, .. }) => {
+                serde_json::to_vec(&body).map_err(unwritable)
             }
-            (Writer::Translated { model, began, write }, outcome) => {
-                let vectors = outcome.into_vectors().ok_or_else(|| lacks("embeddings"))?;
-                write(&Embedded {
-                    model,
-                    vectors,
-                    prompt_tokens,
-                    took: began.elapsed(),
-                })
+            (Writer::Vectors(form), Outcome::Forwarded { body, .. }) => {
+                let rows = forwarded_vectors(&body).filter(|rows| !rows.is_empty());
+                let mut rows = rows.ok_or_else(|| lacks("embeddings"))?;
+                if matches!(form, VectorForm::OllamaSingle) {
+                    rows.truncate(1);
+                }
+                form.write(0, &rows, Some(&forwarded_summary(request, &body)))
             }
-        };
-        written.map_err(|error| Failure::Internal {
-            detail: error.to_string(),
-        })
+            (Writer::Ranking(ranking), Outcome::Encoded { rows, summary }) => {
+                let scores = rows.into_iter().flatten().map(f64::from);
+                ranking.write(scores.enumerate().collect(), &summary)
+            }
+            (Writer::Ranking(ranking), Outcome::Forwarded { body, .. }) => {
+                let scores = forwarded_scores(&body).ok_or_else(|| lacks("scores"))?;
+                ranking.write(scores, &forwarded_summary(request, &body))
+            }
+        }
     }
 }
 
-fn embeddings(rows: &[Vec<f32>], is_base64: bool) -> Vec<Embedding<'_>> {
-    let embeddings = rows.iter().enumerate().map(|(index, row)| Embedding {
-        object: "embedding",
-        index,
-        embedding: if is_base64 {
-            let bytes: Vec<u8> = row.iter().flat_map(|value| value.to_le_bytes()).collect();
-            Numbers::Base64(STANDARD.encode(bytes))
-        } else {
-            Numbers::Float(row)
-        },
-    });
-    embeddings.collect()
+fn forwarded_summary(request: RequestId, body: &Value) -> Summary {
+    let usage = &body["usage"];
+    let tokens = usage["prompt_tokens"].as_u64().or(usage["total_tokens"].as_u64());
+    Summary {
+        request,
+        model: body["model"].as_str().unwrap_or_default().to_owned(),
+        prompt_tokens: tokens.and_then(|tokens| tokens.try_into().ok()).unwrap_or(0),
+        truncated_inputs: None,
+    }
 }
 
-/// The best documents first; equal ones in the request's order.
-fn ranking(mut scores: Vec<(usize, f64)>, top_n: usize, documents: &[String]) -> Vec<Value> {
-    scores.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
-    let result = |(index, score): (usize, f64)| {
-        let mut result = json!({ "index": index, "relevance_score": score });
-        if let Some(text) = documents.get(index) {
-            result["document"] = json!({ "text": text });
-        }
-        result
+fn forwarded_vectors(body: &Value) -> Option<Vec<Vec<f32>>> {
+    let mut items: Vec<&Value> = body["data"].as_array()?.iter().collect();
+    items.sort_by_key(|item| item["index"].as_u64());
+    let vector = |item: &Value| -> Option<Vec<f32>> {
+        let numbers = item["embedding"].as_array()?.iter();
+        numbers.map(|number| Some(number.as_f64()? as f32)).collect()
     };
-    scores.into_iter().take(top_n).map(result).collect()
+    items.into_iter().map(vector).collect()
+}
+
+/// Each document's index and score.
+fn forwarded_scores(body: &Value) -> Option<Vec<(usize, f64)>> {
+    let items = body["results"].as_array().or(body["data"].as_array())?;
+    let score = |item: &Value| {
+        Some((
+            item["index"].as_u64()? as usize,
+            item["relevance_score"].as_f64()?,
+        ))
+    };
+    items.iter().map(score).collect()
+}
+
+/// Turns an engine's logits into scores, or shortens its vectors.
+pub(super) fn finish(rows: &mut [Vec<f32>], spec: &EncoderSpec, options: Options) {
+    let spec = EncoderSpec {
+        has_sigmoid: options.has_sigmoid.unwrap_or(spec.has_sigmoid),
+        ..spec.clone()
+    };
+    for row in rows {
+        match spec.task {
+            ModelTask::Rerank => row.iter_mut().for_each(|logit| *logit = spec.score(*logit)),
+            _ => shorten(row, options.dimensions, spec.is_normalized),
+        }
+    }
 }
 
 /// Keeps the first `dimensions` values. A vector of unit length gets that length again.
-pub(super) fn shorten(vector: &mut Vec<f32>, dimensions: Option<usize>, is_normalized: bool) {
+fn shorten(vector: &mut Vec<f32>, dimensions: Option<usize>, is_normalized: bool) {
     if let Some(dimensions) = dimensions.filter(|dimensions| *dimensions < vector.len()) {
         vector.truncate(dimensions);
         if is_normalized {
@@ -229,32 +131,41 @@ fn normalize(vector: &mut [f32]) {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Instant;
+
+    use serde_json::json;
+
     use super::*;
 
     fn written(writer: Writer, body: Value) -> Result<Value, Failure> {
-        let bytes = writer.write(Outcome::Forwarded { body, body_bytes: 0 })?;
+        let outcome = Outcome::Forwarded { body, body_bytes: 0 };
+        let bytes = writer.write(RequestId::from_bits(1), outcome)?;
         Ok(serde_json::from_slice(&bytes).unwrap())
     }
 
     #[test]
     fn responses_of_adopted_servers_are_translated() {
-        let translated = || Writer::Translated {
-            model: "m".to_owned(),
-            began: Instant::now(),
-            write: |embedded| serde_json::to_vec(&(&embedded.vectors, embedded.prompt_tokens)),
+        let translated = || {
+            Writer::Vectors(VectorForm::Ollama {
+                model: "m".to_owned(),
+                began: Instant::now(),
+            })
         };
         let data = json!([{ "index": 1, "embedding": [0, 0] }, { "index": 0, "embedding": [3, 4] }]);
         let body = json!({ "data": data, "usage": { "prompt_tokens": 7 } });
-        assert_eq!(
-            written(translated(), body),
-            Ok(json!([[[3.0, 4.0], [0.0, 0.0]], 7]))
-        );
+        let answer = written(translated(), body.clone()).unwrap();
+        assert_eq!(answer["embeddings"], json!([[3.0, 4.0], [0.0, 0.0]]));
+        assert!(answer["model"] == "m" && answer["prompt_eval_count"] == 7);
+        let single = written(Writer::Vectors(VectorForm::OllamaSingle), body).unwrap();
+        assert_eq!(single["embedding"], json!([3.0, 4.0]));
         assert!(written(translated(), json!({ "data": [{}] })).is_err());
+        assert!(written(translated(), json!({ "data": [] })).is_err());
 
-        let ranking = Writer::Ranking {
+        let ranking = Writer::Ranking(Ranking {
             top_n: 1,
             documents: vec!["a".to_owned(), "b".to_owned()],
-        };
+            is_bare_list: false,
+        });
         let results =
             json!([{ "index": 0, "relevance_score": -2.5 }, { "index": 1, "relevance_score": 0.5 }]);
         let best = json!([{ "index": 1, "relevance_score": 0.5, "document": { "text": "b" } }]);

@@ -5,47 +5,90 @@ use pomona_common::{Failure, limits};
 use pomona_text::{InputError, InputTokens, ModelText};
 use serde_json::Value;
 
+use super::options::Options;
 use super::request::EncodeRequest;
 use crate::fields::{out_of_range, wrong_type};
 
 const REMEDY: &str = "split it, or set `truncate` to true";
+/// LangChain sends the ids of OpenAI's tokenizer by default.
+const TEXT_REMEDY: &str = "send text instead (LangChain: `check_embedding_ctx_length=False`)";
+
+pub(super) struct Inputs {
+    pub(super) tokens: Vec<InputTokens>,
+    /// How many of them were cut.
+    pub(super) truncated: usize,
+}
+
+/// An input, and whether it was cut.
+type Fitted = Result<(InputTokens, bool), InputError>;
 
 pub(super) fn tokenize(
     text: &ModelText,
     request: &EncodeRequest,
+    options: Options,
     truncate: bool,
-) -> Result<Vec<InputTokens>, Failure> {
+) -> Result<Inputs, Failure> {
+    check_token_ids(text, request.inputs())?;
     let query = request.query().map(|query| bounded("query", query, truncate));
     let query = query.transpose()?;
     let instruction = super::instruction::checked(&request.completion, text.encoder())?;
     let field = if query.is_some() { "documents" } else { "input" };
-    let tokenize_one = |(index, input): (usize, &Value)| {
+    let mut inputs = Inputs {
+        tokens: Vec::new(),
+        truncated: 0,
+    };
+    for (index, input) in request.inputs().iter().enumerate() {
         let name = format!("{field}[{index}]");
-        let encoded = match input {
-            Value::String(input) if input.is_empty() => Err(InputError::Empty),
+        let fitted = match input {
+            Value::String(input) if input.is_empty() && !options.allows_empty_texts => Err(InputError::Empty),
             Value::String(input) => {
-                let input = bounded(&name, input, truncate)?;
-                match query {
-                    Some(query) => text.encode_instructed_pair(instruction, query, input, truncate),
-                    None => text.encode_input(input, truncate),
-                }
+                let kept = bounded(&name, input, truncate)?;
+                let fitted = fitted_text(text, instruction, (query, kept), options, truncate);
+                fitted.map(|(tokens, is_cut)| (tokens, is_cut || kept.len() < input.len()))
             }
-            Value::Array(ids) => fitted(text, token_ids(&name, ids, text.vocab())?, truncate),
+            Value::Array(ids) => fitted_ids(text, token_ids(&name, ids, text.vocab())?, options, truncate),
             _ => return Err(wrong_type(&name, "a string or a list of token ids")),
         };
-        encoded.map_err(|error| failure(&name, query.is_some(), &error))
-    };
-    request.inputs().iter().enumerate().map(tokenize_one).collect()
+        let (tokens, is_cut) = fitted.map_err(|error| failure(&name, query.is_some(), options, &error))?;
+        inputs.tokens.push(tokens);
+        inputs.truncated += usize::from(is_cut);
+    }
+    Ok(inputs)
 }
 
-fn failure(name: &str, is_pair: bool, error: &InputError) -> Failure {
+fn fitted_text(
+    text: &ModelText,
+    instruction: Option<&str>,
+    (query, input): (Option<&str>, &str),
+    options: Options,
+    truncate: bool,
+) -> Fitted {
+    let kept = match options.document_tokens {
+        Some(tokens) => text.first_tokens(input, tokens)?,
+        None => input,
+    };
+    let encode = |truncate| match (query, options.context) {
+        (Some(query), _) => text.encode_instructed_pair(instruction, query, kept, truncate),
+        (None, Some(context)) => text.encode_input_within(kept, context, truncate),
+        (None, None) => text.encode_input(kept, truncate),
+    };
+    match encode(false) {
+        Err(InputError::TooLong { .. }) if truncate => Ok((encode(true)?, true)),
+        whole => Ok((whole?, kept.len() < input.len())),
+    }
+}
+
+fn failure(name: &str, is_pair: bool, options: Options, error: &InputError) -> Failure {
     match error {
         InputError::TooLong { tokens, max } => {
             let with_query = if is_pair { " with the query" } else { "" };
-            let message = format!(
-                "`{name}` has {tokens} tokens{with_query}, and this model's maximum context length is {max} tokens: \
-                 {REMEDY}"
-            );
+            let limit = if options.context == Some(*max) {
+                "the context length of `options.num_ctx`"
+            } else {
+                "this model's maximum context length"
+            };
+            let message =
+                format!("`{name}` has {tokens} tokens{with_query}, and {limit} is {max} tokens: {REMEDY}");
             Failure::invalid(name, InvalidCode::ContextLengthExceeded, message)
         }
         InputError::Empty => {
@@ -69,15 +112,31 @@ fn bounded<'a>(name: &str, input: &'a str, truncate: bool) -> Result<&'a str, Fa
     Ok(&input[..input.floor_char_boundary(most)])
 }
 
+/// Refuses the ids of another tokenizer. It comes first, because no advice about their length would help.
+fn check_token_ids(text: &ModelText, inputs: &[Value]) -> Result<(), Failure> {
+    let mut lists = Vec::new();
+    for (index, input) in inputs.iter().enumerate() {
+        if let Value::Array(ids) = input {
+            lists.push(token_ids(&format!("input[{index}]"), ids, text.vocab())?);
+        }
+    }
+    if lists.is_empty() || !text.are_openai_ids(&lists) {
+        return Ok(());
+    }
+    let expected = format!(
+        "token ids of this model, with its special tokens, but these read as text in OpenAI's tokenizer: {TEXT_REMEDY}"
+    );
+    Err(out_of_range("input", &expected))
+}
+
 fn token_ids(name: &str, ids: &[Value], vocab: u32) -> Result<Vec<u32>, Failure> {
+    if ids.is_empty() {
+        return Err(failure(name, false, Options::default(), &InputError::Empty));
+    }
     let token_id = |id: &Value| match id.as_u64() {
         Some(id) if id < u64::from(vocab) => Ok(id as u32),
-        // LangChain sends the ids of OpenAI's tokenizer by default.
         Some(id) => {
-            let expected = format!(
-                "token ids of this model, below {vocab}, not {id}: send text instead (LangChain: \
-                 `check_embedding_ctx_length=False`)"
-            );
+            let expected = format!("token ids of this model, below {vocab}, not {id}: {TEXT_REMEDY}");
             Err(out_of_range(name, &expected))
         }
         None => Err(wrong_type(name, "a string or a list of token ids")),
@@ -85,21 +144,26 @@ fn token_ids(name: &str, ids: &[Value], vocab: u32) -> Result<Vec<u32>, Failure>
     ids.iter().map(token_id).collect()
 }
 
-/// Token ids are taken as they are, without special tokens.
-fn fitted(text: &ModelText, mut ids: Vec<u32>, truncate: bool) -> Result<InputTokens, InputError> {
-    let max = text.encoder().ok_or(InputError::NoEncoder)?.max_tokens;
+/// Token ids get no special tokens. A cut keeps their closing one, which some models pool.
+fn fitted_ids(text: &ModelText, mut ids: Vec<u32>, options: Options, truncate: bool) -> Fitted {
+    let own_max = text.encoder().ok_or(InputError::NoEncoder)?.max_tokens;
+    let max = own_max.min(options.context.unwrap_or(own_max));
     let tokens = ids.len();
-    if tokens == 0 {
-        return Err(InputError::Empty);
-    }
-    if tokens > max as usize && !truncate {
+    let is_cut = tokens > max as usize;
+    if is_cut && !truncate {
         return Err(InputError::TooLong { tokens, max });
     }
-    ids.truncate(max as usize);
-    Ok(InputTokens {
-        first_segment: ids.len() as u32,
-        ids,
-    })
+    if is_cut {
+        let closing = text.special_tokens().closing;
+        let kept_end = if ids.ends_with(&closing) {
+            closing.len().min(max as usize)
+        } else {
+            0
+        };
+        ids.drain(max as usize - kept_end..tokens - kept_end);
+    }
+    let first_segment = ids.len() as u32;
+    Ok((InputTokens { ids, first_segment }, is_cut))
 }
 
 #[cfg(test)]

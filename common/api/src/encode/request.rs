@@ -1,34 +1,19 @@
-//! Bodies of requests for embeddings and reranking, and the class of a long list.
+//! Requests to encoders, the bodies of those for embeddings, and the class of a long list.
 
-use std::time::Instant;
-
-use pomona_common::{Class, ClassReason, EncoderSpec, Failure, ModelTask, limits};
+use pomona_common::{Class, ClassReason, Failure, ModelTask};
 use serde_json::{Map, Value};
 
-use super::answer::{Embedded, Writer};
+use super::answer::Writer;
+use super::options::Options;
+use super::vectors::VectorForm;
 use crate::embeddings;
-use crate::fields::{
-    boolean, integer, list, missing, object, out_of_range, refuse, text, unsupported, wrong_type,
-};
+use crate::fields::object;
 use crate::request::{CompletionRequest, Prompt};
 
 /// Most texts that count as a search: a question and a few rewordings of it.
 const SEARCH_TEXTS: usize = 8;
 /// Most documents that count as the candidates of one search.
 const SEARCH_DOCUMENTS: usize = 256;
-
-/// Fields of other servers that would change the result.
-const UNSUPPORTED: [&str; 9] = [
-    "input_type",
-    "instruction",
-    "max_chunks_per_doc",
-    "max_tokens_per_doc",
-    "output_dimension",
-    "prompt_name",
-    "rank_fields",
-    "raw_scores",
-    "truncate_prompt_tokens",
-];
 
 /// Another protocol's request for embeddings.
 #[derive(Debug)]
@@ -37,6 +22,9 @@ pub(crate) struct EmbedRequest {
     pub(crate) fields: Map<String, Value>,
     /// Whether to cut inputs to the model's context.
     pub(crate) truncate: bool,
+    /// A context below the model's, in tokens.
+    pub(crate) context: Option<u32>,
+    pub(crate) form: VectorForm,
 }
 
 #[derive(Debug)]
@@ -45,43 +33,8 @@ pub(super) struct EncodeRequest {
     pub(super) completion: CompletionRequest,
     /// An error counts only for the cluster's engines: an adopted server judges these fields, or never sees them.
     pub(super) options: Result<Options, Failure>,
-}
-
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Options {
-    pub(super) truncate: bool,
-    pub(super) dimensions: Option<usize>,
-}
-
-impl Options {
-    fn parse(fields: &Map<String, Value>) -> Result<Self, Failure> {
-        refuse(fields, &UNSUPPORTED)?;
-        for name in ["add_special_tokens", "normalize"] {
-            if boolean(fields, name)? == Some(false) {
-                let message = format!("`{name}: false` is not supported: the model's own files decide");
-                return Err(unsupported(name, &message));
-            }
-        }
-        let format = text(fields, "encoding_format")?;
-        if !matches!(format.as_deref(), None | Some("float" | "base64")) {
-            return Err(out_of_range("encoding_format", "`float` or `base64`"));
-        }
-        let dimensions = integer(fields, "dimensions", 1, limits::VECTOR_WIDTH.into())?;
-        Ok(Self {
-            truncate: boolean(fields, "truncate")?.unwrap_or(false),
-            dimensions: dimensions.map(|dimensions| dimensions as usize),
-        })
-    }
-
-    pub(super) fn check(self, spec: &EncoderSpec) -> Result<(), Failure> {
-        match self.dimensions {
-            Some(dimensions) if dimensions > spec.width as usize => {
-                let expected = format!("at most the model's {}, not {dimensions}", spec.width);
-                Err(out_of_range("dimensions", &expected))
-            }
-            _ => Ok(()),
-        }
-    }
+    /// Whether the request names no model, and means the cluster's reranker.
+    pub(super) is_model_implied: bool,
 }
 
 impl EncodeRequest {
@@ -139,76 +92,25 @@ pub(super) fn parse_embeddings(body: &[u8]) -> Result<(EncodeRequest, Writer), F
     let request = EncodeRequest {
         completion: embeddings::from_fields(&fields)?,
         options: Options::parse(&fields),
+        is_model_implied: false,
     };
     let is_base64 = fields.get("encoding_format").and_then(Value::as_str) == Some("base64");
-    Ok((request, Writer::Embeddings { is_base64 }))
+    Ok((request, Writer::Vectors(VectorForm::OpenAi { is_base64 })))
 }
 
-pub(super) fn translated(
-    request: EmbedRequest,
-    write: fn(&Embedded) -> serde_json::Result<Vec<u8>>,
-) -> Result<(EncodeRequest, Writer), Failure> {
-    let EmbedRequest { mut fields, truncate } = request;
-    fields.retain(|name, _| matches!(name.as_str(), "model" | "input" | "dimensions"));
+pub(super) fn translated(sent: EmbedRequest) -> Result<(EncodeRequest, Writer), Failure> {
+    let options = Options::parse(&sent.fields).map(|options| Options {
+        truncate: Some(sent.truncate),
+        context: sent.context,
+        allows_empty_texts: true,
+        ..options
+    });
     let request = EncodeRequest {
-        completion: embeddings::from_fields(&fields)?,
-        options: Options::parse(&fields).map(|options| Options { truncate, ..options }),
+        completion: embeddings::from_fields(&sent.fields)?,
+        options,
+        is_model_implied: false,
     };
-    let writer = Writer::Translated {
-        model: request.completion.model.clone(),
-        began: Instant::now(),
-        write,
-    };
-    Ok((request, writer))
-}
-
-pub(super) fn parse_rerank(body: &[u8]) -> Result<(EncodeRequest, Writer), Failure> {
-    let mut fields = object(body)?;
-    // Scores have no dimensions.
-    fields.remove("dimensions");
-    let model = text(&fields, "model")?.ok_or_else(|| missing("model"))?;
-    let query = text(&fields, "query")?.ok_or_else(|| missing("query"))?;
-    if query.is_empty() {
-        return Err(out_of_range("query", "a non-empty string"));
-    }
-    let documents = documents(&fields)?;
-    let (repeated, most) = (query.len() * documents.len(), limits::CHAT_BODY_BYTES);
-    if repeated > most {
-        let expected = format!("at most {most} bytes when repeated for each document, not {repeated}");
-        return Err(out_of_range("query", &expected));
-    }
-    // Voyage's clients say `top_k`. For vLLM's, 0 is no bound.
-    let count = |name| integer(&fields, name, 0, i32::MAX.into());
-    let top_n = count("top_n")?.or(count("top_k")?).filter(|count| *count > 0);
-    let returns_documents = boolean(&fields, "return_documents")?.unwrap_or(false);
-    let writer = Writer::Ranking {
-        top_n: top_n.map_or(usize::MAX, |count| count as usize),
-        documents: if returns_documents {
-            documents.clone()
-        } else {
-            Vec::new()
-        },
-    };
-    let mut completion = CompletionRequest::new(model, vec![Prompt::Input(documents.into())]);
-    completion.said.insert("query".to_owned(), query.into());
-    super::instruction::take(&mut fields, &mut completion)?;
-    completion.service_tier = text(&fields, "service_tier")?;
-    let options = Ok(Options::parse(&fields)?);
-    Ok((EncodeRequest { completion, options }, writer))
-}
-
-fn documents(fields: &Map<String, Value>) -> Result<Vec<String>, Failure> {
-    let documents = list(fields, "documents", limits::EMBEDDED_TEXTS)?;
-    if documents.is_empty() {
-        return Err(out_of_range("documents", "a non-empty list"));
-    }
-    let text_of = |(index, document): (usize, &Value)| {
-        let text = document.get("text").unwrap_or(document).as_str();
-        let expected = "a string, or an object with a `text`";
-        text.map(str::to_owned)
-            .ok_or_else(|| wrong_type(&format!("documents[{index}]"), expected))
-    };
-    documents.iter().enumerate().map(text_of).collect()
+    Ok((request, Writer::Vectors(sent.form)))
 }
 
 #[cfg(test)]

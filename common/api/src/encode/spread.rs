@@ -78,7 +78,6 @@ impl<'a, B: Backend> Spread<'a, B> {
     pub(super) async fn run(&self, first: GenerationStream, tally: &Tally) -> Result<Vec<Vec<f32>>, Failure> {
         let inputs: usize = self.parts.iter().map(|part| part.indices.len()).sum();
         let mut rows = vec![Vec::new(); inputs];
-        tally.expect_parts(self.parts.len());
         let mut running = FuturesUnordered::new();
         running.push(self.run_part(0, Some(first)));
         let mut waiting = 1..self.parts.len();

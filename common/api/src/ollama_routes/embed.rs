@@ -1,42 +1,34 @@
-//! Bodies and answers of `/api/embed`, and of the older `/api/embeddings`.
+//! Bodies of `/api/embed`, and of the older `/api/embeddings`.
+
+use std::time::Instant;
 
 use pomona_common::Failure;
-use serde::Serialize;
-use serde_json::Map;
+use serde_json::{Map, Value};
 
-use crate::encode::{EmbedRequest, Embedded};
-use crate::fields::{asks, boolean, missing, object, text};
+use crate::encode::{EmbedRequest, VectorForm};
+use crate::fields::{asks, boolean, integer, missing, object, text};
 use crate::ollama::model;
 
-#[derive(Serialize)]
-struct Embeddings<'a> {
-    model: &'a str,
-    embeddings: &'a [Vec<f32>],
-    total_duration: u64,
-    prompt_eval_count: u32,
-}
-
-#[derive(Serialize)]
-struct Embedding<'a> {
-    embedding: &'a [f32],
-}
+/// A smaller `num_ctx` would leave no room for text between the special tokens.
+const MIN_CONTEXT: i64 = 4;
 
 pub(super) fn parse(body: &[u8]) -> Result<EmbedRequest, Failure> {
     let mut fields = object(body)?;
     let truncate = boolean(&fields, "truncate")?.unwrap_or(true);
+    let context = context(&fields)?;
+    let form = VectorForm::Ollama {
+        model: text(&fields, "model")?.unwrap_or_default(),
+        began: Instant::now(),
+    };
     if !asks(&fields, "dimensions") {
         fields.remove("dimensions");
     }
     fields.retain(|name, _| matches!(name.as_str(), "model" | "input" | "dimensions"));
-    Ok(EmbedRequest { fields, truncate })
-}
-
-pub(super) fn write(embedded: &Embedded) -> serde_json::Result<Vec<u8>> {
-    serde_json::to_vec(&Embeddings {
-        model: &embedded.model,
-        embeddings: &embedded.vectors,
-        total_duration: embedded.took.as_nanos() as u64,
-        prompt_eval_count: embedded.prompt_tokens,
+    Ok(EmbedRequest {
+        fields,
+        truncate,
+        context,
+        form,
     })
 }
 
@@ -49,19 +41,23 @@ pub(super) fn parse_single(body: &[u8]) -> Result<EmbedRequest, Failure> {
     Ok(EmbedRequest {
         fields,
         truncate: true,
+        context: context(&sent)?,
+        form: VectorForm::OllamaSingle,
     })
 }
 
-pub(super) fn write_single(embedded: &Embedded) -> serde_json::Result<Vec<u8>> {
-    let embedding = embedded.vectors.first().map(Vec::as_slice).unwrap_or_default();
-    serde_json::to_vec(&Embedding { embedding })
+/// Reads `options.num_ctx`, where zero or less leaves the model's own.
+fn context(fields: &Map<String, Value>) -> Result<Option<u32>, Failure> {
+    let Some(options) = fields.get("options").and_then(Value::as_object) else {
+        return Ok(None);
+    };
+    let tokens = integer(options, "num_ctx", i64::MIN, i64::MAX)?.filter(|tokens| *tokens > 0);
+    Ok(tokens.map(|tokens| tokens.clamp(MIN_CONTEXT, u32::MAX.into()) as u32))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
 
@@ -81,18 +77,18 @@ mod tests {
     }
 
     #[test]
-    fn each_route_has_its_own_shape() -> serde_json::Result<()> {
-        let embedded = Embedded {
-            model: "m".to_owned(),
-            vectors: vec![vec![0.6, 0.8], vec![1.0, 0.0]],
-            prompt_tokens: 5,
-            took: Duration::from_micros(2),
-        };
-        let expected = json!({
-            "model": "m", "embeddings": [[0.6, 0.8], [1.0, 0.0]], "total_duration": 2000, "prompt_eval_count": 5,
-        });
-        assert_eq!(serde_json::from_slice::<Value>(&write(&embedded)?)?, expected);
-        assert_eq!(write_single(&embedded)?, br#"{"embedding":[0.6,0.8]}"#);
+    fn num_ctx_is_read_in_every_form() -> Result<(), Failure> {
+        for (sent, expected) in [
+            ("8", Some(8)),
+            ("8.0", Some(8)),
+            ("1", Some(4)),
+            ("-1", None),
+            ("null", None),
+        ] {
+            let body = format!(r#"{{"model":"m","input":"a","prompt":"a","options":{{"num_ctx":{sent}}}}}"#);
+            assert_eq!(parse(body.as_bytes())?.context, expected);
+            assert_eq!(parse_single(body.as_bytes())?.context, expected);
+        }
         Ok(())
     }
 }

@@ -1,7 +1,9 @@
 //! Embeddings and reranking, through the router, against a backend whose vectors reveal their inputs.
 
+mod forms;
+
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -23,9 +25,11 @@ use super::{TOKENIZER, finished};
 use crate::Backend;
 
 const MAX_TOKENS: u32 = 512;
+/// Width of the model `wide`.
+const WIDE: u32 = 2048;
 const ADOPTED_ANSWER: &str = r#"{"data":[{"index":0,"embedding":[3,4],"relevance_score":0.5}],"more":1}"#;
 
-/// Its models are `embedding`, `rerank`, `chat` and `adopted`. Each `a` is a token, and there are no special ones.
+/// Its models are `embedding`, `wide`, `rerank`, `chat` and `adopted`. Each `a` is a token, and there are no special ones.
 struct Encoders {
     base: Base,
     generations: Mutex<Vec<Generation>>,
@@ -33,6 +37,7 @@ struct Encoders {
     faults: Mutex<VecDeque<Result<Failure, Failure>>>,
     in_flight: Arc<AtomicUsize>,
     most_in_flight: AtomicUsize,
+    truncates: AtomicBool,
 }
 
 /// A vector is `[3, 4, tokens, 0]`, and a logit is the number of tokens beyond 5.
@@ -43,6 +48,10 @@ fn events(generation: &Generation) -> Vec<GenerationEvent> {
     let lengths = encoding.inputs.iter().map(|input| input.tokens as f32);
     let (width, values) = match generation.digests.task() {
         ModelTask::Rerank => (1, lengths.map(|length| length - 5.0).collect()),
+        _ if generation.model.as_str() == "wide" => (
+            WIDE,
+            lengths.flat_map(|length| vec![length; WIDE as usize]).collect(),
+        ),
         _ => (4, lengths.flat_map(|length| [3.0, 4.0, length, 0.0]).collect()),
     };
     let accounting = Accounting {
@@ -57,7 +66,7 @@ fn events(generation: &Generation) -> Vec<GenerationEvent> {
 }
 
 impl Fake for Encoders {
-    const LISTED: &'static [&'static str] = &[];
+    const LISTED: &'static [&'static str] = &["embedding", "rerank"];
 
     fn base(&self) -> &Base {
         &self.base
@@ -65,19 +74,27 @@ impl Fake for Encoders {
 
     fn weights_digest(model: &str) -> String {
         match model {
-            "embedding" => ModelDigests::of_weights(ModelTask::Embedding, "00"),
+            "embedding" | "wide" => ModelDigests::of_weights(ModelTask::Embedding, "00"),
             "rerank" => ModelDigests::of_weights(ModelTask::Rerank, "00"),
             "adopted" => "adopted:00".to_owned(),
             _ => String::new(),
         }
     }
 
+    fn cuts_long_inputs(&self) -> bool {
+        self.truncates.load(Ordering::Relaxed)
+    }
+
     fn text_bundle(&self, model: &ModelRecord) -> TextBundle {
         let spec = EncoderSpec {
             task: model.task(),
-            width: if model.task() == ModelTask::Rerank { 1 } else { 4 },
+            width: match model.name.as_str() {
+                "rerank" => 1,
+                "wide" => WIDE,
+                _ => 4,
+            },
             max_tokens: MAX_TOKENS,
-            is_normalized: true,
+            is_normalized: model.name.as_str() != "wide",
             has_sigmoid: true,
             ..EncoderSpec::default()
         };
@@ -118,6 +135,7 @@ impl Encoders {
             faults: Mutex::default(),
             in_flight: Arc::default(),
             most_in_flight: AtomicUsize::new(0),
+            truncates: AtomicBool::new(false),
         })
     }
 
@@ -313,6 +331,12 @@ async fn bad_inputs_and_mismatched_models_are_refused_with_their_cause() {
         ("embeddings", json!({ "input": ["a", ""] }), "`input[1]` is empty"),
         ("embeddings", json!({ "input": [[0], []] }), "`input[1]` is empty"),
         ("embeddings", json!({ "input": [[9]] }), "below 1, not 9"),
+        // In OpenAI's tokenizer this is "!".
+        (
+            "embeddings",
+            json!({ "input": [0] }),
+            "check_embedding_ctx_length=False",
+        ),
         (
             "embeddings",
             json!({ "input": ["a", null] }),

@@ -34,6 +34,10 @@ pub(super) trait Fake: Send + Sync + 'static {
         String::new()
     }
 
+    fn cuts_long_inputs(&self) -> bool {
+        false
+    }
+
     fn text_bundle(&self, model: &ModelRecord) -> TextBundle;
 
     fn start(&self, generation: Generation, may_spill: bool) -> Result<Events, Failure>;
@@ -118,6 +122,10 @@ impl<T: Fake> Backend for T {
 
     fn aliases(&self) -> Aliases {
         Aliases::default()
+    }
+
+    fn truncates(&self, _: &ModelName) -> bool {
+        self.cuts_long_inputs()
     }
 
     async fn text(&self, model: &ModelRecord) -> Result<Arc<ModelText>, Failure> {
