@@ -31,6 +31,7 @@ mod destinations;
 mod dial_back;
 mod disk_cache;
 mod disk_full;
+mod embedding_clients;
 mod embeddings;
 mod fallback;
 mod families;

@@ -2,7 +2,7 @@
 //! table in `docs/benchmarks/`; the last line is one JSON object with every figure.
 
 pub(crate) mod agent;
-mod embeddings;
+pub(crate) mod embeddings;
 mod engine;
 mod families;
 mod gateway;

@@ -289,6 +289,7 @@ fn clients(built: &Built) -> anyhow::Result<Command> {
         .envs(variables)
         .env("POMONA_TEST_AGENTS", node::install("tests/clients/package.json")?)
         .env("POMONA_TEST_SDKS", python::install("sdks")?)
+        .env("POMONA_TEST_EMBEDDER", bench::embeddings::servers::download()?)
         .env("POMONA_TEST_OLLAMA", servers::ollama()?)
         .env("POMONA_TEST_AIDER", python::install("aider")?);
     Ok(command)

@@ -1,6 +1,6 @@
 //! Indexing a code base with all-MiniLM-L6-v2: against Ollama on the same weights, and on two nodes against one.
 
-mod servers;
+pub(crate) mod servers;
 
 use std::path::Path;
 use std::time::Instant;

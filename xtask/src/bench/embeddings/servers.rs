@@ -35,7 +35,7 @@ pub(super) struct Server {
 }
 
 /// Downloads the model from the hub once, and returns its folder.
-pub(super) fn download() -> anyhow::Result<PathBuf> {
+pub(crate) fn download() -> anyhow::Result<PathBuf> {
     let folder = crate::target().join("bench").join(MODEL);
     let partial = folder.with_extension("partial");
     if !folder.exists() {
