@@ -31,8 +31,8 @@ mod sampling;
 mod slo;
 mod status;
 mod tls;
-mod updates;
 mod truncation;
+mod updates;
 mod usage;
 mod versioned;
 

@@ -9,8 +9,6 @@ use pomona_common::NodeId;
 use pomona_decide::updates::{Updates, VersionCopy};
 use pomona_decide::{AuditRecord, Audited, ClusterState, Command, Inventory};
 
-use crate::former_node::coordinator_beside;
-
 /// Time for which the orders are reused.
 const ORDERS_TTL: Duration = Duration::from_millis(500);
 
@@ -21,7 +19,7 @@ pub(crate) fn with_updates<T>(
     read: impl FnOnce(Updates<'_>) -> T,
 ) -> T {
     let is_operator = |node: &NodeId| {
-        Caller::Node(*node).role(state) == Role::Operator || coordinator_beside(state, *node).is_some()
+        Caller::Node(*node).role(state) == Role::Operator || state.coordinator_beside(*node).is_some()
     };
     let operators: BTreeSet<NodeId> = inventory.keys().copied().filter(is_operator).collect();
     read(Updates {

@@ -4,9 +4,9 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Instant;
 
 use pomona_tests::batches::CHAT;
+use pomona_tests::model_folder::is_unbroken;
 use pomona_tests::{Streamed, agent};
 use serde_json::{Value, json};
-use pomona_tests::model_folder::is_unbroken;
 
 use crate::expected::{Expected, Status};
 use crate::failure::{Outcome, TIMEOUT, fail, wait_for};

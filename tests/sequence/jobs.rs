@@ -1,8 +1,8 @@
 //! Submits batch jobs, and checks who reaches them and how they end.
 
 use pomona_tests::batches::{self, Client, custom_id, has_ended, id_of};
-use serde_json::{Value, json};
 use pomona_tests::model_folder::{CONTEXT, is_unbroken};
+use serde_json::{Value, json};
 
 use crate::chats;
 use crate::expected::{Expected, Job};

@@ -84,7 +84,8 @@ fn weights(version: usize) -> Vec<u8> {
     for (name, shape) in shapes {
         let start = data.len();
         for index in 0..shape.iter().product::<usize>() {
-            let is_favoured = name == "lm_head" && index / WIDTH == favourite(version) as usize - ' ' as usize;
+            let is_favoured =
+                name == "lm_head" && index / WIDTH == favourite(version) as usize - ' ' as usize;
             let value: f32 = if is_favoured { 0.5 } else { 0.01 };
             data.extend(value.to_le_bytes());
         }

@@ -72,7 +72,8 @@ impl Command {
             Command::Batch(command) if matches!(**command, BatchCommand::DropSegments(_)) => 19,
             Command::Batch(_) => 17,
             Command::OpenMultiUseToken { .. } | Command::SetDial { .. } => 18,
-            Command::UpdateModel(_) | Command::SetTruncation(_)
+            Command::UpdateModel(_)
+            | Command::SetTruncation(_)
             | Command::RetireCoordinator { .. }
             | Command::GiveBatchesToCoordinator(_) => 19,
             Command::Audited(audited) => audited.command.since(),
@@ -90,7 +91,10 @@ impl Command {
 impl ClusterState {
     /// Version that is needed to read it.
     pub fn since(&self) -> u8 {
-        if !self.versions.is_empty() || !self.former_coordinators.is_empty() || self.truncation != Sets::default() {
+        if !self.versions.is_empty()
+            || !self.former_coordinators.is_empty()
+            || self.truncation != Sets::default()
+        {
             19
         } else if !self.token_uses.is_empty() || !self.dials.is_empty() {
             18

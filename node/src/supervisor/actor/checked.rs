@@ -43,7 +43,7 @@ impl Actor {
             Err(fault) => {
                 tracing::error!(%fault, "engine cannot be started");
                 let reason = fault.to_string();
-                for model in Vec::from_iter(self.target.keys().cloned()) {
+                for model in self.target.clone() {
                     self.give_back_parked(&model, &reason);
                     self.view.failed.insert(model, reason.clone());
                 }
