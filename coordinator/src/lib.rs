@@ -19,6 +19,7 @@ mod control;
 mod dial_back;
 mod dispatch;
 mod duplicate;
+mod epoch;
 mod error;
 mod former_node;
 mod gather;
@@ -177,6 +178,7 @@ impl Coordinator {
             replica.stop().await;
             return Err(CoordinatorError::Duplicate { number: id, address });
         }
+        epoch::note_restore(&replica)?;
         if number.is_none() {
             replica.found().await?;
             coordinator_credentials::write_number(&cluster_folder, FOUNDER)?;
@@ -252,6 +254,7 @@ impl Coordinator {
         if replica.is_catching_up() {
             tasks.spawn(catch_up(replica.clone(), stop.clone()));
         }
+        tasks.spawn(epoch::begin(replica.clone(), stop.clone()));
         tasks.spawn(members::announce(
             replica.clone(),
             announcement,

@@ -26,7 +26,9 @@ pub fn recover(config: &Config, by: &str) -> Result<Vec<u64>, CoordinatorError> 
             let record = record_of(state, &command, by);
             Command::Audited(Box::new(Audited { record, command }))
         };
-        lost.iter().map(remove).collect()
+        let now_s = pomona_clocks::wall_s();
+        let removals = lost.iter().map(remove);
+        removals.chain([Command::BeginEpoch { now_s }]).collect()
     })?;
     Ok(lost)
 }

@@ -21,6 +21,7 @@ use crate::sessions::Sessions;
 /// Versions and values that the node has.
 #[derive(Default)]
 pub(crate) struct SentState {
+    epoch: u64,
     generation: Option<u64>,
     coordinators: Vec<(u64, SocketAddr)>,
     catalogue: Option<Vec<ModelRecord>>,
@@ -67,6 +68,10 @@ fn unsent_set<T: Versioned>(sets: &Sets<T>, sent: &mut Option<u64>) -> Option<Bo
     Some(Box::new(set.clone()))
 }
 
+fn name_if_set<T: Versioned>(sets: &Sets<T>) -> Option<String> {
+    sets.current().map(|_| T::NAME.to_owned())
+}
+
 impl SentState {
     /// Messages with what has changed since the last call.
     pub(crate) fn updates(
@@ -75,10 +80,11 @@ impl SentState {
         node: NodeId,
         own_number: u64,
     ) -> Vec<CoordinatorMessage> {
-        let applied = state.recent.index();
+        let applied = state.position(state.recent.index());
         let mut updates = Vec::new();
         // A removed coordinator gets no updates: others know better.
         if !state.has_removed_coordinator(own_number) {
+            updates.extend(self.begin_epoch(state));
             let coordinators = state.coordinator_addresses();
             if coordinators != self.coordinators {
                 self.coordinators.clone_from(&coordinators);
@@ -130,9 +136,34 @@ impl SentState {
             && self.generation != Some(target.generation)
         {
             self.generation = Some(target.generation);
-            updates.push(CoordinatorMessage::Target(target.clone()));
+            let mut target = target.clone();
+            target.generation = state.position(target.generation);
+            updates.push(CoordinatorMessage::Target(target));
         }
         updates
+    }
+
+    /// Announces a new epoch, and has everything sent again: the node may have ignored it.
+    fn begin_epoch(&mut self, state: &ClusterState) -> Option<CoordinatorMessage> {
+        if self.epoch == state.epoch {
+            return None;
+        }
+        let epoch = state.epoch;
+        *self = Self {
+            epoch,
+            orders: std::mem::take(&mut self.orders),
+            ..Self::default()
+        };
+        let names = [
+            name_if_set(&state.knobs),
+            name_if_set(&state.fallbacks),
+            name_if_set(&state.slos),
+            name_if_set(&state.aliases),
+            name_if_set(&state.sampling),
+            name_if_set(&state.truncation),
+        ];
+        let sets = names.into_iter().flatten().collect();
+        Some(CoordinatorMessage::Epoch { epoch, sets })
     }
 
     /// Changed settings that name models, without the models that the node must not learn of.
@@ -182,7 +213,7 @@ impl SentState {
         let watts = state.comfort(node, chip);
         let has_changed = self.comfort != Some(watts);
         self.comfort = Some(watts);
-        let applied = state.recent.index();
+        let applied = state.position(state.recent.index());
         has_changed.then_some(CoordinatorMessage::Comfort { applied, watts })
     }
 
@@ -380,5 +411,31 @@ mod tests {
             [CoordinatorMessage::Fetch { record: own, sources }] if *own == record && sources.is_empty()
         ));
         assert!(sent.cancel_orders_except(&[]).is_empty());
+    }
+
+    #[test]
+    fn a_new_epoch_sends_everything_again_above_earlier_positions() {
+        let node = NodeId::from_bits(7);
+        let mut state = ClusterState::default();
+        state.nodes.entry(node).or_default();
+        state.plan.nodes.entry(node).or_default();
+        let mut sent = SentState::default();
+        let before = sent.updates(&Arc::new(state.clone()), node, 1);
+        state.epoch = 1;
+        let first = state.position(0);
+        let state = Arc::new(state);
+        let after = sent.updates(&state, node, 1);
+        assert!(matches!(&after[0], CoordinatorMessage::Epoch { epoch: 1, sets } if sets.is_empty()));
+        assert_eq!(after.len(), before.len() + 1);
+        for message in after {
+            match message {
+                CoordinatorMessage::Keys { applied, .. }
+                | CoordinatorMessage::Lease { applied, .. }
+                | CoordinatorMessage::Draining { applied, .. } => assert_eq!(applied, first),
+                CoordinatorMessage::Target(target) => assert_eq!(target.generation, first),
+                _ => {}
+            }
+        }
+        assert!(sent.updates(&state, node, 1).is_empty());
     }
 }

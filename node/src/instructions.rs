@@ -53,6 +53,22 @@ pub(crate) struct Agreed {
     pub(crate) truncation: Option<Truncation>,
 }
 
+impl Agreed {
+    fn retain(&mut self, names: &[String]) {
+        fn keep_if_named<T: Versioned>(set: &mut Option<T>, names: &[String]) {
+            if names.iter().all(|name| name != T::NAME) {
+                *set = None;
+            }
+        }
+        keep_if_named(&mut self.knobs, names);
+        keep_if_named(&mut self.fallbacks, names);
+        keep_if_named(&mut self.slos, names);
+        keep_if_named(&mut self.aliases, names);
+        keep_if_named(&mut self.sampling, names);
+        keep_if_named(&mut self.truncation, names);
+    }
+}
+
 /// A handle on them; clones share them.
 #[derive(Debug, Clone)]
 pub(crate) struct Instructed {
@@ -68,8 +84,10 @@ struct ReceivedState {
     draining_applied: u64,
     /// When a coordinator was last in reach.
     reached: Instant,
-    /// Settings from disk that no coordinator has replaced or confirmed since.
-    from_disk: Agreed,
+    /// The latest epoch that a coordinator has announced.
+    epoch: u64,
+    /// Settings from disk or from an earlier epoch that no coordinator has replaced or confirmed since.
+    unconfirmed: Agreed,
     /// The acceptance run that holds this node, and the end of its lease.
     trial: Option<(u64, Instant)>,
 }
@@ -82,7 +100,8 @@ impl Instructed {
                 comfort_applied: 0,
                 draining_applied: 0,
                 reached: Instant::now(),
-                from_disk: Agreed::default(),
+                epoch: 0,
+                unconfirmed: Agreed::default(),
                 trial: None,
             })),
             now: watch::Sender::new(Instructions::default()),
@@ -135,15 +154,31 @@ impl Instructed {
 
     /// Starts with the settings on disk.
     pub(crate) fn resume(&self, agreed: Agreed) {
-        self.received().from_disk = agreed.clone();
+        self.received().unconfirmed = agreed.clone();
         self.now.send_modify(|now| now.agreed = agreed);
     }
 
-    /// Applies settings that the cluster agrees on; the newest version wins.
-    pub(crate) fn agree<T: Versioned>(&self, of: impl Fn(&mut Agreed) -> &mut Option<T>, set: T) {
+    /// Follows a restore: drops the settings that are not among `sets`, and lets any version replace the others.
+    pub(crate) fn begin_epoch(&self, epoch: u64, sets: &[String]) {
+        let mut received = self.received();
+        if epoch <= received.epoch {
+            return;
+        }
+        received.epoch = epoch;
+        self.now.send_modify(|now| {
+            now.agreed.retain(sets);
+            received.unconfirmed = now.agreed.clone();
+        });
+    }
+
+    /// Applies settings that the cluster agrees on; the newest version of the latest epoch wins.
+    pub(crate) fn agree<T: Versioned>(&self, epoch: u64, of: impl Fn(&mut Agreed) -> &mut Option<T>, set: T) {
         // Held until they are applied: of two coordinators at once only one is the first.
         let mut received = self.received();
-        let is_first = of(&mut received.from_disk).take().is_some();
+        if epoch < received.epoch {
+            return;
+        }
+        let is_first = of(&mut received.unconfirmed).take().is_some();
         let version = set.version();
         if self
             .now
@@ -240,7 +275,7 @@ mod tests {
             ..KnobSet::of(&EngineKnobs::default())
         };
         for version in [2, 1, 3, 3] {
-            instructed.agree(|agreed| &mut agreed.knobs, set(version));
+            instructed.agree(0, |agreed| &mut agreed.knobs, set(version));
         }
         let now = instructed.watch().borrow().clone();
         assert_eq!(now.agreed.knobs.map(|set| set.version), Some(3));
@@ -264,7 +299,7 @@ mod tests {
         assert_eq!(version(), Some(9));
         // The cluster was set back; after that the newest counts again.
         for (sent, known) in [(4, 4), (3, 4), (5, 5)] {
-            instructed.agree(|agreed| &mut agreed.fallbacks, lists(sent));
+            instructed.agree(0, |agreed| &mut agreed.fallbacks, lists(sent));
             assert_eq!(version(), Some(known));
         }
     }
@@ -290,5 +325,28 @@ mod tests {
             stop.cancel();
         };
         tokio::join!(polling, ends);
+    }
+
+    #[test]
+    fn only_a_new_epoch_sets_settings_back() {
+        let instructed = Instructed::new();
+        let send = |epoch, version| {
+            let lists = Fallbacks {
+                version,
+                ..Fallbacks::default()
+            };
+            instructed.agree(epoch, |agreed| &mut agreed.fallbacks, lists);
+            let now = instructed.watch().borrow().clone();
+            now.agreed.fallbacks.map(|lists| lists.version)
+        };
+        instructed.agree(0, |agreed| &mut agreed.aliases, Aliases::default());
+        assert_eq!(send(0, 9), Some(9));
+        instructed.begin_epoch(5, &[Fallbacks::NAME.to_owned()]);
+        assert_eq!(instructed.watch().borrow().agreed.aliases, None);
+        assert_eq!(send(0, 12), Some(9));
+        assert_eq!(send(5, 4), Some(4));
+        // A second coordinator, which lags behind.
+        instructed.begin_epoch(5, &[]);
+        assert_eq!(send(5, 3), Some(4));
     }
 }

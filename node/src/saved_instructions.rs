@@ -193,12 +193,12 @@ mod tests {
             version: 2,
             ..KnobSet::of(&EngineKnobs::default())
         };
-        instructed.agree(|agreed| &mut agreed.knobs, knobs.clone());
+        instructed.agree(0, |agreed| &mut agreed.knobs, knobs.clone());
         let fallbacks = Fallbacks {
             version: 3,
             ..Fallbacks::default()
         };
-        instructed.agree(|agreed| &mut agreed.fallbacks, fallbacks.clone());
+        instructed.agree(0, |agreed| &mut agreed.fallbacks, fallbacks.clone());
         let agreed = instructed.watch().borrow().agreed.clone();
         // Stopped before the first tick: it is written all the same, unless the machine is rented.
         let stopped = CancellationToken::new();

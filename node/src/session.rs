@@ -199,6 +199,7 @@ impl SessionContext {
         let mut sent_free_bytes = None;
         let mut sent_batch = None;
         let mut sent_versions = Versions::new();
+        let mut epoch = 0;
         let mut gone = self.lease.gone();
         gone.mark_changed();
         loop {
@@ -224,7 +225,7 @@ impl SessionContext {
                             tracing::error!(%error, "failed to save the renewed certificate: check the disk");
                         }
                     }
-                    Some(message) => self.on_message(session, message, coordinators).await,
+                    Some(message) => self.on_message(session, &mut epoch, message, coordinators).await,
                     None => return Err(LinkError::Closed("coordinator left".into())),
                 },
                 stream = session.accept() => {
@@ -331,7 +332,13 @@ impl SessionContext {
         }
     }
 
-    async fn on_message(&self, session: &Session, message: CoordinatorMessage, coordinators: &Coordinators) {
+    async fn on_message(
+        &self,
+        session: &Session,
+        epoch: &mut u64,
+        message: CoordinatorMessage,
+        coordinators: &Coordinators,
+    ) {
         match message {
             // Handled where they are expected.
             CoordinatorMessage::Welcome { .. } | CoordinatorMessage::Renewed { .. } => {}
@@ -373,19 +380,14 @@ impl SessionContext {
                 self.instructed.set_draining(applied, is_draining);
             }
             CoordinatorMessage::Comfort { applied, watts } => self.instructed.set_comfort(applied, watts),
-            CoordinatorMessage::Knobs(set) => self.instructed.agree(|agreed| &mut agreed.knobs, *set),
-            CoordinatorMessage::Fallbacks(set) => self.instructed.agree(|agreed| &mut agreed.fallbacks, *set),
-            CoordinatorMessage::Slos(set) => self.instructed.agree(|agreed| &mut agreed.slos, *set),
-            CoordinatorMessage::Sampling(set) => {
-                self.instructed.agree(|agreed| &mut agreed.sampling, *set);
-            }
-            CoordinatorMessage::Truncation(set) => {
-                self.instructed.agree(|agreed| &mut agreed.truncation, *set);
-            }
+            CoordinatorMessage::Epoch { .. }
+            | CoordinatorMessage::Knobs(_)
+            | CoordinatorMessage::Fallbacks(_)
+            | CoordinatorMessage::Slos(_)
+            | CoordinatorMessage::Sampling(_)
+            | CoordinatorMessage::Truncation(_)
+            | CoordinatorMessage::Aliases(_) => learn_settings(&self.instructed, epoch, message),
             CoordinatorMessage::LengthRefusals(refusals) => self.reporter.relay(refusals),
-            CoordinatorMessage::Aliases(set) => {
-                self.instructed.agree(|agreed| &mut agreed.aliases, *set);
-            }
             CoordinatorMessage::Keys { .. }
             | CoordinatorMessage::Key { .. }
             | CoordinatorMessage::Spent { .. } => self.keys.learn(message),
@@ -399,6 +401,25 @@ impl SessionContext {
                 self.supervisor.follow(target).await;
             }
         }
+    }
+}
+
+/// Applies a set, under the `epoch` that its session announced last.
+fn learn_settings(instructed: &Instructed, epoch: &mut u64, message: CoordinatorMessage) {
+    match message {
+        CoordinatorMessage::Epoch { epoch: begun, sets } => {
+            *epoch = begun;
+            instructed.begin_epoch(begun, &sets);
+        }
+        CoordinatorMessage::Knobs(set) => instructed.agree(*epoch, |agreed| &mut agreed.knobs, *set),
+        CoordinatorMessage::Fallbacks(set) => instructed.agree(*epoch, |agreed| &mut agreed.fallbacks, *set),
+        CoordinatorMessage::Slos(set) => instructed.agree(*epoch, |agreed| &mut agreed.slos, *set),
+        CoordinatorMessage::Sampling(set) => instructed.agree(*epoch, |agreed| &mut agreed.sampling, *set),
+        CoordinatorMessage::Truncation(set) => {
+            instructed.agree(*epoch, |agreed| &mut agreed.truncation, *set)
+        }
+        CoordinatorMessage::Aliases(set) => instructed.agree(*epoch, |agreed| &mut agreed.aliases, *set),
+        _ => {}
     }
 }
 

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use pomona_tests::{MODEL, Machine, SOON, eventually};
+use pomona_tests::batches::{Client, create_key};
+use pomona_tests::{MODEL, Machine, SOON, eventually, greedy, post_to};
 
 use crate::coordinators::{add_coordinator, founder, leads, three, voters};
 use crate::sleep::seen;
@@ -84,6 +85,56 @@ fn a_restore_keeps_the_name_role_and_pins_of_the_machine() {
         let pins = restored.json(&["plan", "explain", MODEL])["policy"]["pins"].to_string();
         assert!(pins.contains("studio") || pins.contains(&id), "{pins}");
     }
+}
+
+#[test]
+fn nodes_follow_a_restore_whether_they_ran_or_restarted() {
+    let mut first = founder();
+    let mut nodes = [Machine::empty(), Machine::empty()];
+    for node in &mut nodes {
+        node.pull_model();
+        node.join(&first, &["token", "create", "--role", "rack"]);
+        node.start_node("echo");
+    }
+    let ports = [nodes[0].node, nodes[1].node];
+    let all_answer = |what: &str, key: &str, model: &str, status: u16| {
+        let mut body = greedy("Hi", 1);
+        body["model"] = model.into();
+        for port in ports {
+            eventually(what, SOON, || {
+                let path = "/v1/chat/completions";
+                let answer = match key {
+                    "" => post_to(port, path, &body),
+                    key => Client { port, key }.call("POST", path, &body),
+                };
+                answer.0 == status
+            });
+        }
+    };
+    let key = create_key(&first, "ci", &[]);
+    all_answer("the key opens", &key, MODEL, 200);
+    first.json(&["model", "alias", "kept", MODEL]);
+    let file = first.path("monday.backup");
+    first.json(&["backup", file.to_str().unwrap()]);
+    // More commits than follow the restore.
+    for number in 0..20 {
+        create_key(&first, &format!("later-{number}"), &[]);
+    }
+    first.json(&["key", "rotate", "ci", "--grace-hours", "0"]);
+    first.json(&["model", "alias", "later", MODEL]);
+    all_answer("the old secret is refused", &key, MODEL, 401);
+    all_answer("the later alias works", "", "later", 200);
+
+    first.stop();
+    nodes[1].stop();
+    forget_cluster(&first);
+    first.json(&["restore", file.to_str().unwrap()]);
+    first.start_coordinator();
+    nodes[1].start_node("echo");
+    all_answer("the restored secret opens", &key, "kept", 200);
+    all_answer("the later alias is gone", "", "later", 404);
+    first.json(&["key", "revoke", "ci"]);
+    all_answer("a revocation takes effect", &key, MODEL, 401);
 }
 
 fn refuses_what_is_no_backup(machine: &Machine, file: &Path) {

@@ -220,6 +220,12 @@ pub enum CoordinatorMessage {
     Truncation(Box<Truncation>),
     /// Refusals of long inputs, after every change. Coordinators learn each other's through their nodes.
     LengthRefusals(LengthRefusals),
+    /// The cluster was restored: the session's later sets replace those of earlier epochs, whatever their versions.
+    Epoch {
+        epoch: u64,
+        /// Names of the sets that the cluster has. The node drops the others.
+        sets: Vec<String>,
+    },
 }
 
 impl CoordinatorMessage {
@@ -230,7 +236,7 @@ impl CoordinatorMessage {
             CoordinatorMessage::Contexts(_) => Some(CONTEXTS_SINCE),
             CoordinatorMessage::Sampling(_) => Some(SAMPLING_SINCE),
             CoordinatorMessage::Draining { .. } => Some(KV_TRANSFERS_SINCE),
-            CoordinatorMessage::KeysRequired(_) => Some(23),
+            CoordinatorMessage::KeysRequired(_) | CoordinatorMessage::Epoch { .. } => Some(23),
             CoordinatorMessage::Truncation(_) | CoordinatorMessage::LengthRefusals(_) => {
                 Some(TRUNCATION_SINCE)
             }

@@ -91,6 +91,7 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
         OpenOperatorToken { id, token, operator, now_s } => operators::open_token(state, *id, token, operator, *now_s),
         SetOwnDrain { node, until_s } => operators::set_own_drain(state, *node, *until_s),
         SetDial { target, address } => dials::set(state, *target, address.as_ref()),
+        BeginEpoch { now_s } => begin_epoch(state, *now_s),
         NoOp => Reply::Done,
         Batch(command) => batches::apply(state, command),
         UseModels { models, now_s } => placement::use_models(state, models, *now_s),
@@ -119,6 +120,11 @@ fn found(state: &mut ClusterState, id: ClusterId) -> Reply {
         Some(own) if own == id => Reply::Unchanged,
         Some(own) => Reply::Refused(format!("this is cluster {own}")),
     }
+}
+
+fn begin_epoch(state: &mut ClusterState, now_s: u64) -> Reply {
+    state.epoch = now_s.max(state.epoch.saturating_add(1));
+    Reply::Done
 }
 
 fn add_model(state: &mut ClusterState, record: &ModelRecord) -> Reply {
@@ -271,5 +277,22 @@ mod tests {
         assert_eq!(record(8, 1, 201), Reply::Done);
         assert_eq!(state.nodes[&node].kills_s.len(), 32);
         assert_eq!(state.nodes[&node].kills_s[30..], [100, 201]);
+    }
+
+    #[test]
+    fn positions_grow_over_restores_of_the_same_backup_and_with_a_slow_clock() {
+        let backup = ClusterState::default();
+        let restored = |mut state: ClusterState, now_s| {
+            apply(&mut state, &Command::BeginEpoch { now_s });
+            state
+        };
+        let first = restored(backup.clone(), 1_800_000_000);
+        let second = restored(backup.clone(), 1_800_000_001);
+        let third = restored(second.clone(), 0);
+        assert_eq!(backup.position(7), 7);
+        for (before, after) in [(&backup, &first), (&first, &second), (&second, &third)] {
+            assert!(before.position(500_000_000) < after.position(0));
+            assert_eq!(after.since(), 19);
+        }
     }
 }

@@ -290,6 +290,8 @@ pub enum Command {
     GiveBatchesToCoordinator(NodeId),
     /// Makes a set of the models that cut long inputs.
     SetTruncation(Revision<Truncation>),
+    /// Makes nodes prefer this state to all that they learned before: it may have been set back.
+    BeginEpoch { now_s: u64 },
 }
 
 impl From<BatchCommand> for Command {

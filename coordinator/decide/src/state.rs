@@ -32,6 +32,9 @@ use crate::records::sets::Sets;
 use crate::records::token_uses::TokenUses;
 use crate::records::versions::VersionHistory;
 
+/// Far more commits than a cluster makes in the second that is at least between two epochs.
+const POSITIONS_PER_EPOCH: u64 = 1 << 30;
+
 /// The replicated state. Changed by [`crate::apply()`] alone. New fields go last: older stored states are prefixes of
 /// newer ones, see `pomona_raft`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -88,6 +91,8 @@ pub struct ClusterState {
     pub former_coordinators: BTreeSet<NodeId>,
     /// Models that cut long inputs.
     pub truncation: Sets<Truncation>,
+    /// Time of the last restore or recovery, in seconds since 1970; 0 before the first. A count would be set back too.
+    pub epoch: u64,
 }
 
 /// A node as the cluster knows it.
@@ -153,6 +158,12 @@ pub struct RevokedNode {
 }
 
 impl ClusterState {
+    /// A log index or plan generation as nodes are told it: above all that they heard before a restore.
+    pub fn position(&self, counter: u64) -> u64 {
+        let first = self.epoch.saturating_mul(POSITIONS_PER_EPOCH);
+        first.saturating_add(counter)
+    }
+
     /// A node's name, or its short id if it is not a member.
     pub fn node_name(&self, node: NodeId) -> String {
         let record = self.nodes.get(&node);

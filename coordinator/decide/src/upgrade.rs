@@ -74,6 +74,7 @@ impl Command {
             Command::OpenMultiUseToken { .. } | Command::SetDial { .. } => 18,
             Command::UpdateModel(_)
             | Command::SetTruncation(_)
+            | Command::BeginEpoch { .. }
             | Command::RetireCoordinator { .. }
             | Command::GiveBatchesToCoordinator(_) => 19,
             Command::Audited(audited) => audited.command.since(),
@@ -94,6 +95,7 @@ impl ClusterState {
         if !self.versions.is_empty()
             || !self.former_coordinators.is_empty()
             || self.truncation != Sets::default()
+            || self.epoch > 0
         {
             19
         } else if !self.token_uses.is_empty() || !self.dials.is_empty() {

@@ -22,7 +22,7 @@ use crate::{TypeConfig, journal};
 /// gates, the three of the keys, the audit log, the sets of fallbacks, the six collections of the clouds with their
 /// log, the sets of service levels, those of aliases, those of sampling overrides, the three collections of
 /// `Operators`, the two collections and the counter of `BatchBook`, the uses of tokens with the
-/// addresses to dial, and the sets of truncation.
+/// addresses to dial, and the versions of models, former coordinators, sets of truncation and epoch.
 const ADDED: Added<'static> = &[
     (4, &[0; 4]),
     (5, &[0; 2]),
@@ -38,7 +38,7 @@ const ADDED: Added<'static> = &[
     (16, &[0; 3]),
     (17, &[0; 3]),
     (18, &[0; 2]),
-    (19, &[0; 3]),
+    (19, &[0; 4]),
 ];
 
 /// Encodes a state in the oldest released version that can hold its contents.
@@ -384,7 +384,12 @@ mod tests {
             encode(&pomona_decide::Operators::default())?,
             encode(&pomona_decide::BatchBook::default())?,
             encode(&(ClusterState::default().token_uses, ClusterState::default().dials))?,
-            encode(&ClusterState::default().truncation)?,
+            encode(&(
+                ClusterState::default().versions,
+                ClusterState::default().former_coordinators,
+                ClusterState::default().truncation,
+                ClusterState::default().epoch,
+            ))?,
         ];
         for ((version, added), empty) in ADDED.iter().zip(empty) {
             assert_eq!(**added, empty[1..], "what version {version} added");
