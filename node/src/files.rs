@@ -1,23 +1,12 @@
 //! Small files that are written atomically, and readable by their owner only.
 
 use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
 
+pub(crate) use pomona_link::write_whole;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-
-/// Writes a file beside its place and moves it there.
-pub(crate) fn write_whole(path: &Path, text: &str) -> io::Result<()> {
-    let partial = path.with_extension("partial");
-    let mut options = fs::OpenOptions::new();
-    options.write(true).create(true).truncate(true);
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    let mut file = options.open(&partial)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&partial, path)
-}
 
 /// Removes a file or folder that may not be there.
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
@@ -31,7 +20,7 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
     })
 }
 
-/// Writes a value as JSON, likewise.
+/// Writes a value as JSON, whole or not at all.
 pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> {
     write_whole(path, &serde_json::to_string(value).map_err(io::Error::from)?)
 }

@@ -4,6 +4,7 @@ use std::fs;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::error::LinkError;
 
@@ -33,7 +34,17 @@ pub(crate) fn write_addresses(path: &Path, addresses: &[SocketAddr]) -> Result<(
 
 /// Writes a file that only its owner may read, whole or not at all.
 pub(crate) fn write_private(path: &Path, text: &str) -> Result<(), LinkError> {
-    let partial = path.with_extension("partial");
+    write_whole(path, text).map_err(file_error(path))
+}
+
+/// Writes a file that only its owner may read beside its place, and moves it there. Of concurrent writers the last wins.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn write_whole(path: &Path, text: &str) -> std::io::Result<()> {
+    static WRITES: AtomicU64 = AtomicU64::new(0);
+    let number = WRITES.fetch_add(1, Ordering::Relaxed);
+    let partial = path.with_extension(format!("{}-{number}.partial", std::process::id()));
     let write = || -> std::io::Result<()> {
         let mut options = fs::OpenOptions::new();
         options.write(true).create(true).truncate(true);
@@ -44,7 +55,11 @@ pub(crate) fn write_private(path: &Path, text: &str) -> Result<(), LinkError> {
         file.sync_all()?;
         fs::rename(&partial, path)
     };
-    write().map_err(file_error(path))
+    let written = write();
+    if written.is_err() {
+        let _ = fs::remove_file(&partial);
+    }
+    written
 }
 
 pub(crate) fn file_error(path: &Path) -> impl FnOnce(std::io::Error) -> LinkError + use<> {
@@ -56,4 +71,27 @@ pub(crate) fn file_error(path: &Path) -> impl FnOnce(std::io::Error) -> LinkErro
 pub(crate) fn sync_folder(folder: &Path) -> Result<(), LinkError> {
     let sync = || fs::File::open(folder)?.sync_all();
     sync().map_err(file_error(folder))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn concurrent_writers_succeed_and_leave_one_whole_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = &folder.path().join("pomona.json");
+        let texts = ["a", "bb", "ccc", "dddd"];
+        std::thread::scope(|scope| {
+            for text in texts {
+                scope.spawn(move || {
+                    for _ in 0..20 {
+                        write_whole(path, text).unwrap();
+                    }
+                });
+            }
+        });
+        assert!(texts.contains(&fs::read_to_string(path).unwrap().as_str()));
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+    }
 }

@@ -62,6 +62,7 @@ pub use coordinator_credentials::CoordinatorCredentials;
 pub use dialler::Dialler;
 pub use endpoint::{Accepted, Endpoint, Incoming};
 pub use error::LinkError;
+pub use files::write_whole;
 pub use forward::{Forwarding, splice_kv};
 pub use given::GivenAddresses;
 pub use identity::{Identity, Peer, Role};
