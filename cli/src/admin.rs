@@ -141,7 +141,10 @@ fn unresponsive(config: &Config) -> String {
 
 fn not_running(config: &Config) -> String {
     let state = config.state.display();
-    if has_coordinator(config) {
+    if has_removed_coordinator(config) {
+        "this machine's coordinator was removed: `pomona down`, then `pomona up`, restarts it as a plain node"
+            .to_owned()
+    } else if has_coordinator(config) {
         format!("this machine's coordinator does not run: `pomona up` starts it (its state is in {state})")
     } else if is_member(config) {
         "this machine's node does not run: `pomona node` starts it".to_owned()
@@ -155,6 +158,11 @@ fn not_running(config: &Config) -> String {
 /// Whether this machine has a coordinator, running or not.
 pub(crate) fn has_coordinator(config: &Config) -> bool {
     config.state.join("cluster/ca.key").exists()
+}
+
+/// Whether the cluster goes on without this machine's coordinator, whose files are still in place.
+pub(crate) fn has_removed_coordinator(config: &Config) -> bool {
+    pomona_link::coordinator_credentials::is_marked_removed(&pomona_coordinator::authority_folder(config))
 }
 
 /// Whether this machine is a node, with the coordinators on other machines.

@@ -12,6 +12,7 @@ use pomona_admin::status::STATUS;
 use pomona_cluster_config::Config;
 use pomona_common::BatchOwner;
 use pomona_common::policy::spending::IngressId;
+use pomona_link::coordinator_credentials;
 
 use crate::admin::{self, is_running, user};
 use crate::arguments::CoordinatorCommand;
@@ -166,9 +167,14 @@ fn hand_over(config: &Config) -> anyhow::Result<()> {
     let deadline = Instant::now() + HANDOVER_TIMEOUT;
     while Instant::now() < deadline {
         if !admin::get(config, &STATUS)?.raft.member {
+            coordinator_credentials::mark_removed(&pomona_coordinator::authority_folder(config))?;
+            let start = match service::is_installed(config, "coordinator") {
+                true => "pomona up --service",
+                false => "pomona up",
+            };
             tables::say(&format!(
-                "The cluster goes on without coordinator {number}. Stop it here; a node on this machine needs the address\n\
-                 of another coordinator, which it has learned while it was connected."
+                "The cluster goes on without coordinator {number}. Stop it here with `pomona down`; `{start}` then starts\n\
+                 this machine as a plain node."
             ));
             return Ok(());
         }

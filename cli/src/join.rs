@@ -22,7 +22,7 @@ use crate::arguments::Join;
 use crate::progress::Progress;
 use crate::run::{self, Parts};
 use crate::settings::Settings;
-use crate::{dial, service, tables};
+use crate::{dial, former_coordinator, service, tables};
 
 /// Ample for a busy coordinator, and below its time limit for a hello.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -39,6 +39,7 @@ pub(crate) fn run(
     if options.service {
         service::refuse_sudo()?;
     }
+    former_coordinator::become_node(config)?;
     let before = own_node(config);
     let replaces = replace::is_needed(config, &token);
     let staged = replaces

@@ -25,6 +25,7 @@ mod engines;
 mod fallback;
 mod first_model;
 mod format;
+mod former_coordinator;
 mod gates;
 mod help;
 mod import;

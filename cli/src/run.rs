@@ -18,7 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::admin::{has_coordinator, is_member};
 use crate::progress::Progress;
 use crate::settings::{Published, Settings};
-use crate::{backup, store_node, tables, welcome};
+use crate::{backup, former_coordinator, service, store_node, tables, welcome};
 
 /// Maximum number of threads that serve requests: the agent's work is small, and the cores belong to
 /// the engine.
@@ -64,6 +64,13 @@ async fn run_parts(
     progress: &Progress,
 ) -> anyhow::Result<()> {
     keep_private(&config.state)?;
+    // An installed coordinator may be starting at this moment.
+    if parts != Parts::Coordinator
+        && !former_coordinator::is_in_use(config)
+        && !service::is_installed(config, "coordinator")
+    {
+        former_coordinator::become_node(config)?;
+    }
     let is_up = parts == Parts::Both;
     let parts = if is_up && is_plain_node(config) {
         Parts::Node

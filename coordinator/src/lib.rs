@@ -261,6 +261,11 @@ impl Coordinator {
             peers.clone(),
             stop.clone(),
         ));
+        tasks.spawn(members::record_removal(
+            replica.clone(),
+            authority_folder(config),
+            stop.clone(),
+        ));
         tasks.spawn(members::follow_records(replica.clone(), stop.clone()));
     }
 

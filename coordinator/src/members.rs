@@ -2,9 +2,11 @@
 //! date.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use pomona_decide::{Command, Reply, next_member_change};
+use pomona_link::coordinator_credentials;
 use pomona_raft::Replica;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -50,6 +52,25 @@ pub(crate) async fn follow_records(replica: Replica, stop: CancellationToken) {
             changed = state.changed() => if changed.is_err() { return },
             () = stop.cancelled() => return,
         }
+    }
+}
+
+/// Records this coordinator's removal in its authority's `folder`, once the others no longer need its vote.
+pub(crate) async fn record_removal(replica: Replica, folder: PathBuf, stop: CancellationToken) {
+    let number = replica.number();
+    loop {
+        let is_removed =
+            replica.known().has_removed_coordinator(number) && !replica.members().voters.contains(&number);
+        if is_removed && !replica.belongs().await {
+            break;
+        }
+        tokio::select! {
+            () = tokio::time::sleep(MEMBER_CHECK_INTERVAL) => {}
+            () = stop.cancelled() => return,
+        }
+    }
+    if let Err(error) = coordinator_credentials::mark_removed(&folder) {
+        tracing::error!(%error, "failed to record this coordinator's removal: check the disk");
     }
 }
 

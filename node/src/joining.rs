@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use pomona_cluster_config::Config;
 use pomona_link::blobs::BlobFolder;
 use pomona_link::join::{self, Joined};
-use pomona_link::{JoinToken, LinkError, Membership};
+use pomona_link::{Authority, JoinToken, LinkError, Membership};
 
 use crate::{NodeError, credentials, disk_cache, files, lease, node_id, state_error};
 
@@ -61,6 +61,22 @@ pub async fn join_cluster(
         }
     }
     Ok(joined)
+}
+
+/// Lets the node of a coordinator's machine do without the cluster's authority. It keeps its id.
+///
+/// # Errors
+/// The authority cannot be read, or the membership not written.
+pub fn issue_own_membership(config: &Config, coordinators: Vec<SocketAddr>) -> Result<(), NodeError> {
+    let folder = config.state.join("node");
+    let place = credentials::membership_folder(&folder);
+    if Membership::open(&place)?.is_some() {
+        return Ok(());
+    }
+    fs::create_dir_all(&folder).map_err(state_error(&folder))?;
+    let authority = Authority::open(&config.state.join("cluster"))?;
+    Membership::issue(&authority, node_id(&folder.join("id"))?, coordinators)?.save(&place)?;
+    Ok(())
 }
 
 /// Deletes the identity, the disk cache, the tuning records and the blobs of a stopped node. A rented machine loses its

@@ -233,7 +233,7 @@ pub fn default_name(config: &Config) -> String {
 }
 
 pub use dial_back::{dial_back_address, join_when_dialled};
-pub use joining::{join_cluster, leave_cluster};
+pub use joining::{issue_own_membership, join_cluster, leave_cluster};
 pub use pomona_probe::{disk_free, is_laptop, listener, process_memory, sleep_minutes};
 pub use saved_instructions::saved_catalogue;
 pub use supervisor::engine_pid;

@@ -160,6 +160,12 @@ fn cluster_migrates_off_its_founding_machine() {
     eventually("the second one leads", SOON, || leads(&second));
     assert_eq!(voters(&second), [2]);
     assert!(second.pomona(&["token", "create"]).0);
+
+    first.start_up("echo");
+    eventually("the machine is a plain node", SOON, || voters(&first) == [2]);
+    assert!(!first.path("cluster").exists() && !first.pomona(&["token", "create"]).0);
+    first.stop();
+    assert_eq!(first.join(&second, &["coordinator", "add"])["number"], 3);
 }
 
 #[test]

@@ -30,7 +30,8 @@ pub(super) fn served(config: &Config) -> Served {
     let identity = admin::is_member(config).then(|| admin::get(config, &WHOAMI).ok());
     Served {
         models,
-        is_read_only: identity.flatten().is_some_and(|identity| !identity.is_operator),
+        is_read_only: admin::has_removed_coordinator(config)
+            || identity.flatten().is_some_and(|identity| !identity.is_operator),
     }
 }
 

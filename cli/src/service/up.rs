@@ -12,7 +12,7 @@ use pomona_cluster_config::{Config, EngineKind, HttpEndpoint};
 use crate::progress::Progress;
 use crate::service::{self, START_POLL_INTERVAL, START_TIMEOUT, Service};
 use crate::settings::{self, PARTS, Settings, running_config};
-use crate::{admin, first_model, run, status, store_node, tables, welcome};
+use crate::{admin, first_model, former_coordinator, run, status, store_node, tables, welcome};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest wait for the coordinator to list this machine's node and models. The services run either way.
@@ -24,6 +24,10 @@ pub(crate) fn up(
     progress: &Progress,
 ) -> anyhow::Result<()> {
     service::refuse_sudo()?;
+    if admin::has_removed_coordinator(config) && service::is_installed(config, "coordinator") {
+        service::uninstall(config, "coordinator")?;
+    }
+    former_coordinator::become_node(config)?;
     let is_member = admin::is_member(config);
     // The coordinator starts first: it creates the authority that the node uses.
     let parts: &[&'static str] = if is_member { &["node"] } else { &PARTS };

@@ -10,6 +10,8 @@ use crate::authority::Authority;
 use crate::error::LinkError;
 use crate::files::{file_error, read_addresses, sync_folder, write_addresses, write_private};
 
+const REMOVED_MARKER: &str = "removed";
+
 /// Credentials that a coordinator receives when it joins.
 pub struct CoordinatorCredentials {
     pub(crate) cluster: ClusterId,
@@ -80,4 +82,17 @@ pub fn read_number(folder: &Path) -> Result<Option<u64>, LinkError> {
 /// The folder cannot be written.
 pub fn write_number(folder: &Path, number: u64) -> Result<(), LinkError> {
     write_private(&folder.join("number"), &number.to_string())
+}
+
+/// Records that the cluster goes on without the coordinator with the authority in `folder`.
+///
+/// # Errors
+/// The folder cannot be written.
+pub fn mark_removed(folder: &Path) -> Result<(), LinkError> {
+    write_private(&folder.join(REMOVED_MARKER), "")
+}
+
+/// Whether that was recorded.
+pub fn is_marked_removed(folder: &Path) -> bool {
+    folder.join(REMOVED_MARKER).exists()
 }

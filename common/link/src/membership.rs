@@ -4,6 +4,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 
+use crate::authority::Authority;
 use crate::error::LinkError;
 use crate::files::{file_error, read_addresses, sync_folder, write_addresses, write_private};
 use crate::identity::{Identity, Role};
@@ -20,6 +21,26 @@ pub struct Membership {
 }
 
 impl Membership {
+    /// Issues one for a node that has used the authority itself so far.
+    ///
+    /// # Errors
+    /// The system gives no randomness.
+    pub fn issue(
+        authority: &Authority,
+        node: NodeId,
+        coordinators: Vec<SocketAddr>,
+    ) -> Result<Self, LinkError> {
+        let identity = authority.issue(Role::Node(node))?;
+        Ok(Self {
+            cluster: identity.cluster,
+            node,
+            authority_pem: identity.authority_pem,
+            certificate_pem: identity.certificate_pem,
+            key_pem: identity.key_pem,
+            coordinators,
+        })
+    }
+
     /// Writes it to `folder`, whole or not at all; only the owner may read it.
     ///
     /// # Errors

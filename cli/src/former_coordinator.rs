@@ -1,0 +1,65 @@
+//! Makes a plain node of a machine whose coordinator was moved or removed.
+
+use std::fs;
+
+use anyhow::{Context, ensure};
+use pomona_cluster_config::Config;
+use pomona_coordinator::authority_folder;
+use pomona_link::blobs::BlobFolder;
+use pomona_link::{GivenAddresses, coordinator_credentials};
+
+use crate::settings::Settings;
+use crate::{admin, tables};
+
+/// Whether a coordinator or a node runs, and so uses the coordinator's files.
+pub(crate) fn is_in_use(config: &Config) -> bool {
+    admin::is_running(config) || Settings::of_running(&config.state, "node").is_some()
+}
+
+/// Gives the node a membership, and moves the files of a removed coordinator aside. Does nothing on other machines.
+pub(crate) fn become_node(config: &Config) -> anyhow::Result<()> {
+    if !admin::has_removed_coordinator(config) {
+        return Ok(());
+    }
+    ensure!(
+        !is_in_use(config),
+        "this machine's coordinator was removed, and its files are still in use: run `pomona down` first"
+    );
+    convert(config).context("cannot make a plain node of this machine, whose coordinator was removed")
+}
+
+fn convert(config: &Config) -> anyhow::Result<()> {
+    let authority = authority_folder(config);
+    let (_, state) = pomona_coordinator::stored_state(config)?;
+    let mut addresses = coordinator_credentials::read_coordinators(&authority)?;
+    for (_, address) in state.coordinator_addresses() {
+        if !addresses.contains(&address) {
+            addresses.push(address);
+        }
+    }
+    let given = GivenAddresses::in_state(&config.state);
+    let given_addresses = given.read()?;
+    pomona_node::issue_own_membership(config, addresses)?;
+
+    let aside = config
+        .state
+        .join(format!("former-coordinator-{}", pomona_clocks::wall_s()));
+    fs::create_dir_all(&aside)?;
+    // The authority is last: while it is there, this is repeated.
+    for (folder, name) in [
+        (BlobFolder::coordinator_path(&config.state), "blobs"),
+        (config.state.join("coordinator"), "coordinator"),
+        (authority, "cluster"),
+    ] {
+        if folder.exists() {
+            fs::rename(folder, aside.join(name))?;
+        }
+    }
+    given.write(&given_addresses)?;
+    fs::remove_file(aside.join("cluster/ca.key"))?;
+    tables::inform(&format!(
+        "This machine's coordinator was removed, so it is a plain node now. The coordinator's logs and data are in {}.",
+        aside.display()
+    ));
+    Ok(())
+}
