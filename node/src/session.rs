@@ -221,9 +221,7 @@ impl SessionContext {
                 message = receive.next::<CoordinatorMessage>() => match message? {
                     Some(CoordinatorMessage::Renewed { certificate }) => {
                         renewed = Some(pomona_clocks::wall());
-                        if let Err(error) = self.credentials.renewed(certificate) {
-                            tracing::error!(%error, "failed to save the renewed certificate: check the disk");
-                        }
+                        self.save_certificate(certificate);
                     }
                     Some(message) => self.on_message(session, &mut epoch, message, coordinators).await,
                     None => return Err(LinkError::Closed("coordinator left".into())),
@@ -301,10 +299,14 @@ impl SessionContext {
         let certificate = renew::renew(address, &identity).await?;
         tracing::info!(%address, "renewed an expired certificate");
         let renewed = identity.with_certificate(certificate.clone());
+        self.save_certificate(certificate);
+        Ok(renewed)
+    }
+
+    fn save_certificate(&self, certificate: String) {
         if let Err(error) = self.credentials.renewed(certificate) {
             tracing::error!(%error, "failed to save the renewed certificate: check the disk");
         }
-        Ok(renewed)
     }
 
     /// Free space for models, if it differs enough from the value that was sent last.
