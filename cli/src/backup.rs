@@ -8,7 +8,7 @@ use std::path::{Component, Path, PathBuf};
 use anyhow::{Context, bail};
 use pomona_cluster_config::Config;
 use pomona_common::NodeId;
-use pomona_link::{Authority, Membership};
+use pomona_link::{Authority, Membership, Standing};
 use serde::{Deserialize, Serialize};
 use zip::write::SimpleFileOptions;
 use zip::{CompressionMethod, ZipArchive, ZipWriter};
@@ -214,7 +214,8 @@ fn renew_membership(unpacked: &Path) -> anyhow::Result<()> {
     let folder = unpacked.join(MEMBERSHIP);
     if let Some(mut membership) = Membership::open(&folder)? {
         let authority = Authority::open(&unpacked.join("cluster"))?;
-        let certificate = authority.certify_node(membership.node(), &membership.public_key()?)?;
+        let certificate =
+            authority.certify_node(membership.node(), Standing::Authority, &membership.public_key()?)?;
         membership.renew(&folder, certificate)?;
     }
     Ok(())

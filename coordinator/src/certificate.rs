@@ -7,7 +7,7 @@ use pomona_common::NodeId;
 use pomona_common::protocol::renew::RenewAnswer;
 use pomona_decide::{ClusterState, Command, Reply};
 use pomona_link::renew::Renewal;
-use pomona_link::{Authority, Endpoint, Renewing, Role};
+use pomona_link::{Authority, Endpoint, LinkError, Renewing, Role, Standing};
 use pomona_raft::Replica;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -52,13 +52,23 @@ fn is_due(renewed: SystemTime) -> bool {
 ///
 /// # Errors
 /// The system gives no randomness.
-pub(crate) fn issue(
-    endpoint: &Endpoint,
-    authority: &Authority,
-    number: u64,
-) -> Result<(), pomona_link::LinkError> {
+pub(crate) fn issue(endpoint: &Endpoint, authority: &Authority, number: u64) -> Result<(), LinkError> {
     let identity = authority.issue(Role::Coordinator(number))?;
     endpoint.renew(identity)
+}
+
+/// Signs a member's certificate, with the standing that its record gives it.
+pub(crate) fn certify(
+    authority: &Authority,
+    state: &ClusterState,
+    node: NodeId,
+    public_key: &[u8],
+) -> Result<String, LinkError> {
+    let standing = match state.nodes.get(&node) {
+        Some(record) if record.approved => Standing::Member(record.role),
+        _ => Standing::Unapproved,
+    };
+    authority.certify_node(node, standing, public_key)
 }
 
 /// Serves a node with an expired certificate.
@@ -101,10 +111,7 @@ async fn answer(renewal: &Renewal, admission: &Admission) -> RenewAnswer {
     {
         return RenewAnswer::Refused(why);
     }
-    match admission
-        .authority
-        .certify_node(renewal.node, &renewal.public_key)
-    {
+    match certify(&admission.authority, &state, renewal.node, &renewal.public_key) {
         Ok(certificate) => RenewAnswer::Renewed { certificate },
         Err(error) => RenewAnswer::Refused(error.to_string()),
     }

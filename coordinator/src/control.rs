@@ -12,12 +12,13 @@ use pomona_raft::Replica;
 use tokio::task::JoinSet;
 
 use crate::backend::CoordinatorBackend;
-use crate::certificate::trust_again;
+use crate::certificate::{certify, trust_again};
 use crate::connected::{Connected, Hello};
 use crate::rented::{is_rented, private_copies};
 use crate::requests::Requests;
 use crate::sent_state::SentState;
 use crate::sessions::refusal;
+use crate::unknown_node;
 
 /// Time limit for a node's hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,6 +75,7 @@ async fn exchange_messages(
     authority: &Authority,
 ) -> Result<(), LinkError> {
     let replica = &backend.replica;
+    unknown_node::check(replica, id, session.peer().standing).await?;
     let key = session.peer().key;
     let mut state = replica.state();
     let connected = Arc::new(Connected::new(session.clone(), hello));
@@ -115,12 +117,12 @@ async fn exchange_messages(
                     // Without a majority it is unknown whether the node was revoked.
                     let current = tokio::time::timeout(RENEWAL_TIMEOUT, replica.read()).await;
                     match current {
-                        Ok(Ok(state)) if state.refuses(id, key).is_none() => {
-                            let certificate = authority.certify_node(id, &public_key)?;
+                        Ok(Ok(state)) if state.nodes.contains_key(&id) && state.refuses(id, key).is_none() => {
+                            let certificate = certify(authority, &state, id, &public_key)?;
                             renewed = Some(Instant::now());
                             send.send(&CoordinatorMessage::Renewed { certificate }).await?;
                         }
-                        _ => tracing::warn!(node = %id, "failed to renew the certificate: no quorum, or the node is revoked"),
+                        _ => tracing::warn!(node = %id, "failed to renew the certificate: no quorum, or the node is unknown or revoked"),
                     }
                 }
                 Some(NodeMessage::Evicted) => revoke_evicted(replica, id).await,

@@ -26,6 +26,12 @@ pub(crate) fn note_restore(replica: &Replica) -> Result<(), CoordinatorError> {
     created.map_err(state_error(&marker))
 }
 
+/// Whether the state may ever have been set back.
+pub(crate) fn was_restored(replica: &Replica) -> bool {
+    // In this order: the marker goes only after the epoch is committed.
+    replica.folder().join(DUE_MARKER).exists() || replica.known().epoch > 0
+}
+
 /// Commits an epoch that is due, as soon as there is a leader.
 pub(crate) async fn begin(replica: Replica, stop: CancellationToken) {
     let marker = replica.folder().join(DUE_MARKER);

@@ -9,6 +9,7 @@ use pomona_link::{Joining, Proofs, join};
 use tokio::sync::Semaphore;
 
 use crate::admission::Admission;
+use crate::certificate::certify;
 
 /// Serves one machine that wants to join.
 pub(crate) async fn serve(joining: Joining, admission: &Admission, joins: &Semaphore) {
@@ -74,8 +75,7 @@ async fn answer(request: &JoinRequest, proofs: &Proofs, admission: &Admission) -
     }
     let state = replica.known();
     let answer = match token.admits {
-        Admits::Node(_) => authority
-            .certify_node(request.node, &request.public_key)
+        Admits::Node(_) => certify(authority, &state, request.node, &request.public_key)
             .map(|certificate| JoinAnswer::Admitted {
                 certificate,
                 coordinators: state

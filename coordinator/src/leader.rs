@@ -16,8 +16,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::connected::Connected;
 use crate::inventory::{Usage, inventory, signals};
-use crate::model_updates;
 use crate::sessions::Sessions;
+use crate::unknown_node::{self, Verdict};
+use crate::{epoch, model_updates};
 
 /// Interval between rounds. A change starts one at once.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
@@ -155,8 +156,33 @@ async fn update_models(replica: &Replica, sessions: &Sessions, now_s: u64) {
     }
 }
 
-/// Registers a node that came without a token. Returns false while its role is not known yet.
+/// Registers a node that has no record, if its certificate allows that. Returns false while it has none.
 async fn admit(replica: &Replica, id: NodeId, connected: &Connected, now_s: u64) -> Result<bool, RaftError> {
+    let peer = connected.session.peer();
+    match unknown_node::verdict(peer.standing, epoch::was_restored(replica)) {
+        Verdict::BesideCoordinator => return admit_own(replica, id, connected, now_s).await,
+        Verdict::Readmit(role) => {
+            let command = Command::ReadmitNode {
+                id,
+                name: connected.name.clone(),
+                key: peer.key,
+                role,
+                now_s,
+            };
+            commit(replica, command).await?;
+        }
+        Verdict::Refuse(why) => connected.session.close(why),
+    }
+    Ok(replica.known().nodes.contains_key(&id))
+}
+
+/// Registers a node that came without a token. Returns false while its role is not known yet.
+async fn admit_own(
+    replica: &Replica,
+    id: NodeId,
+    connected: &Connected,
+    now_s: u64,
+) -> Result<bool, RaftError> {
     let name = connected.name.clone();
     let role = own_node::role(&replica.known(), id, &name);
     if role.is_none() && connected.since.elapsed() < ANNOUNCEMENT_TIMEOUT {

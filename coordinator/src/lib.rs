@@ -49,6 +49,7 @@ mod shed_history;
 mod telemetry;
 #[cfg(test)]
 mod test_port;
+mod unknown_node;
 mod wake;
 mod weights;
 

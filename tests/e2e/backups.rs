@@ -137,6 +137,38 @@ fn nodes_follow_a_restore_whether_they_ran_or_restarted() {
     all_answer("a revocation takes effect", &key, MODEL, 401);
 }
 
+#[test]
+fn machines_that_joined_after_a_backup_keep_their_roles() {
+    let mut first = founder();
+    let file = first.path("monday.backup");
+    first.json(&["backup", file.to_str().unwrap()]);
+    let mut laptop = Machine::empty();
+    laptop.join(&first, &["token", "create", "--role", "laptop"]);
+    let mut rented = Machine::empty();
+    rented.join(&first, &["token", "create", "--role", "rented"]);
+
+    first.stop();
+    forget_cluster(&first);
+    first.json(&["restore", file.to_str().unwrap()]);
+    first.start_coordinator();
+    eventually("it leads again", SOON, || leads(&first));
+    let roles = || {
+        let listed = first.json(&["nodes"]);
+        let nodes = listed.as_array().unwrap().iter();
+        Vec::from_iter(nodes.map(|node| node["role"].as_str().unwrap().to_owned()))
+    };
+    laptop.start_node("echo");
+    rented.start_node("echo");
+    eventually("the rented one is told why", SOON, || {
+        rented.log().contains("joined after the backup")
+    });
+    eventually("only the laptop is back", SOON, || roles() == ["laptop"]);
+
+    rented.stop();
+    rented.join(&first, &["token", "create", "--role", "rented"]);
+    assert!(roles().contains(&"rented".to_owned()));
+}
+
 fn refuses_what_is_no_backup(machine: &Machine, file: &Path) {
     let bytes = std::fs::read(file).unwrap();
     let other = file.with_extension("other");

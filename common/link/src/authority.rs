@@ -14,7 +14,7 @@ use time::{Duration, OffsetDateTime};
 
 use crate::error::{LinkError, certificate_error};
 use crate::files::{file_error, write_private};
-use crate::identity::{Identity, Role};
+use crate::identity::{Identity, Role, Standing};
 use crate::public_key::Point;
 use crate::reset::ResetKey;
 use crate::session::Session;
@@ -140,7 +140,7 @@ impl Authority {
         Ok(Identity {
             cluster: self.cluster,
             role,
-            certificate_pem: self.certify(role, &key)?,
+            certificate_pem: self.certify(role, role.node().map(|_| Standing::Authority), &key)?,
             key_pem: key.serialize_pem(),
             authority_pem: self.certificate_pem.clone(),
         })
@@ -155,11 +155,21 @@ impl Authority {
     ///
     /// # Errors
     /// The system gives no randomness.
-    pub fn certify_node(&self, node: NodeId, public_key: &[u8]) -> Result<String, LinkError> {
-        self.certify(Role::Node(node), &Point(public_key))
+    pub fn certify_node(
+        &self,
+        node: NodeId,
+        standing: Standing,
+        public_key: &[u8],
+    ) -> Result<String, LinkError> {
+        self.certify(Role::Node(node), Some(standing), &Point(public_key))
     }
 
-    fn certify(&self, role: Role, key: &impl PublicKeyData) -> Result<String, LinkError> {
+    fn certify(
+        &self,
+        role: Role,
+        standing: Option<Standing>,
+        key: &impl PublicKeyData,
+    ) -> Result<String, LinkError> {
         let mut params = CertificateParams::default();
         let mut name = DistinguishedName::new();
         name.push(DnType::CommonName, role.to_string());
@@ -178,6 +188,10 @@ impl Authority {
             SanType::DnsName(text(role.server_name(self.cluster))?),
             SanType::URI(text(role.uri(self.cluster))?),
         ];
+        if let Some(standing) = standing {
+            let mark = SanType::DnsName(standing.dns_name().try_into().map_err(certificate_error)?);
+            params.subject_alt_names.push(mark);
+        }
         let mut serial = [0; 16];
         getrandom::fill(&mut serial).map_err(|error| LinkError::Certificate(error.to_string()))?;
         serial[0] &= 0x7f;

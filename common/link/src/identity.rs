@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use pomona_common::{ClusterId, KeyPrint, NodeId};
+use pomona_common::{ClusterId, KeyPrint, MachineRole, NodeId};
 use rcgen::{KeyPair, PublicKeyData};
 
 use crate::error::{LinkError, certificate_error};
@@ -66,6 +66,33 @@ impl fmt::Display for Role {
     }
 }
 
+/// What the authority knew of a node when it signed its certificate. It outlasts a restore, which may lose the record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Standing {
+    /// Its machine holds the authority, and signed the certificate itself.
+    Authority,
+    Member(MachineRole),
+    Unapproved,
+}
+
+impl Standing {
+    /// Its name in a certificate. A DNS name, because released programs refuse a second URI.
+    pub(crate) fn dns_name(self) -> String {
+        let label = match self {
+            Standing::Authority => "authority".to_owned(),
+            Standing::Member(role) => role.to_string(),
+            Standing::Unapproved => "unapproved".to_owned(),
+        };
+        format!("{label}.standing.pomona.internal")
+    }
+
+    pub(crate) fn from_dns_name(name: &str) -> Option<Self> {
+        let members = MachineRole::ALL.into_iter().map(Standing::Member);
+        let mut all = members.chain([Standing::Authority, Standing::Unapproved]);
+        all.find(|standing| standing.dns_name() == name)
+    }
+}
+
 /// A process's own key and certificate.
 #[derive(Clone)]
 pub struct Identity {
@@ -118,4 +145,6 @@ impl fmt::Debug for Identity {
 pub struct Peer {
     pub role: Role,
     pub key: KeyPrint,
+    /// `None` for coordinators, and in certificates that versions before 0.4.0 signed.
+    pub standing: Option<Standing>,
 }

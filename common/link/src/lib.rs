@@ -65,7 +65,7 @@ pub use error::LinkError;
 pub use files::write_whole;
 pub use forward::{Forwarding, splice_kv};
 pub use given::GivenAddresses;
-pub use identity::{Identity, Peer, Role};
+pub use identity::{Identity, Peer, Role, Standing};
 pub use join::{Joining, Proofs};
 pub use membership::Membership;
 pub use names::resolve;

@@ -19,7 +19,7 @@ use pomona_common::{ClusterId, KeyPrint, Line, limits};
 
 use crate::error::LinkError;
 use crate::farewell::Windows;
-use crate::identity::{Identity, Peer, Role};
+use crate::identity::{Identity, Peer, Role, Standing};
 use crate::public_key::key_print;
 use crate::purpose::Purpose;
 
@@ -244,7 +244,8 @@ fn named(der: &CertificateDer<'_>, cluster: ClusterId) -> Result<Peer, LinkError
     };
     let role = Role::from_uri(uri, cluster).ok_or_else(|| wrong("peer belongs to another cluster"))?;
     let key = key_print(der).ok_or_else(|| wrong("peer certificate does not parse"))?;
-    Ok(Peer { role, key })
+    let standing = leaf.valid_dns_names().find_map(Standing::from_dns_name);
+    Ok(Peer { role, key, standing })
 }
 
 /// The process's wall clock, which a script may move.

@@ -58,7 +58,11 @@ impl Coordinator {
                 }
                 let certificate = self
                     .authority
-                    .certify_node(request.node, &request.public_key)
+                    .certify_node(
+                        request.node,
+                        pomona_link::Standing::Unapproved,
+                        &request.public_key,
+                    )
                     .unwrap();
                 JoinAnswer::Admitted {
                     certificate,

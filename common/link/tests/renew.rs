@@ -34,7 +34,13 @@ async fn ask(authority: &Authority, identity: &Identity) -> Result<String, LinkE
             panic!("who has no certificate does not get a session");
         };
         let decide = |renewal: renew::Renewal| async move {
-            let certificate = authority.certify_node(renewal.node, &renewal.public_key).unwrap();
+            let certificate = authority
+                .certify_node(
+                    renewal.node,
+                    pomona_link::Standing::Unapproved,
+                    &renewal.public_key,
+                )
+                .unwrap();
             RenewAnswer::Renewed { certificate }
         };
         let _ = renewing.serve(decide).await;

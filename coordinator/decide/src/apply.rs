@@ -30,6 +30,7 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
     match command {
         Found(id) => found(state, *id),
         AdmitNode { id, name, now_s } => membership::admit_node(state, *id, name, *now_s),
+        ReadmitNode { id, name, key, role, now_s } => membership::readmit_node(state, *id, name, *key, *role, *now_s),
         MakeToken { id, token, now_s } => membership::make_token(state, *id, token, *now_s),
         OpenToken { id, token, lease, now_s } => membership::open_token(state, *id, token, *lease, *now_s),
         OpenMultiUseToken { id, token, uses, lease, now_s } => token_uses::open(state, *id, token, *uses, *lease, *now_s),
@@ -77,9 +78,7 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
         RemoveModel(name) => remove_model(state, name),
         SetPlan(plan) => set_plan(state, plan),
         RecordKills { node, instance, total, now_s } => record_kills(state, *node, (*instance, *total), *now_s),
-        AnnounceCoordinator { number, name, laptop, address } => {
-            coordinators::announce(state, *number, name, *laptop, *address)
-        }
+        AnnounceCoordinator { number, name, laptop, address } => coordinators::announce(state, *number, name, *laptop, *address),
         RemoveCoordinator(number) => coordinators::remove(state, *number),
         RetireCoordinator { number, heir } => coordinators::retire(state, *number, *heir),
         GiveBatchesToCoordinator(node) => batches::give_to_coordinator(state, *node),

@@ -292,6 +292,14 @@ pub enum Command {
     SetTruncation(Revision<Truncation>),
     /// Makes nodes prefer this state to all that they learned before: it may have been set back.
     BeginEpoch { now_s: u64 },
+    /// Admits a team's node whose record a restore has lost, as what its certificate says.
+    ReadmitNode {
+        id: NodeId,
+        name: String,
+        key: KeyPrint,
+        role: MachineRole,
+        now_s: u64,
+    },
 }
 
 impl From<BatchCommand> for Command {

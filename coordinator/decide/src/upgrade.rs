@@ -75,6 +75,7 @@ impl Command {
             Command::UpdateModel(_)
             | Command::SetTruncation(_)
             | Command::BeginEpoch { .. }
+            | Command::ReadmitNode { .. }
             | Command::RetireCoordinator { .. }
             | Command::GiveBatchesToCoordinator(_) => 19,
             Command::Audited(audited) => audited.command.since(),

@@ -120,7 +120,7 @@ fn describe(state: &ClusterState, command: &Command) -> Description {
         | RecordKills { .. } | AnnounceCoordinator { .. } | Replan { .. } | UseModels { .. }
         | EndLease { .. } | DoubtNode(_) | TrustNode(_) | Shed { .. } | Unload { .. } | PassGate(_)
         | CountKills { .. } | ChargeKeys { .. } | ReserveSpill(_) | SettleSpill { .. }
-        | NoOp | GiveBatchesToCoordinator(_) | BeginEpoch { .. } | Audited(_) => ("other", none(), none()),
+        | NoOp | GiveBatchesToCoordinator(_) | BeginEpoch { .. } | ReadmitNode { .. } | Audited(_) => ("other", none(), none()),
     }
 }
 

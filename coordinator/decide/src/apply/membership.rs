@@ -25,6 +25,27 @@ pub(super) fn admit_node(state: &mut ClusterState, id: NodeId, name: &str, now_s
     )
 }
 
+pub(super) fn readmit_node(
+    state: &mut ClusterState,
+    id: NodeId,
+    name: &str,
+    key: KeyPrint,
+    role: MachineRole,
+    now_s: u64,
+) -> Reply {
+    if state.nodes.contains_key(&id) {
+        return Reply::Unchanged;
+    }
+    let record = NodeRecord {
+        role,
+        key: Some(key),
+        approved: true,
+        joined_s: now_s,
+        ..NodeRecord::default()
+    };
+    admit(state, id, name, record)
+}
+
 pub(super) fn make_token(state: &mut ClusterState, id: TokenId, token: &TokenRecord, now_s: u64) -> Reply {
     if state.cluster.is_none() {
         return Reply::Refused("the cluster is not initialized yet: try again in a moment".into());
