@@ -2,7 +2,7 @@
 //!
 //! | form | when | content |
 //! |---|---|---|
-//! | whole | after a clean stop, a recovery or a received snapshot; in backups; in all versions up to 0.3.0 | the state |
+//! | whole | after a clean stop, a recovery or a received snapshot; in copies for backups; in all versions up to 0.3.0 | the state |
 //! | journalled | from the first commit on | a checkpoint, and the entries that were applied after it |
 //!
 //! In the journalled form the whole state's key holds only a version tag, so an older program refuses to start.

@@ -8,6 +8,7 @@ use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{Entry, LogId, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError, Vote};
 use pomona_common::limits;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
+use tokio::sync::watch;
 
 use crate::TypeConfig;
 use crate::network::since;
@@ -27,6 +28,8 @@ pub(crate) struct LogStore {
     db: Arc<Database>,
     /// Identity of the database's file, if it has one.
     home: Option<FileIdentity>,
+    /// Index up to which the state is on disk, if Raft runs on this log.
+    durable_index: Option<watch::Receiver<u64>>,
 }
 
 impl LogStore {
@@ -36,11 +39,23 @@ impl LogStore {
             transaction.open_table(META)?;
             Ok(())
         })?;
-        let log = Self { db, home };
+        let log = Self {
+            db,
+            home,
+            durable_index: None,
+        };
         if get::<FileIdentity>(&log.db, META, FILE_IDENTITY_KEY)?.is_none() {
             log.settle()?;
         }
         Ok(log)
+    }
+
+    /// The same log for Raft, which purges only what the state on disk includes.
+    pub(crate) fn following(&self, durable_index: watch::Receiver<u64>) -> Self {
+        Self {
+            durable_index: Some(durable_index),
+            ..self.clone()
+        }
     }
 
     /// Whether the log was restored from a copy: its file is not the one that it was written to.
@@ -217,6 +232,17 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId<u64>) -> Result<(), Fault> {
+        // openraft purges while another task still stores a received snapshot: a crash would leave a gap.
+        if let Some(durable_index) = &mut self.durable_index {
+            let is_stored = durable_index
+                .wait_for(|index| *index >= log_id.index)
+                .await
+                .is_ok();
+            if !is_stored {
+                let error = std::io::Error::other("a received snapshot was not stored");
+                return Err(IoError::write_state_machine(&error).into());
+            }
+        }
         write(&self.db, |transaction| {
             put(transaction, META, "purged", &log_id)?;
             transaction
@@ -225,5 +251,48 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             Ok(())
         })
         .map_err(|error| IoError::write_logs(&error).into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Cursor;
+    use std::time::Duration;
+
+    use openraft::storage::RaftStateMachine;
+    use openraft::{CommittedLeaderId, SnapshotMeta, StoredMembership};
+    use pomona_decide::ClusterState;
+    use redb::backends::InMemoryBackend;
+
+    use super::*;
+    use crate::state_machine::{StateMachine, encode_state};
+
+    fn database() -> Arc<Database> {
+        let db = Database::builder().create_with_backend(InMemoryBackend::new());
+        Arc::new(db.unwrap())
+    }
+
+    #[tokio::test]
+    async fn the_log_is_purged_only_behind_the_stored_state() {
+        let id = |index: u64| LogId::new(CommittedLeaderId::new(1, 1), index);
+        let (mut machine, _) = StateMachine::open(database()).unwrap();
+        let log = LogStore::new(database(), None).unwrap();
+        let mut log = log.following(machine.durable_index());
+        let early = tokio::time::timeout(Duration::from_millis(20), log.purge(id(40))).await;
+        assert!(early.is_err());
+
+        let meta = SnapshotMeta {
+            last_log_id: Some(id(40)),
+            last_membership: StoredMembership::default(),
+            snapshot_id: "snapshot-40".to_owned(),
+        };
+        let data = Box::new(Cursor::new(encode_state(&ClusterState::default()).unwrap()));
+        machine.install_snapshot(&meta, data).await.unwrap();
+        log.purge(id(40)).await.unwrap();
+
+        // openraft drops the state machine when its disk fails.
+        drop(machine);
+        assert!(log.purge(id(50)).await.is_err());
+        assert_eq!(log.state().unwrap().last_purged_log_id, Some(id(40)));
     }
 }

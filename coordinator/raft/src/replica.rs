@@ -146,7 +146,7 @@ impl Replica {
         };
         let (applying, state) = StateMachine::open(machine.clone()).map_err(failed)?;
         let members = applying.applied().membership.clone();
-        let applied_index = applying.applied().log_id.map_or(0, |id| id.index);
+        let applied_index = applying.applied().index();
         let has_peers = members.nodes().count() > 1;
         let is_only_voter = members.voter_ids().eq([config.id]);
         let is_catching_up = log.is_copy().map_err(failed)? || (has_peers && is_only_voter);
@@ -163,7 +163,7 @@ impl Replica {
             Network {
                 caller: caller.clone(),
             },
-            log.clone(),
+            log.following(applying.durable_index()),
             applying,
         )
         .await

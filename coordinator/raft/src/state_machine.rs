@@ -69,6 +69,10 @@ pub(crate) struct Applied {
 }
 
 impl Applied {
+    pub(crate) fn index(&self) -> u64 {
+        self.log_id.map_or(0, |id| id.index)
+    }
+
     fn apply(&mut self, entry: &Entry<TypeConfig>) -> Reply {
         self.log_id = Some(entry.log_id);
         match &entry.payload {
@@ -127,6 +131,7 @@ pub(crate) struct StateMachine {
     db: Arc<Database>,
     applied: Applied,
     published: watch::Sender<Arc<ClusterState>>,
+    durable_index: watch::Sender<u64>,
     /// Only in memory: the applied state is durable, and openraft builds a snapshot at the start if it needs one.
     snapshot: Arc<Mutex<Option<EncodedSnapshot>>>,
 }
@@ -138,6 +143,7 @@ impl StateMachine {
         let published = watch::Sender::new(Arc::new(applied.state.clone()));
         let machine = Self {
             db,
+            durable_index: watch::Sender::new(applied.index()),
             applied,
             published: published.clone(),
             snapshot: Arc::default(),
@@ -149,7 +155,14 @@ impl StateMachine {
         &self.applied
     }
 
+    /// Subscribes to the index up to which the state is on disk.
+    pub(crate) fn durable_index(&self) -> watch::Receiver<u64> {
+        self.durable_index.subscribe()
+    }
+
+    /// Announces a state that is on disk.
     fn publish(&self) {
+        self.durable_index.send_replace(self.applied.index());
         self.published.send_replace(Arc::new(self.applied.state.clone()));
     }
 
@@ -167,7 +180,7 @@ impl StateMachine {
 
 impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, Fault> {
-        let index = self.applied.log_id.map_or(0, |id| id.index);
+        let index = self.applied.index();
         let meta = SnapshotMeta {
             last_log_id: self.applied.log_id,
             last_membership: self.applied.membership.clone(),
