@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use pomona_api::Backend;
-use pomona_common::NodeId;
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
+use pomona_common::{KeyPrint, NodeId};
 use pomona_decide::{ClusterState, Command};
 use pomona_link::{Authority, CERTIFICATE_LIFE, FrameReceiver, FrameSender, LinkError, Role, Session, join};
 use pomona_raft::Replica;
@@ -24,8 +24,6 @@ use crate::unknown_node;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Wait for a hello before a refusal: released nodes read its reason only while they await the welcome.
 const HELLO_GRACE: Duration = Duration::from_millis(200);
-/// Longest time for which a renewal may delay a node's other messages. The node asks again.
-const RENEWAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval at which nodes' certificates are checked.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -100,6 +98,8 @@ async fn exchange_messages(
         requests.spawn(trust_again(replica.clone(), id));
     }
     let mut renewed: Option<Instant> = None;
+    // Beside the node's other messages: asking a far leader takes longer than its reports may wait.
+    let mut renewals = JoinSet::new();
     let mut checks = tokio::time::interval(CERTIFICATE_CHECK_INTERVAL);
     loop {
         let seen = state.borrow_and_update().clone();
@@ -114,20 +114,18 @@ async fn exchange_messages(
                     if join::fingerprint_of(&public_key) != key {
                         return Err(LinkError::Refused("a renewed certificate must use the same key".into()));
                     }
-                    // Without a majority it is unknown whether the node was revoked.
-                    let current = tokio::time::timeout(RENEWAL_TIMEOUT, replica.read()).await;
-                    match current {
-                        Ok(Ok(state)) if state.nodes.contains_key(&id) && state.refuses(id, key).is_none() => {
-                            let certificate = certify(authority, &state, id, &public_key)?;
-                            renewed = Some(Instant::now());
-                            send.send(&CoordinatorMessage::Renewed { certificate }).await?;
-                        }
-                        _ => tracing::warn!(node = %id, "failed to renew the certificate: no quorum, or the node is unknown or revoked"),
+                    if renewals.is_empty() {
+                        renewals.spawn(approve_renewal(replica.clone(), id, key, public_key));
                     }
                 }
                 Some(NodeMessage::Evicted) => revoke_evicted(replica, id).await,
                 Some(message) => on_message(backend, id, &connected, message),
                 None => return Ok(()),
+            },
+            Some(approved) = renewals.join_next() => if let Ok(Some(public_key)) = approved {
+                let certificate = certify(authority, &replica.known(), id, &public_key)?;
+                renewed = Some(Instant::now());
+                send.send(&CoordinatorMessage::Renewed { certificate }).await?;
             },
             // Without a majority, a node is served for no longer than its certificate is valid.
             _ = checks.tick() => {
@@ -143,6 +141,21 @@ async fn exchange_messages(
             },
         }
     }
+}
+
+/// Returns the key to certify, once a majority confirms that the node is not revoked. Otherwise the node asks again.
+async fn approve_renewal(
+    replica: Replica,
+    id: NodeId,
+    key: KeyPrint,
+    public_key: Vec<u8>,
+) -> Option<Vec<u8>> {
+    let current = replica.read().await;
+    if current.is_ok_and(|state| state.nodes.contains_key(&id) && state.refuses(id, key).is_none()) {
+        return Some(public_key);
+    }
+    tracing::warn!(node = %id, "failed to renew the certificate: no quorum, or the node is unknown or revoked");
+    None
 }
 
 /// Messages with all that the node has not been sent yet.
@@ -204,7 +217,7 @@ fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, m
         NodeMessage::KillCauses(causes) => connected.set_kill_causes(causes),
         NodeMessage::Configured(knobs) => connected.set_configured(*knobs),
         NodeMessage::Spent(batch) => connected.set_spent(batch),
-        NodeMessage::LengthRefusals(refusals) => backend.learn_length_refusals(refusals, &connected.name),
+        NodeMessage::LengthRefusals(refusals) => backend.learn_length_refusals(refusals, id),
         NodeMessage::Report(mut report) => {
             sessions.collector.ingest(id, &mut report);
             if connected.set_report(*report) {

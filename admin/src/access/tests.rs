@@ -26,7 +26,7 @@ const OWN_NODE: &[&str] = &[
     "PUT nodes/{node}/availability",
     "PUT nodes/{node}/comfort",
 ];
-/// The areas that laptop and rack nodes could read in 0.2.0, `copies`, which `plan` shows too, `tls` and `truncation`.
+/// The areas that laptop and rack nodes could read in 0.2.0, `copies`, which `plan` shows too, and those of later versions.
 const READABLE: &[&str] = &[
     "acceptance",
     "aliases",
@@ -43,6 +43,7 @@ const READABLE: &[&str] = &[
     "slo",
     "tls",
     "truncation",
+    "updates",
 ];
 
 fn token(admits: Admits) -> TokenRecord {
