@@ -11,7 +11,7 @@ use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::gate_counters::{GateCounters, Speeds};
 use pomona_common::machine::plausible::{keep_plausible_capacity, keep_short};
 use pomona_common::machine::report::{ModelProgress, NodeReport};
-use pomona_common::model_versions::ModelVersions;
+use pomona_common::model_versions::{ModelVersions, TestLoad};
 use pomona_common::policy::spending::Batch;
 use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::protocol::stream_request::StreamRequest;
@@ -154,10 +154,13 @@ impl Connected {
         })
     }
 
-    /// Whether it has only other versions of a model.
+    /// Whether it can answer only from other versions of a model. A next version counts once its test load has passed.
     pub(crate) fn lacks_version(&self, model: &ModelName, digests: &ModelDigests) -> bool {
         let is_stored = self.soft().stored.iter().any(|own| own.name == *model);
-        is_stored && self.find(model, digests).is_none()
+        let has_passed = |versions: &ModelVersions| versions.test_load == Some(TestLoad::Passed);
+        let is_next_usable = self.soft().versions.get(model).is_some_and(has_passed);
+        let found = self.find(model, digests);
+        is_stored && found.is_none_or(|(name, _)| name != *model && !is_next_usable)
     }
 
     /// Orders a copy outside the plan, unless the model has arrived meanwhile.

@@ -1,5 +1,6 @@
 //! Which models, and which of their versions, the node's endpoint offers.
 
+use pomona_common::model_versions::TestLoad;
 use pomona_common::{Failure, Generation, ModelRecord};
 
 use super::{Ingress, not_loaded};
@@ -55,12 +56,18 @@ impl Ingress {
     /// Whether this node has the version that the request was resolved for, in its store or still in its engine.
     pub(super) fn check_digests(&self, generation: &Generation) -> Result<(), Failure> {
         let Generation { model, digests, .. } = generation;
+        // Read before the store: a promotion ends the test's outcome.
+        let has_passed = matches!(
+            self.supervisor.view().borrow().test_loads.get(model),
+            Some((_, TestLoad::Passed))
+        );
         let stored = self.store.versions().borrow().clone();
         let Some(versions) = stored.get(model) else {
             return Err(not_loaded(model, "it is not in this node's store"));
         };
-        let is_stored = versions
-            .iter()
+        let next = versions.next.iter().filter(|_| has_passed);
+        let is_stored = next
+            .chain(&versions.current)
             .any(|version| version.record.digests.loads_like(digests));
         match is_stored || self.supervisor.view().borrow().has_loaded(model, digests) {
             true => Ok(()),
