@@ -128,7 +128,6 @@ async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState)
         tracing::debug!(%error, "what keys took is not counted yet");
     }
     shed_work(replica, sessions, leading, now_s).await?;
-    update_models(replica, sessions, now_s).await;
     let seen = replica.known();
     let inventory = inventory(sessions);
     if leading
@@ -137,6 +136,8 @@ async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState)
     {
         return Ok(());
     }
+    // Not before the wait: holders that have yet to reconnect would be passed over.
+    update_models(replica, sessions, now_s).await;
     let outcome = plan(&seen, &inventory, now_s);
     if let Some(step) = outcome.step {
         for one in &step.moves {

@@ -74,20 +74,45 @@ impl<'a> Updates<'a> {
             && history.is_some_and(|history| history.files == version.files)
     }
 
-    /// The connected nodes that serve the catalogue's version, each with its progress toward the proposed one.
+    /// The nodes that an update waits for, each with its progress: the connected ones that serve the catalogue's version.
+    /// If those are all laptops, also the rack machines that have it, until one has the proposed version.
     pub fn holders(&self, proposed: &ModelVersion) -> BTreeMap<NodeId, HolderStage> {
         let model = &proposed.record.name;
         let listed = self.state.catalogue.get(model);
-        let mut holders = BTreeMap::new();
-        for (id, node) in self.inventory {
+        let is_planned = |id: &NodeId| {
             let target = self.state.plan.nodes.get(id);
-            let is_planned = target.is_some_and(|target| target.models.contains_key(model));
-            let is_listed = |own: &ModelRecord| {
-                own.name == *model && listed.is_some_and(|listed| listed.digests == own.digests)
-            };
-            if is_planned && node.stored.iter().any(is_listed) {
+            target.is_some_and(|target| target.models.contains_key(model))
+        };
+        let is_listed = |own: &ModelRecord| {
+            own.name == *model && listed.is_some_and(|listed| listed.digests == own.digests)
+        };
+        let has_proposed = |node: &NodeInventory| {
+            let versions = node.versions.get(model);
+            versions.is_some_and(|versions| versions.iter().any(|own| own.files == proposed.files))
+        };
+        let mut holders = BTreeMap::new();
+        let mut is_on_shared = false;
+        for (id, node) in self.inventory {
+            let is_holder = is_planned(id) && node.stored.iter().any(is_listed);
+            if is_holder {
                 holders.insert(*id, holder_stage(node, proposed));
             }
+            is_on_shared |= !self.state.is_personal(*id) && (is_holder || has_proposed(node));
+        }
+        if is_on_shared {
+            return holders;
+        }
+        // The model would leave with the laptop that proposes it.
+        for (id, record) in &self.state.nodes {
+            let stage = match self.inventory.get(id) {
+                _ if record.role != MachineRole::Rack => continue,
+                Some(node) if node.stored.iter().any(is_listed) => holder_stage(node, proposed),
+                None if is_planned(id) => {
+                    HolderStage::Blocked("it is away, and no other rack machine has the model".to_owned())
+                }
+                _ => continue,
+            };
+            holders.insert(*id, stage);
         }
         holders
     }

@@ -147,6 +147,23 @@ fn the_switch_waits_for_the_rack_and_not_for_a_slow_laptop() {
 }
 
 #[test]
+fn a_laptop_never_becomes_the_only_machine_with_the_racks_model() {
+    let (mut world, new) = (World::new(), version(2, &[1]));
+    for id in [OPERATOR, LAPTOP] {
+        world.stage(id, new.clone(), Some(TestLoad::Passed));
+    }
+    world.inventory.remove(&MINI);
+    assert!(!world.updates().is_ready(&new), "the rack is away");
+
+    world.set_current(MINI, version(1, &[]));
+    world.state.plan.nodes.clear();
+    assert!(!world.updates().is_ready(&new), "the model is not loaded");
+    assert_eq!(world.copied_to(), [MINI]);
+    world.stage(MINI, version(2, &[]), None);
+    assert!(world.updates().is_ready(&new));
+}
+
+#[test]
 fn a_full_disk_or_an_old_program_stops_the_update() {
     let (mut world, new) = (World::new(), version(2, &[1]));
     world.stage(OPERATOR, new.clone(), Some(TestLoad::Passed));
