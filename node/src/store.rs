@@ -25,6 +25,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 pub use self::next_version::next_folder;
+pub use self::record::recorded;
 use self::record::{MANIFEST, write_manifest};
 
 /// How often the directory is looked at: a pull by another process appears within this time.

@@ -3,14 +3,14 @@
 use std::net::TcpStream;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 use pomona_admin::ErrorCode;
 use pomona_admin::models::{self as api, NodeProgress, Stage, UpdateProgress};
 use pomona_admin::operators::WHOAMI;
 use pomona_cluster_config::Config;
 use pomona_common::{ModelRecord, ModelTask};
 use pomona_node::pull::Served;
-use pomona_node::store::{next_folder, scan};
+use pomona_node::store::{next_folder, recorded, scan};
 
 use super::remote::{describe, follow};
 use super::{folder, wait_until};
@@ -41,7 +41,8 @@ pub(super) fn has_running_node(config: &Config) -> bool {
 
 /// Whether a pull has left a next version that waits to replace the served one.
 pub(super) fn is_pending(config: &Config, pulled: &ModelRecord) -> bool {
-    next_folder(&folder(config), &pulled.name).exists()
+    let next = recorded(&next_folder(&folder(config), &pulled.name), &pulled.name);
+    next.is_some_and(|next| next.record == *pulled)
 }
 
 /// Follows the update that a pull has begun. A version that fails is deleted.
@@ -68,13 +69,17 @@ pub(super) fn finish(
             progress.inform(&format!(
                 "{name} has changed. The old version serves until the new one has loaded; keep this machine awake. The update continues after Ctrl-C."
             ));
-            let stages = follow(progress, || Ok(stages(fetch()?, new)))?;
+            let stages = follow(progress, || Ok(stages(fetch()?, new)))
+                .context("cannot read the progress; the update continues")?;
             outcome(&fetch()?, new, &stages)
         }
         _ => return Ok(()),
     };
     if let Err(why) = outcome {
-        let _ = std::fs::remove_dir_all(next_folder(&folder(config), name));
+        // A later pull may have taken its place.
+        if is_pending(config, new) {
+            let _ = std::fs::remove_dir_all(next_folder(&folder(config), name));
+        }
         bail!("{name} is not updated, and the old version keeps serving: {why}");
     }
     // A laptop that was not awaited follows by itself.
@@ -99,7 +104,10 @@ fn stages(update: UpdateProgress, new: &ModelRecord) -> Vec<NodeProgress> {
     if update.current.digests == new.digests {
         return vec![cluster(Stage::Ready)];
     }
-    if update.proposed.is_none_or(|proposed| proposed != *new) {
+    // A later pull of the same files completes this one too.
+    let is_other =
+        |proposed: ModelRecord| proposed.digests != new.digests || proposed.created_s < new.created_s;
+    if update.proposed.is_none_or(is_other) {
         return vec![blocked("it does not see this version, or has a newer one")];
     }
     let mut stages = update.nodes;

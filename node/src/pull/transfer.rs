@@ -25,6 +25,8 @@ struct Transfer<'a> {
     staging: &'a Staging,
     /// The model's folder in the store, which may hold an earlier revision.
     place: PathBuf,
+    /// The folder of an update that is not complete.
+    next_place: PathBuf,
     progress: &'a mut dyn FnMut(Progress),
 }
 
@@ -45,6 +47,7 @@ impl Puller {
                 snapshot,
                 staging,
                 place: self.models.join(name.as_folder()),
+                next_place: store::next_folder(&self.models, name),
                 progress,
             };
             transfer.run(name)
@@ -185,8 +188,9 @@ impl Transfer<'_> {
         let (Some(checksum), Some(size)) = (&file.remote.checksum, file.remote.size) else {
             return false;
         };
-        let (stored, to) = (self.place.join(&file.remote.name), self.path(file));
-        let candidates = [&stored].into_iter().chain(&file.cached);
+        let stored = [&self.place, &self.next_place].map(|folder| folder.join(&file.remote.name));
+        let to = self.path(file);
+        let candidates = stored.iter().chain(&file.cached);
         candidates.filter(|path| length(path) == size).any(|path| {
             (self.progress)(Progress {
                 file: format!("copying {}", file.remote.name),

@@ -133,7 +133,7 @@ pub(crate) fn version(folder: &Path, name: ModelName) -> Result<ModelVersion, St
 }
 
 /// The version that a folder had when it was last recorded, without a look at its files.
-pub(crate) fn recorded(folder: &Path, name: &ModelName) -> Option<ModelVersion> {
+pub fn recorded(folder: &Path, name: &ModelName) -> Option<ModelVersion> {
     Some(RecordFile::read(folder, name).ok()??.into_version())
 }
 
