@@ -4,6 +4,7 @@
 mod facts;
 mod findings;
 mod model_settings;
+mod model_versions;
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpStream};
@@ -90,6 +91,7 @@ fn facts(config: &Config) -> Facts {
     let sees_none = sightings.as_ref().is_some_and(Vec::is_empty);
     let multicast_error = sees_none.then(|| probe_send(MDNS_GROUP).err()).flatten();
     let serves_lan = is_coordinator && !config.coordinator_http.ip().is_loopback();
+    let known_status = status.as_ref().and_then(|status| status.as_ref().ok());
     Facts {
         macos: cfg!(target_os = "macos"),
         state: config.state.clone(),
@@ -99,6 +101,7 @@ fn facts(config: &Config) -> Facts {
         selftest: selftest(config),
         tuning: pomona_node::tuning::records(&config.state),
         model_problems: model_settings::problems(config),
+        version_problems: model_versions::problems(&crate::models::folder(config), known_status),
         servers: crate::engines::not_adopted(config),
         ports: ports.into(),
         tls: config.tls.source().map(|source| certificate(config, source)),

@@ -26,6 +26,7 @@ pub(super) struct Facts {
     pub(super) selftest: Option<Outcome>,
     pub(super) tuning: Vec<TuningRecord>,
     pub(super) model_problems: Vec<ModelProblem>,
+    pub(super) version_problems: Vec<VersionProblem>,
     /// Inference servers that no node has adopted: probable program, and URL.
     pub(super) servers: Vec<(&'static str, String)>,
     pub(super) ports: Vec<(&'static str, SocketAddr, Port)>,
@@ -74,6 +75,13 @@ pub(super) enum ModelProblem {
     NotStored(ModelName),
     DraftNotStored { model: ModelName, draft: ModelName },
     CannotDraft { model: ModelName, draft: ModelName },
+}
+
+/// A version in this machine's store that is not the one in service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum VersionProblem {
+    Differs(ModelName),
+    Waits(ModelName),
 }
 
 /// The certificate of the HTTP endpoints.

@@ -13,7 +13,7 @@ use pomona_node::engine_check::Outcome;
 use serde::{Serialize, Serializer};
 
 use self::cluster::{cluster, coordinators, discovery};
-use super::facts::{COORDINATOR_PORT, Facts, ModelProblem, Port};
+use super::facts::{COORDINATOR_PORT, Facts, ModelProblem, Port, VersionProblem};
 use crate::format::counted;
 
 /// A model of a useful size, with something to spare.
@@ -93,6 +93,7 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     all.extend(selftest(facts));
     all.extend(facts.tuning.iter().flat_map(tuning::findings));
     all.extend(facts.model_problems.iter().map(model_setting));
+    all.extend(facts.version_problems.iter().map(model_version));
     all.extend(sleep(facts));
     all.extend(facts.servers.iter().map(server));
     all.extend(ports(facts));
@@ -252,6 +253,23 @@ fn model_setting(problem: &ModelProblem) -> Finding {
         ),
     };
     finding(Level::Warning, "model settings", found, advice)
+}
+
+fn model_version(problem: &VersionProblem) -> Finding {
+    let (found, advice) = match problem {
+        VersionProblem::Differs(model) => (
+            format!("the files of {model} on this machine differ from the cluster's"),
+            "after an update they follow by themselves; if another program replaced them, pull the model again from its source"
+                .to_owned(),
+        ),
+        VersionProblem::Waits(model) => (
+            format!("a new version of {model} is stored here, and does not serve yet"),
+            format!(
+                "if that lasts, `pomona logs` or the same pull on an operator's machine says why; `pomona model remove --partial {model}` deletes it"
+            ),
+        ),
+    };
+    finding(Level::Warning, "model version", found, advice)
 }
 
 fn backlog(facts: &Facts) -> Option<Finding> {
