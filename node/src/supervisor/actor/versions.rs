@@ -279,20 +279,21 @@ impl Actor {
             return false;
         };
         let backend = report.build.backend.as_str();
-        let need = if backend == "cpu" {
-            record.dequantized_bytes
-        } else {
-            record.weight_bytes
+        let bytes_of = |version: &ModelRecord| match backend {
+            "cpu" => version.dequantized_bytes,
+            _ => version.weight_bytes,
         };
+        let need = bytes_of(record);
         let gpu = self.view.capacity.gpu_limit.map(|bytes| match backend {
             "cuda" => GpuLimit::Dedicated(bytes),
             _ => GpuLimit::Unified(bytes),
         });
-        let weights = report
-            .models
-            .values()
-            .map(|model| model.weight_bytes)
-            .fold(need, u64::saturating_add);
+        // The report lacks a model that drains, or that has only just loaded.
+        let loaded = self.view.loaded.iter().filter_map(|model| {
+            let reported = report.models.get(model).map(|one| one.weight_bytes);
+            reported.or_else(|| self.loaded_versions.get(model).map(bytes_of))
+        });
+        let weights = loaded.fold(need, u64::saturating_add);
         let kv = match self.view.capacity.is_automatic {
             true => record
                 .kv_bytes_per_token
