@@ -108,7 +108,7 @@ fn stages(update: UpdateProgress, new: &ModelRecord) -> Vec<NodeProgress> {
     let is_other =
         |proposed: ModelRecord| proposed.digests != new.digests || proposed.created_s < new.created_s;
     if update.proposed.is_none_or(is_other) {
-        return vec![blocked("it does not see this version, or has a newer one")];
+        return vec![blocked("it has not seen this version yet, or has a newer one")];
     }
     let mut stages = update.nodes;
     let has_failed = |node: &NodeProgress| matches!(node.stage, Stage::Failed { .. });

@@ -126,7 +126,7 @@ impl fmt::Display for Rejected {
             }
             Rejected::CrowdsContext => f.write_str("a copy would shorten the context of a model in demand"),
             Rejected::OtherContents => f.write_str(
-                "it stores a different model under this name: pull the model again on an operator's machine, or remove that copy",
+                "it stores a different model under this name: unless an update is on its way, pull the model from its source on that machine",
             ),
             Rejected::TooLarge { need, room } => {
                 write!(f, "needs {}, room for {}", Gib(*need), Gib(*room))
@@ -166,14 +166,13 @@ pub(crate) fn rank(rejected: &Rejected) -> u8 {
         | Rejected::NotInDemand
         | Rejected::CopyNotDue
         | Rejected::Away => 0,
-        Rejected::OtherContents => 1,
         Rejected::Unapproved => 2,
         Rejected::OtherPool(_)
         | Rejected::Private
         | Rejected::Lent
         | Rejected::NoEngine
         | Rejected::NoEncoders => 3,
-        Rejected::Draining | Rejected::Cordoned | Rejected::LeaseEnds => 4,
+        Rejected::OtherContents | Rejected::Draining | Rejected::Cordoned | Rejected::LeaseEnds => 4,
         Rejected::UnknownMemory | Rejected::Suspected | Rejected::Quarantined | Rejected::Relocated => 5,
         Rejected::TooLarge { .. } | Rejected::TooLargeForGpu { .. } | Rejected::NoDisk { .. } => 6,
         Rejected::NoMemoryNow { .. }
