@@ -145,7 +145,7 @@ fn limit_holds_a_job_back(machine: &Machine, line_tokens: u64) {
     );
     let batch = client.cancel(&id);
     let [output, errors] = ["output_file_id", "error_file_id"].map(|file| client.lines(&batch[file]));
-    let counts = json!({ "total": 60, "completed": output.len(), "failed": errors.len() });
+    let counts = json!({ "total": 60, "completed": output.len(), "failed": 0 });
     assert_eq!(
         (output.len() + errors.len(), &batch["request_counts"]),
         (60, &counts)

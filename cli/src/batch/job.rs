@@ -54,11 +54,7 @@ struct Machine {
 
 impl Job {
     pub(super) fn read(object: Value) -> anyhow::Result<Self> {
-        let mut job = Self::deserialize(&object).context("the endpoint's answer is not a batch")?;
-        // The API's count includes cancelled and expired rows, which did not run.
-        if let Some(failed) = object["pomona"]["lines"]["failed"].as_u64() {
-            job.request_counts.failed = failed;
-        }
+        let job = Self::deserialize(&object).context("the endpoint's answer is not a batch")?;
         Ok(Self { object, ..job })
     }
 

@@ -106,14 +106,20 @@ fn openai_batch(id: BatchId, job: &JobRecord) -> Value {
     })
 }
 
-/// Completed and failed requests. Once the job has ended, they are the lines of its output and error file.
+/// Completed and failed requests. Once the job has ended, they are the lines of its output and error file, without
+/// the cancelled and expired ones.
 fn openai_counts(job: &JobRecord) -> (u32, u32) {
     let totals = &job.totals;
     if !job.status.has_ended() {
         return (totals.succeeded, totals.failed);
     }
     let completed = job.output_file.map_or(0, |_| totals.succeeded);
-    let failed = job.error_file.map_or(0, |_| totals.failed + job.remaining());
+    let lost = if job.status == JobStatus::Failed {
+        job.remaining()
+    } else {
+        0
+    };
+    let failed = job.error_file.map_or(0, |_| totals.failed + lost);
     (completed, failed)
 }
 
@@ -203,15 +209,19 @@ mod tests {
     }
 
     #[test]
-    fn counts_of_an_ended_openai_batch_are_the_lines_of_its_files() {
+    fn counts_of_an_ended_openai_batch_match_its_files_without_cancelled_and_expired_lines() {
         assert_eq!(
             openai_counts(&with_status(BatchDialect::OpenAi, JobStatus::Cancelling)),
             (3, 1)
         );
-        for status in [JobStatus::Cancelled, JobStatus::Expired, JobStatus::Failed] {
+        for (status, failed) in [
+            (JobStatus::Cancelled, 1),
+            (JobStatus::Expired, 1),
+            (JobStatus::Failed, 7),
+        ] {
             let mut record = with_status(BatchDialect::OpenAi, status);
             record.error_file = Some(FileId::from_bits(2));
-            assert_eq!(openai_counts(&record), (3, 7));
+            assert_eq!(openai_counts(&record), (3, failed));
             (record.output_file, record.error_file) = (None, None);
             assert_eq!(openai_counts(&record), (0, 0));
         }
