@@ -6,6 +6,7 @@ mod failover;
 mod losses;
 mod one_copy;
 mod owners;
+mod versions;
 
 use pomona_common::ModelTask;
 use pomona_tests::batches::{

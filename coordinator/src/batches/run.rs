@@ -9,6 +9,7 @@
 //! The replicated state is the only record of progress. After any error, and under a new leader, a job starts again
 //! from its segments. Proposals name the number of segments that they build on, so a line is added once.
 
+mod attempt;
 mod context;
 mod job;
 mod lines;

@@ -1,7 +1,7 @@
 //! Collects the usage of a batch line, which is charged and logged only once its result is durable.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use pomona_clocks::wall_s;
@@ -46,8 +46,8 @@ impl Drop for PendingCharge {
 pub struct LineOptions {
     /// Nodes that would cut its answer.
     pub excluded: Vec<NodeId>,
-    /// Set when a node has accepted it.
-    pub is_granted: Arc<AtomicBool>,
+    /// Rises when a node has accepted it, and with each token.
+    pub progress: Arc<AtomicU64>,
 }
 
 /// Takes the place of the usage log and of the meter's reports for one line. Clones share it.
@@ -74,8 +74,8 @@ impl LineSink {
         self.0.lock().options.excluded.clone()
     }
 
-    pub(crate) fn set_granted(&self) {
-        self.0.lock().options.is_granted.store(true, Ordering::Relaxed);
+    pub(crate) fn note_progress(&self) {
+        self.0.lock().options.progress.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Notes that a node's usable context ended an answer, at so many tokens of prompt and answer.

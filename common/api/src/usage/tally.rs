@@ -63,7 +63,7 @@ impl Tally {
         log: UsageLog,
     ) -> Self {
         if let Some(line) = &info.line {
-            line.set_granted();
+            line.note_progress();
         }
         Self {
             at_ms: wall_ms(),
@@ -94,6 +94,9 @@ impl Tally {
         drop(progress);
         if let Some(reservation) = &self.reservation {
             reservation.took(tokens as u64);
+        }
+        if let Some(line) = &self.info.line {
+            line.note_progress();
         }
     }
 

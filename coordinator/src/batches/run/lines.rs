@@ -2,21 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use parking_lot::Mutex;
-use pomona_api::{Backend, ErrorReply, LineOptions, LineOutcome, LineResult, PendingCharge, RetryCause};
+use pomona_api::{Backend, LineOptions, LineOutcome, LineResult, RetryCause};
 use pomona_batch::{Entry, Index};
 use pomona_clocks::wall_s;
-use pomona_common::{BatchId, Failure, ModelName, RequestId};
+use pomona_common::{BatchId, ModelName};
 use pomona_decide::{JobError, JobRecord, JobSpec};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep};
 
+use super::attempt::run_line;
 use super::context::{Context, RunError};
 use super::members::Room;
 use super::queue::{Line, Queue};
@@ -63,8 +62,8 @@ pub(super) struct Lines {
     response_bytes: u64,
     /// Reasons to wait that were logged.
     logged: Vec<RetryCause>,
-    /// Whether a node has accepted each line in flight, by index.
-    grants: BTreeMap<u32, Arc<AtomicBool>>,
+    /// Progress of each line in flight, by index; 0 until a node has accepted it.
+    progress: BTreeMap<u32, Arc<AtomicU64>>,
     /// Time of the latest result, since `began`.
     last_result: Duration,
     /// Message of the latest refusal, unless lines have run since.
@@ -108,7 +107,7 @@ impl Lines {
             window: 0,
             response_bytes: 0,
             logged: Vec::new(),
-            grants: BTreeMap::new(),
+            progress: BTreeMap::new(),
             last_result: Duration::ZERO,
             refusal: None,
             failure: None,
@@ -181,11 +180,12 @@ impl Lines {
         self.queue.pop(now);
         let options = self.options(line);
         let is_steered = !options.excluded.is_empty();
-        self.grants.insert(line.index, options.is_granted.clone());
+        self.progress.insert(line.index, options.progress.clone());
+        let model_name = self.models[line.model].clone();
         let (context, spec, input) = (self.context.clone(), self.spec.clone(), self.input.clone());
         self.running.spawn(async move {
             let body = spawn_blocking(move || entry.read_body(&mut *input.lock())).await??;
-            let outcome = run_line(&context, &spec, body, options).await;
+            let outcome = run_line(&context.backend, &spec, &model_name, body, options).await;
             Ok(Attempt {
                 line,
                 bytes,
@@ -211,7 +211,7 @@ impl Lines {
         let (line, now) = (attempt.line, self.began.elapsed());
         self.context
             .with_shares(|shares| shares.release(self.id, attempt.bytes));
-        self.grants.remove(&line.index);
+        self.progress.remove(&line.index);
         let result = match attempt.outcome {
             LineOutcome::Done(result) => {
                 self.queue.on_done(line);
@@ -327,7 +327,10 @@ impl Lines {
         }
         let signs = Signs {
             quiet: self.began.elapsed().saturating_sub(self.last_result),
-            is_granted: self.grants.values().any(|grant| grant.load(Ordering::Relaxed)),
+            is_granted: self
+                .progress
+                .values()
+                .any(|count| count.load(Ordering::Relaxed) > 0),
             refusal: self.refusal.clone(),
             set_aside: set_aside.filter(|_| !self.queue.has_runnable()),
         };
@@ -365,21 +368,4 @@ fn error_message(body: &[u8]) -> String {
     let error: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
     let message = error["error"]["message"].as_str();
     message.unwrap_or("its lines are refused").to_owned()
-}
-
-/// A panic fails the line: it would recur at every restart of the job.
-async fn run_line(context: &Context, spec: &JobSpec, body: Vec<u8>, options: LineOptions) -> LineOutcome {
-    let run = pomona_api::run_line_with(&context.backend, spec.owner.key(), spec.endpoint, body, options);
-    let outcome = AssertUnwindSafe(Box::pin(run)).catch_unwind().await;
-    outcome.unwrap_or_else(|_| {
-        let detail = "this request caused a panic: see the coordinator's log".into();
-        let error = ErrorReply::from(&Failure::Internal { detail });
-        LineOutcome::Done(LineResult {
-            request: RequestId::from_bits(0),
-            status: error.status.as_u16(),
-            body: error.body(spec.dialect.into()).to_string().into_bytes(),
-            record: None,
-            charge: PendingCharge::default(),
-        })
-    })
 }
