@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pomona_api::{GenerationStream, StopSignal, stop_pair};
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{AnswerSource, Class, Failure, Generation, Seek, limits};
+use pomona_common::{AnswerSource, Class, ClassReason, Failure, Generation, Seek, limits};
 use pomona_routing::{FailoverStream, Handover, Next};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -265,6 +265,11 @@ async fn find_replacement<T: Targets>(
         Class::Interactive | Class::Background => (FAILOVER_TIMEOUT, FAILOVER_BACKOFF),
     };
     let deadline = Instant::now() + timeout;
+    // A job sets such a line aside itself. Here it would keep the job's other lines from the smaller nodes.
+    let room_deadline = match failover.rest().class_reason {
+        ClassReason::Endpoint => Instant::now() + FAILOVER_TIMEOUT,
+        _ => deadline,
+    };
     let attempt = || async {
         let selected = targets.select(failover.rest(), failover.failed()).await;
         selected.map_err(|failure| match failure {
@@ -276,7 +281,7 @@ async fn find_replacement<T: Targets>(
             }
             Failure::ContextExceeded { .. } if failover.was_too_small() => Refused::Final(failure),
             // It had room on the lost node. A context error would make an agent shorten a healthy conversation.
-            Failure::ContextExceeded { .. } => Refused::until(Failure::NodeLost, deadline),
+            Failure::ContextExceeded { .. } => Refused::until(Failure::NodeLost, room_deadline),
             failure => Refused::until(failure, deadline),
         })
     };
@@ -329,7 +334,10 @@ mod tests {
 
     /// The failure and the duration of the search after targets left an answer for these reasons.
     async fn search_after(failures: &[Failure]) -> (Option<Failure>, Duration) {
-        let generation = Generation::canary("m".parse().unwrap());
+        search_for(Generation::canary("m".parse().unwrap()), failures).await
+    }
+
+    async fn search_for(generation: Generation, failures: &[Failure]) -> (Option<Failure>, Duration) {
         let mut failover = FailoverStream::new(generation, 0, NodeId::from_bits(0));
         for failure in failures {
             assert_eq!(
@@ -356,6 +364,22 @@ mod tests {
                 search_after(failures).await,
                 (Some(Failure::NodeLost), FAILOVER_TIMEOUT)
             );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_line_that_fits_no_remaining_node_soon_returns_to_its_job() {
+        for (class_reason, timeout) in [
+            (ClassReason::Endpoint, FAILOVER_TIMEOUT),
+            (ClassReason::Header, BATCH_FAILOVER_TIMEOUT),
+        ] {
+            let generation = Generation {
+                class: Class::Batch,
+                class_reason,
+                ..Generation::canary("m".parse().unwrap())
+            };
+            let found = search_for(generation, &[Failure::NodeLost]).await;
+            assert_eq!(found, (Some(Failure::NodeLost), timeout));
         }
     }
 }
