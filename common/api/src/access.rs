@@ -321,6 +321,18 @@ impl KeyReservation {
         }
     }
 
+    /// Checks that the key's day has room for one more line of open length.
+    pub(crate) fn check_open_line(&self) -> Result<(), Denied> {
+        let held = self.held();
+        let inner = self.access.inner();
+        match &held.reserved {
+            Some(reserved) => inner
+                .meter
+                .check_open_line(&inner.ring, &self.record, reserved, wall_s()),
+            None => Ok(()),
+        }
+    }
+
     /// Counts tokens that were read or made.
     pub(crate) fn took(&self, tokens: u64) {
         let mut held = self.held();

@@ -18,6 +18,7 @@ const BUSY_RETRY_S: u64 = 1;
 /// A minute and the one after it: by then all windows of now are over.
 const MINUTES_S: u64 = 120;
 const TOKENS_A_MINUTE: &str = "tokens a minute";
+const TOKENS_A_DAY: &str = "tokens a day";
 /// Account-minutes kept while the cluster takes no reports: sixteen for each of all keys.
 const FRESH_MAX: usize = 65_536;
 
@@ -182,7 +183,7 @@ impl Meter {
                 ),
                 (
                     limits.tokens_per_day,
-                    "tokens a day",
+                    TOKENS_A_DAY,
                     Windows::day,
                     until_midnight_s(now_s),
                 ),
@@ -221,6 +222,33 @@ impl Meter {
         }
         reserved.tokens = tokens;
         Ok(())
+    }
+
+    /// Checks that the day has room for one more line of open length, if each other request takes the default length.
+    /// Such lines reserve little, so a full window of them would take a daily limit several times.
+    ///
+    /// # Errors
+    /// It has to wait for running requests.
+    pub fn check_open_line(
+        &self,
+        ring: &KeyRing,
+        record: &KeyRecord,
+        reserved: &Reserved,
+        now_s: u64,
+    ) -> Result<(), Denied> {
+        let mut full = ReachedLimit::default();
+        for account in &reserved.accounts {
+            let Some(limit) = limits_of(account, record).and_then(|limits| limits.tokens_per_day) else {
+                continue;
+            };
+            let running = self.running.get(account).map_or(0, |running| running.requests);
+            let expected = u64::from(running.saturating_sub(1)) * u64::from(limits::DEFAULT_MAX_TOKENS);
+            let spent = self.known(ring, account, Windows::day, now_s).tokens;
+            if spent.saturating_add(expected) >= limit {
+                full.note(BUSY_RETRY_S, bound(limit, TOKENS_A_DAY, account));
+            }
+        }
+        full.refuse()
     }
 
     /// Charges tokens to a running request, and takes them off its reservation.

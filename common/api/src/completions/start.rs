@@ -120,7 +120,13 @@ impl Start<'_> {
             let longest = longest.sum::<u64>() * choices;
             let asked = self.request.max_tokens.is_some().then_some(longest);
             let tokens = line_reservation(terms, &self.model.name, prompt_tokens, (asked, answers));
-            return reservation.reserve(tokens);
+            reservation.reserve(tokens)?;
+            let is_covered = asked.is_some_and(|asked| tokens >= prompt_tokens + asked);
+            return if is_covered {
+                Ok(())
+            } else {
+                reservation.check_open_line()
+            };
         }
         let is_open = self.request.max_tokens.is_none() || self.request.has_default_length;
         let terms = self.caller.terms().filter(|_| is_open);

@@ -232,3 +232,25 @@ fn a_line_beyond_the_minute_runs_when_half_of_it_is_free() -> Result<(), IdError
     assert!(matches!(run(9001, 500), Err(Denied::TooMuch { .. })));
     Ok(())
 }
+
+#[test]
+fn no_more_open_lines_run_at_once_than_the_rest_of_the_day_may_hold() -> Result<(), Box<dyn std::error::Error>>
+{
+    let model = "org/m".parse()?;
+    let record = record(KeyLimits {
+        tokens_per_day: Some(50_000),
+        ..KeyLimits::default()
+    });
+    for (spent, expected) in [(0, 7), (30_000, 3), (49_000, 1)] {
+        let (mut meter, ring) = (Meter::new(1), KeyRing::default());
+        let earlier = meter.begin_deferred(&ring, (KEY, &record), &model, 0)?;
+        meter.end(earlier, spent, 0);
+        let mut admitted = 0;
+        for _ in 0..48 {
+            let line = meter.begin_deferred(&ring, (KEY, &record), &model, 1)?;
+            admitted += u32::from(meter.check_open_line(&ring, &record, &line, 1).is_ok());
+        }
+        assert_eq!(admitted, expected);
+    }
+    Ok(())
+}
