@@ -19,7 +19,8 @@ use pomona_wire::WireError;
 
 /// An answer that may be longer than this is open-ended: its client named no length, and the model's context is large.
 const OPEN_TOKENS: u32 = 100_000;
-/// Length at which an open-ended answer stops by itself, as a model's does.
+/// Length at which an open-ended answer stops by itself. Without a step time, a longer one outruns its reader by more
+/// than `limits::STREAM_EVENTS`, and is given up.
 const OPEN_ANSWER_TOKENS: u32 = 10_000;
 /// Commands that may wait.
 const COMMAND_QUEUE_CAPACITY: usize = 4096;
