@@ -3,6 +3,7 @@
 
 mod batch_commands;
 mod frames;
+mod upkeep;
 
 use std::collections::BTreeMap;
 
@@ -33,11 +34,16 @@ pub fn of(target: &str) -> Vec<(String, Vec<u8>)> {
     let texts = |texts: &[&str]| named(texts.iter().map(|text| text.as_bytes().to_vec()).collect());
     match target {
         "frame" => named(frames::all()),
-        "stored" => named(states()),
+        "stored" => {
+            let mut inputs = states(commands());
+            inputs.extend(states(upkeep::commands()).pop());
+            named(inputs)
+        }
         "command" => named(vec![
             commands().iter().flat_map(length_prefixed).collect(),
             length_prefixed(&sampling_command()),
             batch_commands::all().iter().flat_map(length_prefixed).collect(),
+            upkeep::commands().iter().flat_map(length_prefixed).collect(),
         ]),
         "cloud_events" => texts(&[
             "\u{5}: hello\n\ndata: {\"choices\":[{\"delta\":{\"content\":\"a\"}}]}\n\ndata: {\"choices\":[{\"delta\":{},\"finish_reason\":\"stop\"}],\"usage\":{\"prompt_tokens\":1,\"completion_tokens\":1}}\n\ndata: [DONE]\n\n",
@@ -465,10 +471,10 @@ fn length_prefixed(command: &Command) -> Vec<u8> {
 }
 
 /// The empty state, and the state after each command.
-fn states() -> Vec<Vec<u8>> {
+fn states(commands: Vec<Command>) -> Vec<Vec<u8>> {
     let mut state = ClusterState::default();
     let mut states = vec![pomona_raft::encode_state(&state).expect("a state")];
-    for (index, command) in (1..).zip(commands()) {
+    for (index, command) in (1..).zip(commands) {
         let proposal = Proposal {
             id: u128::from(index),
             seen: index - 1,

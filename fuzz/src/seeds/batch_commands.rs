@@ -8,7 +8,7 @@ use pomona_decide::{
     BatchCommand, Command, JobEnd, JobOutcome, JobSpec, JobTotals, NewFile, NewJob, NewSegment, Segment,
 };
 
-fn blob(byte: u8) -> BlobRef {
+pub(super) fn blob(byte: u8) -> BlobRef {
     BlobRef {
         digest: BlobDigest([byte; 32]),
         bytes: 900,

@@ -43,6 +43,7 @@ pub(super) fn all() -> Vec<Vec<u8>> {
         batch_call_messages(),
         blob_messages(),
         guard_and_tuning_messages(),
+        super::upkeep::frames(),
     ]
     .concat()
 }
