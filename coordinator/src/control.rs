@@ -175,8 +175,7 @@ fn unsent(
     let report = connected.report().filter(|_| is_member);
     updates.extend(report.and_then(|(_, report)| sent.comfort(state, id, &report.machine.chip)));
     updates.extend(sent.contexts(state, id, &backend.sessions));
-    let role = state.nodes.get(&id).map(|record| record.role);
-    updates.extend(sent.length_refusals(role, backend.length_refusals()));
+    updates.extend(sent.length_refusals(state, id, backend.length_refusals()));
     updates.extend(sent.fetch_orders(state, id, connected, &backend.sessions));
     updates
 }

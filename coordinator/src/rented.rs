@@ -17,9 +17,15 @@ pub(crate) fn is_rented(state: &ClusterState, node: NodeId) -> bool {
     record.is_some_and(|record| record.role == MachineRole::Rented)
 }
 
-/// Whether a node may learn anything of a model. One that is not known here yet could be rented.
+/// A node that is not known here yet could be rented.
+pub(crate) fn is_of_team(state: &ClusterState, node: NodeId) -> bool {
+    state.nodes.contains_key(&node) && !is_rented(state, node)
+}
+
+/// Whether a node may learn anything of a model, or of its next version.
 pub(crate) fn may_know(state: &ClusterState, node: NodeId, model: &ModelName) -> bool {
-    state.reaches(model, &Pools::default(), node)
+    let updated = model.next_version_of();
+    state.reaches(updated.as_ref().unwrap_or(model), &Pools::default(), node)
 }
 
 /// The models that a node must not learn of.

@@ -7,15 +7,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use pomona_common::protocol::control::CoordinatorMessage;
-use pomona_common::{
-    LengthRefusals, MachineRole, ModelName, ModelRecord, NodeId, Shedding, Versioned, Watts,
-};
+use pomona_common::{LengthRefusals, ModelName, ModelRecord, NodeId, Shedding, Versioned, Watts};
 use pomona_decide::planner::policy_allows_copy;
 use pomona_decide::{ClusterState, Lease, Sets};
 
 use crate::connected::Connected;
 use crate::inventory::inventory;
-use crate::rented::{hidden_models, is_rented, may_dial, may_know};
+use crate::rented::{hidden_models, is_of_team, is_rented, may_dial, may_know};
 use crate::sessions::Sessions;
 
 /// Versions and values that the node has.
@@ -241,10 +239,11 @@ impl SentState {
     /// Refusals of long inputs, if they have changed since the last call. They name the team's models and machines.
     pub(crate) fn length_refusals(
         &mut self,
-        role: Option<MachineRole>,
+        state: &ClusterState,
+        node: NodeId,
         refusals: LengthRefusals,
     ) -> Option<CoordinatorMessage> {
-        if role == Some(MachineRole::Rented) || refusals == self.length_refusals {
+        if !is_of_team(state, node) || refusals == self.length_refusals {
             return None;
         }
         self.length_refusals = refusals.clone();
@@ -284,13 +283,13 @@ impl SentState {
             .filter(|name| !removed.contains(*name) || state.placement.policy(name).copies_to(node))
             .chain(&last_copies)
             .chain(&requested)
-            // The plan follows a private mark only in its next round.
-            .filter(|name| may_know(state, node, name))
             .filter(|name| stored.iter().all(|own| own.name != **name))
             .filter_map(|name| state.catalogue.get(name))
             .collect();
         let updates = sessions.version_orders.of(node, state, || inventory(sessions));
         missing.extend(updates.iter().map(|copy| &copy.record));
+        // The plan and the orders follow a private mark only in their next round.
+        missing.retain(|record| may_know(state, node, &record.name));
         let mut fetch_orders = self.cancel_orders_except(&missing);
         let requester = connected.session.remote_address();
         for record in missing {

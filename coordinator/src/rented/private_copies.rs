@@ -10,6 +10,7 @@ use pomona_common::{ModelName, ModelRecord, NodeId};
 use pomona_decide::ClusterState;
 use pomona_raft::Replica;
 
+use super::is_of_team;
 use crate::connected::Connected;
 use crate::sessions::Sessions;
 
@@ -56,7 +57,7 @@ pub(super) fn deletable(
     stores: impl Fn(NodeId, &ModelRecord) -> bool,
 ) -> Vec<ModelName> {
     let is_with_team = |record: &ModelRecord| {
-        let mut team = state.nodes.keys().filter(|id| state.keys_for(**id).is_some());
+        let mut team = state.nodes.keys().filter(|id| is_of_team(state, **id));
         team.any(|id| stores(*id, record))
     };
     let mut models = Vec::new();

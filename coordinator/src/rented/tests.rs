@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::{
-    Aliases, Generation, KeyId, ModelDigests, ModelRecord, SamplingDefaults, SamplingOverrides, TextPrompt,
-    TextRequest,
+    Aliases, Generation, KeyId, LengthRefusal, LengthRefusals, ModelDigests, ModelRecord, SamplingDefaults,
+    SamplingOverrides, TextPrompt, TextRequest, Truncation,
 };
 use pomona_decide::{NodeRecord, Revision};
 
@@ -157,6 +157,33 @@ fn catalogue_aliases_and_sampling_follow_the_private_mark_both_ways() {
         mentions(&SentState::default().updates(&private, LAPTOP, 1), "secret"),
         3
     );
+}
+
+#[test]
+fn updates_truncation_and_length_refusals_name_a_private_model_only_to_the_team() {
+    let mut state = state();
+    state.truncation.0.push_back(revision(Truncation {
+        version: 1,
+        models: [name("open"), name("secret")].into(),
+    }));
+    let state = Arc::new(state);
+    let refusal = LengthRefusal {
+        at_s: 1,
+        machine: "mini".into(),
+    };
+    let refusals = LengthRefusals([(name("secret"), refusal)].into());
+    for (node, secret) in [(RACK, 5), (RENTED, 0), (UNKNOWN, 0)] {
+        let mut sent = SentState::default();
+        let mut messages = sent.updates(&state, node, 1);
+        messages.extend(sent.length_refusals(&state, node, refusals.clone()));
+        assert_eq!(mentions(&messages, "open"), 4, "{node}");
+        assert_eq!(mentions(&messages, "secret"), secret, "{node}");
+        assert_eq!(
+            may_know(&state, node, &name("secret").next_version()),
+            node == RACK
+        );
+        assert!(may_know(&state, node, &name("open").next_version()));
+    }
 }
 
 #[test]
