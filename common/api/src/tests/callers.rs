@@ -54,6 +54,8 @@ fn body(path: &str) -> String {
         "completions" if !path.ends_with("/chat/completions") => json!({ "prompt": "Hi" }),
         "embeddings" | "generate" if path.starts_with("/api/") => json!({ "prompt": "Hi" }),
         "embeddings" | "embed" | "responses" => json!({ "input": "Hi" }),
+        // The form of Text Embeddings Inference.
+        "rerank" if !path.contains("/v") => json!({ "query": "Hi", "texts": ["Ho"] }),
         "rerank" => json!({ "query": "Hi", "documents": ["Ho"] }),
         "infill" => json!({ "input_prefix": "Hi", "input_suffix": "Ho" }),
         _ => json!({ "messages": [{ "role": "user", "content": "Hi" }], "max_tokens": 4 }),

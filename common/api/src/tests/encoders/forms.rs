@@ -5,7 +5,9 @@ use std::sync::atomic::Ordering;
 use axum::body::Body;
 use axum::http::Request;
 use base64::Engine;
-use pomona_common::{BatchEndpoint, Failure};
+use pomona_common::policy::key::KeyRecord;
+use pomona_common::{BatchEndpoint, Failure, KeyId};
+use pomona_keys::KeySecret;
 use serde_json::json;
 use tower_service::Service;
 
@@ -102,6 +104,22 @@ async fn cohere_and_tei_cut_long_documents_by_default() {
     assert_eq!(answer[1], json!({ "index": 2, "text": "aaa", "score": 0.0 }));
     body["truncate"] = false.into();
     assert_eq!(backend.post("/rerank", &body).await.0, 400);
+}
+
+#[tokio::test]
+async fn tei_without_a_model_keeps_to_the_models_of_the_key() {
+    let backend = Encoders::new();
+    let secret = KeySecret::new(KeyId::from_bits(5), 7);
+    let body = json!({ "query": "aa", "texts": ["a"] });
+    for (model, expected) in [("embedding", 400), ("rerank", 200)] {
+        let mut record = KeyRecord::new("search", secret.hash(), 0);
+        record.terms.models = [model.parse().unwrap()].into();
+        backend.access().learn(|ring| {
+            ring.keys.insert(secret.id(), record);
+        });
+        let (status, _, answer) = backend.send("/rerank", &secret.to_string(), &body).await;
+        assert_eq!(status, expected, "{answer}");
+    }
 }
 
 #[tokio::test]
