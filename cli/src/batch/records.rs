@@ -101,12 +101,17 @@ impl<'a> Records<'a> {
     /// A cell that is not properly quoted stays as it was typed, unless its bounds are in doubt.
     fn check_typed(&mut self, typed: &str, begins_with_quote: bool, line: u64) -> anyhow::Result<()> {
         let ends_in_odd_quote = typed.trim_end().ends_with('"') && typed.matches('"').count() % 2 == 1;
+        // A quote at the start of a line begins a new row rather than continuing the last one.
+        let stray = self
+            .stray_quote
+            .filter(|stray| !begins_with_quote || *stray == line);
+        if ends_in_odd_quote && let Some(stray) = stray {
+            bail!("line {stray}: a stray quote leaves the end of a cell unclear: {QUOTE_ADVICE}");
+        }
         if begins_with_quote {
             // An unclosed cell ends at a later row's opening quote, and would merge the rows between.
             ensure!(!typed.contains(['\n', '\r']), unclosed_quote(line));
             self.stray_quote = Some(line);
-        } else if ends_in_odd_quote && let Some(stray) = self.stray_quote {
-            bail!("line {stray}: a stray quote leaves the end of a cell unclear: {QUOTE_ADVICE}");
         }
         Ok(())
     }

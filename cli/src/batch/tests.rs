@@ -125,7 +125,7 @@ fn bad_files_name_the_cause_and_the_line() {
         "t\n{}",
         "a\n".repeat(pomona_common::limits::JOB_LINES as usize + 1)
     );
-    let cases: [(&[u8], &str); 18] = [
+    let cases: [(&[u8], &str); 19] = [
         (b"PK\x03\x04\x14\0", "workbook"),
         (b"\n \n", "the file is empty"),
         (b"t,n\n\n", "no rows below the header on line 1"),
@@ -148,6 +148,7 @@ fn bad_files_name_the_cause_and_the_line() {
         (b"n,t,u\n1,\"A 27\" screen, dim\"\n", "line 2: a stray quote"),
         (b"n,t\n1,\"A 27\" screen\ndim\"\n", "line 2: a stray quote"),
         (b"n,t\n1,\"Say \\\"hi\\\", Jo\"\n", "line 2: a stray quote"),
+        (b"n,t,u\n1,\"Say \"a\", \"b\" now\",\n", "line 2: a stray quote"),
         (b"# note\n{\"t\":1}\n", "line 1: not a complete JSON object"),
         (long.as_bytes(), "line 50002: a job has at most 50000 rows"),
     ];
