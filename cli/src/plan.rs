@@ -207,7 +207,7 @@ pub(crate) fn set_private(config: &Config, model: &str, private: bool) -> anyhow
     Ok(())
 }
 
-/// Names the rented Macs that store a model: the private mark unloads it there, but deletes nothing.
+/// Names the rented Macs that store a private model.
 fn rented_copies<'a>(
     model: &str,
     holders: &[String],
@@ -217,7 +217,7 @@ fn rented_copies<'a>(
         .into_iter()
         .filter(|(name, role)| *role == MachineRole::Rented && holders.iter().any(|holder| holder == name))
         .map(|(name, _)| {
-            format!("{name} is rented and still stores its weights: `pomona model remove {model} --node {name}` deletes them.")
+            format!("{name} is rented and still stores its weights. They are deleted once a connected machine of yours stores {model}.")
         })
         .collect()
 }
@@ -279,6 +279,6 @@ mod tests {
         ];
         let notes = rented_copies("coder", &["rack".into(), "mini-9".into()], nodes);
         assert_eq!(notes.len(), 1, "{notes:?}");
-        assert!(notes[0].contains("model remove coder --node mini-9"));
+        assert!(notes[0].starts_with("mini-9 is rented"));
     }
 }
