@@ -23,12 +23,16 @@ pub(super) fn take(fields: &mut Map<String, Value>, request: &mut CompletionRequ
     Ok(())
 }
 
+pub(super) fn given(request: &CompletionRequest) -> Option<&str> {
+    request.said.get(FIELD).and_then(Value::as_str)
+}
+
 /// Returns the request's instruction, unless the model might ignore it. An adopted server's model has no spec.
 pub(super) fn checked<'a>(
     request: &'a CompletionRequest,
     spec: Option<&EncoderSpec>,
 ) -> Result<Option<&'a str>, Failure> {
-    let instruction = request.said.get(FIELD).and_then(Value::as_str);
+    let instruction = given(request);
     let is_read = spec.is_some_and(|spec| spec.asks_yes_no);
     if instruction.is_some() && !is_read {
         let message = "`instruction` is not supported by this model, only by Qwen3's reranker: leave it out";

@@ -58,11 +58,17 @@ impl EncodeRequest {
         }
     }
 
-    /// Bytes to tokenise. The query is read again with each document.
-    pub(super) fn text_bytes(&self) -> usize {
+    /// Bytes of the query and the instruction, which are read again with each document.
+    pub(super) fn repeated_bytes(&self) -> usize {
         let query = self.query().map_or(0, str::len);
-        let bytes = |input: &Value| query + input.as_str().map_or(0, str::len);
-        self.inputs().iter().map(bytes).sum()
+        let instruction = super::instruction::given(&self.completion).map_or(0, str::len);
+        (query + instruction) * self.inputs().len()
+    }
+
+    /// Bytes to tokenise.
+    pub(super) fn text_bytes(&self) -> usize {
+        let texts = self.inputs().iter().filter_map(Value::as_str);
+        self.repeated_bytes() + texts.map(str::len).sum::<usize>()
     }
 
     /// Whether the list is too long to be one search.

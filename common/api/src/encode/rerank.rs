@@ -48,11 +48,6 @@ fn parse_form(mut fields: Map<String, Value>, form: Form) -> Result<(EncodeReque
         return Err(out_of_range("query", "a non-empty string"));
     }
     let documents = documents(&fields, if is_tei { "texts" } else { "documents" })?;
-    let (repeated, most) = (query.len() * documents.len(), limits::CHAT_BODY_BYTES);
-    if repeated > most {
-        let expected = format!("at most {most} bytes when repeated for each document, not {repeated}");
-        return Err(out_of_range("query", &expected));
-    }
     // Voyage's clients say `top_k`. For vLLM's, 0 is no bound.
     let count = |name| integer(&fields, name, 0, i32::MAX.into());
     let top_n = count("top_n")?.or(count("top_k")?).filter(|count| *count > 0);
@@ -76,7 +71,22 @@ fn parse_form(mut fields: Map<String, Value>, form: Form) -> Result<(EncodeReque
         options: Ok(options(&mut fields, form)?),
         is_model_implied,
     };
+    check_repetition(&request)?;
     Ok((request, writer))
+}
+
+/// A short body could otherwise become gigabytes of tokens.
+fn check_repetition(request: &EncodeRequest) -> Result<(), Failure> {
+    let repeated = request.repeated_bytes();
+    let most = limits::CHAT_BODY_BYTES;
+    if repeated > most {
+        let expected = format!(
+            "at most {most} bytes when repeated for each document with any `instruction`, not {repeated}: send fewer \
+             documents at once"
+        );
+        return Err(out_of_range("query", &expected));
+    }
+    Ok(())
 }
 
 /// Cohere and TEI cut long documents, take empty ones, and score between 0 and 1 whatever the model's files say.
@@ -152,4 +162,25 @@ pub(super) fn implied_model<B: Backend>(backend: &B, caller: &Caller) -> Result<
         ),
     };
     Err(Failure::invalid("model", InvalidCode::MissingField, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn query_and_instruction_count_once_for_each_document() {
+        let parsed = |documents: usize| {
+            let documents = vec![""; documents];
+            let body =
+                json!({ "query": "q".repeat(96), "instruction": "i".repeat(4000), "texts": documents });
+            parse(body.to_string().as_bytes()).map(|(request, _)| request.text_bytes())
+        };
+        let most = limits::CHAT_BODY_BYTES / 4096;
+        assert_eq!(parsed(most), Ok(limits::CHAT_BODY_BYTES));
+        let refusal = parsed(most + 1).unwrap_err().to_string();
+        assert!(refusal.contains("`instruction`"), "{refusal}");
+    }
 }
