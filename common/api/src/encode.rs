@@ -363,10 +363,10 @@ async fn tokenize<B: Backend>(
     let split = move || -> Result<(VecDeque<Vec<Part>>, usize), Failure> {
         let inputs = inputs::tokenize(&text, &request, options, truncate)?;
         let mut sections = VecDeque::new();
-        for section in inputs.tokens.chunks(per_section) {
+        for section in inputs.chunks(per_section) {
             sections.push_back(parts::split(section, class));
         }
-        Ok((sections, inputs.truncated))
+        Ok((sections, inputs.iter().filter(|input| input.is_cut).count()))
     };
     let mut tokenized = LANES.run(lane, split).await?;
     // The model's setting would not help a request that has decided for itself.

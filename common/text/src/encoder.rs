@@ -14,6 +14,7 @@ pub struct InputTokens {
     /// Number of leading tokens with type 0: all, except in a pair of a model with token types. In the prompt of
     /// Qwen3's reranker, those before its suffix.
     pub first_segment: u32,
+    pub is_cut: bool,
 }
 
 /// A text that cannot be an encoder's input.
@@ -66,6 +67,7 @@ pub(crate) fn encode(
     Ok(InputTokens {
         ids: whole.get_ids().to_vec(),
         first_segment: first_segment as u32,
+        is_cut: tokens > max as usize,
     })
 }
 

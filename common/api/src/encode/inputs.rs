@@ -13,30 +13,20 @@ const REMEDY: &str = "split it, or set `truncate` to true";
 /// LangChain sends the ids of OpenAI's tokenizer by default.
 const TEXT_REMEDY: &str = "send text instead (LangChain: `check_embedding_ctx_length=False`)";
 
-pub(super) struct Inputs {
-    pub(super) tokens: Vec<InputTokens>,
-    /// How many of them were cut.
-    pub(super) truncated: usize,
-}
-
-/// An input, and whether it was cut.
-type Fitted = Result<(InputTokens, bool), InputError>;
+type Fitted = Result<InputTokens, InputError>;
 
 pub(super) fn tokenize(
     text: &ModelText,
     request: &EncodeRequest,
     options: Options,
     truncate: bool,
-) -> Result<Inputs, Failure> {
+) -> Result<Vec<InputTokens>, Failure> {
     check_token_ids(text, request.inputs())?;
     let query = request.query().map(|query| bounded("query", query, truncate));
     let query = query.transpose()?;
     let instruction = super::instruction::checked(&request.completion, text.encoder())?;
     let field = if query.is_some() { "documents" } else { "input" };
-    let mut inputs = Inputs {
-        tokens: Vec::new(),
-        truncated: 0,
-    };
+    let mut inputs = Vec::new();
     for (index, input) in request.inputs().iter().enumerate() {
         let name = format!("{field}[{index}]");
         let fitted = match input {
@@ -44,14 +34,12 @@ pub(super) fn tokenize(
             Value::String(input) => {
                 let kept = bounded(&name, input, truncate)?;
                 let fitted = fitted_text(text, instruction, (query, kept), options, truncate);
-                fitted.map(|(tokens, is_cut)| (tokens, is_cut || kept.len() < input.len()))
+                fitted.map(|tokens| mark_cut(tokens, kept, input))
             }
             Value::Array(ids) => fitted_ids(text, token_ids(&name, ids, text.vocab())?, options, truncate),
             _ => return Err(wrong_type(&name, "a string or a list of token ids")),
         };
-        let (tokens, is_cut) = fitted.map_err(|error| failure(&name, query.is_some(), options, &error))?;
-        inputs.tokens.push(tokens);
-        inputs.truncated += usize::from(is_cut);
+        inputs.push(fitted.map_err(|error| failure(&name, query.is_some(), options, &error))?);
     }
     Ok(inputs)
 }
@@ -67,15 +55,18 @@ fn fitted_text(
         Some(tokens) => text.first_tokens(input, tokens)?,
         None => input,
     };
-    let encode = |truncate| match (query, options.context) {
+    let tokens = match (query, options.context) {
         (Some(query), _) => text.encode_instructed_pair(instruction, query, kept, truncate),
         (None, Some(context)) => text.encode_input_within(kept, context, truncate),
         (None, None) => text.encode_input(kept, truncate),
     };
-    match encode(false) {
-        Err(InputError::TooLong { .. }) if truncate => Ok((encode(true)?, true)),
-        whole => Ok((whole?, kept.len() < input.len())),
-    }
+    Ok(mark_cut(tokens?, kept, input))
+}
+
+/// Records a cut that was made before tokenising.
+fn mark_cut(mut tokens: InputTokens, kept: &str, whole: &str) -> InputTokens {
+    tokens.is_cut |= kept.len() < whole.len();
+    tokens
 }
 
 fn failure(name: &str, is_pair: bool, options: Options, error: &InputError) -> Failure {
@@ -163,7 +154,11 @@ fn fitted_ids(text: &ModelText, mut ids: Vec<u32>, options: Options, truncate: b
         ids.drain(max as usize - kept_end..tokens - kept_end);
     }
     let first_segment = ids.len() as u32;
-    Ok((InputTokens { ids, first_segment }, is_cut))
+    Ok(InputTokens {
+        ids,
+        first_segment,
+        is_cut,
+    })
 }
 
 #[cfg(test)]

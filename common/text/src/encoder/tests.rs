@@ -4,7 +4,7 @@ use pomona_common::protocol::control::TextBundle;
 use pomona_common::{EncoderSpec, ModelTask};
 use serde_json::{Value, json};
 
-use crate::{InputError, ModelText};
+use crate::{InputError, InputTokens, ModelText};
 
 const CLS: u32 = 1;
 const SEP: u32 = 2;
@@ -58,7 +58,12 @@ fn long_input_is_refused_or_cut_before_its_closing_token() {
     let whole = text.encode_input("a b a b a", false).unwrap();
     assert_eq!(whole.ids, [CLS, A, B, A, B, A, SEP]);
     assert_eq!(whole.first_segment, 7);
-    assert_eq!(text.encode_input("a b a b a b", true), Ok(whole));
+    assert!(!whole.is_cut);
+    let cut = InputTokens {
+        is_cut: true,
+        ..whole
+    };
+    assert_eq!(text.encode_input("a b a b a b", true), Ok(cut));
     assert_eq!(
         text.encode_input("a b a b a b", false),
         Err(InputError::TooLong { tokens: 8, max: 7 })

@@ -36,7 +36,8 @@ pub(crate) fn encode(
 
     let fixed = start.len() + middle.len() + suffix.len();
     let tokens = fixed + query.len() + document.len();
-    if tokens > max as usize {
+    let is_cut = tokens > max as usize;
+    if is_cut {
         let room = (max as usize).saturating_sub(fixed);
         if !truncate || room < MIN_TEXT_TOKENS {
             return Err(InputError::TooLong { tokens, max });
@@ -52,7 +53,11 @@ pub(crate) fn encode(
     let mut ids = [start, query, middle, document].concat();
     let first_segment = ids.len() as u32;
     ids.extend(suffix);
-    Ok(InputTokens { ids, first_segment })
+    Ok(InputTokens {
+        ids,
+        first_segment,
+        is_cut,
+    })
 }
 
 #[cfg(test)]
@@ -135,10 +140,8 @@ mod tests {
             ("0123456789", "dd", prompt("Find it", "0123456", "dd")),
             ("0123456789", "abcdefghij", prompt("Find it", "0123", "abcde")),
         ] {
-            assert_eq!(
-                shown(&text.encode_pair(query, document, true).unwrap().ids),
-                expected
-            );
+            let cut = text.encode_pair(query, document, true).unwrap();
+            assert_eq!((shown(&cut.ids), cut.is_cut), (expected, true));
             let refused = text.encode_pair(query, document, false);
             assert!(matches!(refused, Err(InputError::TooLong { .. })));
         }
