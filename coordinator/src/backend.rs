@@ -147,7 +147,8 @@ impl CoordinatorBackend {
     pub(crate) fn learn_length_refusals(&self, mut refusals: LengthRefusals, node: NodeId) {
         let state = self.replica.known();
         refusals.0.retain(|model, _| state.catalogue.contains_key(model));
-        self.ingress_stats.learn_length_refusals(refusals.made_by(&state.node_name(node)));
+        self.ingress_stats
+            .learn_length_refusals(refusals.made_by(&state.node_name(node)));
     }
 
     /// A model's own sampling defaults; `None` while no node that stores it can send them.

@@ -34,7 +34,7 @@ pub use self::download::RANGE_BYTES;
 use self::download::{Downloads, length};
 pub use self::hub::{Hub, Snapshot};
 pub use self::local::{Homes, locate};
-pub use self::partials::{partial_downloads, remove_partial_downloads, remove_stored};
+pub use self::partials::{partial_downloads, remove_partial_downloads, remove_stored, withdraw_next_version};
 pub use self::retry::Retries;
 pub use self::source::HubSource;
 use self::staging::{Staging, check_disk, is_resumable};

@@ -9,7 +9,7 @@ use pomona_admin::models::{self as api, NodeProgress, Stage, UpdateProgress};
 use pomona_admin::operators::WHOAMI;
 use pomona_cluster_config::Config;
 use pomona_common::{ModelRecord, ModelTask};
-use pomona_node::pull::Served;
+use pomona_node::pull::{Served, withdraw_next_version};
 use pomona_node::store::{next_folder, recorded, scan};
 
 use super::remote::{describe, follow};
@@ -45,7 +45,7 @@ pub(super) fn is_pending(config: &Config, pulled: &ModelRecord) -> bool {
     next.is_some_and(|next| next.record == *pulled)
 }
 
-/// Follows the update that a pull has begun. A version that fails is deleted.
+/// Follows the update that a pull has begun. A version that fails is withdrawn.
 pub(super) fn finish(
     config: &Config,
     old: &ModelRecord,
@@ -69,6 +69,10 @@ pub(super) fn finish(
             progress.inform(&format!(
                 "{name} has changed. The old version serves until the new one has loaded; keep this machine awake. The update continues after Ctrl-C."
             ));
+            // The node offers it with its next scan, and until then there is no progress to show.
+            let is_seen =
+                |update: UpdateProgress| update.proposed.is_some() || update.current.digests == new.digests;
+            let _ = wait_until("", || fetch().map(is_seen));
             let stages = follow(progress, || Ok(stages(fetch()?, new)))
                 .context("cannot read the progress; the update continues")?;
             outcome(&fetch()?, new, &stages)
@@ -78,7 +82,7 @@ pub(super) fn finish(
     if let Err(why) = outcome {
         // A later pull may have taken its place.
         if is_pending(config, new) {
-            let _ = std::fs::remove_dir_all(next_folder(&folder(config), name));
+            withdraw_next_version(&folder(config), name)?;
         }
         bail!("{name} is not updated, and the old version keeps serving: {why}");
     }
@@ -114,7 +118,7 @@ fn stages(update: UpdateProgress, new: &ModelRecord) -> Vec<NodeProgress> {
     let has_failed = |node: &NodeProgress| matches!(node.stage, Stage::Failed { .. });
     if stages.is_empty() || !stages.iter().all(has_failed) {
         stages.push(blocked(
-            "it switches when its machines are ready, and all coordinators have this version of Pomona",
+            "it switches once its machines are ready and its coordinators run this Pomona",
         ));
     }
     stages

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use pomona_common::ModelName;
 
-use super::{PullError, io_error, staging};
-use crate::store::{name_of_partial, partial_folder};
+use super::{PullError, io_error, is_safetensors, staging};
+use crate::store::{ORIGIN, name_of_partial, next_folder, partial_folder};
 
 /// Levels of folders that a pull makes.
 const MAX_DEPTH: u32 = 3;
@@ -57,6 +57,22 @@ pub fn remove_stored(models: &Path, name: &ModelName) -> Result<bool, PullError>
     Ok(true)
 }
 
+/// Takes back a pulled next version. Weights from the hub stay as a partial download, which the next pull resumes.
+///
+/// # Errors
+/// Its folder cannot be removed.
+pub fn withdraw_next_version(models: &Path, name: &ModelName) -> Result<(), PullError> {
+    let next = next_folder(models, name);
+    let partial = partial_folder(models, name);
+    // Converted weights are of no use to a download.
+    let origin = fs::read_to_string(next.join(ORIGIN)).unwrap_or_default();
+    let listed = origin.lines().filter_map(|line| line.rsplit(' ').next());
+    for file in listed.filter(|file| is_safetensors(file)) {
+        let _ = fs::create_dir_all(&partial).and_then(|()| fs::rename(next.join(file), partial.join(file)));
+    }
+    fs::remove_dir_all(&next).map_err(io_error(&next))
+}
+
 fn folders(models: &Path) -> impl Iterator<Item = (ModelName, PathBuf)> {
     let entries = fs::read_dir(models).into_iter().flatten().flatten();
     let folders = entries.filter(|entry| entry.path().is_dir());
@@ -76,4 +92,33 @@ fn used_bytes(folder: &Path, depth: u32) -> u64 {
         .flatten()
         .map(used)
         .sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_withdrawn_version_leaves_only_the_weights_that_were_downloaded() {
+        let name = "o/m".parse().unwrap();
+        for (origin, kept) in [
+            ("ab config.json\ncd model.safetensors\n", 1),
+            ("cd model.gguf\n", 0),
+            ("", 0),
+        ] {
+            let models = tempfile::tempdir().unwrap();
+            let next = next_folder(models.path(), &name);
+            fs::create_dir(&next).unwrap();
+            for (file, text) in [
+                ("config.json", "{}"),
+                ("model.safetensors", "w"),
+                (ORIGIN, origin),
+            ] {
+                fs::write(next.join(file), text).unwrap();
+            }
+            withdraw_next_version(models.path(), &name).unwrap();
+            let left = fs::read_dir(partial_folder(models.path(), &name));
+            assert_eq!((next.exists(), left.map_or(0, Iterator::count)), (false, kept));
+        }
+    }
 }
