@@ -75,11 +75,9 @@ fn user(text: &str) -> Value {
     json!({ "role": "user", "content": text })
 }
 
-/// Damages the weights as a bad disk would: the file keeps its time, so a store keeps its digest. A planted fault would
-/// not do, because the retry on plain operations repairs it.
+/// Damages the weights. A planted fault would not do, because the retry on plain operations repairs it.
 fn plant_nan(folder: &Path) {
     let file = folder.join("model.safetensors");
-    let modified = fs::metadata(&file).unwrap().modified().unwrap();
     let mut bytes = fs::read(&file).unwrap();
     let data = 8 + u64::from_le_bytes(bytes[..8].try_into().unwrap()) as usize;
     let header: Value = serde_json::from_slice(&bytes[8..data]).unwrap();
@@ -87,8 +85,14 @@ fn plant_nan(folder: &Path) {
     // All bits set is NaN in every floating-point type.
     bytes[data + tensor["data_offsets"][0].as_u64().unwrap() as usize..][..4].fill(0xff);
     fs::write(&file, bytes).unwrap();
-    let written = fs::File::options().write(true).open(file).unwrap();
-    written.set_modified(modified).unwrap();
+}
+
+/// A bad disk changes no file's times, so the store keeps its digest. So does a record without stamps that is newer than the files.
+fn hide_change_from_store(folder: &Path) {
+    let file = folder.join("pomona.json");
+    let mut record: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    record["stamps"] = Value::Null;
+    fs::write(file, record.to_string()).unwrap();
 }
 
 #[track_caller]
@@ -172,7 +176,9 @@ fn another_node_answers_for_one_that_keeps_computing_nan() {
     assert_eq!(status, 200, "{clean}");
     broken.stop();
 
-    plant_nan(&broken.path("node/models").join(MODEL));
+    let stored = broken.path("node/models").join(MODEL);
+    plant_nan(&stored);
+    hide_change_from_store(&stored);
     start(&mut broken);
     healthy.join(
         &broken,

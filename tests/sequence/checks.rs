@@ -60,10 +60,13 @@ type Comparison = fn(&Expected, &[Value]) -> Result<(), String>;
 
 /// Uses the admin socket, which costs less than a command.
 fn rows(world: &World, machine: usize, list: &str) -> Result<Vec<Value>, String> {
-    match world.machines[machine].admin("GET", &format!("/admin/v1/{list}"), &Value::Null) {
-        Ok((200, Value::Array(rows))) => Ok(rows),
-        other => Err(format!("{other:?}")),
-    }
+    let route = if list == "nodes" { "status" } else { list };
+    let response = world.machines[machine].admin("GET", &format!("/admin/v1/{route}"), &Value::Null);
+    let rows = match &response {
+        Ok((200, body)) => body.get(list).unwrap_or(body).as_array(),
+        _ => None,
+    };
+    rows.cloned().ok_or_else(|| format!("{response:?}"))
 }
 
 fn compare_coordinators(expected: &Expected, rows: &[Value]) -> Result<(), String> {
