@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 import mlx.core as mx
-import mlx.nn as nn
+from mlx import nn
 from mlx.utils import tree_flatten, tree_map_with_path
 from mlx_lm.models import qwen3
 from tokenizers import Tokenizer, models, pre_tokenizers
