@@ -19,10 +19,14 @@ use crate::{admin, status, store_node};
 
 /// The cluster's models, as last known if it is out of reach, and those that a node without a cluster serves.
 pub(super) fn served(config: &Config) -> Served {
-    let mut models = match status::fetch(config) {
-        Ok(status) => status.models.into_iter().map(|model| model.record).collect(),
-        Err(_) => pomona_node::saved_catalogue(&config.state.join("node")),
-    };
+    let status = status::fetch(config).ok();
+    // A rented machine's status has only the models that are placed on it.
+    let is_complete = status.as_ref().is_some_and(|status| !status.restricted);
+    let listed = status.into_iter().flat_map(|status| status.models);
+    let mut models = Vec::from_iter(listed.map(|model| model.record));
+    if !is_complete {
+        models.extend(pomona_node::saved_catalogue(&config.state.join("node")));
+    }
     let is_alone = !admin::has_coordinator(config) && !admin::is_member(config);
     if is_alone && has_running_node(config) {
         models = scan(&folder(config));
