@@ -17,8 +17,8 @@ const ENGINE: &str = "echo:50";
 /// Endpoints on loopback ignore a value that is not a key.
 pub(crate) const NO_KEY: &str = "none";
 /// Errors after which the manual says to repeat the command.
-const PASSING_ERRORS: [&str; 2] = ["nothing was changed", "no quorum"];
-const ATTEMPTS: usize = 3;
+const PASSING_ERRORS: [&str; 3] = ["nothing was changed", "no quorum", "they are being copied"];
+const ATTEMPTS: usize = 10;
 
 /// The result of a command.
 pub(crate) struct Ended {
