@@ -6,8 +6,9 @@ use std::net::SocketAddr;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
+use anyhow::Context;
 use parking_lot::Mutex;
-use pomona_admin::status::{OWN_STATUS, Status};
+use pomona_admin::status::{OWN_STATUS, STATUS, Status};
 use pomona_admin::{AdminError, BlockingClient, Client, ClientError, Endpoint, ErrorCode, Events, Reply};
 use pomona_cluster_config::Config;
 use serde::Serialize;
@@ -192,4 +193,18 @@ pub(crate) fn user(config: &Config) -> String {
         let owner = std::fs::metadata(&config.state).map(|state| std::os::unix::fs::MetadataExt::uid(&state));
         owner.map_or_else(|_| "unknown".to_owned(), |uid| format!("uid:{uid}"))
     })
+}
+
+/// The id of this machine's node.
+pub(crate) fn own_node(config: &Config) -> anyhow::Result<String> {
+    let folder = config.state.join("node");
+    let ids = ["membership/node", "id"].map(|name| std::fs::read_to_string(folder.join(name)).ok());
+    let id = ids.into_iter().flatten().next();
+    let id = id.context("no node runs on this machine: `pomona nodes` lists the cluster's nodes")?;
+    Ok(id.trim().to_owned())
+}
+
+/// The cluster's status.
+pub(crate) fn status(config: &Config) -> anyhow::Result<Status> {
+    get(config, &STATUS)
 }

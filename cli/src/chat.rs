@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::arguments::{Chat, ChatOptions, Run};
 use crate::endpoint::{Endpoint, default_model};
 use crate::progress::Progress;
-use crate::{models, status, tables};
+use crate::{admin, models, tables};
 
 const COMMANDS: &str = "/clear forgets the conversation, /bye ends the chat";
 
@@ -78,7 +78,7 @@ fn loaded_models(config: &Config, endpoint: &Endpoint) -> anyhow::Result<Vec<Str
     if !loaded.is_empty() || !endpoint.is_node() {
         return Ok(loaded);
     }
-    match status::fetch(config) {
+    match admin::status(config) {
         Ok(status) => Ok(status.loaded.iter().map(ToString::to_string).collect()),
         // The node may be loading a model of its own.
         Err(_) if crate::store_node::has_models(config) => Ok(loaded),

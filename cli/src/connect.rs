@@ -16,7 +16,7 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 use crate::arguments::Connect;
-use crate::{admin, join, tables};
+use crate::{admin, lan, tables};
 
 /// Longer than the five seconds after which a resolver tries its next name server.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(6);
@@ -53,7 +53,7 @@ pub(crate) fn run(config: &Config, options: &Connect, json: bool) -> anyhow::Res
     }
     let own = prober.has_coordinator.then(|| config.own_coordinator());
     let seen = match config.mdns {
-        true => join::addresses::found_on_lan(prober.cluster)?,
+        true => lan::found_on_lan(prober.cluster)?,
         false => Vec::new(),
     };
     let named = |addresses: &[SocketAddr]| Vec::from_iter(addresses.iter().copied().map(HostPort::from));

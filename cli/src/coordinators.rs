@@ -1,7 +1,5 @@
 //! The coordinators of the cluster.
 
-pub(crate) mod distance;
-
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -17,7 +15,8 @@ use pomona_link::coordinator_credentials;
 use crate::admin::{self, is_running, user};
 use crate::arguments::CoordinatorCommand;
 use crate::format::or_dash;
-use crate::node_commands::confirmed;
+use crate::prompt::confirmed;
+use crate::voters::warnings;
 use crate::{job_losses, membership, service, tables};
 
 /// Handing over takes two commits; longer means that no coordinator can take over.
@@ -88,32 +87,6 @@ fn row(coordinator: &CoordinatorStatus) -> Vec<String> {
         state.to_owned(),
         or_dash(coordinator.round_trip_ms.map(|ms| format!("{ms} ms"))),
     ]
-}
-
-/// Warnings about the number, the machines and the distances of the voters.
-pub(crate) fn warnings(coordinators: &[CoordinatorStatus]) -> Vec<String> {
-    let voters = Vec::from_iter(coordinators.iter().filter(|one| one.votes));
-    let mut warnings = Vec::new();
-    let reachable = voters.iter().filter(|one| one.connected).count();
-    let quorum = voters.len() / 2 + 1;
-    if voters.len() > 1 && reachable < quorum {
-        warnings.push(format!(
-            "warning: no quorum ({reachable} of {} voters reachable, {quorum} needed): requests are answered, but nothing can be changed; start the missing coordinators",
-            voters.len()
-        ));
-    } else if voters.len() > 1 && reachable == quorum {
-        warnings.push("warning: the loss of one more coordinator stops all changes".to_owned());
-    }
-    for cause in distance::too_far(coordinators) {
-        warnings.push(format!("warning: {cause}; {}", distance::ADVICE));
-    }
-    for laptop in voters.iter().filter(|one| one.laptop) {
-        warnings.push(format!(
-            "warning: coordinator {} runs on a laptop, which sleeps and leaves; `pomona coordinator move` there takes the cluster off it",
-            laptop.number
-        ));
-    }
-    warnings
 }
 
 /// Makes this machine's coordinator the only one.

@@ -8,7 +8,7 @@ use anyhow::anyhow;
 use pomona_admin::dials::{self as api, Dial};
 use pomona_admin::{ErrorCode, PING};
 use pomona_cluster_config::Config;
-use pomona_common::{HostPort, InvalidHostPort, REVOKED};
+use pomona_common::{HostPort, REVOKED};
 use pomona_link::dial_back::DEFAULT_PORT;
 use pomona_link::join::Joined;
 use pomona_link::{JoinToken, LinkError};
@@ -19,14 +19,6 @@ use crate::{admin, tables};
 /// Ample for a coordinator's next dial, and longer than `admin` remembers a failed call.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 const SESSION_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Parses `HOST` or `HOST:PORT` of a machine that is dialled. As in `ssh`, an IPv6 address needs no brackets.
-pub(crate) fn parse(text: &str) -> Result<HostPort, InvalidHostPort> {
-    match text.parse::<Ipv6Addr>() {
-        Ok(ip) => Ok(SocketAddr::from((ip, DEFAULT_PORT)).into()),
-        Err(_) => HostPort::parse(text, DEFAULT_PORT),
-    }
-}
 
 /// Where a machine listens that is dialled at this address.
 pub(crate) fn listen_address(address: &HostPort) -> SocketAddr {
@@ -122,6 +114,7 @@ pub(crate) fn is_node_accepted(config: &Config) -> Option<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::arguments::parse_dial_address;
 
     #[test]
     fn join_listens_at_the_port_that_is_dialled() {
@@ -133,7 +126,7 @@ mod tests {
             ("[2001:db8::1]:9000", "--dial-back='[::]:9000'"),
             ("127.0.0.1", "--dial-back=127.0.0.1:7713"),
         ] {
-            assert_eq!(join_option(&parse(host).unwrap()), option);
+            assert_eq!(join_option(&parse_dial_address(host).unwrap()), option);
         }
     }
 }

@@ -25,7 +25,7 @@ use pomona_node::reach::ClusterMembership;
 
 use crate::format::counted;
 use crate::settings::running_config;
-use crate::{admin, service, status, tables};
+use crate::{admin, service, tables};
 use facts::{COORDINATOR_PORT, Certificate, Facts, NODE_PORT, Port};
 use findings::{Level, findings};
 
@@ -152,7 +152,7 @@ fn result<T>(thread: ScopedJoinHandle<'_, T>) -> T {
 
 /// `None` if nothing runs here, or if a released coordinator refuses a rented machine.
 fn cluster_status(config: &Config) -> Option<Result<Status, String>> {
-    match admin::is_running(config).then(|| status::fetch(config))? {
+    match admin::is_running(config).then(|| admin::status(config))? {
         Err(error) if admin::code(&error) == Some(ErrorCode::Forbidden) => None,
         status => Some(status.map_err(|error| format!("{error:#}"))),
     }

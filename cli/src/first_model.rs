@@ -7,7 +7,7 @@ use pomona_common::ModelName;
 use pomona_node::pull::{Hub, Retries};
 
 use crate::progress::Progress;
-use crate::{format, models, status, store_node, tables};
+use crate::{admin, format, models, store_node, tables};
 
 /// Keeps a model that was removed on purpose from coming back.
 const MARKER: &str = "node/had-model";
@@ -25,7 +25,7 @@ pub(crate) fn ensure(config: &Config, progress: &Progress) -> bool {
 }
 
 fn pull(config: &Config, model: &ModelName, progress: &Progress) -> anyhow::Result<()> {
-    let status = status::fetch(config)?;
+    let status = admin::status(config)?;
     let is_alone = status.coordinators.len() == 1;
     let store = config.state.join("node/models");
     let is_unfinished = pomona_node::store::partial_folder(&store, model).exists();

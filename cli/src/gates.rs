@@ -21,7 +21,7 @@ pub(crate) fn run(config: &Config, command: Option<&GatesCommand>, json: bool) -
         GatesCommand::Show if json => tables::print_json(&fetch()?.json),
         GatesCommand::Show => {
             show(&fetch()?.value);
-            for line in status::alerts(&status::fetch(config)?) {
+            for line in status::alerts(&admin::status(config)?) {
                 tables::say(&line);
             }
         }

@@ -1,6 +1,6 @@
 //! `pomona join`: joins a cluster, and starts this machine if asked to.
 
-pub(crate) mod addresses;
+mod addresses;
 mod offer;
 mod replace;
 
@@ -19,9 +19,10 @@ use pomona_node::reach::{ClusterMembership, belonging};
 use serde_json::json;
 
 use crate::arguments::Join;
+use crate::process;
 use crate::progress::Progress;
 use crate::run::{self, Parts};
-use crate::settings::Settings;
+use crate::settings::{self, Process, Settings};
 use crate::{dial, former_coordinator, service, tables};
 
 /// Ample for a busy coordinator, and below its time limit for a hello.
@@ -57,7 +58,7 @@ pub(crate) fn run(
     if let Some(staged) = staged.filter(|_| joined.is_ok() || earlier.is_some()) {
         replace::finish(&config, &staged.state)?;
         // The former cluster's listen choices are part of the loaded configuration.
-        config = crate::settings::load(file, &crate::Process)?;
+        config = settings::load(file, &Process)?;
     }
     let parts = match (joined, earlier) {
         (Ok((joined, address)), _) => announce(&config, (&joined, &token, address), options, json),
@@ -135,7 +136,7 @@ fn start(
         return bring.map_or(Ok(()), |bring| bring());
     }
     // It holds the ports, and a stale one has a revoked identity or none.
-    run::stop(config, part)?;
+    process::stop(config, part)?;
     if options.service {
         service::start((config, file), part)
             .context("joined, but not started: run this line again, or with --start")?;

@@ -9,8 +9,8 @@ use pomona_cluster_config::Config;
 use pomona_common::MachineRole;
 use pomona_decide::planner::copy_duration_s;
 
-use crate::node_commands::confirmed;
-use crate::{admin, status, tables};
+use crate::prompt::confirmed;
+use crate::{admin, tables};
 
 /// Time after a drain's deadline in which a node unloads, and for which a copy may be blocked.
 const GRACE: Duration = Duration::from_secs(15);
@@ -27,7 +27,7 @@ pub(crate) fn holdings(config: &Config, node: &str) -> anyhow::Result<(NodeHoldi
 }
 
 fn holdings_in_status(config: &Config, text: &str) -> anyhow::Result<NodeHoldings> {
-    let nodes = status::fetch(config)?.nodes;
+    let nodes = admin::status(config)?.nodes;
     let by_name = nodes.iter().find(|node| node.name == text);
     let node = by_name
         .or_else(|| nodes.iter().find(|node| node.id.to_string().starts_with(text)))

@@ -15,9 +15,8 @@ use pomona_cluster_config::Config;
 use serde_json::json;
 
 use self::choice::{Facts, context_warning, ranked};
-pub(crate) use self::tool::Tool;
 use self::tool::{API_KEY_VARIABLE, NO_KEY, Target};
-use crate::arguments::Launch;
+use crate::arguments::{Launch, Tool};
 use crate::endpoint::Endpoint;
 use crate::endpoint::models::ModelEntry;
 use crate::{admin, models, tables};

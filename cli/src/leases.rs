@@ -7,11 +7,8 @@ use pomona_admin::leases::{self as api, LeaseTerms};
 use pomona_cluster_config::Config;
 
 use crate::last_copies::{confirm_loss, holdings};
-use crate::node_commands::confirmed;
+use crate::prompt::confirmed;
 use crate::{admin, tables};
-
-/// Default length of the drain before a lease ends.
-pub(crate) const DRAIN_MINUTES: u64 = 10;
 
 pub(crate) fn terms(hours: f64, drain_minutes: u64) -> LeaseTerms {
     LeaseTerms {

@@ -12,8 +12,9 @@ use crate::admin::{call, has_coordinator};
 use crate::arguments::Leave;
 use crate::join::is_accepted;
 use crate::last_copies::{IfBlocked, holdings, wait_until_empty};
-use crate::node_commands::{confirmed, drain};
-use crate::{job_losses, run, service, tables};
+use crate::node_commands::drain;
+use crate::prompt::confirmed;
+use crate::{job_losses, process, service, tables};
 
 /// A call that fails later than this met a frozen coordinator, and a probe would only add to the wait.
 const PROMPT_FAILURE: Duration = Duration::from_secs(2);
@@ -39,7 +40,7 @@ pub(crate) fn run(config: &Config, options: &Leave) -> anyhow::Result<()> {
         empty(config, &node, options)?;
         revoke(config, &own)?;
     }
-    run::stop(config, "node")?;
+    process::stop(config, "node")?;
     // First, so that a failure here leaves a command that can be repeated.
     if service::is_installed(config, "node") {
         service::uninstall(config, "node")?;
@@ -71,7 +72,7 @@ pub(crate) fn before_uninstall(config: &Config, yes: bool) -> anyhow::Result<boo
     tables::inform("Draining: answers and last copies of models move to other nodes.");
     let within_s = UNINSTALL_DRAIN.as_secs();
     // A rented machine deletes its models when it leaves; others keep them on their disks.
-    let if_blocked = match crate::status::fetch(config).is_ok_and(|status| status.restricted) {
+    let if_blocked = match crate::admin::status(config).is_ok_and(|status| status.restricted) {
         true => IfBlocked::Fail,
         false => IfBlocked::Warn,
     };

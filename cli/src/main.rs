@@ -33,6 +33,7 @@ mod job_losses;
 mod join;
 mod keys;
 mod knobs;
+mod lan;
 mod last_copies;
 mod launch;
 mod leases;
@@ -48,7 +49,9 @@ mod nodes;
 mod operators;
 mod page;
 mod plan;
+mod process;
 mod progress;
+mod prompt;
 mod report;
 mod run;
 mod runtime;
@@ -64,8 +67,11 @@ mod tickets;
 mod tls;
 mod truncate;
 mod uninstall;
+mod up_service;
 mod update;
+mod urls;
 mod versions;
+mod voters;
 mod welcome;
 mod why;
 
@@ -78,6 +84,7 @@ use pomona_common::policy::timeouts::ProgressTimeouts;
 
 use arguments::{Arguments, Command, ModelCommand};
 use progress::Progress;
+use settings::Process;
 
 /// Default log filter. openraft warns of every call to an unreachable coordinator, ten times a second;
 /// Pomona logs its loss once.
@@ -160,7 +167,7 @@ fn dispatch(config: &Config, arguments: Arguments, progress: &Progress) -> anyho
     let file = arguments.config.as_deref();
     match arguments.command {
         Command::Up { service: false } => run::run(config, file, run::Parts::Both, progress),
-        Command::Up { service: true } => service::up((config, file), json, progress),
+        Command::Up { service: true } => up_service::run((config, file), json, progress),
         Command::Launch(options) => launch::run(config, &options, json),
         Command::Update(options) => update::run((config, file), &options, json),
         Command::Uninstall(options) => uninstall::run(config, &options, json),
@@ -248,15 +255,6 @@ fn dispatch_model(
         ModelCommand::Place(place) => plan::place(config, &place),
         ModelCommand::Prune(prune) => models::prune(config, &prune, json),
         ModelCommand::Remove(remove) => models::remove(config, &remove, json),
-    }
-}
-
-/// The environment of this process.
-struct Process;
-
-impl pomona_cluster_config::Environment for Process {
-    fn get(&self, name: &str) -> Option<String> {
-        std::env::var(name).ok()
     }
 }
 

@@ -9,8 +9,8 @@ use pomona_common::{HostPort, MachineRole};
 
 use crate::admin::{call, has_coordinator, reply};
 use crate::arguments::{CreateToken, TokenCommand};
-use crate::join::addresses::is_private;
-use crate::node_commands::confirmed;
+use crate::lan::is_private;
+use crate::prompt::confirmed;
 use crate::{dial, job_losses, last_copies, leases, listen, tables};
 
 pub(crate) fn token(config: &Config, command: &TokenCommand, json: bool) -> anyhow::Result<()> {
@@ -239,7 +239,7 @@ mod tests {
     use pomona_common::TokenId;
 
     use super::*;
-    use crate::arguments::{Arguments, Command};
+    use crate::arguments::{Arguments, Command, parse_dial_address};
 
     #[test]
     fn printed_lines_parse_and_only_remote_coordinators_open_a_port() {
@@ -283,7 +283,7 @@ mod tests {
 
     #[test]
     fn rented_machine_that_may_reach_no_coordinator_is_told_the_way_out() {
-        let host = dial::parse("mac.example").unwrap();
+        let host = parse_dial_address("mac.example").unwrap();
         for (role, address, dial, advises) in [
             ("rented", "192.168.1.20:7712", None, true),
             ("rented", "192.168.1.20:7712", Some(&host), false),

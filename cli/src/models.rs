@@ -25,7 +25,7 @@ pub(crate) use self::show::show;
 use crate::arguments::PullArguments;
 use crate::progress::Progress;
 use crate::settings::running_config;
-use crate::{format, status, tables};
+use crate::{admin, format, tables};
 
 /// Memory that a model needs beside its weights, for a short conversation.
 const WORKING_MEMORY_BYTES: u64 = 1_000_000_000;
@@ -132,7 +132,7 @@ pub(crate) fn store(
 
 /// Few models of the hub have no owner, so a bare name that is close to a known model most likely means that one.
 fn refuse_misspelling(config: &Config, text: &str) -> anyhow::Result<()> {
-    let listed = status::fetch(config).unwrap_or_default().models;
+    let listed = admin::status(config).unwrap_or_default().models;
     let records = listed.into_iter().map(|model| model.record);
     let records = records.chain(pomona_node::store::scan(&folder(config)));
     let known = Vec::from_iter(records.map(|record| record.name.to_string()));

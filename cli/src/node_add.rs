@@ -23,8 +23,8 @@ use self::checks::{Action, Facts, OLDEST_MACOS, Sudo};
 use self::package::Package;
 use self::remote::Remote;
 use self::ssh::Ssh;
-use crate::arguments::AddNode;
-use crate::{admin, dial, format, leases, status, tables};
+use crate::arguments::{AddNode, DRAIN_MINUTES, parse_dial_address};
+use crate::{admin, format, leases, tables};
 
 /// Covers a node's start and several back-offs of a coordinator that dials it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -89,7 +89,7 @@ impl<'a> Machine<'a> {
             );
         }
         let ssh = Ssh::new(options)?;
-        let status = status::fetch(config)?;
+        let status = admin::status(config)?;
         // Fails unless this machine may operate the cluster.
         admin::get(config, &LIST_TOKENS)?;
         interrupt::watch()?;
@@ -145,15 +145,13 @@ impl<'a> Machine<'a> {
         let node = node.and_then(|id| self.status.node(id));
         // First, because an update can take longer than the old lease has left.
         if let (Some(node), Some(hours)) = (node, self.options.lease_hours) {
-            let drain_minutes = node
-                .lease
-                .map_or(leases::DRAIN_MINUTES, |lease| lease.drain_s / 60);
+            let drain_minutes = node.lease.map_or(DRAIN_MINUTES, |lease| lease.drain_s / 60);
             let terms = leases::terms(hours, drain_minutes);
             admin::call(self.config, &pomona_admin::leases::SET, [&node.id], &terms)?;
             tables::inform(&format!("Its lease now ends in {hours} hours."));
         }
         if let (Some(node), Some(address)) = (node, &self.options.address) {
-            let address = Some(dial::parse(address)?);
+            let address = Some(parse_dial_address(address)?);
             admin::call(self.config, &DIAL_NODE, [&node.id], &Dial { address })?;
         }
         tables::inform(&format!("Updating it to Pomona {version}."));
@@ -200,7 +198,7 @@ impl<'a> Machine<'a> {
         let began = Instant::now();
         loop {
             // A coordinator that was updated itself is away for a moment.
-            let nodes = status::fetch(self.config).unwrap_or_default().nodes;
+            let nodes = admin::status(self.config).unwrap_or_default().nodes;
             let is_there = |node: &NodeStatus| node.id == id && node.connected && node.report.is_some();
             if let Some(node) = nodes.into_iter().find(is_there) {
                 return Ok(node);

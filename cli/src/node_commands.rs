@@ -1,21 +1,18 @@
 //! Commands for one node.
 
-use std::io::{BufRead, IsTerminal, Read, Write};
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
 use pomona_admin::membership::SHOW_NODE;
 use pomona_admin::offload::{Comfort, SET_COMFORT};
 use pomona_admin::placement::{AvailabilityChange, SET_AVAILABILITY};
 use pomona_cluster_config::Config;
 use pomona_decide::Availability;
 
+use crate::admin::own_node;
 use crate::arguments::NodeCommand;
 use crate::last_copies::IfBlocked;
-use crate::{
-    admin, connect, dial, last_copies, leases, membership, node_add, nodes, service, status, tables,
-};
+use crate::{admin, connect, dial, last_copies, leases, membership, node_add, nodes, service, tables};
 
 pub(crate) fn run(
     config: &Config,
@@ -70,7 +67,7 @@ pub(crate) fn run(
 /// A node that ends its own drain returns to an operator's cordon, if it had one.
 fn uncordon(config: &Config, node: &str, subject: &str) -> anyhow::Result<()> {
     let availability = || {
-        let nodes = status::fetch(config).ok()?.nodes;
+        let nodes = admin::status(config).ok()?.nodes;
         let found = nodes
             .iter()
             .find(|one| one.name == node || one.id.to_string() == node);
@@ -100,15 +97,6 @@ fn comfort(watts: Option<u16>, off: bool) -> (Comfort, String) {
 
 fn subject(node: Option<&str>) -> &str {
     node.unwrap_or("This machine")
-}
-
-/// The id of this machine's node.
-pub(crate) fn own_node(config: &Config) -> anyhow::Result<String> {
-    let folder = config.state.join("node");
-    let ids = ["membership/node", "id"].map(|name| std::fs::read_to_string(folder.join(name)).ok());
-    let id = ids.into_iter().flatten().next();
-    let id = id.context("no node runs on this machine: `pomona nodes` lists the cluster's nodes")?;
-    Ok(id.trim().to_owned())
 }
 
 /// Drains a node. With `wait`, returns once it holds no model and other nodes store its last copies.
@@ -148,15 +136,4 @@ pub(crate) fn drain(
         ));
     }
     Ok(())
-}
-
-/// Asks a yes-or-no question on the terminal.
-pub(crate) fn confirmed(question: &str) -> anyhow::Result<bool> {
-    if !std::io::stdin().is_terminal() {
-        bail!("this needs confirmation, and standard input is not a terminal: add --yes");
-    }
-    std::io::stderr().write_all(question.as_bytes())?;
-    let mut answer = String::new();
-    std::io::stdin().lock().take(16).read_line(&mut answer)?;
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }

@@ -12,7 +12,7 @@ use pomona_decide::{Keep, Replicas};
 use crate::agreed::print;
 use crate::arguments::{Place, PlanCommand};
 use crate::format::{ago, counted};
-use crate::{admin, status, tables};
+use crate::{admin, tables};
 
 pub(crate) fn run(config: &Config, command: &PlanCommand, json: bool) -> anyhow::Result<()> {
     match command {
@@ -197,7 +197,7 @@ pub(crate) fn set_private(config: &Config, model: &str, private: bool) -> anyhow
     // The mark is set, so a failed look at the copies is no error.
     if private
         && let Ok(copies) = admin::call(config, &pomona_admin::models::COPIES, [&model], &())
-        && let Ok(status) = status::fetch(config)
+        && let Ok(status) = admin::status(config)
     {
         let nodes = status.nodes.iter().map(|node| (node.name.as_str(), node.role));
         for note in rented_copies(model, &copies.nodes, nodes) {

@@ -4,7 +4,6 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use pomona_cluster_config::Config;
@@ -16,16 +15,14 @@ use pomona_node::Node;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::admin::{has_coordinator, is_member};
+use crate::process::stop;
 use crate::progress::Progress;
 use crate::settings::{Published, Settings};
-use crate::{backup, former_coordinator, service, store_node, tables, welcome};
+use crate::{backup, former_coordinator, service, store_node, tables, urls, welcome};
 
 /// Maximum number of threads that serve requests: the agent's work is small, and the cores belong to
 /// the engine.
 const WORKERS_MAX: usize = 4;
-/// Longer than a drain and the stops of node and coordinator together.
-const STOP_TIMEOUT: Duration = Duration::from_secs(40);
-const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs as an engine that forwards to an adopted server.
 pub(crate) fn adopted_engine(timeouts: ProgressTimeouts) -> anyhow::Result<()> {
@@ -140,7 +137,7 @@ async fn shut_down(mut coordinator: Option<Coordinator>, mut node: Option<Node>)
 
 /// Lets the dashboard of this machine's coordinator point tools at the node.
 fn show_node_to_page(config: &Config) {
-    let (origin, needs_key) = (welcome::node_origin(config), config.needs_keys(config.node_http));
+    let (origin, needs_key) = (urls::node_origin(config), config.needs_keys(config.node_http));
     if has_coordinator(config)
         && let Err(error) = pomona_api::publish_own_node(&config.state, &origin, needs_key)
     {
@@ -156,36 +153,6 @@ pub(crate) fn down(config: &Config) -> anyhow::Result<()> {
         false => "Pomona is not running on this machine.",
     });
     Ok(())
-}
-
-/// Stops the process that runs this part, and returns whether there was one. It exits with success, so neither launchd
-/// nor systemd restarts it.
-pub(crate) fn stop(config: &Config, part: &str) -> anyhow::Result<bool> {
-    let running = || Settings::of_running(&config.state, part);
-    let Some(settings) = running() else {
-        return Ok(false);
-    };
-    let pid = settings.pid.with_context(|| {
-        format!("the running {part} is an older version: stop it with Ctrl-C, or `pomona {part} uninstall-service`")
-    })?;
-    // The shell's builtin: minimal systems have no `kill` program. A stopped process handles SIGTERM only after SIGCONT.
-    let script = "kill -TERM \"$0\" && { kill -CONT \"$0\"; true; }";
-    let signal = ["-c", script, &pid.to_string()];
-    let sent = std::process::Command::new("sh")
-        .args(signal)
-        .output()
-        .context("cannot run sh")?;
-    let deadline = Instant::now() + STOP_TIMEOUT;
-    while running().is_some_and(|settings| settings.pid == Some(pid)) {
-        if !sent.status.success() {
-            bail!("cannot signal the {part} (process {pid}): run this as the user that started it");
-        }
-        if Instant::now() > deadline {
-            bail!("the {part} has not stopped within {STOP_TIMEOUT:?}: end it with `kill -KILL {pid}`");
-        }
-        std::thread::sleep(STOP_POLL_INTERVAL);
-    }
-    Ok(true)
 }
 
 fn open_authority(config: &Config, parts: Parts) -> anyhow::Result<Option<Arc<Authority>>> {

@@ -7,7 +7,6 @@
 pub(crate) mod control;
 mod launchd;
 mod systemd;
-mod up;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -17,37 +16,36 @@ use anyhow::{Context, bail};
 use pomona_cluster_config::Config;
 
 use crate::arguments::ServiceOptions;
-use crate::settings::{FILE_NAME, Settings, absolute, default_file, network_variables};
+use crate::settings::{FILE_NAME, Process, Settings, absolute, default_file, network_variables};
 use crate::tables;
 
 pub(crate) use systemd::unit;
-pub(crate) use up::up;
 
 /// Retries of launchctl, and the pause before each.
 const LAUNCHCTL_RETRIES: u32 = 12;
 const LAUNCHCTL_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// A process publishes its settings before it loads any model, so this is ample.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
-const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Service {
+pub(crate) struct Service {
     /// `node` or `coordinator`: the subcommand.
-    part: &'static str,
+    pub(crate) part: &'static str,
     program: PathBuf,
     /// Configuration file, if one was given.
-    config: Option<PathBuf>,
+    pub(crate) config: Option<PathBuf>,
     state: PathBuf,
     user: String,
     /// Settings from the environment of the installing command, and of the running process.
-    environment: Vec<(String, String)>,
+    pub(crate) environment: Vec<(String, String)>,
 }
 
 /// File and commands that install a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Installation {
+pub(crate) struct Installation {
     /// Path of the service file.
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     content: String,
     /// Commands that load it, each with whether it may fail.
     load: Vec<(Vec<String>, bool)>,
@@ -56,7 +54,7 @@ struct Installation {
 }
 
 impl Service {
-    fn installation(&self) -> Installation {
+    pub(crate) fn installation(&self) -> Installation {
         if cfg!(target_os = "macos") {
             launchd::installation(self)
         } else {
@@ -161,7 +159,7 @@ fn apply(config: &Config, installation: &Installation, part: &str) -> anyhow::Re
     ))
 }
 
-fn write(config: &Config, installation: &Installation) -> anyhow::Result<()> {
+pub(crate) fn write(config: &Config, installation: &Installation) -> anyhow::Result<()> {
     // launchd makes no folder for a log.
     std::fs::create_dir_all(&config.state)
         .with_context(|| format!("cannot make {}", config.state.display()))?;
@@ -181,7 +179,7 @@ fn write(config: &Config, installation: &Installation) -> anyhow::Result<()> {
     written
 }
 
-fn activate(installation: &Installation) -> anyhow::Result<()> {
+pub(crate) fn activate(installation: &Installation) -> anyhow::Result<()> {
     for (command, may_fail) in &installation.load {
         load(command, *may_fail)?;
     }
@@ -235,7 +233,7 @@ fn service(config: &Config, file: Option<&Path>, part: &'static str) -> anyhow::
 }
 
 /// Like [`service`], but the installed service's settings stay too, also those that were added to its file by hand.
-fn with_earlier_settings(
+pub(crate) fn with_earlier_settings(
     config: &Config,
     file: Option<&Path>,
     part: &'static str,
@@ -245,8 +243,8 @@ fn with_earlier_settings(
     with_settings(config, Settings::of_this_process(file).or(earlier), part)
 }
 
-fn warn_of_logins() {
-    for name in network_variables(&crate::Process).1 {
+pub(crate) fn warn_of_logins() {
+    for name in network_variables(&Process).1 {
         tables::inform(&format!(
             "warning: this shell's {name} holds a login, so the service does not get it: every user can read a service's file."
         ));
@@ -265,7 +263,7 @@ fn with_settings(config: &Config, settings: Settings, part: &'static str) -> any
     environment.push(("POMONA_STATE".into(), state.to_string_lossy().into_owned()));
     // A default file that sets `state` does not lie in the folder where the service would look.
     let elsewhere =
-        Some(default_file(&crate::Process)).filter(|path| path.exists() && *path != state.join(FILE_NAME));
+        Some(default_file(&Process)).filter(|path| path.exists() && *path != state.join(FILE_NAME));
     Ok(Service {
         part,
         program,

@@ -40,6 +40,15 @@ pub(crate) struct Settings {
     pub(crate) on_terminal: bool,
 }
 
+/// The environment of this process.
+pub(crate) struct Process;
+
+impl Environment for Process {
+    fn get(&self, name: &str) -> Option<String> {
+        std::env::var(name).ok()
+    }
+}
+
 /// A file of settings that stays locked while its process runs.
 pub(crate) struct Published {
     path: PathBuf,
@@ -51,10 +60,10 @@ impl Settings {
         let names = variable_names().filter(|name| *name != "POMONA_STATE");
         Self {
             file: file.map(absolute),
-            text: read_text(file, &crate::Process).ok(),
+            text: read_text(file, &Process).ok(),
             variables: names
                 .filter_map(|name| Some((name.to_owned(), std::env::var(name).ok()?)))
-                .chain(network_variables(&crate::Process).0)
+                .chain(network_variables(&Process).0)
                 .collect(),
             pid: Some(std::process::id()),
             log: fs::read_link("/proc/self/fd/2")

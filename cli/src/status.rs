@@ -2,23 +2,19 @@
 
 mod view;
 
-use pomona_admin::status::{ModelStatus, NodeStatus, RaftStatus, STATUS, Status};
+use pomona_admin::status::{ModelStatus, NodeStatus, RaftStatus, Status};
 use pomona_cluster_config::Config;
 use pomona_common::{ModelName, NodeId};
 use serde::Serialize;
 use serde_json::json;
 
 use crate::format::{gib, or_dash};
-use crate::{admin, coordinators, tables, welcome};
+use crate::{admin, tables, urls, voters};
 pub(crate) use view::View;
-
-pub(crate) fn fetch(config: &Config) -> anyhow::Result<Status> {
-    admin::get(config, &STATUS)
-}
 
 pub(crate) fn show(config: &Config, json: bool) -> anyhow::Result<()> {
     let mut view = View::fetch(config)?;
-    let node_url = welcome::node_url(config);
+    let node_url = urls::node_url(config);
     if json {
         if let Some(fields) = view.json.as_object_mut() {
             fields.insert("this_mac".to_owned(), json!({ "url": node_url }));
@@ -34,7 +30,7 @@ pub(crate) fn show(config: &Config, json: bool) -> anyhow::Result<()> {
         None => (summary(&view.status, &url), Some(&view.status)),
     };
     tables::say(&lines.join("\n"));
-    tables::say(&welcome::endpoint_lines(config, of_cluster));
+    tables::say(&urls::endpoint_lines(config, of_cluster));
     Ok(())
 }
 
@@ -86,7 +82,7 @@ fn summary(status: &Status, url: &str) -> Vec<String> {
         format!("ready     {}", readiness(status, url)),
     ]);
     lines.extend(alerts(status));
-    lines.extend(coordinators::warnings(&status.coordinators));
+    lines.extend(voters::warnings(&status.coordinators));
     lines
 }
 

@@ -3,13 +3,13 @@
 use anyhow::{Context, ensure};
 use pomona_cluster_config::Config;
 
-use crate::admin::{has_coordinator, is_member};
+use crate::admin::{has_coordinator, is_member, own_node};
 use crate::arguments::Uninstall;
-use crate::node_commands::{confirmed, own_node};
+use crate::prompt::confirmed;
 use crate::service::control::{self, Installed};
 use crate::update::installation::{Installation, or_absent};
 use crate::update::saved_state;
-use crate::{job_losses, leave, run, tables};
+use crate::{job_losses, leave, process, tables};
 
 pub(crate) fn run(config: &Config, options: &Uninstall, json: bool) -> anyhow::Result<()> {
     let installation = match &options.prefix {
@@ -42,8 +42,8 @@ pub(crate) fn run(config: &Config, options: &Uninstall, json: bool) -> anyhow::R
     for service in &services {
         control::remove(service.part)?;
     }
-    run::stop(config, "node")?;
-    run::stop(config, "coordinator")?;
+    process::stop(config, "node")?;
+    process::stop(config, "coordinator")?;
     if node.is_some() {
         pomona_node::leave_cluster(config)?;
     }

@@ -16,12 +16,12 @@ use anyhow::{Context, anyhow, bail, ensure};
 use pomona_admin::status::Status;
 use pomona_cluster_config::Config;
 
-use crate::admin::has_coordinator;
+use crate::admin::{self, has_coordinator};
 use crate::arguments::Update;
-use crate::node_commands::confirmed;
+use crate::prompt::confirmed;
 use crate::service::control::{self, Installed};
 use crate::settings::absolute;
-use crate::{service, status, tables};
+use crate::{service, tables};
 use drain::Drain;
 use installation::Installation;
 use journal::Journal;
@@ -181,7 +181,7 @@ impl Machine<'_> {
         if !services.is_empty() {
             control::authorize()?;
         }
-        let status = status::fetch(config).ok();
+        let status = admin::status(config).ok();
         self.require_majority(status.as_ref())?;
         let mut processes = Processes::find(config, services, status.as_ref())?;
         let stuck = stuck.unwrap_or_default();
@@ -241,7 +241,7 @@ impl Machine<'_> {
                     journal.write(self.installation)?;
                     drain.wait(config, within_s);
                     // Another coordinator may have stopped meanwhile.
-                    self.require_majority(status::fetch(config).ok().as_ref())?;
+                    self.require_majority(admin::status(config).ok().as_ref())?;
                 }
                 Err(error) => tables::inform(&format!("This machine is not drained first: {error:#}.")),
             }

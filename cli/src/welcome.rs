@@ -1,7 +1,5 @@
 //! The end of `pomona up`'s start: the first model, then the URLs and what to type next.
 
-mod endpoints;
-
 use std::time::{Duration, Instant};
 
 use pomona_admin::status::{NodeStatus, Status};
@@ -9,10 +7,11 @@ use pomona_cluster_config::{Config, EngineKind};
 use pomona_common::NodeId;
 use pomona_common::machine::capacity::{GpuLimit, NodeCapacity};
 
+use crate::admin;
 use crate::advice::{self, FIRST_PROMPT_TOKENS, Hardware, MAX_FIRST_WAIT, MacSpeed, Recommendation};
 use crate::progress::Progress;
-use crate::{first_model, status, store_node, tables};
-pub(crate) use endpoints::{endpoint_lines, endpoints, node_origin, node_url};
+use crate::urls::{endpoint_lines, endpoints, node_origin};
+use crate::{first_model, store_node, tables};
 
 /// Longest wait for a model to load, so that its log lines come first.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -75,10 +74,10 @@ pub(crate) fn start_joined(config: &Config) {
     let config = config.clone();
     std::thread::spawn(move || {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
-        let mut status = status::fetch(&config).ok();
+        let mut status = admin::status(&config).ok();
         while status.is_none() && Instant::now() < deadline {
             std::thread::sleep(POLL_INTERVAL);
-            status = status::fetch(&config).ok();
+            status = admin::status(&config).ok();
         }
         tables::say(&endpoint_lines(&config, status.as_ref()));
     });
@@ -93,7 +92,7 @@ fn settled_status(config: &Config, node: NodeId, expects_load: bool) -> Status {
             CAPACITY_TIMEOUT
         };
     loop {
-        let status = status::fetch(config).unwrap_or_default();
+        let status = admin::status(config).unwrap_or_default();
         let is_settled =
             capacity(&status, node).is_some_and(|capacity| !expects_load || holds_model(capacity));
         if is_settled || Instant::now() >= deadline {

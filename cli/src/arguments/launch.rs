@@ -1,9 +1,7 @@
 //! Arguments of `pomona launch`.
 
-use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-
-use crate::launch::Tool;
+use clap::{Args, ValueEnum};
 
 #[derive(Debug, Args)]
 pub(crate) struct Launch {
@@ -18,4 +16,12 @@ pub(crate) struct Launch {
     /// Arguments for the agent.
     #[arg(last = true, value_name = "ARGS")]
     pub(crate) arguments: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Tool {
+    Claude,
+    Codex,
+    #[value(name = "opencode")]
+    OpenCode,
 }

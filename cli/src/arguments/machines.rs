@@ -17,7 +17,7 @@ pub(crate) enum NodeCommand {
         /// Its name or id, as `pomona nodes` shows it.
         node: String,
         /// HOST or HOST:PORT of the node; the UDP port is 7713 by default.
-        #[arg(group = "dial", value_parser = crate::dial::parse)]
+        #[arg(group = "dial", value_parser = super::dial::parse_dial_address)]
         address: Option<HostPort>,
         /// Stop dialling it.
         #[arg(long, group = "dial")]
@@ -85,7 +85,7 @@ pub(crate) enum NodeCommand {
         #[arg(long, group = "end")]
         none: bool,
         /// Minutes of draining before the end.
-        #[arg(long, default_value_t = crate::leases::DRAIN_MINUTES)]
+        #[arg(long, default_value_t = super::membership::DRAIN_MINUTES)]
         drain_minutes: u64,
         /// Do not ask on a terminal when the lease is too short to copy the node's last copies.
         #[arg(long)]

@@ -3,6 +3,9 @@
 use clap::{Args, Subcommand};
 use pomona_common::{HostPort, MachineRole, limits};
 
+/// Default length of the drain before a lease ends.
+pub(crate) const DRAIN_MINUTES: u64 = 10;
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
     /// Create a token, and print the line that joins and starts a machine. It is shown only once.
@@ -31,7 +34,7 @@ pub(crate) struct CreateToken {
     #[arg(long)]
     pub(crate) lease_hours: Option<f64>,
     /// Minutes of draining before the lease ends.
-    #[arg(long, default_value_t = crate::leases::DRAIN_MINUTES)]
+    #[arg(long, default_value_t = DRAIN_MINUTES)]
     pub(crate) drain_minutes: u64,
     /// Let the machine operate the cluster; the audit log names this operator.
     #[arg(long, value_name = "NAME", conflicts_with = "lease_hours")]
@@ -41,7 +44,7 @@ pub(crate) struct CreateToken {
     #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::TOKEN_USES)))]
     pub(crate) uses: u32,
     /// Let the coordinators dial the machine at HOST or HOST:PORT (UDP 7713), if it cannot reach them.
-    #[arg(long, value_name = "HOST", value_parser = crate::dial::parse, conflicts_with = "uses")]
+    #[arg(long, value_name = "HOST", value_parser = super::dial::parse_dial_address, conflicts_with = "uses")]
     pub(crate) dial: Option<HostPort>,
     /// Also let this machine's coordinator listen on the network, as `pomona listen` does.
     #[arg(long)]

@@ -16,7 +16,7 @@ use ureq::http::Response;
 
 use super::ChatRequest;
 use crate::endpoint::{ApiError, Endpoint, Readiness};
-use crate::{status, tables};
+use crate::{admin, tables};
 
 /// Silence after which the endpoint's health is checked.
 const SILENCE: Duration = Duration::from_millis(1500);
@@ -126,7 +126,7 @@ fn send(config: &Config, endpoint: &Endpoint, request: &ChatRequest) -> anyhow::
             }
             outcome => return outcome,
         };
-        let status = status::fetch(config).with_context(|| error.to_string())?;
+        let status = admin::status(config).with_context(|| error.to_string())?;
         let is_coming = status.model(&request.model).is_some_and(|model| {
             status
                 .nodes
@@ -184,7 +184,7 @@ fn check_health(config: &Config, endpoint: &Endpoint, model: &str) -> anyhow::Re
     let mut readiness = endpoint.readiness()?;
     // A node ends a request by itself when it loses its coordinators, so this only finds a better reason.
     if endpoint.is_node() && !readiness.loaded.iter().any(|name| name == model) {
-        match status::fetch(config) {
+        match admin::status(config) {
             Ok(status) => readiness.loaded = status.loaded.iter().map(ToString::to_string).collect(),
             Err(error) => readiness.failing.push(format!("{error:#}")),
         }

@@ -1,19 +1,18 @@
 //! Where `pomona join` looks for a coordinator, and which addresses it keeps.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::bail;
 use pomona_cluster_config::Config;
-use pomona_common::{ClusterId, HostPort, limits};
-use pomona_discovery::{Discovery, MDNS_GROUP};
+use pomona_common::HostPort;
+use pomona_discovery::MDNS_GROUP;
 use pomona_link::{GivenAddresses, JoinToken, SendError, probe_send, resolve};
 use pomona_node::reach::Prober;
 
+use crate::lan::{found_on_lan, is_private};
 use crate::tables;
 
-/// Coordinators of a LAN answer within a second; some are slow.
-const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The addresses that a join tries.
@@ -91,20 +90,6 @@ fn resolved(given: &[HostPort]) -> anyhow::Result<Vec<(SocketAddr, Option<HostPo
     Ok(addresses)
 }
 
-/// The first coordinator that is found is enough: it knows the others.
-pub(crate) fn found_on_lan(cluster: ClusterId) -> anyhow::Result<Vec<SocketAddr>> {
-    let (sender, sightings) = std::sync::mpsc::sync_channel(limits::CONTACTS);
-    let _discovery = Discovery::start(cluster, None, move |sighting| {
-        if sighting.coordinator().is_some() {
-            // A full channel has enough of them.
-            let _ = sender.try_send(sighting.address);
-        }
-    })?;
-    let first = sightings.recv_timeout(DISCOVERY_TIMEOUT).ok();
-    // Its other addresses come with it.
-    Ok(first.into_iter().chain(sightings.try_iter().take(8)).collect())
-}
-
 /// The way out when nothing answers at an address. Two networks often use the same private range, so an address in
 /// this machine's own subnet proves nothing.
 pub(super) fn advice(silent: SocketAddr) -> String {
@@ -121,13 +106,6 @@ pub(super) fn advice(silent: SocketAddr) -> String {
         format!(
             "{listen}; check the VPN, or that its router forwards UDP port {port}; without either, {dial}"
         )
-    }
-}
-
-pub(crate) fn is_private(ip: IpAddr) -> bool {
-    match ip {
-        IpAddr::V4(ip) => ip.is_private() || ip.is_link_local(),
-        IpAddr::V6(ip) => ip.is_unique_local() || ip.is_unicast_link_local(),
     }
 }
 

@@ -10,7 +10,7 @@ use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
 use crate::advice::suits_agents;
 use crate::progress::Progress;
-use crate::{format, models, status};
+use crate::{admin, format, models};
 
 /// Wait for the node's first report when models were named.
 const REQUESTED_TIMEOUT: Duration = Duration::from_secs(60);
@@ -73,7 +73,7 @@ fn offer(config: &Config, may_ask: bool, progress: &Progress) -> anyhow::Result<
 fn reported(config: &Config, timeout: Duration) -> Option<(Status, NodeId)> {
     let (id, began) = (super::own_node(config)?, Instant::now());
     while began.elapsed() < timeout {
-        let status = status::fetch(config).unwrap_or_default();
+        let status = admin::status(config).unwrap_or_default();
         match status.node(id).map(|node| (node.approved, node.report.is_some())) {
             Some((false, _)) => return None,
             Some((true, true)) => return Some((status, id)),

@@ -11,8 +11,9 @@ use anyhow::{Context, bail, ensure};
 use pomona_cluster_config::Config;
 use pomona_link::{Authority, JoinToken};
 
-use crate::node_commands::{confirmed, own_node};
-use crate::{admin, job_losses, run, service, status, tables};
+use crate::admin::own_node;
+use crate::prompt::confirmed;
+use crate::{admin, job_losses, process, service, tables};
 
 /// Entries of the node's folder that belong to the machine. All others came from its cluster.
 const MACHINE_ENTRIES: [&str; 7] = [
@@ -87,8 +88,8 @@ fn stop(config: &Config) -> anyhow::Result<()> {
     if service::is_installed(config, "coordinator") {
         service::uninstall(config, "coordinator")?;
     }
-    run::stop(config, "node")?;
-    run::stop(config, "coordinator")?;
+    process::stop(config, "node")?;
+    process::stop(config, "coordinator")?;
     ensure!(
         !admin::is_running(config),
         "an older version of Pomona is running here: stop it with Ctrl-C"
@@ -110,7 +111,7 @@ fn refuse_other_members(config: &Config) -> anyhow::Result<()> {
 
 fn other_members(config: &Config) -> anyhow::Result<Vec<String>> {
     let (nodes, coordinators): (Vec<_>, Vec<_>) = if admin::is_running(config) {
-        let status = status::fetch(config)?;
+        let status = admin::status(config)?;
         let others = status.coordinators.into_iter().filter(|other| !other.this);
         (
             status

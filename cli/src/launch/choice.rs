@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use pomona_common::ModelRecord;
 
-use super::Tool;
+use crate::arguments::Tool;
 use crate::endpoint::models::ModelEntry;
 
 #[derive(Debug, Default)]

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use anyhow::Context;
-use clap::ValueEnum;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
+
+use crate::arguments::Tool;
 
 pub(super) const API_KEY_VARIABLE: &str = "POMONA_API_KEY";
 /// Without any key the tools would send the user's own, or ask to log in.
@@ -37,14 +38,6 @@ const CLAUDE_UNSET: &[&str] = &[
     "CLAUDE_CODE_USE_GATEWAY",
     "CLAUDE_CODE_USE_VERTEX",
 ];
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Tool {
-    Claude,
-    Codex,
-    #[value(name = "opencode")]
-    OpenCode,
-}
 
 pub(super) struct Target {
     pub(super) address: SocketAddr,

@@ -8,17 +8,17 @@ use pomona_cluster_config::Config;
 use pomona_common::ModelName;
 
 use super::remote::{follow, report};
+use crate::admin::own_node;
 use crate::arguments::PullArguments;
-use crate::node_commands::own_node;
 use crate::progress::Progress;
-use crate::{admin, status, tables};
+use crate::{admin, tables};
 
 /// Whether `--node` names only this machine, and it has no operator grant.
 pub(super) fn is_for_itself(config: &Config, arguments: &PullArguments) -> bool {
     if !arguments.pools.is_empty() || is_operator(config) {
         return false;
     }
-    let (Ok(id), Ok(status)) = (own_node(config), status::fetch(config)) else {
+    let (Ok(id), Ok(status)) = (own_node(config), admin::status(config)) else {
         return false;
     };
     arguments

@@ -6,8 +6,9 @@ use pomona_admin::models::{self as api, SpareCopy};
 use pomona_cluster_config::Config;
 use serde_json::json;
 
+use crate::admin::own_node;
 use crate::arguments::Prune;
-use crate::node_commands::{confirmed, own_node};
+use crate::prompt::confirmed;
 use crate::settings::running_config;
 use crate::{admin, format, tables};
 

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::{Source, hub, wait_until};
 use crate::arguments::PullArguments;
 use crate::progress::Progress;
-use crate::{admin, format, status, tables};
+use crate::{admin, format, tables};
 
 /// Interval between lines of progress where there is no terminal for bars.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
@@ -138,7 +138,7 @@ fn wait_for_catalogue(config: &Config, record: &ModelRecord) -> anyhow::Result<(
         "{name} is stored here, but this machine does not offer it to the cluster: see `pomona doctor`"
     );
     wait_until(&late, || {
-        let status = status::fetch(config)?;
+        let status = admin::status(config)?;
         let Some(listed) = status.model(name.as_str()) else {
             return Ok(false);
         };

@@ -11,7 +11,7 @@ use pomona_node::pull::{self, HubSource};
 
 use super::{default_name, folder, hub};
 use crate::arguments::RemoveArguments;
-use crate::{admin, format, status, tables};
+use crate::{admin, format, tables};
 
 /// Nodes scan their store every two seconds; until then the cluster counts a deleted copy.
 const RESCAN_TIME: Duration = Duration::from_millis(2500);
@@ -123,7 +123,7 @@ fn remove_absent(config: &Config, name: &ModelName) -> anyhow::Result<()> {
         return Ok(());
     }
     let listed = match admin::is_running(config) {
-        true => status::fetch(config)?.models,
+        true => admin::status(config)?.models,
         false => Vec::new(),
     };
     if listed.iter().all(|model| model.record.name != *name) {

@@ -8,7 +8,7 @@ use pomona_common::{ModelRecord, ModelTask};
 use serde::Serialize;
 
 use super::{default_name, folder};
-use crate::{admin, format, status, tables};
+use crate::{admin, format, tables};
 
 #[derive(Serialize)]
 struct ModelFacts {
@@ -23,7 +23,7 @@ struct ModelFacts {
 
 pub(crate) fn show(config: &Config, name: &str, json: bool) -> anyhow::Result<()> {
     let status = admin::is_running(config)
-        .then(|| status::fetch(config))
+        .then(|| admin::status(config))
         .transpose()?
         .unwrap_or_default();
     let listed = status.models.iter().map(|model| model.record.clone());

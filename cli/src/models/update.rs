@@ -15,11 +15,11 @@ use pomona_node::store::{next_folder, recorded, scan};
 use super::remote::{describe, follow};
 use super::{folder, wait_until};
 use crate::progress::Progress;
-use crate::{admin, status, store_node};
+use crate::{admin, store_node};
 
 /// The cluster's models, as last known if it is out of reach, and those that a node without a cluster serves.
 pub(super) fn served(config: &Config) -> Served {
-    let status = status::fetch(config).ok();
+    let status = admin::status(config).ok();
     // A rented machine's status has only the models that are placed on it.
     let is_complete = status.as_ref().is_some_and(|status| !status.restricted);
     let listed = status.into_iter().flat_map(|status| status.models);

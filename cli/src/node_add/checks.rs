@@ -5,8 +5,8 @@ use pomona_admin::status::Status;
 use pomona_common::{MachineRole, NodeId, limits};
 
 use super::ssh::printable;
-use crate::arguments::AddNode;
-use crate::{dial, format};
+use crate::arguments::{AddNode, parse_dial_address};
+use crate::format;
 
 /// As in `install.sh`.
 pub(super) const OLDEST_MACOS: MacOs = MacOs(14, 0);
@@ -255,7 +255,7 @@ pub(super) fn check_options(options: &AddNode) -> anyhow::Result<()> {
         limits::NODE_NAME_CHARS
     );
     if let Some(address) = &options.address {
-        dial::parse(address).context("--address")?;
+        parse_dial_address(address).context("--address")?;
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use pomona_decide::Replicas;
 
 use super::interrupt::{self, Interrupted};
 use crate::progress::Progress;
-use crate::{admin, format, status, tables};
+use crate::{admin, format, tables};
 
 /// Models to try, since each one that does not fit costs a wait.
 const MAX_ATTEMPTS: usize = 3;
@@ -22,7 +22,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// Returns the model that answers there, or `None` if the cluster has none for this node.
 pub(super) fn bring(config: &Config, node: &NodeStatus) -> anyhow::Result<Option<ModelName>> {
-    let (plan, status) = (admin::get(config, &PLAN)?, status::fetch(config)?);
+    let (plan, status) = (admin::get(config, &PLAN)?, admin::status(config)?);
     let (mut attempts, mut failure) = (0, None);
     for model in candidates(&plan.models, &status, node) {
         // A private model is refused here, as is one without a connected copy.

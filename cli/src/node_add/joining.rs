@@ -10,6 +10,7 @@ use pomona_common::{HostPort, MachineRole, NodeId, TokenId};
 use super::checks::Sudo;
 use super::{Machine, interrupt};
 use crate::admin::{call, has_coordinator};
+use crate::arguments::{DRAIN_MINUTES, parse_dial_address};
 use crate::{dial, leases, listen, tables};
 
 /// The token is created after the copy, and only has to last for the attempts to join.
@@ -38,14 +39,14 @@ pub(super) fn add(machine: &Machine<'_>, version: &str) -> anyhow::Result<NodeSt
 
 fn apply(machine: &Machine<'_>, version: &str, changes: &mut Changes) -> anyhow::Result<NodeStatus> {
     let (config, options) = (machine.config, machine.options);
-    let address = dial::parse(options.address.as_deref().unwrap_or(&machine.host))?;
+    let address = parse_dial_address(options.address.as_deref().unwrap_or(&machine.host))?;
     let request = TokenRequest {
         ttl_s: Some(TOKEN_LIFE_S),
         role: Some(options.role.unwrap_or(MachineRole::Rack).to_string()),
         name: options.name.clone().unwrap_or_default(),
         lease: options
             .lease_hours
-            .map(|hours| leases::terms(hours, leases::DRAIN_MINUTES)),
+            .map(|hours| leases::terms(hours, DRAIN_MINUTES)),
         ..TokenRequest::default()
     };
     let mut token = call(config, &api::CREATE_TOKEN, [], &request)?;

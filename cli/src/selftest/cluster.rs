@@ -15,8 +15,8 @@ use pomona_common::machine::selftest::DISABLE_VARIABLE;
 use pomona_node::pull::Puller;
 
 use super::{answers, model};
+use crate::admin;
 use crate::endpoint::Endpoint;
-use crate::{admin, status};
 
 /// Background requests that are admitted together: their window ends when so many have come.
 pub(super) const ROWS: usize = 4;
@@ -115,7 +115,7 @@ impl Cluster {
     pub(super) async fn background_report(&self, finished: u64) -> anyhow::Result<ClassReport> {
         loop {
             let config = self.config.clone();
-            let status = tokio::task::spawn_blocking(move || status::fetch(&config)).await??;
+            let status = tokio::task::spawn_blocking(move || admin::status(&config)).await??;
             let engine = status.nodes.first().and_then(|node| node.engine());
             let class = engine.and_then(|engine| engine.classes.get(&Class::Background));
             let report = class.cloned().unwrap_or_default();

@@ -9,10 +9,10 @@ use pomona_cluster_config::Config;
 use pomona_decide::Availability;
 use serde::{Deserialize, Serialize};
 
-use crate::node_commands::own_node;
+use crate::admin::own_node;
 use crate::update::decide;
 use crate::update::processes::wait_until;
-use crate::{admin, last_copies, status, tables};
+use crate::{admin, last_copies, tables};
 
 /// Time after the deadline in which the node unloads.
 const GRACE: Duration = Duration::from_secs(5);
@@ -89,7 +89,7 @@ impl Drain {
     }
 
     fn availability(&self, config: &Config) -> anyhow::Result<Option<Availability>> {
-        let nodes = status::fetch(config)?.nodes;
+        let nodes = admin::status(config)?.nodes;
         let own = nodes.iter().find(|one| one.id.to_string() == self.node);
         Ok(own.map(|own| own.availability))
     }

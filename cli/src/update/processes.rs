@@ -15,11 +15,11 @@ use pomona_admin::status::Status;
 use pomona_cluster_config::{Config, VARIABLES};
 use serde::{Deserialize, Serialize};
 
-use crate::node_commands::own_node;
+use crate::admin::own_node;
 use crate::service::control;
 use crate::settings::Settings;
 use crate::update::saved_state;
-use crate::{admin, run, status};
+use crate::{admin, process};
 
 const PARTS: [&str; 2] = ["coordinator", "node"];
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -134,7 +134,7 @@ impl Processes {
                 control::stop(part)?;
             }
             if Settings::of_running(&config.state, part).is_some_and(|settings| settings.pid.is_some()) {
-                run::stop(config, part)?;
+                process::stop(config, part)?;
             }
         }
         let is_quiet = || {
@@ -180,7 +180,7 @@ impl Processes {
         if let Some(process) = self.running.iter().find(|process| !process.runs(config)) {
             return Some(format!("`pomona {}` does not run", process.command));
         }
-        let status = status::fetch(config).ok();
+        let status = admin::status(config).ok();
         if self.had_leader && status.as_ref().is_none_or(|status| status.raft.leader.is_none()) {
             return Some("it reaches no leading coordinator".to_owned());
         }
@@ -251,7 +251,7 @@ impl Drop for Trial<'_> {
             for part in PARTS {
                 let settings = Settings::of_running(&self.config.state, part);
                 if settings.is_some_and(|settings| settings.pid == Some(child.id())) {
-                    let _ = run::stop(self.config, part);
+                    let _ = process::stop(self.config, part);
                     wait_until(STOP_TIMEOUT, || !matches!(child.try_wait(), Ok(None)));
                 }
             }

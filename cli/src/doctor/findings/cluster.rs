@@ -6,8 +6,8 @@ use pomona_admin::status::Status;
 use pomona_common::MachineRole;
 
 use super::{CLUSTER, COORDINATOR_HERE, Finding, Level, finding, good};
-use crate::coordinators::distance;
 use crate::doctor::facts::Facts;
+use crate::voters;
 
 /// A coordinator on the LAN answers sooner.
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(30);
@@ -167,8 +167,8 @@ fn raft(facts: &Facts, what: &'static str, status: &Status) -> Vec<Finding> {
             "check its disk for free space and errors, and restart it",
         ));
     }
-    for cause in distance::too_far(&status.coordinators) {
-        all.push(finding(Level::Warning, what, cause, distance::ADVICE));
+    for cause in voters::too_far(&status.coordinators) {
+        all.push(finding(Level::Warning, what, cause, voters::ADVICE));
     }
     if status.raft.leader.is_none() {
         all.push(finding(

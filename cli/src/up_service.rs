@@ -9,16 +9,18 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use pomona_cluster_config::{Config, EngineKind, HttpEndpoint};
 
+use crate::process;
 use crate::progress::Progress;
 use crate::service::{self, START_POLL_INTERVAL, START_TIMEOUT, Service};
 use crate::settings::{self, PARTS, Settings, running_config};
-use crate::{admin, first_model, former_coordinator, run, status, store_node, tables, welcome};
+use crate::urls;
+use crate::{admin, first_model, former_coordinator, store_node, tables};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest wait for the coordinator to list this machine's node and models. The services run either way.
 const CATALOGUE_TIMEOUT: Duration = Duration::from_secs(15);
 
-pub(crate) fn up(
+pub(crate) fn run(
     (config, file): (&Config, Option<&Path>),
     json: bool,
     progress: &Progress,
@@ -65,7 +67,7 @@ pub(crate) fn up(
     {
         tables::inform(&format!("{notice}."));
     }
-    let endpoints = welcome::endpoints(&running);
+    let endpoints = urls::endpoints(&running);
     if json {
         let endpoints = Vec::from_iter(endpoints.lines());
         tables::print_json(&serde_json::json!({ "services": parts, "endpoints": endpoints }));
@@ -101,7 +103,7 @@ fn stop(config: &Config, part: &str) -> anyhow::Result<()> {
     if is_older && service::is_installed(config, part) {
         return Ok(());
     }
-    if run::stop(config, part)? {
+    if process::stop(config, part)? {
         tables::inform(&format!(
             "The running {part} has stopped; the service takes over."
         ));
@@ -145,7 +147,7 @@ fn answers(address: SocketAddr) -> std::io::Result<bool> {
 fn wait_for_catalogue(config: &Config) {
     let has_models = store_node::has_models(config);
     let is_listed = || {
-        status::fetch(config)
+        admin::status(config)
             .is_ok_and(|status| !status.nodes.is_empty() && (!has_models || !status.models.is_empty()))
     };
     let deadline = Instant::now() + CATALOGUE_TIMEOUT;

@@ -3,12 +3,12 @@
 use pomona_admin::status::Status;
 use pomona_cluster_config::Config;
 
+use crate::admin;
 use crate::settings::{Settings, running_config};
-use crate::{admin, status};
 
 /// The lines `This Mac: …` and `The team: …`. Works in any process on this state folder.
 pub(crate) fn endpoints(config: &Config) -> String {
-    endpoint_lines(config, status::fetch(config).ok().as_ref())
+    endpoint_lines(config, admin::status(config).ok().as_ref())
 }
 
 /// As [`endpoints`], with a status that is at hand; `None` if no coordinator responds.
