@@ -11,6 +11,7 @@ mod dial;
 mod documents;
 mod engine;
 mod fallback;
+pub(crate) mod help;
 mod import;
 mod join;
 pub(crate) mod keys;

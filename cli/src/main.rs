@@ -1,79 +1,18 @@
 //! `pomona`: wiring and subcommands.
 #![forbid(unsafe_code)]
 
-mod accept;
-mod admin;
-mod advice;
-mod agreed;
-mod aliases;
 mod arguments;
-mod audit;
-mod backup;
-mod batch;
-mod bench;
-mod cache;
-mod chat;
-mod clouds;
-mod config_command;
-mod connect;
-mod coordinators;
-mod dial;
-mod doctor;
-mod documents;
-mod endpoint;
-mod engines;
-mod fallback;
-mod first_model;
-mod format;
-mod former_coordinator;
-mod gates;
-mod help;
-mod import;
-mod job_losses;
-mod join;
-mod keys;
-mod knobs;
-mod lan;
-mod last_copies;
-mod launch;
-mod leases;
-mod leave;
-mod listen;
-mod log_rotation;
-mod logs;
-mod membership;
+mod client;
+mod cluster;
+mod configure;
+mod host;
+mod inference;
+mod inspect;
+mod lifecycle;
+mod measure;
 mod models;
-mod node_add;
-mod node_commands;
-mod nodes;
-mod operators;
-mod page;
-mod plan;
-mod process;
-mod progress;
-mod prompt;
-mod report;
-mod run;
-mod runtime;
-mod sampling;
-mod selftest;
-mod service;
-mod settings;
-mod slo;
-mod status;
-mod store_node;
-mod tables;
-mod tickets;
-mod tls;
-mod truncate;
-mod uninstall;
-mod up_service;
-mod update;
-mod urls;
-mod versions;
-mod voters;
-mod welcome;
-mod why;
+mod policy;
+mod terminal;
 
 use std::io::IsTerminal;
 use std::process::ExitCode;
@@ -82,9 +21,19 @@ use clap::CommandFactory;
 use pomona_cluster_config::Config;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 
-use arguments::{Arguments, Command, ModelCommand};
-use progress::Progress;
-use settings::Process;
+use arguments::{Arguments, Command, ModelCommand, help};
+use cluster::{coordinators, membership, node_commands};
+use configure::{cache, config_command, engines, import, listen, tls};
+use host::log_rotation;
+use host::settings::{self, Process};
+use inference::{batch, chat, launch};
+use inspect::{doctor, logs, nodes, page, selftest, status, why};
+use lifecycle::{backup, join, leave, run, uninstall, up_service, update};
+use measure::{accept, bench, report, tickets};
+use models::{aliases, plan, sampling, store, truncate};
+use policy::{audit, clouds, fallback, gates, keys, knobs, operators, slo};
+use terminal::progress::Progress;
+use terminal::tables;
 
 /// Default log filter. openraft warns of every call to an unreachable coordinator, ten times a second;
 /// Pomona logs its loss once.
@@ -214,14 +163,14 @@ fn dispatch(config: &Config, arguments: Arguments, progress: &Progress) -> anyho
         Command::Cache { command } => cache::run(config, command.as_ref(), json),
         Command::Plan { command } => plan::run(config, &command, json),
         Command::Model { command } => dispatch_model(config, command, json, progress),
-        Command::Pull(pull) => models::pull(config, &pull, json, progress),
+        Command::Pull(pull) => store::pull(config, &pull, json, progress),
         Command::Run(run) => chat::run(config, &run, progress),
         Command::Chat(chat) => chat::chat(config, &chat),
         Command::Completions { shell } => {
             tables::put(&help::completions(shell));
             Ok(())
         }
-        Command::PullForPage { model } => models::pull_for_page(config, &model),
+        Command::PullForPage { model } => store::pull_for_page(config, &model),
         Command::ManPages { folder } => Ok(clap_mangen::generate_to(Arguments::command(), folder)?),
         Command::EchoEngine { .. }
         | Command::AdoptedEngine { .. }
@@ -238,9 +187,9 @@ fn dispatch_model(
     progress: &Progress,
 ) -> anyhow::Result<()> {
     match command {
-        ModelCommand::Pull(pull) => models::pull(config, &pull, json, progress),
-        ModelCommand::Show { name } => models::show(config, &name, json),
-        ModelCommand::List { partial } => models::list(config, partial, json),
+        ModelCommand::Pull(pull) => store::pull(config, &pull, json, progress),
+        ModelCommand::Show { name } => store::show(config, &name, json),
+        ModelCommand::List { partial } => store::list(config, partial, json),
         ModelCommand::Alias { alias, model, remove } => {
             aliases::run(config, alias.as_deref(), model.as_deref(), remove, json)
         }
@@ -253,8 +202,8 @@ fn dispatch_model(
             truncate::run(config, model.as_deref(), setting.as_deref(), json)
         }
         ModelCommand::Place(place) => plan::place(config, &place),
-        ModelCommand::Prune(prune) => models::prune(config, &prune, json),
-        ModelCommand::Remove(remove) => models::remove(config, &remove, json),
+        ModelCommand::Prune(prune) => store::prune(config, &prune, json),
+        ModelCommand::Remove(remove) => store::remove(config, &remove, json),
     }
 }
 

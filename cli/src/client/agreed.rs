@@ -9,7 +9,8 @@ use pomona_cluster_config::Config;
 use pomona_common::Class;
 use serde::Serialize;
 
-use crate::{admin, tables};
+use crate::client::admin;
+use crate::terminal::tables;
 
 /// Makes a new version in the name of the shell's user, and prints `done`.
 pub(crate) fn change<V: Serialize>(

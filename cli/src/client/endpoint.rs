@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use ureq::http::{Response, StatusCode};
 use ureq::{Body, RequestBuilder};
 
-use crate::admin;
-use crate::settings::{Settings, running_config};
+use crate::client::admin;
+use crate::host::settings::{Settings, running_config};
 
 /// In the environment and not among the settings, which services are installed with.
 const API_KEY_VARIABLE: &str = "POMONA_API_KEY";

@@ -16,7 +16,9 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 use crate::arguments::Connect;
-use crate::{admin, lan, tables};
+use crate::client::admin;
+use crate::cluster::lan;
+use crate::terminal::tables;
 
 /// Longer than the five seconds after which a resolver tries its next name server.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(6);
@@ -165,7 +167,7 @@ fn probe(prober: Prober, rows: &mut [Row]) -> anyhow::Result<()> {
     addresses.sort_unstable();
     addresses.dedup();
     let prober = Arc::new(prober);
-    let outcomes = crate::runtime::current_thread()?.block_on(async {
+    let outcomes = crate::host::runtime::current_thread()?.block_on(async {
         let mut dials = JoinSet::new();
         for address in addresses {
             let prober = prober.clone();

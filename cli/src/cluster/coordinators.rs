@@ -12,12 +12,14 @@ use pomona_common::BatchOwner;
 use pomona_common::policy::spending::IngressId;
 use pomona_link::coordinator_credentials;
 
-use crate::admin::{self, is_running, user};
 use crate::arguments::CoordinatorCommand;
-use crate::format::or_dash;
-use crate::prompt::confirmed;
-use crate::voters::warnings;
-use crate::{job_losses, membership, service, tables};
+use crate::client::admin::{self, is_running, user};
+use crate::cluster::{job_losses, membership};
+use crate::host::service;
+use crate::inspect::voters::warnings;
+use crate::terminal::format::or_dash;
+use crate::terminal::prompt::confirmed;
+use crate::terminal::tables;
 
 /// Handing over takes two commits; longer means that no coordinator can take over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(20);

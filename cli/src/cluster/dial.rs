@@ -14,7 +14,8 @@ use pomona_link::join::Joined;
 use pomona_link::{JoinToken, LinkError};
 use pomona_node::NodeError;
 
-use crate::{admin, tables};
+use crate::client::admin;
+use crate::terminal::tables;
 
 /// Ample for a coordinator's next dial, and longer than `admin` remembers a failed call.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
@@ -75,7 +76,7 @@ pub(crate) fn join(
 ) -> anyhow::Result<(Joined, SocketAddr)> {
     let port = listen.port();
     tables::inform(&format!("Waiting for a coordinator to dial UDP port {port}."));
-    let runtime = crate::runtime::current_thread()?;
+    let runtime = crate::host::runtime::current_thread()?;
     match runtime.block_on(pomona_node::join_when_dialled(config, token, listen, name)) {
         Err(NodeError::Link(LinkError::Bind { .. })) if admin::is_running(config) => Err(anyhow!(
             "UDP port {port} is in use: stop this machine's node with `pomona down`, and run this line again"

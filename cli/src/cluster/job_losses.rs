@@ -6,8 +6,9 @@ use pomona_admin::batches::{self as api, BatchData, ListedJob, Removal};
 use pomona_cluster_config::Config;
 use pomona_report::document::printable;
 
-use crate::format::counted;
-use crate::{admin, tables};
+use crate::client::admin;
+use crate::terminal::format::counted;
+use crate::terminal::tables;
 
 /// A coordinator answers from memory.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(2);

@@ -9,8 +9,9 @@ use pomona_cluster_config::Config;
 use pomona_common::MachineRole;
 use pomona_decide::planner::copy_duration_s;
 
-use crate::prompt::confirmed;
-use crate::{admin, tables};
+use crate::client::admin;
+use crate::terminal::prompt::confirmed;
+use crate::terminal::tables;
 
 /// Time after a drain's deadline in which a node unloads, and for which a copy may be blocked.
 const GRACE: Duration = Duration::from_secs(15);

@@ -6,9 +6,10 @@ use anyhow::bail;
 use pomona_admin::leases::{self as api, LeaseTerms};
 use pomona_cluster_config::Config;
 
-use crate::last_copies::{confirm_loss, holdings};
-use crate::prompt::confirmed;
-use crate::{admin, tables};
+use crate::client::admin;
+use crate::cluster::last_copies::{confirm_loss, holdings};
+use crate::terminal::prompt::confirmed;
+use crate::terminal::tables;
 
 pub(crate) fn terms(hours: f64, drain_minutes: u64) -> LeaseTerms {
     LeaseTerms {

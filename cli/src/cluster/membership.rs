@@ -7,11 +7,13 @@ use pomona_admin::membership::{self as api, CreatedToken, NodeChange, Token, Tok
 use pomona_cluster_config::Config;
 use pomona_common::{HostPort, MachineRole};
 
-use crate::admin::{call, has_coordinator, reply};
 use crate::arguments::{CreateToken, TokenCommand};
-use crate::lan::is_private;
-use crate::prompt::confirmed;
-use crate::{dial, job_losses, last_copies, leases, listen, tables};
+use crate::client::admin::{call, has_coordinator, reply};
+use crate::cluster::lan::is_private;
+use crate::cluster::{dial, job_losses, last_copies, leases};
+use crate::configure::listen;
+use crate::terminal::prompt::confirmed;
+use crate::terminal::tables;
 
 pub(crate) fn token(config: &Config, command: &TokenCommand, json: bool) -> anyhow::Result<()> {
     match command {

@@ -24,7 +24,9 @@ use self::package::Package;
 use self::remote::Remote;
 use self::ssh::Ssh;
 use crate::arguments::{AddNode, DRAIN_MINUTES, parse_dial_address};
-use crate::{admin, format, leases, tables};
+use crate::client::admin;
+use crate::cluster::leases;
+use crate::terminal::{format, tables};
 
 /// Covers a node's start and several back-offs of a coordinator that dials it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);

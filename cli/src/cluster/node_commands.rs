@@ -9,10 +9,13 @@ use pomona_admin::placement::{AvailabilityChange, SET_AVAILABILITY};
 use pomona_cluster_config::Config;
 use pomona_decide::Availability;
 
-use crate::admin::own_node;
 use crate::arguments::NodeCommand;
-use crate::last_copies::IfBlocked;
-use crate::{admin, connect, dial, last_copies, leases, membership, node_add, nodes, service, tables};
+use crate::client::admin::{self, own_node};
+use crate::cluster::last_copies::{self, IfBlocked};
+use crate::cluster::{connect, dial, leases, membership, node_add};
+use crate::host::service;
+use crate::inspect::nodes;
+use crate::terminal::tables;
 
 pub(crate) fn run(
     config: &Config,

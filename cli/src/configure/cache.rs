@@ -5,7 +5,8 @@ use pomona_cluster_config::{Config, DiskCacheConfig};
 use pomona_node::disk_cache::{self, DiskCacheOff, Status};
 
 use crate::arguments::CacheCommand;
-use crate::{format, settings, tables};
+use crate::host::settings;
+use crate::terminal::{format, tables};
 
 /// A reason as its name in JSON and its text.
 type Reason = (&'static str, &'static str);

@@ -12,8 +12,8 @@ use anyhow::{Context, bail};
 use pomona_cluster_config::{Config, Environment, edit};
 
 use crate::arguments::ConfigCommand;
-use crate::settings::{absolute, default_file};
-use crate::tables;
+use crate::host::settings::{absolute, default_file};
+use crate::terminal::tables;
 
 /// The configuration as this shell has it.
 struct Shell<'a> {

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use self::inspect::{Limits, SLOTS_MAX, candidates, inspect, limits};
 use crate::arguments::EngineCommand;
-use crate::{format, tables};
+use crate::terminal::{format, tables};
 
 pub(crate) fn run(config: &Config, command: &EngineCommand, json: bool) -> anyhow::Result<()> {
     let node = config.state.join("node");
@@ -46,7 +46,7 @@ pub(crate) fn run(config: &Config, command: &EngineCommand, json: bool) -> anyho
                 );
             }
             let server = (url.as_str(), key_file.as_deref());
-            let server = crate::runtime::current_thread()?.block_on(inspect(
+            let server = crate::host::runtime::current_thread()?.block_on(inspect(
                 server,
                 model.as_deref(),
                 name.as_deref(),
@@ -122,7 +122,7 @@ fn detect(config: &Config) -> anyhow::Result<Vec<Found>> {
         others.push((port, "Ollama"));
     }
     others.retain(|(port, _)| !is_own(config, *port));
-    Ok(crate::runtime::current_thread()?.block_on(servers::detect(&others)))
+    Ok(crate::host::runtime::current_thread()?.block_on(servers::detect(&others)))
 }
 
 /// Whether Pomona answers on this port, as far as this command knows its settings.

@@ -8,7 +8,7 @@ use pomona_common::ModelName;
 use serde_json::json;
 
 use crate::arguments::ImportCommand;
-use crate::tables;
+use crate::terminal::tables;
 
 /// Far longer than any configuration that people write.
 const FILE_BYTES: u64 = 1024 * 1024;

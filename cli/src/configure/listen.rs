@@ -6,10 +6,10 @@ use anyhow::{Context, bail};
 use pomona_admin::membership::{self as api, ListenRequest, Listener};
 use pomona_cluster_config::{Config, HttpEndpoint, TlsSource};
 
-use crate::admin::{call, has_coordinator, is_running};
 use crate::arguments::Listen;
-use crate::settings::{PARTS, Settings, running_config};
-use crate::tables;
+use crate::client::admin::{call, has_coordinator, is_running};
+use crate::host::settings::{PARTS, Settings, running_config};
+use crate::terminal::tables;
 
 const NO_COORDINATOR: &str = "this machine has no coordinator, and nodes need no open port: run `pomona listen` on the coordinator's machine";
 const NODE_TLS: &str = "this machine has no coordinator: for TLS at its node's endpoint, run `pomona config set tls.issuer cluster`, and restart";

@@ -3,7 +3,8 @@
 use pomona_cluster_config::Config;
 
 use crate::arguments::TlsCommand;
-use crate::{admin, tables};
+use crate::client::admin;
+use crate::terminal::tables;
 
 const HOW_TO_TRUST: &str = "\
 Save this as pomona.crt, and trust it on each client:

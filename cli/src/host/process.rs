@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use pomona_cluster_config::Config;
 
-use crate::settings::Settings;
+use crate::host::settings::Settings;
 
 /// Longer than a drain and the stops of node and coordinator together.
 const STOP_TIMEOUT: Duration = Duration::from_secs(40);

@@ -16,8 +16,8 @@ use anyhow::{Context, bail};
 use pomona_cluster_config::Config;
 
 use crate::arguments::ServiceOptions;
-use crate::settings::{FILE_NAME, Process, Settings, absolute, default_file, network_variables};
-use crate::tables;
+use crate::host::settings::{FILE_NAME, Process, Settings, absolute, default_file, network_variables};
+use crate::terminal::tables;
 
 pub(crate) use systemd::unit;
 

@@ -31,12 +31,14 @@ use pomona_report::prices::PriceList;
 use serde_json::json;
 
 use crate::arguments::{BatchCommand, BatchOutput, BatchRun};
-use crate::documents::write_new;
-use crate::endpoint::Endpoint;
-use crate::endpoint::batches::BatchClient;
-use crate::format::counted;
-use crate::progress::Progress;
-use crate::{report, runtime, tables};
+use crate::client::endpoint::Endpoint;
+use crate::client::endpoint::batches::BatchClient;
+use crate::host::runtime;
+use crate::measure::documents::write_new;
+use crate::measure::report;
+use crate::terminal::format::counted;
+use crate::terminal::progress::Progress;
+use crate::terminal::tables;
 use answers::{ResultFile, Results, Written};
 use job::Job;
 use requests::Prompt;
@@ -188,7 +190,7 @@ impl JobFiles {
             schema: options.schema.as_deref().map(read_schema).transpose()?,
             model: match &options.model {
                 Some(model) => endpoint.model_or_first(Some(model))?,
-                None => crate::chat::usual_model(config, endpoint)?,
+                None => crate::inference::chat::usual_model(config, endpoint)?,
             },
             system: options.system.clone(),
             max_tokens: options.max_tokens,

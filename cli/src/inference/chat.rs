@@ -8,9 +8,11 @@ use pomona_cluster_config::Config;
 use serde::Serialize;
 
 use crate::arguments::{Chat, ChatOptions, Run};
-use crate::endpoint::{Endpoint, default_model};
-use crate::progress::Progress;
-use crate::{admin, models, tables};
+use crate::client::admin;
+use crate::client::endpoint::{Endpoint, default_model};
+use crate::models::store;
+use crate::terminal::progress::Progress;
+use crate::terminal::tables;
 
 const COMMANDS: &str = "/clear forgets the conversation, /bye ends the chat";
 
@@ -52,7 +54,7 @@ pub(crate) fn usual_model(config: &Config, endpoint: &Endpoint) -> anyhow::Resul
 /// Pulls a model unless the cluster has it, and chats with it.
 pub(crate) fn run(config: &Config, run: &Run, progress: &Progress) -> anyhow::Result<()> {
     let endpoint = Endpoint::new(config);
-    let stored_as = models::default_name(&run.model).map(|name| name.to_string());
+    let stored_as = store::default_name(&run.model).map(|name| name.to_string());
     for name in [run.model.clone()].into_iter().chain(stored_as) {
         if endpoint.has_model(&name)? {
             endpoint.check_chat(&name)?;
@@ -63,8 +65,8 @@ pub(crate) fn run(config: &Config, run: &Run, progress: &Progress) -> anyhow::Re
         let unknown = pomona_admin::unknown_name("model", &run.model, endpoint.models()?);
         anyhow::bail!("{unknown} (OWNER/MODEL pulls one from the hub)");
     }
-    let name = models::store(config, &run.model, None, progress)?.name;
-    models::wait_until(
+    let name = store::store(config, &run.model, None, progress)?.name;
+    store::wait_until(
         &format!("the endpoint does not list {name} yet: see `pomona status`"),
         || endpoint.has_model(name.as_str()),
     )?;
@@ -81,7 +83,7 @@ fn loaded_models(config: &Config, endpoint: &Endpoint) -> anyhow::Result<Vec<Str
     match admin::status(config) {
         Ok(status) => Ok(status.loaded.iter().map(ToString::to_string).collect()),
         // The node may be loading a model of its own.
-        Err(_) if crate::store_node::has_models(config) => Ok(loaded),
+        Err(_) if crate::host::store_node::has_models(config) => Ok(loaded),
         Err(error) => Err(error),
     }
 }

@@ -17,9 +17,11 @@ use serde_json::json;
 use self::choice::{Facts, context_warning, ranked};
 use self::tool::{API_KEY_VARIABLE, NO_KEY, Target};
 use crate::arguments::{Launch, Tool};
-use crate::endpoint::Endpoint;
-use crate::endpoint::models::ModelEntry;
-use crate::{admin, models, tables};
+use crate::client::admin;
+use crate::client::endpoint::Endpoint;
+use crate::client::endpoint::models::ModelEntry;
+use crate::models::store;
+use crate::terminal::tables;
 
 /// A node rescans its store every two seconds.
 const PULL_NOTICE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -104,7 +106,7 @@ fn gather_facts(config: &Config, endpoint: &Endpoint) -> anyhow::Result<Facts> {
     let mut loaded = endpoint.readiness()?.loaded;
     loaded.extend(status.loaded.iter().map(ToString::to_string));
     Ok(Facts {
-        stored: pomona_node::store::scan(&models::folder(config)),
+        stored: pomona_node::store::scan(&store::folder(config)),
         catalogue: status.models.into_iter().map(|model| model.record).collect(),
         loaded,
         memory_bytes: pomona_probe::usable_memory(),
@@ -113,7 +115,7 @@ fn gather_facts(config: &Config, endpoint: &Endpoint) -> anyhow::Result<Facts> {
 
 /// Right after a pull, waits until the node has found the model.
 fn list_models(config: &Config, endpoint: &Endpoint, facts: &Facts) -> anyhow::Result<Vec<ModelEntry>> {
-    let changed = std::fs::metadata(models::folder(config)).and_then(|folder| folder.modified());
+    let changed = std::fs::metadata(store::folder(config)).and_then(|folder| folder.modified());
     let is_recent = || {
         changed
             .as_ref()

@@ -23,9 +23,11 @@ use pomona_link::{Authority, probe_send};
 use pomona_node::engine_check::{self, Outcome, Record};
 use pomona_node::reach::ClusterMembership;
 
-use crate::format::counted;
-use crate::settings::running_config;
-use crate::{admin, service, tables};
+use crate::client::admin;
+use crate::host::service;
+use crate::host::settings::running_config;
+use crate::terminal::format::counted;
+use crate::terminal::tables;
 use facts::{COORDINATOR_PORT, Certificate, Facts, NODE_PORT, Port};
 use findings::{Level, findings};
 
@@ -101,8 +103,8 @@ fn facts(config: &Config) -> Facts {
         selftest: selftest(config),
         tuning: pomona_node::tuning::records(&config.state),
         model_problems: model_settings::problems(config),
-        version_problems: model_versions::problems(&crate::models::folder(config), known_status),
-        servers: crate::engines::not_adopted(config),
+        version_problems: model_versions::problems(&crate::models::store::folder(config), known_status),
+        servers: crate::configure::engines::not_adopted(config),
         ports: ports.into(),
         tls: config.tls.source().map(|source| certificate(config, source)),
         is_coordinator,
@@ -164,7 +166,7 @@ type Probe = (SocketAddr, Result<Duration, String>);
 /// Probes all addresses, and tells whether every coordinator answers at one of them.
 fn reach(membership: &ClusterMembership) -> (Vec<Probe>, bool) {
     let dial = |address: SocketAddr| -> anyhow::Result<(Option<u64>, Duration)> {
-        let runtime = crate::runtime::current_thread()?;
+        let runtime = crate::host::runtime::current_thread()?;
         Ok(runtime.block_on(membership.identify(address))?)
     };
     let answers: Vec<_> = thread::scope(|scope| {
@@ -192,7 +194,7 @@ fn engine(config: &Config) -> Option<Result<String, String>> {
         return Some(Err("pomona-engine is not beside this program".into()));
     };
     let info = || -> anyhow::Result<String> {
-        let runtime = crate::runtime::current_thread()?;
+        let runtime = crate::host::runtime::current_thread()?;
         let info = runtime.block_on(engine_check::info(&program))?;
         Ok(format!("{}, {}", info.backend, info.precision))
     };

@@ -8,9 +8,9 @@ use anyhow::{Context, anyhow};
 use pomona_cluster_config::Config;
 
 use crate::arguments::Logs;
-use crate::log_rotation::log_path;
-use crate::service;
-use crate::settings::Settings;
+use crate::host::log_rotation::log_path;
+use crate::host::service;
+use crate::host::settings::Settings;
 
 #[derive(Debug, PartialEq, Eq)]
 enum Source {

@@ -12,8 +12,10 @@ use pomona_common::machine::conditions::{Conditions, Supply};
 use pomona_common::machine::report::MachineReport;
 use pomona_common::unit::Reading;
 
-use crate::format::{gib, or_dash, until};
-use crate::{admin, tables, versions};
+use crate::client::admin;
+use crate::inspect::versions;
+use crate::terminal::format::{gib, or_dash, until};
+use crate::terminal::tables;
 
 /// Refresh interval of `--watch`.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -215,7 +217,7 @@ mod tests {
     use pomona_common::Percent;
 
     use super::*;
-    use crate::status::fixtures::node;
+    use crate::inspect::status::fixtures::node;
 
     #[test]
     fn sparkline_is_right_aligned_and_shows_gaps() {

@@ -5,8 +5,9 @@ use std::process::{Command, Stdio};
 use anyhow::Context;
 use pomona_cluster_config::Config;
 
-use crate::settings::{Settings, running_config};
-use crate::{admin, tables};
+use crate::client::admin;
+use crate::host::settings::{Settings, running_config};
+use crate::terminal::tables;
 
 pub(crate) fn open(config: &Config, only_print: bool, json: bool) -> anyhow::Result<()> {
     let runs = |part| Settings::of_running(&config.state, part).is_some();

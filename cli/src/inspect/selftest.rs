@@ -20,13 +20,14 @@ use pomona_cluster_config::{Config, Environment};
 use pomona_probe::Probe;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::{settings, tables};
+use crate::host::settings;
+use crate::terminal::tables;
 use report::{Finding, Report, Step};
 
 /// Runs all steps, prints their results, and fails if one did.
 pub(crate) fn run(file: Option<&Path>, environment: &dyn Environment, json: bool) -> anyhow::Result<()> {
     let config = settings::load(file, environment);
-    let runtime = crate::runtime::current_thread()?;
+    let runtime = crate::host::runtime::current_thread()?;
     let report = runtime.block_on(until_signal(config.ok()));
     // Blocking requests of a step that timed out are not waited for.
     runtime.shutdown_background();

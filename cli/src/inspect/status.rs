@@ -8,8 +8,10 @@ use pomona_common::{ModelName, NodeId};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::format::{gib, or_dash};
-use crate::{admin, tables, urls, voters};
+use crate::client::admin;
+use crate::inspect::{urls, voters};
+use crate::terminal::format::{gib, or_dash};
+use crate::terminal::tables;
 pub(crate) use view::View;
 
 pub(crate) fn show(config: &Config, json: bool) -> anyhow::Result<()> {

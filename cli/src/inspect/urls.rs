@@ -3,8 +3,8 @@
 use pomona_admin::status::Status;
 use pomona_cluster_config::Config;
 
-use crate::admin;
-use crate::settings::{Settings, running_config};
+use crate::client::admin;
+use crate::host::settings::{Settings, running_config};
 
 /// The lines `This Mac: …` and `The team: …`. Works in any process on this state folder.
 pub(crate) fn endpoints(config: &Config) -> String {

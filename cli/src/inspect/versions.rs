@@ -30,7 +30,7 @@ mod tests {
     use pomona_admin::status::NodeStatus;
 
     use super::*;
-    use crate::status::fixtures;
+    use crate::inspect::status::fixtures;
 
     #[test]
     fn machines_of_another_version_are_named() {

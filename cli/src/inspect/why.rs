@@ -10,9 +10,9 @@ use pomona_common::{Class, MachineRole, NodeId, ShedLevel, Watts};
 use pomona_node::offload::{OffloadState, UNMARKED_SLOTS};
 use serde::{Deserialize, Serialize};
 
-use crate::format::counted;
-use crate::status::View;
-use crate::tables;
+use crate::inspect::status::View;
+use crate::terminal::format::counted;
+use crate::terminal::tables;
 
 /// Age of the oldest finished requests to include.
 const RECENT_S: u64 = 600;

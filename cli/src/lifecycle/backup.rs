@@ -13,9 +13,10 @@ use serde::{Deserialize, Serialize};
 use zip::write::SimpleFileOptions;
 use zip::{CompressionMethod, ZipArchive, ZipWriter};
 
-use crate::admin::{call, has_coordinator, is_running};
-use crate::settings::Settings;
-use crate::{store_node, tables};
+use crate::client::admin::{call, has_coordinator, is_running};
+use crate::host::settings::Settings;
+use crate::host::store_node;
+use crate::terminal::tables;
 
 /// File with a backup's metadata.
 const MANIFEST: &str = "backup.json";

@@ -8,8 +8,9 @@ use pomona_coordinator::authority_folder;
 use pomona_link::blobs::BlobFolder;
 use pomona_link::{GivenAddresses, coordinator_credentials};
 
-use crate::settings::Settings;
-use crate::{admin, tables};
+use crate::client::admin;
+use crate::host::settings::Settings;
+use crate::terminal::tables;
 
 /// Whether a coordinator or a node runs, and so uses the coordinator's files.
 pub(crate) fn is_in_use(config: &Config) -> bool {

@@ -19,11 +19,13 @@ use pomona_node::reach::{ClusterMembership, belonging};
 use serde_json::json;
 
 use crate::arguments::Join;
-use crate::process;
-use crate::progress::Progress;
-use crate::run::{self, Parts};
-use crate::settings::{self, Process, Settings};
-use crate::{dial, former_coordinator, service, tables};
+use crate::cluster::dial;
+use crate::host::settings::{self, Process, Settings};
+use crate::host::{process, service};
+use crate::lifecycle::former_coordinator;
+use crate::lifecycle::run::{self, Parts};
+use crate::terminal::progress::Progress;
+use crate::terminal::tables;
 
 /// Ample for a busy coordinator, and below its time limit for a hello.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -165,7 +167,7 @@ pub(crate) fn is_accepted(config: &Config, own: &ClusterMembership) -> Option<bo
     {
         return Some(verdict);
     }
-    let runtime = crate::runtime::current_thread().ok()?;
+    let runtime = crate::host::runtime::current_thread().ok()?;
     own.coordinators.iter().find_map(|address| {
         match runtime.block_on(own.reach_within(*address, REFUSAL_TIMEOUT)) {
             Ok(_) => Some(true),
@@ -193,7 +195,7 @@ fn join(config: &Config, token: &JoinToken, options: &Join) -> anyhow::Result<(J
     if let Some(listen) = options.dial_back {
         return dial::join(config, token, listen, &name).context("not joined");
     }
-    let runtime = crate::runtime::current_thread()?;
+    let runtime = crate::host::runtime::current_thread()?;
     let (candidates, denial) = addresses::addresses(config, options.coordinator.as_deref(), token)?;
     let mut failures = Vec::from_iter(denial.map(|denial| denial.to_string()));
     for address in candidates.addresses() {

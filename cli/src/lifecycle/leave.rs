@@ -8,13 +8,15 @@ use pomona_admin::placement::{AvailabilityChange, NodeHoldings, SET_AVAILABILITY
 use pomona_cluster_config::Config;
 use pomona_node::reach::{ClusterMembership, belonging};
 
-use crate::admin::{call, has_coordinator};
 use crate::arguments::Leave;
-use crate::join::is_accepted;
-use crate::last_copies::{IfBlocked, holdings, wait_until_empty};
-use crate::node_commands::drain;
-use crate::prompt::confirmed;
-use crate::{job_losses, process, service, tables};
+use crate::client::admin::{call, has_coordinator};
+use crate::cluster::job_losses;
+use crate::cluster::last_copies::{IfBlocked, holdings, wait_until_empty};
+use crate::cluster::node_commands::drain;
+use crate::host::{process, service};
+use crate::lifecycle::join::is_accepted;
+use crate::terminal::prompt::confirmed;
+use crate::terminal::tables;
 
 /// A call that fails later than this met a frozen coordinator, and a probe would only add to the wait.
 const PROMPT_FAILURE: Duration = Duration::from_secs(2);
@@ -72,7 +74,7 @@ pub(crate) fn before_uninstall(config: &Config, yes: bool) -> anyhow::Result<boo
     tables::inform("Draining: answers and last copies of models move to other nodes.");
     let within_s = UNINSTALL_DRAIN.as_secs();
     // A rented machine deletes its models when it leaves; others keep them on their disks.
-    let if_blocked = match crate::admin::status(config).is_ok_and(|status| status.restricted) {
+    let if_blocked = match crate::client::admin::status(config).is_ok_and(|status| status.restricted) {
         true => IfBlocked::Fail,
         false => IfBlocked::Warn,
     };

@@ -14,11 +14,14 @@ use pomona_link::Authority;
 use pomona_node::Node;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::admin::{has_coordinator, is_member};
-use crate::process::stop;
-use crate::progress::Progress;
-use crate::settings::{Published, Settings};
-use crate::{backup, former_coordinator, service, store_node, tables, urls, welcome};
+use crate::client::admin::{has_coordinator, is_member};
+use crate::host::process::stop;
+use crate::host::settings::{Published, Settings};
+use crate::host::{service, store_node};
+use crate::inspect::urls;
+use crate::lifecycle::{backup, former_coordinator, welcome};
+use crate::terminal::progress::Progress;
+use crate::terminal::tables;
 
 /// Maximum number of threads that serve requests: the agent's work is small, and the cores belong to
 /// the engine.
@@ -26,7 +29,7 @@ const WORKERS_MAX: usize = 4;
 
 /// Runs as an engine that forwards to an adopted server.
 pub(crate) fn adopted_engine(timeouts: ProgressTimeouts) -> anyhow::Result<()> {
-    let runtime = crate::runtime::current_thread()?;
+    let runtime = crate::host::runtime::current_thread()?;
     Ok(runtime.block_on(pomona_node::adopted::engine::run(timeouts))?)
 }
 

@@ -3,13 +3,16 @@
 use anyhow::{Context, ensure};
 use pomona_cluster_config::Config;
 
-use crate::admin::{has_coordinator, is_member, own_node};
 use crate::arguments::Uninstall;
-use crate::prompt::confirmed;
-use crate::service::control::{self, Installed};
-use crate::update::installation::{Installation, or_absent};
-use crate::update::saved_state;
-use crate::{job_losses, leave, process, tables};
+use crate::client::admin::{has_coordinator, is_member, own_node};
+use crate::cluster::job_losses;
+use crate::host::process;
+use crate::host::service::control::{self, Installed};
+use crate::lifecycle::leave;
+use crate::lifecycle::update::installation::{Installation, or_absent};
+use crate::lifecycle::update::saved_state;
+use crate::terminal::prompt::confirmed;
+use crate::terminal::tables;
 
 pub(crate) fn run(config: &Config, options: &Uninstall, json: bool) -> anyhow::Result<()> {
     let installation = match &options.prefix {

@@ -9,12 +9,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use pomona_cluster_config::{Config, EngineKind, HttpEndpoint};
 
-use crate::process;
-use crate::progress::Progress;
-use crate::service::{self, START_POLL_INTERVAL, START_TIMEOUT, Service};
-use crate::settings::{self, PARTS, Settings, running_config};
-use crate::urls;
-use crate::{admin, first_model, former_coordinator, store_node, tables};
+use crate::client::admin;
+use crate::host::service::{self, START_POLL_INTERVAL, START_TIMEOUT, Service};
+use crate::host::settings::{self, PARTS, Settings, running_config};
+use crate::host::{process, store_node};
+use crate::inspect::urls;
+use crate::lifecycle::former_coordinator;
+use crate::models::first_model;
+use crate::terminal::progress::Progress;
+use crate::terminal::tables;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest wait for the coordinator to list this machine's node and models. The services run either way.

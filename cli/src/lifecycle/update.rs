@@ -16,12 +16,13 @@ use anyhow::{Context, anyhow, bail, ensure};
 use pomona_admin::status::Status;
 use pomona_cluster_config::Config;
 
-use crate::admin::{self, has_coordinator};
 use crate::arguments::Update;
-use crate::prompt::confirmed;
-use crate::service::control::{self, Installed};
-use crate::settings::absolute;
-use crate::{service, tables};
+use crate::client::admin::{self, has_coordinator};
+use crate::host::service;
+use crate::host::service::control::{self, Installed};
+use crate::host::settings::absolute;
+use crate::terminal::prompt::confirmed;
+use crate::terminal::tables;
 use drain::Drain;
 use installation::Installation;
 use journal::Journal;

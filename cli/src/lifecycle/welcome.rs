@@ -7,11 +7,13 @@ use pomona_cluster_config::{Config, EngineKind};
 use pomona_common::NodeId;
 use pomona_common::machine::capacity::{GpuLimit, NodeCapacity};
 
-use crate::admin;
-use crate::advice::{self, FIRST_PROMPT_TOKENS, Hardware, MAX_FIRST_WAIT, MacSpeed, Recommendation};
-use crate::progress::Progress;
-use crate::urls::{endpoint_lines, endpoints, node_origin};
-use crate::{first_model, store_node, tables};
+use crate::client::admin;
+use crate::host::store_node;
+use crate::inspect::urls::{endpoint_lines, endpoints, node_origin};
+use crate::models::advice::{self, FIRST_PROMPT_TOKENS, Hardware, MAX_FIRST_WAIT, MacSpeed, Recommendation};
+use crate::models::first_model;
+use crate::terminal::progress::Progress;
+use crate::terminal::tables;
 
 /// Longest wait for a model to load, so that its log lines come first.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -233,7 +235,7 @@ mod tests {
     use pomona_common::machine::capacity::EngineCapacity;
 
     use super::*;
-    use crate::status::fixtures;
+    use crate::inspect::status::fixtures;
 
     const MAC_16_GB: Hardware = Hardware {
         memory: 16 << 30,

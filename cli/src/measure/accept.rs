@@ -17,9 +17,12 @@ use pomona_report::acceptance::{Conditions, Load, Measurement, Plan, Run, Shape,
 use pomona_report::ticket;
 
 use crate::arguments::{Accept, Format, Output};
-use crate::endpoint::Endpoint;
-use crate::progress::Progress;
-use crate::{admin, agreed, documents, settings, tables};
+use crate::client::endpoint::Endpoint;
+use crate::client::{admin, agreed};
+use crate::host::settings;
+use crate::measure::documents;
+use crate::terminal::progress::Progress;
+use crate::terminal::tables;
 use load::Clients;
 use trial::TrialLease;
 

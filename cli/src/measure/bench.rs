@@ -27,8 +27,10 @@ use pomona_probe::Probe;
 use pomona_store::ModelFolder;
 
 use crate::arguments::Bench;
-use crate::settings::{self, Settings};
-use crate::{format, models, runtime, tables};
+use crate::host::runtime;
+use crate::host::settings::{self, Settings};
+use crate::models::store;
+use crate::terminal::{format, tables};
 use client::Server;
 use footprint::Footprint;
 use meter::Meter;
@@ -130,7 +132,7 @@ fn choose_model(stored: Vec<ModelRecord>, typed: Option<&str>) -> anyhow::Result
             .context("this machine stores no chat model: download one with `pomona pull OWNER/MODEL`");
     };
     let named = |name: &str| stored.iter().find(|model| model.name.as_str() == name);
-    let Some(model) = named(typed).or_else(|| named(models::default_name(typed)?.as_str())) else {
+    let Some(model) = named(typed).or_else(|| named(store::default_name(typed)?.as_str())) else {
         let names = Vec::from_iter(stored.iter().map(|model| model.name.to_string()));
         bail!(
             "{} (only this machine's models count)",

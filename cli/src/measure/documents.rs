@@ -9,7 +9,7 @@ use clap::ValueEnum;
 use pomona_report::document::{Cell, Document, Table, heading, printable};
 
 use crate::arguments::{Format, Output};
-use crate::tables;
+use crate::terminal::tables;
 
 /// `usual` is the format unless an option or the file's ending names one.
 pub(crate) fn write(

@@ -14,7 +14,9 @@ use pomona_report::options::Assumptions;
 use pomona_report::prices::PriceList;
 
 use crate::arguments::{Format, Report};
-use crate::{admin, documents, tables};
+use crate::client::admin;
+use crate::measure::documents;
+use crate::terminal::tables;
 
 const MAX_PRICE_LIST_BYTES: u64 = 1 << 20;
 

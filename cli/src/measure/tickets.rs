@@ -10,7 +10,9 @@ use pomona_report::ticket::{self, GateEvidence};
 use serde::Serialize;
 
 use crate::arguments::{Format, Output, TicketCommand};
-use crate::{admin, documents, tables};
+use crate::client::admin;
+use crate::measure::documents;
+use crate::terminal::tables;
 
 /// A row of `ticket list`, with its document.
 #[derive(Serialize)]

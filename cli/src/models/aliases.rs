@@ -5,7 +5,8 @@ use pomona_admin::aliases::{self as api, ModelAliases};
 use pomona_cluster_config::Config;
 use pomona_common::ModelName;
 
-use crate::{admin, agreed, tables};
+use crate::client::{admin, agreed};
+use crate::terminal::tables;
 
 pub(crate) fn run(
     config: &Config,

@@ -6,8 +6,11 @@ use pomona_cluster_config::Config;
 use pomona_common::ModelName;
 use pomona_node::pull::{Hub, Retries};
 
-use crate::progress::Progress;
-use crate::{admin, format, models, store_node, tables};
+use crate::client::admin;
+use crate::host::store_node;
+use crate::models::store;
+use crate::terminal::progress::Progress;
+use crate::terminal::{format, tables};
 
 /// Keeps a model that was removed on purpose from coming back.
 const MARKER: &str = "node/had-model";
@@ -34,7 +37,7 @@ fn pull(config: &Config, model: &ModelName, progress: &Progress) -> anyhow::Resu
         // The start's closing message waits for this, and the next start resumes it.
         let hub = Hub {
             retries: Retries::BRIEF,
-            ..models::hub()
+            ..store::hub()
         };
         let snapshot = hub.snapshot(&model.clone().into())?;
         let size = snapshot
@@ -43,8 +46,8 @@ fn pull(config: &Config, model: &ModelName, progress: &Progress) -> anyhow::Resu
         tables::say(&format!(
             "No model is here yet: downloading {model} ({size}). POMONA_FIRST_MODEL=none starts without."
         ));
-        let record = models::download(&models::puller(config)?, &snapshot, model, progress)?;
-        models::report(config, &record, false)?;
+        let record = store::download(&store::puller(config)?, &snapshot, model, progress)?;
+        store::report(config, &record, false)?;
     }
     Ok(fs::write(config.state.join(MARKER), "")?)
 }

@@ -9,10 +9,11 @@ use pomona_cluster_config::Config;
 use pomona_common::MachineRole;
 use pomona_decide::{Keep, Replicas};
 
-use crate::agreed::print;
 use crate::arguments::{Place, PlanCommand};
-use crate::format::{ago, counted};
-use crate::{admin, tables};
+use crate::client::admin;
+use crate::client::agreed::print;
+use crate::terminal::format::{ago, counted};
+use crate::terminal::tables;
 
 pub(crate) fn run(config: &Config, command: &PlanCommand, json: bool) -> anyhow::Result<()> {
     match command {

@@ -5,7 +5,8 @@ use pomona_admin::sampling::{self as api, FieldChanges, ModelSampling, Overrides
 use pomona_cluster_config::Config;
 use pomona_common::{ModelName, SamplingDefaults};
 
-use crate::{admin, agreed, tables};
+use crate::client::{admin, agreed};
+use crate::terminal::tables;
 
 pub(crate) fn run(
     config: &Config,

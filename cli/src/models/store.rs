@@ -23,9 +23,10 @@ pub(crate) use self::prune::prune;
 pub(crate) use self::remove::remove;
 pub(crate) use self::show::show;
 use crate::arguments::PullArguments;
-use crate::progress::Progress;
-use crate::settings::running_config;
-use crate::{admin, format, tables};
+use crate::client::admin;
+use crate::host::settings::running_config;
+use crate::terminal::progress::Progress;
+use crate::terminal::{format, tables};
 
 /// Memory that a model needs beside its weights, for a short conversation.
 const WORKING_MEMORY_BYTES: u64 = 1_000_000_000;
@@ -231,7 +232,9 @@ pub(crate) fn report(config: &Config, record: &ModelRecord, json: bool) -> anyho
                 "the old version serves until this one has loaded, and in a cluster until an operator's machine offers it"
             }
             true => "the node of this machine loads it by itself",
-            false if crate::admin::is_running(config) && crate::store_node::is_needed(config) => {
+            false
+                if crate::client::admin::is_running(config) && crate::host::store_node::is_needed(config) =>
+            {
                 "the coordinator adds it to the catalogue, and `pomona model place` brings it to nodes"
             }
             false => {

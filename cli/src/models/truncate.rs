@@ -3,7 +3,8 @@
 use pomona_admin::truncation::{self as api, TruncatedModels};
 use pomona_cluster_config::Config;
 
-use crate::{admin, agreed, tables};
+use crate::client::{admin, agreed};
+use crate::terminal::tables;
 
 pub(crate) fn run(
     config: &Config,

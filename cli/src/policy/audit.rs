@@ -6,7 +6,8 @@ use pomona_admin::audit::{CHANGES, SPILLS};
 use pomona_cluster_config::Config;
 use pomona_decide::audit::{AuditEntry, AuditHash, verify};
 
-use crate::{admin, format, tables};
+use crate::client::admin;
+use crate::terminal::{format, tables};
 
 pub(crate) fn changes(config: &Config, last: usize, noted: Option<&str>, json: bool) -> anyhow::Result<()> {
     run(config, (&CHANGES, "Nothing was changed yet."), last, noted, json)

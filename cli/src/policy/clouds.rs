@@ -5,8 +5,11 @@ use pomona_admin::clouds::{self as api, ApprovalRequest, Budget, BudgetRequest, 
 use pomona_cluster_config::Config;
 
 use crate::arguments::CloudCommand;
-use crate::format::{counted, until};
-use crate::{admin, agreed, audit, plan, tables};
+use crate::client::{admin, agreed};
+use crate::models::plan;
+use crate::policy::audit;
+use crate::terminal::format::{counted, until};
+use crate::terminal::tables;
 
 pub(crate) fn run(config: &Config, command: &CloudCommand, json: bool) -> anyhow::Result<()> {
     match command {

@@ -6,7 +6,8 @@ use pomona_admin::fallback::{self as api, FallbackLists, ListsVersion};
 use pomona_cluster_config::Config;
 
 use crate::arguments::FallbackCommand;
-use crate::{admin, agreed, tables};
+use crate::client::{admin, agreed};
+use crate::terminal::tables;
 
 const FORM: &str = "CLASS=LIST, such as batch=rack,rented,pause:20";
 

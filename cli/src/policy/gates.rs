@@ -9,8 +9,11 @@ use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::{ModelName, NodeId};
 
 use crate::arguments::GatesCommand;
-use crate::format::{ago, counted};
-use crate::{admin, plan, status, tables};
+use crate::client::admin;
+use crate::inspect::status;
+use crate::models::plan;
+use crate::terminal::format::{ago, counted};
+use crate::terminal::tables;
 
 /// Transitions that the overview ends with.
 const RECENT_TRANSITIONS: usize = 10;

@@ -10,8 +10,10 @@ use pomona_common::policy::key::{KeyLimits, KeyTerms};
 use pomona_common::{Class, MachineRole, ModelName, limits};
 
 use crate::arguments::keys::{KeyCommand, KeyOptions};
-use crate::format::{counted, until};
-use crate::{admin, agreed, job_losses, tables};
+use crate::client::{admin, agreed};
+use crate::cluster::job_losses;
+use crate::terminal::format::{counted, until};
+use crate::terminal::tables;
 
 /// Value that lifts a restriction.
 const ANY: &str = "any";

@@ -4,7 +4,8 @@ use pomona_admin::knobs::{self as api, KnobChange, Knobs};
 use pomona_cluster_config::Config;
 
 use crate::arguments::KnobsCommand;
-use crate::{admin, agreed, tables};
+use crate::client::{admin, agreed};
+use crate::terminal::tables;
 
 const OF_CLASS: [&str; 5] = [
     "window_ms",

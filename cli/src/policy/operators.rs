@@ -5,7 +5,8 @@ use pomona_admin::operators::{GRANT, Identity, LIST, OperatorList, REVOKE, REVOK
 use pomona_cluster_config::Config;
 
 use crate::arguments::OperatorCommand;
-use crate::{admin, format, tables};
+use crate::client::admin;
+use crate::terminal::{format, tables};
 
 pub(crate) fn run(config: &Config, command: &OperatorCommand, json: bool) -> anyhow::Result<()> {
     let (response, message) = match command {

@@ -7,7 +7,8 @@ use pomona_cluster_config::Config;
 use pomona_common::{Class, SLO_NAMES};
 
 use crate::arguments::SloCommand;
-use crate::{admin, agreed, tables};
+use crate::client::{admin, agreed};
+use crate::terminal::tables;
 
 pub(crate) fn run(config: &Config, command: &SloCommand, json: bool) -> anyhow::Result<()> {
     let change = match command {

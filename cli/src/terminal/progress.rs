@@ -36,7 +36,7 @@ impl Progress {
 
     /// Prints a line above the bars.
     pub(crate) fn inform(&self, text: &str) {
-        self.0.suspend(|| crate::tables::inform(text));
+        self.0.suspend(|| crate::terminal::tables::inform(text));
     }
 
     /// Bars for models that a node loads.

@@ -12,7 +12,7 @@ use ureq::http::{Response, StatusCode};
 use ureq::{Body, RequestBuilder, SendBody};
 
 use super::Endpoint;
-use crate::progress::Progress;
+use crate::terminal::progress::Progress;
 
 /// Longest silence of a call that the cluster answers from its state.
 const QUERY_SILENCE: Duration = Duration::from_secs(30);

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{Endpoint, QUERY_TIMEOUT};
-use crate::settings::{Settings, running_config};
+use crate::host::settings::{Settings, running_config};
 
 /// An entry of `/v1/models`.
 #[derive(Debug, Deserialize)]

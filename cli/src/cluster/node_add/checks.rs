@@ -6,7 +6,7 @@ use pomona_common::{MachineRole, NodeId, limits};
 
 use super::ssh::printable;
 use crate::arguments::{AddNode, parse_dial_address};
-use crate::format;
+use crate::terminal::format;
 
 /// As in `install.sh`.
 pub(super) const OLDEST_MACOS: MacOs = MacOs(14, 0);
@@ -291,7 +291,7 @@ mod tests {
     use pomona_common::ClusterId;
 
     use super::*;
-    use crate::status::fixtures;
+    use crate::inspect::status::fixtures;
 
     const MAC: &str =
         "system=Darwin arm64\nmacos=15.3.1\nmanager=/bin/launchctl\nfree_kib=4000000\nsudo=password";

@@ -12,8 +12,9 @@ use pomona_common::{ModelName, ModelTask};
 use pomona_decide::Replicas;
 
 use super::interrupt::{self, Interrupted};
-use crate::progress::Progress;
-use crate::{admin, format, tables};
+use crate::client::admin;
+use crate::terminal::progress::Progress;
+use crate::terminal::{format, tables};
 
 /// Models to try, since each one that does not fit costs a wait.
 const MAX_ATTEMPTS: usize = 3;
@@ -136,7 +137,7 @@ mod tests {
     use pomona_common::MachineRole;
 
     use super::*;
-    use crate::status::fixtures;
+    use crate::inspect::status::fixtures;
 
     #[test]
     fn the_planners_choice_comes_first_and_policies_hold() {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 static IS_PENDING: AtomicBool = AtomicBool::new(false);
 
 pub(super) fn watch() -> anyhow::Result<()> {
-    crate::runtime::on_interrupt(|| IS_PENDING.store(true, Ordering::Relaxed))
+    crate::host::runtime::on_interrupt(|| IS_PENDING.store(true, Ordering::Relaxed))
 }
 
 /// Fails once after Ctrl-C: the steps that undo the work must still run.

@@ -9,9 +9,11 @@ use pomona_common::{HostPort, MachineRole, NodeId, TokenId};
 
 use super::checks::Sudo;
 use super::{Machine, interrupt};
-use crate::admin::{call, has_coordinator};
 use crate::arguments::{DRAIN_MINUTES, parse_dial_address};
-use crate::{dial, leases, listen, tables};
+use crate::client::admin::{call, has_coordinator};
+use crate::cluster::{dial, leases};
+use crate::configure::listen;
+use crate::terminal::tables;
 
 /// The token is created after the copy, and only has to last for the attempts to join.
 const TOKEN_LIFE_S: u64 = 300;

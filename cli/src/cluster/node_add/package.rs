@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::checks::{MacOs, OLDEST_MACOS, Platform};
 use super::interrupt;
-use crate::tables;
+use crate::terminal::tables;
 
 const PROGRAMS: &str = "libexec/pomona";
 /// The files outside [`PROGRAMS`] that `install.sh` has installed.

@@ -9,11 +9,11 @@ use pomona_common::NodeId;
 use super::checks::{Facts, Sudo, fact};
 use super::package::Package;
 use super::ssh::{Input, Output, Ssh, printable};
-use crate::progress::Progress;
-use crate::tables;
+use crate::terminal::progress::Progress;
+use crate::terminal::tables;
 
 const SCRIPT: &str = include_str!("remote.sh");
-const INSTALL_SCRIPT: &str = include_str!("../../../install.sh");
+const INSTALL_SCRIPT: &str = include_str!("../../../../install.sh");
 
 /// Includes the time to type a password, and to unpack on a slow disk.
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);

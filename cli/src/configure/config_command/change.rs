@@ -13,8 +13,9 @@ use pomona_cluster_config::{Config, ConfigError, Environment, HttpEndpoint, Sett
 use serde_json::{Value, json};
 
 use super::{Shell, show};
-use crate::settings::{self, PARTS, Settings};
-use crate::{service, tables};
+use crate::host::service;
+use crate::host::settings::{self, PARTS, Settings};
+use crate::terminal::tables;
 
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -10,8 +10,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::Shell;
-use crate::settings::{PARTS, Settings};
-use crate::tables;
+use crate::host::settings::{PARTS, Settings};
+use crate::terminal::tables;
 
 #[derive(Debug, Serialize)]
 struct Row {
@@ -55,7 +55,7 @@ pub(super) fn of_process(state: &Path, settings: &Settings) -> Option<Vec<Settin
 /// The settings of a configuration, with the choices that the state folder keeps.
 pub(super) fn in_effect(config: &Config, text: &str, environment: &dyn Environment) -> Vec<Setting> {
     let mut stored = config.clone();
-    crate::settings::apply_stored(&mut stored);
+    crate::host::settings::apply_stored(&mut stored);
     let mut overrides = Vec::new();
     for (key, before, after) in [
         (

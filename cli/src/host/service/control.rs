@@ -5,9 +5,9 @@ use std::process::Command;
 
 use anyhow::Context;
 
-use crate::service::{launchd, load, run, systemd};
-use crate::settings::absolute;
-use crate::tables;
+use crate::host::service::{launchd, load, run, systemd};
+use crate::host::settings::absolute;
+use crate::terminal::tables;
 
 const IS_MAC: bool = cfg!(target_os = "macos");
 
@@ -138,7 +138,7 @@ fn program_in_unit(content: &str) -> Option<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::service::samples::awkward;
+    use crate::host::service::samples::awkward;
 
     #[test]
     fn the_program_is_read_back_from_both_kinds_of_file() {

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use crate::log_rotation::log_path;
-use crate::service::{Installation, Service, commands};
-use crate::settings::Settings;
+use crate::host::log_rotation::log_path;
+use crate::host::service::{Installation, Service, commands};
+use crate::host::settings::Settings;
 
 pub(super) fn path(part: &str) -> PathBuf {
     PathBuf::from(format!("/Library/LaunchDaemons/dev.pomona.{part}.plist"))
@@ -120,7 +120,7 @@ fn escaped(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::service::samples::awkward;
+    use crate::host::service::samples::awkward;
 
     #[test]
     fn settings_are_read_back_from_the_file() {

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use crate::service::{Installation, Service, commands};
-use crate::settings::Settings;
+use crate::host::service::{Installation, Service, commands};
+use crate::host::settings::Settings;
 
 pub(crate) fn unit(part: &str) -> String {
     format!("pomona-{part}.service")
@@ -129,7 +129,7 @@ fn command_word(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::service::samples::awkward;
+    use crate::host::service::samples::awkward;
 
     #[test]
     fn settings_are_read_back_from_the_file() {

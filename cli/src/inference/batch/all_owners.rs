@@ -5,8 +5,9 @@ use pomona_admin::batches::{self as api, ListedJob};
 use pomona_cluster_config::Config;
 use pomona_report::document::printable;
 
-use crate::format::{ago, or_dash};
-use crate::{admin, tables};
+use crate::client::admin;
+use crate::terminal::format::{ago, or_dash};
+use crate::terminal::tables;
 
 const HEADER: [&str; 6] = ["ID", "OWNER", "STATUS", "DONE", "FAILED", "AGE"];
 

@@ -6,7 +6,7 @@ use pomona_report::prices::PriceList;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::format::{ago, counted, or_dash};
+use crate::terminal::format::{ago, counted, or_dash};
 
 pub(super) const LIST_HEADER: [&str; 6] = ["ID", "FILE", "STATUS", "DONE", "FAILED", "AGE"];
 

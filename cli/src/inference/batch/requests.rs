@@ -16,7 +16,7 @@ use super::object::Object;
 use super::source::Source;
 use super::table::Header;
 use super::template::Template;
-use crate::format::counted;
+use crate::terminal::format::counted;
 
 /// Without a limit, one answer that repeats itself would hold a slot for hours.
 const DEFAULT_MAX_TOKENS: u32 = 4096;

@@ -6,9 +6,9 @@ use pomona_clocks::wall_s;
 use pomona_report::document::printable;
 
 use super::job::Job;
-use crate::endpoint::batches::BatchClient;
-use crate::format::span;
-use crate::progress::Progress;
+use crate::client::endpoint::batches::BatchClient;
+use crate::terminal::format::span;
+use crate::terminal::progress::Progress;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between progress lines off a terminal: a night fills a few screens of a log.

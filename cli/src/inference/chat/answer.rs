@@ -15,8 +15,9 @@ use ureq::Body;
 use ureq::http::Response;
 
 use super::ChatRequest;
-use crate::endpoint::{ApiError, Endpoint, Readiness};
-use crate::{admin, tables};
+use crate::client::admin;
+use crate::client::endpoint::{ApiError, Endpoint, Readiness};
+use crate::terminal::tables;
 
 /// Silence after which the endpoint's health is checked.
 const SILENCE: Duration = Duration::from_millis(1500);

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use pomona_common::ModelRecord;
 
 use crate::arguments::Tool;
-use crate::endpoint::models::ModelEntry;
+use crate::client::endpoint::models::ModelEntry;
 
 #[derive(Debug, Default)]
 pub(super) struct Facts {

@@ -14,7 +14,7 @@ use serde::{Serialize, Serializer};
 
 use self::cluster::{cluster, coordinators, discovery};
 use super::facts::{COORDINATOR_PORT, Facts, ModelProblem, Port, VersionProblem};
-use crate::format::counted;
+use crate::terminal::format::counted;
 
 /// A model of a useful size, with something to spare.
 const DISK_LOW: u64 = 10 << 30;

@@ -10,7 +10,7 @@ pub(super) fn problems(config: &Config) -> Vec<ModelProblem> {
     if config.models.is_empty() {
         return Vec::new();
     }
-    let stored = pomona_node::store::scan(&crate::models::folder(config));
+    let stored = pomona_node::store::scan(&crate::models::store::folder(config));
     let record = |name: &ModelName| stored.iter().find(|record| record.name == *name);
     let mut problems = Vec::new();
     for (model, settings) in &config.models {

@@ -31,7 +31,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::status::fixtures::model;
+    use crate::inspect::status::fixtures::model;
 
     #[test]
     fn other_files_and_a_waiting_update_are_named() {

@@ -6,7 +6,7 @@ use pomona_common::Class;
 use serde_json::{Value, json};
 
 use super::model::{LETTERS, Numbers};
-use crate::endpoint::Endpoint;
+use crate::client::endpoint::Endpoint;
 
 pub(super) const MODEL: &str = "selftest";
 /// Tokens of each answer.

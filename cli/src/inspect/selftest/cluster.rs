@@ -15,8 +15,8 @@ use pomona_common::machine::selftest::DISABLE_VARIABLE;
 use pomona_node::pull::Puller;
 
 use super::{answers, model};
-use crate::admin;
-use crate::endpoint::Endpoint;
+use crate::client::admin;
+use crate::client::endpoint::Endpoint;
 
 /// Background requests that are admitted together: their window ends when so many have come.
 pub(super) const ROWS: usize = 4;

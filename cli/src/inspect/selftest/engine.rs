@@ -111,7 +111,7 @@ mod tests {
     use pomona_common::machine::selftest::KernelCheck;
 
     use super::*;
-    use crate::selftest::report::Verdict;
+    use crate::inspect::selftest::report::Verdict;
 
     fn judged(checks: &[(f64, Option<FastPath>)]) -> Finding {
         let check = |&(error, wrong_path): &(f64, Option<FastPath>)| KernelCheck {

@@ -9,7 +9,7 @@ use serde_json::json;
 use tokio::process::Command;
 
 use super::report::Finding;
-use crate::format;
+use crate::terminal::format;
 
 /// Time that a probe's threads need for their first readings.
 const PROBE_WARM_UP: Duration = Duration::from_secs(3);

@@ -15,7 +15,8 @@ use serde_json::json;
 use tokio::net::UdpSocket;
 
 use super::report::{Finding, Verdict};
-use crate::{admin, doctor};
+use crate::client::admin;
+use crate::inspect::doctor;
 
 /// Many packets, so that segmentation offload takes part where the system has it.
 const PAYLOAD_BYTES: usize = 256 << 10;

@@ -119,7 +119,7 @@ fn batch_finding(before: &ClassReport, after: &ClassReport, agreed: usize) -> Fi
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::selftest::report::Verdict;
+    use crate::inspect::selftest::report::Verdict;
 
     #[test]
     fn batch_check_requires_its_own_rows_to_share_steps() {

@@ -5,7 +5,8 @@ use pomona_admin::status::{STATUS, Status};
 use pomona_cluster_config::Config;
 use serde_json::Value;
 
-use crate::{admin, tables};
+use crate::client::admin;
+use crate::terminal::tables;
 
 pub(crate) struct View {
     pub(crate) status: Status,

@@ -10,8 +10,8 @@ use pomona_discovery::MDNS_GROUP;
 use pomona_link::{GivenAddresses, JoinToken, SendError, probe_send, resolve};
 use pomona_node::reach::Prober;
 
-use crate::lan::{found_on_lan, is_private};
-use crate::tables;
+use crate::cluster::lan::{found_on_lan, is_private};
+use crate::terminal::tables;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 

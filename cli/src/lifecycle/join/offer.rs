@@ -8,9 +8,11 @@ use pomona_admin::status::Status;
 use pomona_cluster_config::Config;
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
-use crate::advice::suits_agents;
-use crate::progress::Progress;
-use crate::{admin, format, models};
+use crate::client::admin;
+use crate::models::advice::suits_agents;
+use crate::models::store;
+use crate::terminal::format;
+use crate::terminal::progress::Progress;
 
 /// Wait for the node's first report when models were named.
 const REQUESTED_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,7 +39,7 @@ pub(super) fn bring(
         .context("the node is not connected, or awaits approval: run `pomona pull NAME` later")
         .and_then(|_| {
             let mut names = requested.iter();
-            names.try_for_each(|model| models::copy_here(config, model, progress))
+            names.try_for_each(|model| store::copy_here(config, model, progress))
         });
     copied.context("joined and started, but a model is missing")
 }
@@ -52,16 +54,16 @@ fn offer(config: &Config, may_ask: bool, progress: &Progress) -> anyhow::Result<
         return Ok(());
     };
     let catalogue = Vec::from_iter(status.models.iter().map(|model| model.record.clone()));
-    let stored = pomona_node::store::scan(&models::folder(config));
+    let stored = pomona_node::store::scan(&store::folder(config));
     let mut best_first = candidates(&catalogue, &status.loaded, &stored, memory.get()).into_iter();
-    let Some(model) = best_first.find(|model| models::would_copy(config, &model.name)) else {
+    let Some(model) = best_first.find(|model| store::would_copy(config, &model.name)) else {
         return Ok(());
     };
     let (name, size) = (&model.name, format::gib(model.weight_bytes as f64));
     let question =
         format!("Copy {name} ({size}) from the cluster, so that this Mac answers by itself? [Y/n]");
     if may_ask && is_interactive() && agrees(&question, progress) {
-        return models::copy_here(config, name, progress);
+        return store::copy_here(config, name, progress);
     }
     progress.inform(&format!(
         "To answer on this Mac itself, copy the cluster's model ({size}):\n  pomona pull {name}"
@@ -94,7 +96,7 @@ fn candidates<'a>(
     let own = stored.iter().filter(|model| is_chat(model));
     let best_stored = own.map(suits_agents).max();
     let mut found = Vec::from_iter(catalogue.iter().filter(|model| {
-        is_chat(model) && models::fits(model.weight_bytes, memory) && Some(suits_agents(model)) > best_stored
+        is_chat(model) && store::fits(model.weight_bytes, memory) && Some(suits_agents(model)) > best_stored
     }));
     found.sort_by_key(|model| {
         std::cmp::Reverse((

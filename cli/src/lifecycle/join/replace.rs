@@ -11,9 +11,11 @@ use anyhow::{Context, bail, ensure};
 use pomona_cluster_config::Config;
 use pomona_link::{Authority, JoinToken};
 
-use crate::admin::own_node;
-use crate::prompt::confirmed;
-use crate::{admin, job_losses, process, service, tables};
+use crate::client::admin::{self, own_node};
+use crate::cluster::job_losses;
+use crate::host::{process, service};
+use crate::terminal::prompt::confirmed;
+use crate::terminal::tables;
 
 /// Entries of the node's folder that belong to the machine. All others came from its cluster.
 const MACHINE_ENTRIES: [&str; 7] = [

@@ -82,7 +82,7 @@ mod tests {
     use pomona_common::NodeId;
 
     use super::*;
-    use crate::status::fixtures;
+    use crate::inspect::status::fixtures;
 
     #[test]
     fn state_is_rolled_back_only_before_a_vote_or_an_entry() {

@@ -9,10 +9,11 @@ use pomona_cluster_config::Config;
 use pomona_decide::Availability;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::own_node;
-use crate::update::decide;
-use crate::update::processes::wait_until;
-use crate::{admin, last_copies, tables};
+use crate::client::admin::{self, own_node};
+use crate::cluster::last_copies;
+use crate::lifecycle::update::decide;
+use crate::lifecycle::update::processes::wait_until;
+use crate::terminal::tables;
 
 /// Time after the deadline in which the node unloads.
 const GRACE: Duration = Duration::from_secs(5);

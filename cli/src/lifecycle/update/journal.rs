@@ -8,9 +8,9 @@ use std::path::PathBuf;
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 
-use crate::update::drain::Drain;
-use crate::update::installation::{Installation, or_absent};
-use crate::update::processes::Processes;
+use crate::lifecycle::update::drain::Drain;
+use crate::lifecycle::update::installation::{Installation, or_absent};
+use crate::lifecycle::update::processes::Processes;
 
 const FILE: &str = "journal.json";
 

@@ -8,9 +8,9 @@ use std::process::Command;
 
 use anyhow::Context;
 
-use crate::update::installation::{Installation, or_absent};
-use crate::update::package::{self, STAGE_TIMEOUT};
-use crate::update::saved_state::{self, SAVED};
+use crate::lifecycle::update::installation::{Installation, or_absent};
+use crate::lifecycle::update::package::{self, STAGE_TIMEOUT};
+use crate::lifecycle::update::saved_state::{self, SAVED};
 
 const PROGRAMS: &str = "programs";
 /// With a new marker a coordinator knows that it is a copy, and catches up before it votes.

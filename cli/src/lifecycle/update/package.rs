@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 
-use crate::settings::absolute;
-use crate::update::decide;
-use crate::update::installation::Installation;
-use crate::update::processes::wait_until;
-use crate::update::saved_state::{is_same_file, require_space};
+use crate::host::settings::absolute;
+use crate::lifecycle::update::decide;
+use crate::lifecycle::update::installation::Installation;
+use crate::lifecycle::update::processes::wait_until;
+use crate::lifecycle::update::saved_state::{is_same_file, require_space};
 
-const INSTALL_SCRIPT: &str = include_str!("../../../install.sh");
+const INSTALL_SCRIPT: &str = include_str!("../../../../install.sh");
 /// It may include a download.
 pub(super) const STAGE_TIMEOUT: Duration = Duration::from_secs(1800);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);

@@ -15,11 +15,11 @@ use pomona_admin::status::Status;
 use pomona_cluster_config::{Config, VARIABLES};
 use serde::{Deserialize, Serialize};
 
-use crate::admin::own_node;
-use crate::service::control;
-use crate::settings::Settings;
-use crate::update::saved_state;
-use crate::{admin, process};
+use crate::client::admin::{self, own_node};
+use crate::host::process;
+use crate::host::service::control;
+use crate::host::settings::Settings;
+use crate::lifecycle::update::saved_state;
 
 const PARTS: [&str; 2] = ["coordinator", "node"];
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use anyhow::ensure;
 use pomona_coordinator::LogPosition;
 
-use crate::backup;
-use crate::update::decide::Logs;
-use crate::update::installation::or_absent;
+use crate::lifecycle::backup;
+use crate::lifecycle::update::decide::Logs;
+use crate::lifecycle::update::installation::or_absent;
 
 /// Below the state folder, which only its user can read: the copy has the cluster's key.
 pub(super) const SAVED: &str = "before-update";

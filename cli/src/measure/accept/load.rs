@@ -15,7 +15,7 @@ use pomona_report::acceptance::{Load, Plan, Sample, Shape};
 use serde_json::json;
 
 use super::chunk::{Choice, Chunk};
-use crate::endpoint::Endpoint;
+use crate::client::endpoint::Endpoint;
 
 const WORDS: &str = "the old farmer walked through his field and counted every tree before winter came";
 /// Pauses between requests beside another class, so that they arrive at different points of its steps.

@@ -8,7 +8,7 @@ use pomona_admin::acceptance::RENEW_TRIAL;
 use pomona_cluster_config::Config;
 use pomona_common::policy::trial::{TRIAL_LEASE, Trial, TrialStage, TrialView};
 
-use crate::admin;
+use crate::client::admin;
 
 /// Dropping it restores the knobs at once; a killed process leaves that to the end of the lease.
 pub(super) struct TrialLease<'a> {
@@ -56,7 +56,7 @@ impl Drop for TrialLease<'_> {
 fn catch_signals() -> anyhow::Result<Arc<AtomicBool>> {
     let is_interrupted = Arc::new(AtomicBool::new(false));
     let flag = is_interrupted.clone();
-    crate::runtime::on_interrupt(move || {
+    crate::host::runtime::on_interrupt(move || {
         flag.store(true, Ordering::Relaxed);
         std::thread::sleep(TRIAL_LEASE);
         #[expect(

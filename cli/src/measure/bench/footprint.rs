@@ -100,7 +100,7 @@ pub(super) mod tests {
     use super::*;
 
     /// Two layers with 256 bytes of KV a token each, and a context of 4,096.
-    pub(in crate::bench) fn small() -> Footprint {
+    pub(in crate::measure::bench) fn small() -> Footprint {
         let json =
             br#"{"hidden_size":64,"intermediate_size":128,"num_hidden_layers":2,"num_attention_heads":4,
             "vocab_size":100,"rms_norm_eps":1e-5,"max_position_embeddings":4096}"#;

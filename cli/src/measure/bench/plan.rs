@@ -117,7 +117,7 @@ pub(super) fn order(round: u32, has_other: bool) -> Vec<Side> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bench::footprint::tests::small;
+    use crate::measure::bench::footprint::tests::small;
 
     fn plan(contexts: &[u32]) -> Plan {
         Plan {

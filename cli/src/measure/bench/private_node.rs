@@ -14,7 +14,7 @@ use pomona_node::Node;
 use tokio::runtime::{Builder, Runtime};
 
 use super::client::{LOAD_TIMEOUT, Server};
-use crate::endpoint::Endpoint;
+use crate::client::endpoint::Endpoint;
 
 /// The result of the engine's first self-test, with the fast paths that it switched off.
 const ENGINE_CHECK: &str = "node/engine-selftest.json";

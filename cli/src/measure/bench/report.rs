@@ -13,7 +13,7 @@ use super::client::Server;
 use super::meter::Conditions;
 use super::plan::Plan;
 use super::results::{self, Outcome, Row, Summary};
-use crate::{format, tables};
+use crate::terminal::{format, tables};
 
 const HEADER: [&str; 8] = [
     "WORKLOAD",

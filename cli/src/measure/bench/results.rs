@@ -6,7 +6,7 @@ use std::fmt;
 use pomona_common::quantile::quantile;
 use serde::Serialize;
 
-use crate::format;
+use crate::terminal::format;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]

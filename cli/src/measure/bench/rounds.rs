@@ -15,7 +15,7 @@ use super::private_node::NodeLauncher;
 use super::prompt::{self, Prompt};
 use super::rates::{self, Interval};
 use super::results::{Figures, Outcome, Phase, Row, Side, Workload};
-use crate::{format, tables};
+use crate::terminal::{format, tables};
 
 /// Longest prompt, in bytes, and answer, in tokens, of the request that compiles a side's kernels.
 const WARM_UP: (usize, u32) = (1500, 32);

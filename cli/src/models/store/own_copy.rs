@@ -8,10 +8,10 @@ use pomona_cluster_config::Config;
 use pomona_common::ModelName;
 
 use super::remote::{follow, report};
-use crate::admin::own_node;
 use crate::arguments::PullArguments;
-use crate::progress::Progress;
-use crate::{admin, tables};
+use crate::client::admin::{self, own_node};
+use crate::terminal::progress::Progress;
+use crate::terminal::tables;
 
 /// Whether `--node` names only this machine, and it has no operator grant.
 pub(super) fn is_for_itself(config: &Config, arguments: &PullArguments) -> bool {

@@ -6,11 +6,11 @@ use pomona_admin::models::{self as api, SpareCopy};
 use pomona_cluster_config::Config;
 use serde_json::json;
 
-use crate::admin::own_node;
 use crate::arguments::Prune;
-use crate::prompt::confirmed;
-use crate::settings::running_config;
-use crate::{admin, format, tables};
+use crate::client::admin::{self, own_node};
+use crate::host::settings::running_config;
+use crate::terminal::prompt::confirmed;
+use crate::terminal::{format, tables};
 
 pub(crate) fn prune(config: &Config, options: &Prune, json: bool) -> anyhow::Result<()> {
     let node = options.node.clone().map_or_else(|| own_node(config), Ok)?;

@@ -16,8 +16,9 @@ use serde_json::{Value, json};
 
 use super::{Source, hub, wait_until};
 use crate::arguments::PullArguments;
-use crate::progress::Progress;
-use crate::{admin, format, tables};
+use crate::client::admin;
+use crate::terminal::progress::Progress;
+use crate::terminal::{format, tables};
 
 /// Interval between lines of progress where there is no terminal for bars.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);

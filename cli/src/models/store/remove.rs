@@ -11,7 +11,8 @@ use pomona_node::pull::{self, HubSource};
 
 use super::{default_name, folder, hub};
 use crate::arguments::RemoveArguments;
-use crate::{admin, format, tables};
+use crate::client::admin;
+use crate::terminal::{format, tables};
 
 /// Nodes scan their store every two seconds; until then the cluster counts a deleted copy.
 const RESCAN_TIME: Duration = Duration::from_millis(2500);

@@ -8,7 +8,8 @@ use pomona_common::{ModelRecord, ModelTask};
 use serde::Serialize;
 
 use super::{default_name, folder};
-use crate::{admin, format, tables};
+use crate::client::admin;
+use crate::terminal::{format, tables};
 
 #[derive(Serialize)]
 struct ModelFacts {

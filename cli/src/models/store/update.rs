@@ -14,8 +14,9 @@ use pomona_node::store::{next_folder, recorded, scan};
 
 use super::remote::{describe, follow};
 use super::{folder, wait_until};
-use crate::progress::Progress;
-use crate::{admin, store_node};
+use crate::client::admin;
+use crate::host::store_node;
+use crate::terminal::progress::Progress;
 
 /// The cluster's models, as last known if it is out of reach, and those that a node without a cluster serves.
 pub(super) fn served(config: &Config) -> Served {

@@ -6,8 +6,8 @@ use pomona_admin::status::Status;
 use pomona_common::MachineRole;
 
 use super::{CLUSTER, COORDINATOR_HERE, Finding, Level, finding, good};
-use crate::doctor::facts::Facts;
-use crate::voters;
+use crate::inspect::doctor::facts::Facts;
+use crate::inspect::voters;
 
 /// A coordinator on the LAN answers sooner.
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(30);
@@ -133,7 +133,7 @@ pub(super) fn cluster(facts: &Facts) -> Vec<Finding> {
             all.extend(only_coordinator(status));
             all.extend(models(status));
             let advice = "update one machine after the other: see docs/upgrading.md";
-            let others = crate::versions::others(status);
+            let others = crate::inspect::versions::others(status);
             all.extend(others.map(|others| finding(Level::Warning, "versions", others, advice)));
         }
         // `dialled` reports it.
@@ -208,7 +208,7 @@ pub(super) fn models(status: &Status) -> Vec<Finding> {
     if status.restricted {
         return Vec::new();
     }
-    if crate::status::is_fresh(status) {
+    if crate::inspect::status::is_fresh(status) {
         return vec![good(what, "none yet: `pomona model pull` adds one")];
     }
     let advice = "`pomona nodes` and `pomona plan show` say why";

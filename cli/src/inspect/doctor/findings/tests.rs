@@ -8,9 +8,9 @@ use pomona_common::{MachineRole, NodeId};
 
 use super::cluster::models;
 use super::*;
-use crate::doctor::facts::Certificate;
-use crate::doctor::model_settings;
-use crate::status::fixtures::{model, node};
+use crate::inspect::doctor::facts::Certificate;
+use crate::inspect::doctor::model_settings;
+use crate::inspect::status::fixtures::{model, node};
 
 fn healthy() -> Facts {
     Facts {

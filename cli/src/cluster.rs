@@ -1,0 +1,12 @@
+//! Commands for the cluster's members: adding, reaching, draining and removing nodes and coordinators.
+
+mod connect;
+pub(crate) mod coordinators;
+pub(crate) mod dial;
+pub(crate) mod job_losses;
+pub(crate) mod lan;
+pub(crate) mod last_copies;
+mod leases;
+pub(crate) mod membership;
+mod node_add;
+pub(crate) mod node_commands;

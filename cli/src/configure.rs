@@ -1,0 +1,8 @@
+//! Commands that set up this machine: its configuration file, ports, TLS, engines and disk cache.
+
+pub(crate) mod cache;
+pub(crate) mod config_command;
+pub(crate) mod engines;
+pub(crate) mod import;
+pub(crate) mod listen;
+pub(crate) mod tls;

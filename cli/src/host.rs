@@ -1,0 +1,8 @@
+//! This machine as a host of Pomona: its settings, processes, services and log files.
+
+pub(crate) mod log_rotation;
+pub(crate) mod process;
+pub(crate) mod runtime;
+pub(crate) mod service;
+pub(crate) mod settings;
+pub(crate) mod store_node;

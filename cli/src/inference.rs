@@ -1,0 +1,5 @@
+//! Commands that use the models: a chat, a coding agent, a batch job.
+
+pub(crate) mod batch;
+pub(crate) mod chat;
+pub(crate) mod launch;

@@ -1,0 +1,12 @@
+//! Commands that show and diagnose the cluster and this machine.
+
+pub(crate) mod doctor;
+pub(crate) mod logs;
+pub(crate) mod nodes;
+pub(crate) mod page;
+pub(crate) mod selftest;
+pub(crate) mod status;
+pub(crate) mod urls;
+mod versions;
+pub(crate) mod voters;
+pub(crate) mod why;

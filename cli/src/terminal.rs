@@ -1,0 +1,6 @@
+//! What commands print and ask: lines, tables, JSON, progress bars and confirmations.
+
+pub(crate) mod format;
+pub(crate) mod progress;
+pub(crate) mod prompt;
+pub(crate) mod tables;
