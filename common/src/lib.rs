@@ -16,6 +16,7 @@ pub mod model_versions;
 pub mod policy;
 pub mod protocol;
 pub mod quantile;
+mod request;
 pub mod sse;
 mod store_key;
 mod turnover;
@@ -44,11 +45,12 @@ pub use policy::versioned::Versioned;
 pub use protocol::encoding::{EncoderInput, Encoding, Vectors};
 pub use protocol::failure::Failure;
 pub use protocol::generation::{
-    Accounting, AnswerSource, Chunk, Energy, FinishReason, Generation, GenerationEvent, Reuse, Seek,
+    Accounting, AnswerSource, Chunk, Energy, FinishReason, GenerationEvent, Reuse,
 };
 pub use protocol::join::{KeyPrint, REVOKED, TokenVerifier};
 pub use protocol::sampling::Sampling;
 pub use protocol::text_request::{TextPart, TextPrompt, TextRequest, Usage};
+pub use request::{Hints, Request, Seek, Task};
 pub use store_key::StoreKey;
 pub use turnover::Turnover;
 pub use unit::{Bytes, Millis, Percent, Tokens, Watts};

@@ -31,7 +31,7 @@ use crate::unit::Watts;
 /// 18 usable contexts, prompt boundaries and progress of answers, 19 sampling defaults, 20 admin calls from nodes,
 /// 21 encodings and reuse, 22 the loop guard, failed steps and tuning, 23 versions and truncation of models. `since`
 /// gives the version of each message: older peers are not sent it.
-pub const PROTOCOL: u16 = 23;
+pub const PROTOCOL: u16 = 24;
 /// Protocol version of the first release. Older peers are refused.
 pub const OLDEST_PROTOCOL: u16 = 13;
 /// Version of the protocol that brought usable contexts, boundaries of prompts and progress of answers.

@@ -8,9 +8,8 @@ use crate::machine::report::{EngineBuild, EngineReport};
 use crate::policy::knobs::EngineKnobs;
 use crate::policy::slo::SloSet;
 pub use crate::protocol::disk_cache::DiskCacheSettings;
-use crate::protocol::encoding::Encoding;
-use crate::protocol::generation::{Generation, GenerationEvent};
-use crate::protocol::text_request::TextRequest;
+use crate::protocol::generation::GenerationEvent;
+use crate::request::Request;
 
 /// Exit status of the engine for a model that it cannot load (`EX_DATAERR` of sysexits.h).
 pub const CANNOT_LOAD: u8 = 65;
@@ -18,7 +17,7 @@ pub const CANNOT_LOAD: u8 = 65;
 pub const TUNING_SINCE: u16 = 22;
 
 /// Sent by the node.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum EngineCommand {
     /// Load a model folder.
     Load {
@@ -32,7 +31,7 @@ pub enum EngineCommand {
     Start {
         /// Names the sequence from here on.
         sequence: u64,
-        generation: Box<Generation>,
+        request: Box<Request>,
     },
     /// End a sequence without an answer.
     Cancel {
@@ -40,56 +39,14 @@ pub enum EngineCommand {
     },
     Knobs(EngineKnobs),
     Report,
-    /// As `Start`, of a model that takes text.
-    StartText {
-        /// Names the sequence from here on.
-        sequence: u64,
-        generation: Box<Generation>,
-        text: Box<TextRequest>,
-    },
     /// Work on batch for so many percent of the time, from 0 to 100.
     Pace(u32),
     Slos(Box<SloSet>),
     /// Whether the system is short of memory: then only interactive work starts.
     Short(bool),
-    /// As `Start`, of an answer that keeps to a grammar.
-    StartWithin {
-        /// Names the sequence from here on.
-        sequence: u64,
-        generation: Box<Generation>,
-        /// Carries the field [`Generation::grammar`].
-        grammar: String,
-    },
-    /// As `Start`, of a generation that [scores its prompt](Generation::scores_prompt).
-    StartScoring {
-        /// Names the sequence from here on.
-        sequence: u64,
-        generation: Box<Generation>,
-    },
-    /// As `StartText`, with [`TextRequest::body`].
-    StartTextWith {
-        /// Names the sequence from here on.
-        sequence: u64,
-        generation: Box<Generation>,
-        text: Box<TextRequest>,
-        body: String,
-    },
-    /// As `Start`, with [`Generation::boundaries`] and [`Generation::grammar`].
-    StartWithBoundaries {
-        sequence: u64,
-        generation: Box<Generation>,
-        boundaries: Vec<u32>,
-        grammar: Option<String>,
-    },
     /// Derive the KV budget from the machine's memory instead of [`EngineKnobs::kv_budget_bytes`].
     AutomaticBudget {
         memory_bytes: u64,
-    },
-    /// As `Start`, with [`Generation::encoding`].
-    StartEncoding {
-        sequence: u64,
-        generation: Box<Generation>,
-        encoding: Encoding,
     },
     /// Whether to draft tokens and verify them in one step. Off until this is sent.
     Speculation(bool),
@@ -121,29 +78,6 @@ pub enum EngineCommand {
     TuningFolder(String),
     /// Whether the machine's power allows tuning now. It does not until this is sent.
     MayTune(bool),
-    /// As `Start`, of an answer that ends when it repeats itself. No other start has a loop guard.
-    StartGuarded(Box<GuardedStart>),
-}
-
-/// A sequence with a loop guard, and the fields that are sent beside its generation.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct GuardedStart {
-    pub sequence: u64,
-    generation: Generation,
-    boundaries: Vec<u32>,
-    grammar: Option<String>,
-    scores_prompt: bool,
-}
-
-impl GuardedStart {
-    pub fn into_generation(self) -> Generation {
-        Generation {
-            boundaries: self.boundaries,
-            grammar: self.grammar.map(Into::into),
-            scores_prompt: self.scores_prompt,
-            ..self.generation
-        }
-    }
 }
 
 /// How an engine runs one model.
@@ -153,64 +87,6 @@ pub struct ModelOptions {
     pub kv_bits: Option<u8>,
     /// Folder of a smaller model with the same tokenizer that drafts tokens.
     pub draft_folder: Option<String>,
-}
-
-impl EngineCommand {
-    /// As [`EngineCommand::start`], with a loop guard if the generation has one. Needs protocol 22.
-    pub fn start_guarded(sequence: u64, generation: &Generation) -> Self {
-        if !generation.has_loop_guard() {
-            return Self::start(sequence, generation);
-        }
-        EngineCommand::StartGuarded(Box::new(GuardedStart {
-            sequence,
-            generation: generation.clone(),
-            boundaries: generation.boundaries.clone(),
-            grammar: generation.grammar.as_deref().map(str::to_owned),
-            scores_prompt: generation.scores_prompt,
-        }))
-    }
-
-    pub fn start(sequence: u64, generation: &Generation) -> Self {
-        let generation = Box::new(generation.clone());
-        if let Some(encoding) = generation.encoding.as_deref().cloned() {
-            return EngineCommand::StartEncoding {
-                sequence,
-                generation,
-                encoding,
-            };
-        }
-        match (&generation.text, &generation.grammar) {
-            (Some(text), _) => {
-                let (body, text) = (text.body.clone(), Box::new(TextRequest::clone(text)));
-                match body {
-                    Some(body) => EngineCommand::StartTextWith {
-                        sequence,
-                        generation,
-                        text,
-                        body: body.to_string(),
-                    },
-                    None => EngineCommand::StartText {
-                        sequence,
-                        generation,
-                        text,
-                    },
-                }
-            }
-            (None, _) if generation.scores_prompt => EngineCommand::StartScoring { sequence, generation },
-            (None, grammar) if !generation.boundaries.is_empty() => EngineCommand::StartWithBoundaries {
-                sequence,
-                boundaries: generation.boundaries.clone(),
-                grammar: grammar.as_ref().map(ToString::to_string),
-                generation,
-            },
-            (None, Some(grammar)) => EngineCommand::StartWithin {
-                sequence,
-                grammar: grammar.to_string(),
-                generation,
-            },
-            (None, None) => EngineCommand::Start { sequence, generation },
-        }
-    }
 }
 
 /// Sent by the engine.

@@ -1,184 +1,13 @@
-//! Generation of one answer: the request to a node, and its events.
-
-use std::sync::Arc;
+//! The events that answer a [`Request`](crate::Request).
 
 use serde::{Deserialize, Serialize};
 
-use crate::catalogue::ModelDigests;
-use crate::id::{ModelName, NodeId, RequestId};
-use crate::machine::role::Pools;
-use crate::policy::class::{Class, ClassReason};
+use crate::id::NodeId;
 use crate::policy::cloud::CloudName;
 use crate::protocol::control::CONTEXTS_SINCE;
-use crate::protocol::encoding::{ENCODINGS_SINCE, Encoding, Vectors};
-use crate::protocol::failure::{Failure, InvalidCode, STEP_FAILURES_SINCE};
-use crate::protocol::sampling::Sampling;
-use crate::protocol::text_request::{TextPart, TextRequest};
-
-/// A request as it travels: resolved to token ids, so that any node with the same digests
-/// gives the same answer, and a stream can be continued elsewhere.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Generation {
-    pub request: RequestId,
-    /// Index among the `n` answers to the prompt.
-    pub choice: u32,
-    pub model: ModelName,
-    /// Define the token ids: a node with other digests refuses.
-    pub digests: ModelDigests,
-    pub class: Class,
-    pub class_reason: ClassReason,
-    /// Shared, because every attempt and every hop clones the request.
-    pub prompt: Arc<[u32]>,
-    /// Tokens already emitted by another node: prefilled with the prompt, counted as answer.
-    pub resume: Vec<u32>,
-    /// Longest answer, `resume` included.
-    pub max_tokens: u32,
-    /// Tokens that end the answer.
-    pub stop_tokens: Vec<u32>,
-    pub sampling: Sampling,
-    /// Only prompts with the same salt share a KV prefix, so that timing reveals no other caller's prompts.
-    pub cache_salt: u64,
-    /// Kinds of machine that may answer. Sent beside the generation, see
-    /// [`StreamRequest::GenerateIn`](crate::protocol::stream_request::StreamRequest::GenerateIn).
-    #[serde(skip)]
-    pub pools: Pools,
-    /// The request as text instead of token ids, for a model of another program's server. Sent beside the generation as
-    /// well.
-    #[serde(skip)]
-    pub text: Option<Arc<TextRequest>>,
-    /// Acceptable targets. Sent beside the generation as well.
-    #[serde(skip)]
-    pub seek: Seek,
-    /// Grammar that constrains the answer. Sent beside the generation as well.
-    #[serde(skip)]
-    pub grammar: Option<Arc<str>>,
-    /// Whether to return log-probabilities of the prompt's tokens. Sent beside the generation as well.
-    #[serde(skip)]
-    pub scores_prompt: bool,
-    /// Ascending lengths of the prompt's prefixes that later prompts are expected to share: system prompt and tools,
-    /// the last user message, and the last message. Hints for the prefix cache.
-    #[serde(skip)]
-    pub boundaries: Vec<u32>,
-    /// Asks for vectors of the prompt's inputs instead of tokens. Sent beside the generation as well.
-    #[serde(skip)]
-    pub encoding: Option<Arc<Encoding>>,
-    /// A node that probably has KV of `prompt` and `resume`. Sent beside the generation as well.
-    #[serde(skip)]
-    pub kv_source: Option<NodeId>,
-    /// Overrides the default of [`Generation::has_loop_guard`]. Sent beside the generation as well.
-    #[serde(skip)]
-    pub loop_guard: Option<bool>,
-    /// Nodes that are not asked, because a [step failed](Failure::StepFailed) there. Sent beside the generation as well.
-    #[serde(skip)]
-    pub excluded: Vec<NodeId>,
-}
-
-/// Acceptable targets for an answer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub enum Seek {
-    /// Any target that accepts the request.
-    #[default]
-    Any,
-    /// One that starts at once and is not shedding, draining or excluded; for non-batch work not a personal machine
-    /// either. Otherwise the current target keeps the answer.
-    Better,
-    /// As `Better`, for a request that only fills the target's cache before an answer moves there.
-    WarmUp {
-        /// Of the answer, which has to fit the target's context.
-        max_tokens: u32,
-        /// The target of the previous warm-up, if any: no other is acceptable.
-        node: Option<NodeId>,
-    },
-    /// As `Better`, but only this node, which was warmed up.
-    At(NodeId),
-}
-
-impl Seek {
-    /// Whether the request has a target already, which keeps it unless a better one is found.
-    pub fn is_optional(self) -> bool {
-        self != Seek::Any
-    }
-
-    pub fn is_warm_up(self) -> bool {
-        matches!(self, Seek::WarmUp { .. })
-    }
-
-    /// The only acceptable node, if there is just one.
-    pub fn node(self) -> Option<NodeId> {
-        match self {
-            Seek::Any | Seek::Better => None,
-            Seek::WarmUp { node, .. } => node,
-            Seek::At(node) => Some(node),
-        }
-    }
-}
-
-impl Generation {
-    /// Health check of a node for its own engine: one token, for the smallest prompt that every vocabulary has.
-    pub fn canary(model: ModelName) -> Self {
-        Self {
-            request: RequestId::from_bits(0),
-            choice: 0,
-            model,
-            digests: ModelDigests::default(),
-            class: Class::Interactive,
-            class_reason: ClassReason::Canary,
-            prompt: Arc::new([0]),
-            resume: Vec::new(),
-            max_tokens: 1,
-            stop_tokens: Vec::new(),
-            sampling: Sampling::greedy(),
-            cache_salt: 0,
-            pools: Pools::default(),
-            text: None,
-            seek: Seek::Any,
-            grammar: None,
-            scores_prompt: false,
-            boundaries: Vec::new(),
-            encoding: None,
-            kv_source: None,
-            loop_guard: None,
-            excluded: Vec::new(),
-        }
-    }
-
-    /// Whether nothing chose its class, as for most agents' requests.
-    pub fn has_default_class(&self) -> bool {
-        self.class_reason == ClassReason::Default
-    }
-
-    /// Whether the answer ends when it repeats itself. Peers before protocol 22 express `ignore_eos` only as a lack of
-    /// stop tokens, so those decide by default.
-    pub fn has_loop_guard(&self) -> bool {
-        let has_tokens = self.text.is_none() && self.encoding.is_none();
-        has_tokens && self.loop_guard.unwrap_or(!self.stop_tokens.is_empty())
-    }
-
-    /// False for text, encodings and scored prompts.
-    pub(crate) fn uses_cached_kv(&self) -> bool {
-        self.text.is_none() && self.encoding.is_none() && !self.scores_prompt
-    }
-
-    /// Whether its KV is worth copying to another node.
-    pub fn has_long_context(&self) -> bool {
-        self.uses_cached_kv() && self.prompt.len() + self.resume.len() >= crate::limits::KV_TRANSFER_TOKENS
-    }
-
-    /// Checks the encoding of a peer's request, if it has one.
-    ///
-    /// # Errors
-    /// The encoding does not divide the prompt, or comes with text or with tokens of an answer.
-    pub fn check_encoding(&self) -> Result<(), Failure> {
-        let Some(encoding) = &self.encoding else {
-            return Ok(());
-        };
-        if self.text.is_some() || !self.resume.is_empty() {
-            let why = "an encoding has neither text nor tokens of an answer";
-            return Err(Failure::invalid("", InvalidCode::InvalidValue, why));
-        }
-        encoding.check(self.prompt.len())
-    }
-}
+use crate::protocol::encoding::{ENCODINGS_SINCE, Vectors};
+use crate::protocol::failure::{Failure, STEP_FAILURES_SINCE};
+use crate::protocol::text_request::TextPart;
 
 /// One step of an answer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -287,7 +116,7 @@ pub enum GenerationEvent {
     /// The engine advances toward the next token: it prefills the prompt, or runs the sequences whose memory this one
     /// waits for.
     Progress,
-    /// The vectors of all inputs of an [encoding](Generation::encoding), once, instead of chunks.
+    /// The vectors of all inputs of an [encoding](crate::Task::Encode), once, instead of chunks.
     Vectors(Vectors),
     /// Work that the disk cache, other nodes and speculation saved, if any. Sent once, before `Finished`.
     Reuse(Reuse),
@@ -295,8 +124,8 @@ pub enum GenerationEvent {
     Looped { cycle_tokens: u32 },
 }
 
-/// Version of the protocol that brought the loop guard.
-pub const LOOP_GUARD_SINCE: u16 = 22;
+/// Version of the protocol that brought [`GenerationEvent::Looped`].
+const LOOP_GUARD_SINCE: u16 = 22;
 
 /// Version of the protocol that brought [`Reuse`], and the engine's commands for it.
 pub const REUSE_SINCE: u16 = 21;

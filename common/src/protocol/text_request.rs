@@ -47,11 +47,8 @@ pub struct TextRequest {
     /// Where the client named one.
     pub seed: Option<u64>,
     /// Body of the request as the client meant it, a JSON object: with tools, schemas and images, and without defaults.
-    /// Sent beside the rest: older peers do not know it.
-    #[serde(skip)]
     pub body: Option<Arc<str>>,
     /// Whether only the body is complete: peers that do not know it are not asked.
-    #[serde(skip)]
     pub needs_body: bool,
 }
 

@@ -1,0 +1,240 @@
+//! A request as it travels from an endpoint to an engine.
+//!
+//! Its fields are sent by name, so the names here are part of the protocol. A field of [`Hints`] only makes an answer
+//! faster or cheaper, and a peer that does not know it skips it. Every other field is a *need*: a peer that does not
+//! know it refuses the request, so an optional one is sent only when it is set.
+
+mod packed;
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::catalogue::ModelDigests;
+use crate::id::{ModelName, NodeId, RequestId};
+use crate::limits;
+use crate::machine::role::Pools;
+use crate::policy::class::{Class, ClassReason};
+use crate::protocol::encoding::Encoding;
+use crate::protocol::failure::{Failure, InvalidCode};
+use crate::protocol::sampling::Sampling;
+use crate::protocol::text_request::TextRequest;
+
+/// Most boundaries that a peer may send: each one costs an engine a checkpoint.
+const MAX_BOUNDARIES: usize = 8;
+/// Most excluded nodes that a peer may send: each failover adds one.
+const MAX_EXCLUDED: usize = 16;
+
+/// One answer's work, resolved to token ids: any node with the same digests gives the same answer, and a stream can
+/// be continued elsewhere.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Request {
+    pub id: RequestId,
+    /// Index among the answers of one client request.
+    pub choice: u32,
+    pub model: ModelName,
+    /// Define the token ids: a node with other digests refuses.
+    pub digests: ModelDigests,
+    pub class: Class,
+    pub class_reason: ClassReason,
+    pub task: Task,
+    /// Shared, because every attempt and every hop clones the request.
+    #[serde(with = "packed")]
+    pub prompt: Arc<[u32]>,
+    /// Tokens already emitted by another node: prefilled with the prompt, counted as answer.
+    #[serde(with = "packed")]
+    pub resume: Vec<u32>,
+    /// Longest answer, `resume` included.
+    pub max_tokens: u32,
+    /// Tokens that end the answer.
+    #[serde(with = "packed")]
+    pub stop_tokens: Vec<u32>,
+    pub sampling: Sampling,
+    /// Grammar that constrains the answer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grammar: Option<Arc<str>>,
+    /// Only prompts with the same salt share a KV prefix, so that timing reveals no other caller's prompts.
+    pub cache_salt: u64,
+    /// Kinds of machine that may answer.
+    pub pools: Pools,
+    pub seek: Seek,
+    #[serde(default)]
+    pub hints: Hints,
+}
+
+/// The work that a request asks for.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Task {
+    /// Continues the prompt.
+    Generate,
+    /// Returns the log-probabilities of the prompt's tokens, then continues it.
+    Score,
+    /// Returns a vector for each input of the prompt.
+    Encode(Arc<Encoding>),
+    /// Passes the request as text to another program's server. The prompt has no tokens.
+    Forward(Arc<TextRequest>),
+    /// Fills a target's cache before an answer moves there. Its one token is discarded.
+    WarmUp {
+        /// Of the answer, which has to fit the target's context.
+        max_tokens: u32,
+    },
+    /// Checks that a node's own engine computes. It is not counted, and leaves nothing in the cache.
+    Canary,
+}
+
+/// Acceptable targets for an answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Seek {
+    /// Any target that accepts the request.
+    #[default]
+    Any,
+    /// One that starts at once and is not shedding, draining or excluded; for non-batch work not a personal machine
+    /// either. Otherwise the current target keeps the answer.
+    Better,
+    /// As `Better`, but only this node, which was warmed up.
+    At(NodeId),
+}
+
+/// The parts of a request that a peer may ignore.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Hints {
+    /// Ascending lengths of the prompt's prefixes that later prompts are expected to share: system prompt and tools,
+    /// the last user message, and the last message.
+    pub boundaries: Vec<u32>,
+    /// A node that probably has KV of `prompt` and `resume`.
+    pub kv_source: Option<NodeId>,
+    /// Whether to end the answer when it repeats itself.
+    pub loop_guard: bool,
+    /// Nodes that are not asked, such as those where a [step failed](Failure::StepFailed).
+    pub excluded: Vec<NodeId>,
+}
+
+impl Request {
+    /// An interactive request for one greedy token, with the smallest prompt that every vocabulary has.
+    pub fn new(model: ModelName) -> Self {
+        Self {
+            id: RequestId::from_bits(0),
+            choice: 0,
+            model,
+            digests: ModelDigests::default(),
+            class: Class::Interactive,
+            class_reason: ClassReason::Header,
+            task: Task::Generate,
+            prompt: Arc::new([0]),
+            resume: Vec::new(),
+            max_tokens: 1,
+            stop_tokens: Vec::new(),
+            sampling: Sampling::greedy(),
+            grammar: None,
+            cache_salt: 0,
+            pools: Pools::default(),
+            seek: Seek::Any,
+            hints: Hints::default(),
+        }
+    }
+
+    /// The health check of a node for its own engine.
+    pub fn canary(model: ModelName) -> Self {
+        Self {
+            class_reason: ClassReason::Canary,
+            task: Task::Canary,
+            ..Self::new(model)
+        }
+    }
+
+    /// Whether nothing chose its class, as for most agents' requests.
+    pub fn has_default_class(&self) -> bool {
+        self.class_reason == ClassReason::Default
+    }
+
+    /// Whether its KV is worth copying to another node.
+    pub fn has_long_context(&self) -> bool {
+        self.task.reads_cache() && self.prompt.len() + self.resume.len() >= limits::KV_TRANSFER_TOKENS
+    }
+
+    /// Checks the encoding of a peer's request, if it has one.
+    ///
+    /// # Errors
+    /// The encoding does not divide the prompt, or comes with tokens of an answer.
+    pub fn check_encoding(&self) -> Result<(), Failure> {
+        let Some(encoding) = self.task.encoding() else {
+            return Ok(());
+        };
+        if !self.resume.is_empty() {
+            let why = "an encoding has neither text nor tokens of an answer";
+            return Err(Failure::invalid("", InvalidCode::InvalidValue, why));
+        }
+        encoding.check(self.prompt.len())
+    }
+
+    /// Drops the hints of a peer's request that are impossible or too many.
+    pub fn limit_hints(&mut self) {
+        let prompt_tokens = self.prompt.len();
+        let boundaries = &mut self.hints.boundaries;
+        boundaries.retain(|at| (1..=prompt_tokens).contains(&(*at as usize)));
+        boundaries.truncate(MAX_BOUNDARIES);
+        boundaries.sort_unstable();
+        boundaries.dedup();
+        self.hints.excluded.truncate(MAX_EXCLUDED);
+    }
+}
+
+impl Task {
+    pub fn encoding(&self) -> Option<&Encoding> {
+        match self {
+            Task::Encode(encoding) => Some(encoding),
+            _ => None,
+        }
+    }
+
+    /// The request that is forwarded as text.
+    pub fn text(&self) -> Option<&TextRequest> {
+        match self {
+            Task::Forward(text) => Some(text),
+            _ => None,
+        }
+    }
+
+    pub fn is_warm_up(&self) -> bool {
+        matches!(self, Task::WarmUp { .. })
+    }
+
+    /// Whether cached KV can replace a part of the prompt. Scores need every position computed, and the KV of an
+    /// encoding depends on where its inputs begin.
+    pub fn reads_cache(&self) -> bool {
+        match self {
+            Task::Generate | Task::WarmUp { .. } | Task::Canary => true,
+            Task::Score | Task::Encode(_) | Task::Forward(_) => false,
+        }
+    }
+
+    /// The name in logs and on the wire.
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Task::Generate => "generate",
+            Task::Score => "score",
+            Task::Encode(_) => "encode",
+            Task::Forward(_) => "forward",
+            Task::WarmUp { .. } => "warm_up",
+            Task::Canary => "canary",
+        }
+    }
+}
+
+impl Seek {
+    /// Whether the request has a target already, which keeps it unless a better one is found.
+    pub fn is_optional(self) -> bool {
+        self != Seek::Any
+    }
+
+    /// The only acceptable node, if there is just one.
+    pub fn node(self) -> Option<NodeId> {
+        match self {
+            Seek::Any | Seek::Better => None,
+            Seek::At(node) => Some(node),
+        }
+    }
+}
