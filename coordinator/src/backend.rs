@@ -13,7 +13,7 @@ use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::{
-    Aliases, Class, Failure, Generation, LengthRefusals, ModelName, ModelRecord, NodeId, SamplingDefaults,
+    Aliases, Class, Failure, LengthRefusals, ModelName, ModelRecord, NodeId, Request, SamplingDefaults,
     SamplingOverrides, Slo, TextRequest, Truncation,
 };
 use pomona_raft::Replica;
@@ -75,12 +75,18 @@ impl CoordinatorBackend {
     pub(crate) async fn generate_for_node(
         &self,
         node: NodeId,
-        generation: Generation,
+        request: Request,
     ) -> Result<GenerationStream, Failure> {
-        let (id, model, class) = (generation.request, &generation.model, generation.class);
-        let span = tracing::error_span!("request", %id, %model, %class, ingress = %node);
+        let span = tracing::error_span!(
+            "request",
+            id = %request.id,
+            task = request.task.name(),
+            model = %request.model,
+            class = %request.class,
+            ingress = %node,
+        );
         let dispatcher = self.dispatcher.of(node);
-        dispatcher.generate(generation).instrument(span).await
+        dispatcher.generate(request).instrument(span).await
     }
 
     /// Starts a cloud's answer for a client of a node, by the fallback list known here.
@@ -224,10 +230,10 @@ impl Backend for CoordinatorBackend {
 
     async fn generate(
         &self,
-        generation: Generation,
+        request: Request,
         text: Result<&TextRequest, &'static str>,
     ) -> Result<GenerationStream, Failure> {
-        self.dispatcher.generate_held(generation, text).await
+        self.dispatcher.generate_held(request, text).await
     }
 
     async fn batch_api(&self, call: BatchCall, body: Body) -> Result<Response<Body>, ErrorReply> {

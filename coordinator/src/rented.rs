@@ -69,17 +69,11 @@ pub(crate) fn refusal(
 /// The model that a request uses, and whether it claims the cache or the budget of an API key.
 fn work_of(request: &StreamRequest) -> Option<(&ModelName, bool)> {
     match request {
-        StreamRequest::Generate(generation)
-        | StreamRequest::GenerateIn(generation, _)
-        | StreamRequest::GenerateText(generation, ..)
-        | StreamRequest::GenerateBetter(generation, ..)
-        | StreamRequest::GenerateWith(generation, _) => {
-            let text_has_key = generation.text.as_ref().is_some_and(|text| text.key.is_some());
-            Some((&generation.model, generation.cache_salt != 0 || text_has_key))
+        StreamRequest::Run(request) => {
+            let text_has_key = request.task.text().is_some_and(|text| text.key.is_some());
+            Some((&request.model, request.cache_salt != 0 || text_has_key))
         }
-        StreamRequest::Spill(text) | StreamRequest::SpillWith(text, _) => {
-            Some((&text.model, text.key.is_some()))
-        }
+        StreamRequest::Spill(text) => Some((&text.model, text.key.is_some())),
         StreamRequest::FetchText(model) | StreamRequest::FetchSampling(model) => Some((model, false)),
         // Their handlers check the node's role.
         StreamRequest::AdminQuery(_)

@@ -14,7 +14,7 @@ use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{
-    Class, Failure, Generation, ModelName, ModelRecord, NodeId, PerClass, Sampling, TextPrompt, TextRequest,
+    Class, Failure, ModelName, ModelRecord, NodeId, PerClass, Request, Sampling, TextPrompt, TextRequest,
     limits,
 };
 use pomona_link::{FrameReceiver, FrameSender, LinkError};
@@ -23,8 +23,6 @@ use tokio::sync::Semaphore;
 use crate::backend::CoordinatorBackend;
 use crate::{admin_proxy, rented};
 
-/// Time limit for the request after a node has opened a stream.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for a tokenizer or an admin query, the wait for a permit included.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 /// Concurrent answers per node and class: as many as the node's own queue would take.
@@ -39,12 +37,8 @@ const MAX_BATCH_CALLS: usize = 64;
 /// Class with the limits that apply to a node's request.
 fn class_of(request: &StreamRequest) -> Class {
     match request {
-        StreamRequest::Generate(generation)
-        | StreamRequest::GenerateIn(generation, _)
-        | StreamRequest::GenerateText(generation, ..)
-        | StreamRequest::GenerateBetter(generation, ..)
-        | StreamRequest::GenerateWith(generation, _) => generation.class,
-        StreamRequest::Spill(ask) | StreamRequest::SpillWith(ask, _) => ask.class,
+        StreamRequest::Run(request) => request.class,
+        StreamRequest::Spill(ask) => ask.class,
         StreamRequest::FetchText(_)
         | StreamRequest::FetchSampling(_)
         | StreamRequest::AdminQuery(_)
@@ -85,8 +79,8 @@ impl Requests {
     /// Serves one stream that the node opened. Answers have no time limit here: the node's endpoint drops the stream
     /// when its own progress timeout expires.
     pub(crate) async fn serve(self: Arc<Self>, send: FrameSender, mut receive: FrameReceiver) {
-        let request = match receive.expect::<StreamRequest>(REQUEST_TIMEOUT).await {
-            Ok(request) => request.whole(),
+        let (request, send) = match pomona_dispatch::read_request(send, &mut receive).await {
+            Ok(opened) => opened,
             Err(error) => return tracing::debug!(%error, "a node opened a stream and sent no request"),
         };
         let needs_keys = self.backend.access().is_required();
@@ -117,15 +111,11 @@ impl Requests {
     ) -> Result<(), LinkError> {
         let answers = &self.answers[class_of(&request)];
         match request {
-            StreamRequest::Generate(generation)
-            | StreamRequest::GenerateIn(generation, _)
-            | StreamRequest::GenerateText(generation, ..)
-            | StreamRequest::GenerateBetter(generation, ..)
-            | StreamRequest::GenerateWith(generation, _) => {
+            StreamRequest::Run(request) => {
                 let permit = answers.try_acquire();
-                let model = self.backend.model(generation.model.as_str());
+                let model = self.backend.model(request.model.as_str());
                 let kv_bytes_per_token = model.map_or(0, |model| model.kv_bytes_per_token);
-                let answer = match self.check(&generation) {
+                let answer = match self.check(&request) {
                     Err(failure) => Err(failure),
                     Ok(()) if permit.is_err() => Err(Failure::Overloaded {
                         detail: format!(
@@ -134,14 +124,14 @@ impl Requests {
                         retry_after_s: 5,
                     }),
                     Ok(()) => tokio::select! {
-                        answer = self.backend.generate_for_node(self.node, *generation) => answer,
+                        answer = self.backend.generate_for_node(self.node, *request) => answer,
                         // The node has found another target, or its client left.
                         () = send.given_up() => return Ok(()),
                     },
                 };
                 pomona_dispatch::serve(answer, kv_bytes_per_token, (send, receive)).await
             }
-            StreamRequest::Spill(ask) | StreamRequest::SpillWith(ask, _) => {
+            StreamRequest::Spill(ask) => {
                 let permit = answers.try_acquire();
                 let answer = match self.check_text(&ask) {
                     Err(failure) => Err(failure),
@@ -242,15 +232,15 @@ impl Requests {
     }
 
     /// Like [`check`](Self::check), for a model that takes text: the other fields must agree with the text request.
-    fn check_adopted(&self, generation: &Generation) -> Result<(), Failure> {
+    fn check_adopted(&self, request: &Request) -> Result<(), Failure> {
         let agrees = |text: &TextRequest| {
             text.digests.is_adopted()
-                && (&text.model, &text.digests) == (&generation.model, &generation.digests)
-                && (text.class, text.max_tokens) == (generation.class, generation.max_tokens)
-                && generation.prompt.is_empty()
-                && generation.resume.is_empty()
+                && (&text.model, &text.digests) == (&request.model, &request.digests)
+                && (text.class, text.max_tokens) == (request.class, request.max_tokens)
+                && request.prompt.is_empty()
+                && request.resume.is_empty()
         };
-        match generation.text.as_deref().filter(|text| agrees(text)) {
+        match request.task.text().filter(|text| agrees(text)) {
             Some(text) => self.check_text(text),
             None => {
                 let why = "the text request is missing or does not match the generation";
@@ -299,30 +289,30 @@ impl Requests {
     }
 
     /// Repeats the API's checks of a client's request, as far as token ids allow.
-    fn check(&self, generation: &Generation) -> Result<(), Failure> {
-        let model = self.backend.model(generation.model.as_str());
+    fn check(&self, request: &Request) -> Result<(), Failure> {
+        let model = self.backend.model(request.model.as_str());
         let is_replaced = self
             .backend
             .replica
             .known()
-            .is_replaced(&generation.model, &generation.digests);
-        let Some(record) = model.filter(|record| record.digests == generation.digests || is_replaced) else {
-            return Err(Failure::unknown_model(generation.model.as_str()));
+            .is_replaced(&request.model, &request.digests);
+        let Some(record) = model.filter(|record| record.digests == request.digests || is_replaced) else {
+            return Err(Failure::unknown_model(request.model.as_str()));
         };
-        generation.check_encoding()?;
-        if generation.text.is_some() || record.digests.is_adopted() {
-            return self.check_adopted(generation);
+        request.check_encoding()?;
+        if request.task.text().is_some() || record.digests.is_adopted() {
+            return self.check_adopted(request);
         }
         let invalid = |code, why: String| Err(Failure::invalid("", code, why));
-        if let Err(error) = generation.sampling.validate() {
+        if let Err(error) = request.sampling.validate() {
             return invalid(InvalidCode::InvalidValue, error.to_string());
         }
-        let resumed = generation.resume.len() as u64;
-        let length = match &generation.encoding {
+        let resumed = request.resume.len() as u64;
+        let length = match request.task.encoding() {
             Some(encoding) => u64::from(encoding.longest()),
-            None => generation.prompt.len() as u64 + u64::from(generation.max_tokens),
+            None => request.prompt.len() as u64 + u64::from(request.max_tokens),
         };
-        if length > u64::from(record.context) || resumed > u64::from(generation.max_tokens) {
+        if length > u64::from(record.context) || resumed > u64::from(request.max_tokens) {
             let why = format!("{length} tokens exceed the context of {}", record.context);
             return invalid(InvalidCode::ContextLengthExceeded, why);
         }
@@ -333,7 +323,7 @@ impl Requests {
 /// Tells a node why it gets no answer. A fetch has no frame for that, so the reset of its stream tells it.
 async fn refuse(request: &StreamRequest, failure: Failure, stream: (FrameSender, FrameReceiver)) {
     tracing::debug!(%failure, "refused a node's request");
-    if matches!(request, StreamRequest::Generate(_) | StreamRequest::Spill(_)) {
+    if matches!(request, StreamRequest::Run(_) | StreamRequest::Spill(_)) {
         // The node may have left.
         let _ = pomona_dispatch::serve(Err(failure), 0, stream).await;
     }

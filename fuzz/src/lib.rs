@@ -16,6 +16,7 @@ mod batch;
 mod calls;
 mod kv_block;
 mod kv_transfer;
+mod named_request;
 pub mod seeds;
 mod targets;
 
@@ -25,6 +26,7 @@ pub type Target = fn(&[u8]);
 /// All of them, by name.
 pub const TARGETS: &[(&str, Target)] = &[
     ("frame", targets::frame),
+    ("named_request", named_request::read),
     ("cloud_events", targets::cloud_events),
     ("stored", targets::stored),
     ("command", targets::command),

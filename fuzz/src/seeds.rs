@@ -34,6 +34,7 @@ pub fn of(target: &str) -> Vec<(String, Vec<u8>)> {
     let texts = |texts: &[&str]| named(texts.iter().map(|text| text.as_bytes().to_vec()).collect());
     match target {
         "frame" => named(frames::all()),
+        "named_request" => named(crate::named_request::seeds()),
         "stored" => {
             let mut inputs = states(commands());
             inputs.extend(states(upkeep::commands()).pop());

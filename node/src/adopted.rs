@@ -3,7 +3,7 @@
 //! `pomona-engine`: two programs that compute with Metal can take a Mac down.
 //!
 //! `adopted.json` in a model folder names the server; `gpu.json` lends it the GPU. These models have no tokenizer here,
-//! so requests travel as text beside a `Generation` without token ids.
+//! so requests travel as text beside a `Request` without token ids.
 
 pub mod capacity;
 pub mod engine;

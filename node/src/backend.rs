@@ -12,7 +12,7 @@ use pomona_api::{
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::{
-    Aliases, Class, Failure, Generation, ModelName, ModelRecord, NodeId, SamplingDefaults, Slo, TextRequest,
+    Aliases, Class, Failure, ModelName, ModelRecord, NodeId, Request, SamplingDefaults, Slo, TextRequest,
 };
 use pomona_text::ModelText;
 
@@ -147,19 +147,19 @@ impl Backend for NodeBackend {
 
     async fn generate(
         &self,
-        generation: Generation,
+        request: Request,
         text: Result<&TextRequest, &'static str>,
     ) -> Result<GenerationStream, Failure> {
-        self.ingress.generate(generation, text).await
+        self.ingress.generate(request, text).await
     }
 
     /// Background work leaves a node that sheds it, but the keystrokes that need this cache stay.
-    async fn fill_cache(&self, generation: Generation) -> Result<GenerationStream, Failure> {
-        if generation.pools.is_any() && self.loaded().contains(&generation.model) {
-            return self.ingress.generate_here(generation).await;
+    async fn fill_cache(&self, request: Request) -> Result<GenerationStream, Failure> {
+        if request.pools.is_any() && self.loaded().contains(&request.model) {
+            return self.ingress.generate_here(request).await;
         }
         let for_clouds = Err("the request only fills the cache");
-        self.ingress.generate(generation, for_clouds).await
+        self.ingress.generate(request, for_clouds).await
     }
 
     async fn batch_api(&self, call: BatchCall, body: Body) -> Result<Response<Body>, ErrorReply> {

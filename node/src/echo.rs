@@ -13,7 +13,7 @@ use pomona_common::machine::report::{ClassReport, EngineBuild, EngineReport, Loa
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::{Chunk, GenerationEvent};
 use pomona_common::{
-    Accounting, Class, EngineKnobs, Failure, FinishReason, Generation, ModelName, Vectors, limits,
+    Accounting, Class, EngineKnobs, Failure, FinishReason, ModelName, Request, Task, Vectors, limits,
 };
 use pomona_wire::WireError;
 
@@ -32,7 +32,7 @@ struct Echo {
     models: BTreeMap<ModelName, LoadedModel>,
     /// Values of each model's vectors.
     widths: BTreeMap<ModelName, u32>,
-    running: BTreeMap<u64, (Generation, u32)>,
+    running: BTreeMap<u64, (Request, u32)>,
     steps: u64,
     totals: BTreeMap<Class, ClassReport>,
     output: BufWriter<io::Stdout>,
@@ -144,22 +144,22 @@ fn width_of(folder: &Path) -> Option<u32> {
 }
 
 /// The next event of a sequence, and the reason for its end if that event is its last output.
-fn next_output(generation: &Generation, emitted: u32, width: u32) -> (GenerationEvent, Option<FinishReason>) {
-    if let Some(encoding) = &generation.encoding {
-        let inputs = encoding.split(&generation.prompt);
+fn next_output(request: &Request, emitted: u32, width: u32) -> (GenerationEvent, Option<FinishReason>) {
+    if let Some(encoding) = request.task.encoding() {
+        let inputs = encoding.split(&request.prompt);
         let values = inputs.flat_map(|(_, tokens)| vector(tokens, width)).collect();
         let vectors = GenerationEvent::Vectors(Vectors { width, values });
         return (vectors, Some(FinishReason::Stop));
     }
     let chunk = Chunk {
         position: emitted,
-        tokens: vec![token(&generation.prompt, emitted)],
+        tokens: vec![token(&request.prompt, emitted)],
         logprobs: Vec::new(),
     };
-    let (length, reason) = if generation.max_tokens > OPEN_TOKENS {
+    let (length, reason) = if request.max_tokens > OPEN_TOKENS {
         (OPEN_ANSWER_TOKENS, FinishReason::Stop)
     } else {
-        (generation.max_tokens, FinishReason::Length)
+        (request.max_tokens, FinishReason::Length)
     };
     let is_last = emitted + 1 >= length;
     (GenerationEvent::Chunk(chunk), is_last.then_some(reason))
@@ -175,30 +175,14 @@ impl Echo {
                 self.send(&EngineEvent::Loaded { model })
             }
             EngineCommand::Unload(model) => self.unload(model),
-            EngineCommand::Start { sequence, generation }
-            | EngineCommand::StartScoring { sequence, generation }
-            | EngineCommand::StartWithBoundaries {
-                sequence, generation, ..
-            }
-            | EngineCommand::StartWithin {
-                sequence, generation, ..
-            } => self.start(sequence, *generation),
-            EngineCommand::StartGuarded(start) => self.start(start.sequence, start.into_generation()),
-            EngineCommand::StartEncoding {
-                sequence,
-                mut generation,
-                encoding,
-            } => {
-                generation.encoding = Some(Arc::new(encoding));
-                self.start(sequence, *generation)
-            }
-            EngineCommand::StartText { sequence, .. } | EngineCommand::StartTextWith { sequence, .. } => {
-                self.send_event(sequence, GenerationEvent::Failed(tokens_only()))
-            }
+            EngineCommand::Start { sequence, request } => match request.task {
+                Task::Forward(_) => self.send_event(sequence, GenerationEvent::Failed(tokens_only())),
+                _ => self.start(sequence, *request),
+            },
             EngineCommand::Cancel { sequence } => match self.running.remove(&sequence) {
-                Some((generation, emitted)) => {
-                    let accounting = Self::accounting((&self.knobs, self.step), &generation, emitted);
-                    self.totals.entry(generation.class).or_default().cancelled += 1;
+                Some((request, emitted)) => {
+                    let accounting = Self::accounting((&self.knobs, self.step), &request, emitted);
+                    self.totals.entry(request.class).or_default().cancelled += 1;
                     let reason = FinishReason::Cancelled;
                     self.send_event(sequence, GenerationEvent::Finished { reason, accounting })
                 }
@@ -232,9 +216,9 @@ impl Echo {
         }
     }
 
-    fn start(&mut self, sequence: u64, generation: Generation) -> Result<(), WireError> {
-        let emitted = generation.resume.len() as u32;
-        self.running.insert(sequence, (generation, emitted));
+    fn start(&mut self, sequence: u64, request: Request) -> Result<(), WireError> {
+        let emitted = request.resume.len() as u32;
+        self.running.insert(sequence, (request, emitted));
         self.send_event(sequence, GenerationEvent::Granted)?;
         // A stream's heartbeats begin once it has a slot. After a short step, the first token shows that.
         if self.step >= limits::SSE_KEEP_ALIVE {
@@ -248,7 +232,7 @@ impl Echo {
         self.models.remove(&model);
         self.widths.remove(&model);
         let running = self.running.iter();
-        let of_it = running.filter(|(_, (generation, _))| generation.model == model);
+        let of_it = running.filter(|(_, (request, _))| request.model == model);
         let ended: Vec<u64> = of_it.map(|(sequence, _)| *sequence).collect();
         for sequence in ended {
             self.running.remove(&sequence);
@@ -264,9 +248,9 @@ impl Echo {
     fn report(&self) -> EngineReport {
         let mut classes = self.totals.clone();
         let mut models = self.models.clone();
-        for (generation, _) in self.running.values() {
-            classes.entry(generation.class).or_default().running += 1;
-            if let Some(model) = models.get_mut(&generation.model) {
+        for (request, _) in self.running.values() {
+            classes.entry(request.class).or_default().running += 1;
+            if let Some(model) = models.get_mut(&request.model) {
                 model.running += 1;
             }
         }
@@ -281,16 +265,16 @@ impl Echo {
     }
 
     /// A step takes the same time however many sequences share it: each is charged all of it.
-    fn accounting(
-        (knobs, step): (&EngineKnobs, Duration),
-        generation: &Generation,
-        emitted: u32,
-    ) -> Accounting {
-        let made = emitted.saturating_sub(generation.resume.len() as u32);
+    fn accounting((knobs, step): (&EngineKnobs, Duration), request: &Request, emitted: u32) -> Accounting {
+        let made = emitted.saturating_sub(request.resume.len() as u32);
         Accounting {
             step_share_ms: f64::from(made) * step.as_secs_f64() * 1e3,
-            prompt_tokens: generation.prompt.len() as u32,
-            completion_tokens: if generation.encoding.is_some() { 0 } else { emitted },
+            prompt_tokens: request.prompt.len() as u32,
+            completion_tokens: if request.task.encoding().is_some() {
+                0
+            } else {
+                emitted
+            },
             knob_version: knobs.version,
             build: "echo".into(),
             ..Accounting::default()
@@ -302,22 +286,22 @@ impl Echo {
         let mut events = Vec::new();
         let is_stopped = |class| class == Class::Batch && self.pace == 0;
         let stands_still = |class: Class| self.knobs.class(class).is_paused() || is_stopped(class);
-        for (sequence, (generation, emitted)) in &mut self.running {
-            if stands_still(generation.class) {
+        for (sequence, (request, emitted)) in &mut self.running {
+            if stands_still(request.class) {
                 continue;
             }
-            let width = self.widths.get(&generation.model).copied().unwrap_or(1);
-            let (output, end) = next_output(generation, *emitted, width);
+            let width = self.widths.get(&request.model).copied().unwrap_or(1);
+            let (output, end) = next_output(request, *emitted, width);
             *emitted += 1;
-            self.totals.entry(generation.class).or_default().tokens += 1;
+            self.totals.entry(request.class).or_default().tokens += 1;
             // Coordinators learn of demand from this count when an answer ends between two reports.
-            if let Some(model) = self.models.get_mut(&generation.model) {
+            if let Some(model) = self.models.get_mut(&request.model) {
                 model.tokens += 1;
             }
             events.push((*sequence, output));
             if let Some(reason) = end {
-                let accounting = Self::accounting((&self.knobs, self.step), generation, *emitted);
-                self.totals.entry(generation.class).or_default().finished += 1;
+                let accounting = Self::accounting((&self.knobs, self.step), request, *emitted);
+                self.totals.entry(request.class).or_default().finished += 1;
                 events.push((*sequence, GenerationEvent::Finished { reason, accounting }));
             }
         }
@@ -348,10 +332,10 @@ mod tests {
     #[test]
     fn an_encoding_ends_with_one_vector_for_each_input() -> Result<(), pomona_common::id::IdError> {
         let inputs = [1, 2].map(EncoderInput::single).into();
-        let generation = Generation {
+        let request = Request {
             prompt: [7, 8, 9].into(),
-            encoding: Some(Arc::new(Encoding { inputs })),
-            ..Generation::canary("m".parse()?)
+            task: Task::Encode(Encoding { inputs }.into()),
+            ..Request::new("m".parse()?)
         };
         let (first, second) = (vector(&[7], 4), vector(&[8, 9], 4));
         assert_ne!(first, second);
@@ -361,7 +345,7 @@ mod tests {
             values: [first, second].concat(),
         };
         let expected = (GenerationEvent::Vectors(vectors), Some(FinishReason::Stop));
-        assert_eq!(next_output(&generation, 0, 4), expected);
+        assert_eq!(next_output(&request, 0, 4), expected);
         Ok(())
     }
 }

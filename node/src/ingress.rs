@@ -13,7 +13,7 @@ use pomona_common::machine::capacity::ContextFit;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::{
-    Accounting, Aliases, AnswerSource, Class, Failure, Fallback, Generation, ModelName, NodeId,
+    Accounting, Aliases, AnswerSource, Class, Failure, Fallback, ModelName, NodeId, Request,
     SamplingDefaults, SamplingOverrides, Seek, ShedLevel, Slo, SloSet, TextRequest, Truncation,
 };
 use pomona_dispatch::{GrantedStream, Targets, Waiting, fails_everywhere, soonest_retry};
@@ -86,12 +86,12 @@ impl Ingress {
     /// Starts an answer on any machine or cloud. Requests that find no free slot wait.
     pub(crate) async fn generate(
         &self,
-        generation: Generation,
+        request: Request,
         text: Result<&TextRequest, &'static str>,
     ) -> Result<GenerationStream, Failure> {
-        let list = self.list(generation.class);
+        let list = self.list(request.class);
         let clouds = text.map(|ask| || self.spill(ask));
-        self.waiting.generate(self, &generation, &list, clouds).await
+        self.waiting.generate(self, &request, &list, clouds).await
     }
 
     /// Spills a request to a cloud; the coordinators know which clouds are allowed.
@@ -126,9 +126,9 @@ impl Ingress {
     }
 
     /// Starts an answer on this node's engine.
-    pub(crate) async fn generate_here(&self, generation: Generation) -> Result<GenerationStream, Failure> {
-        self.check_digests(&generation)?;
-        let (events, stop_handle) = self.supervisor.generate(generation).await?;
+    pub(crate) async fn generate_here(&self, request: Request) -> Result<GenerationStream, Failure> {
+        self.check_digests(&request)?;
+        let (events, stop_handle) = self.supervisor.generate(request).await?;
         Ok(GenerationStream {
             source: AnswerSource::Node(self.id),
             events,
@@ -221,29 +221,29 @@ impl Ingress {
         SloSet::in_force(self.instructions.borrow().agreed.slos.as_ref(), class)
     }
 
-    fn here(&self, generation: &Generation) -> LocalModel {
-        let is_allowed = self.keys.is_in(&generation.pools) && !generation.excluded.contains(&self.id);
-        if self.check_digests(generation).is_err() || !is_allowed {
+    fn here(&self, request: &Request) -> LocalModel {
+        let is_allowed = self.keys.is_in(&request.pools) && !request.hints.excluded.contains(&self.id);
+        if self.check_digests(request).is_err() || !is_allowed {
             return LocalModel::Absent;
         }
         let view = self.supervisor.view();
         let view = view.borrow();
-        if view.loaded.contains(&generation.model) {
-            let context = view.capacity.context(&generation.model);
+        if view.loaded.contains(&request.model) {
+            let context = view.capacity.context(&request.model);
             drop(view);
-            if ContextFit::of(generation, context).is_poor()
-                && self.coordinators.context(&generation.model) > context
+            if ContextFit::of(request, context).is_poor()
+                && self.coordinators.context(&request.model) > context
             {
                 return LocalModel::Small;
             }
-            let slo = self.slo(generation.class);
+            let slo = self.slo(request.class);
             // A resumed answer continues wherever that is soonest, so only new ones count as late.
-            let is_new = generation.resume.is_empty();
-            match is_new && self.supervisor.is_late(generation, Duration::ZERO, &slo) {
+            let is_new = request.resume.is_empty();
+            match is_new && self.supervisor.is_late(request, Duration::ZERO, &slo) {
                 true => LocalModel::Late,
                 false => LocalModel::Loaded,
             }
-        } else if view.wanted.contains(&generation.model) {
+        } else if view.wanted.contains(&request.model) {
             LocalModel::Expected
         } else {
             LocalModel::Absent
@@ -251,27 +251,27 @@ impl Ingress {
     }
 
     /// Registers a request with the offload rules, which may find this node too busy for it.
-    fn register(&self, generation: &Generation) -> (EntryGuard, LocalModel) {
-        let here = self.here(generation);
+    fn register(&self, request: &Request) -> (EntryGuard, LocalModel) {
+        let here = self.here(request);
         let report = self.supervisor.view().borrow().report.clone();
         let kv_bytes_per_token = {
             let models = self.store.models();
             let models = models.borrow();
-            let record = models.iter().find(|record| record.name == generation.model);
+            let record = models.iter().find(|record| record.name == request.model);
             record.map_or(0, |record| record.kv_bytes_per_token)
         };
         let engine = report.as_deref().map(|report| LocalEngine {
             report,
-            context: self.supervisor.context(&generation.model),
+            context: self.supervisor.context(&request.model),
             kv_bytes_per_token,
         });
         let could_start = matches!(here, LocalModel::Loaded | LocalModel::Late);
-        if !could_start || generation.seek.is_optional() {
-            return (self.offload.track(generation, engine), here);
+        if !could_start || request.seek.is_optional() {
+            return (self.offload.track(request, engine), here);
         }
-        let (entry, leaves) = self.offload.admit(generation, engine);
+        let (entry, leaves) = self.offload.admit(request, engine);
         // A long answer would have to leave a drained node after its first token.
-        let is_drained = self.instructions.borrow().is_draining && generation.has_long_context();
+        let is_drained = self.instructions.borrow().is_draining && request.has_long_context();
         let is_busy = leaves || is_drained;
         (entry, if is_busy { LocalModel::Busy } else { here })
     }
@@ -279,23 +279,23 @@ impl Ingress {
     /// Asks the targets until one grants; `None` if none does.
     async fn ask_in_order(
         &self,
-        generation: &Generation,
+        request: &Request,
         (entry, here): (&EntryGuard, LocalModel),
         avoid: &[IngressTarget],
         refusals: &mut Refusals,
     ) -> Result<Option<(IngressTarget, GrantedStream)>, Failure> {
-        let attempts = self.attempts(generation.class, here, avoid);
-        let is_wanted = |ask: &Attempt| generation.seek == Seek::Any || !avoid.contains(&ask.target);
+        let attempts = self.attempts(request.class, here, avoid);
+        let is_wanted = |ask: &Attempt| request.seek == Seek::Any || !avoid.contains(&ask.target);
         for Attempt { target, seek, why } in attempts.into_iter().filter(is_wanted) {
             // While the current target keeps generating, only look for a better one.
-            let (seek, is_try) = match generation.seek {
+            let (seek, is_try) = match request.seek {
                 Seek::Any => (seek, seek == Seek::Better),
                 optional => (optional, false),
             };
             if refusals.rules_out(target, seek) {
                 continue;
             }
-            tracing::debug!(?target, why, request = %generation.request, "asked");
+            tracing::debug!(?target, why, "asked");
             entry.locate(match target {
                 IngressTarget::Here => Location::Local,
                 IngressTarget::Coordinator(_) => Location::Pending,
@@ -305,22 +305,22 @@ impl Ingress {
                 (true, _) => FASTER_NODE_TIMEOUT,
                 (false, _) => GRANT_TIMEOUT,
             };
-            let request = Generation {
+            let attempt = Request {
                 seek,
-                ..generation.clone()
+                ..request.clone()
             };
-            let Some(asked) = self.ask(target, request, timeout).await else {
+            let Some(asked) = self.ask(target, attempt, timeout).await else {
                 continue;
             };
             match asked {
                 // No node is better than this one, which generates it or will.
                 Ok(granted) if seek.is_optional() && granted.node == self.id => refusals.note_search(seek),
-                // A coordinator before protocol 22 is not told where the request has failed.
-                Ok(granted) if generation.excluded.contains(&granted.node) => {}
+                // A released coordinator is not told where the request has failed.
+                Ok(granted) if request.hints.excluded.contains(&granted.node) => {}
                 // The answer stays here until the switch.
-                Ok(granted) if seek.is_warm_up() => return Ok(Some((target, granted))),
+                Ok(granted) if request.task.is_warm_up() => return Ok(Some((target, granted))),
                 Ok(granted) => {
-                    self.kv_sources.note(generation, granted.node);
+                    self.kv_sources.note(request, granted.node);
                     entry.locate(match granted.node {
                         node if node == self.id => Location::Local,
                         node => Location::Remote(node),
@@ -339,39 +339,39 @@ impl Ingress {
     async fn ask(
         &self,
         target: IngressTarget,
-        mut generation: Generation,
+        mut request: Request,
         timeout: Duration,
     ) -> Option<Result<GrantedStream, Failure>> {
         let node = (target == IngressTarget::Here).then_some(self.id);
-        generation.kv_source = self.kv_sources.best(&generation, node);
+        request.hints.kv_source = self.kv_sources.best(&request, node);
         Some(match target {
             IngressTarget::Here => {
-                let answer = self.generate_here(generation).await;
+                let answer = self.generate_here(request).await;
                 answer.map(|answer| GrantedStream::here(self.id, answer.events, answer.stop_handle))
             }
             IngressTarget::Coordinator(number) => {
                 let session = self.coordinators.session(number)?;
-                pomona_dispatch::ask(&session, self.id, generation, timeout).await
+                pomona_dispatch::ask(&session, self.id, request, timeout).await
             }
         })
     }
 
     /// Explains why no target could be asked.
-    fn not_answered(&self, generation: &Generation) -> Failure {
-        let Generation {
+    fn not_answered(&self, request: &Request) -> Failure {
+        let Request {
             model, class, pools, ..
-        } = generation;
+        } = request;
         let list = self.list(*class);
         let detail = if self.coordinators.any() {
             return self.not_in_reach(model);
         } else if !self.keys.is_in(pools) {
             "this machine is not in the pools of the request or its API key, and no coordinator is reachable"
                 .to_owned()
-        } else if self.here(generation) != LocalModel::Absent && list.local().is_none() {
+        } else if self.here(request) != LocalModel::Absent && list.local().is_none() {
             format!(
                 "this machine is not a target of {class} requests ({list}), and no coordinator is reachable"
             )
-        } else if self.check_digests(generation).is_ok() {
+        } else if self.check_digests(request).is_ok() {
             "it is not placed on this node, and no coordinator is reachable".to_owned()
         } else {
             return self.not_in_reach(model);
@@ -393,18 +393,18 @@ impl Targets for Ingress {
 
     async fn select(
         &self,
-        generation: &Generation,
+        request: &Request,
         avoid: &[IngressTarget],
     ) -> Result<(IngressTarget, GrantedStream), Failure> {
         let mut refusals = Refusals::default();
-        let is_search = generation.seek.is_optional() && generation.seek.node().is_none();
-        if is_search && !self.offload.wait_for_shorter(generation).await {
-            return Err(self.not_answered(generation));
+        let is_search = request.seek.is_optional() && request.seek.node().is_none();
+        if is_search && !self.offload.wait_for_shorter(request).await {
+            return Err(self.not_answered(request));
         }
-        let (entry, here) = self.register(generation);
+        let (entry, here) = self.register(request);
         for _ in 0..COORDINATOR_ROUNDS {
             let sessions = self.coordinators.session_ids();
-            let asked = self.ask_in_order(generation, (&entry, here), avoid, &mut refusals);
+            let asked = self.ask_in_order(request, (&entry, here), avoid, &mut refusals);
             if let Some((target, granted)) = asked.await? {
                 return Ok((target, granted.holding(entry)));
             }
@@ -417,7 +417,7 @@ impl Targets for Ingress {
         entry.locate(Location::Pending);
         Err(refusals
             .into_failure()
-            .unwrap_or_else(|| self.not_answered(generation)))
+            .unwrap_or_else(|| self.not_answered(request)))
     }
 
     fn tries_others(target: IngressTarget) -> bool {
@@ -436,20 +436,20 @@ impl Targets for Ingress {
         }
     }
 
-    async fn comes_late(&self, target: IngressTarget, generation: &Generation, asked: Instant) {
+    async fn comes_late(&self, target: IngressTarget, request: &Request, asked: Instant) {
         match target {
             IngressTarget::Here => {
-                let slo = self.slo(generation.class);
-                self.supervisor.comes_late(generation, asked, &slo).await;
+                let slo = self.slo(request.class);
+                self.supervisor.comes_late(request, asked, &slo).await;
             }
             // Only the local engine's delays are known here.
             IngressTarget::Coordinator(_) => std::future::pending().await,
         }
     }
 
-    async fn offloads(&self, target: IngressTarget, generation: &Generation) {
+    async fn offloads(&self, target: IngressTarget, request: &Request) {
         match target {
-            IngressTarget::Here => self.offload.becomes_surplus(generation).await,
+            IngressTarget::Here => self.offload.becomes_surplus(request).await,
             IngressTarget::Coordinator(_) => std::future::pending().await,
         }
     }
@@ -465,14 +465,14 @@ impl Targets for Ingress {
         }
     }
 
-    fn moved(&self, rest: &Generation, _from: NodeId, to: NodeId) {
+    fn moved(&self, rest: &Request, _from: NodeId, to: NodeId) {
         self.kv_sources.note(rest, to);
     }
 
-    fn ended(&self, generation: &Generation, accounting: &Accounting) {
+    fn ended(&self, request: &Request, accounting: &Accounting) {
         // The supervisor notes its own answers.
         if accounting.node != Some(self.id) {
-            self.supervisor.note_remote_answer(generation, accounting);
+            self.supervisor.note_remote_answer(request, accounting);
         }
     }
 

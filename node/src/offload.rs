@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use parking_lot::Mutex;
-use pomona_common::{Generation, MachineRole, NodeId};
+use pomona_common::{MachineRole, NodeId, Request};
 pub use pomona_node_decide::offload::UNMARKED_SLOTS;
 use pomona_node_decide::offload::{
     AnswerId, EntryId, LocalEngine, Location, Offloader, PowerReading, is_unmarked,
@@ -81,34 +81,30 @@ impl Offload {
     }
 
     /// See [`Offloader::admit`].
-    pub(crate) fn admit(
-        &self,
-        generation: &Generation,
-        engine: Option<LocalEngine<'_>>,
-    ) -> (EntryGuard, bool) {
-        let (id, leaves) = self.update(|offloader, now| offloader.admit(generation, engine, now));
+    pub(crate) fn admit(&self, request: &Request, engine: Option<LocalEngine<'_>>) -> (EntryGuard, bool) {
+        let (id, leaves) = self.update(|offloader, now| offloader.admit(request, engine, now));
         (self.guard(id), leaves)
     }
 
     /// See [`Offloader::track`].
-    pub(crate) fn track(&self, generation: &Generation, engine: Option<LocalEngine<'_>>) -> EntryGuard {
-        self.guard(self.update(|offloader, _| offloader.track(generation, engine)))
+    pub(crate) fn track(&self, request: &Request, engine: Option<LocalEngine<'_>>) -> EntryGuard {
+        self.guard(self.update(|offloader, _| offloader.track(request, engine)))
     }
 
     /// Waits until a local answer should move. Cancel-safe.
-    pub(crate) async fn becomes_surplus(&self, generation: &Generation) {
-        if !is_unmarked(generation) {
+    pub(crate) async fn becomes_surplus(&self, request: &Request) {
+        if !is_unmarked(request) {
             return std::future::pending().await;
         }
-        let answer = (generation.request, generation.choice);
+        let answer = (request.id, request.choice);
         let mut surplus = self.0.surplus.subscribe();
         // The sender lives as long as this does.
         let _ = surplus.wait_for(|surplus| surplus.contains(&answer)).await;
     }
 
     /// Lets shorter surplus answers search first. Returns false if a slot has come free for this one meanwhile.
-    pub(crate) async fn wait_for_shorter(&self, generation: &Generation) -> bool {
-        let answer = (generation.request, generation.choice);
+    pub(crate) async fn wait_for_shorter(&self, request: &Request) -> bool {
+        let answer = (request.id, request.choice);
         let rank = || self.0.surplus.borrow().iter().position(|other| *other == answer);
         let Some(shorter) = rank() else {
             return true;

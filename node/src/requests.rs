@@ -4,21 +4,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pomona_common::Failure;
 use pomona_common::protocol::stream_request::StreamRequest;
+use pomona_common::{Failure, Request};
 use pomona_link::blobs::{self, BlobFolder};
 use pomona_link::{FrameReceiver, FrameSender, LinkError};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tracing::Instrument;
 
 use crate::ingress::Ingress;
 use crate::instructions::Instructed;
 use crate::kv_server::KvServer;
 use crate::store::Store;
 use crate::store_requests::StoreRequests;
-
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Stops serving coordinators: refuses new requests, and lets running ones finish.
 #[derive(Debug, Clone, Default)]
@@ -63,21 +62,11 @@ impl Requests {
 
     /// A stream that is dropped unfinished is reset, which tells the coordinator of the failure.
     async fn answer(self: Arc<Self>, send: FrameSender, mut receive: FrameReceiver) -> Result<(), LinkError> {
-        match receive.expect::<StreamRequest>(REQUEST_TIMEOUT).await?.whole() {
-            StreamRequest::Generate(generation)
-            | StreamRequest::GenerateIn(generation, _)
-            | StreamRequest::GenerateText(generation, ..)
-            | StreamRequest::GenerateBetter(generation, ..)
-            | StreamRequest::GenerateWith(generation, _) => {
-                let model = self.ingress.model(generation.model.as_str());
-                let kv_bytes_per_token = model.map_or(0, |model| model.kv_bytes_per_token);
-                let answer = if self.drain.begun.is_cancelled() {
-                    // The coordinator tries elsewhere.
-                    Err(Failure::NodeLost)
-                } else {
-                    self.ingress.generate_here(*generation).await
-                };
-                pomona_dispatch::serve(answer, kv_bytes_per_token, (send, receive)).await
+        let (opening, send) = pomona_dispatch::read_request(send, &mut receive).await?;
+        match opening {
+            StreamRequest::Run(request) => {
+                let span = tracing::error_span!("request", id = %request.id, task = request.task.name());
+                self.run(*request, send, receive).instrument(span).await
             }
             StreamRequest::FetchText(model) => match spawn_blocking(move || self.store.text(&model)).await {
                 Ok(Ok(bundle)) => pomona_dispatch::send_last(send, &bundle).await,
@@ -110,12 +99,28 @@ impl Requests {
             StreamRequest::Blob(request) => blobs::serve(&self.blobs, *request, (send, receive)).await,
             // Only coordinators answer these.
             StreamRequest::Spill(_)
-            | StreamRequest::SpillWith(..)
             | StreamRequest::AdminQuery(_)
             | StreamRequest::PermitKv(_)
             | StreamRequest::Batch(_)
             | StreamRequest::Admin(_) => Ok(()),
         }
+    }
+
+    async fn run(
+        &self,
+        request: Request,
+        send: FrameSender,
+        receive: FrameReceiver,
+    ) -> Result<(), LinkError> {
+        let model = self.ingress.model(request.model.as_str());
+        let kv_bytes_per_token = model.map_or(0, |model| model.kv_bytes_per_token);
+        let answer = if self.drain.begun.is_cancelled() {
+            // The coordinator tries elsewhere.
+            Err(Failure::NodeLost)
+        } else {
+            self.ingress.generate_here(request).await
+        };
+        pomona_dispatch::serve(answer, kv_bytes_per_token, (send, receive)).await
     }
 
     fn usage_after(&self, cursor: &str) -> std::io::Result<Vec<u8>> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use pomona_common::protocol::admin::{AdminCall, AdminFrame};
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::{Generation, GenerationEvent, NodeId};
+use pomona_common::{GenerationEvent, NodeId, Request};
 use pomona_link::{Endpoint, FrameReceiver, FrameSender, Membership, Purpose, Session, any_port_toward};
 use pomona_tests::{Machine, SOON, eventually};
 use pomona_wire::Message;
@@ -153,6 +153,7 @@ fn messages_are_accepted_only_from_authorised_roles() {
         first_messages(&member).await;
         later_messages(&member).await;
         request_streams(&member).await;
+        bad_frames(&member).await;
         admin_streams(&member).await;
     });
     let nodes = coordinator.json(&["nodes"]);
@@ -205,8 +206,8 @@ async fn request_streams(member: &Member) {
     let talk = member.taken_in().await;
     let model = "no/such".parse().unwrap();
     let (mut send, mut receive) = talk.session.open().await.unwrap();
-    let canary = Box::new(Generation::canary("no/such".parse().unwrap()));
-    send.send(&StreamRequest::Generate(canary)).await.unwrap();
+    let canary = Box::new(Request::canary("no/such".parse().unwrap()));
+    send.send(&StreamRequest::Run(canary)).await.unwrap();
     let event: GenerationEvent = receive.expect(SOON).await.unwrap();
     assert!(matches!(event, GenerationEvent::Failed(_)), "{event:?}");
     let (mut send, mut receive) = talk.session.open().await.unwrap();
@@ -224,6 +225,33 @@ async fn request_streams(member: &Member) {
             !matches!(answer, Ok(Some(_))),
             "{message:?} as a request: {answer:?}"
         );
+    }
+    assert!(talk.session.is_open());
+}
+
+/// A frame that is cut, too deep or too large ends its stream with a reason, and the next request is served.
+async fn bad_frames(member: &Member) {
+    let talk = member.taken_in().await;
+    let request = Request::new("no/such".parse().unwrap());
+    let good = pomona_wire::encode(&StreamRequest::Run(Box::new(request))).unwrap();
+    // After kind, version and tag: a map whose one value is an array within an array, and so on.
+    let deep = [&good[4..7], b"\x81\xa5hints\x81\xa1x", &[0x91; 100_000]].concat();
+    for (frame, reason) in [
+        (good[..good.len() / 2].to_vec(), "frame is truncated"),
+        (
+            [&(deep.len() as u32).to_le_bytes(), &deep[..]].concat(),
+            "levels deep",
+        ),
+        (vec![0xff; 4], "exceeds the limit"),
+        (good.clone(), "does not exist"),
+    ] {
+        let (mut send, mut receive) = talk.session.open().await.unwrap();
+        send.send_bytes(&frame).await.unwrap();
+        send.finish();
+        let GenerationEvent::Failed(failure) = receive.expect(SOON).await.unwrap() else {
+            panic!("no failure for: {reason}");
+        };
+        assert!(failure.to_string().contains(reason), "{failure}");
     }
     assert!(talk.session.is_open());
 }

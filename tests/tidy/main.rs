@@ -158,6 +158,7 @@ fn each_heavy_library_lives_in_one_crate() {
         ("rcgen", vec!["pomona-link"]),
         ("mdns-sd", vec!["pomona-discovery"]),
         ("bincode", vec!["pomona-wire"]),
+        ("rmp-serde", vec!["pomona-wire"]),
         ("mlx-rs", vec!["pomona-engine"]),
         ("mlx-sys", vec!["pomona-engine"]),
         ("tokenizers", vec!["pomona-text"]),

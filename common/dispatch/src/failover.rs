@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pomona_api::{GenerationStream, StopSignal, stop_pair};
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{AnswerSource, Class, ClassReason, Failure, Generation, Seek, limits};
+use pomona_common::{AnswerSource, Class, ClassReason, Failure, Request, Seek, limits};
 use pomona_routing::{FailoverStream, Handover, Next};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -31,28 +31,25 @@ const MIGRATION_INTERVAL: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// Every target refused.
-pub async fn generate<T: Targets>(targets: &T, generation: &Generation) -> Result<GenerationStream, Failure> {
+pub async fn generate<T: Targets>(targets: &T, request: &Request) -> Result<GenerationStream, Failure> {
     let began = Instant::now();
-    retry(max_backoff(generation.class), || {
-        start(targets, generation, began)
-    })
-    .await
+    retry(max_backoff(request.class), || start(targets, request, began)).await
 }
 
 /// Makes one attempt to start an answer, which then fails over by itself.
 pub(crate) async fn start<T: Targets>(
     targets: &T,
-    generation: &Generation,
+    request: &Request,
     began: Instant,
 ) -> Result<GenerationStream, Refused> {
-    let (target, stream) = match targets.select(generation, &[]).await {
+    let (target, stream) = match targets.select(request, &[]).await {
         Ok(grant) => grant,
         Err(failure) => {
             let deadline = began + MODEL_TIMEOUT;
             let may_wait = matches!(failure, Failure::ModelNotLoaded { .. })
-                && generation.seek == Seek::Any
+                && request.seek == Seek::Any
                 && Instant::now() < deadline;
-            return Err(match may_wait && targets.expects_model(generation).await {
+            return Err(match may_wait && targets.expects_model(request).await {
                 true => Refused::RetryUntil(deadline),
                 false => Refused::Final(failure),
             });
@@ -62,7 +59,7 @@ pub(crate) async fn start<T: Targets>(
     let (client, events) = mpsc::channel(limits::STREAM_EVENTS);
     let (stop_handle, stop_signal) = stop_pair();
     let forwarder = Forwarder {
-        failover: FailoverStream::new(generation.clone(), target, node),
+        failover: FailoverStream::new(request.clone(), target, node),
         handover: Handover::default(),
         stream,
         client,
@@ -315,7 +312,7 @@ mod tests {
     impl Targets for SmallTargets {
         type Target = u8;
 
-        async fn select(&self, _: &Generation, _: &[u8]) -> Result<(u8, GrantedStream), Failure> {
+        async fn select(&self, _: &Request, _: &[u8]) -> Result<(u8, GrantedStream), Failure> {
             Err(EXCEEDED)
         }
 
@@ -334,11 +331,11 @@ mod tests {
 
     /// The failure and the duration of the search after targets left an answer for these reasons.
     async fn search_after(failures: &[Failure]) -> (Option<Failure>, Duration) {
-        search_for(Generation::canary("m".parse().unwrap()), failures).await
+        search_for(Request::new("m".parse().unwrap()), failures).await
     }
 
-    async fn search_for(generation: Generation, failures: &[Failure]) -> (Option<Failure>, Duration) {
-        let mut failover = FailoverStream::new(generation, 0, NodeId::from_bits(0));
+    async fn search_for(request: Request, failures: &[Failure]) -> (Option<Failure>, Duration) {
+        let mut failover = FailoverStream::new(request, 0, NodeId::from_bits(0));
         for failure in failures {
             assert_eq!(
                 failover.on_event(GenerationEvent::Failed(failure.clone())),
@@ -373,12 +370,12 @@ mod tests {
             (ClassReason::Endpoint, FAILOVER_TIMEOUT),
             (ClassReason::Header, BATCH_FAILOVER_TIMEOUT),
         ] {
-            let generation = Generation {
+            let request = Request {
                 class: Class::Batch,
                 class_reason,
-                ..Generation::canary("m".parse().unwrap())
+                ..Request::new("m".parse().unwrap())
             };
-            let found = search_for(generation, &[Failure::NodeLost]).await;
+            let found = search_for(request, &[Failure::NodeLost]).await;
             assert_eq!(found, (Some(Failure::NodeLost), timeout));
         }
     }

@@ -6,11 +6,10 @@ use pomona_api::StopHandle;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::{Failure, Generation, ModelName, NodeId, SamplingDefaults};
+use pomona_common::{Failure, ModelName, NodeId, Request, SamplingDefaults};
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
+use pomona_wire::WireError;
 use tokio::sync::mpsc;
-
-use crate::compatibility::{check_features, is_understood};
 
 /// An answer that a target has granted. Dropping it cancels the answer there.
 pub struct GrantedStream {
@@ -94,10 +93,10 @@ const BUSY_RETRY_AFTER_S: u32 = 2;
 pub async fn ask(
     session: &Session,
     node: NodeId,
-    generation: Generation,
+    request: Request,
     timeout: Duration,
 ) -> Result<GrantedStream, Failure> {
-    let asked = request_grant(session, node, generation, timeout, Failure::NodeLost);
+    let asked = request_grant(session, node, request, timeout, Failure::NodeLost);
     asked.await
 }
 
@@ -108,20 +107,20 @@ pub async fn ask(
 pub async fn request_from_node(
     session: &Session,
     node: NodeId,
-    generation: Generation,
+    request: Request,
     timeout: Duration,
 ) -> Result<GrantedStream, Failure> {
     let busy = Failure::Overloaded {
         detail: "the machine is busy and did not answer in time".to_owned(),
         retry_after_s: BUSY_RETRY_AFTER_S,
     };
-    request_grant(session, node, generation, timeout, busy).await
+    request_grant(session, node, request, timeout, busy).await
 }
 
 async fn request_grant(
     session: &Session,
     node: NodeId,
-    generation: Generation,
+    request: Request,
     timeout: Duration,
     silent: Failure,
 ) -> Result<GrantedStream, Failure> {
@@ -129,15 +128,10 @@ async fn request_grant(
         tracing::debug!(%error, "stream to peer failed");
         Failure::NodeLost
     };
-    check_features(&generation, session.version())?;
-    let request = StreamRequest::generate(generation, session.version());
-    if !is_understood(&request, session.version()) {
-        // The peer is too old for such a request.
-        return Err(Failure::NodeLost);
-    }
+    let frame = session.encode(&StreamRequest::Run(Box::new(request)));
+    let frame = frame.map_err(WireError::into_failure)?;
     let (mut send, mut receive) = session.open().await.map_err(lost)?;
-    send.send(&request).await.map_err(lost)?;
-    drop(request);
+    send.send_owned(frame).await.map_err(lost)?;
     let answer = receive.expect::<GenerationEvent>(timeout).await;
     let node = match answer.map_err(|error| match error {
         LinkError::Deadline(_) => silent,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pomona_api::GenerationStream;
-use pomona_common::{Class, Failure, Fallback, Generation, PerClass, limits};
+use pomona_common::{Class, Failure, Fallback, PerClass, Request, limits};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
@@ -33,7 +33,7 @@ impl Waiting {
     pub async fn generate<C>(
         &self,
         targets: &impl Targets,
-        generation: &Generation,
+        request: &Request,
         list: &Fallback,
         clouds: Result<impl Fn() -> C, &'static str>,
     ) -> Result<GenerationStream, Failure>
@@ -41,9 +41,8 @@ impl Waiting {
         C: Future<Output = Result<GenerationStream, Failure>>,
     {
         let began = Instant::now();
-        let machines = || start(targets, generation, began);
-        self.hold_or_spill((generation.class, list), machines, clouds)
-            .await
+        let machines = || start(targets, request, began);
+        self.hold_or_spill((request.class, list), machines, clouds).await
     }
 
     async fn hold_or_spill<M, C>(

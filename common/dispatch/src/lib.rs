@@ -13,7 +13,6 @@
 #![forbid(unsafe_code)]
 
 mod batch_calls;
-mod compatibility;
 mod failover;
 mod granted_stream;
 mod hold;
@@ -28,6 +27,6 @@ pub use failover::generate;
 pub use granted_stream::{GrantedStream, ask, fetch_sampling, fetch_text, request_from_node};
 pub use hold::{Waiting, soonest_retry};
 pub use retry::fails_everywhere;
-pub use serve::{send_last, serve};
+pub use serve::{read_request, send_last, serve};
 pub use spill::{SPILL_TIMEOUT, request_from_cloud};
 pub use targets::{Targets, migration_permits};

@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Class, FinishReason, Generation, Reuse, Seek, ShedLevel, limits};
+use pomona_common::{Class, FinishReason, Request, Reuse, Seek, ShedLevel, limits};
 use pomona_routing::{FailoverStream, WarmUp};
 use tokio::time::Instant;
 
@@ -46,9 +46,10 @@ pub(crate) struct Search<'a, T: Targets> {
 }
 
 impl<'a, T: Targets> Search<'a, T> {
-    pub(crate) fn start(targets: &'a T, request: Generation, current: T::Target) -> Self {
+    pub(crate) fn start(targets: &'a T, request: Request, current: T::Target) -> Self {
+        let is_switch = matches!(request.seek, Seek::At(_)) && !request.task.is_warm_up();
         Self {
-            held_until: matches!(request.seek, Seek::At(_)).then(|| Instant::now() + SWITCH_HOLD),
+            held_until: is_switch.then(|| Instant::now() + SWITCH_HOLD),
             future: Box::pin(find_better(targets, request, current)),
         }
     }
@@ -87,7 +88,7 @@ pub(crate) async fn should_migrate<T: Targets>(
 }
 
 /// Waits until a target wants to be rid of an answer because of its load.
-async fn sheds<T: Targets>(targets: &T, target: T::Target, rest: &Generation, has_begun: bool) {
+async fn sheds<T: Targets>(targets: &T, target: T::Target, rest: &Request, has_begun: bool) {
     match (rest.class, has_begun) {
         (Class::Batch, true) => targets.sheds(target, ShedLevel::MoveRunning).await,
         (Class::Batch, false) => targets.sheds(target, ShedLevel::MoveQueued).await,
@@ -96,7 +97,7 @@ async fn sheds<T: Targets>(targets: &T, target: T::Target, rest: &Generation, ha
 }
 
 /// Waits until a target neither sheds a long answer nor is drained any more.
-async fn recovers<T: Targets>(targets: &T, target: T::Target, rest: &Generation) {
+async fn recovers<T: Targets>(targets: &T, target: T::Target, rest: &Request) {
     loop {
         tokio::time::sleep(REASON_POLL_INTERVAL).await;
         tokio::select! {
@@ -110,7 +111,7 @@ async fn recovers<T: Targets>(targets: &T, target: T::Target, rest: &Generation)
 }
 
 /// Sends a warm-up or the rest of an answer to a better target. The current one goes on meanwhile.
-async fn find_better<T: Targets>(targets: &T, request: Generation, current: T::Target) -> Found<T> {
+async fn find_better<T: Targets>(targets: &T, request: Request, current: T::Target) -> Found<T> {
     // People wait for other classes, and little is left to do at a warmed node.
     let is_limited = request.class == Class::Batch && request.seek.node().is_none();
     let Ok(_permit) = is_limited.then(|| targets.migrations().try_acquire()).transpose() else {
@@ -119,7 +120,7 @@ async fn find_better<T: Targets>(targets: &T, request: Generation, current: T::T
     let Ok((target, stream)) = targets.select(&request, &[current]).await else {
         return Found::Nothing;
     };
-    if !request.seek.is_warm_up() {
+    if !request.task.is_warm_up() {
         return Found::Target((target, stream));
     }
     tokio::select! {

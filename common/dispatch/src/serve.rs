@@ -1,13 +1,40 @@
 //! The serving side of [`ask`](crate::ask).
 
+use std::time::Duration;
+
 use pomona_api::GenerationStream;
 use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{AnswerSource, Failure};
 use pomona_link::{FrameReceiver, FrameSender, LinkError};
-use pomona_wire::Message;
+use pomona_wire::{Message, WireError, legacy};
 
 /// Events that wait are sent together, up to about this many bytes.
 const COALESCE_BYTES: usize = 16 * 1024;
+
+/// Time limit for the request after a peer has opened a stream.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Reads the request that opens a stream. A frame that cannot be used ends only this stream, and the peer is told why.
+///
+/// # Errors
+/// The frame is bad, or did not come in time.
+pub async fn read_request(
+    send: FrameSender,
+    receive: &mut FrameReceiver,
+) -> Result<(StreamRequest, FrameSender), LinkError> {
+    match receive.expect(REQUEST_TIMEOUT).await {
+        Ok(request) => Ok((request, send)),
+        // A peer that sent another kind of message reads no events.
+        Err(LinkError::Frame(error)) if !matches!(error, WireError::Kind { .. }) => {
+            let failure = error.into_failure();
+            let reason = failure.to_string();
+            send_last(send, &GenerationEvent::Failed(failure)).await?;
+            Err(LinkError::Closed(reason))
+        }
+        Err(error) => Err(error),
+    }
+}
 
 /// Sends an answer's events to a peer; the first one names the node or cloud that generates it. A peer that gives up
 /// the stream cancels the answer. One that only ends its own direction stops generation, and still gets the last event.
@@ -21,7 +48,7 @@ pub async fn serve(
     (mut send, mut receive): (FrameSender, FrameReceiver),
 ) -> Result<(), LinkError> {
     let version = send.version();
-    let known = |event: GenerationEvent| event.known_to(version, kv_bytes_per_token);
+    let known = |event: GenerationEvent| legacy::event_for(event, version, kv_bytes_per_token);
     let mut stream = match answer {
         Ok(stream) => stream,
         Err(failure) => return send_last(send, &known(GenerationEvent::Failed(failure))).await,

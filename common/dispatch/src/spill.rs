@@ -7,9 +7,8 @@ use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{AnswerSource, Failure, TextRequest, limits};
 use pomona_link::{LinkError, Session};
+use pomona_wire::WireError;
 use tokio::sync::mpsc;
-
-use crate::compatibility::is_understood;
 
 /// Longest time for which a coordinator asks clouds in turn: slightly more than one may take to begin.
 pub const SPILL_TIMEOUT: Duration = Duration::from_secs(330);
@@ -26,19 +25,13 @@ pub async fn request_from_cloud(session: &Session, text: &TextRequest) -> Result
         tracing::debug!(%error, "stream to coordinator failed");
         Failure::NodeLost
     };
-    let request = StreamRequest::spill(text, session.version());
-    if !is_understood(&request, session.version()) {
-        return Err(Failure::NoCloud {
-            detail: "the coordinator is too old for this request: update it".to_owned(),
-            asked: false,
-        });
-    }
+    let frame = session.encode(&StreamRequest::Spill(Box::new(text.clone())));
+    let frame = frame.map_err(WireError::into_failure)?;
     let (mut send, mut receive) = session.open().await.map_err(|error| Failure::NoCloud {
         detail: format!("cannot reach the coordinator: {error}"),
         asked: false,
     })?;
-    send.send(&request).await.map_err(lost)?;
-    drop(request);
+    send.send_owned(frame).await.map_err(lost)?;
     let first = receive
         .expect::<GenerationEvent>(SPILL_TIMEOUT + NETWORK_ALLOWANCE)
         .await;

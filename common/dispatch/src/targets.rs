@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use pomona_common::{Accounting, Failure, Generation, NodeId, ShedLevel};
+use pomona_common::{Accounting, Failure, NodeId, Request, ShedLevel};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -18,12 +18,12 @@ pub trait Targets: Clone + Send + Sync + 'static {
     /// Asks targets that `seek` allows until one grants the answer; those in `avoid` last.
     fn select(
         &self,
-        generation: &Generation,
+        request: &Request,
         avoid: &[Self::Target],
     ) -> impl Future<Output = Result<(Self::Target, GrantedStream), Failure>> + Send;
 
     /// Whether a model that no target has loaded is about to be.
-    fn expects_model(&self, _generation: &Generation) -> impl Future<Output = bool> + Send {
+    fn expects_model(&self, _generation: &Request) -> impl Future<Output = bool> + Send {
         std::future::ready(false)
     }
 
@@ -38,14 +38,14 @@ pub trait Targets: Clone + Send + Sync + 'static {
     fn comes_late(
         &self,
         _target: Self::Target,
-        _generation: &Generation,
+        _generation: &Request,
         _asked: Instant,
     ) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 
     /// Waits until a target wants to hand over an interactive answer, also one that has begun. Cancel-safe.
-    fn offloads(&self, _target: Self::Target, _generation: &Generation) -> impl Future<Output = ()> + Send {
+    fn offloads(&self, _target: Self::Target, _generation: &Request) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 
@@ -55,10 +55,10 @@ pub trait Targets: Clone + Send + Sync + 'static {
     }
 
     /// Notes an answer that finished, and that one machine generated from the first token on.
-    fn ended(&self, _generation: &Generation, _accounting: &Accounting) {}
+    fn ended(&self, _generation: &Request, _accounting: &Accounting) {}
 
     /// Notes an answer that goes on at another node.
-    fn moved(&self, _rest: &Generation, _from: NodeId, _to: NodeId) {}
+    fn moved(&self, _rest: &Request, _from: NodeId, _to: NodeId) {}
 
     /// The [`migration_permits`] of this process.
     fn migrations(&self) -> &Semaphore;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pomona_common::{ClusterId, Failure, Generation, NodeId};
+use pomona_common::{ClusterId, Failure, NodeId, Request};
 use pomona_dispatch::{ask, request_from_node};
 use pomona_link::{Accepted, Authority, Endpoint, Purpose, Role};
 
@@ -24,12 +24,10 @@ async fn silent_connected_node_is_busy_not_lost() {
     };
     let asked = async {
         let session = client.dial(address, Purpose::Control).await.unwrap();
-        let generation = Generation::canary("m".parse().unwrap());
+        let request = Request::canary("m".parse().unwrap());
         let patience = Duration::from_millis(100);
-        let lost = ask(&session, node, generation.clone(), patience).await.err();
-        let busy = request_from_node(&session, node, generation, patience)
-            .await
-            .err();
+        let lost = ask(&session, node, request.clone(), patience).await.err();
+        let busy = request_from_node(&session, node, request, patience).await.err();
         session.close("done");
         (lost, busy)
     };

@@ -106,6 +106,14 @@ impl Session {
         self.version
     }
 
+    /// A message as a frame in the shape that the peer reads, for [`FrameSender::send_owned`].
+    ///
+    /// # Errors
+    /// The message is too long, or is a request that needs a newer peer.
+    pub fn encode(&self, message: &impl Message) -> Result<Vec<u8>, WireError> {
+        pomona_wire::encode_for(message, self.version)
+    }
+
     /// Opens a stream. The peer learns of it with the first frame.
     ///
     /// # Errors
@@ -195,7 +203,7 @@ impl FrameSender {
         if !self.knows(message) {
             return Ok(());
         }
-        let frame = pomona_wire::encode(message)?;
+        let frame = pomona_wire::encode_for(message, self.version)?;
         self.send_bytes(&frame).await
     }
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
-use pomona_common::{Generation, NodeId, limits};
+use pomona_common::{NodeId, Request, limits};
 
 /// Tokens per prefix hash. Longer than the system prompt that a chat template puts before everything, which all
 /// conversations share.
@@ -33,19 +33,19 @@ pub struct PrefixHashes {
 }
 
 impl PrefixHashes {
-    pub fn of(generation: &Generation) -> Self {
+    pub fn of(request: &Request) -> Self {
         let mut hasher = DefaultHasher::new();
-        generation.model.hash(&mut hasher);
-        generation.digests.weights.hash(&mut hasher);
-        generation.cache_salt.hash(&mut hasher);
+        request.model.hash(&mut hasher);
+        request.digests.weights.hash(&mut hasher);
+        request.cache_salt.hash(&mut hasher);
         let mut mark = |block: &[u32]| {
             block.hash(&mut hasher);
             hasher.finish()
         };
         // Encodings leave no cache, and a common query must not draw all parts of a list to one node.
-        let cached: &[u32] = match generation.encoding {
+        let cached: &[u32] = match request.task.encoding() {
             Some(_) => &[],
-            None => &generation.prompt,
+            None => &request.prompt,
         };
         let blocks = cached.chunks_exact(BLOCK_TOKENS);
         let rest = blocks.remainder();
@@ -108,11 +108,11 @@ impl Affinity {
     /// target may have been interrupted. Its engine fetches only what it lacks.
     pub fn kv_sources(
         &self,
-        (generation, hashes): (&Generation, &PrefixHashes),
+        (request, hashes): (&Request, &PrefixHashes),
         target: Option<NodeId>,
         now: Duration,
     ) -> Vec<NodeId> {
-        let warm = match generation.has_long_context() {
+        let warm = match request.has_long_context() {
             true => self.warm(hashes, now),
             false => BTreeMap::new(),
         };
@@ -131,7 +131,7 @@ impl Affinity {
             Reverse((*tokens, recency))
         });
         let holders = holders.into_iter().map(|(node, _)| node);
-        let sources = generation.kv_source.into_iter().chain(holders);
+        let sources = request.hints.kv_source.into_iter().chain(holders);
         sources.filter(|node| Some(*node) != target).collect()
     }
 
@@ -176,11 +176,11 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn ask(prompt: impl IntoIterator<Item = u32>) -> Generation {
+    fn ask(prompt: impl IntoIterator<Item = u32>) -> Request {
         let name: ModelName = "m".parse().unwrap_or_else(|_| unreachable!("a name"));
-        Generation {
+        Request {
             prompt: prompt.into_iter().collect(),
-            ..Generation::canary(name)
+            ..Request::new(name)
         }
     }
 
@@ -191,8 +191,8 @@ mod tests {
     #[test]
     fn encodings_have_no_affinity() {
         let inputs = vec![pomona_common::EncoderInput::single(200)];
-        let hashes = PrefixHashes::of(&Generation {
-            encoding: Some(pomona_common::Encoding { inputs }.into()),
+        let hashes = PrefixHashes::of(&Request {
+            task: pomona_common::Task::Encode(pomona_common::Encoding { inputs }.into()),
             ..ask(0..200)
         });
         let mut affinity = Affinity::default();
@@ -225,7 +225,7 @@ mod tests {
             "after a while"
         );
         for foreign in [
-            Generation {
+            Request {
                 cache_salt: 1,
                 ..ask(system.chain(500..900))
             },
@@ -316,8 +316,8 @@ mod tests {
         for (bits, tokens) in [(1, 960), (2, 12_000), (4, 96_000), (3, 96_000)] {
             affinity.note(&PrefixHashes::of(&ask(0..tokens)), node(bits), SECOND);
         }
-        let sources = |generation: &Generation, target: Option<u128>| -> Vec<u128> {
-            let request = (generation, &PrefixHashes::of(generation));
+        let sources = |request: &Request, target: Option<u128>| -> Vec<u128> {
+            let request = (request, &PrefixHashes::of(request));
             let sources = affinity.kv_sources(request, target.map(node), SECOND);
             sources.into_iter().map(NodeId::bits).collect()
         };
@@ -325,18 +325,21 @@ mod tests {
         assert_eq!(sources(&next, None), [3, 4, 2]);
         assert_eq!(sources(&next, Some(2)), [3, 4]);
         assert_eq!(sources(&next, Some(3)), [4]);
-        let naming = |bits| Generation {
-            kv_source: Some(node(bits)),
+        let naming = |bits| Request {
+            hints: pomona_common::Hints {
+                kv_source: Some(node(bits)),
+                ..pomona_common::Hints::default()
+            },
             ..next.clone()
         };
         assert_eq!(sources(&naming(9), Some(3)), [9, 4]);
         assert_eq!(sources(&naming(3), Some(3)), [4]);
-        let other_key = Generation {
+        let other_key = Request {
             cache_salt: 1,
             ..next.clone()
         };
-        let scored = Generation {
-            scores_prompt: true,
+        let scored = Request {
+            task: pomona_common::Task::Score,
             ..next.clone()
         };
         for without_source in [other_key, scored, ask(0..1000)] {

@@ -12,7 +12,7 @@
 
 use pomona_common::protocol::generation::{Chunk, GenerationEvent};
 use pomona_common::{
-    Accounting, Energy, Failure, FinishReason, Generation, NodeId, Reuse, Seek, Vectors, limits,
+    Accounting, Energy, Failure, FinishReason, NodeId, Request, Reuse, Seek, Task, Vectors, limits,
 };
 
 use crate::handover::with_restored;
@@ -35,7 +35,7 @@ pub enum Next {
 
 #[derive(Debug, Clone)]
 pub struct FailoverStream<P> {
-    generation: Generation,
+    request: Request,
     /// Target that answers now.
     target: P,
     /// Node that generates the answer now.
@@ -72,20 +72,20 @@ pub struct FailoverStream<P> {
 
 impl<P: Copy + Eq> FailoverStream<P> {
     /// An answer that `target` has granted and `node` generates. Tokens that another router has emitted are in
-    /// `generation.resume` already.
-    pub fn new(generation: Generation, target: P, node: NodeId) -> Self {
+    /// `request.resume` already.
+    pub fn new(request: Request, target: P, node: NodeId) -> Self {
         // A warm-up is of no use at an arbitrary node, so its sender decides what follows a failure.
-        let moves = if generation.seek.is_warm_up() {
+        let moves = if request.task.is_warm_up() {
             MAX_FAILOVERS
         } else {
             0
         };
         Self {
-            is_whole: generation.resume.is_empty(),
-            generation: Generation {
+            is_whole: request.resume.is_empty(),
+            request: Request {
                 // The previous target stops now, so the next one need not be better.
                 seek: Seek::Any,
-                ..generation
+                ..request
             },
             target,
             node,
@@ -107,8 +107,8 @@ impl<P: Copy + Eq> FailoverStream<P> {
     }
 
     /// What is to be generated; the answer so far is in `resume`, and the node with its KV in `kv_source`.
-    pub fn rest(&self) -> &Generation {
-        &self.generation
+    pub fn rest(&self) -> &Request {
+        &self.request
     }
 
     pub fn target(&self) -> P {
@@ -131,7 +131,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
 
     /// Whether no target has sent any token yet.
     pub fn is_silent(&self) -> bool {
-        !self.has_begun && self.generation.resume.is_empty()
+        !self.has_begun && self.request.resume.is_empty()
     }
 
     /// Whether the accounting is of one machine that generated the whole answer: the one that the current target named.
@@ -161,7 +161,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
         self.node = node;
         self.latest_node = node;
         self.has_begun = false;
-        self.is_whole = self.generation.resume.is_empty();
+        self.is_whole = self.request.resume.is_empty();
         self.energy = None;
         self.reuse = Reuse::default();
         self.warm_up_reuse = Reuse::default();
@@ -196,7 +196,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
 
     /// The target sent an event.
     pub fn on_event(&mut self, event: GenerationEvent) -> Next {
-        let is_encoding = self.generation.encoding.is_some();
+        let is_encoding = self.request.task.encoding().is_some();
         match event {
             GenerationEvent::Granted | GenerationEvent::GrantedBy(_) => Next::Wait,
             GenerationEvent::Progress => Next::Pass(event),
@@ -204,7 +204,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
             GenerationEvent::Chunk(_) if is_encoding => self.leave(Failure::NodeLost),
             GenerationEvent::Chunk(chunk) => self.on_chunk(chunk),
             GenerationEvent::Prompt(chunk) => self.on_prompt(chunk),
-            GenerationEvent::Text(_) | GenerationEvent::Part(_) if self.generation.text.is_some() => {
+            GenerationEvent::Text(_) | GenerationEvent::Part(_) if self.request.task.text().is_some() => {
                 self.has_begun = true;
                 self.said_text = true;
                 Next::Pass(event)
@@ -250,14 +250,14 @@ impl<P: Copy + Eq> FailoverStream<P> {
 
     /// Leaves the node for good, and its KV with it.
     fn on_step_failure(&mut self, failure: Failure) -> Next {
-        self.generation.excluded.push(self.latest_node);
-        self.generation.kv_source = None;
+        self.request.hints.excluded.push(self.latest_node);
+        self.request.hints.kv_source = None;
         self.step_failure = Some(failure.clone());
         self.leave(failure)
     }
 
     fn on_chunk(&mut self, mut chunk: Chunk) -> Next {
-        let have = self.generation.resume.len() as u32;
+        let have = self.request.resume.len() as u32;
         let Some(known) = have.checked_sub(chunk.position) else {
             // Tokens are missing: this target cannot be trusted with the rest.
             return self.leave(Failure::NodeLost);
@@ -270,7 +270,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
             return Next::Wait;
         }
         chunk.position = have;
-        let wanted = self.generation.max_tokens.saturating_sub(have) as usize;
+        let wanted = self.request.max_tokens.saturating_sub(have) as usize;
         if chunk.tokens.len() > wanted {
             // A target that exceeds the token limit may never end.
             return self.leave(Failure::NodeLost);
@@ -279,15 +279,15 @@ impl<P: Copy + Eq> FailoverStream<P> {
         for logprob in &mut chunk.logprobs {
             logprob.top.truncate(limits::TOP_LOGPROBS as usize);
         }
-        self.generation.resume.extend(&chunk.tokens);
-        if self.generation.has_long_context() {
-            self.generation.kv_source = Some(self.latest_node);
+        self.request.resume.extend(&chunk.tokens);
+        if self.request.has_long_context() {
+            self.request.hints.kv_source = Some(self.latest_node);
         }
         Next::Pass(GenerationEvent::Chunk(chunk))
     }
 
     fn on_vectors(&mut self, vectors: Vectors) -> Next {
-        let Some(encoding) = &self.generation.encoding else {
+        let Some(encoding) = &self.request.task.encoding() else {
             return self.leave(Failure::NodeLost);
         };
         if !vectors.is_valid_for(encoding) {
@@ -304,10 +304,10 @@ impl<P: Copy + Eq> FailoverStream<P> {
 
     /// Drops known tokens: another target sends them from the beginning.
     fn on_prompt(&mut self, mut chunk: Chunk) -> Next {
-        if !self.generation.scores_prompt {
+        if self.request.task != Task::Score {
             return Next::Wait;
         }
-        let prompt = &self.generation.prompt;
+        let prompt = &self.request.prompt;
         let tokens = prompt.get(chunk.position as usize..).unwrap_or_default();
         if !tokens.starts_with(&chunk.tokens)
             || chunk.logprobs.len() != chunk.tokens.len()
@@ -323,21 +323,23 @@ impl<P: Copy + Eq> FailoverStream<P> {
         }
         chunk.position = self.scored;
         self.scored += chunk.tokens.len() as u32;
-        self.generation.scores_prompt = (self.scored as usize) < prompt.len();
+        if self.scored as usize >= prompt.len() {
+            self.request.task = Task::Generate;
+        }
         Next::Pass(GenerationEvent::Prompt(chunk))
     }
 
     fn leave(&mut self, failure: Failure) -> Next {
         self.was_too_small = matches!(failure, Failure::ContextExceeded { .. });
-        let emitted = self.generation.resume.len() as u32;
-        let (is_complete, reason) = match self.generation.encoding {
+        let emitted = self.request.resume.len() as u32;
+        let (is_complete, reason) = match self.request.task.encoding() {
             Some(_) => (self.has_vectors, FinishReason::Stop),
-            None => (emitted >= self.generation.max_tokens, FinishReason::Length),
+            None => (emitted >= self.request.max_tokens, FinishReason::Length),
         };
         if is_complete {
             // Only the last event is missing.
             let accounting = Accounting {
-                prompt_tokens: self.generation.prompt.len() as u32,
+                prompt_tokens: self.request.prompt.len() as u32,
                 completion_tokens: emitted,
                 node: Some(self.node),
                 ..Accounting::default()

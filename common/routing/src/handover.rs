@@ -4,7 +4,7 @@
 //! target first gets a *warm-up*: prompt and answer so far, for one token that is discarded. The source generates
 //! meanwhile. Then the answer switches to that same node, which has only the newest tokens left to prefill.
 
-use pomona_common::{Generation, NodeId, Reuse, Seek, limits};
+use pomona_common::{NodeId, Request, Reuse, Seek, Task, limits};
 
 /// Tokens that the target may still lack at the switch: a third of a second at 200 tokens a second of prefill.
 const MAX_LAG_TOKENS: usize = 64;
@@ -30,24 +30,23 @@ pub struct Handover {
 }
 
 impl Handover {
-    /// The next request to other targets: a warm-up or the rest of the answer, as its `seek` says.
-    pub fn next_request(&self, rest: &Generation) -> Generation {
+    /// The next request to other targets: a warm-up or the rest of the answer, as its task says.
+    pub fn next_request(&self, rest: &Request) -> Request {
         let mut request = rest.clone();
         let warmed = self.last.filter(|_| self.is_pinned);
         let node = warmed.map(|warmed| warmed.node);
+        request.seek = node.map_or(Seek::Better, Seek::At);
         let answered = rest.resume.len();
         let is_ready = warmed.is_some_and(|warmed| answered <= warmed.tokens + MAX_LAG_TOKENS);
         if is_ready || answered == 0 || !rest.has_long_context() || self.warm_ups >= limits::WARM_UPS {
-            request.seek = node.map_or(Seek::Better, Seek::At);
             return request;
         }
         // The switch needs a token to feed even if the source is paused: recurrent state cannot be cut back. One token
         // stays in any case, because nodes judge the service level of requests without any.
         request.resume.truncate((answered - 1).max(1));
         request.max_tokens = rest.max_tokens.min(request.resume.len() as u32 + 1);
-        request.seek = Seek::WarmUp {
+        request.task = Task::WarmUp {
             max_tokens: rest.max_tokens,
-            node,
         };
         request
     }
@@ -93,20 +92,26 @@ mod tests {
     const RACK: NodeId = NodeId::from_bits(2);
     const MAX_TOKENS: u32 = 4000;
 
-    fn rest(prompt: u32, answered: u32) -> Generation {
-        Generation {
+    fn rest(prompt: u32, answered: u32) -> Request {
+        Request {
             prompt: (0..prompt).collect(),
             resume: (0..answered).collect(),
             max_tokens: MAX_TOKENS,
-            ..Generation::canary("m".parse().unwrap())
+            ..Request::new("m".parse().unwrap())
         }
     }
 
-    fn warm_up_at(node: Option<NodeId>) -> Seek {
-        Seek::WarmUp {
-            max_tokens: MAX_TOKENS,
-            node,
-        }
+    fn warm_up_at(node: Option<NodeId>) -> (Task, Seek) {
+        (
+            Task::WarmUp {
+                max_tokens: MAX_TOKENS,
+            },
+            node.map_or(Seek::Better, Seek::At),
+        )
+    }
+
+    fn purpose(request: &Request) -> (Task, Seek) {
+        (request.task.clone(), request.seek)
     }
 
     fn warmed(node: NodeId, tokens: usize, peer_tokens: u32) -> WarmUp {
@@ -119,18 +124,18 @@ mod tests {
 
     #[test]
     fn only_a_begun_answer_with_a_long_context_gets_a_warm_up() {
-        let scored = Generation {
-            scores_prompt: true,
+        let scored = Request {
+            task: Task::Score,
             ..rest(8000, 9)
         };
         for rest in [rest(1000, 23), rest(8000, 0), scored] {
             let request = Handover::default().next_request(&rest);
             let seek = Seek::Better;
-            assert_eq!(request, Generation { seek, ..rest });
+            assert_eq!(request, Request { seek, ..rest });
         }
         for (answered, resumed) in [(24, 23), (2, 1), (1, 1)] {
             let request = Handover::default().next_request(&rest(1024 - answered, answered));
-            assert_eq!(request.seek, warm_up_at(None));
+            assert_eq!(purpose(&request), warm_up_at(None));
             assert_eq!(
                 (request.resume.len(), request.max_tokens),
                 (resumed, resumed as u32 + 1)
@@ -142,10 +147,13 @@ mod tests {
     fn warm_ups_repeat_at_one_node_while_it_lags_and_up_to_their_limit() {
         let mut handover = Handover::default();
         handover.on_warmed(warmed(RACK, 100, 8000));
-        assert_eq!(handover.next_request(&rest(8000, 164)).seek, Seek::At(RACK));
+        assert_eq!(
+            purpose(&handover.next_request(&rest(8000, 164))),
+            (Task::Generate, Seek::At(RACK))
+        );
         for round in 1..limits::WARM_UPS {
             assert_eq!(
-                handover.next_request(&rest(8000, 3000)).seek,
+                purpose(&handover.next_request(&rest(8000, 3000))),
                 warm_up_at(Some(RACK)),
                 "{round}"
             );
@@ -165,9 +173,15 @@ mod tests {
             handover.on_refused();
         }
         for _ in 1..limits::WARM_UPS {
-            assert_eq!(handover.next_request(&rest(8000, 101)).seek, warm_up_at(None));
+            assert_eq!(
+                purpose(&handover.next_request(&rest(8000, 101))),
+                warm_up_at(None)
+            );
             handover.on_failed();
         }
-        assert_eq!(handover.next_request(&rest(8000, 101)).seek, Seek::Better);
+        assert_eq!(
+            purpose(&handover.next_request(&rest(8000, 101))),
+            (Task::Generate, Seek::Better)
+        );
     }
 }

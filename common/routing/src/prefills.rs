@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pomona_common::{Accounting, Class, Generation, ModelName, NodeId};
+use pomona_common::{Accounting, Class, ModelName, NodeId, Request};
 
 use crate::recent_samples::RecentSamples;
 
@@ -24,14 +24,14 @@ pub struct Prefills {
 
 impl Prefills {
     /// A node has answered.
-    pub fn note(&mut self, generation: &Generation, accounting: &Accounting, now: Duration) {
-        let (Some(node), Some(uncached)) = (accounting.node, long_prompt(generation, accounting)) else {
+    pub fn note(&mut self, request: &Request, accounting: &Accounting, now: Duration) {
+        let (Some(node), Some(uncached)) = (accounting.node, long_prompt(request, accounting)) else {
             return;
         };
         if !accounting.prefill_ms.is_finite() || accounting.prefill_ms <= 0.0 {
             return;
         }
-        let pair = (generation.model.clone(), node);
+        let pair = (request.model.clone(), node);
         if self.known.len() >= MAX_TRACKED_PAIRS && !self.known.contains_key(&pair) {
             self.known.pop_first();
         }
@@ -48,9 +48,9 @@ impl Prefills {
 }
 
 /// Computed prompt tokens of an interactive request, if there are enough for a sample.
-pub fn long_prompt(generation: &Generation, accounting: &Accounting) -> Option<u32> {
+pub fn long_prompt(request: &Request, accounting: &Accounting) -> Option<u32> {
     let uncached = accounting.prompt_tokens.saturating_sub(accounting.cached_tokens);
-    (generation.class == Class::Interactive && uncached >= LONG_PROMPT_TOKENS).then_some(uncached)
+    (request.class == Class::Interactive && uncached >= LONG_PROMPT_TOKENS).then_some(uncached)
 }
 
 #[cfg(test)]
@@ -62,9 +62,9 @@ mod tests {
         let model: ModelName = "editor".parse().map_err(|error| format!("{error}"))?;
         let (mut prefills, node) = (Prefills::default(), NodeId::from_bits(1));
         let mut note = |class, prompt_tokens, prefill_ms, second| {
-            let generation = Generation {
+            let request = Request {
                 class,
-                ..Generation::canary(model.clone())
+                ..Request::new(model.clone())
             };
             let accounting = Accounting {
                 prompt_tokens,
@@ -74,7 +74,7 @@ mod tests {
                 node: Some(node),
                 ..Accounting::default()
             };
-            prefills.note(&generation, &accounting, Duration::from_secs(second));
+            prefills.note(&request, &accounting, Duration::from_secs(second));
             prefills.ms_per_token(&model, node, Duration::from_secs(second))
         };
         assert_eq!(note(Class::Batch, 1100, 1000.0, 0), None);

@@ -1,7 +1,7 @@
 //! Whether a node has KV memory for a prompt now, by its last report.
 
 use pomona_common::machine::report::EngineReport;
-use pomona_common::{Class, Generation};
+use pomona_common::{Class, Request};
 
 /// The KV cache that a prompt needs, with the answer so far.
 #[derive(Debug, Clone, Copy)]
@@ -13,9 +13,9 @@ pub struct PromptMemory {
 }
 
 impl PromptMemory {
-    pub fn of(generation: &Generation, bytes_per_token: u64) -> Self {
+    pub fn of(request: &Request, bytes_per_token: u64) -> Self {
         Self {
-            tokens: (generation.prompt.len() + generation.resume.len()) as u64,
+            tokens: (request.prompt.len() + request.resume.len()) as u64,
             bytes_per_token,
             ahead: 0,
         }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::ModelName;
 use crate::protocol::failure::Failure;
-use crate::protocol::generation::Generation;
+use crate::request::Request;
 
 const MIB: u64 = 1 << 20;
 /// Share of a machine's memory that its engine may take. It stays below the residency gate's 80 %.
@@ -139,22 +139,20 @@ pub enum ContextFit {
 }
 
 impl ContextFit {
-    pub fn of(generation: &Generation, context: Option<u32>) -> Self {
+    pub fn of(request: &Request, context: Option<u32>) -> Self {
         let Some(context) = context else {
             return Self::Partial;
         };
         // Inputs are independent, and no answer follows them.
-        if let Some(encoding) = &generation.encoding {
+        if let Some(encoding) = request.task.encoding() {
             return match encoding.longest() {
                 tokens if tokens > context => Self::Exceeded { tokens, context },
                 _ => Self::Whole,
             };
         }
         let count = |tokens: usize| u32::try_from(tokens).unwrap_or(u32::MAX);
-        let tokens = count(generation.prompt.len() + generation.resume.len());
-        let remaining = generation
-            .max_tokens
-            .saturating_sub(count(generation.resume.len()));
+        let tokens = count(request.prompt.len() + request.resume.len());
+        let remaining = request.max_tokens.saturating_sub(count(request.resume.len()));
         match context.saturating_sub(tokens) {
             0 => Self::Exceeded { tokens, context },
             room if room >= remaining => Self::Whole,
@@ -195,15 +193,15 @@ mod tests {
     #[test]
     fn each_input_of_an_encoding_may_fill_the_context() -> Result<(), crate::id::IdError> {
         let inputs = [512, 3, 512].map(crate::EncoderInput::single).into();
-        let generation = Generation {
+        let request = Request {
             prompt: vec![0; 1027].into(),
-            encoding: Some(crate::Encoding { inputs }.into()),
-            ..Generation::canary("m".parse()?)
+            task: crate::Task::Encode(crate::Encoding { inputs }.into()),
+            ..Request::new("m".parse()?)
         };
-        assert_eq!(ContextFit::of(&generation, Some(512)), ContextFit::Whole);
+        assert_eq!(ContextFit::of(&request, Some(512)), ContextFit::Whole);
         let (tokens, context) = (512, 511);
         assert_eq!(
-            ContextFit::of(&generation, Some(context)),
+            ContextFit::of(&request, Some(context)),
             ContextFit::Exceeded { tokens, context }
         );
         Ok(())
@@ -211,11 +209,11 @@ mod tests {
 
     #[test]
     fn fit_counts_prompt_and_generated_tokens() -> Result<(), crate::id::IdError> {
-        let generation = Generation {
+        let request = Request {
             prompt: vec![0; 1000].into(),
             resume: vec![0; 100],
             max_tokens: 8100,
-            ..Generation::canary("m".parse()?)
+            ..Request::new("m".parse()?)
         };
         let exceeded = |context| ContextFit::Exceeded {
             tokens: 1100,
@@ -230,12 +228,12 @@ mod tests {
             (9099, ContextFit::Partial),
             (9100, ContextFit::Whole),
         ] {
-            assert_eq!(ContextFit::of(&generation, Some(context)), fit, "{context}");
+            assert_eq!(ContextFit::of(&request, Some(context)), fit, "{context}");
         }
-        assert_eq!(ContextFit::of(&generation, None), ContextFit::Partial);
-        let short = Generation {
+        assert_eq!(ContextFit::of(&request, None), ContextFit::Partial);
+        let short = Request {
             max_tokens: 110,
-            ..generation
+            ..request
         };
         assert_eq!(ContextFit::of(&short, Some(1110)), ContextFit::Whole);
         Ok(())

@@ -17,7 +17,7 @@ pub struct DiskCacheSettings {
     /// Time since a block's last use after which it is deleted.
     pub max_age_s: u64,
     pub daily_write_bytes: u64,
-    /// The only [cache salts](crate::Generation::cache_salt) whose KV may be read or written.
+    /// The only [cache salts](crate::Request::cache_salt) whose KV may be read or written.
     pub scopes: BTreeSet<u64>,
 }
 

@@ -1,5 +1,5 @@
 //! Requests to embedding and reranking models, and their vectors. They travel as a
-//! [`Generation`](crate::Generation), so placement, keys, usage and failover apply to them as well.
+//! [`Request`](crate::Request), so placement, keys, usage and failover apply to them as well.
 
 use serde::{Deserialize, Serialize};
 

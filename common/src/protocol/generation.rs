@@ -182,31 +182,6 @@ impl Energy {
 }
 
 impl GenerationEvent {
-    /// Closest event that this protocol version knows. Older peers count a model's context in bytes of KV cache.
-    #[must_use]
-    pub fn known_to(self, protocol: u16, kv_bytes_per_token: u64) -> Self {
-        match self {
-            // Not `Invalid`, on which they would ask no other node.
-            GenerationEvent::Failed(Failure::ContextExceeded { tokens, context })
-                if protocol < CONTEXTS_SINCE =>
-            {
-                GenerationEvent::Failed(Failure::TooLarge {
-                    needed: kv_bytes_per_token.saturating_mul(u64::from(tokens) + 1),
-                    budget: kv_bytes_per_token.saturating_mul(u64::from(context)),
-                })
-            }
-            // They would repeat any retryable failure on the same node, in a batch until it expires.
-            GenerationEvent::Failed(Failure::StepFailed { detail }) if protocol < STEP_FAILURES_SINCE => {
-                GenerationEvent::Failed(Failure::Internal { detail })
-            }
-            // Signals progress.
-            GenerationEvent::Part(TextPart::Reasoning(_)) if protocol < 14 => {
-                GenerationEvent::Text(String::new())
-            }
-            other => other,
-        }
-    }
-
     /// First protocol version that knows it; `None` if all supported ones do.
     pub fn since(&self) -> Option<u16> {
         match self {
@@ -221,38 +196,5 @@ impl GenerationEvent {
             GenerationEvent::Part(_) => Some(14),
             _ => None,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn released_peers_get_byte_context_errors_and_no_progress() {
-        let exceeded = GenerationEvent::Failed(Failure::ContextExceeded {
-            tokens: 9,
-            context: 8,
-        });
-        assert_eq!(exceeded.clone().known_to(18, 100), exceeded);
-        let translated = exceeded.known_to(17, 100);
-        assert_eq!(
-            translated,
-            GenerationEvent::Failed(Failure::TooLarge {
-                needed: 1000,
-                budget: 800
-            })
-        );
-        assert_eq!(translated.since(), None);
-        assert_eq!(GenerationEvent::Progress.known_to(17, 100).since(), Some(18));
-    }
-
-    #[test]
-    fn released_peers_get_the_cause_of_a_failed_step_and_no_loop() {
-        let failed = GenerationEvent::Failed(Failure::StepFailed { detail: "NaN".into() });
-        assert_eq!(failed.clone().known_to(22, 0), failed);
-        let internal = GenerationEvent::Failed(Failure::Internal { detail: "NaN".into() });
-        assert_eq!(failed.known_to(21, 0), internal);
-        assert_eq!(GenerationEvent::Looped { cycle_tokens: 1 }.since(), Some(22));
     }
 }

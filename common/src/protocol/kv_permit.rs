@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{ModelName, NodeId, RequestId};
 use crate::machine::role::Pools;
-use crate::protocol::generation::Generation;
+use crate::request::Request;
 
 /// Version of the protocol that brought transfers of KV.
 pub const KV_TRANSFERS_SINCE: u16 = 21;
@@ -26,15 +26,15 @@ pub struct KvRequest {
 
 impl KvRequest {
     /// `None` without a source, and for generations that use no cached KV.
-    pub fn of(generation: &Generation) -> Option<Self> {
-        let source = generation.kv_source.filter(|_| generation.uses_cached_kv())?;
+    pub fn of(request: &Request) -> Option<Self> {
+        let source = request.hints.kv_source.filter(|_| request.task.reads_cache())?;
         Some(Self {
-            request: generation.request,
+            request: request.id,
             source,
-            model: generation.model.clone(),
-            weights: generation.digests.weights.clone(),
-            salt: generation.cache_salt,
-            pools: generation.pools.clone(),
+            model: request.model.clone(),
+            weights: request.digests.weights.clone(),
+            salt: request.cache_salt,
+            pools: request.pools.clone(),
         })
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::{
-    Aliases, Generation, KeyId, LengthRefusal, LengthRefusals, ModelDigests, ModelRecord, SamplingDefaults,
+    Aliases, KeyId, LengthRefusal, LengthRefusals, ModelDigests, ModelRecord, Request, SamplingDefaults,
     SamplingOverrides, TextPrompt, TextRequest, Truncation,
 };
 use pomona_decide::{NodeRecord, Revision};
@@ -71,7 +71,7 @@ fn text_request(model: &str) -> TextRequest {
 
 fn work(model: &str) -> [StreamRequest; 4] {
     [
-        StreamRequest::Generate(Box::new(Generation::canary(name(model)))),
+        StreamRequest::Run(Box::new(Request::new(name(model)))),
         StreamRequest::Spill(Box::new(text_request(model))),
         StreamRequest::FetchText(name(model)),
         StreamRequest::FetchSampling(name(model)),
@@ -115,16 +115,16 @@ fn each_kind_of_node_gets_only_the_work_of_its_role() {
 #[test]
 fn a_rented_node_cannot_claim_the_cache_or_the_budget_of_a_key() {
     let key = KeyId::from_bits(7);
-    let generation = Generation {
+    let request = Request {
         cache_salt: key.cache_salt(),
-        ..Generation::canary(name("open"))
+        ..Request::new(name("open"))
     };
     let text = TextRequest {
         key: Some(key),
         ..text_request("open")
     };
     for request in [
-        StreamRequest::Generate(Box::new(generation)),
+        StreamRequest::Run(Box::new(request)),
         StreamRequest::Spill(Box::new(text)),
     ] {
         assert_eq!(verdict(RENTED, false, &request), "needs a key");

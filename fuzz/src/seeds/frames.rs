@@ -9,7 +9,7 @@ use pomona_common::policy::trial::{Trial, TrialStage};
 use pomona_common::protocol::admin::{AdminCall, AdminFrame};
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::blobs::{BlobRequest, StoredBlob};
-use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, PROTOCOL, TextBundle};
+use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, TextBundle};
 use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand, EngineEvent, ModelOptions};
 use pomona_common::protocol::generation::{Chunk, TokenLogprob};
 use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
@@ -18,8 +18,8 @@ use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::protocol::weights::{Manifest, ManifestFile, WeightsRequest};
 use pomona_common::{
-    Class, EncoderInput, Encoding, Energy, Failure, Generation, GenerationEvent, KeyId, MachineRole, NodeId,
-    Pools, Reuse, Shedding, TokenId, Vectors, Watts,
+    Class, EncoderInput, Encoding, Energy, Failure, GenerationEvent, KeyId, MachineRole, NodeId, Pools,
+    Request, Reuse, Seek, Shedding, Task, TokenId, Vectors, Watts,
 };
 
 use super::{batch, cloud, framed, gate_counters, key, knob_set, model, text_request};
@@ -154,26 +154,25 @@ fn key_messages() -> Vec<Vec<u8>> {
 }
 
 fn generation_messages() -> Vec<Vec<u8>> {
-    let generation = Box::new(Generation::canary(model().name));
+    let canary = Request::canary(model().name);
+    let pooled = Request {
+        pools: Pools::only([MachineRole::Rack]),
+        ..canary.clone()
+    };
+    let forwarded = Request {
+        task: Task::Forward(text_request().into()),
+        ..canary.clone()
+    };
+    let moved = Request {
+        seek: Seek::Better,
+        ..forwarded.clone()
+    };
     vec![
-        framed(2, &StreamRequest::Generate(generation.clone())),
-        framed(
-            2,
-            &StreamRequest::GenerateIn(generation.clone(), Pools::only([MachineRole::Rack])),
-        ),
-        framed(2, &StreamRequest::Spill(Box::new(text_request()))),
-        framed(
-            2,
-            &StreamRequest::GenerateText(generation.clone(), Pools::default(), Box::new(text_request())),
-        ),
-        framed(
-            2,
-            &StreamRequest::GenerateBetter(
-                generation.clone(),
-                Pools::default(),
-                Some(Box::new(text_request())),
-            ),
-        ),
+        released_run(canary.clone()),
+        released_run(pooled),
+        released(2, &StreamRequest::Spill(Box::new(text_request())), 13),
+        released_run(forwarded),
+        released_run(moved),
         framed(3, &GenerationEvent::Text("apples".into())),
         framed(
             3,
@@ -185,13 +184,7 @@ fn generation_messages() -> Vec<Vec<u8>> {
         framed(3, &GenerationEvent::GrantedByCloud(cloud())),
         framed(3, &GenerationEvent::Failed(Failure::EngineLost)),
         framed(4, &bundle()),
-        framed(
-            5,
-            &EngineCommand::Start {
-                sequence: 1,
-                generation,
-            },
-        ),
+        released_start(canary),
         framed(6, &EngineEvent::Progress(1)),
     ]
 }
@@ -216,9 +209,9 @@ fn membership_and_weights_messages() -> Vec<Vec<u8>> {
 }
 
 fn messages_since_first_release() -> Vec<Vec<u8>> {
-    let scoring = Generation {
-        scores_prompt: true,
-        ..Generation::canary(model().name)
+    let scoring = Request {
+        task: pomona_common::Task::Score,
+        ..Request::canary(model().name)
     };
     let scores = Chunk {
         position: 1,
@@ -231,9 +224,9 @@ fn messages_since_first_release() -> Vec<Vec<u8>> {
     vec![
         framed(1, &CoordinatorMessage::Aliases(Box::default())),
         framed(2, &StreamRequest::AdminQuery("/admin/status".into())),
-        framed(2, &StreamRequest::generate(scoring.clone(), PROTOCOL)),
+        released_run(scoring.clone()),
         framed(3, &GenerationEvent::Prompt(scores)),
-        framed(5, &EngineCommand::start(1, &scoring)),
+        released_start(scoring),
         framed(
             0,
             &NodeMessage::Progress(vec![ModelProgress {
@@ -268,9 +261,12 @@ fn context_messages() -> Vec<Vec<u8>> {
         gpu_limit: Some(5),
         engine: Some(engine),
     };
-    let bounded = Generation {
-        boundaries: vec![1],
-        ..Generation::canary(model().name)
+    let bounded = Request {
+        hints: pomona_common::Hints {
+            boundaries: vec![1],
+            ..pomona_common::Hints::default()
+        },
+        ..Request::canary(model().name)
     };
     let exceeded = Failure::ContextExceeded {
         tokens: 9,
@@ -279,7 +275,7 @@ fn context_messages() -> Vec<Vec<u8>> {
     vec![
         framed(0, &NodeMessage::Capacity(Box::new(capacity))),
         framed(1, &contexts),
-        framed(2, &StreamRequest::generate(bounded, PROTOCOL)),
+        released_run(bounded),
         framed(3, &GenerationEvent::Progress),
         framed(3, &GenerationEvent::Failed(exceeded)),
     ]
@@ -312,17 +308,17 @@ fn admin_messages() -> Vec<Vec<u8>> {
 
 fn encoding_messages() -> Vec<Vec<u8>> {
     let inputs = vec![EncoderInput::single(1)];
-    let generation = Generation {
-        encoding: Some(Encoding { inputs }.into()),
-        ..Generation::canary(model().name)
+    let request = Request {
+        task: pomona_common::Task::Encode(Encoding { inputs }.into()),
+        ..Request::canary(model().name)
     };
     let vectors = Vectors {
         width: 2,
         values: vec![0.6, 0.8],
     };
     vec![
-        framed(5, &EngineCommand::start(1, &generation)),
-        framed(2, &StreamRequest::generate(generation, PROTOCOL)),
+        released_start(request.clone()),
+        released_run(request),
         framed(3, &GenerationEvent::Vectors(vectors)),
     ]
 }
@@ -344,10 +340,13 @@ fn reuse_messages() -> Vec<Vec<u8>> {
         scopes: [0, 5].into(),
     };
     let (model, socket) = (model().name, String::from("s"));
-    let moved = Generation {
-        kv_source: Some(NodeId::from_bits(2)),
-        seek: pomona_common::Seek::At(NodeId::from_bits(3)),
-        ..Generation::canary(model.clone())
+    let moved = Request {
+        hints: pomona_common::Hints {
+            kv_source: Some(NodeId::from_bits(2)),
+            ..pomona_common::Hints::default()
+        },
+        seek: Seek::At(NodeId::from_bits(3)),
+        ..Request::canary(model.clone())
     };
     let serve = EngineCommand::ServeKv {
         socket: socket.clone(),
@@ -360,7 +359,7 @@ fn reuse_messages() -> Vec<Vec<u8>> {
         draft_folder: Some("d".into()),
     };
     vec![
-        framed(2, &StreamRequest::generate(moved, PROTOCOL)),
+        released_run(moved),
         framed(
             1,
             &CoordinatorMessage::Draining {
@@ -437,6 +436,22 @@ fn batch_call_messages() -> Vec<Vec<u8>> {
     ]
 }
 
+/// A request as 0.3.0 sends it to a peer.
+fn released_run(request: Request) -> Vec<u8> {
+    released(2, &StreamRequest::Run(Box::new(request)), 21)
+}
+
+/// A request as 0.3.0 sends it to its engine.
+fn released_start(request: Request) -> Vec<u8> {
+    let request = Box::new(request);
+    released(5, &EngineCommand::Start { sequence: 1, request }, 21)
+}
+
+fn released(kind: u8, message: &impl pomona_wire::Message, protocol: u16) -> Vec<u8> {
+    let frame = pomona_wire::encode_for(message, protocol).expect("a message");
+    [&[kind], frame.as_slice()].concat()
+}
+
 fn bundle() -> TextBundle {
     TextBundle {
         tokenizer_json: TOKENIZER.as_bytes().to_vec(),
@@ -471,14 +486,16 @@ fn manifest() -> Manifest {
 }
 
 fn guard_and_tuning_messages() -> Vec<Vec<u8>> {
-    let generation = Generation {
-        loop_guard: Some(true),
-        excluded: vec![NodeId::from_bits(2)],
-        ..Generation::canary(model().name)
+    let mut request = Box::new(Request::new(model().name));
+    request.hints.loop_guard = true;
+    request.hints.excluded = vec![NodeId::from_bits(2)];
+    let start = EngineCommand::Start {
+        sequence: 1,
+        request: request.clone(),
     };
     vec![
-        framed(5, &EngineCommand::start_guarded(1, &generation)),
-        framed(2, &StreamRequest::generate(generation, PROTOCOL)),
+        framed(5, &start),
+        framed(2, &StreamRequest::Run(request)),
         framed(3, &GenerationEvent::Looped { cycle_tokens: 4 }),
         framed(
             3,

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use pomona_common::machine::report::EngineReport;
-use pomona_common::{Class, Generation, NodeId, RequestId, ShedLevel};
+use pomona_common::{Class, NodeId, Request, RequestId, ShedLevel};
 use pomona_routing::PromptMemory;
 
 use conversations::{Conversations, Outcome, Turn};
@@ -122,11 +122,11 @@ impl Offloader {
     /// stays counts as local at once, so that simultaneous requests see each other.
     pub fn admit(
         &mut self,
-        generation: &Generation,
+        request: &Request,
         engine: Option<LocalEngine<'_>>,
         now: Duration,
     ) -> (EntryId, bool) {
-        let mut entry = new_entry(generation, engine);
+        let mut entry = new_entry(request, engine);
         let history = self
             .conversations
             .history(&entry.turn, self.overload.is_active(), now);
@@ -141,8 +141,8 @@ impl Offloader {
             .just_ended(now)
             .map(|ended| ended.tokens)
             .fold(0, u32::saturating_add);
-        let lacks_memory = |engine| self.lacks_memory(generation, engine, history.cached_here.max(freed));
-        let leaves = is_shed || (generation.class != Class::Batch && engine.is_some_and(lacks_memory));
+        let lacks_memory = |engine| self.lacks_memory(request, engine, history.cached_here.max(freed));
+        let leaves = is_shed || (request.class != Class::Batch && engine.is_some_and(lacks_memory));
         entry.is_offloaded = leaves;
         if !leaves {
             entry.location = Location::Local;
@@ -151,8 +151,8 @@ impl Offloader {
     }
 
     /// Registers a request whose targets other rules decide, or a search for a better target of a running one.
-    pub fn track(&mut self, generation: &Generation, engine: Option<LocalEngine<'_>>) -> EntryId {
-        let mut entry = new_entry(generation, engine);
+    pub fn track(&mut self, request: &Request, engine: Option<LocalEngine<'_>>) -> EntryId {
+        let mut entry = new_entry(request, engine);
         entry.is_offloaded = self.surplus().contains(&entry.answer);
         self.insert(entry)
     }
@@ -239,8 +239,8 @@ impl Offloader {
 
     /// The report knows the requests of other endpoints; the entries know those of the last second, and whole prompts.
     /// `reusable` tokens may count as used in the report, but are this request's to take.
-    fn lacks_memory(&self, generation: &Generation, engine: LocalEngine<'_>, reusable: u32) -> bool {
-        let memory = PromptMemory::of(generation, engine.kv_bytes_per_token);
+    fn lacks_memory(&self, request: &Request, engine: LocalEngine<'_>, reusable: u32) -> bool {
+        let memory = PromptMemory::of(request, engine.kv_bytes_per_token);
         let local = self
             .entries
             .values()
@@ -258,22 +258,22 @@ impl Offloader {
     }
 }
 
-pub fn is_unmarked(generation: &Generation) -> bool {
-    generation.has_default_class() && generation.pools.is_any() && generation.encoding.is_none()
+pub fn is_unmarked(request: &Request) -> bool {
+    request.has_default_class() && request.pools.is_any() && request.task.encoding().is_none()
 }
 
-fn new_entry(generation: &Generation, engine: Option<LocalEngine<'_>>) -> Entry {
-    let holding = engine.filter(|_| generation.class != Class::Batch);
+fn new_entry(request: &Request, engine: Option<LocalEngine<'_>>) -> Entry {
+    let holding = engine.filter(|_| request.class != Class::Batch);
     let bytes_per_token = holding.map_or(0, |engine| engine.kv_bytes_per_token);
     Entry {
-        answer: (generation.request, generation.choice),
-        turn: Turn::of(generation),
+        answer: (request.id, request.choice),
+        turn: Turn::of(request),
         location: Location::Pending,
-        class: generation.class,
-        is_unmarked: is_unmarked(generation),
-        is_pinned: generation.text.is_some(),
-        tokens: u32::try_from(generation.prompt.len() + generation.resume.len()).unwrap_or(u32::MAX),
-        kv_bytes: PromptMemory::of(generation, bytes_per_token).bytes(),
+        class: request.class,
+        is_unmarked: is_unmarked(request),
+        is_pinned: request.task.text().is_some(),
+        tokens: u32::try_from(request.prompt.len() + request.resume.len()).unwrap_or(u32::MAX),
+        kv_bytes: PromptMemory::of(request, bytes_per_token).bytes(),
         is_offloaded: false,
         is_blamed: false,
     }

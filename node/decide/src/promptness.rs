@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pomona_common::machine::report::{MachineReport, Thermal};
 use pomona_common::protocol::engine::PromptStep;
-use pomona_common::{Accounting, Generation, ModelName, NodeId, Slo, limits};
+use pomona_common::{Accounting, ModelName, NodeId, Request, Slo, limits};
 
 use pomona_routing::affinity::{Affinity, PrefixHashes};
 use pomona_routing::prefills::{self, long_prompt};
@@ -202,15 +202,15 @@ impl Promptness {
     }
 
     /// An answer has ended that this node asked for or generated.
-    pub fn note_answer(&mut self, generation: &Generation, accounting: &Accounting, now: Duration) {
+    pub fn note_answer(&mut self, request: &Request, accounting: &Accounting, now: Duration) {
         let Some(node) = accounting.node else {
             return;
         };
-        self.affinity.note(&PrefixHashes::of(generation), node, now);
+        self.affinity.note(&PrefixHashes::of(request), node, now);
         let ttft_ms = accounting.queue_ms + accounting.prefill_ms;
-        let uncached = long_prompt(generation, accounting).filter(|_| node != self.me);
+        let uncached = long_prompt(request, accounting).filter(|_| node != self.me);
         if let Some(uncached) = uncached.filter(|_| ttft_ms.is_finite() && ttft_ms > 0.0) {
-            let elsewhere = of_model(&mut self.elsewhere, &generation.model);
+            let elsewhere = of_model(&mut self.elsewhere, &request.model);
             elsewhere.note(ttft_ms / f64::from(uncached), now);
         }
     }
@@ -218,8 +218,8 @@ impl Promptness {
     /// Whether the slowdown alone makes the first token late here, and other nodes would be sooner as far as is known.
     /// `waited` is the age of the request, which is only now sent elsewhere. Unknown nodes count as fast as this
     /// machine usually is.
-    pub fn is_late(&self, (generation, waited): (&Generation, Duration), slo: &Slo, now: Duration) -> bool {
-        let here = self.here.get(&generation.model).filter(|_| self.is_read(now));
+    pub fn is_late(&self, (request, waited): (&Request, Duration), slo: &Slo, now: Duration) -> bool {
+        let here = self.here.get(&request.model).filter(|_| self.is_read(now));
         let slower = here.and_then(|here| here.slower(self.strain, now));
         let Some(slower) = slower.filter(|slower| *slower >= MIN_SLOWDOWN) else {
             return false;
@@ -227,10 +227,10 @@ impl Promptness {
         let Some(usual) = here.and_then(LocalTimings::usual) else {
             return false;
         };
-        let uncached = self.uncached(generation, now);
+        let uncached = self.uncached(request, now);
         let usual_ms = usual * f64::from(uncached.here);
         let takes_ms = usual_ms * slower;
-        let elsewhere = self.elsewhere.get(&generation.model);
+        let elsewhere = self.elsewhere.get(&request.model);
         let there =
             elsewhere.and_then(|latest| latest.middle(MIN_REMOTE_ANSWERS, prefills::PREFILL_SAMPLE_TTL, now));
         let there_ms = there.unwrap_or(usual) * f64::from(uncached.elsewhere);
@@ -250,9 +250,9 @@ impl Promptness {
             .is_some_and(|read| now.saturating_sub(read) < PROBE_TIMEOUT)
     }
 
-    fn uncached(&self, generation: &Generation, now: Duration) -> Uncached {
-        let warm = self.affinity.warm(&PrefixHashes::of(generation), now);
-        let tokens = u32::try_from(generation.prompt.len()).unwrap_or(u32::MAX);
+    fn uncached(&self, request: &Request, now: Duration) -> Uncached {
+        let warm = self.affinity.warm(&PrefixHashes::of(request), now);
+        let tokens = u32::try_from(request.prompt.len()).unwrap_or(u32::MAX);
         let elsewhere = warm.iter().filter(|(node, _)| **node != self.me);
         let most = elsewhere.map(|(_, warm)| warm.tokens).max().unwrap_or(0);
         let own = warm.get(&self.me).map_or(0, |warm| warm.tokens);

@@ -15,7 +15,7 @@ use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
-    Class, EngineKnobs, Failure, FinishReason, Generation, ModelName, SloSet, TextRequest, Turnover,
+    Class, EngineKnobs, Failure, FinishReason, ModelName, Request, SloSet, TextRequest, Turnover,
 };
 use pomona_wire::WireError;
 use tokio::io::{AsyncWriteExt, BufReader, Stdout};
@@ -124,9 +124,9 @@ pub async fn run(timeouts: ProgressTimeouts) -> Result<(), WireError> {
 }
 
 impl Adapter {
-    async fn refuse_tokens(&mut self, sequence: u64, generation: Generation) -> Result<(), WireError> {
+    async fn refuse_tokens(&mut self, sequence: u64, request: Request) -> Result<(), WireError> {
         let failure = Failure::ModelNotLoaded {
-            model: generation.model.to_string(),
+            model: request.model.to_string(),
             detail: "this node uses an adopted server, which accepts only text".into(),
         };
         self.send_event(sequence, GenerationEvent::Failed(failure)).await
@@ -141,35 +141,11 @@ impl Adapter {
                 self.send(&EngineEvent::Unloaded(model)).await?;
                 self.report_server_pid().await
             }
-            EngineCommand::StartText {
-                sequence,
-                generation,
-                text,
-            } => self.take(sequence, *generation, *text).await,
-            EngineCommand::StartTextWith {
-                sequence,
-                generation,
-                mut text,
-                body,
-            } => {
-                text.body = Some(body.into());
-                self.take(sequence, *generation, *text).await
-            }
-            // The sender has the tokenizer of another model.
-            EngineCommand::Start { sequence, generation }
-            | EngineCommand::StartScoring { sequence, generation }
-            | EngineCommand::StartWithBoundaries {
-                sequence, generation, ..
-            }
-            | EngineCommand::StartEncoding {
-                sequence, generation, ..
-            }
-            | EngineCommand::StartWithin {
-                sequence, generation, ..
-            } => self.refuse_tokens(sequence, *generation).await,
-            EngineCommand::StartGuarded(start) => {
-                self.refuse_tokens(start.sequence, start.into_generation()).await
-            }
+            EngineCommand::Start { sequence, request } => match request.task.text().cloned() {
+                Some(text) => self.take(sequence, *request, text).await,
+                // The sender has the tokenizer of another model.
+                None => self.refuse_tokens(sequence, *request).await,
+            },
             EngineCommand::Cancel { sequence } => self.cancel(sequence).await,
             EngineCommand::Knobs(knobs) => {
                 self.knobs = knobs;
@@ -217,7 +193,7 @@ impl Adapter {
             return Ok(());
         };
         task.abort();
-        self.class(job.generation.class).cancelled += 1;
+        self.class(job.request.class).cancelled += 1;
         let (reason, usage) = (FinishReason::Cancelled, None);
         let event = Ended::Whole { reason, usage }.event(&job, began, self.knobs.version);
         self.send_event(sequence, event).await
@@ -254,28 +230,23 @@ impl Adapter {
         self.send(&EngineEvent::LoadFailed { model, reason }).await
     }
 
-    async fn take(
-        &mut self,
-        sequence: u64,
-        generation: Generation,
-        text: TextRequest,
-    ) -> Result<(), WireError> {
-        let server = self.servers.get(&generation.model);
-        let slo = *self.slos.class(generation.class);
+    async fn take(&mut self, sequence: u64, request: Request, text: TextRequest) -> Result<(), WireError> {
+        let server = self.servers.get(&request.model);
+        let slo = *self.slos.class(request.class);
         let failure = if server.is_none_or(|server| !server.is_up) {
             Failure::ModelNotLoaded {
-                model: generation.model.to_string(),
+                model: request.model.to_string(),
                 detail: "its server does not answer".into(),
             }
-        } else if self.queue.ahead_of(&generation) >= slo.queue {
+        } else if self.queue.ahead_of(&request) >= slo.queue {
             Failure::Overloaded {
                 detail: "the queue for the server is full".into(),
-                retry_after_s: self.comes_in(&generation, 1),
+                retry_after_s: self.comes_in(&request, 1),
             }
         } else {
             let job = Job {
                 wait: slo.queue_bound().wait,
-                generation,
+                request,
                 text,
                 since: Instant::now(),
                 first: None,
@@ -293,7 +264,7 @@ impl Adapter {
             let running = self
                 .running
                 .values()
-                .map(|one| (&one.job.generation.model, one.job.generation.class));
+                .map(|one| (&one.job.request.model, one.job.request.class));
             let running: Vec<(ModelName, Class)> =
                 running.map(|(model, class)| (model.clone(), class)).collect();
             let servers = &self.servers;
@@ -302,9 +273,9 @@ impl Adapter {
             let Some((sequence, job)) = self.queue.next(&knobs, &running, slots) else {
                 return;
             };
-            let queue = (job.generation.model.clone(), job.generation.class);
+            let queue = (job.request.model.clone(), job.request.class);
             self.turnover.entry(queue).or_default().left(self.began.elapsed());
-            let Some(server) = self.servers.get(&job.generation.model) else {
+            let Some(server) = self.servers.get(&job.request.model) else {
                 continue;
             };
             let answer = server.answer(sequence, job.text.clone(), self.updates.clone());
@@ -326,7 +297,7 @@ impl Adapter {
                 let first = running.job.first.get_or_insert_with(Instant::now);
                 let waited = first.duration_since(running.job.since);
                 running.job.texts += 1;
-                let (class, model) = (running.job.generation.class, running.job.generation.model.clone());
+                let (class, model) = (running.job.request.class, running.job.request.model.clone());
                 let is_first = running.job.texts == 1;
                 let counted = self.class(class);
                 counted.tokens += 1;
@@ -342,7 +313,7 @@ impl Adapter {
                 let Some(running) = self.running.remove(&sequence) else {
                     return Ok(());
                 };
-                let class = running.job.generation.class;
+                let class = running.job.request.class;
                 if matches!(ended, Ended::Whole { .. }) {
                     self.class(class).finished += 1;
                 }
@@ -350,13 +321,13 @@ impl Adapter {
                 let event = ended.event(&running.job, running.began, self.knobs.version);
                 self.send_event(sequence, event).await?;
                 match gone {
-                    Some(why) => self.on_server(running.job.generation.model, Err(why)).await,
+                    Some(why) => self.on_server(running.job.request.model, Err(why)).await,
                     None => Ok(()),
                 }
             }
             ServerUpdate::Server(model, state) => self.on_server(model, state).await,
             ServerUpdate::Load(model, load) => {
-                let ours = self.count(|generation| generation.model == model);
+                let ours = self.count(|request| request.model == model);
                 if let Some(server) = self.servers.get_mut(&model) {
                     server.others.note(load, ours);
                 }
@@ -447,12 +418,12 @@ impl Adapter {
     /// As the scheduler of `pomona-engine` has it.
     async fn refuse_what_waited_too_long(&mut self) -> Result<(), WireError> {
         let is_over = |job: &Job| job.since.elapsed() > job.wait;
-        for (sequence, generation) in self.queue.remove_all(is_over) {
-            let is_like = |one: &Generation| (&one.model, one.class) == (&generation.model, generation.class);
+        for (sequence, request) in self.queue.remove_all(is_over) {
+            let is_like = |one: &Request| (&one.model, one.class) == (&request.model, request.class);
             let waiting = self.queue.count(is_like) as usize;
             let failure = Failure::Overloaded {
                 detail: "no slot of the adopted server became free in time".into(),
-                retry_after_s: self.comes_in(&generation, waiting + 1),
+                retry_after_s: self.comes_in(&request, waiting + 1),
             };
             self.send_event(sequence, GenerationEvent::Failed(failure))
                 .await?;
@@ -461,8 +432,8 @@ impl Adapter {
     }
 
     /// Seconds until `places` requests like this one have left the queue, at the recent turnover.
-    fn comes_in(&self, generation: &Generation, places: usize) -> u32 {
-        let turnover = self.turnover.get(&(generation.model.clone(), generation.class));
+    fn comes_in(&self, request: &Request, places: usize) -> u32 {
+        let turnover = self.turnover.get(&(request.model.clone(), request.class));
         let unknown = Turnover::default();
         turnover
             .unwrap_or(&unknown)
@@ -470,7 +441,7 @@ impl Adapter {
     }
 
     async fn end_all_of(&mut self, model: &ModelName, detail: &str) -> Result<(), WireError> {
-        let is_its = |job: &Job| job.generation.model == *model;
+        let is_its = |job: &Job| job.request.model == *model;
         let ended = self.queue.remove_all(is_its).into_iter();
         let mut ended: Vec<u64> = ended.map(|(sequence, _)| sequence).collect();
         let running = self.running.iter().filter(|(_, running)| is_its(&running.job));

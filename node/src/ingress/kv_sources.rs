@@ -2,7 +2,7 @@
 //! local engine does not see the others.
 
 use parking_lot::Mutex;
-use pomona_common::{Generation, NodeId};
+use pomona_common::{NodeId, Request};
 use pomona_routing::{Affinity, PrefixHashes};
 use tokio::time::Instant;
 
@@ -20,18 +20,18 @@ impl KvSources {
     }
 
     /// Records that a node has taken a request.
-    pub(super) fn note(&self, generation: &Generation, node: NodeId) {
-        if generation.has_long_context() {
-            let hashes = PrefixHashes::of(generation);
+    pub(super) fn note(&self, request: &Request, node: NodeId) {
+        if request.has_long_context() {
+            let hashes = PrefixHashes::of(request);
             self.affinity.lock().note(&hashes, node, self.began.elapsed());
         }
     }
 
     /// The node from which a request's KV should come. `target` is `None` if a coordinator chooses it.
-    pub(super) fn best(&self, generation: &Generation, target: Option<NodeId>) -> Option<NodeId> {
-        let hashes = PrefixHashes::of(generation);
+    pub(super) fn best(&self, request: &Request, target: Option<NodeId>) -> Option<NodeId> {
+        let hashes = PrefixHashes::of(request);
         let affinity = self.affinity.lock();
-        let sources = affinity.kv_sources((generation, &hashes), target, self.began.elapsed());
+        let sources = affinity.kv_sources((request, &hashes), target, self.began.elapsed());
         sources.first().copied()
     }
 }
@@ -43,10 +43,10 @@ mod tests {
     #[test]
     fn kv_follows_a_conversation_to_the_rack_and_back() -> Result<(), pomona_common::id::IdError> {
         let [laptop, rack] = [1, 2].map(NodeId::from_bits);
-        let canary = Generation::canary("m".parse()?);
-        let turn = |tokens: u32| Generation {
+        let short = Request::new("m".parse()?);
+        let turn = |tokens: u32| Request {
             prompt: (0..tokens).collect(),
-            ..canary.clone()
+            ..short.clone()
         };
         let sources = KvSources::new();
         assert_eq!(sources.best(&turn(8000), Some(laptop)), None);

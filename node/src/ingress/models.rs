@@ -1,7 +1,7 @@
 //! Which models, and which of their versions, the node's endpoint offers.
 
 use pomona_common::model_versions::TestLoad;
-use pomona_common::{Failure, Generation, ModelRecord};
+use pomona_common::{Failure, ModelRecord, Request};
 
 use super::{Ingress, not_loaded};
 
@@ -54,8 +54,8 @@ impl Ingress {
     }
 
     /// Whether this node has the version that the request was resolved for, in its store or still in its engine.
-    pub(super) fn check_digests(&self, generation: &Generation) -> Result<(), Failure> {
-        let Generation { model, digests, .. } = generation;
+    pub(super) fn check_digests(&self, request: &Request) -> Result<(), Failure> {
+        let Request { model, digests, .. } = request;
         // Read before the store: a promotion ends the test's outcome.
         let has_passed = matches!(
             self.supervisor.view().borrow().test_loads.get(model),

@@ -12,7 +12,7 @@ use std::path::Path;
 use pomona_common::machine::report::{EngineBuild, EngineReport, LoadedModel};
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::{Chunk, GenerationEvent};
-use pomona_common::{Accounting, Failure, FinishReason, Generation, ModelName};
+use pomona_common::{Accounting, Failure, FinishReason, ModelName, Request, Task};
 use pomona_grammar::{Constraint, Vocabulary};
 use pomona_text::ModelText;
 use serde::Deserialize;
@@ -86,31 +86,12 @@ impl<W: Write> Scripted<W> {
                 self.models.remove(&model);
                 self.send(&EngineEvent::Unloaded(model))
             }
-            EngineCommand::Start { sequence, generation }
-            | EngineCommand::StartScoring { sequence, generation } => {
-                self.answer(sequence, &generation, None)
-            }
-            EngineCommand::StartWithin {
-                sequence,
-                generation,
-                grammar,
-            } => self.answer(sequence, &generation, Some(&grammar)),
-            EngineCommand::StartWithBoundaries {
-                sequence,
-                generation,
-                grammar,
-                ..
-            } => self.answer(sequence, &generation, grammar.as_deref()),
-            EngineCommand::StartGuarded(start) => {
-                let (sequence, generation) = (start.sequence, start.into_generation());
-                self.answer(sequence, &generation, generation.grammar.as_deref())
-            }
-            EngineCommand::StartText { sequence, .. } | EngineCommand::StartTextWith { sequence, .. } => {
-                let detail = "this engine accepts only token ids".to_owned();
-                self.send_event(sequence, GenerationEvent::Failed(Failure::Internal { detail }))
-            }
-            EngineCommand::StartEncoding { sequence, .. } => {
-                let detail = "this engine computes no vectors".to_owned();
+            EngineCommand::Start { sequence, request } => {
+                let detail = match request.task {
+                    Task::Forward(_) => "this engine accepts only token ids".to_owned(),
+                    Task::Encode(_) => "this engine computes no vectors".to_owned(),
+                    _ => return self.answer(sequence, &request, request.grammar.as_deref()),
+                };
                 self.send_event(sequence, GenerationEvent::Failed(Failure::Internal { detail }))
             }
             EngineCommand::Report => {
@@ -143,12 +124,9 @@ impl<W: Write> Scripted<W> {
         }
     }
 
-    fn answer(&mut self, sequence: u64, generation: &Generation, grammar: Option<&str>) -> Outcome<()> {
-        let model = self
-            .models
-            .get(&generation.model)
-            .ok_or("the model is not loaded")?;
-        let prompt = model.text.text_of(&generation.prompt);
+    fn answer(&mut self, sequence: u64, request: &Request, grammar: Option<&str>) -> Outcome<()> {
+        let model = self.models.get(&request.model).ok_or("the model is not loaded")?;
+        let prompt = model.text.text_of(&request.prompt);
         let turns = self
             .script
             .iter()
@@ -156,29 +134,29 @@ impl<W: Write> Scripted<W> {
         let turn = turns.max_by_key(|(at, turn)| (*at, turn.after.len()));
         let (after, say) = turn.map_or(("nothing", "Done."), |(_, turn)| (&turn.after, &turn.say));
         let step_failure = turn.and_then(|(_, turn)| turn.step_failure.clone());
-        let pairs = generation.prompt.iter().zip(&self.before);
+        let pairs = request.prompt.iter().zip(&self.before);
         let known = pairs.take_while(|(now, before)| now == before).count();
-        let new = generation.prompt.len() - known;
+        let new = request.prompt.len() - known;
         eprintln!(
             "prompt of {} tokens, {new} new, after `{after}`",
-            generation.prompt.len()
+            request.prompt.len()
         );
-        self.before = generation.prompt.to_vec();
+        self.before = request.prompt.to_vec();
         let grammar = grammar.filter(|_| turn.is_some_and(|(_, turn)| turn.obeys_grammar));
         let context =
-            prompt[turn.map_or(0, |(at, _)| at)..].to_owned() + &model.text.text_of(&generation.resume);
+            prompt[turn.map_or(0, |(at, _)| at)..].to_owned() + &model.text.text_of(&request.resume);
         let say = remainder(say, &context, grammar.is_some());
-        let sampling = &generation.sampling;
+        let sampling = &request.sampling;
         let sampling = format!(
             "temperature {}, top_p {}, top_k {}",
             sampling.temperature, sampling.top_p, sampling.top_k
         );
         let mut tokens = model.text.encode(&say.replace("{sampling}", &sampling))?;
         if let Some(grammar) = grammar {
-            tokens = model.constrain(&tokens, grammar, generation)?;
+            tokens = model.constrain(&tokens, grammar, request)?;
         }
-        let resumed = generation.resume.len();
-        let room = (generation.max_tokens as usize).saturating_sub(resumed);
+        let resumed = request.resume.len();
+        let room = (request.max_tokens as usize).saturating_sub(resumed);
         let reason = if tokens.len() < room {
             FinishReason::Stop
         } else {
@@ -196,7 +174,7 @@ impl<W: Write> Scripted<W> {
             self.send_event(sequence, GenerationEvent::Chunk(chunk))?;
         }
         let accounting = Accounting {
-            prompt_tokens: generation.prompt.len() as u32,
+            prompt_tokens: request.prompt.len() as u32,
             completion_tokens: (resumed + tokens.len()) as u32,
             build: "scripted".into(),
             ..Accounting::default()
@@ -219,12 +197,12 @@ impl<W: Write> Scripted<W> {
 
 impl Model {
     /// Follows the script where the grammar allows it, and takes the first allowed token elsewhere.
-    fn constrain(&self, script: &[u32], grammar: &str, generation: &Generation) -> Outcome<Vec<u32>> {
-        let mut constraint = Constraint::new(&self.vocabulary, grammar, &generation.stop_tokens)?;
-        constraint.accept(&generation.resume)?;
-        let mut script = script.iter().chain(generation.stop_tokens.first()).peekable();
+    fn constrain(&self, script: &[u32], grammar: &str, request: &Request) -> Outcome<Vec<u32>> {
+        let mut constraint = Constraint::new(&self.vocabulary, grammar, &request.stop_tokens)?;
+        constraint.accept(&request.resume)?;
+        let mut script = script.iter().chain(request.stop_tokens.first()).peekable();
         let mut tokens = Vec::new();
-        while tokens.len() < generation.max_tokens as usize && !constraint.is_complete() {
+        while tokens.len() < request.max_tokens as usize && !constraint.is_complete() {
             let mut logits = vec![0.0; self.text.vocab() as usize];
             constraint.mask(&mut logits)?;
             let is_allowed = |token: &u32| logits[*token as usize] >= 0.0;
@@ -232,7 +210,7 @@ impl Model {
             let token = scripted
                 .or_else(|| (0..self.text.vocab()).find(is_allowed))
                 .ok_or("the grammar allows no token")?;
-            if generation.stop_tokens.contains(&token) {
+            if request.stop_tokens.contains(&token) {
                 break;
             }
             constraint.accept(&[token])?;

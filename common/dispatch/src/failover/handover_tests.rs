@@ -27,7 +27,7 @@ fn node(target: u8) -> NodeId {
 #[derive(Default)]
 struct Engines {
     /// Granted requests, in order.
-    requests: Vec<(u8, Generation)>,
+    requests: Vec<(u8, Request)>,
     running: Vec<(u8, AbortHandle)>,
     dead: Vec<u8>,
     /// Tokens in each node's cache.
@@ -75,12 +75,12 @@ impl Cluster {
         let engines = self.engines.lock();
         let requests = engines.requests.iter();
         requests
-            .map(|(target, request)| (*target, request.seek.is_warm_up()))
+            .map(|(target, request)| (*target, request.task.is_warm_up()))
             .collect()
     }
 
     /// Generates an answer whose tokens are their positions.
-    async fn answer(self, target: u8, request: Generation, events: mpsc::Sender<GenerationEvent>) {
+    async fn answer(self, target: u8, request: Request, events: mpsc::Sender<GenerationEvent>) {
         let resumed = request.resume.len() as u32;
         let known = request.prompt.len() as u32 + resumed;
         let cached = self.engines.lock().cached.get(&target).copied().unwrap_or(0);
@@ -101,7 +101,7 @@ impl Cluster {
                 return;
             }
         }
-        let is_fetched = request.kv_source == Some(node(0)) && missing >= PROMPT;
+        let is_fetched = request.hints.kv_source == Some(node(0)) && missing >= PROMPT;
         let _ = events.try_send(GenerationEvent::Reuse(Reuse {
             peer_tokens: if is_fetched { PROMPT } else { 0 },
             ..Reuse::default()
@@ -119,7 +119,7 @@ impl Cluster {
 impl Targets for Cluster {
     type Target = u8;
 
-    async fn select(&self, request: &Generation, avoid: &[u8]) -> Result<(u8, GrantedStream), Failure> {
+    async fn select(&self, request: &Request, avoid: &[u8]) -> Result<(u8, GrantedStream), Failure> {
         sleep(GRANT).await;
         let mut engines = self.engines.lock();
         let is_free = |target: &u8| !avoid.contains(target) && !engines.dead.contains(target);
@@ -154,11 +154,11 @@ impl Targets for Cluster {
     }
 }
 
-fn request(prompt: u32, max_tokens: u32) -> Generation {
-    Generation {
+fn request(prompt: u32, max_tokens: u32) -> Request {
+    Request {
         prompt: (0..prompt).collect(),
         max_tokens,
-        ..Generation::canary("m".parse().unwrap())
+        ..Request::new("m".parse().unwrap())
     }
 }
 
@@ -172,7 +172,7 @@ struct Received {
 
 /// Reads an answer whose node is drained after a second; `script` starts then. Checks that each token comes once, and
 /// that nothing runs afterwards.
-async fn drained(cluster: &Cluster, request: &Generation, script: impl Future<Output = ()>) -> Received {
+async fn drained(cluster: &Cluster, request: &Request, script: impl Future<Output = ()>) -> Received {
     let mut stream = generate(cluster, request).await.unwrap();
     let read = async {
         let (mut received, mut tokens, mut last) = (Received::default(), Vec::new(), Instant::now());
@@ -207,7 +207,7 @@ async fn drained(cluster: &Cluster, request: &Generation, script: impl Future<Ou
 async fn tokens_flow_while_the_target_warms_up() {
     for class in Class::ALL {
         let cluster = Cluster::new();
-        let request = Generation {
+        let request = Request {
             class,
             ..request(PROMPT, 1000)
         };

@@ -39,10 +39,10 @@ impl Targets for Cluster {
     type Target = u8;
 
     /// Asks the first node that is not excluded, even one to avoid.
-    async fn select(&self, generation: &Generation, _: &[u8]) -> Result<(u8, GrantedStream), Failure> {
+    async fn select(&self, request: &Request, _: &[u8]) -> Result<(u8, GrantedStream), Failure> {
         let id = |target: u8| NodeId::from_bits(target.into());
         let mut nodes = (0u8..).zip(&self.nodes);
-        let Some((target, node)) = nodes.find(|(target, _)| !generation.excluded.contains(&id(*target)))
+        let Some((target, node)) = nodes.find(|(target, _)| !request.hints.excluded.contains(&id(*target)))
         else {
             return Err(Failure::ModelNotLoaded {
                 model: "m".into(),
@@ -61,7 +61,7 @@ impl Targets for Cluster {
         };
         self.granted.lock().push(target);
         let (sender, events) = mpsc::channel(16);
-        for position in generation.resume.len() as u32..end {
+        for position in request.resume.len() as u32..end {
             let chunk = Chunk {
                 position,
                 tokens: vec![position],
@@ -93,9 +93,9 @@ async fn answer(nodes: &[Node]) -> (Vec<u32>, GenerationEvent, Vec<u8>) {
         granted: Arc::default(),
         migrations: crate::migration_permits(),
     };
-    let request = Generation {
+    let request = Request {
         max_tokens: TOKENS,
-        ..Generation::canary("m".parse().unwrap())
+        ..Request::new("m".parse().unwrap())
     };
     let mut stream = generate(&cluster, &request).await.unwrap();
     let (mut tokens, mut last) = (Vec::new(), None);

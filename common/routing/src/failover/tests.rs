@@ -1,12 +1,14 @@
 use pomona_common::protocol::generation::TokenLogprob;
-use pomona_common::{Class, ClassReason, EncoderInput, Encoding, ModelDigests, RequestId, Sampling};
+use pomona_common::{
+    Class, ClassReason, EncoderInput, Encoding, Hints, ModelDigests, RequestId, Sampling, Task,
+};
 use proptest::prelude::*;
 
 use super::*;
 
-fn generation(max_tokens: u32) -> Result<Generation, pomona_common::id::IdError> {
-    Ok(Generation {
-        request: RequestId::from_bits(1),
+fn request(max_tokens: u32) -> Result<Request, pomona_common::id::IdError> {
+    Ok(Request {
+        id: RequestId::from_bits(1),
         choice: 0,
         model: "m".parse()?,
         digests: ModelDigests {
@@ -23,15 +25,10 @@ fn generation(max_tokens: u32) -> Result<Generation, pomona_common::id::IdError>
         sampling: Sampling::greedy(),
         cache_salt: 0,
         pools: pomona_common::Pools::default(),
-        text: None,
+        task: Task::Generate,
         seek: pomona_common::Seek::Any,
         grammar: None,
-        scores_prompt: false,
-        boundaries: Vec::new(),
-        encoding: None,
-        kv_source: None,
-        loop_guard: None,
-        excluded: Vec::new(),
+        hints: Hints::default(),
     })
 }
 
@@ -56,7 +53,7 @@ proptest! {
         max_tokens in 1..60u32,
         script in prop::collection::vec((0..8u8, 1..5u32, 0..4u32), 1..200),
     ) {
-        let mut relay = FailoverStream::new(generation(max_tokens).map_err(|e| TestCaseError::fail(e.to_string()))?, 0, NodeId::from_bits(0));
+        let mut relay = FailoverStream::new(request(max_tokens).map_err(|e| TestCaseError::fail(e.to_string()))?, 0, NodeId::from_bits(0));
         let (mut got, mut ended, mut failovers) = (Vec::new(), false, 0u32);
         let (mut at, mut spoke) = (0, false);
         for (what, len, back) in script {
@@ -120,7 +117,7 @@ proptest! {
 
 #[test]
 fn a_target_that_exceeds_max_tokens_is_abandoned() -> Result<(), pomona_common::id::IdError> {
-    let mut relay = FailoverStream::new(generation(3)?, 0, NodeId::from_bits(0));
+    let mut relay = FailoverStream::new(request(3)?, 0, NodeId::from_bits(0));
     assert!(matches!(relay.on_event(chunk(0, 2)), Next::Pass(_)));
     assert_eq!(relay.on_event(chunk(2, 2)), Next::Move);
     assert_eq!(relay.rest().resume.len(), 2);
@@ -129,10 +126,10 @@ fn a_target_that_exceeds_max_tokens_is_abandoned() -> Result<(), pomona_common::
 
 #[test]
 fn prompt_logprobs_are_not_repeated_after_failover() -> Result<(), pomona_common::id::IdError> {
-    let asked = Generation {
+    let asked = Request {
         prompt: [5, 6, 7, 8].into(),
-        scores_prompt: true,
-        ..generation(3)?
+        task: Task::Score,
+        ..request(3)?
     };
     let scores = |position: u32, tokens: &[u32]| {
         let logprob = |token: &u32| TokenLogprob {
@@ -148,11 +145,11 @@ fn prompt_logprobs_are_not_repeated_after_failover() -> Result<(), pomona_common
     let mut relay = FailoverStream::new(asked, 0, NodeId::from_bits(0));
     assert_eq!(relay.on_event(scores(1, &[6, 7])), Next::Pass(scores(1, &[6, 7])));
     assert_eq!(relay.on_lost(), Next::Move);
-    assert!(relay.rest().scores_prompt);
+    assert!(relay.rest().task == Task::Score);
     relay.failed_over(1, NodeId::from_bits(1));
     assert_eq!(relay.on_event(scores(1, &[6])), Next::Wait);
     assert_eq!(relay.on_event(scores(2, &[7, 8])), Next::Pass(scores(3, &[8])));
-    assert!(!relay.rest().scores_prompt, "nobody else is asked again");
+    assert!(relay.rest().task != Task::Score, "nobody else is asked again");
     let mut relay = FailoverStream::new(relay.rest().clone(), 0, NodeId::from_bits(0));
     assert_eq!(relay.on_event(scores(1, &[6])), Next::Wait, "nobody asked");
     Ok(())
@@ -170,7 +167,7 @@ fn reuse_is_that_of_the_last_target_and_within_its_accounting() -> Result<(), po
         cached_tokens: 2,
         ..Accounting::default()
     };
-    let mut relay = FailoverStream::new(generation(9)?, 0, NodeId::from_bits(0));
+    let mut relay = FailoverStream::new(request(9)?, 0, NodeId::from_bits(0));
     assert_eq!(relay.on_event(GenerationEvent::Reuse(reuse(1, 1))), Next::Wait);
     relay.failed_over(1, NodeId::from_bits(1));
     assert_eq!(relay.reuse(&accounting), None);
@@ -182,9 +179,9 @@ fn reuse_is_that_of_the_last_target_and_within_its_accounting() -> Result<(), po
 /// The stream of an encoding of two inputs.
 fn encoding_stream() -> Result<FailoverStream<u8>, pomona_common::id::IdError> {
     let inputs = [1, 2].map(EncoderInput::single).into();
-    let asked = Generation {
-        encoding: Some(Encoding { inputs }.into()),
-        ..generation(1)?
+    let asked = Request {
+        task: Task::Encode(Encoding { inputs }.into()),
+        ..request(1)?
     };
     Ok(FailoverStream::new(asked, 0, NodeId::from_bits(0)))
 }
@@ -200,7 +197,7 @@ fn vectors_of(values: &[f32]) -> GenerationEvent {
 fn an_encoding_is_repeated_until_its_vectors_are_passed_on_once() -> Result<(), pomona_common::id::IdError> {
     let (mut stream, vectors) = (encoding_stream()?, vectors_of(&[0.5, 0.25]));
     assert_eq!(stream.on_lost(), Next::Move);
-    assert!(stream.rest().encoding.is_some());
+    assert!(stream.rest().task.encoding().is_some());
     stream.failed_over(1, NodeId::from_bits(1));
     assert_eq!(stream.on_event(vectors.clone()), Next::Pass(vectors.clone()));
     assert!(!stream.may_migrate());
@@ -235,14 +232,14 @@ fn a_target_without_valid_vectors_is_abandoned() -> Result<(), pomona_common::id
             "{event:?}"
         );
     }
-    let mut chat = FailoverStream::new(generation(5)?, 0, NodeId::from_bits(0));
+    let mut chat = FailoverStream::new(request(5)?, 0, NodeId::from_bits(0));
     assert_eq!(chat.on_event(vectors_of(&[0.5])), Next::Move);
     Ok(())
 }
 
 #[test]
 fn client_errors_are_passed_through() -> Result<(), pomona_common::id::IdError> {
-    let mut relay = FailoverStream::new(generation(5)?, 0, NodeId::from_bits(0));
+    let mut relay = FailoverStream::new(request(5)?, 0, NodeId::from_bits(0));
     let failed = GenerationEvent::Failed(Failure::TooLarge { needed: 2, budget: 1 });
     assert_eq!(relay.on_event(failed.clone()), Next::Last(failed));
     Ok(())
@@ -250,7 +247,7 @@ fn client_errors_are_passed_through() -> Result<(), pomona_common::id::IdError> 
 
 #[test]
 fn progress_is_not_output_and_context_overflow_fails_over() -> Result<(), pomona_common::id::IdError> {
-    let mut relay = FailoverStream::new(generation(5)?, 0, NodeId::from_bits(0));
+    let mut relay = FailoverStream::new(request(5)?, 0, NodeId::from_bits(0));
     assert_eq!(
         relay.on_event(GenerationEvent::Progress),
         Next::Pass(GenerationEvent::Progress)
@@ -264,10 +261,10 @@ fn progress_is_not_output_and_context_overflow_fails_over() -> Result<(), pomona
     Ok(())
 }
 
-fn long_generation() -> Result<Generation, pomona_common::id::IdError> {
-    Ok(Generation {
+fn long_generation() -> Result<Request, pomona_common::id::IdError> {
+    Ok(Request {
         prompt: (0..limits::KV_TRANSFER_TOKENS as u32).collect(),
-        ..generation(9)?
+        ..request(9)?
     })
 }
 
@@ -275,29 +272,31 @@ fn long_generation() -> Result<Generation, pomona_common::id::IdError> {
 fn the_node_of_the_last_token_is_the_kv_source_of_a_long_context() -> Result<(), pomona_common::id::IdError> {
     let [first, second, third] = [1, 2, 3].map(NodeId::from_bits);
     let mut stream = FailoverStream::new(long_generation()?, 0, first);
-    assert_eq!(stream.rest().kv_source, None);
+    assert_eq!(stream.rest().hints.kv_source, None);
     stream.on_event(chunk(0, 1));
     stream.failed_over(1, second);
-    assert_eq!(stream.rest().kv_source, Some(first), "the second has nothing yet");
+    assert_eq!(
+        stream.rest().hints.kv_source,
+        Some(first),
+        "the second has nothing yet"
+    );
     stream.on_event(chunk(1, 1));
-    assert_eq!(stream.rest().kv_source, Some(second));
+    assert_eq!(stream.rest().hints.kv_source, Some(second));
     stream.forwarded_to(third);
     stream.on_event(chunk(2, 1));
-    assert_eq!(stream.rest().kv_source, Some(third));
+    assert_eq!(stream.rest().hints.kv_source, Some(third));
 
-    let mut short = FailoverStream::new(generation(9)?, 0, first);
+    let mut short = FailoverStream::new(request(9)?, 0, first);
     short.on_event(chunk(0, 1));
-    assert_eq!(short.rest().kv_source, None);
+    assert_eq!(short.rest().hints.kv_source, None);
     Ok(())
 }
 
 #[test]
 fn a_warm_up_neither_fails_over_nor_migrates() -> Result<(), pomona_common::id::IdError> {
-    let warm_up = Generation {
-        seek: Seek::WarmUp {
-            max_tokens: 9,
-            node: None,
-        },
+    let warm_up = Request {
+        task: Task::WarmUp { max_tokens: 9 },
+        seek: Seek::Better,
         ..long_generation()?
     };
     let mut stream = FailoverStream::new(warm_up, 0, NodeId::from_bits(0));
@@ -311,7 +310,7 @@ fn a_warm_up_neither_fails_over_nor_migrates() -> Result<(), pomona_common::id::
 
 #[test]
 fn a_reported_loop_does_not_outlast_its_target() -> Result<(), pomona_common::id::IdError> {
-    let mut stream = FailoverStream::new(generation(9)?, 0, NodeId::from_bits(0));
+    let mut stream = FailoverStream::new(request(9)?, 0, NodeId::from_bits(0));
     assert_eq!(
         stream.on_event(GenerationEvent::Looped { cycle_tokens: 4 }),
         Next::Wait

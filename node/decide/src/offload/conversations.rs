@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pomona_common::{Generation, ModelName};
+use pomona_common::{ModelName, Request};
 use pomona_routing::affinity::PREFIX_TTL;
 
 const MAX_CONVERSATIONS: usize = 128;
@@ -23,17 +23,17 @@ pub(super) struct Turn {
 }
 
 impl Turn {
-    pub(super) fn of(generation: &Generation) -> Self {
-        let (stable, is_in_tool_loop) = match generation.boundaries[..] {
+    pub(super) fn of(request: &Request) -> Self {
+        let (stable, is_in_tool_loop) = match request.hints.boundaries[..] {
             // Templates drop the reasoning after the last user message when the next one comes.
             [_, question, _] => (question as usize, true),
             [.., last] => (last as usize, false),
-            [] => (generation.prompt.len(), false),
+            [] => (request.prompt.len(), false),
         };
         Self {
-            model: generation.model.clone(),
-            cache_salt: generation.cache_salt,
-            prompt: generation.prompt.clone(),
+            model: request.model.clone(),
+            cache_salt: request.cache_salt,
+            prompt: request.prompt.clone(),
             stable,
             is_in_tool_loop,
         }

@@ -1,5 +1,5 @@
 use pomona_common::machine::report::EngineBuild;
-use pomona_common::{ClassReason, EngineKnobs, MachineRole, Pools, Watts};
+use pomona_common::{ClassReason, EngineKnobs, Hints, MachineRole, Pools, Task, Watts};
 use proptest::prelude::*;
 
 use super::*;
@@ -51,8 +51,8 @@ impl Laptop {
     }
 
     /// Starts a request, on the rack if it leaves.
-    fn start(&mut self, generation: &Generation) -> (EntryId, bool) {
-        let (id, leaves) = self.offloader.admit(generation, None, self.now);
+    fn start(&mut self, request: &Request) -> (EntryId, bool) {
+        let (id, leaves) = self.offloader.admit(request, None, self.now);
         if leaves {
             self.offloader.locate(id, RACK);
         }
@@ -60,8 +60,8 @@ impl Laptop {
     }
 
     /// Runs a whole turn, and returns whether it left.
-    fn turn(&mut self, generation: &Generation, watts: f32, seconds: u64) -> bool {
-        let (id, left) = self.start(generation);
+    fn turn(&mut self, request: &Request, watts: f32, seconds: u64) -> bool {
+        let (id, left) = self.start(request);
         self.draw(watts, seconds);
         self.offloader.remove(id, self.now);
         left
@@ -74,21 +74,24 @@ impl Laptop {
 }
 
 /// An unmarked turn of an agent's conversation. All agents share their system prompt.
-fn agent(number: u32, tokens: u32) -> Generation {
+fn agent(number: u32, tokens: u32) -> Request {
     let token = |at| if at < SYSTEM_TOKENS { at } else { number };
-    Generation {
-        request: RequestId::from_bits(number.into()),
+    Request {
+        id: RequestId::from_bits(number.into()),
         class_reason: ClassReason::Default,
         prompt: (0..tokens).map(token).collect(),
-        boundaries: vec![SYSTEM_TOKENS, tokens - 3],
-        ..Generation::canary("m".parse().unwrap())
+        hints: Hints {
+            boundaries: vec![SYSTEM_TOKENS, tokens - 3],
+            ..Hints::default()
+        },
+        ..Request::new("m".parse().unwrap())
     }
 }
 
-fn marked(class_reason: ClassReason, generation: Generation) -> Generation {
-    Generation {
+fn marked(class_reason: ClassReason, request: Request) -> Request {
+    Request {
         class_reason,
-        ..generation
+        ..request
     }
 }
 
@@ -166,8 +169,8 @@ fn queries_to_an_encoder_stay_on_a_hot_laptop() {
     let mut laptop = Laptop::hot();
     for number in 1..=4 {
         let inputs = vec![pomona_common::EncoderInput::single(500)];
-        let query = Generation {
-            encoding: Some(pomona_common::Encoding { inputs }.into()),
+        let query = Request {
+            task: Task::Encode(pomona_common::Encoding { inputs }.into()),
             ..agent(number, 500)
         };
         assert!(!laptop.start(&query).1);
@@ -178,7 +181,7 @@ fn queries_to_an_encoder_stay_on_a_hot_laptop() {
 #[test]
 fn marked_and_private_requests_stay_local_without_using_unmarked_slots() {
     let mut laptop = Laptop::hot();
-    let private = |number| Generation {
+    let private = |number| Request {
         pools: Pools::only([MachineRole::Laptop, MachineRole::Rack]),
         ..agent(number, 500)
     };
@@ -222,7 +225,7 @@ fn a_chat_that_lets_the_laptop_cool_stays_and_a_tool_loop_does_not() {
         laptop.draw(COOL, 30);
         let mut next = agent(1, 2500);
         if is_tool_loop {
-            next.boundaries = vec![SYSTEM_TOKENS, 1997, 2497];
+            next.hints.boundaries = vec![SYSTEM_TOKENS, 1997, 2497];
         }
         assert_eq!(laptop.start(&next).1, is_tool_loop);
     }
@@ -276,7 +279,7 @@ fn migrated_agent_stays_with_its_cache_after_cooldown() {
         !laptop.turn(&agent(2, 14_000), COOL, 1),
         "only the system prompt is shared"
     );
-    let other_key = Generation {
+    let other_key = Request {
         cache_salt: 1,
         ..agent(1, 14_000)
     };
@@ -315,12 +318,12 @@ fn a_conversation_that_moved_mid_answer_continues_on_the_rack() {
 fn conversation_is_matched_without_reasoning_and_among_many_completions() {
     let mut laptop = Laptop::new();
     let mut in_tool_loop = agent(1, 2000);
-    in_tool_loop.boundaries = vec![SYSTEM_TOKENS, 500, 1997];
+    in_tool_loop.hints.boundaries = vec![SYSTEM_TOKENS, 500, 1997];
     laptop.turn(&in_tool_loop, HOT, 15);
     for number in 10..400 {
         laptop.turn(&marked(ClassReason::Client, agent(number, 300)), COOL, 0);
     }
-    let next_question = Generation {
+    let next_question = Request {
         prompt: in_tool_loop.prompt[..500]
             .iter()
             .copied()
@@ -354,7 +357,7 @@ fn second_agent_offloads_instead_of_waiting_for_memory() {
         let report = engine_report(reported);
         let (mut offloader, engine) = (Offloader::default(), local_engine(&report));
         if let Some((class, tokens)) = running {
-            let first = Generation {
+            let first = Request {
                 class,
                 ..agent(1, tokens)
             };
@@ -427,15 +430,15 @@ proptest! {
         steps in prop::collection::vec((200..900u32, any::<bool>(), 0..30usize, 10.0..90.0f32, 0..8u64), 1..40),
     ) {
         let mut laptop = Laptop::new();
-        let mut local: Vec<(EntryId, Generation)> = Vec::new();
+        let mut local: Vec<(EntryId, Request)> = Vec::new();
         for (number, (tokens, is_editor, ends, watts, seconds)) in (1..).zip(steps) {
             let reason = if is_editor { ClassReason::Client } else { ClassReason::Default };
-            let generation = marked(reason, agent(number, tokens));
+            let request = marked(reason, agent(number, tokens));
             let is_full = laptop.offloader.is_limiting() && laptop.offloader.unmarked_here() >= UNMARKED_SLOTS;
-            let (id, leaves) = laptop.start(&generation);
+            let (id, leaves) = laptop.start(&request);
             prop_assert_eq!(leaves, is_full && !is_editor);
             if !leaves {
-                local.push((id, generation));
+                local.push((id, request));
             }
             if ends < local.len() {
                 laptop.offloader.remove(local.remove(ends).0, laptop.now);
@@ -444,7 +447,7 @@ proptest! {
 
             let surplus = laptop.surplus();
             let unmarked = local.iter().map(|(_, one)| one).filter(|one| is_unmarked(one));
-            let (moving, kept): (Vec<_>, Vec<_>) = unmarked.partition(|one| surplus.contains(&one.request.bits()));
+            let (moving, kept): (Vec<_>, Vec<_>) = unmarked.partition(|one| surplus.contains(&one.id.bits()));
             prop_assert_eq!(moving.len(), surplus.len());
             if laptop.offloader.is_limiting() {
                 prop_assert_eq!(kept.len(), UNMARKED_SLOTS.min(kept.len() + moving.len()));

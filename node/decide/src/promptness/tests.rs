@@ -22,11 +22,11 @@ fn at(second: u64) -> Duration {
     Duration::from_secs(second)
 }
 
-fn ask(tokens: u32) -> Generation {
+fn ask(tokens: u32) -> Request {
     let name: ModelName = "editor".parse().unwrap_or_else(|error| panic!("{error}"));
-    Generation {
+    Request {
         prompt: (0..tokens).collect(),
-        ..Generation::canary(name)
+        ..Request::new(name)
     }
 }
 
@@ -62,15 +62,15 @@ fn is_late(promptness: &mut Promptness, tokens: u32, strain: Strain, now: Durati
     promptness.is_late((&ask(tokens), Duration::ZERO), &slo, now)
 }
 
-fn answer(promptness: &mut Promptness, generation: &Generation, by: NodeId, ms: f64, now: Duration) {
-    let tokens = generation.prompt.len() as u32;
+fn answer(promptness: &mut Promptness, request: &Request, by: NodeId, ms: f64, now: Duration) {
+    let tokens = request.prompt.len() as u32;
     let accounting = Accounting {
         prompt_tokens: tokens,
         prefill_ms: f64::from(tokens) * ms,
         node: Some(by),
         ..Accounting::default()
     };
-    promptness.note_answer(generation, &accounting, now);
+    promptness.note_answer(request, &accounting, now);
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn combined_strains_are_at_least_as_slow_as_one() {
 fn a_prompt_stays_unless_another_node_is_faster() {
     let mut promptness = usual();
     // Other prompts, that begin in other ways.
-    let other = |class| Generation {
+    let other = |class| Request {
         class,
         cache_salt: 7,
         ..ask(1000)
@@ -203,7 +203,7 @@ fn a_started_prefill_moves_only_if_its_remainder_is_slower() {
     // Of four seconds two are left, which is what this machine would usually take.
     assert!(is_late(&mut promptness, 1_999));
     assert!(!is_late(&mut promptness, 2_000));
-    let other = Generation {
+    let other = Request {
         cache_salt: 7,
         ..ask(1000)
     };
@@ -226,7 +226,7 @@ fn cached_tokens_cost_no_prefill() {
         !is_late(&mut promptness, 2_700, WARM, at(11)),
         "elsewhere all of them are"
     );
-    let other = Generation {
+    let other = Request {
         cache_salt: 7,
         ..ask(1000)
     };

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pomona_common::{Class, EngineKnobs, Generation, ModelName, TextRequest};
+use pomona_common::{Class, EngineKnobs, ModelName, Request, TextRequest};
 use tokio::time::Instant;
 
 pub(super) struct Job {
-    pub(super) generation: Generation,
+    pub(super) request: Request,
     pub(super) text: TextRequest,
     pub(super) since: Instant,
     /// For how long it waits.
@@ -40,18 +40,18 @@ impl Queue {
     }
 
     /// Removes and returns all matching jobs.
-    pub(super) fn remove_all(&mut self, is_it: impl Fn(&Job) -> bool) -> Vec<(u64, Generation)> {
+    pub(super) fn remove_all(&mut self, is_it: impl Fn(&Job) -> bool) -> Vec<(u64, Request)> {
         let found = self.0.extract_if(.., |_, job| is_it(job));
-        found.map(|(sequence, job)| (sequence, job.generation)).collect()
+        found.map(|(sequence, job)| (sequence, job.request)).collect()
     }
 
     /// Number of waiting requests for the same model that start before a new one. Less urgent classes do not count.
-    pub(super) fn ahead_of(&self, generation: &Generation) -> u32 {
-        self.count(|one| one.model == generation.model && one.class <= generation.class)
+    pub(super) fn ahead_of(&self, request: &Request) -> u32 {
+        self.count(|one| one.model == request.model && one.class <= request.class)
     }
 
-    pub(super) fn count(&self, is_it: impl Fn(&Generation) -> bool) -> u32 {
-        self.0.values().filter(|job| is_it(&job.generation)).count() as u32
+    pub(super) fn count(&self, is_it: impl Fn(&Request) -> bool) -> u32 {
+        self.0.values().filter(|job| is_it(&job.request)).count() as u32
     }
 
     /// Takes the next request that has a free slot, given the knobs, the `running` requests and the `slots` of each
@@ -85,7 +85,7 @@ impl Queue {
             let next = self
                 .0
                 .iter()
-                .find(|(_, job)| job.generation.class == class && has_slot(&job.generation.model));
+                .find(|(_, job)| job.request.class == class && has_slot(&job.request.model));
             if let Some(sequence) = next.map(|(sequence, _)| *sequence) {
                 return self.0.remove(&sequence).map(|job| (sequence, job));
             }
@@ -104,12 +104,12 @@ mod tests {
     fn job(model: &str, class: Class) -> Option<Job> {
         let model: ModelName = model.parse().ok()?;
         let text = TextRequest::new(model.clone(), TextPrompt::Text("a".into()), 1);
-        let generation = Generation {
+        let request = Request {
             class,
-            ..Generation::canary(model)
+            ..Request::new(model)
         };
         Some(Job {
-            generation,
+            request,
             text,
             since: Instant::now(),
             wait: Duration::from_secs(30),
@@ -141,7 +141,7 @@ mod tests {
                 queue.push(sequence as u64, job.ok_or_else(|| TestCaseError::fail("a name"))?);
             }
             while let Some((_, job)) = queue.next(&knobs, &running, of) {
-                let next = (job.generation.model.clone(), job.generation.class);
+                let next = (job.request.model.clone(), job.request.class);
                 // No more urgent request could have had that slot.
                 let waits = |class: Class| queue.count(|one| one.model == next.0 && one.class == class);
                 let is_urgent = |class: &Class| *class < next.1 && !knobs.class(*class).is_paused();

@@ -1,7 +1,7 @@
 //! What the go-between reports of its servers.
 
 use pomona_common::machine::report::{ADOPTED_BACKEND, ClassReport, EngineBuild, EngineReport, LoadedModel};
-use pomona_common::{Class, Generation, ModelName};
+use pomona_common::{Class, ModelName, Request};
 
 use super::Adapter;
 use super::server::Server;
@@ -23,8 +23,8 @@ impl Adapter {
         let others: u32 = up.clone().map(|(_, server)| server.others.count()).sum();
         let model = |(name, server): (&ModelName, &Server)| {
             let loaded = LoadedModel {
-                running: self.count(|generation| generation.model == *name) + server.others.count(),
-                waiting: self.queue.count(|generation| generation.model == *name),
+                running: self.count(|request| request.model == *name) + server.others.count(),
+                waiting: self.queue.count(|request| request.model == *name),
                 tokens: server.tokens,
                 weight_bytes: server.adopted.memory_bytes,
             };
@@ -33,8 +33,8 @@ impl Adapter {
         let class = |class: Class| {
             let others = if class == Class::Interactive { others } else { 0 };
             let report = ClassReport {
-                running: self.count(|generation| generation.class == class) + others,
-                waiting: self.queue.count(|generation| generation.class == class),
+                running: self.count(|request| request.class == class) + others,
+                waiting: self.queue.count(|request| request.class == class),
                 ..self.classes.get(&class).cloned().unwrap_or_default()
             };
             (class, report)
@@ -50,10 +50,10 @@ impl Adapter {
     }
 
     /// Requests of ours that servers work on.
-    pub(super) fn count(&self, is_it: impl Fn(&Generation) -> bool) -> u32 {
+    pub(super) fn count(&self, is_it: impl Fn(&Request) -> bool) -> u32 {
         self.running
             .values()
-            .filter(|running| is_it(&running.job.generation))
+            .filter(|running| is_it(&running.job.request))
             .count() as u32
     }
 }

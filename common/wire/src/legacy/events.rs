@@ -1,0 +1,64 @@
+//! The events of an answer as released programs know them.
+
+use pomona_common::{Failure, GenerationEvent, TextPart};
+
+use super::release::Release;
+
+/// The closest event that a peer with this version of the protocol knows. Releases before 0.3.0 count a model's
+/// context in bytes of KV cache.
+pub fn event_for(event: GenerationEvent, protocol: u16, kv_bytes_per_token: u64) -> GenerationEvent {
+    let Some(release) = Release::of(protocol) else {
+        return event;
+    };
+    match event {
+        // Not `Invalid`, on which they would ask no other node.
+        GenerationEvent::Failed(Failure::ContextExceeded { tokens, context }) if release < Release::V0_3 => {
+            GenerationEvent::Failed(Failure::TooLarge {
+                needed: kv_bytes_per_token.saturating_mul(u64::from(tokens) + 1),
+                budget: kv_bytes_per_token.saturating_mul(u64::from(context)),
+            })
+        }
+        // They would repeat any retryable failure on the same node, in a batch until it expires.
+        GenerationEvent::Failed(Failure::StepFailed { detail }) => {
+            GenerationEvent::Failed(Failure::Internal { detail })
+        }
+        // Signals progress.
+        GenerationEvent::Part(TextPart::Reasoning(_)) if release < Release::V0_2 => {
+            GenerationEvent::Text(String::new())
+        }
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_peers_get_byte_context_errors_and_no_progress() {
+        let exceeded = GenerationEvent::Failed(Failure::ContextExceeded {
+            tokens: 9,
+            context: 8,
+        });
+        assert_eq!(event_for(exceeded.clone(), 21, 100), exceeded);
+        let translated = event_for(exceeded, 17, 100);
+        assert_eq!(
+            translated,
+            GenerationEvent::Failed(Failure::TooLarge {
+                needed: 1000,
+                budget: 800
+            })
+        );
+        assert_eq!(translated.since(), None);
+        assert_eq!(event_for(GenerationEvent::Progress, 17, 100).since(), Some(18));
+    }
+
+    #[test]
+    fn released_peers_get_the_cause_of_a_failed_step_and_no_loop() {
+        let failed = GenerationEvent::Failed(Failure::StepFailed { detail: "NaN".into() });
+        assert_eq!(event_for(failed.clone(), 24, 0), failed);
+        let internal = GenerationEvent::Failed(Failure::Internal { detail: "NaN".into() });
+        assert_eq!(event_for(failed, 21, 0), internal);
+        assert_eq!(GenerationEvent::Looped { cycle_tokens: 1 }.since(), Some(22));
+    }
+}
