@@ -12,7 +12,6 @@
 //! - Clouds and servers of other programs get text instead of token ids. No other target can continue their answers.
 #![forbid(unsafe_code)]
 
-mod batch_calls;
 mod failover;
 mod granted_stream;
 mod hold;
@@ -21,8 +20,8 @@ mod retry;
 mod serve;
 mod spill;
 mod targets;
+mod tunnel;
 
-pub use batch_calls::{AcceptedCall, serve_batch_call};
 pub use failover::generate;
 pub use granted_stream::{GrantedStream, ask, fetch_sampling, fetch_text, request_from_node};
 pub use hold::{Waiting, soonest_retry};
@@ -30,3 +29,4 @@ pub use retry::fails_everywhere;
 pub use serve::{read_request, send_last, serve};
 pub use spill::{SPILL_TIMEOUT, request_from_cloud};
 pub use targets::{Targets, migration_permits};
+pub use tunnel::{AcceptedCall, serve_batch_call};
