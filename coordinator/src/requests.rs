@@ -157,12 +157,12 @@ impl Requests {
             StreamRequest::Admin(call) => {
                 let full = |_| LinkError::Closed(format!("the node has {MAX_ADMIN_CALLS} admin calls open"));
                 let _permit = self.admin_calls.try_acquire().map_err(full)?;
-                admin_proxy::serve_call(&self.backend, self.node, *call, (send, receive)).await
+                admin_proxy::serve_call(&self.backend, self.node, *call, send, receive).await
             }
             // The node then offers the call to another coordinator.
             StreamRequest::Batch(_) if self.is_removed() => Ok(()),
             StreamRequest::Batch(call) => {
-                pomona_dispatch::serve_batch_call((send, receive), |body| self.batch_call(*call, body)).await
+                pomona_dispatch::serve_batch_call(send, receive, |body| self.batch_call(*call, body)).await
             }
             StreamRequest::PermitKv(request) => self.send_kv_verdict(*request, send).await,
             // Only nodes answer these.

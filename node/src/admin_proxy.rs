@@ -2,24 +2,23 @@
 
 mod own_status;
 
-use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::{Body, to_bytes};
+use axum::body::to_bytes;
 use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode, header};
 use axum::response::Response;
-use futures_util::stream;
 use pomona_admin::status::OWN_STATUS;
 use pomona_admin::{Access, AdminError, AdminSocket, ErrorCode, Route, gates};
 use pomona_common::limits;
-use pomona_common::protocol::admin::{AdminCall, AdminFrame};
+use pomona_common::protocol::admin::{AdminCall, MAX_QUERY_RESPONSE_BYTES};
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
-use tokio::time::{Instant, timeout, timeout_at};
+use pomona_dispatch::AcceptedCall;
+use pomona_link::Session;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::coordinators::Coordinators;
@@ -31,8 +30,6 @@ const READY_TIMEOUT: Duration = Duration::from_millis(1500);
 const FAILOVER_TIMEOUT: Duration = Duration::from_millis(4500);
 /// Time limit for the head of a route that this version does not know.
 const UNKNOWN_ROUTE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest response of a released coordinator: the state of a cluster with hundreds of nodes.
-const MAX_QUERY_RESPONSE_BYTES: usize = 16 << 20;
 
 /// Serves the socket until the stop.
 pub(crate) async fn serve(
@@ -112,11 +109,9 @@ async fn forward(coordinators: Coordinators, request: Request) -> Result<Respons
         };
         let outcome = match &query {
             _ if session.version() >= request.since() => {
-                send_call(session, &request, began + patience, head_timeout).await
+                send_call(session, &request, patience, head_timeout).await
             }
-            Some(query) if session.version() >= query.since() => {
-                send_query(session, query, began + patience).await
-            }
+            Some(query) if session.version() >= query.since() => send_query(session, query, patience).await,
             _ => Err(Miss::TooOld),
         };
         let miss = match outcome {
@@ -173,61 +168,23 @@ async fn read_call(request: Request, max_body_bytes: usize) -> Result<AdminCall,
 async fn send_call(
     session: &Session,
     request: &StreamRequest,
-    ready_by: Instant,
+    patience: Duration,
     head_timeout: Duration,
 ) -> Result<Response, Miss> {
-    let Ok(Ok((mut send, mut receive, Some(AdminFrame::Ready)))) =
-        timeout_at(ready_by, offer(session, request)).await
-    else {
-        return Err(Miss::Silent);
-    };
-    send.send(&AdminFrame::Proceed)
-        .await
-        .map_err(|_| Miss::Interrupted)?;
-    send.finish();
-    let Ok(AdminFrame::Head { status, content_type }) = receive.expect::<AdminFrame>(head_timeout).await
-    else {
-        return Err(Miss::Interrupted);
-    };
-    // The session's own watchdog ends the stream of a frozen coordinator.
-    let body = stream::try_unfold(receive, |mut receive| async move {
-        match receive.next::<AdminFrame>().await.map_err(io::Error::other)? {
-            Some(AdminFrame::Data(data)) => Ok(Some((data, receive))),
-            Some(_) => Err(io::Error::from(io::ErrorKind::InvalidData)),
-            None => Ok(None),
-        }
-    });
-    response(status, &content_type, Body::from_stream(body))
+    let accepted = AcceptedCall::offer(session, request, patience).await;
+    let response = accepted.ok_or(Miss::Silent)?.confirm(head_timeout).await;
+    response.map_err(|_| Miss::Interrupted)
 }
 
-/// Sends a call, and returns its stream with the coordinator's first frame.
-async fn offer(
-    session: &Session,
-    request: &StreamRequest,
-) -> Result<(FrameSender, FrameReceiver, Option<AdminFrame>), LinkError> {
-    let (mut send, mut receive) = session.open().await?;
-    send.send(request).await?;
-    let first = receive.next::<AdminFrame>().await?;
-    Ok((send, receive, first))
-}
-
-async fn send_query(session: &Session, query: &StreamRequest, deadline: Instant) -> Result<Response, Miss> {
-    let Ok(Ok(bytes)) = timeout_at(deadline, session.call(query, MAX_QUERY_RESPONSE_BYTES)).await else {
+async fn send_query(session: &Session, query: &StreamRequest, patience: Duration) -> Result<Response, Miss> {
+    let Ok(Ok(bytes)) = timeout(patience, session.call(query, MAX_QUERY_RESPONSE_BYTES)).await else {
         return Err(Miss::Silent);
     };
     let (status, body) = bytes.split_first_chunk::<2>().ok_or(Miss::Interrupted)?;
-    response(
-        u16::from_be_bytes(*status),
-        "application/json",
-        body.to_vec().into(),
-    )
-}
-
-fn response(status: u16, content_type: &str, body: Body) -> Result<Response, Miss> {
     let response = Response::builder()
-        .status(status)
-        .header(header::CONTENT_TYPE, content_type);
-    response.body(body).map_err(|_| Miss::Interrupted)
+        .status(u16::from_be_bytes(*status))
+        .header(header::CONTENT_TYPE, "application/json");
+    response.body(body.to_vec().into()).map_err(|_| Miss::Interrupted)
 }
 
 /// The error of a call without a response. `known` are the addresses that this node dials.

@@ -87,7 +87,7 @@ impl BatchProxy {
         }
         sessions.retain(|session| !is_old(session));
         for session in sessions {
-            if let Ok(Ok(accepted)) = timeout(READY_TIMEOUT, AcceptedCall::offer(&session, request)).await {
+            if let Some(accepted) = AcceptedCall::offer(&session, request, READY_TIMEOUT).await {
                 return Ok(accepted);
             }
         }

@@ -29,4 +29,4 @@ pub use retry::fails_everywhere;
 pub use serve::{read_request, send_last, serve};
 pub use spill::{SPILL_TIMEOUT, request_from_cloud};
 pub use targets::{Targets, migration_permits};
-pub use tunnel::{AcceptedCall, serve_batch_call};
+pub use tunnel::{AcceptedCall, serve_admin_call, serve_batch_call};
