@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::{self, AbortHandle, Abortable, BoxStream, SelectAll};
 use pomona_common::protocol::generation::{Chunk, GenerationEvent, TokenLogprob};
-use pomona_common::{Accounting, AnswerSource, Failure, FinishReason, Generation, Reuse, TextPart};
+use pomona_common::{Accounting, AnswerSource, Failure, FinishReason, Request, Reuse, TextPart};
 use pomona_text::{AnswerText, Call, Part};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -77,10 +77,10 @@ impl Answers {
     pub(crate) fn new(mut running: Running) -> Self {
         let mut events = SelectAll::new();
         let mut choices = Vec::new();
-        for (index, generation) in std::mem::take(&mut running.streams).into_iter().enumerate() {
+        for (index, stream) in std::mem::take(&mut running.streams).into_iter().enumerate() {
             let (cancel, registration) = AbortHandle::new_pair();
-            events.push(Abortable::new(numbered(index, generation.events), registration).boxed());
-            choices.push(Choice::new(&running, index, generation.stop_handle, cancel));
+            events.push(Abortable::new(numbered(index, stream.events), registration).boxed());
+            choices.push(Choice::new(&running, index, stream.stop_handle, cancel));
         }
         Self {
             deadline: deadline(&running, choices.len()),
@@ -310,7 +310,7 @@ impl Answers {
     }
 
     /// Passes deltas on, and stops the generation after a stop string, or where `rest` is to continue it.
-    fn advance(&mut self, index: usize, deltas: Vec<Delta>, logprobs: Vec<Scored>, rest: Option<Generation>) {
+    fn advance(&mut self, index: usize, deltas: Vec<Delta>, logprobs: Vec<Scored>, rest: Option<Request>) {
         self.tell(index, deltas, logprobs);
         let choice = &mut self.choices[index];
         if choice.reader.has_broken_call() {

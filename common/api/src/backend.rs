@@ -14,7 +14,7 @@ use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
-    Aliases, AnswerSource, Class, Failure, Generation, ModelName, ModelRecord, NodeId, SamplingDefaults,
+    Aliases, AnswerSource, Class, Failure, ModelName, ModelRecord, NodeId, Request, SamplingDefaults,
     ShedLevel, Slo, TextRequest,
 };
 use pomona_text::ModelText;
@@ -96,16 +96,13 @@ pub trait Backend: Send + Sync + 'static {
     /// why none may answer it.
     fn generate(
         &self,
-        generation: Generation,
+        request: Request,
         text: Result<&TextRequest, &'static str>,
     ) -> impl Future<Output = Result<GenerationStream, Failure>> + Send;
 
-    /// Starts a generation that only fills the cache. That is of use where the caller's next request will run.
-    fn fill_cache(
-        &self,
-        generation: Generation,
-    ) -> impl Future<Output = Result<GenerationStream, Failure>> + Send {
-        self.generate(generation, Err("the request only fills the cache"))
+    /// Starts a request that only fills the cache. That is of use where the caller's next request will run.
+    fn fill_cache(&self, request: Request) -> impl Future<Output = Result<GenerationStream, Failure>> + Send {
+        self.generate(request, Err("the request only fills the cache"))
     }
 
     /// Has a coordinator answer a call of the Batch or Files API. Both bodies are streams of any length.

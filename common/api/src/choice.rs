@@ -1,7 +1,7 @@
 //! The state of one of a request's answers: its tokens become deltas until something cuts it.
 
 use futures_util::stream::AbortHandle;
-use pomona_common::{Accounting, Energy, Generation, Reuse};
+use pomona_common::{Accounting, Energy, Request, Reuse};
 use pomona_text::{AnswerText, ModelText};
 use tokio::time::Instant;
 
@@ -16,8 +16,8 @@ use crate::usage::Cost;
 #[derive(Debug)]
 pub(crate) enum Cut {
     StopString,
-    /// The reasoning has spent its budget; this generation continues the answer.
-    Budget(Box<Generation>),
+    /// The reasoning has spent its budget; this request continues the answer.
+    Budget(Box<Request>),
 }
 
 pub(crate) struct Choice {
@@ -53,7 +53,7 @@ impl Choice {
         let request = &running.request;
         let (stops, is_single) = (request.stops.clone(), request.tools.is_single);
         // Only messages have a budget, and they have one answer.
-        let budget = request.thinking_budget.zip(running.first_generation.clone());
+        let budget = request.thinking_budget.zip(running.first_work.clone());
         Self {
             text: running.text.as_deref().map(ModelText::answer),
             reader: Reader::new(running.parser(index), stops, is_single, request.stream)
@@ -64,7 +64,7 @@ impl Choice {
             reasoning_tokens: 0,
             token_ids: request.returns_context.then(Vec::new),
             first_of_prompt: running.first_scored(index),
-            budget: budget.map(|(tokens, generation)| ReasoningBudget::new(tokens, generation)),
+            budget: budget.map(|(tokens, work)| ReasoningBudget::new(tokens, work)),
             first_part: None,
             stop_handle,
             cancel,
@@ -98,7 +98,7 @@ impl Choice {
     }
 
     /// Reads a token. Returns the continuation too if it spent the reasoning's budget.
-    pub(crate) fn read(&mut self, model: &ModelText, token: u32) -> (Vec<Delta>, Option<Generation>) {
+    pub(crate) fn read(&mut self, model: &ModelText, token: u32) -> (Vec<Delta>, Option<Request>) {
         let mut deltas = Vec::new();
         let is_whole_character = self.read_token(token, &mut deltas);
         if !is_whole_character || self.reader.stop().is_some() {
@@ -125,7 +125,7 @@ impl Choice {
     }
 
     /// Appends the mark that ends the reasoning, if its budget is spent.
-    fn end_reasoning(&mut self, model: &ModelText, deltas: &mut Vec<Delta>) -> Option<Generation> {
+    fn end_reasoning(&mut self, model: &ModelText, deltas: &mut Vec<Delta>) -> Option<Request> {
         let parser = self.reader.parser();
         let end = parser.reasoning_end().filter(|_| parser.is_reasoning())?;
         let spent = self.reasoning_tokens;

@@ -11,8 +11,7 @@ use pomona_common::policy::class::{Hints, classify};
 use pomona_common::policy::cloud::SPILLED_HEADER;
 use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::{
-    AnswerSource, Class, ClassReason, Failure, Generation, ModelRecord, NodeId, Pools, RequestId, Sampling,
-    Slo,
+    AnswerSource, Class, ClassReason, Failure, ModelRecord, NodeId, Pools, Request, RequestId, Sampling, Slo,
 };
 use serde_json::json;
 use tracing::field::display;
@@ -211,7 +210,7 @@ pub(crate) async fn begin<B: Backend>(
         longest: u32::MAX,
     };
     let streams = start.generate(&**backend, reservation.as_ref()).await;
-    let (streams, first_generation) = streams.inspect_err(note_refusal)?;
+    let (streams, first_work) = streams.inspect_err(note_refusal)?;
     let asked = start.info(&streams, began, backend.slo(class));
     Ok(Running {
         waits: backend.slo(class).queue_bound().wait,
@@ -230,7 +229,7 @@ pub(crate) async fn begin<B: Backend>(
         model,
         text: resolved.text,
         streams,
-        first_generation,
+        first_work,
         resume: resumer(backend.clone()),
         tally: Tally::new(asked, reservation, ingress_stats.clone(), backend.usage().clone()),
     })
@@ -257,13 +256,13 @@ fn reporter<B: Backend>(backend: Arc<B>) -> Box<dyn Fn() -> Vec<Reported> + Send
     Box::new(move || backend.reports())
 }
 
-fn resumer<B: Backend>(backend: Arc<B>) -> Box<dyn Fn(Generation) -> Resuming + Send + Sync> {
+fn resumer<B: Backend>(backend: Arc<B>) -> Box<dyn Fn(Request) -> Resuming + Send + Sync> {
     // The response's body is polled outside the request's span.
     let span = Span::current();
-    Box::new(move |generation| {
+    Box::new(move |work| {
         let backend = backend.clone();
         let for_clouds = Err("a cloud cannot continue a partial response");
-        Box::pin(async move { backend.generate(generation, for_clouds).await }.instrument(span.clone()))
+        Box::pin(async move { backend.generate(work, for_clouds).await }.instrument(span.clone()))
     })
 }
 

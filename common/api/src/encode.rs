@@ -1,6 +1,6 @@
 //! Requests to encoders: embeddings and reranking, by the cluster's engines or by an adopted server.
 //!
-//! A list is tokenised (`inputs`), split by length (`parts`), and sent as several generations at once (`spread`).
+//! A list is tokenised (`inputs`), split by length (`parts`), and sent as several requests at once (`spread`).
 //! A very long one runs in `sections`. Keys, metrics and the usage log see one request.
 
 mod answer;
@@ -25,7 +25,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, header};
 use axum::routing::MethodRouter;
 use pomona_common::protocol::failure::InvalidCode;
-use pomona_common::{Class, ClassReason, Failure, Generation, ModelName, ModelRecord, Pools, RequestId};
+use pomona_common::{Class, ClassReason, Failure, ModelName, ModelRecord, Pools, Request, RequestId};
 use pomona_text::ModelText;
 use tracing::field::display;
 use tracing::{Instrument, Span};
@@ -258,6 +258,7 @@ fn admit<B: Backend>(
     }
     labels.class = Some(class);
     Span::current()
+        .record("task", "encode")
         .record("model", display(&model.name))
         .record("class", display(class.0));
     caller.may_be(class.0)?;
@@ -393,14 +394,14 @@ async fn tokenize<B: Backend>(
 }
 
 /// The fields that all parts of a request share.
-fn template(id: RequestId, caller: &Caller, admitted: &Admitted) -> Generation {
-    Generation {
-        request: id,
+fn template(id: RequestId, caller: &Caller, admitted: &Admitted) -> Request {
+    Request {
+        id,
         digests: admitted.model.digests.clone(),
         class: admitted.class.0,
         class_reason: admitted.class.1,
         cache_salt: caller.cache_salt(),
         pools: admitted.pools.clone(),
-        ..Generation::canary(admitted.model.name.clone())
+        ..Request::new(admitted.model.name.clone())
     }
 }

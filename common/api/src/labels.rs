@@ -33,6 +33,7 @@ impl Labels {
             id = %self.id,
             route = route,
             key = caller.name(),
+            task = Empty,
             model = Empty,
             class = Empty,
             target = Empty,

@@ -7,7 +7,7 @@
 //! - What clients change in every request is removed, and system messages stay where they were sent. So each turn
 //!   begins with the prompt of the last one, and finds its KV cache.
 //! - A template that refuses a conversation gets a simpler form of it.
-//! - A schema or a required tool becomes a grammar, which is checked here and travels with the generation.
+//! - A schema or a required tool becomes a grammar, which is checked here and travels with the request.
 //!
 //! `tests/src/bin/scripted_engine.rs` is an engine that says the turns of a file: coding agents are tested with it.
 #![forbid(unsafe_code)]

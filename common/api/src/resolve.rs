@@ -33,7 +33,7 @@ pub(crate) struct ResolvedPrompt {
     pub(crate) ids: Arc<[u32]>,
     /// Number of tokens, or an estimate.
     pub(crate) tokens: u32,
-    /// Hints for the prefix cache, see [`pomona_common::Generation::boundaries`].
+    /// Hints for the prefix cache, see [`pomona_common::Hints::boundaries`].
     pub(crate) boundaries: Vec<u32>,
     /// The prompt's text, where it is to be echoed.
     pub(crate) echo: String,

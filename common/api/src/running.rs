@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use pomona_common::policy::timeouts::{ProgressTimeouts, StallDetector};
-use pomona_common::{Accounting, AnswerSource, Class, Failure, Generation, ModelRecord, RequestId};
+use pomona_common::{Accounting, AnswerSource, Class, Failure, ModelRecord, Request, RequestId};
 use pomona_text::{AnswerParser, ModelText};
 
 use crate::backend::{GenerationStream, Reported};
@@ -35,9 +35,9 @@ pub(crate) struct Running {
     pub(crate) text: Option<Arc<ModelText>>,
     pub(crate) streams: Vec<GenerationStream>,
     /// What the first answer was started with.
-    pub(crate) first_generation: Option<Generation>,
+    pub(crate) first_work: Option<Request>,
     /// Starts the rest of an answer.
-    pub(crate) resume: Box<dyn Fn(Generation) -> Resuming + Send + Sync>,
+    pub(crate) resume: Box<dyn Fn(Request) -> Resuming + Send + Sync>,
     pub(crate) tally: Tally,
     /// Time limit for getting a slot.
     pub(crate) waits: Duration,

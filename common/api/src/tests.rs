@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use pomona_common::protocol::control::TextBundle;
-use pomona_common::{Accounting, Class, Failure, FinishReason, Generation, GenerationEvent, ModelRecord};
+use pomona_common::{Accounting, Class, Failure, FinishReason, GenerationEvent, ModelRecord, Request};
 use serde_json::{Value, json};
 
 use self::fake::{Base, Events, Fake, bundle};
@@ -54,8 +54,8 @@ impl Fake for Scripted {
         bundle(TOKENIZER, TEMPLATE, 1)
     }
 
-    fn start(&self, generation: Generation, _: bool) -> Result<Events, Failure> {
-        *self.boundaries.lock().unwrap() = generation.boundaries;
+    fn start(&self, request: Request, _: bool) -> Result<Events, Failure> {
+        *self.boundaries.lock().unwrap() = request.hints.boundaries;
         let script = self.script.clone()?;
         Ok(self.base.spawn(1, |sender| async move {
             for (silence_s, event) in script {

@@ -1,14 +1,15 @@
-//! Reserves a request's tokens and starts one generation for each prompt and choice.
+//! Reserves a request's tokens and starts one [`Request`] for each prompt and choice.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::{
-    Class, ClassReason, Failure, Generation, ModelRecord, Pools, RequestId, Sampling, Seek, Slo, TextRequest,
-    limits,
+    Class, ClassReason, Failure, Hints, ModelRecord, Pools, Request, RequestId, Sampling, Seek, Slo, Task,
+    TextRequest, limits,
 };
 use pomona_keys::{Denied, default_answer_lengths, line_reservation};
+use tracing::Span;
 
 use super::{first_source, random};
 use crate::access::{Caller, KeyReservation};
@@ -38,12 +39,12 @@ pub(super) struct Start<'a> {
 }
 
 impl Start<'_> {
-    /// Starts all answers to all prompts; also returns the generation of the first.
+    /// Starts all answers to all prompts; also returns the work of the first.
     pub(super) async fn generate<B: Backend>(
         &mut self,
         backend: &B,
         reservation: Option<&KeyReservation>,
-    ) -> Result<(Vec<GenerationStream>, Option<Generation>), Refusal> {
+    ) -> Result<(Vec<GenerationStream>, Option<Request>), Refusal> {
         let prompts = &self.resolved.prompts;
         if let Some(reservation) = reservation {
             self.reserve(reservation)?;
@@ -60,12 +61,12 @@ impl Start<'_> {
             for choice in 0..self.request.choices {
                 // Answers to one prompt differ; the first of them is the one that `n = 1` would give.
                 let seed = seed.wrapping_add(u64::from(choice));
-                let mut generation = self.generation(prompt, streams.len() as u32, seed);
+                let index = streams.len() as u32;
                 if let Ok(text) = &mut text {
-                    text.choice = generation.choice;
+                    text.choice = index;
                     text.seed = self.request.seeded.then_some(seed);
-                    generation.text = self.model.digests.is_adopted().then(|| Arc::new(text.clone()));
                 }
+                let work = self.work(self.task(text.as_ref().ok()), prompt, index, seed);
                 let for_clouds = match &text {
                     Ok(_) if self.is_spilled => Err("the request already spilled over from another cluster"),
                     // A cloud would bill every attempt of a line that runs again.
@@ -73,10 +74,14 @@ impl Start<'_> {
                     Ok(text) => Ok(text),
                     Err(why) => Err(*why),
                 };
-                first.get_or_insert_with(|| generation.clone());
-                let stream = match fill::is_cache_fill(self.request) {
-                    true => backend.fill_cache(generation).await,
-                    false => backend.generate(generation, for_clouds).await,
+                if first.is_none() {
+                    Span::current().record("task", work.task.name());
+                    first = Some(work.clone());
+                }
+                let stream = if fill::is_cache_fill(self.request) {
+                    backend.fill_cache(work).await
+                } else {
+                    backend.generate(work, for_clouds).await
                 };
                 streams.push(stream.map_err(|failure| in_tokens(failure, prompt.tokens))?);
                 // Its answers share the prompt, which is computed once unless it is scored.
@@ -204,37 +209,44 @@ impl Start<'_> {
         tokens
     }
 
-    fn generation(&self, prompt: &ResolvedPrompt, choice: u32, seed: u64) -> Generation {
+    /// An adopted server gets the request as text, and scores a prompt itself.
+    fn task(&self, text: Option<&TextRequest>) -> Task {
+        match text {
+            Some(text) if self.model.digests.is_adopted() => Task::Forward(Arc::new(text.clone())),
+            _ if self.request.scores_prompt() => Task::Score,
+            _ => Task::Generate,
+        }
+    }
+
+    /// Lists every field, so that a new one has to be decided here.
+    fn work(&self, task: Task, prompt: &ResolvedPrompt, choice: u32, seed: u64) -> Request {
         let (class, class_reason) = self.class;
-        let (stop_tokens, has_guard) = (self.stop_tokens(), !self.request.ignore_eos);
-        // Sent only where the stop tokens would imply the opposite.
-        let is_implied = has_guard != stop_tokens.is_empty() || self.resolved.text.is_none();
-        Generation {
-            request: self.id,
+        Request {
+            id: self.id,
             choice,
             model: self.model.name.clone(),
             digests: self.model.digests.clone(),
             class,
             class_reason,
+            task,
             prompt: prompt.ids.clone(),
             resume: Vec::new(),
             max_tokens: self.max_tokens(prompt),
-            stop_tokens,
+            stop_tokens: self.stop_tokens(),
             sampling: Sampling {
                 seed,
                 ..self.sampling.clone()
             },
+            grammar: prompt.grammar.clone(),
             cache_salt: self.caller.cache_salt(),
             pools: self.pools.clone(),
-            text: None,
             seek: Seek::Any,
-            grammar: prompt.grammar.clone(),
-            scores_prompt: self.request.scores_prompt(),
-            boundaries: prompt.boundaries.clone(),
-            encoding: None,
-            kv_source: None,
-            loop_guard: (!is_implied).then_some(has_guard),
-            excluded: self.caller.line().map(|line| line.excluded()).unwrap_or_default(),
+            hints: Hints {
+                boundaries: prompt.boundaries.clone(),
+                kv_source: None,
+                loop_guard: !self.request.ignore_eos,
+                excluded: self.caller.line().map(|line| line.excluded()).unwrap_or_default(),
+            },
         }
     }
 }

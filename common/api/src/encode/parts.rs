@@ -1,4 +1,4 @@
-//! Splits a list of inputs into parts of similar lengths, each of which becomes one generation.
+//! Splits a list of inputs into parts of similar lengths, each of which becomes one request.
 
 use std::cmp::Reverse;
 use std::sync::Arc;

@@ -7,7 +7,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use axum::body::Body;
-use pomona_common::{EncoderSpec, Failure, Generation, limits};
+use pomona_common::{EncoderSpec, Failure, Request, limits};
+use tracing::{Instrument, Span};
 
 use super::answer::finish;
 use super::options::Options;
@@ -40,7 +41,7 @@ pub(super) fn section_inputs(inputs: usize, width: u32, is_batch_line: bool) -> 
 /// The sections after the first, and what they need to run.
 pub(super) struct Remainder<B> {
     pub(super) backend: Arc<B>,
-    pub(super) template: Generation,
+    pub(super) template: Request,
     pub(super) spec: EncoderSpec,
     pub(super) options: Options,
     pub(super) sections: VecDeque<Vec<Part>>,
@@ -63,6 +64,7 @@ impl<B: Backend> Remainder<B> {
             summary,
             first_rows: Some(rows),
             written_rows: 0,
+            span: Span::current(),
             _lease: lease,
         };
         Body::from_stream(futures_util::stream::try_unfold(
@@ -86,18 +88,21 @@ struct StreamedResponse<B> {
     summary: Summary,
     first_rows: Option<Vec<Vec<f32>>>,
     written_rows: usize,
+    /// The response's body is polled outside the request's span.
+    span: Span,
     /// Stands for the tokens of the remaining sections.
     _lease: Lease,
 }
 
 impl<B: Backend> StreamedResponse<B> {
     async fn next_piece(mut self) -> Result<Option<(Vec<u8>, Self)>, Failure> {
-        let written = Box::pin(self.write_section()).await;
+        let span = self.span.clone();
+        let written = Box::pin(self.write_section()).instrument(span.clone()).await;
         match written {
             Ok(piece) => Ok(piece.map(|piece| (piece, self))),
             Err(failure) => {
                 self.remainder.tally.failed(error::code(&failure));
-                tracing::warn!(request = %self.summary.request, %failure, "a long list failed after its response began");
+                span.in_scope(|| tracing::warn!(%failure, "a long list failed after its response began"));
                 Err(failure)
             }
         }

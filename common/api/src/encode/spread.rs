@@ -6,7 +6,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use pomona_common::policy::timeouts::StallDetector;
-use pomona_common::{Accounting, Energy, Failure, Generation, GenerationEvent, Vectors, limits};
+use pomona_common::{Accounting, Energy, Failure, GenerationEvent, Request, Task, Vectors, limits};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -22,7 +22,7 @@ const MAX_RETRY_PAUSE_S: u32 = 5;
 
 pub(super) struct Spread<'a, B> {
     backend: &'a B,
-    template: Generation,
+    template: Request,
     parts: &'a [Part],
     width: u32,
     /// When the request began, or its latest part finished.
@@ -40,7 +40,7 @@ struct FinishedPart {
 }
 
 impl<'a, B: Backend> Spread<'a, B> {
-    pub(super) fn new(backend: &'a B, template: Generation, parts: &'a [Part], width: u32) -> Self {
+    pub(super) fn new(backend: &'a B, template: Request, parts: &'a [Part], width: u32) -> Self {
         Self {
             backend,
             window: Mutex::new(Window::new(template.class)),
@@ -56,14 +56,14 @@ impl<'a, B: Backend> Spread<'a, B> {
     pub(super) async fn start(&self, number: usize) -> Result<GenerationStream, Failure> {
         let part = &self.parts[number];
         loop {
-            let generation = Generation {
+            let request = Request {
                 choice: number as u32,
                 prompt: part.prompt.clone(),
-                encoding: Some(part.encoding.clone()),
+                task: Task::Encode(part.encoding.clone()),
                 ..self.template.clone()
             };
             let for_clouds = Err("the vectors and scores of another model are not comparable");
-            match Box::pin(self.backend.generate(generation, for_clouds)).await {
+            match Box::pin(self.backend.generate(request, for_clouds)).await {
                 Ok(stream) => {
                     self.window.lock().note_accepted(stream.source.node());
                     self.accepted.notify_one();

@@ -58,8 +58,8 @@ pub(super) fn response_id(running: &Running) -> String {
 }
 
 pub(super) fn response(running: &Running, repeated: &Value, status: &str, output: &[Value]) -> Value {
-    let generation = running.first_generation.as_ref();
-    let sampling: &Sampling = generation.map_or(&running.request.sampling, |first| &first.sampling);
+    let started = running.first_work.as_ref();
+    let sampling: &Sampling = started.map_or(&running.request.sampling, |first| &first.sampling);
     let tier = match running.class {
         Class::Batch => "flex",
         Class::Interactive | Class::Background => "default",

@@ -127,7 +127,7 @@ async fn every_route_admits_only_the_callers_of_its_endpoint() {
                 );
             }
         }
-        let has_worked = !backend.generations.lock().unwrap().is_empty();
+        let has_worked = !backend.requests.lock().unwrap().is_empty();
         assert_eq!(has_worked, admitted.contains(&true));
     }
 }
@@ -141,5 +141,5 @@ async fn every_route_that_runs_a_model_keeps_to_the_models_of_the_key() {
         let (status, text) = call(&backend, row, Some(&shown)).await;
         assert_eq!(status, 403, "{row:?}: {text}");
     }
-    assert!(backend.generations.lock().unwrap().is_empty());
+    assert!(backend.requests.lock().unwrap().is_empty());
 }

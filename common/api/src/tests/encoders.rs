@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::{HeaderMap, Request};
+use axum::http::HeaderMap;
 use base64::Engine;
 use pomona_common::policy::key::KeyRecord;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::{
-    Accounting, EncoderSpec, Failure, FinishReason, Generation, GenerationEvent, KeyId, ModelDigests,
-    ModelRecord, ModelTask, NodeId, Vectors, limits,
+    Accounting, EncoderSpec, Failure, FinishReason, GenerationEvent, KeyId, ModelDigests, ModelRecord,
+    ModelTask, NodeId, Request, Vectors, limits,
 };
 use pomona_keys::KeySecret;
 use serde_json::{Value, json};
@@ -32,8 +32,8 @@ const ADOPTED_ANSWER: &str = r#"{"data":[{"index":0,"embedding":[3,4],"relevance
 /// Its models are `embedding`, `wide`, `rerank`, `chat` and `adopted`. Each `a` is a token, and there are no special ones.
 struct Encoders {
     base: Base,
-    generations: Mutex<Vec<Generation>>,
-    /// Outcomes of the next generations: `Err` is a refusal, and `Ok` a failure after the grant.
+    requests: Mutex<Vec<Request>>,
+    /// Outcomes of the next requests: `Err` is a refusal, and `Ok` a failure after the grant.
     faults: Mutex<VecDeque<Result<Failure, Failure>>>,
     in_flight: Arc<AtomicUsize>,
     most_in_flight: AtomicUsize,
@@ -41,21 +41,21 @@ struct Encoders {
 }
 
 /// A vector is `[3, 4, tokens, 0]`, and a logit is the number of tokens beyond 5.
-fn events(generation: &Generation) -> Vec<GenerationEvent> {
-    let Some(encoding) = &generation.encoding else {
+fn events(request: &Request) -> Vec<GenerationEvent> {
+    let Some(encoding) = request.task.encoding() else {
         return vec![GenerationEvent::Text(ADOPTED_ANSWER.into()), finished()];
     };
     let lengths = encoding.inputs.iter().map(|input| input.tokens as f32);
-    let (width, values) = match generation.digests.task() {
+    let (width, values) = match request.digests.task() {
         ModelTask::Rerank => (1, lengths.map(|length| length - 5.0).collect()),
-        _ if generation.model.as_str() == "wide" => (
+        _ if request.model.as_str() == "wide" => (
             WIDE,
             lengths.flat_map(|length| vec![length; WIDE as usize]).collect(),
         ),
         _ => (4, lengths.flat_map(|length| [3.0, 4.0, length, 0.0]).collect()),
     };
     let accounting = Accounting {
-        node: Some(NodeId::from_bits((generation.choice % 2).into())),
+        node: Some(NodeId::from_bits((request.choice % 2).into())),
         ..Accounting::default()
     };
     let reason = FinishReason::Stop;
@@ -101,19 +101,16 @@ impl Fake for Encoders {
         bundle(TOKENIZER, &spec.as_template(), 1)
     }
 
-    fn start(&self, generation: Generation, may_spill: bool) -> Result<Events, Failure> {
-        if let Some(encoding) = &generation.encoding {
+    fn start(&self, request: Request, may_spill: bool) -> Result<Events, Failure> {
+        if let Some(encoding) = request.task.encoding() {
             assert!(!may_spill, "no cloud may answer");
-            encoding.check(generation.prompt.len())?;
+            encoding.check(request.prompt.len())?;
         }
         let fault = self.faults.lock().unwrap().pop_front().transpose()?;
-        let script = fault.map_or_else(
-            || events(&generation),
-            |fault| vec![GenerationEvent::Failed(fault)],
-        );
+        let script = fault.map_or_else(|| events(&request), |fault| vec![GenerationEvent::Failed(fault)]);
         // Later parts overtake earlier ones.
-        let delay = Duration::from_millis((3 - generation.choice % 3).into());
-        self.generations.lock().unwrap().push(generation);
+        let delay = Duration::from_millis((3 - request.choice % 3).into());
+        self.requests.lock().unwrap().push(request);
         let in_flight = self.in_flight.clone();
         let now = in_flight.fetch_add(1, Ordering::Relaxed) + 1;
         self.most_in_flight.fetch_max(now, Ordering::Relaxed);
@@ -131,7 +128,7 @@ impl Encoders {
     fn new() -> Arc<Self> {
         Arc::new(Self {
             base: Base::new(),
-            generations: Mutex::default(),
+            requests: Mutex::default(),
             faults: Mutex::default(),
             in_flight: Arc::default(),
             most_in_flight: AtomicUsize::new(0),
@@ -142,7 +139,7 @@ impl Encoders {
     async fn send(self: &Arc<Self>, path: &str, key: &str, body: &Value) -> (u16, HeaderMap, Value) {
         let state = tempfile::tempdir().unwrap();
         let mut router = crate::router(self.clone(), state.path(), axum::Router::new());
-        let request = Request::post(path).header("x-api-key", key);
+        let request = axum::http::Request::post(path).header("x-api-key", key);
         let response = router.call(request.body(Body::from(body.to_string())).unwrap());
         let (head, body) = response.await.unwrap().into_parts();
         let bytes = axum::body::to_bytes(body, usize::MAX).await.unwrap();
@@ -234,7 +231,7 @@ async fn long_list_is_batch_work_in_bounded_parts_and_counts_as_one_request() {
     assert_eq!(status, 200, "{answer}");
     assert_eq!(headers["x-pomona-class"], "batch");
     assert_eq!(lengths(&answer), Vec::from_iter(input.iter().map(String::len)));
-    assert!(backend.generations.lock().unwrap().len() > limits::BATCH_PARTS_IN_FLIGHT);
+    assert!(backend.requests.lock().unwrap().len() > limits::BATCH_PARTS_IN_FLIGHT);
     let in_flight = backend.most_in_flight.load(Ordering::Relaxed);
     assert!(
         (2..=limits::BATCH_PARTS_IN_FLIGHT).contains(&in_flight),
@@ -383,7 +380,7 @@ async fn bad_inputs_and_mismatched_models_are_refused_with_their_cause() {
         );
         assert_eq!(answer["type"] == "error", route == "messages");
     }
-    assert!(backend.generations.lock().unwrap().is_empty());
+    assert!(backend.requests.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
@@ -407,8 +404,8 @@ async fn chat_model_names_the_new_pull_and_only_qwen3_takes_an_instruction() {
 async fn adopted_servers_get_whole_lists_and_judge_their_own_fields() {
     let backend = Encoders::new();
     let sent = || -> Value {
-        let generation = backend.generations.lock().unwrap().pop().unwrap();
-        serde_json::from_str(generation.text.unwrap().body.as_deref().unwrap()).unwrap()
+        let request = backend.requests.lock().unwrap().pop().unwrap();
+        serde_json::from_str(request.task.text().unwrap().body.as_deref().unwrap()).unwrap()
     };
     let input = vec![""; 20];
     let forwarded = json!({ "input": input, "encoding_format": "int8", "input_type": "query" });

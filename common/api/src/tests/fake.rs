@@ -9,8 +9,8 @@ use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::{
-    Aliases, AnswerSource, Class, Failure, Generation, GenerationEvent, ModelDigests, ModelName, ModelRecord,
-    NodeId, Slo, TextRequest,
+    Aliases, AnswerSource, Class, Failure, GenerationEvent, ModelDigests, ModelName, ModelRecord, NodeId,
+    Request, Slo, TextRequest,
 };
 use pomona_text::ModelText;
 use serde_json::json;
@@ -40,7 +40,7 @@ pub(super) trait Fake: Send + Sync + 'static {
 
     fn text_bundle(&self, model: &ModelRecord) -> TextBundle;
 
-    fn start(&self, generation: Generation, may_spill: bool) -> Result<Events, Failure>;
+    fn start(&self, request: Request, may_spill: bool) -> Result<Events, Failure>;
 }
 
 pub(super) struct Base {
@@ -134,12 +134,12 @@ impl<T: Fake> Backend for T {
 
     async fn generate(
         &self,
-        generation: Generation,
+        request: Request,
         text: Result<&TextRequest, &'static str>,
     ) -> Result<GenerationStream, Failure> {
         Ok(GenerationStream {
             source: AnswerSource::Node(NodeId::from_bits(1)),
-            events: self.start(generation, text.is_ok())?,
+            events: self.start(request, text.is_ok())?,
             stop_handle: stop_pair().0,
         })
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use pomona_common::{Class, ClassReason, Generation};
+use pomona_common::{Class, ClassReason, Request};
 use serde_json::{Value, json};
 
 use super::reciter::{PAUSE, Reciter};
@@ -14,8 +14,8 @@ const SUFFIX: u32 = 129;
 const MIDDLE: u32 = 130;
 const END: u32 = 131;
 
-fn last(model: &Reciter) -> Generation {
-    model.generations.lock().unwrap().last().unwrap().clone()
+fn last(model: &Reciter) -> Request {
+    model.requests.lock().unwrap().last().unwrap().clone()
 }
 
 /// Asks as llama.vim does, with these fields on top.
@@ -172,5 +172,5 @@ async fn bad_requests_and_models_without_marks_are_refused_with_the_cause() {
         let answer = model.ask(Protocol::Text, &fields).await.remove(0);
         assert!(answer["error"]["message"].to_string().contains(cause), "{answer}");
     }
-    assert!(model.generations.lock().unwrap().is_empty());
+    assert!(model.requests.lock().unwrap().is_empty());
 }

@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
-use axum::http::Request;
 use pomona_common::policy::key::{KeyRecord, KeyTerms};
-use pomona_common::{Failure, Generation, GenerationEvent, KeyId, limits};
+use pomona_common::{Failure, GenerationEvent, KeyId, Request, limits};
 use pomona_keys::KeySecret;
 use pomona_text::Fill;
 use serde_json::{Value, json};
@@ -60,7 +59,7 @@ impl Reply {
 /// Sends a request such as `GET /api/tags`, without a content type.
 async fn send<B: Backend>(backend: &Arc<B>, line: &str, headers: &[(&str, &str)], body: &str) -> Reply {
     let (method, path) = line.split_once(' ').unwrap();
-    let mut request = Request::builder().method(method).uri(path);
+    let mut request = axum::http::Request::builder().method(method).uri(path);
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
@@ -87,8 +86,8 @@ fn greeting(mut fields: Value) -> Value {
     fields
 }
 
-fn last_generation(model: &Reciter) -> Generation {
-    model.generations.lock().unwrap().last().unwrap().clone()
+fn last_request(model: &Reciter) -> Request {
+    model.requests.lock().unwrap().last().unwrap().clone()
 }
 
 #[tokio::test(start_paused = true)]
@@ -181,7 +180,7 @@ async fn generate_applies_the_template_unless_the_prompt_is_raw() {
         );
         assert_eq!(model.last_prompt(), prompt);
     }
-    assert_eq!(last_generation(&model).max_tokens, limits::SHORT_MAX_TOKENS);
+    assert_eq!(last_request(&model).max_tokens, limits::SHORT_MAX_TOKENS);
     let (request, _) = parse_generate(br#"{"model":"m","prompt":"","suffix":"b","system":"Be"}"#).unwrap();
     assert_eq!(
         request.prompts,
@@ -246,12 +245,12 @@ async fn options_and_format_reach_the_engine() {
     let fields = json!({ "options": options, "keep_alive": "5m", "format": "json" });
     let reply = post(&model, "chat", greeting(fields)).await;
     assert_eq!(reply.last()["done_reason"], "length", "{}", reply.text);
-    let Generation {
+    let Request {
         sampling,
         max_tokens,
         grammar,
         ..
-    } = last_generation(&model);
+    } = last_request(&model);
     assert_eq!((sampling.temperature, sampling.top_k, sampling.seed), (0.5, 7, 3));
     assert_eq!((sampling.repetition_penalty, max_tokens), (1.5, 4));
     assert!(grammar.is_some());
@@ -259,7 +258,7 @@ async fn options_and_format_reach_the_engine() {
     let options = json!({ "stop": ["."], "num_predict": -1, "repeat_penalty": 1.5, "repeat_last_n": 0 });
     let reply = post(&model, "chat", greeting(json!({ "options": options }))).await;
     assert_eq!(reply.joined("/message/content"), "Twelve");
-    assert_eq!(last_generation(&model).sampling.repetition_penalty, 1.0);
+    assert_eq!(last_request(&model).sampling.repetition_penalty, 1.0);
 }
 
 #[test]
@@ -289,8 +288,8 @@ async fn only_a_load_request_without_input_runs_the_model() {
     }
     let reply = post(&model, "embed", json!({ "input": [] })).await;
     assert_eq!(reply.last()["embeddings"], json!([]));
-    assert_eq!(model.generations.lock().unwrap().len(), 2);
-    assert_eq!(last_generation(&model).max_tokens, 1);
+    assert_eq!(model.requests.lock().unwrap().len(), 2);
+    assert_eq!(last_request(&model).max_tokens, 1);
 }
 
 #[tokio::test]
@@ -349,7 +348,7 @@ async fn fields_that_cannot_be_honoured_are_refused_by_name() {
     post(&model, "generate", raw).await.assert_error(400, "`system`");
     let raw = json!({ "prompt": "Hi", "raw": true, "context": [1] });
     post(&model, "generate", raw).await.assert_error(400, "`context`");
-    assert!(model.generations.lock().unwrap().is_empty());
+    assert!(model.requests.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
@@ -381,7 +380,7 @@ async fn every_error_below_api_has_ollamas_shape() {
         let reply = send(&model, "POST /api/chat", &[header], r#"{"model":"m"}"#).await;
         reply.assert_error(status, part);
     }
-    assert!(model.generations.lock().unwrap().is_empty());
+    assert!(model.requests.lock().unwrap().is_empty());
 }
 
 #[tokio::test]

@@ -225,9 +225,9 @@ async fn reasoning_ends_at_its_budget_and_is_counted_once() {
         let fields = json!({ "thinking": thinking, "max_tokens": max_tokens });
         let message = model.ask(Protocol::Messages, &fields).await.remove(0);
         assert_eq!(message["content"][1]["text"].as_str(), answer, "{message}");
-        let generations = model.generations.lock().unwrap();
-        assert_eq!(generations.len(), 1 + usize::from(answer == Some(RESUMED)));
-        if let Some(rest) = generations.get(1) {
+        let requests = model.requests.lock().unwrap();
+        assert_eq!(requests.len(), 1 + usize::from(answer == Some(RESUMED)));
+        if let Some(rest) = requests.get(1) {
             let reasoning = message["content"][0]["thinking"].as_str().unwrap();
             assert!((20..=21).contains(&reasoning.len()), "{reasoning}");
             assert_eq!(text_of(&rest.resume), format!("<think>{reasoning}</think>"));
@@ -327,8 +327,8 @@ async fn only_ignore_eos_lifts_the_loop_guard_of_a_model_without_stop_tokens() {
         model
             .ask(Protocol::Chat, &json!({ "ignore_eos": ignore_eos }))
             .await;
-        let generation = model.generations.lock().unwrap().remove(0);
-        assert!(generation.stop_tokens.is_empty());
-        assert_eq!(generation.has_loop_guard(), !ignore_eos);
+        let request = model.requests.lock().unwrap().remove(0);
+        assert!(request.stop_tokens.is_empty());
+        assert_eq!(request.hints.loop_guard, !ignore_eos);
     }
 }

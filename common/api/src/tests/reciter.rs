@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, Response};
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::generation::{Chunk, TokenLogprob};
 use pomona_common::{
-    Accounting, Failure, FinishReason, Generation, GenerationEvent, ModelRecord, NodeId, Reuse,
+    Accounting, Failure, FinishReason, GenerationEvent, ModelRecord, NodeId, Request, Reuse,
 };
 use serde_json::{Map, Value, json};
 use tokio::sync::mpsc::Sender;
@@ -35,7 +35,7 @@ pub(super) struct Reciter {
     width: usize,
     /// Reported before each end, with the whole prompt but one token as cached.
     reuse: Option<Reuse>,
-    pub(super) generations: Mutex<Vec<Generation>>,
+    pub(super) requests: Mutex<Vec<Request>>,
     base: Base,
 }
 
@@ -68,13 +68,13 @@ impl Reciter {
             added,
             width: 1,
             reuse: None,
-            generations: Mutex::default(),
+            requests: Mutex::default(),
             base: Base::new(),
         }
     }
 
     pub(super) fn last_prompt(&self) -> String {
-        text_of(&self.generations.lock().unwrap().last().unwrap().prompt)
+        text_of(&self.requests.lock().unwrap().last().unwrap().prompt)
     }
 
     /// Sends a greeting with these fields.
@@ -121,10 +121,10 @@ async fn recite(
     say: String,
     width: usize,
     reuse: Option<Reuse>,
-    generation: Generation,
+    request: Request,
     sender: Sender<GenerationEvent>,
 ) {
-    let mut position = generation.resume.len() as u32;
+    let mut position = request.resume.len() as u32;
     let mut reason = FinishReason::Stop;
     let say: Vec<char> = say.chars().collect();
     for characters in say.chunks(width) {
@@ -132,13 +132,11 @@ async fn recite(
             tokio::time::sleep(Duration::from_secs(7)).await;
             continue;
         }
-        let left = (generation.max_tokens - position) as usize;
+        let left = (request.max_tokens - position) as usize;
         let tokens: Vec<u32> = characters.iter().take(left).copied().map(u32::from).collect();
         let count = tokens.len();
         if count > 0 {
-            let scored = tokens
-                .iter()
-                .filter(|_| generation.sampling.top_logprobs.is_some());
+            let scored = tokens.iter().filter(|_| request.sampling.top_logprobs.is_some());
             let logprobs = scored.map(|token| logprob_of(*token)).collect();
             let chunk = Chunk {
                 position,
@@ -153,10 +151,10 @@ async fn recite(
             break;
         }
     }
-    let prompt_tokens = generation.prompt.len() as u32;
+    let prompt_tokens = request.prompt.len() as u32;
     let mut accounting = Accounting {
         prompt_tokens,
-        cached_tokens: if generation.resume.is_empty() {
+        cached_tokens: if request.resume.is_empty() {
             0
         } else {
             prompt_tokens
@@ -203,14 +201,14 @@ impl Fake for Reciter {
         bundle(&tokenizer.to_string(), TEMPLATE, 128 + self.added.len() as u32)
     }
 
-    fn start(&self, generation: Generation, _: bool) -> Result<Events, Failure> {
-        self.generations.lock().unwrap().push(generation.clone());
-        let say = match generation.resume.is_empty() {
+    fn start(&self, request: Request, _: bool) -> Result<Events, Failure> {
+        self.requests.lock().unwrap().push(request.clone());
+        let say = match request.resume.is_empty() {
             true => self.say.clone(),
             false => RESUMED.to_owned(),
         };
-        Ok(self.base.spawn(1, |sender| {
-            recite(say, self.width, self.reuse, generation, sender)
-        }))
+        Ok(self
+            .base
+            .spawn(1, |sender| recite(say, self.width, self.reuse, request, sender)))
     }
 }

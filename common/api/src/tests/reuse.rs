@@ -83,7 +83,7 @@ async fn reasoning_budget_ends_inside_a_chunk_and_drafts_of_both_parts_add_up() 
     assert_eq!(message["content"][1]["text"], RESUMED, "{message}");
     let reasoning = message["content"][0]["thinking"].as_str().unwrap();
     assert!((20..=21).contains(&reasoning.len()), "{reasoning}");
-    let resumed = text_of(&model.generations.lock().unwrap()[1].resume);
+    let resumed = text_of(&model.requests.lock().unwrap()[1].resume);
     assert_eq!(resumed, format!("<think>{reasoning}</think>"));
     assert_eq!(reuse_of(&shown_record(&model)["reuse"][0]), [3, 1, 10, 4]);
 }
