@@ -16,7 +16,7 @@ use pomona_keys::{Denied, KeyRing, KeySecret, Meter, PREFIX, Reserved};
 pub(crate) use self::line::LineSink;
 pub use self::line::{LineOptions, PendingCharge};
 use crate::operators::Operators;
-use crate::responses::{CallerStore, ResponseStore};
+use crate::response_store::{CallerStore, ResponseStore};
 use crate::routes::is_about_machine;
 
 /// Keys known to an endpoint. Clones share it.

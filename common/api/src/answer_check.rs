@@ -1,40 +1,11 @@
 //! Keeps answers to schemas that a grammar only approximates: the finished answer is validated.
 
+use pomona_common::Failure;
 use pomona_common::protocol::failure::InvalidCode;
-use pomona_common::{Failure, limits};
-use pomona_grammar::{Schema, check_validation, json, needs_validation, validate};
-use serde_json::Value;
+use pomona_grammar::validate;
 
-use crate::output::Output;
+use crate::output::{Output, approximated};
 use crate::reader::{Delta, Piece};
-
-/// The grammar for the schema of an answer; `null` is any object.
-pub(crate) fn grammar(schema: &Value) -> String {
-    json(Schema {
-        schema,
-        is_lenient: needs_validation(schema),
-    })
-}
-
-/// Refuses a schema that is too large, or that needs validation and does not allow it.
-pub(crate) fn prepare(output: &Output) -> Result<(), Failure> {
-    let (field, bytes, most) = (&output.field, output.grammar.len(), limits::SCHEMA_BYTES);
-    if bytes > most {
-        let text = format!("`{field}` is {bytes} bytes, over the limit of {most}");
-        return Err(Failure::invalid(field, InvalidCode::InvalidValue, text));
-    }
-    approximated(output)
-        .map_or(Ok(()), check_validation)
-        .map_err(|error| {
-            let text = format!("cannot enforce `{field}`: {error}");
-            Failure::invalid(field, InvalidCode::Unsupported, text)
-        })
-}
-
-fn approximated(output: &Output) -> Option<&Value> {
-    let schema = &output.format.as_ref()?["json_schema"]["schema"];
-    needs_validation(schema).then_some(schema)
-}
 
 /// Collects the text of one answer.
 #[derive(Debug)]

@@ -1,21 +1,16 @@
 //! Interface of the `/v1` API to its backend.
 
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::Response;
-use pomona_common::machine::capacity::EngineCapacity;
-use pomona_common::machine::report::NodeReport;
-use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
-    Aliases, AnswerSource, Class, Failure, ModelName, ModelRecord, NodeId, Request, SamplingDefaults,
-    ShedLevel, Slo, TextRequest,
+    Aliases, AnswerSource, Class, Failure, ModelName, ModelRecord, Request, SamplingDefaults, Slo,
+    TextRequest,
 };
 use pomona_text::ModelText;
 use tokio::sync::mpsc;
@@ -23,6 +18,7 @@ use tokio::sync::mpsc;
 use crate::access::Access;
 use crate::error::ErrorReply;
 use crate::ingress_stats::IngressStats;
+use crate::reported::Reported;
 use crate::stop_handle::StopHandle;
 use crate::usage::UsageLog;
 
@@ -35,23 +31,6 @@ pub struct GenerationStream {
     pub events: mpsc::Receiver<GenerationEvent>,
     /// Ends it, but for its last event.
     pub stop_handle: StopHandle,
-}
-
-/// The last report of a node.
-#[derive(Debug, Clone)]
-pub struct Reported {
-    pub node: NodeId,
-    pub name: String,
-    pub age: Duration,
-    pub report: Arc<NodeReport>,
-    /// Memory of its engine; `None` for older nodes and engines without a KV cache.
-    pub capacity: Option<EngineCapacity>,
-    /// How much batch work the node sheds.
-    pub shed_level: ShedLevel,
-    /// For how long its batch work has had no time.
-    pub stalled_for: Option<Duration>,
-    /// Stages of its gates that are not clear, where known.
-    pub gates: Option<BTreeMap<Gate, Stage>>,
 }
 
 /// Answers requests that are resolved to token ids.

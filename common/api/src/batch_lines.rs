@@ -13,13 +13,14 @@ use pomona_common::{BatchEndpoint, Class, Failure, KeyId, ModelName, ModelTask, 
 use crate::access::{Caller, LineOptions, LineSink, PendingCharge};
 use crate::backend::Backend;
 use crate::body::{RequestBody, check_size};
-use crate::completions::{complete, parse, random};
+use crate::completions::{complete, parse};
 use crate::encode::{self, Call};
 use crate::error::{ErrorReply, Refusal, RetryCause, Retryable};
 use crate::model_task::require_task;
 use crate::naming::find_model;
+use crate::random::random;
 use crate::request::{Endpoint, Protocol};
-use crate::responses::CallerStore;
+use crate::response_store::CallerStore;
 
 /// Wait after a transient error that names no time.
 const DEFAULT_RETRY_S: u64 = 1;

@@ -1,7 +1,7 @@
 //! Bodies of requests: bounded in size, time and total memory, and without their compression.
 
 mod budget;
-mod size;
+mod held;
 #[cfg(test)]
 mod tests;
 
@@ -17,9 +17,9 @@ use pomona_common::{Failure, limits};
 use tokio::time::{Instant, timeout};
 
 use crate::lanes::LANES;
+use crate::size::Size;
+pub(crate) use budget::Lease;
 use budget::{Arrival, BUDGET, Budget, SHORT_BYTES};
-pub(crate) use budget::{Lease, ORDINARY};
-pub(crate) use size::Size;
 
 /// A sender gets `STRIDE_TIME` for each stride. If it takes longer while others wait for memory, it is refused.
 const STRIDE_BYTES: usize = 512 * 1024;

@@ -13,6 +13,7 @@
 #![forbid(unsafe_code)]
 
 mod access;
+mod admission;
 mod answer_check;
 mod answers;
 mod as_text;
@@ -52,17 +53,22 @@ mod page;
 mod pools;
 mod posted;
 mod prompt_size;
+mod random;
 mod reader;
+mod reported;
 mod request;
 mod resolve;
 mod respond;
+mod response_store;
 mod responses;
 mod router;
 mod routes;
 mod running;
 mod sampling_cache;
 mod serve;
+mod size;
 mod stall;
+mod start;
 mod stats;
 mod stop_handle;
 #[cfg(test)]
@@ -87,7 +93,7 @@ pub fn check_body(path: &str, body: &[u8]) -> Result<(), pomona_common::Failure>
         "/v1/rerank" => return encode::check_rerank(body),
         _ => request::Protocol::Chat,
     };
-    completions::parse(protocol, body, &responses::CallerStore::default()).map(drop)
+    completions::parse(protocol, body, &response_store::CallerStore::default()).map(drop)
 }
 
 /// This program, to start it again. On Linux its path leads nowhere once an update has replaced it.
@@ -101,7 +107,7 @@ pub fn own_program() -> std::io::Result<std::path::PathBuf> {
 }
 
 pub use access::{Access, LineOptions, PendingCharge, Tenancy};
-pub use backend::{Backend, GenerationStream, Reported};
+pub use backend::{Backend, GenerationStream};
 pub use batch_lines::{LineOutcome, LineResult, check_line, run_line, run_line_with};
 pub use batch_routes::{BatchCaller, batch_request, rented_endpoint};
 pub use error::{Dialect, ErrorReply, RetryCause, json_response};
@@ -112,6 +118,7 @@ pub use naming::{find_model, resolve_model};
 pub use ollama::timestamp;
 pub use operators::invite_operator;
 pub use page::publish_own_node;
+pub use reported::Reported;
 pub use router::router;
 pub use routes::{ROUTES, RouteRow};
 pub use sampling_cache::SamplingCache;

@@ -9,8 +9,8 @@ use pomona_common::machine::conditions::{Conditions, Supply};
 use pomona_common::machine::report::{EngineReport, MachineReport};
 use pomona_common::policy::gate::Gate;
 
-use crate::backend::Reported;
 use crate::ingress_stats::{IngressStats, TokenCounts};
+use crate::reported::Reported;
 use crate::stall::Stall;
 use samples::Samples;
 

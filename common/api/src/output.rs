@@ -1,10 +1,10 @@
 //! Structured output, by the names of OpenAI, vLLM and llama-server.
 
-use pomona_common::Failure;
-use pomona_grammar::{choice, regex};
+use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::{Failure, limits};
+use pomona_grammar::{Schema, check_validation, choice, needs_validation, regex};
 use serde_json::{Map, Value, json};
 
-use crate::answer_check::grammar;
 use crate::fields::{asks, missing, out_of_range, shown, unsupported, wrong_type};
 
 /// Required format of the answers.
@@ -114,6 +114,35 @@ fn of_kind(name: &str, kind: &str, value: &Value) -> Result<Output, Failure> {
             "a schema, a regular expression, or a list of strings",
         )),
     }
+}
+
+/// The grammar for the schema of an answer; `null` is any object.
+fn grammar(schema: &Value) -> String {
+    pomona_grammar::json(Schema {
+        schema,
+        is_lenient: needs_validation(schema),
+    })
+}
+
+/// Refuses a schema that is too large, or that needs validation and does not allow it.
+pub(crate) fn prepare(output: &Output) -> Result<(), Failure> {
+    let (field, bytes, most) = (&output.field, output.grammar.len(), limits::SCHEMA_BYTES);
+    if bytes > most {
+        let text = format!("`{field}` is {bytes} bytes, over the limit of {most}");
+        return Err(Failure::invalid(field, InvalidCode::InvalidValue, text));
+    }
+    approximated(output)
+        .map_or(Ok(()), check_validation)
+        .map_err(|error| {
+            let text = format!("cannot enforce `{field}`: {error}");
+            Failure::invalid(field, InvalidCode::Unsupported, text)
+        })
+}
+
+/// The schema, if its grammar only approximates it.
+pub(crate) fn approximated(output: &Output) -> Option<&Value> {
+    let schema = &output.format.as_ref()?["json_schema"]["schema"];
+    needs_validation(schema).then_some(schema)
 }
 
 #[cfg(test)]

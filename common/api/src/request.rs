@@ -4,11 +4,11 @@ use pomona_common::{Class, Failure, Sampling, SamplingDefaults, limits};
 use pomona_text::{Fill, Message};
 use serde_json::{Map, Value};
 
-use crate::body::Size;
 use crate::error::Dialect;
 use crate::fields::{boolean, integer, number, out_of_range, shown, wrong_type};
 use crate::line_limits::LineLimits;
 use crate::output::Output;
+use crate::size::Size;
 use crate::tools::Tools;
 
 #[derive(Debug, Clone, PartialEq)]

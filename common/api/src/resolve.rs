@@ -6,7 +6,6 @@ use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::{Class, Failure, ModelRecord, ModelTask};
 use pomona_text::{AnswerStart, Conversation, EncodedChat, Message, ModelText, Rendered, ToolCall};
 
-use crate::answer_check;
 use crate::backend::Backend;
 use crate::context_limit::usable_context;
 use crate::conversation::without_images;
@@ -14,6 +13,7 @@ use crate::error::Refusal;
 use crate::lanes::LANES;
 use crate::model_task::{require_task, task_mismatch};
 use crate::next_turn;
+use crate::output;
 use crate::prompt_size::PromptSize;
 use crate::request::{CompletionRequest, Prompt};
 
@@ -256,7 +256,7 @@ fn check_grammar(request: &CompletionRequest, prompt: &Prompt, grammar: Option<&
         let text = format!("a prefilled response cannot be combined with `{}`", output.field);
         return Err(Failure::invalid(&output.field, InvalidCode::InvalidValue, text).into());
     }
-    request.output.as_ref().map_or(Ok(()), answer_check::prepare)?;
+    request.output.as_ref().map_or(Ok(()), output::prepare)?;
     if let Some(grammar) = grammar {
         let field = request.output.as_ref().map_or("tools", |output| &output.field);
         pomona_grammar::check(grammar).map_err(|error| {

@@ -14,10 +14,10 @@ use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
 use crate::answers::{Answers, Ending, Event, Scored};
-use crate::body::Size;
 use crate::error::{Dialect, ErrorReply, json_response};
 use crate::reader::{Delta, Piece};
 use crate::running::Running;
+use crate::size::Size;
 use crate::tools::arguments_text;
 
 #[derive(Debug)]

@@ -4,9 +4,7 @@ mod answer;
 mod history;
 mod object;
 mod request;
-mod store;
 mod tools;
 
 pub(crate) use request::{parse, stateless_conversation};
-pub(crate) use store::{CallerStore, ResponseStore};
 pub(crate) use tools::{ClientTool, InputDecoder, tools};

@@ -8,9 +8,10 @@ use pomona_common::policy::timeouts::{ProgressTimeouts, StallDetector};
 use pomona_common::{Accounting, AnswerSource, Class, Failure, ModelRecord, Request, RequestId};
 use pomona_text::{AnswerParser, ModelText};
 
-use crate::backend::{GenerationStream, Reported};
+use crate::backend::GenerationStream;
 use crate::body::Lease;
 use crate::ingress_stats::{IngressStats, RequestPermit};
+use crate::reported::Reported;
 use crate::request::{CompletionRequest, Prompt};
 use crate::resolve::ResolvedPrompt;
 use crate::stall::Stall;

@@ -5,7 +5,7 @@ use std::fmt;
 use pomona_common::ShedLevel;
 use pomona_common::machine::conditions::PRESSURE_MAX;
 
-use crate::backend::Reported;
+use crate::reported::Reported;
 
 pub(crate) struct Stall<'a> {
     node: &'a str,

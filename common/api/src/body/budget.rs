@@ -10,18 +10,12 @@ use pomona_common::{Failure, limits};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-use super::size::Size;
 use crate::request::CompletionRequest;
+use crate::size::{ORDINARY, Size};
 
 const MIB: usize = 1024 * 1024;
 /// Largest body that takes nothing of the budget, as much as its connection's buffer.
 pub(super) const SHORT_BYTES: usize = 64 * 1024;
-/// Largest body of the first tier: an agent's conversation without images.
-pub(crate) const ORDINARY: Size = Size {
-    bytes: 2 * MIB,
-    values: 64 * 1024,
-    containers: 16 * 1024,
-};
 const LARGEST: Size = Size {
     bytes: limits::CHAT_BODY_BYTES,
     values: limits::JSON_VALUES,

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::without_images;
 use crate::request::{CompletionRequest, Prompt};
-use crate::responses::CallerStore;
+use crate::response_store::CallerStore;
 
 fn messages_of(mut request: CompletionRequest) -> Vec<Message> {
     match request.prompts.remove(0) {

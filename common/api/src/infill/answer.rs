@@ -6,12 +6,12 @@ use pomona_common::{Accounting, Reuse};
 use serde_json::{Map, Value, json};
 
 use crate::answers::{Answers, Ending, Event};
-use crate::body::Size;
 use crate::error::{Dialect, ErrorReply};
 use crate::fill::is_cache_fill;
 use crate::reader::{Delta, Piece};
 use crate::respond::{Format, WholeAnswer};
 use crate::running::Running;
+use crate::size::Size;
 
 #[derive(Debug)]
 pub(crate) struct InfillFormat {

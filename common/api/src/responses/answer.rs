@@ -7,11 +7,11 @@ use super::history::Recorder;
 use super::object::{Item, Kind, finished, repeated, response, response_id, status_of};
 use super::tools::{ClientTool, ClientTools, InputDecoder};
 use crate::answers::{Answers, Ending, Event};
-use crate::body::Size;
 use crate::error::ErrorReply;
 use crate::reader::{Delta, Piece};
 use crate::respond::{Format, WholeAnswer};
 use crate::running::Running;
+use crate::size::Size;
 use crate::tools::arguments_text;
 
 /// Writes the one answer of a request.

@@ -7,12 +7,12 @@ use serde_json::{Map, Value};
 
 use super::answer::ResponsesFormat;
 use super::history::{InputItem, Recorder, resolve};
-use super::store::CallerStore;
 use super::tools::{ClientTool, full_name, tools};
 use crate::conversation::{Builder, Content, arguments};
 use crate::fields::{boolean, missing, object, refuse, shown, text, unknown_type, unsupported, wrong_type};
 use crate::output::of_format;
 use crate::request::{CompletionRequest, Prompt, effort, max_tokens, said, sampling, template_variables};
+use crate::response_store::CallerStore;
 
 /// Fields that need more state than recent responses.
 const NOT_KEPT: [&str; 3] = ["background", "conversation", "prompt"];

@@ -18,7 +18,7 @@ const MAX_IDLE_S: u64 = 24 * 3600;
 const ENTRY_BYTES: usize = 256;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Name {
+pub(crate) enum Name {
     /// Its text is the names of its items, as JSON.
     Response(String),
     /// An item of an output by its id, or of an input by its hash.
@@ -141,11 +141,11 @@ pub(crate) struct CallerStore {
 
 impl CallerStore {
     /// Also counts as a use of the entry.
-    pub(super) fn get(&self, name: &Name) -> Option<Arc<str>> {
+    pub(crate) fn get(&self, name: &Name) -> Option<Arc<str>> {
         self.store.get(self.key, name, pomona_clocks::wall_s())
     }
 
-    pub(super) fn put(&self, name: Name, text: impl Into<Arc<str>>) {
+    pub(crate) fn put(&self, name: Name, text: impl Into<Arc<str>>) {
         self.store
             .put(self.key, name, text.into(), pomona_clocks::wall_s());
     }

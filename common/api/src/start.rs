@@ -5,19 +5,19 @@ use std::time::Instant;
 
 use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::{
-    Class, ClassReason, Failure, Hints, ModelRecord, Pools, Request, RequestId, Sampling, Seek, Slo, Task,
-    TextRequest, limits,
+    AnswerSource, Class, ClassReason, Failure, Hints, ModelRecord, NodeId, Pools, Request, RequestId,
+    Sampling, Seek, Slo, Task, TextRequest, limits,
 };
 use pomona_keys::{Denied, default_answer_lengths, line_reservation};
 use tracing::Span;
 
-use super::{first_source, random};
 use crate::access::{Caller, KeyReservation};
 use crate::as_text::{Context, as_text};
 use crate::backend::{Backend, GenerationStream};
 use crate::context_limit::in_tokens;
 use crate::error::Refusal;
 use crate::fill;
+use crate::random::random;
 use crate::request::CompletionRequest;
 use crate::resolve::{Resolved, ResolvedPrompt};
 use crate::usage::RequestInfo;
@@ -249,4 +249,9 @@ impl Start<'_> {
             },
         }
     }
+}
+
+fn first_source(streams: &[GenerationStream]) -> AnswerSource {
+    let source = streams.first().map(|stream| stream.source.clone());
+    source.unwrap_or(AnswerSource::Node(NodeId::from_bits(0)))
 }

@@ -4,14 +4,18 @@ use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::{Failure, limits};
 use serde_json::Value;
 
-use crate::request::{CompletionRequest, Prompt};
-
 /// Copies of a text that exist at once: as JSON value, message, body for another server, and frames.
 const COPIES: usize = 8;
 /// Bytes of a parsed value with its key, spare capacity and copies.
 const VALUE_BYTES: usize = 384;
 /// Bytes on top for an object or array: the smallest one has room for several values.
 const CONTAINER_BYTES: usize = 1024;
+/// Largest body of the first tier: an agent's conversation without images.
+pub(super) const ORDINARY: Size = Size {
+    bytes: 2 * 1024 * 1024,
+    values: 64 * 1024,
+    containers: 16 * 1024,
+};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Size {
@@ -55,60 +59,18 @@ impl Size {
         Ok(size)
     }
 
-    /// What a request still holds of its body.
-    pub(super) fn of_request(request: &CompletionRequest) -> Self {
-        let mut size = Self::default();
-        size.add_text(&request.model);
-        size.bytes += size_of_val(request.context.as_slice());
-        request.service_tier.iter().for_each(|tier| size.add_text(tier));
-        request.prompts.iter().for_each(|prompt| size.add_prompt(prompt));
-        let format = request.output.iter().flat_map(|output| &output.format);
-        let values = request.tools.definitions.iter().chain(request.variables.values());
-        values.chain(format).for_each(|value| size.add_value(value));
-        request
-            .output
-            .iter()
-            .for_each(|output| size.add_text(&output.grammar));
-        // The format has the same texts for the most part, and `COPIES` allows for them.
-        Self {
-            bytes: size.bytes.max(request.format_size.bytes),
-            values: size.values.max(request.format_size.values),
-            containers: size.containers.max(request.format_size.containers),
-        }
-    }
-
     pub(crate) fn of_value(value: &Value) -> Self {
         let mut size = Self::default();
         size.add_value(value);
         size
     }
 
-    fn add_prompt(&mut self, prompt: &Prompt) {
-        match prompt {
-            Prompt::Chat(messages) => {
-                for message in messages {
-                    self.add_text(&message.content);
-                    self.add_text(&message.reasoning_content);
-                    message.images.iter().for_each(|image| self.add_text(&image.url));
-                    for call in &message.tool_calls {
-                        self.add_text(&call.function.name);
-                        self.add_value(&call.function.arguments);
-                    }
-                }
-            }
-            Prompt::Text(text) => self.add_text(text),
-            Prompt::Fill(fill) => fill.texts().for_each(|text| self.add_text(text)),
-            Prompt::Tokens(ids) => self.bytes += size_of_val(ids.as_slice()),
-            Prompt::Input(input) => self.add_value(input),
-        }
-    }
-
-    fn add_text(&mut self, text: &str) {
+    pub(super) fn add_text(&mut self, text: &str) {
         self.bytes += text.len();
         self.values += 1;
     }
 
-    fn add_value(&mut self, value: &Value) {
+    pub(super) fn add_value(&mut self, value: &Value) {
         self.add_text(value.as_str().unwrap_or_default());
         self.containers += usize::from(value.is_array() || value.is_object());
         for item in value.as_array().into_iter().flatten() {

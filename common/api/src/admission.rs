@@ -1,0 +1,167 @@
+//! Admits a request: finds its model and class, checks them against its key, and starts its answers.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::http::HeaderMap;
+use pomona_common::policy::class::{Hints, classify};
+use pomona_common::policy::cloud::SPILLED_HEADER;
+use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::{Class, ClassReason, Failure, ModelRecord, Pools, Request, RequestId, Sampling, Slo};
+use tracing::field::display;
+use tracing::{Instrument, Span};
+
+use crate::access::Caller;
+use crate::backend::Backend;
+use crate::body::Lease;
+use crate::error::Refusal;
+use crate::fill;
+use crate::naming::find_model;
+use crate::reported::Reported;
+use crate::request::{CompletionRequest, Endpoint};
+use crate::resolve::resolve;
+use crate::running::{Resuming, Running};
+use crate::start::Start;
+use crate::usage::Tally;
+
+/// The model and class of a request, if the caller may have both.
+fn authorize<B: Backend>(
+    backend: &B,
+    (endpoint, request): (Endpoint, &CompletionRequest),
+    caller: &Caller,
+    headers: &HeaderMap,
+    classified: &mut Option<(Class, ClassReason)>,
+) -> Result<(ModelRecord, (Class, ClassReason)), Refusal> {
+    let (model, alias) = find_model(backend, &request.model)?;
+    caller.may_ask(&model.name)?;
+    let hinted = class_of((caller, endpoint.class, alias), headers, request)?;
+    let (class, reason) = fill::class(request, caller, hinted);
+    *classified = Some((class, reason));
+    Span::current()
+        .record("model", display(&model.name))
+        .record("class", display(class));
+    caller.may_be(class)?;
+    Ok((model, (class, reason)))
+}
+
+/// Starts the answers; `classified` is what is known of the class, also when nothing comes of it.
+pub(crate) async fn begin<B: Backend>(
+    backend: &Arc<B>,
+    (id, endpoint, request, body_bytes, mut lease): (RequestId, Endpoint, CompletionRequest, usize, Lease),
+    caller: &Caller,
+    headers: &HeaderMap,
+    classified: &mut Option<(Class, ClassReason)>,
+) -> Result<Running, Refusal> {
+    let began = Instant::now();
+    let request = fill::with_model(&**backend, caller, request).await?;
+    let (model, (class, class_reason)) =
+        authorize(&**backend, (endpoint, &request), caller, headers, classified)?;
+    let pools = crate::pools::narrowed(caller.reach(), headers)?;
+    let reservation = backend.access().begin(caller, &model.name)?;
+    let is_promised = is_promised(backend.slo(class), caller, &pools);
+    let note_refusal = |refusal: &Refusal| {
+        if refusal.is_outage() && is_promised {
+            let (usage, class) = (backend.usage(), (class, class_reason));
+            usage.refused(id, caller.key(), &model.name, class, began.elapsed());
+        }
+    };
+    let ingress_stats = backend.ingress_stats();
+    let permit = ingress_stats.permit(class);
+    let permit = permit.map_err(Refusal::from).inspect_err(note_refusal)?;
+    ingress_stats.count(class, class_reason);
+    tracing::debug!(reason = class_reason.as_str(), "request admitted");
+    let lane = (class, body_bytes + request.stored_bytes);
+    let resolved = resolve(&**backend, request, &model, lane).await;
+    let (request, resolved) = resolved.inspect_err(note_refusal)?;
+    lease.shrink_to(&request);
+    let mut start = Start {
+        sampling: sampling_for(&**backend, &request, &model).await,
+        id,
+        request: &request,
+        resolved: &resolved,
+        model: &model,
+        class: (class, class_reason),
+        caller,
+        pools,
+        is_spilled: headers.contains_key(SPILLED_HEADER),
+        longest: u32::MAX,
+    };
+    let streams = start.generate(&**backend, reservation.as_ref()).await;
+    let (streams, first_work) = streams.inspect_err(note_refusal)?;
+    let asked = start.info(&streams, began, backend.slo(class));
+    Ok(Running {
+        waits: backend.slo(class).queue_bound().wait,
+        timeouts: backend.timeouts(),
+        _permit: permit,
+        lease,
+        reports: reporter(backend.clone()),
+        id,
+        request,
+        prompts: resolved.prompts,
+        began,
+        ingress_stats: ingress_stats.clone(),
+        created_s: pomona_clocks::wall_s(),
+        class,
+        source: asked.source.clone(),
+        model,
+        text: resolved.text,
+        streams,
+        first_work,
+        resume: resumer(backend.clone()),
+        tally: Tally::new(asked, reservation, ingress_stats.clone(), backend.usage().clone()),
+    })
+}
+
+/// Whether a refusal misses the SLO. A request that rules machines out is promised none, and a batch line runs again.
+pub(crate) fn is_promised(slo: Slo, caller: &Caller, pools: &Pools) -> bool {
+    slo.ttft_ms > 0 && *pools == caller.reach() && !caller.is_line()
+}
+
+/// Sampling for the cluster's engines. Other servers get the client's fields alone, and apply their own defaults.
+async fn sampling_for<B: Backend>(backend: &B, request: &CompletionRequest, model: &ModelRecord) -> Sampling {
+    let mut sampling = match model.digests.is_adopted() {
+        true => request.sampling.clone(),
+        false => request.sampling_with(&backend.sampling_defaults(model).await),
+    };
+    if fill::is_fill(request) && !request.said.contains_key("temperature") {
+        sampling.temperature = sampling.temperature.min(fill::TEMPERATURE);
+    }
+    sampling
+}
+
+fn reporter<B: Backend>(backend: Arc<B>) -> Box<dyn Fn() -> Vec<Reported> + Send + Sync> {
+    Box::new(move || backend.reports())
+}
+
+fn resumer<B: Backend>(backend: Arc<B>) -> Box<dyn Fn(Request) -> Resuming + Send + Sync> {
+    // The response's body is polled outside the request's span.
+    let span = Span::current();
+    Box::new(move |work| {
+        let backend = backend.clone();
+        let for_clouds = Err("a cloud cannot continue a partial response");
+        Box::pin(async move { backend.generate(work, for_clouds).await }.instrument(span.clone()))
+    })
+}
+
+pub(crate) fn class_of(
+    (caller, endpoint, alias): (&Caller, Option<Class>, Option<Class>),
+    headers: &HeaderMap,
+    request: &CompletionRequest,
+) -> Result<(Class, ClassReason), Failure> {
+    if caller.is_line() {
+        return Ok((Class::Batch, ClassReason::Endpoint));
+    }
+    let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    let hints = Hints {
+        key: caller.terms().and_then(|terms| terms.class),
+        class: header("x-pomona-class"),
+        priority: header("x-smg-priority"),
+        service_tier: request.service_tier.as_deref(),
+        endpoint,
+        app: header("x-app"),
+        user_agent: header("user-agent"),
+        alias,
+    };
+    classify(hints)
+        .map_err(|unknown| Failure::invalid("x-pomona-class", InvalidCode::InvalidValue, unknown.to_string()))
+}

@@ -1,0 +1,8 @@
+//! Randomness for ids and seeds.
+
+/// 128 random bits; all zero only if the system has no randomness at all.
+pub(crate) fn random() -> u128 {
+    let mut bytes = [0; 16];
+    let _ = getrandom::fill(&mut bytes);
+    u128::from_le_bytes(bytes)
+}
