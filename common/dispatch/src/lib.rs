@@ -12,8 +12,6 @@
 //! - Clouds and servers of other programs get text instead of token ids. No other target can continue their answers.
 #![forbid(unsafe_code)]
 
-mod batch_calls;
-mod compatibility;
 mod failover;
 mod granted_stream;
 mod hold;
@@ -22,12 +20,13 @@ mod retry;
 mod serve;
 mod spill;
 mod targets;
+mod tunnel;
 
-pub use batch_calls::{AcceptedCall, serve_batch_call};
 pub use failover::generate;
 pub use granted_stream::{GrantedStream, ask, fetch_sampling, fetch_text, request_from_node};
 pub use hold::{Waiting, soonest_retry};
 pub use retry::fails_everywhere;
-pub use serve::{send_last, serve};
+pub use serve::{read_request, send_last, serve};
 pub use spill::{SPILL_TIMEOUT, request_from_cloud};
 pub use targets::{Targets, migration_permits};
+pub use tunnel::{AcceptedCall, serve_admin_call, serve_batch_call};

@@ -1,0 +1,470 @@
+//! The answers to one request as they are made, whatever protocol they leave in.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::{self, AbortHandle, Abortable, BoxStream, SelectAll};
+use pomona_common::protocol::generation::{Chunk, GenerationEvent, TokenLogprob};
+use pomona_common::{Accounting, AnswerSource, Failure, FinishReason, Request, Reuse, TextPart};
+use pomona_text::{AnswerText, Call, Part};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use crate::backend::GenerationStream;
+use crate::choice::{Choice, Cut};
+use crate::context_limit::in_tokens;
+use crate::conversation::arguments as arguments_of;
+use crate::deadline::Deadline;
+use crate::error;
+use crate::reader::Delta;
+use crate::running::{Resuming, Running};
+
+/// Time to wait for the accounting of a stopped generation: an engine notices the stop after its current step.
+const ACCOUNTING_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time for a queue timeout to arrive here: engines look at their queues between steps.
+pub(crate) const REFUSAL_DELAY: Duration = Duration::from_secs(5);
+
+type Events = BoxStream<'static, (usize, Option<GenerationEvent>)>;
+
+/// Why an answer ended.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Ending {
+    /// The model ended it.
+    Stop,
+    /// It ended with calls.
+    Calls,
+    StopString(String),
+    Length,
+}
+
+/// A token with its log-probability; the first of a text has none.
+pub(crate) type Scored = (u32, Option<TokenLogprob>);
+
+#[derive(Debug)]
+pub(crate) enum Event {
+    /// More of an answer, with the log-probabilities of the tokens that were read.
+    More {
+        choice: usize,
+        deltas: Vec<Delta>,
+        logprobs: Vec<Scored>,
+    },
+    /// An answer is complete.
+    End(usize, Ending),
+    Complete,
+    /// The client has got nothing for a while, or an answer has its slot.
+    KeepAlive,
+    /// The rest is lost.
+    Failed(Failure),
+}
+
+/// Dropping it cancels all answers.
+pub(crate) struct Answers {
+    pub(crate) running: Running,
+    events: SelectAll<Events>,
+    choices: Vec<Choice>,
+    /// An answer that waits for its continuation.
+    resuming: Option<(usize, Resuming)>,
+    /// Events that were not returned yet.
+    ready: VecDeque<Event>,
+    deadline: Deadline,
+    has_slot: bool,
+    has_text: bool,
+    is_done: bool,
+}
+
+impl Answers {
+    pub(crate) fn new(mut running: Running) -> Self {
+        let mut events = SelectAll::new();
+        let mut choices = Vec::new();
+        for (index, stream) in std::mem::take(&mut running.streams).into_iter().enumerate() {
+            let (cancel, registration) = AbortHandle::new_pair();
+            events.push(Abortable::new(numbered(index, stream.events), registration).boxed());
+            choices.push(Choice::new(&running, index, stream.stop_handle, cancel));
+        }
+        Self {
+            deadline: deadline(&running, choices.len()),
+            resuming: None,
+            running,
+            events,
+            choices,
+            ready: VecDeque::new(),
+            has_slot: false,
+            has_text: false,
+            is_done: false,
+        }
+    }
+
+    /// Accounting of finished answers.
+    pub(crate) fn accountings(&self) -> Vec<&Accounting> {
+        self.choices
+            .iter()
+            .filter_map(|choice| choice.accounting.as_ref())
+            .collect()
+    }
+
+    /// What the disk cache and speculation saved for a finished answer.
+    pub(crate) fn reuse(&self, index: usize) -> Reuse {
+        self.choices[index].reuse
+    }
+
+    /// Length of the cycle for which the loop guard ended an answer.
+    pub(crate) fn cycle_tokens(&self, index: usize) -> Option<u32> {
+        self.choices[index].cycle_tokens
+    }
+
+    /// The tokens of an answer so far; none unless the request returns its context.
+    pub(crate) fn token_ids(&self, index: usize) -> &[u32] {
+        self.choices[index].token_ids.as_deref().unwrap_or_default()
+    }
+
+    /// The first answer that has not ended.
+    pub(crate) fn unfinished(&self) -> Option<usize> {
+        self.choices.iter().position(|choice| choice.accounting.is_none())
+    }
+
+    /// Tokens of reasoning so far.
+    pub(crate) fn reasoning_tokens(&self) -> u32 {
+        self.choices.iter().map(|choice| choice.reasoning_tokens).sum()
+    }
+
+    /// Returns when an answer has a slot, or when no slot refusal can come any more. Until then, a refusal still gets
+    /// its own HTTP status, which tells clients when to retry.
+    pub(crate) async fn admitted(&mut self) -> Result<(), Failure> {
+        let until = Instant::now() + self.running.waits + REFUSAL_DELAY;
+        while let Ok(Some(event)) = tokio::time::timeout_at(until, self.next()).await {
+            match event {
+                Event::KeepAlive if self.has_slot => break,
+                Event::KeepAlive => {}
+                Event::Failed(failure) => return Err(failure),
+                event => {
+                    self.ready.push_front(event);
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The next event; `None` after the last one. Cancel-safe.
+    pub(crate) async fn next(&mut self) -> Option<Event> {
+        loop {
+            if let Some(event) = self.ready.pop_front() {
+                return Some(event);
+            }
+            if self.is_done {
+                return None;
+            }
+            let cut = self.choices.iter().enumerate().filter_map(|(index, choice)| {
+                let (_, until) = choice.cut.as_ref()?;
+                Some((*until, index))
+            });
+            let accounting_deadline = cut.min();
+            let is_resuming = self.resuming.is_some();
+            tokio::select! {
+                // Received events go before late ones.
+                biased;
+                event = self.events.next(), if !is_resuming => match event {
+                    Some((index, event)) => {
+                        if let Some(event) = &event {
+                            self.deadline.observe(index, event);
+                        }
+                        self.on_event(index, event);
+                    }
+                    None => self.fail(Failure::NodeLost),
+                },
+                (index, stream) = resumed(&mut self.resuming) => self.on_resumed(index, stream),
+                () = until(accounting_deadline) => {
+                    if let Some((_, index)) = accounting_deadline {
+                        self.end_cut(index, None);
+                    }
+                }
+                () = tokio::time::sleep_until(self.deadline.at()) => {
+                    let limit_s = self.deadline.limit().as_secs();
+                    self.fail(Failure::TimedOut { limit_s });
+                }
+            }
+        }
+    }
+
+    fn on_event(&mut self, index: usize, event: Option<GenerationEvent>) {
+        let choice = &mut self.choices[index];
+        if choice.accounting.is_some() {
+            return;
+        }
+        let is_cut = choice.cut.is_some();
+        match event {
+            Some(GenerationEvent::Energy(energy)) => choice.energy = Some(energy),
+            Some(GenerationEvent::Reuse(reuse)) => choice.reuse = reuse,
+            // A stopped answer is still being made for a moment.
+            Some(GenerationEvent::Finished { accounting, .. }) if is_cut => {
+                self.end_cut(index, Some(accounting));
+            }
+            Some(GenerationEvent::Failed(_)) | None if is_cut => self.end_cut(index, None),
+            _ if is_cut => {}
+            Some(GenerationEvent::Looped { cycle_tokens }) => choice.cycle_tokens = Some(cycle_tokens),
+            Some(GenerationEvent::GrantedBy(node)) => self.running.source = AnswerSource::Node(node),
+            Some(GenerationEvent::Granted) if !self.has_slot => {
+                self.has_slot = true;
+                self.ready.push_back(Event::KeepAlive);
+            }
+            Some(
+                GenerationEvent::Granted | GenerationEvent::GrantedByCloud(_) | GenerationEvent::Progress,
+            ) => {}
+            Some(GenerationEvent::Text(text)) => {
+                // Few servers send more than one token at a time; their final count replaces this.
+                self.running.tally.took(1);
+                choice.tokens += 1;
+                let deltas = choice.reader.push(&text);
+                self.advance(index, deltas, Vec::new(), None);
+            }
+            Some(GenerationEvent::Part(part)) => {
+                self.running.tally.took(1);
+                choice.tokens += 1;
+                let part = match part {
+                    TextPart::Reasoning(text) => {
+                        choice.reasoning_tokens += 1;
+                        Part::Reasoning(text)
+                    }
+                    // Invalid JSON reaches the client unchanged.
+                    TextPart::Call { name, arguments } => Part::Call(Call {
+                        name,
+                        arguments: arguments_of(&arguments.into()),
+                    }),
+                };
+                let deltas = choice.reader.push_part(part);
+                self.advance(index, deltas, Vec::new(), None);
+            }
+            // Only an encoding has vectors.
+            Some(GenerationEvent::Vectors(_)) => self.fail(Failure::NodeLost),
+            Some(GenerationEvent::Chunk(chunk)) => self.on_chunk(index, chunk),
+            Some(GenerationEvent::Prompt(chunk)) => {
+                let logprobs =
+                    after_first(&mut choice.first_of_prompt, scored(&chunk.tokens, chunk.logprobs));
+                self.tell(index, Vec::new(), logprobs);
+            }
+            Some(GenerationEvent::Finished { reason, accounting }) => {
+                let rest = choice.text.as_ref().map(AnswerText::finish).unwrap_or_default();
+                let first = after_first(&mut choice.first_of_prompt, std::iter::empty());
+                self.tell(index, Vec::new(), first);
+                self.note_filled_context(index, reason);
+                self.account(index, accounting);
+                let ending = match reason {
+                    FinishReason::Length => Ending::Length,
+                    FinishReason::Stop | FinishReason::Cancelled => Ending::Stop,
+                };
+                self.end(index, &rest, ending);
+            }
+            Some(GenerationEvent::Failed(failure)) => {
+                let tokens = self.running.prompt(index).tokens + choice.tokens;
+                self.fail(in_tokens(failure, tokens));
+            }
+            None => self.fail(Failure::NodeLost),
+        }
+    }
+
+    /// Notes an answer that is shorter than its request and its model allow, and is no loop.
+    fn note_filled_context(&self, index: usize, reason: FinishReason) {
+        let running = &self.running;
+        let choice = &self.choices[index];
+        let tokens = running.prompt(index).tokens.saturating_add(choice.tokens);
+        let asked = running.request.max_tokens.unwrap_or(u32::MAX);
+        let is_short = choice.tokens < asked && tokens < running.model.context;
+        let is_by_length = matches!(reason, FinishReason::Length) && choice.cycle_tokens.is_none();
+        if is_by_length && is_short && running.text.is_some() {
+            running.tally.context_filled(tokens);
+        }
+    }
+
+    /// Takes tokens one by one, so that clients see the same events with and without speculation.
+    fn on_chunk(&mut self, index: usize, chunk: Chunk) {
+        let mut logprobs = chunk.logprobs.into_iter();
+        for token in chunk.tokens {
+            if self.is_done || self.choices[index].cut.is_some() {
+                break;
+            }
+            self.on_token(index, token, logprobs.next());
+        }
+    }
+
+    fn on_token(&mut self, index: usize, token: u32, logprob: Option<TokenLogprob>) {
+        let choice = &mut self.choices[index];
+        let Some(model) = &self.running.text else {
+            // A model at another program's server answers with text, not with tokens.
+            return self.fail(Failure::NodeLost);
+        };
+        self.running.tally.took(1);
+        if self.running.request.max_tokens == Some(0) {
+            // Only the prompt was asked about.
+            return;
+        }
+        let own = logprob.map(|logprob| (token, Some(logprob)));
+        let logprobs = after_first(&mut choice.first_of_prompt, own.into_iter());
+        let counted = choice.tokens as usize + 1;
+        let (deltas, rest) = choice.read(model, token);
+        // The mark that ended the reasoning counts too.
+        self.running
+            .tally
+            .took((choice.tokens as usize).saturating_sub(counted));
+        self.advance(index, deltas, logprobs, rest);
+    }
+
+    /// Passes deltas on, and stops the generation after a stop string, or where `rest` is to continue it.
+    fn advance(&mut self, index: usize, deltas: Vec<Delta>, logprobs: Vec<Scored>, rest: Option<Request>) {
+        self.tell(index, deltas, logprobs);
+        let choice = &mut self.choices[index];
+        if choice.reader.has_broken_call() {
+            return self.fail(broken_call());
+        }
+        let cut = match (choice.reader.stop(), rest) {
+            (Some(_), _) => Cut::StopString,
+            (None, Some(rest)) => Cut::Budget(Box::new(rest)),
+            (None, None) => return,
+        };
+        choice.stop_handle.stop();
+        choice.cut = Some((cut, Instant::now() + ACCOUNTING_TIMEOUT));
+    }
+
+    /// Ends a stopped generation, and with it the answer unless that continues.
+    fn end_cut(&mut self, index: usize, reported: Option<Accounting>) {
+        let choice = &mut self.choices[index];
+        let Some((cut, _)) = choice.cut.take() else {
+            return;
+        };
+        choice.cancel.abort();
+        let accounting = self.running.cut(index, reported, choice.tokens);
+        match cut {
+            Cut::StopString => {
+                self.account(index, accounting);
+                self.end(index, "", Ending::Stop);
+            }
+            Cut::Budget(rest) => {
+                choice.end_first_part(accounting);
+                self.deadline = deadline(&self.running, self.choices.len());
+                self.resuming = Some((index, (self.running.resume)(*rest)));
+            }
+        }
+    }
+
+    fn on_resumed(&mut self, index: usize, stream: Result<GenerationStream, Failure>) {
+        self.resuming = None;
+        let stream = match stream {
+            Ok(stream) => stream,
+            Err(failure) => return self.on_event(index, Some(GenerationEvent::Failed(failure))),
+        };
+        let (cancel, registration) = AbortHandle::new_pair();
+        let events = Abortable::new(numbered(index, stream.events), registration);
+        self.events.push(events.boxed());
+        self.running.source = stream.source;
+        let choice = &mut self.choices[index];
+        (choice.stop_handle, choice.cancel) = (stream.stop_handle, cancel);
+    }
+
+    fn account(&mut self, index: usize, accounting: Accounting) {
+        let choice = &mut self.choices[index];
+        let cost = choice.end(accounting);
+        self.running.finished(cost, choice.tokens);
+    }
+
+    fn end(&mut self, index: usize, rest: &str, ending: Ending) {
+        let reader = &mut self.choices[index].reader;
+        let mut deltas = reader.push(rest);
+        deltas.extend(reader.finish(ending == Ending::Length));
+        let is_broken = reader.has_broken_call();
+        let ending = match (reader.stop(), ending) {
+            (Some(stop), _) => Ending::StopString(stop.to_owned()),
+            (None, Ending::Stop) if reader.has_calls() => Ending::Calls,
+            (None, other) => other,
+        };
+        self.tell(index, deltas, Vec::new());
+        if is_broken {
+            return self.fail(broken_call());
+        }
+        if let (Ending::Stop, Some(check), Some(output)) = (
+            &ending,
+            self.choices[index].check.take(),
+            &self.running.request.output,
+        ) && let Err(failure) = check.finish(output)
+        {
+            return self.fail(failure);
+        }
+        self.ready.push_back(Event::End(index, ending));
+        if self.choices.iter().all(|choice| choice.accounting.is_some()) {
+            self.is_done = true;
+            self.ready.push_back(Event::Complete);
+        }
+    }
+
+    fn tell(&mut self, choice: usize, deltas: Vec<Delta>, logprobs: Vec<Scored>) {
+        if deltas.is_empty() && logprobs.is_empty() {
+            return;
+        }
+        if let Some(check) = &mut self.choices[choice].check {
+            check.push(&deltas);
+        }
+        if !self.has_text {
+            self.has_text = true;
+            self.running.has_first_text();
+        }
+        self.ready.push_back(Event::More {
+            choice,
+            deltas,
+            logprobs,
+        });
+    }
+
+    fn fail(&mut self, failure: Failure) {
+        self.is_done = true;
+        self.events.clear();
+        self.resuming = None;
+        self.running.tally.failed(error::code(&failure));
+        self.ready.push_back(Event::Failed(failure));
+    }
+}
+
+fn deadline(running: &Running, choices: usize) -> Deadline {
+    let detectors = (0..choices).map(|index| running.stall_detector(index));
+    Deadline::new(detectors, running.waits + REFUSAL_DELAY)
+}
+
+/// No protocol can take a call back, and some clients would complete its arguments and run it.
+fn broken_call() -> Failure {
+    Failure::Internal {
+        detail: crate::error::MALFORMED_CALL.into(),
+    }
+}
+
+async fn resumed(resuming: &mut Option<(usize, Resuming)>) -> (usize, Result<GenerationStream, Failure>) {
+    match resuming {
+        Some((index, stream)) => (*index, stream.await),
+        None => std::future::pending().await,
+    }
+}
+
+/// Prepends the first token of the prompt if it is still due.
+fn after_first(first: &mut Option<u32>, rest: impl Iterator<Item = Scored>) -> Vec<Scored> {
+    let first = first.take().map(|token| (token, None));
+    first.into_iter().chain(rest).collect()
+}
+
+fn scored(tokens: &[u32], logprobs: Vec<TokenLogprob>) -> impl Iterator<Item = Scored> {
+    tokens.iter().copied().zip(logprobs.into_iter().map(Some))
+}
+
+async fn until(accounting_deadline: Option<(Instant, usize)>) {
+    match accounting_deadline {
+        Some((until, _)) => tokio::time::sleep_until(until).await,
+        None => std::future::pending().await,
+    }
+}
+
+/// The events of one answer under its number; after the last one, `None` once.
+fn numbered(index: usize, events: mpsc::Receiver<GenerationEvent>) -> Events {
+    stream::unfold(Some(events), move |events| async move {
+        let mut events = events?;
+        let event = events.recv().await;
+        let rest = event.is_some().then_some(events);
+        Some(((index, event), rest))
+    })
+    .boxed()
+}

@@ -1,0 +1,197 @@
+//! Sends answers in the format of a protocol, whole or as server-sent events.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::{HeaderValue, Response, StatusCode, header};
+use bytes::Bytes;
+use futures_util::stream;
+use pomona_common::{Failure, limits};
+use pomona_text::Call;
+use serde_json::Value;
+use tokio::time::{Instant, timeout_at};
+
+use crate::answers::{Answers, Ending, Event, Scored};
+use crate::error::{Dialect, ErrorReply, json_response};
+use crate::reader::{Delta, Piece};
+use crate::running::Running;
+use crate::size::Size;
+use crate::tools::arguments_text;
+
+#[derive(Debug)]
+pub(crate) struct WholeAnswer {
+    /// Neighbours are of different kinds, calls excepted.
+    pub(crate) pieces: Vec<Piece>,
+    pub(crate) logprobs: Vec<Scored>,
+    pub(crate) ending: Ending,
+    /// Joined deltas by the number of their call. They have the digits that a parsed number loses.
+    written: BTreeMap<usize, String>,
+    /// Joined deltas of the call that has begun.
+    begun: (usize, String),
+}
+
+impl WholeAnswer {
+    fn apply(&mut self, delta: Delta) {
+        match delta {
+            Delta::Piece(piece) => self.add(piece),
+            Delta::CallStart(nth, _) => self.begun = (nth, String::new()),
+            Delta::Arguments(_, text) => self.begun.1.push_str(&text),
+            Delta::CallEnd(call) => {
+                let (nth, text) = std::mem::take(&mut self.begun);
+                self.written.insert(nth, text);
+                self.add(Piece::Call(nth, call));
+            }
+        }
+    }
+
+    /// The arguments of one of its calls as JSON text.
+    pub(crate) fn arguments(&self, nth: usize, call: &Call) -> String {
+        let written = self.written.get(&nth).cloned();
+        written.unwrap_or_else(|| arguments_text(&call.arguments))
+    }
+
+    fn add(&mut self, piece: Piece) {
+        match (self.pieces.last_mut(), piece) {
+            (Some(Piece::Text(before)), Piece::Text(text))
+            | (Some(Piece::Reasoning(before)), Piece::Reasoning(text)) => before.push_str(&text),
+            (_, piece) => self.pieces.push(piece),
+        }
+    }
+
+    pub(crate) fn text(&self) -> String {
+        let text = |piece: &Piece| match piece {
+            Piece::Text(text) => Some(text.clone()),
+            Piece::Reasoning(_) | Piece::Call(..) => None,
+        };
+        self.pieces.iter().filter_map(text).collect()
+    }
+
+    pub(crate) fn reasoning(&self) -> String {
+        let text = |piece: &Piece| match piece {
+            Piece::Reasoning(text) => Some(text.clone()),
+            Piece::Text(_) | Piece::Call(..) => None,
+        };
+        self.pieces.iter().filter_map(text).collect()
+    }
+
+    pub(crate) fn calls(&self) -> Vec<(usize, &Call)> {
+        let call = |piece| match piece {
+            &Piece::Call(nth, ref call) => Some((nth, call)),
+            Piece::Reasoning(_) | Piece::Text(_) => None,
+        };
+        self.pieces.iter().filter_map(call).collect()
+    }
+}
+
+/// Writes answers as one protocol has them.
+pub(crate) trait Format: Send + Sync {
+    /// Called once the request is admitted. Returns the size of what the format keeps of it.
+    fn accept(&mut self) -> Size {
+        Size::default()
+    }
+
+    /// The body of a response with all answers.
+    fn whole(&self, answers: &Answers, choices: &[WholeAnswer]) -> Value;
+
+    /// Server-sent events before the first of the answers.
+    fn begin(&mut self, running: &Running) -> String;
+
+    /// Server-sent events for what has happened.
+    fn event(&mut self, answers: &Answers, event: Event) -> String;
+}
+
+pub(crate) async fn respond(running: Running, format: Box<dyn Format>, dialect: Dialect) -> Response<Body> {
+    let is_streamed = running.request.stream;
+    let mut answers = Answers::new(running);
+    if is_streamed {
+        match answers.admitted().await {
+            Ok(()) => streamed(answers, format, dialect),
+            Err(failure) => ErrorReply::from(&failure).respond(dialect),
+        }
+    } else {
+        match collect(answers, &*format).await {
+            Ok(body) => json_response(StatusCode::OK, &body),
+            Err(failure) => ErrorReply::from(&failure).respond(dialect),
+        }
+    }
+}
+
+/// Collects all answers. Dropping the future cancels them.
+pub(crate) async fn collect(mut answers: Answers, format: &dyn Format) -> Result<Value, Failure> {
+    let count = answers.running.prompts.len() * answers.running.request.choices as usize;
+    let empty = || WholeAnswer {
+        pieces: Vec::new(),
+        logprobs: Vec::new(),
+        ending: Ending::Stop,
+        written: BTreeMap::new(),
+        begun: Default::default(),
+    };
+    let mut choices: Vec<WholeAnswer> = (0..count).map(|_| empty()).collect();
+    while let Some(event) = answers.next().await {
+        match event {
+            Event::More {
+                choice,
+                deltas,
+                logprobs,
+            } => {
+                let choice = &mut choices[choice];
+                choice.logprobs.extend(logprobs);
+                deltas.into_iter().for_each(|delta| choice.apply(delta));
+            }
+            Event::End(choice, ending) => choices[choice].ending = ending,
+            Event::Failed(failure) => return Err(failure),
+            Event::Complete | Event::KeepAlive => {}
+        }
+    }
+    Ok(format.whole(&answers, &choices))
+}
+
+/// Headers now, events as they come. Dropping the body cancels everything.
+fn streamed(answers: Answers, format: Box<dyn Format>, dialect: Dialect) -> Response<Body> {
+    // Ollama streams lines of JSON, which have no comments.
+    let is_ndjson = dialect == Dialect::Ollama;
+    let body = stream::unfold(
+        (answers, format, false),
+        move |(mut answers, mut format, has_begun)| async move {
+            let mut text = String::new();
+            if !has_begun {
+                text = format.begin(&answers.running);
+            }
+            let keep_alive = Instant::now() + limits::SSE_KEEP_ALIVE;
+            while text.is_empty() {
+                let event = timeout_at(keep_alive, answers.next()).await;
+                let event = event.unwrap_or(Some(Event::KeepAlive))?;
+                // The format adds an event: comments do not reach a client that times the events of its SSE parser.
+                if matches!(event, Event::KeepAlive) && !is_ndjson {
+                    text = answers.running.keep_alive();
+                }
+                text.push_str(&format.event(&answers, event));
+            }
+            Some((Ok::<_, Infallible>(Bytes::from(text)), (answers, format, true)))
+        },
+    );
+    let mut response = event_stream(Body::from_stream(body));
+    if is_ndjson {
+        let kind = HeaderValue::from_static("application/x-ndjson");
+        response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    }
+    response
+}
+
+pub(crate) fn event_stream(body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
+    let headers = response.headers_mut();
+    headers.insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("text/event-stream"),
+    );
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+    // Proxies that buffer would undo streaming.
+    headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
+    response
+}
+
+/// Kept well below the 15 s of silence that clients and proxies tolerate.
+const _: () = assert!(limits::SSE_KEEP_ALIVE.as_millis() < Duration::from_secs(15).as_millis());

@@ -1,0 +1,257 @@
+//! Reserves a request's tokens and starts one [`Request`] for each prompt and choice.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::{
+    AnswerSource, Class, ClassReason, Failure, Hints, ModelRecord, NodeId, Pools, Request, RequestId,
+    Sampling, Seek, Slo, Task, TextRequest, limits,
+};
+use pomona_keys::{Denied, default_answer_lengths, line_reservation};
+use tracing::Span;
+
+use crate::access::{Caller, KeyReservation};
+use crate::as_text::{Context, as_text};
+use crate::backend::{Backend, GenerationStream};
+use crate::context_limit::in_tokens;
+use crate::error::Refusal;
+use crate::fill;
+use crate::random::random;
+use crate::request::CompletionRequest;
+use crate::resolve::{Resolved, ResolvedPrompt};
+use crate::usage::RequestInfo;
+
+/// A resolved request, before its answers are started.
+pub(super) struct Start<'a> {
+    /// The request's, with the model's defaults.
+    pub(super) sampling: Sampling,
+    pub(super) id: RequestId,
+    pub(super) request: &'a CompletionRequest,
+    pub(super) resolved: &'a Resolved,
+    pub(super) model: &'a ModelRecord,
+    pub(super) class: (Class, ClassReason),
+    pub(super) caller: &'a Caller,
+    pub(super) pools: Pools,
+    pub(super) is_spilled: bool,
+    /// Longest answer where the client names none.
+    pub(super) longest: u32,
+}
+
+impl Start<'_> {
+    /// Starts all answers to all prompts; also returns the work of the first.
+    pub(super) async fn generate<B: Backend>(
+        &mut self,
+        backend: &B,
+        reservation: Option<&KeyReservation>,
+    ) -> Result<(Vec<GenerationStream>, Option<Request>), Refusal> {
+        let prompts = &self.resolved.prompts;
+        if let Some(reservation) = reservation {
+            self.reserve(reservation)?;
+        }
+        let seed = if self.request.seeded {
+            self.request.sampling.seed
+        } else {
+            random() as u64
+        };
+        let mut streams: Vec<GenerationStream> = Vec::new();
+        let mut first = None;
+        for (nth, prompt) in prompts.iter().enumerate() {
+            let mut text = self.text(nth, prompt)?;
+            for choice in 0..self.request.choices {
+                // Answers to one prompt differ; the first of them is the one that `n = 1` would give.
+                let seed = seed.wrapping_add(u64::from(choice));
+                let index = streams.len() as u32;
+                if let Ok(text) = &mut text {
+                    text.choice = index;
+                    text.seed = self.request.seeded.then_some(seed);
+                }
+                let work = self.work(self.task(text.as_ref().ok()), prompt, index, seed);
+                let for_clouds = match &text {
+                    Ok(_) if self.is_spilled => Err("the request already spilled over from another cluster"),
+                    // A cloud would bill every attempt of a line that runs again.
+                    Ok(_) if self.caller.is_line() => Err("lines of a batch job stay in the cluster"),
+                    Ok(text) => Ok(text),
+                    Err(why) => Err(*why),
+                };
+                if first.is_none() {
+                    Span::current().record("task", work.task.name());
+                    first = Some(work.clone());
+                }
+                let stream = if fill::is_cache_fill(self.request) {
+                    backend.fill_cache(work).await
+                } else {
+                    backend.generate(work, for_clouds).await
+                };
+                streams.push(stream.map_err(|failure| in_tokens(failure, prompt.tokens))?);
+                // Its answers share the prompt, which is computed once unless it is scored.
+                if let Some(reservation) = reservation.filter(|_| choice == 0 || self.request.scores_prompt())
+                {
+                    reservation.took(prompt.tokens.into());
+                }
+            }
+        }
+        Ok((streams, first))
+    }
+
+    pub(super) fn info(&self, streams: &[GenerationStream], began: Instant, slo: Slo) -> RequestInfo {
+        RequestInfo {
+            request: self.id,
+            source: first_source(streams),
+            key: self.caller.key(),
+            model: self.model.name.clone(),
+            class: self.class.0,
+            class_reason: self.class.1,
+            began,
+            prompt_tokens: self.resolved.prompts.iter().map(|prompt| prompt.tokens).sum(),
+            choices: streams.len() as u32,
+            slo,
+            line: self.caller.line(),
+        }
+    }
+
+    /// Reserves what a request may take from the limits of its key. Without a length from the client, an answer is as
+    /// long as they allow, up to the default length. Lines of batch jobs are never shortened.
+    fn reserve(&mut self, reservation: &KeyReservation) -> Result<(), Denied> {
+        let (prompts, choices) = (&self.resolved.prompts, u64::from(self.request.choices));
+        let reads = if self.request.scores_prompt() { choices } else { 1 };
+        let prompt_tokens: u64 = prompts
+            .iter()
+            .map(|prompt| u64::from(prompt.tokens) * reads)
+            .sum();
+        let answers = prompts.len() as u64 * choices;
+        if let Some(terms) = self.caller.terms().filter(|_| self.caller.is_line()) {
+            let longest = prompts.iter().map(|prompt| u64::from(self.max_tokens(prompt)));
+            let longest = longest.sum::<u64>() * choices;
+            let asked = self.request.max_tokens.is_some().then_some(longest);
+            let tokens = line_reservation(terms, &self.model.name, prompt_tokens, (asked, answers));
+            reservation.reserve(tokens)?;
+            let is_covered = asked.is_some_and(|asked| tokens >= prompt_tokens + asked);
+            return if is_covered {
+                Ok(())
+            } else {
+                reservation.check_open_line()
+            };
+        }
+        let is_open = self.request.max_tokens.is_none() || self.request.has_default_length;
+        let terms = self.caller.terms().filter(|_| is_open);
+        let lengths =
+            terms.and_then(|terms| default_answer_lengths(terms, &self.model.name, prompt_tokens, answers));
+        let mut reserved = Ok(());
+        for longest in lengths.map_or(vec![u32::MAX], Vec::from) {
+            self.longest = longest;
+            let answer_tokens: u64 = prompts
+                .iter()
+                .map(|prompt| u64::from(self.max_tokens(prompt)))
+                .sum();
+            reserved = reservation.reserve(prompt_tokens + answer_tokens * choices);
+            if reserved.is_ok() {
+                break;
+            }
+        }
+        reserved
+    }
+
+    /// Longest answer: what the client says, and what the context leaves.
+    fn max_tokens(&self, prompt: &ResolvedPrompt) -> u32 {
+        let room = match self.resolved.text {
+            Some(_) => self.model.context.saturating_sub(prompt.tokens).max(1),
+            // Its server counts.
+            None => self.model.context,
+        };
+        let asked = self.request.max_tokens.unwrap_or(u32::MAX);
+        asked.min(self.longest).clamp(1, room)
+    }
+
+    /// The same of a cloud, where each token costs.
+    fn usual_tokens(&self, prompt: &ResolvedPrompt) -> u32 {
+        let max = self.max_tokens(prompt);
+        match self.request.max_tokens {
+            Some(_) => max,
+            None => max.min(limits::DEFAULT_MAX_TOKENS),
+        }
+    }
+
+    /// The request for servers that are not ours, or why they cannot answer it.
+    fn text(
+        &self,
+        nth: usize,
+        prompt: &ResolvedPrompt,
+    ) -> Result<Result<TextRequest, &'static str>, Failure> {
+        let context = Context {
+            request: self.id,
+            caller: self.caller,
+            pools: self.pools.clone(),
+            class: self.class.0,
+            model: self.model,
+            prompt_tokens: prompt.tokens,
+            max_tokens: match self.model.digests.is_adopted() {
+                true => self.max_tokens(prompt),
+                false => self.usual_tokens(prompt),
+            },
+        };
+        let text = as_text(&context, self.request, &self.request.prompts[nth]);
+        if let (true, Err(why)) = (self.model.digests.is_adopted(), &text) {
+            let text = format!("`{}` runs on an adopted server: {why}", self.model.name);
+            return Err(Failure::invalid("", InvalidCode::Unsupported, text));
+        }
+        Ok(text)
+    }
+
+    fn stop_tokens(&self) -> Vec<u32> {
+        let Some(text) = &self.resolved.text else {
+            return Vec::new();
+        };
+        let mut tokens = fill::end_tokens(text, self.request);
+        if !self.request.ignore_eos {
+            tokens.extend(text.stop_tokens());
+        }
+        tokens
+    }
+
+    /// An adopted server gets the request as text, and scores a prompt itself.
+    fn task(&self, text: Option<&TextRequest>) -> Task {
+        match text {
+            Some(text) if self.model.digests.is_adopted() => Task::Forward(Arc::new(text.clone())),
+            _ if self.request.scores_prompt() => Task::Score,
+            _ => Task::Generate,
+        }
+    }
+
+    /// Lists every field, so that a new one has to be decided here.
+    fn work(&self, task: Task, prompt: &ResolvedPrompt, choice: u32, seed: u64) -> Request {
+        let (class, class_reason) = self.class;
+        Request {
+            id: self.id,
+            choice,
+            model: self.model.name.clone(),
+            digests: self.model.digests.clone(),
+            class,
+            class_reason,
+            task,
+            prompt: prompt.ids.clone(),
+            resume: Vec::new(),
+            max_tokens: self.max_tokens(prompt),
+            stop_tokens: self.stop_tokens(),
+            sampling: Sampling {
+                seed,
+                ..self.sampling.clone()
+            },
+            grammar: prompt.grammar.clone(),
+            cache_salt: self.caller.cache_salt(),
+            pools: self.pools.clone(),
+            seek: Seek::Any,
+            hints: Hints {
+                boundaries: prompt.boundaries.clone(),
+                kv_source: None,
+                loop_guard: !self.request.ignore_eos,
+                excluded: self.caller.line().map(|line| line.excluded()).unwrap_or_default(),
+            },
+        }
+    }
+}
+
+fn first_source(streams: &[GenerationStream]) -> AnswerSource {
+    let source = streams.first().map(|stream| stream.source.clone());
+    source.unwrap_or(AnswerSource::Node(NodeId::from_bits(0)))
+}

@@ -1,0 +1,138 @@
+//! Handlers that all protocols share: they parse a body by its protocol, and send it through the pipeline.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::{HeaderMap, Response, StatusCode};
+use pomona_common::{Class, Failure, RequestId};
+use serde_json::json;
+use tracing::Instrument;
+
+use crate::access::Caller;
+use crate::admission::begin;
+use crate::backend::Backend;
+use crate::body::RequestBody;
+use crate::chat::{ChatFormat, parse_chat, parse_text};
+use crate::embeddings::{self, EmbeddingsFormat};
+use crate::error::{self, Dialect, ErrorReply, Refusal};
+use crate::labels::Labels;
+use crate::messages::{self, MessagesFormat};
+use crate::naming::find_model;
+use crate::random::random;
+use crate::request::{CompletionRequest, Endpoint, Protocol};
+use crate::resolve::resolve;
+use crate::respond::{Format, respond};
+use crate::response_store::CallerStore;
+use crate::{infill, ollama, responses};
+
+/// Answers a request for completions.
+pub(crate) async fn complete<B: Backend>(
+    backend: &Arc<B>,
+    endpoint: Endpoint,
+    caller: &Caller,
+    headers: &HeaderMap,
+    body: RequestBody,
+) -> Response<Body> {
+    let labels = Labels::new(RequestId::from_bits(random()));
+    let span = labels.span(endpoint.protocol.path(), caller);
+    let response = complete_request(backend, (labels, endpoint), caller, headers, body);
+    response.instrument(span).await
+}
+
+async fn complete_request<B: Backend>(
+    backend: &Arc<B>,
+    (mut labels, endpoint): (Labels, Endpoint),
+    caller: &Caller,
+    headers: &HeaderMap,
+    body: RequestBody,
+) -> Response<Body> {
+    let dialect = endpoint.protocol.dialect();
+    let (store, body_bytes) = (backend.access().responses(caller), body.len());
+    let body = body.expanding(endpoint.protocol == Protocol::Responses);
+    let parsed = body.parse(move |body| parse(endpoint.protocol, body, &store));
+    let parsed = parsed
+        .await
+        .and_then(|((request, format), lease)| Ok((lease.fit(&request)?, request, format)));
+    let begun = match parsed {
+        Ok((lease, mut request, format)) => {
+            request.stream &= !caller.is_line();
+            let asked = (labels.id, endpoint, request, body_bytes, lease);
+            let begun = begin(backend, asked, caller, headers, &mut labels.class).await;
+            begun.map(|running| (running, format))
+        }
+        Err(failure) => Err(failure.into()),
+    };
+    let response = match begun {
+        Ok((mut running, mut format)) => {
+            running.request.format_size = format.accept();
+            running.lease.shrink_to(&running.request);
+            labels.set_source(&running.source);
+            respond(running, format, dialect).await
+        }
+        Err(refusal) => {
+            if let Refusal::Failed(failure @ Failure::Internal { .. }) = &refusal {
+                tracing::error!(%failure, "request failed");
+            }
+            ErrorReply::from(&refusal).respond(dialect)
+        }
+    };
+    labels.attach(response)
+}
+
+/// A body as a request, with the format of its answer.
+pub(crate) fn parse(
+    protocol: Protocol,
+    body: &[u8],
+    store: &CallerStore,
+) -> Result<(CompletionRequest, Box<dyn Format>), Failure> {
+    let format = |format| Box::new(format) as Box<dyn Format>;
+    Ok(match protocol {
+        Protocol::Chat => (parse_chat(body)?, format(ChatFormat::new(true))),
+        Protocol::Text => (parse_text(body)?, format(ChatFormat::new(false))),
+        Protocol::Embeddings => (embeddings::parse(body)?, Box::new(EmbeddingsFormat)),
+        Protocol::Messages => (messages::parse(body)?, Box::new(MessagesFormat::default())),
+        Protocol::OllamaChat => {
+            let (request, format) = ollama::parse_chat(body)?;
+            (request, Box::new(format))
+        }
+        Protocol::OllamaGenerate => {
+            let (request, format) = ollama::parse_generate(body)?;
+            (request, Box::new(format))
+        }
+        Protocol::Infill => {
+            let (request, format) = infill::parse(body)?;
+            (request, Box::new(format))
+        }
+        Protocol::Responses => {
+            let (request, format) = responses::parse(body, store)?;
+            (request, Box::new(format))
+        }
+    })
+}
+
+/// Counts the tokens of a prompt, for clients of Anthropic's messages.
+pub(crate) async fn count_tokens<B: Backend>(
+    backend: &Arc<B>,
+    caller: &Caller,
+    body: RequestBody,
+) -> Response<Body> {
+    let count = async {
+        let lane = (Class::Background, body.len());
+        let (request, mut lease) = body.parse(messages::parse).await?;
+        lease.shrink_to(&request);
+        let (model, _) = find_model(&**backend, &request.model)?;
+        caller.may_ask(&model.name)?;
+        let _ticket = backend.access().begin(caller, &model.name)?;
+        let _permit = backend.ingress_stats().permit(Class::Background)?;
+        let (_, resolved) = resolve(&**backend, request, &model, lane).await?;
+        Ok(resolved.prompts.iter().map(|prompt| prompt.tokens).sum())
+    };
+    let counted: Result<u32, Refusal> = count.await;
+    match counted {
+        Ok(tokens) => error::json_response(StatusCode::OK, &json!({ "input_tokens": tokens })),
+        Err(Refusal::TooLong { tokens, .. }) => {
+            error::json_response(StatusCode::OK, &json!({ "input_tokens": tokens }))
+        }
+        Err(refusal) => ErrorReply::from(&refusal).respond(Dialect::Anthropic),
+    }
+}

@@ -1,0 +1,177 @@
+//! Bodies of OpenAI's responses.
+
+use pomona_common::Failure;
+use pomona_common::protocol::failure::InvalidCode;
+use pomona_text::Message;
+use serde_json::{Map, Value};
+
+use super::answer::ResponsesFormat;
+use super::history::{InputItem, Recorder, resolve};
+use super::tools::{ClientTool, full_name, tools};
+use crate::conversation::{Builder, Content, arguments};
+use crate::fields::{boolean, missing, object, refuse, shown, text, unknown_type, unsupported, wrong_type};
+use crate::output::of_format;
+use crate::request::{CompletionRequest, Prompt, effort, max_tokens, said, sampling, template_variables};
+use crate::response_store::CallerStore;
+
+/// Fields that need more state than recent responses.
+const NOT_KEPT: [&str; 3] = ["background", "conversation", "prompt"];
+
+/// Fields of chats that have other names here.
+const OF_CHATS: [&str; 8] = [
+    "guided_choice",
+    "guided_json",
+    "guided_regex",
+    "max_tokens",
+    "n",
+    "response_format",
+    "stop",
+    "structured_outputs",
+];
+
+/// Reads a request. `include`, `prompt_cache_key` and `client_metadata` say nothing to a model.
+pub(crate) fn parse(
+    body: &[u8],
+    store: &CallerStore,
+) -> Result<(CompletionRequest, ResponsesFormat), Failure> {
+    let mut fields = object(body)?;
+    refuse_state(&fields, &NOT_KEPT, ", or `previous_response_id`")?;
+    refuse(&fields, &["top_logprobs"])?;
+    refuse(&fields, &OF_CHATS)?;
+    let model = text(&fields, "model")?.ok_or_else(|| missing("model"))?;
+    let (tools, client_tools) = tools(&fields)?;
+    let (items, stored_bytes) = resolve(&mut fields, store)?;
+    let format = fields.get("text").map_or(&Value::Null, |text| &text["format"]);
+    let mut request = CompletionRequest {
+        output: of_format("text.format", format)?,
+        effort: effort(fields.get("reasoning").map(|reasoning| &reasoning["effort"]))?,
+        said: said(&fields),
+        stored_bytes,
+        tools,
+        variables: template_variables(&fields)?,
+        sampling: sampling(&fields)?,
+        max_tokens: max_tokens(&fields, &["max_output_tokens"])?,
+        stream: boolean(&fields, "stream")?.unwrap_or(false),
+        service_tier: text(&fields, "service_tier")?,
+        ..CompletionRequest::new(model, vec![Prompt::Chat(conversation(&fields, &items)?)])
+    };
+    let recorder = Recorder::start(&fields, store, items)?;
+    let format = ResponsesFormat::new(fields, client_tools, recorder);
+    request.format_size = format.size();
+    Ok((request, format))
+}
+
+/// Takes the conversation from `instructions` and `input`, for a route that stores no responses.
+pub(crate) fn stateless_conversation(fields: &mut Map<String, Value>) -> Result<Vec<Message>, Failure> {
+    refuse_state(fields, &NOT_KEPT, "")?;
+    refuse_state(fields, &["previous_response_id"], ", or use `/v1/responses`")?;
+    let (items, _) = resolve(fields, &CallerStore::default())?;
+    conversation(fields, &items)
+}
+
+fn refuse_state(fields: &Map<String, Value>, names: &[&str], alternative: &str) -> Result<(), Failure> {
+    let Some(name) = names.iter().find(|name| crate::fields::asks(fields, name)) else {
+        return Ok(());
+    };
+    let text = format!("`{name}` is not supported: send the whole conversation{alternative}");
+    Err(unsupported(name, &text))
+}
+
+fn conversation(fields: &Map<String, Value>, items: &[InputItem]) -> Result<Vec<Message>, Failure> {
+    let mut builder = Builder::default();
+    if let Some(instructions) = text(fields, "instructions")?.filter(|text| !text.is_empty()) {
+        builder.push("system", instructions.into());
+    }
+    for one in items {
+        item(&mut builder, &one.at, &one.item)?;
+    }
+    builder.finish("input")
+}
+
+fn item(builder: &mut Builder, at: &str, item: &Value) -> Result<(), Failure> {
+    let text = |field: &str| {
+        let text = item[field].as_str();
+        text.ok_or_else(|| missing(&format!("{at}.{field}")))
+    };
+    match item["type"].as_str() {
+        None | Some("message") => match text("role")? {
+            "system" | "developer" => builder.push("system", content(at, &item["content"])?),
+            "user" => builder.push("user", content(at, &item["content"])?),
+            "assistant" if item["content"].is_null() => builder.answer(Content::default()),
+            "assistant" => builder.answer(content(at, &item["content"])?),
+            other => {
+                let text = format!(
+                    "`{}` is not a role: use system, developer, user or assistant",
+                    shown(other)
+                );
+                return Err(Failure::invalid(at, InvalidCode::InvalidValue, text));
+            }
+        },
+        Some("reasoning") => {
+            let parts = if item["content"].is_array() {
+                &item["content"]
+            } else {
+                &item["summary"]
+            };
+            let texts = parts.as_array().into_iter().flatten();
+            let texts = texts.filter_map(|part| part["text"].as_str());
+            builder.begin_answer(&texts.collect::<Vec<_>>().join("\n\n"));
+        }
+        Some("function_call") => {
+            let name = full_name(item["namespace"].as_str(), text("name")?);
+            builder.call(text("call_id")?, &name, arguments(&item["arguments"]));
+        }
+        Some("custom_tool_call") => {
+            let name = full_name(item["namespace"].as_str(), text("name")?);
+            builder.call(text("call_id")?, &name, ClientTool::arguments(&item["input"]));
+        }
+        Some("function_call_output" | "custom_tool_call_output") => {
+            let output = match &item["output"] {
+                Value::Null => Content::default(),
+                output => content(at, output)?,
+            };
+            builder.result(at, Some(text("call_id")?), output)?;
+        }
+        // Tools that OpenAI's servers ran; the answer that follows has their outcome.
+        Some(
+            "web_search_call"
+            | "file_search_call"
+            | "code_interpreter_call"
+            | "image_generation_call"
+            | "mcp_call"
+            | "mcp_list_tools",
+        ) => {}
+        kind => return Err(unknown_type(at, "items", kind)),
+    }
+    Ok(())
+}
+
+fn content(at: &str, value: &Value) -> Result<Content, Failure> {
+    let parts = match value {
+        Value::String(text) => return Ok(text.clone().into()),
+        Value::Array(parts) => parts,
+        _ => return Err(wrong_type(at, "an item with text or a list of parts")),
+    };
+    let mut content = Content::default();
+    for part in parts {
+        match part["type"].as_str() {
+            Some("input_text" | "output_text" | "text" | "refusal") => {
+                if !content.text.is_empty() {
+                    content.text.push_str("\n\n");
+                }
+                let text = part["text"].as_str().or(part["refusal"].as_str());
+                content.text.push_str(text.unwrap_or_default());
+            }
+            Some("input_file") => content.push_note("A document", &part["filename"]),
+            Some("input_audio" | "input_video") => content.push_note("A recording", &Value::Null),
+            Some("input_image") if part["file_id"].is_string() => content.push_note("An image", &Value::Null),
+            Some("input_image") => {
+                let url = part["image_url"].as_str();
+                let url = url.ok_or_else(|| wrong_type(at, "images with an `image_url`"))?;
+                content.push_image(url.to_owned());
+            }
+            kind => return Err(unknown_type(at, "parts", kind)),
+        }
+    }
+    Ok(content)
+}
