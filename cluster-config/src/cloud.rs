@@ -8,7 +8,7 @@ use pomona_common::{CloudName, ModelName, Money, Prices, ServerAddress};
 use toml::Value;
 use url::{Host, Url};
 
-use crate::file::Reader;
+use crate::reader::Reader;
 
 /// Default number of concurrent answers from one cloud: providers count requests per minute, and few teams have more.
 const PARALLEL_DEFAULT: usize = 16;

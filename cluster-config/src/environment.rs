@@ -8,7 +8,8 @@ use pomona_common::policy::timeouts::ProgressTimeouts;
 
 use crate::Config;
 use crate::disk_cache::DiskCacheConfig;
-use crate::file::{engine_kind, origin};
+use crate::file::engine_kind;
+use crate::reader::origin;
 use crate::tls::TlsConfig;
 
 /// Source of variables: the process, or a map in tests.

@@ -6,10 +6,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use pomona_common::policy::timeouts::ProgressTimeouts;
-use pomona_common::{Class, ClassKnobs, EngineKnobs, HostPort, ModelName, Slo, SloSet, limits};
+use pomona_common::{Class, ClassKnobs, EngineKnobs, Slo, SloSet};
 use toml::{Table, Value};
 
 use crate::disk_cache::DiskCacheConfig;
+use crate::reader::Reader;
 use crate::tls::TlsConfig;
 use crate::{Config, EngineKind, cloud, model};
 
@@ -298,158 +299,5 @@ pub(crate) fn engine_kind(text: &str) -> Result<EngineKind, String> {
         _ => Err(format!(
             "`{text}` is not an engine: use mlx, echo, echo:MILLISECONDS or none"
         )),
-    }
-}
-
-/// An origin as browsers send it: scheme, host and port.
-pub(crate) fn origin(text: &str) -> Option<String> {
-    let text = text.trim().trim_end_matches('/');
-    let (scheme, host) = text.split_once("://")?;
-    let is_plain = |part: &str, more: &str| {
-        !part.is_empty()
-            && part
-                .chars()
-                .all(|c| c.is_ascii_alphanumeric() || more.contains(c))
-    };
-    (is_plain(scheme, "+.-") && is_plain(host, ".-:[]_")).then(|| text.to_owned())
-}
-
-pub(crate) struct Reader<'a> {
-    pub(crate) problems: &'a mut Vec<String>,
-}
-
-impl Reader<'_> {
-    /// Calls `entry` with the full name of every setting; those it does not know are problems.
-    fn section(
-        &mut self,
-        table: &Table,
-        prefix: &str,
-        mut entry: impl FnMut(&mut Self, &str, &Value) -> bool,
-    ) {
-        for (key, value) in table {
-            let name = if prefix.is_empty() {
-                key.clone()
-            } else {
-                format!("{prefix}.{key}")
-            };
-            if !entry(self, &name, value) {
-                self.problems.push(format!("{name}: no such setting"));
-            }
-        }
-    }
-
-    pub(crate) fn nested(
-        &mut self,
-        name: &str,
-        value: &Value,
-        entry: impl FnMut(&mut Self, &str, &Value) -> bool,
-    ) {
-        match value.as_table() {
-            Some(table) => self.section(table, name, entry),
-            None => self.problems.push(format!("{name}: must be a table")),
-        }
-    }
-
-    /// Reads a table whose keys are names of models. `entry` gets the full name of each model's section.
-    pub(crate) fn by_model<T>(
-        &mut self,
-        section: &str,
-        value: &Value,
-        mut entry: impl FnMut(&mut Self, &str, &ModelName, &Value) -> T,
-    ) -> BTreeMap<ModelName, T> {
-        let mut models = BTreeMap::new();
-        if value.as_table().is_some_and(|table| table.len() > limits::MODELS) {
-            self.problems
-                .push(format!("{section}: has more models than the catalogue can hold"));
-            return models;
-        }
-        self.nested(section, value, |reader, name, value| {
-            match name
-                .get(section.len() + 1..)
-                .unwrap_or_default()
-                .parse::<ModelName>()
-            {
-                Ok(model) => {
-                    let read = entry(reader, name, &model, value);
-                    models.insert(model, read);
-                }
-                Err(_) => reader.problems.push(format!("{name}: is not a valid model name")),
-            }
-            true
-        });
-        models
-    }
-
-    pub(crate) fn expect<T>(&mut self, name: &str, value: Option<T>, expected: &str, target: &mut T) {
-        match value {
-            Some(value) => *target = value,
-            None => self.problems.push(format!("{name}: must be {expected}")),
-        }
-    }
-
-    pub(crate) fn text(&mut self, name: &str, value: &Value, target: &mut String) {
-        self.expect(name, value.as_str().map(str::to_owned), "a string", target);
-    }
-
-    pub(crate) fn boolean(&mut self, name: &str, value: &Value, target: &mut bool) {
-        self.expect(name, value.as_bool(), "true or false, without quotes", target);
-    }
-
-    pub(crate) fn number<T: TryFrom<i64>>(&mut self, name: &str, value: &Value, target: &mut T) {
-        let number = value.as_integer().and_then(|number| T::try_from(number).ok());
-        let expected = match value {
-            Value::String(text) if text.trim().parse::<u64>().is_ok() => "a number without quotes",
-            Value::Integer(0..) => "a smaller number",
-            _ => "a whole number, not negative",
-        };
-        self.expect(name, number, expected, target);
-    }
-
-    fn path(&mut self, name: &str, value: &Value, target: &mut PathBuf) {
-        self.expect(name, value.as_str().map(PathBuf::from), "a path", target);
-    }
-
-    pub(crate) fn optional_path(&mut self, name: &str, value: &Value, target: &mut Option<PathBuf>) {
-        self.expect(
-            name,
-            value.as_str().map(|path| Some(path.into())),
-            "a path",
-            target,
-        );
-    }
-
-    fn address(&mut self, name: &str, value: &Value, target: &mut SocketAddr) {
-        let address = value.as_str().and_then(|text| text.parse().ok());
-        self.expect(
-            name,
-            address,
-            "an address and port like \"127.0.0.1:7710\"",
-            target,
-        );
-    }
-
-    fn origins(&mut self, name: &str, value: &Value, target: &mut Vec<String>) {
-        let text = |item: &Value| item.as_str().and_then(origin);
-        let origins = value.as_array().and_then(|list| list.iter().map(text).collect());
-        self.expect(
-            name,
-            origins,
-            "a list of origins like [\"http://localhost:3000\"]",
-            target,
-        );
-    }
-
-    fn addresses(&mut self, name: &str, value: &Value, target: &mut Vec<HostPort>) {
-        let addresses = value.as_array().filter(|list| !list.is_empty()).and_then(|list| {
-            list.iter()
-                .map(|item| HostPort::parse(item.as_str()?, HostPort::COORDINATOR_PORT).ok())
-                .collect()
-        });
-        self.expect(
-            name,
-            addresses,
-            "a list of addresses like [\"127.0.0.1:7712\", \"mini.example\"]",
-            target,
-        );
     }
 }

@@ -12,6 +12,7 @@ mod environment;
 mod file;
 pub mod litellm;
 mod model;
+mod reader;
 mod tls;
 mod tls_record;
 mod values;

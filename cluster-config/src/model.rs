@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use pomona_common::ModelName;
 use toml::Value;
 
-use crate::file::Reader;
+use crate::reader::Reader;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ModelConfig {

@@ -1,5 +1,7 @@
 //! One server: admission and requests.
 
+pub(crate) mod answer;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,9 +18,9 @@ use tokio::time::Instant;
 
 use serde_json::Value;
 
-use crate::answer::{CompletionStream, document};
 use crate::body::{INFILL, body, is_document};
 use crate::breaker::Breaker;
+use crate::client::answer::{CompletionStream, document};
 use crate::connect::Connector;
 use crate::error::UpstreamError;
 use crate::pool::{OnStale, Pool};

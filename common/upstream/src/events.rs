@@ -4,8 +4,21 @@ use pomona_common::sse::{DecodeError, Decoder};
 use pomona_common::{FinishReason, TextPart, Usage};
 use serde_json::Value;
 
-use crate::answer::Piece;
 use crate::error::UpstreamError;
+
+/// Part of an answer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Piece {
+    Text(String),
+    /// Reasoning, or a call of a tool.
+    Part(TextPart),
+    /// The answer is complete.
+    End {
+        reason: FinishReason,
+        /// Tokens as the server counts them, if it does.
+        usage: Option<Usage>,
+    },
+}
 
 /// One event: a token with everything that servers add to it is far shorter.
 const EVENT_BYTES: usize = 128 * 1024;

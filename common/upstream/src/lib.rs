@@ -3,7 +3,6 @@
 //! health is judged by its tokens, not by its status page.
 #![forbid(unsafe_code)]
 
-mod answer;
 mod body;
 mod breaker;
 mod client;
@@ -15,11 +14,11 @@ mod proxy;
 mod rate;
 mod timeouts;
 
-pub use answer::{CompletionStream, Piece};
 pub use breaker::Breaker;
+pub use client::answer::CompletionStream;
 pub use client::{Client, Settings, Turn};
 pub use error::{Phase, UpstreamError};
-pub use events::Events;
+pub use events::{Events, Piece};
 pub use proxy::Proxy;
 pub use rate::Rate;
 pub use timeouts::Timeouts;

@@ -9,14 +9,14 @@ use hyper::HeaderMap;
 use hyper::Response;
 use hyper::body::Incoming;
 use hyper::header::CONTENT_TYPE;
-use pomona_common::{FinishReason, TextPart, Usage};
+use pomona_common::{FinishReason, Usage};
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
 use crate::body::is_document;
 use crate::client::Turn;
 use crate::error::{Phase, UpstreamError};
-use crate::events::Events;
+use crate::events::{Events, Piece};
 
 /// Bytes of a refusal read for its code.
 const REFUSAL_BYTES: usize = 16 * 1024;
@@ -32,20 +32,6 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 const CODE_CHARS: usize = 64;
 /// Wording of Ollama and vLLM, which have no code for a prompt beyond the context.
 const CONTEXT_PHRASES: [&str; 2] = ["exceeds the context length", "maximum context length is"];
-
-/// Part of an answer.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Piece {
-    Text(String),
-    /// Reasoning, or a call of a tool.
-    Part(TextPart),
-    /// The answer is complete.
-    End {
-        reason: FinishReason,
-        /// Tokens as the server counts them, if it does.
-        usage: Option<Usage>,
-    },
-}
 
 /// An answer that a server has begun. Dropping it closes the connection, which ends the answer there.
 pub struct CompletionStream {
