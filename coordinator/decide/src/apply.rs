@@ -12,6 +12,7 @@ mod offload;
 mod operators;
 mod placement;
 mod token_uses;
+mod tokens;
 
 use pomona_common::model_versions::{ModelVersion, newest_distinct};
 use pomona_common::policy::plan::Plan;
@@ -31,10 +32,10 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
         Found(id) => found(state, *id),
         AdmitNode { id, name, now_s } => membership::admit_node(state, *id, name, *now_s),
         ReadmitNode { id, name, key, role, now_s } => membership::readmit_node(state, *id, name, *key, *role, *now_s),
-        MakeToken { id, token, now_s } => membership::make_token(state, *id, token, *now_s),
-        OpenToken { id, token, lease, now_s } => membership::open_token(state, *id, token, *lease, *now_s),
-        OpenMultiUseToken { id, token, uses, lease, now_s } => token_uses::open(state, *id, token, *uses, *lease, *now_s),
-        RevokeToken(id) => membership::revoke_token(state, *id),
+        MakeToken { id, token, now_s } => tokens::make_token(state, *id, token, *now_s),
+        OpenToken { id, token, lease, now_s } => tokens::open_token(state, *id, token, *lease, *now_s),
+        OpenMultiUseToken { id, token, uses, lease, now_s } => tokens::open_multi_use(state, *id, token, *uses, *lease, *now_s),
+        RevokeToken(id) => tokens::revoke_token(state, *id),
         SetLease { node, lease, now_s } => lease::set(state, *node, *lease, *now_s),
         DoubtNode(id) => membership::doubt_node(state, *id),
         TrustNode(id) => membership::trust_node(state, *id),
@@ -64,7 +65,7 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
         ChargeKeys { charges, now_s } => keys::charge(state, charges, *now_s),
         SetComfort { node, comfort } => offload::set_comfort(state, *node, *comfort),
         Evict { node, seen, now_s } => lease::evict(state, *node, *seen, *now_s),
-        EndLease { node, seen, now_s } => lease::end(state, *node, *seen, *now_s),
+        EndLease { node, seen, now_s } => membership::end_lease(state, *node, *seen, *now_s),
         ConsumeToken { token, node, name, key, approved, now_s } => {
             let applicant = membership::Applicant { node: *node, name, key: *key, approved: *approved };
             membership::consume_token(state, *token, &applicant, *now_s)
@@ -87,7 +88,7 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
         SetAvailability { node, availability } => operators::set_availability(state, *node, *availability),
         GrantOperator { node, name, now_s } => operators::grant(state, *node, name, *now_s),
         RevokeOperator { name, node } => operators::revoke(state, name, *node),
-        OpenOperatorToken { id, token, operator, now_s } => operators::open_token(state, *id, token, operator, *now_s),
+        OpenOperatorToken { id, token, operator, now_s } => tokens::open_for_operator(state, *id, token, operator, *now_s),
         SetOwnDrain { node, until_s } => operators::set_own_drain(state, *node, *until_s),
         SetDial { target, address } => dials::set(state, *target, address.as_ref()),
         BeginEpoch { now_s } => begin_epoch(state, *now_s),

@@ -23,7 +23,8 @@ use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::{ModelName, NodeId};
 
 use rules::rule;
-use watched::{GateTracker, Observation, SILENCE_TIMEOUT};
+use times::SILENCE_TIMEOUT;
+use watched::{GateTracker, Observation};
 
 use crate::command::Command;
 use crate::ladder::NodeSignals;

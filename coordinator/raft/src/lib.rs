@@ -13,6 +13,7 @@
 //! - A commit writes its entries, and only every few thousand commits the whole state (`journal`).
 #![forbid(unsafe_code)]
 
+mod file_identity;
 mod journal;
 mod log_store;
 mod members;

@@ -11,8 +11,8 @@ use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use tokio::sync::watch;
 
 use crate::TypeConfig;
+use crate::file_identity::FileIdentity;
 use crate::network::since;
-use crate::restored::FileIdentity;
 use crate::tables::{DbResult, Values, copy, decode, encode_since, get, put, write};
 
 const LOG: TableDefinition<'static, u64, &'static [u8]> = TableDefinition::new("raft_log");

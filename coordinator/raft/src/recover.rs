@@ -8,9 +8,9 @@ use openraft::{CommittedLeaderId, EmptyNode, EntryPayload, LogId, Membership, St
 use pomona_decide::{ClusterState, Command, Proposal, apply_proposal};
 use redb::Database;
 
+use crate::file_identity::FileIdentity;
 use crate::log_store::LogStore;
 use crate::replica::{LOG_FILE, RaftError, STATE_FILE};
-use crate::restored::FileIdentity;
 use crate::state_machine;
 
 /// Makes the stopped coordinator with its databases in `folder` the only one, and applies `commands` along with that.

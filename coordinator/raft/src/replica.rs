@@ -13,9 +13,9 @@ use redb::Database;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 
+use crate::file_identity::FileIdentity;
 use crate::log_store::LogStore;
 use crate::network::{Caller, Network, RpcKind, Transport};
-use crate::restored::FileIdentity;
 use crate::state_machine::{self, StateMachine};
 use crate::tables::{decode, encode};
 use crate::{TypeConfig, timing};
@@ -188,7 +188,7 @@ impl Replica {
             state,
             log,
             machine,
-            instance: crate::writing::random_id()?,
+            instance: random_id()?,
             is_catching_up,
             timers: Arc::new(Mutex::new(timers)),
         })
@@ -385,4 +385,10 @@ impl Replica {
         // On a full disk the journal stays, and the next start replays it.
         let _ = state_machine::fold_journal(&self.machine);
     }
+}
+
+pub(crate) fn random_id() -> Result<u128, RaftError> {
+    let mut bits = [0; 16];
+    getrandom::fill(&mut bits).map_err(|error| RaftError::Message(io::Error::other(error.to_string())))?;
+    Ok(u128::from_le_bytes(bits))
 }

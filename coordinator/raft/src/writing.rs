@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::network::{CallError, RpcKind};
-use crate::replica::{RaftError, Replica};
+use crate::replica::{RaftError, Replica, random_id};
 use crate::tables::{decode, encode, encode_since};
 
 /// Time limit for committing a command: longer than an election takes.
@@ -236,12 +236,6 @@ impl Replica {
             .map(|_| ())
             .map_err(|_| RaftError::NoLeader)
     }
-}
-
-pub(crate) fn random_id() -> Result<u128, RaftError> {
-    let mut bits = [0; 16];
-    getrandom::fill(&mut bits).map_err(|error| RaftError::Message(io::Error::other(error.to_string())))?;
-    Ok(u128::from_le_bytes(bits))
 }
 
 /// Limits an attempt to `ATTEMPT_TIMEOUT`.

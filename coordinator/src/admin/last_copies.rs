@@ -8,8 +8,7 @@ use pomona_clocks::wall_s;
 use pomona_common::NodeId;
 use pomona_decide::{Availability, ClusterState, Command, last_copies, last_copies_on};
 
-use super::membership::find;
-use super::placement::name_of;
+use super::membership::{find, name_of};
 use super::{Admin, AdminCaller, AdminError, Routes, bad_request, write};
 use crate::inventory::inventory;
 

@@ -222,6 +222,13 @@ pub(super) fn named(state: &ClusterState, text: &str) -> Result<NodeId, String> 
     }
 }
 
+/// A node's name, also after its removal; else its short id.
+pub(super) fn name_of(state: &ClusterState, node: NodeId) -> String {
+    let name = state.nodes.get(&node).map(|record| &record.name);
+    let former = state.revoked.get(&node).map(|record| &record.name);
+    name.or(former).cloned().unwrap_or_else(|| node.short())
+}
+
 #[cfg(test)]
 mod tests {
     use pomona_decide::NodeRecord;

@@ -13,7 +13,7 @@ use pomona_common::{MachineRole, ModelName, NodeId};
 use pomona_decide::{ClusterState, Command, Inventory, ModelPolicy, Move, Verdict, explain, plan};
 
 use super::last_copies::at_risk;
-use super::membership::{find, named};
+use super::membership::{find, name_of, named};
 use super::{AdminCaller, AdminError, Routes, bad_request, conflict, current, not_found, write};
 use crate::inventory::inventory;
 
@@ -27,13 +27,6 @@ pub(super) fn routes() -> Routes {
         .add(&api::CHANGE_POLICY, change_policy)
         .add(&api::SET_PRIVATE, set_private)
         .add(&api::FORGIVE_KILLS, forgive_kills)
-}
-
-/// A node's name, also after its removal; else its short id.
-pub(super) fn name_of(state: &ClusterState, node: NodeId) -> String {
-    let name = state.nodes.get(&node).map(|record| &record.name);
-    let former = state.revoked.get(&node).map(|record| &record.name);
-    name.or(former).cloned().unwrap_or_else(|| node.short())
 }
 
 /// Finds a model among the `known` ones. The error has the nearest name.

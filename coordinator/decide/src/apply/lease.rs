@@ -2,7 +2,6 @@
 
 use pomona_common::{MachineRole, NodeId, TokenId};
 
-use super::membership;
 use crate::records::lease::{DRAIN_S, Lease, Leases, Phase};
 use crate::records::reply::Reply;
 use crate::state::{Admits, ClusterState, NodeRecord};
@@ -95,14 +94,6 @@ pub(super) fn evict(state: &mut ClusterState, node: NodeId, seen: Option<Lease>,
             Reply::Done
         }
     }
-}
-
-/// The lease is over: the node is shut out, whatever it has done.
-pub(super) fn end(state: &mut ClusterState, node: NodeId, seen: Lease, now_s: u64) -> Reply {
-    if state.leases.of_nodes.get(&node) != Some(&seen) || seen.phase(now_s) != Phase::Over {
-        return Reply::Unchanged;
-    }
-    membership::revoke_node(state, node, now_s)
 }
 
 /// Why a lease is refused, if it is.

@@ -1,13 +1,13 @@
-//! Membership of the cluster: tokens, joins, names, revocation.
+//! Membership of the cluster: joins, names, revocation.
 
 use pomona_common::policy::spending::IngressId;
 use pomona_common::{KeyPrint, MachineRole, NodeId, REVOKED, TokenId, limits};
 
 use super::{coordinators, dials, gates, keys, lease, offload, operators, placement, token_uses};
-use crate::records::lease::Lease;
+use crate::records::lease::{Lease, Phase};
 use crate::records::names::{bad_name, printable};
 use crate::records::reply::Reply;
-use crate::state::{Admits, ClusterState, NodeRecord, RevokedNode, TokenRecord};
+use crate::state::{Admits, ClusterState, NodeRecord, RevokedNode};
 
 pub(super) fn admit_node(state: &mut ClusterState, id: NodeId, name: &str, now_s: u64) -> Reply {
     if state.nodes.contains_key(&id) {
@@ -44,66 +44,6 @@ pub(super) fn readmit_node(
         ..NodeRecord::default()
     };
     admit(state, id, name, record)
-}
-
-pub(super) fn make_token(state: &mut ClusterState, id: TokenId, token: &TokenRecord, now_s: u64) -> Reply {
-    if state.cluster.is_none() {
-        return Reply::Refused("the cluster is not initialized yet: try again in a moment".into());
-    }
-    state.tokens.retain(|_, token| token.expires_s > now_s);
-    operators::forget_closed_tokens(state);
-    token_uses::forget_closed(state);
-    dials::forget_gone(state);
-    match state.tokens.get(&id) {
-        Some(own) if own == token => return Reply::Unchanged,
-        Some(_) => return Reply::Refused("this token already exists".into()),
-        None => {}
-    }
-    if let Some(why) = bad_name(&token.name).filter(|_| !token.name.is_empty()) {
-        return Reply::Refused(why);
-    }
-    if state.tokens.len() >= limits::TOKENS {
-        return Reply::Refused(format!(
-            "the limit of {} open or recently used tokens is reached; wait until one expires, or revoke one \
-             with `pomona token revoke`",
-            limits::TOKENS
-        ));
-    }
-    state.tokens.insert(id, token.clone());
-    Reply::Done
-}
-
-/// Opens a token with the lease of the machine that joins with it: both or neither.
-pub(super) fn open_token(
-    state: &mut ClusterState,
-    id: TokenId,
-    token: &TokenRecord,
-    lease: Option<Lease>,
-    now_s: u64,
-) -> Reply {
-    match make_token(state, id, token, now_s) {
-        Reply::Done => {}
-        other => return other,
-    }
-    let leased = lease::of_token(state, id, token.admits, lease, now_s);
-    if let Reply::Refused(_) = leased {
-        state.tokens.remove(&id);
-    }
-    leased
-}
-
-pub(super) fn revoke_token(state: &mut ClusterState, id: TokenId) -> Reply {
-    match state.tokens.get(&id) {
-        Some(token) if token.used_by.is_none() => {
-            state.tokens.remove(&id);
-            state.leases.of_tokens.remove(&id);
-            state.token_uses.remove(&id);
-            dials::forget_gone(state);
-            operators::forget_closed_tokens(state);
-            Reply::Done
-        }
-        _ => Reply::Refused(format!("no open token {id}")),
-    }
 }
 
 /// The machine that shows a token.
@@ -313,4 +253,12 @@ fn free_name(state: &ClusterState, name: &str) -> String {
         .chain(numbered)
         .find(|name| !taken(name))
         .unwrap_or(plain)
+}
+
+/// The lease is over: the node is shut out, whatever it has done.
+pub(super) fn end_lease(state: &mut ClusterState, node: NodeId, seen: Lease, now_s: u64) -> Reply {
+    if state.leases.of_nodes.get(&node) != Some(&seen) || seen.phase(now_s) != Phase::Over {
+        return Reply::Unchanged;
+    }
+    revoke_node(state, node, now_s)
 }

@@ -2,18 +2,18 @@
 
 use pomona_common::{MachineRole, NodeId, TokenId};
 
-use super::{membership, placement};
+use super::placement;
 use crate::records::operators::Grant;
 use crate::records::placement::Availability;
 use crate::records::reply::Reply;
-use crate::state::{Admits, ClusterState, TokenRecord};
+use crate::state::ClusterState;
 
 /// Leaves room for the node's name in an audit record's author.
 const MAX_NAME_CHARS: usize = 32;
-const NOT_FOR_RENTED: &str = "a rented Mac cannot hold an operator grant, because others control its hardware: choose a laptop or a rack machine";
+pub(super) const NOT_FOR_RENTED: &str = "a rented Mac cannot hold an operator grant, because others control its hardware: choose a laptop or a rack machine";
 
 /// Names go into URLs and audit records unquoted, so their alphabet is small.
-fn invalid_name(name: &str) -> Option<Reply> {
+pub(super) fn invalid_name(name: &str) -> Option<Reply> {
     let is_valid = name.len() <= MAX_NAME_CHARS
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name
@@ -80,30 +80,6 @@ pub(super) fn revoke(state: &mut ClusterState, name: &str, node: Option<NodeId>)
         true => Reply::Done,
         false => Reply::Unchanged,
     }
-}
-
-pub(super) fn open_token(
-    state: &mut ClusterState,
-    id: TokenId,
-    token: &TokenRecord,
-    name: &str,
-    now_s: u64,
-) -> Reply {
-    if let Some(refusal) = invalid_name(name) {
-        return refusal;
-    }
-    match token.admits {
-        Admits::Node(MachineRole::Rented) => return Reply::Refused(NOT_FOR_RENTED.into()),
-        Admits::Coordinator => {
-            return Reply::Refused("a coordinator needs no operator grant: leave out `--operator`".into());
-        }
-        Admits::Node(_) => {}
-    }
-    let reply = membership::make_token(state, id, token, now_s);
-    if reply == Reply::Done {
-        state.operators.of_tokens.insert(id, name.to_owned());
-    }
-    reply
 }
 
 /// Gives a token's grant to the node that used it. A member that joins again keeps its role and any earlier grant.

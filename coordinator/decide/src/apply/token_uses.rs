@@ -1,39 +1,8 @@
 //! Counts the uses of join tokens. A token without an entry in `token_uses` has one.
 
-use std::collections::BTreeMap;
+use pomona_common::{KeyPrint, NodeId, TokenId};
 
-use pomona_common::{KeyPrint, NodeId, TokenId, limits};
-
-use super::membership;
-use crate::records::lease::Lease;
-use crate::records::reply::Reply;
-use crate::records::token_uses::TokenUses;
-use crate::state::{Admits, ClusterState, TokenRecord};
-
-pub(super) fn open(
-    state: &mut ClusterState,
-    id: TokenId,
-    token: &TokenRecord,
-    limit: u32,
-    lease: Option<Lease>,
-    now_s: u64,
-) -> Reply {
-    if !(1..=limits::TOKEN_USES).contains(&limit) {
-        return Reply::Refused(format!("a token admits 1 to {} machines", limits::TOKEN_USES));
-    }
-    if token.admits == Admits::Coordinator {
-        return Reply::Refused("a coordinator's token admits only one machine: create one for each".into());
-    }
-    if !token.name.is_empty() {
-        return Reply::Refused("a token with a name admits only one machine: leave out the name".into());
-    }
-    let reply = membership::open_token(state, id, token, lease, now_s);
-    if reply == Reply::Done {
-        let machines = BTreeMap::new();
-        state.token_uses.insert(id, TokenUses { limit, machines });
-    }
-    reply
-}
+use crate::state::ClusterState;
 
 pub(super) fn has_admitted(state: &ClusterState, id: TokenId, node: NodeId, key: KeyPrint) -> bool {
     let uses = state.token_uses.get(&id);

@@ -6,9 +6,11 @@ use std::time::Duration;
 use pomona_common::policy::gate::{Gate, Stage};
 
 use super::rules::{Remedy, Rule};
-use super::watched::SILENCE_TIMEOUT;
 use crate::records::gates::{MAX_SAMPLES, Sample};
 use crate::sustained::Sustained;
+
+/// Time without reports or measurements after which timers start again; shorter gaps only stop them.
+pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Times {

@@ -19,8 +19,6 @@ use crate::state::ClusterState;
 
 /// After a longer gap between two looks, a node counts as not watched meanwhile.
 const MAX_OBSERVATION_GAP: Duration = Duration::from_secs(2);
-/// Time without reports or measurements after which timers start again; shorter gaps only stop them.
-pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after an interactive answer for which its model counts as used by a person.
 const PERSONAL_USE_WINDOW: Duration = Duration::from_secs(3600);
 /// Time for which a leader watches a node before it tells which models no person uses there.
