@@ -1,4 +1,4 @@
-//! The coordinators that this node knows. Keeps a session with each, reconnects lost ones, and follows their addresses.
+//! The coordinators that this node knows. Follows their addresses, sessions and catalogues.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,16 +12,10 @@ use pomona_link::dial_back::Caller;
 use pomona_link::{Contacts, FasterPath, GivenAddresses, Paths, Role, Session, Source};
 use pomona_node_decide::Reachable;
 use tokio::sync::Notify;
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-
-use crate::paths;
-use crate::session::SessionContext;
 
 /// New sessions follow a wake within this time.
 const RECENT_WAKE_WINDOW: Duration = Duration::from_secs(30);
-/// Interval between warnings that no coordinator is in reach.
-const UNREACHABLE_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// See the module's documentation. Clones share it.
 #[derive(Clone)]
@@ -75,45 +69,9 @@ impl Coordinators {
         }))
     }
 
-    /// Keeps the sessions until the stop.
-    pub(crate) async fn run(self, context: SessionContext, stopped: CancellationToken) {
-        let context = Arc::new(context);
-        let mut sessions = JoinSet::new();
-        let mut last_logged: Option<Instant> = None;
-        let mut paths = JoinSet::new();
-        paths.spawn(paths::watch(self.clone(), context.clone(), stopped.clone()));
-        loop {
-            while let Some(address) = self.next_dial() {
-                let (this, context) = (self.clone(), context.clone());
-                sessions.spawn(async move { (address, context.run(address, &this).await) });
-            }
-            let next = self.contacts().poll_timeout();
-            let wait = next.map_or(Duration::from_secs(3600), |at| at.saturating_sub(self.now()));
-            tokio::select! {
-                () = tokio::time::sleep(wait) => {}
-                () = self.0.contacts_changed.notified() => {}
-                Some(ended) = sessions.join_next() => {
-                    let Ok((address, outcome)) = ended else {
-                        continue;
-                    };
-                    let now = self.now();
-                    let failed = self.contacts().dialled(address, None, now);
-                    let Err(error) = outcome else {
-                        continue;
-                    };
-                    if !failed {
-                        tracing::info!(%address, %error, "session with coordinator ended");
-                    } else if self.any() && !self.contacts().has_peer(address) {
-                        // A given address may serve on another network only.
-                        tracing::debug!(%address, %error, "cannot reach the coordinator");
-                    } else if last_logged.is_none_or(|at| at.elapsed() > UNREACHABLE_LOG_INTERVAL) {
-                        last_logged = Some(Instant::now());
-                        tracing::info!(%address, %error, "cannot reach the coordinator");
-                    }
-                }
-                () = stopped.cancelled() => return,
-            }
-        }
+    /// Returns when addresses may have become due for a dial.
+    pub(crate) async fn contacts_changed(&self) {
+        self.0.contacts_changed.notified().await;
     }
 
     /// Registers a session with a coordinator; `None` if there is one already.
@@ -318,16 +276,16 @@ impl Coordinators {
         self.0.contacts_changed.notify_one();
     }
 
-    fn next_dial(&self) -> Option<SocketAddr> {
+    pub(crate) fn next_dial(&self) -> Option<SocketAddr> {
         let now = self.now();
         self.contacts().next_dial(now)
     }
 
-    fn now(&self) -> Duration {
+    pub(crate) fn now(&self) -> Duration {
         self.0.began.elapsed()
     }
 
-    fn contacts(&self) -> MutexGuard<'_, Contacts> {
+    pub(crate) fn contacts(&self) -> MutexGuard<'_, Contacts> {
         self.0.contacts.lock()
     }
 }

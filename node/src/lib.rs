@@ -29,6 +29,7 @@ mod paths;
 mod pipes;
 pub mod pull;
 pub mod reach;
+mod reconnect;
 mod reporter;
 mod requests;
 mod saved_instructions;

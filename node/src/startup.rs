@@ -28,6 +28,7 @@ use crate::lease::{self, Lease};
 use crate::neighbours::Neighbours;
 use crate::offload::Offload;
 use crate::pull::Puller;
+use crate::reconnect::keep_sessions;
 use crate::reporter::Reporter;
 use crate::requests::{Drain, Requests};
 use crate::saved_instructions::SavedInstructions;
@@ -264,7 +265,7 @@ impl Services {
             keys: self.keys,
             dialler: Dialler::default(),
         };
-        tasks.spawn(self.coordinators.run(context, stop.clone()));
+        tasks.spawn(keep_sessions(self.coordinators, context, stop.clone()));
         Ok(discovery)
     }
 

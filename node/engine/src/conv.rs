@@ -8,7 +8,8 @@ use crate::backend::Backend;
 use crate::blocks::Linear;
 use crate::ops;
 use crate::pass::{Group, Pass};
-use crate::states::{StateInputs, States};
+use crate::state_write::StateInputs;
+use crate::states::States;
 
 /// A short convolution over the last tokens (LFM2).
 #[derive(Debug)]

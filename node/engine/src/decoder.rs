@@ -20,7 +20,8 @@ use crate::delta::GatedDelta;
 use crate::kv::KvSlabs;
 use crate::pass::{Feed, Pass, Span, Window};
 use crate::self_attention::SelfAttention;
-use crate::states::{StateInputs, States};
+use crate::state_write::StateInputs;
+use crate::states::States;
 use crate::timeline;
 pub(crate) use mtp::MtpHead;
 

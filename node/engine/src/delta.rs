@@ -25,7 +25,8 @@ use crate::conv::{after_past, convolve};
 use crate::kernel::Launcher;
 use crate::ops;
 use crate::pass::Pass;
-use crate::states::{StateInputs, States};
+use crate::state_write::StateInputs;
+use crate::states::States;
 
 #[derive(Debug)]
 pub(crate) struct GatedDelta {

@@ -14,7 +14,7 @@ use pomona_sched::{KvOp, KvSlot, MAX_DRAFTER_SEQUENCES, RowCost, SequenceId, Sla
 use crate::decoder::Decoder;
 use crate::kv::KvSlabs;
 use crate::pass::Feed;
-use crate::states::Overlay;
+use crate::state_write::Overlay;
 use crate::timeline;
 pub(crate) use loading::DraftLoading;
 

@@ -3,12 +3,10 @@
 
 use std::time::Duration;
 
+use mlx_rs::Array;
 use mlx_rs::error::Exception;
-use mlx_rs::{Array, Dtype};
 use pomona_common::machine::selftest::FastPath;
 
-use crate::backend::Backend;
-use crate::blocks::attention::{Attend, attend_unfused};
 use crate::timeline;
 
 /// The value of [`DEVICE_VARIABLE`](crate::device::DEVICE_VARIABLE), and the reported back end. `:m1` or `:m5` after
@@ -18,8 +16,6 @@ pub const NAME: &str = "metal-on-cpu";
 pub const FAULT_VARIABLE: &str = "POMONA_TEST_FAULT";
 /// Matrices of more numbers are dequantised at load: a CPU's quantised products are too slow for a real model.
 pub(crate) const MAX_QUANTIZED_NUMBERS: usize = 1 << 19;
-/// Attention over more pairs of query and key takes [`long_attention`].
-pub(crate) const MAX_FUSED_PAIRS: i32 = 1 << 16;
 const DEFAULT_GENERATION: u32 = 4;
 /// Time that a slow path adds to a layer.
 const DELAY: Duration = Duration::from_millis(50);
@@ -75,21 +71,6 @@ fn parse_fault(text: &str) -> Option<(FastPath, Fault)> {
         _ => return None,
     };
     Some((path.parse().ok()?, fault))
-}
-
-/// Stands in for Metal's fused kernel, at three times the speed of MLX's own on a CPU.
-pub(crate) fn long_attention(input: &Attend<'_>, scale: f32, backend: &Backend) -> Result<Array, Exception> {
-    let cpu = Backend {
-        name: "cpu",
-        dtype: Dtype::Float32,
-        ..backend.clone()
-    };
-    let wide = Attend {
-        queries: &backend.widen(input.queries)?,
-        mask: &input.mask.explicit(input.len, input.keys.dim(2), &cpu)?,
-        ..*input
-    };
-    attend_unfused(&wide, scale, &cpu)?.as_dtype(input.queries.dtype())
 }
 
 impl Fault {

@@ -93,6 +93,7 @@ mod recovery;
 pub mod sampler;
 mod self_attention;
 pub mod selftest;
+mod state_write;
 mod states;
 pub mod stats;
 mod timeline;

@@ -1,17 +1,13 @@
-//! Operations of MLX that mlx-rs 0.33 does not expose: slices with run-time ranges, and all kinds of quantised numbers.
+//! Operations of MLX that mlx-rs 0.33 does not expose: slices with run-time ranges, and operations on bits.
 #![expect(unsafe_code, reason = "calls into mlx-c; each function states its contract")]
-
-use std::ffi::CStr;
 
 use mlx_rs::error::Exception;
 use mlx_rs::{Array, Stream};
-use pomona_store::quantization::Mode;
-
-use crate::blocks::mask::Mask;
-use crate::blocks::quantized::Quantized;
 
 /// Runs an mlx-c operation that writes one array, and turns its status into a `Result`.
-fn call(op: impl FnOnce(*mut mlx_sys::mlx_array, mlx_sys::mlx_stream) -> i32) -> Result<Array, Exception> {
+pub(crate) fn call(
+    op: impl FnOnce(*mut mlx_sys::mlx_array, mlx_sys::mlx_stream) -> i32,
+) -> Result<Array, Exception> {
     let stream = Stream::thread_local_or_default();
     // SAFETY: `mlx_array_new` makes an empty handle that the operation fills and `Array` owns.
     let mut result = unsafe { mlx_sys::mlx_array_new() };
@@ -139,141 +135,4 @@ pub(crate) fn bitwise_xor(a: &Array, b: &Array) -> Result<Array, Exception> {
 pub(crate) fn right_shift(a: &Array, bits: &Array) -> Result<Array, Exception> {
     // SAFETY: both arrays live until the call returns.
     call(|result, stream| unsafe { mlx_sys::mlx_right_shift(result, a.as_ptr(), bits.as_ptr(), stream) })
-}
-
-/// Fused attention of `[rows, heads, tokens, dim]`. With `is_forced`, MLX fails where it would build score matrices.
-pub(crate) fn fused_attention(
-    [queries, keys, values]: [&Array; 3],
-    scale: f32,
-    mask: &Mask,
-    sinks: Option<&Array>,
-    is_forced: bool,
-) -> Result<Array, Exception> {
-    let (mode, mask) = match mask {
-        Mask::All => (c"", None),
-        Mask::Causal => (c"causal", None),
-        Mask::Scores(mask) => (c"", Some(mask)),
-    };
-    // SAFETY: as in `gather_qmm`.
-    call(|result, stream| unsafe {
-        let [mask, sinks] =
-            [mask, sinks].map(|array| array.map_or_else(|| mlx_sys::mlx_array_new(), Array::as_ptr));
-        mlx_sys::mlx_fast_scaled_dot_product_attention(
-            result,
-            queries.as_ptr(),
-            keys.as_ptr(),
-            values.as_ptr(),
-            scale,
-            mode.as_ptr(),
-            mask,
-            sinks,
-            is_forced,
-            stream,
-        )
-    })
-}
-
-/// Multiplies by the transposed weight: `x Wᵀ`.
-pub(crate) fn quantized_matmul(x: &Array, weight: &Quantized) -> Result<Array, Exception> {
-    let arguments = Arguments::of(weight);
-    // SAFETY: all arrays live until the call returns; the mode ends in NUL.
-    call(|result, stream| unsafe {
-        mlx_sys::mlx_quantized_matmul(
-            result,
-            x.as_ptr(),
-            weight.weight.as_ptr(),
-            weight.scales.as_ptr(),
-            arguments.biases,
-            true,
-            arguments.group_size,
-            arguments.bits,
-            arguments.mode.as_ptr(),
-            stream,
-        )
-    })
-}
-
-/// `x[n] W[chosen[n]]ᵀ` for every `n`; `is_sorted` promises that `chosen` ascends.
-pub(crate) fn gather_qmm(
-    x: &Array,
-    weight: &Quantized,
-    chosen: &Array,
-    is_sorted: bool,
-) -> Result<Array, Exception> {
-    let arguments = Arguments::of(weight);
-    // SAFETY: as in `quantized_matmul`; an empty array stands for one that is not given.
-    call(|result, stream| unsafe {
-        mlx_sys::mlx_gather_qmm(
-            result,
-            x.as_ptr(),
-            weight.weight.as_ptr(),
-            weight.scales.as_ptr(),
-            arguments.biases,
-            mlx_sys::mlx_array_new(),
-            chosen.as_ptr(),
-            true,
-            arguments.group_size,
-            arguments.bits,
-            arguments.mode.as_ptr(),
-            is_sorted,
-            stream,
-        )
-    })
-}
-
-/// The numbers in floating point, of the type that MLX chooses.
-pub(crate) fn dequantize(weight: &Quantized) -> Result<Array, Exception> {
-    let arguments = Arguments::of(weight);
-    let dtype = mlx_sys::mlx_optional_dtype {
-        value: mlx_sys::mlx_dtype__MLX_FLOAT32,
-        has_value: false,
-    };
-    // SAFETY: as in `gather_qmm`.
-    call(|result, stream| unsafe {
-        mlx_sys::mlx_dequantize(
-            result,
-            weight.weight.as_ptr(),
-            weight.scales.as_ptr(),
-            arguments.biases,
-            arguments.group_size,
-            arguments.bits,
-            arguments.mode.as_ptr(),
-            mlx_sys::mlx_array_new(),
-            dtype,
-            stream,
-        )
-    })
-}
-
-/// How a matrix is quantised, in mlx-c's terms.
-struct Arguments {
-    /// Empty where there are none; lives as long as the matrix.
-    biases: mlx_sys::mlx_array,
-    group_size: mlx_sys::mlx_optional_int,
-    bits: mlx_sys::mlx_optional_int,
-    mode: &'static CStr,
-}
-
-impl Arguments {
-    fn of(weight: &Quantized) -> Self {
-        let given = |number: u32| mlx_sys::mlx_optional_int {
-            value: number as i32,
-            has_value: true,
-        };
-        Self {
-            biases: match &weight.biases {
-                Some(biases) => biases.as_ptr(),
-                // SAFETY: makes an empty handle, which holds no memory.
-                None => unsafe { mlx_sys::mlx_array_new() },
-            },
-            group_size: given(weight.packing.group_size),
-            bits: given(weight.packing.bits),
-            mode: match weight.packing.mode {
-                Mode::Affine => c"affine",
-                Mode::Mxfp4 => c"mxfp4",
-                Mode::Mxfp8 => c"mxfp8",
-                Mode::Nvfp4 => c"nvfp4",
-            },
-        }
-    }
 }

@@ -13,7 +13,7 @@ use crate::blocks::mask::{Mask, causal_mask, ring_mask};
 use crate::blocks::rope::{Rope, Rotation};
 use crate::kv::KvSlabs;
 use crate::ops;
-use crate::states::{Overlay, StateWrite};
+use crate::state_write::{Overlay, StateWrite};
 
 /// A pass, which may rest between two layers while others run.
 #[derive(Debug)]

@@ -16,7 +16,8 @@ use crate::blocks::{Attend, Linear, Rope, attend};
 use crate::kv::KvSlabs;
 use crate::ops;
 use crate::pass::{Group, Pass};
-use crate::states::{Overlay, States};
+use crate::state_write::Overlay;
+use crate::states::States;
 
 #[derive(Debug)]
 pub(crate) struct SelfAttention {

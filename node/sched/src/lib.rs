@@ -46,9 +46,7 @@
 //! row, but takes part in no step.
 #![forbid(unsafe_code)]
 
-mod admission;
 mod chunk;
-mod compose;
 mod draft_depth;
 mod fetch;
 mod kv_cache;
@@ -63,9 +61,7 @@ mod steadiness;
 mod step;
 mod tier;
 mod tuning;
-mod turns;
 
-pub use admission::Admission;
 pub use chunk::PrefillCost;
 pub use draft_depth::{DraftDepth, Drafting, MAX_DRAFTER_SEQUENCES};
 pub use fetch::{FetchProgress, MIN_FETCHED_TOKENS};
@@ -73,7 +69,7 @@ pub use kv_cache::{BLOCK_TOKENS, KvSource, SavePlan, budget_for_context, restore
 pub use kv_pool::{CheckpointId, KvOp, KvSlot, SlabId};
 pub use repetition::LoopGuard;
 pub use row_cost::{RowCost, WindowCost};
-pub use scheduler::{Decision, Refusal, Scheduler, SequenceCounts};
+pub use scheduler::{Admission, Decision, Refusal, Scheduler, SequenceCounts};
 pub use sequence::{Caching, NewSequence, SequenceId};
 pub use steadiness::Steadiness;
 pub use step::{RowWork, Step};

@@ -1,9 +1,12 @@
 //! State of the scheduler, and its interface.
 
+mod admission;
 mod chunking;
+mod compose;
 mod disk;
 mod kv;
 mod speculation;
+mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +15,8 @@ use pomona_common::limits::{self, QueueBound};
 use pomona_common::machine::capacity::MemoryBudget;
 use pomona_common::{Class, EngineKnobs, ModelName, PerClass, Slo, SloSet, Turnover};
 
-use crate::admission::Admission;
+pub use self::admission::Admission;
+use self::turns::Turns;
 use crate::chunk::ChunkSizes;
 use crate::draft_depth::DepthChooser;
 use crate::kv_cache::KvCache;
@@ -21,7 +25,6 @@ use crate::row_cost::RowCost;
 use crate::sequence::{NewSequence, Phase, Sequence, SequenceId};
 use crate::step::Step;
 use crate::tier::Tier;
-use crate::turns::Turns;
 
 /// Time after a marked interactive request during which another is expected: a pause in typing.
 const EDITOR_MEMORY: Duration = Duration::from_secs(30);
@@ -141,7 +144,7 @@ impl Scheduler {
     pub fn set_knobs(&mut self, knobs: EngineKnobs) {
         self.cache.set_budget(knobs.kv_budget_bytes, self.now);
         self.knobs = knobs;
-        crate::admission::give_back(self);
+        admission::give_back(self);
         self.update_pressure();
     }
 
@@ -224,7 +227,7 @@ impl Scheduler {
             false => self.queues[new.class],
         };
         // Sequences that find a free slot do not wait.
-        let slots = crate::admission::slots_left(self, new.class) as usize;
+        let slots = admission::slots_left(self, new.class) as usize;
         if waiting >= queue.capacity + slots {
             return Err(Refusal::QueueFull {
                 capacity: queue.capacity,
@@ -359,7 +362,7 @@ impl Scheduler {
                 sequence.left = sequence.left.saturating_sub(1);
                 sequence.caching.scores_prompt = false;
                 if work.fills_place() && sequence.left > 0 {
-                    crate::admission::readmit(self, work.id, true);
+                    admission::readmit(self, work.id, true);
                 }
             } else {
                 sequence.phase = Phase::Prefill { done };
@@ -401,12 +404,12 @@ impl Scheduler {
     /// Admits waiting sequences to free slots, each with the longest cached prefix of its tokens.
     pub fn admit(&mut self, now: Duration) -> Vec<Admission> {
         self.now = now;
-        crate::admission::admit(self, now)
+        admission::admit(self, now)
     }
 
     /// Decides what to do next with the running sequences.
     pub fn compose(&mut self, now: Duration) -> Decision {
-        crate::compose::compose(self, now)
+        compose::compose(self, now)
     }
 
     /// Parks a step between two slices, so that more urgent work can pass. [`Decision::Resume`] offers it again, at

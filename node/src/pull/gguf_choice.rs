@@ -3,7 +3,15 @@
 use std::collections::BTreeMap;
 
 use super::local::part;
-use super::source::{GgufChoice, is_gguf};
+
+/// Selects one model among the GGUF files of a repository.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum GgufChoice {
+    /// As in `Q4_K_M`.
+    Quantization(String),
+    /// A file or a folder.
+    Path(String),
+}
 
 /// The quantisation that llama.cpp and Ollama take from the hub when none is named.
 const DEFAULT_QUANTIZATION: &str = "Q4_K_M";
@@ -99,6 +107,10 @@ fn complete<'a>(parts: &[&'a str]) -> Result<Vec<&'a str>, String> {
 fn listed<'a>(models: impl Iterator<Item = &'a Vec<&'a str>>) -> String {
     let firsts = models.take(MAX_LISTED).map(|parts| parts[0]);
     firsts.collect::<Vec<_>>().join(", ")
+}
+
+pub(super) fn is_gguf(path: &str) -> bool {
+    path.to_ascii_lowercase().ends_with(".gguf")
 }
 
 #[cfg(test)]

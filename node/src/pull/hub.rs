@@ -10,7 +10,8 @@ use url::Url;
 
 use super::checksum::{self, Checksum};
 use super::download::{Downloads, RemoteFile, header};
-use super::source::{HubSource, is_gguf, is_path};
+use super::gguf_choice::is_gguf;
+use super::source::{HubSource, is_path};
 use super::{PullError, Retries, gguf_choice, is_plain, is_safetensors, stored_name, wanted};
 
 const PUBLIC_HUB: &str = "https://huggingface.co";

@@ -2,6 +2,8 @@
 
 use pomona_common::ModelName;
 
+use super::gguf_choice::{GgufChoice, is_gguf, stem};
+
 /// Host names of the public hub.
 const HOSTS: [&str; 4] = ["huggingface.co", "www.huggingface.co", "hf.co", "www.hf.co"];
 const DEFAULT_REVISION: &str = "main";
@@ -12,15 +14,6 @@ pub struct HubSource {
     /// A branch, tag or commit.
     pub(super) revision: String,
     pub(super) gguf: Option<GgufChoice>,
-}
-
-/// Selects one model among the GGUF files of a repository.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum GgufChoice {
-    /// As in `Q4_K_M`.
-    Quantization(String),
-    /// A file or a folder.
-    Path(String),
 }
 
 impl From<ModelName> for HubSource {
@@ -124,7 +117,7 @@ impl HubSource {
             None => repository.to_owned(),
             Some(GgufChoice::Path(path)) if is_gguf(path) => {
                 let folders = path.trim_end_matches(|c: char| c != '/').replace('/', "-");
-                format!("{repository}-{folders}{}", super::gguf_choice::stem(path))
+                format!("{repository}-{folders}{}", stem(path))
             }
             Some(GgufChoice::Path(tag) | GgufChoice::Quantization(tag)) => {
                 format!("{repository}-{}", tag.replace('/', "-"))
@@ -132,10 +125,6 @@ impl HubSource {
         };
         name.parse().ok()
     }
-}
-
-pub(super) fn is_gguf(path: &str) -> bool {
-    path.to_ascii_lowercase().ends_with(".gguf")
 }
 
 /// Whether a path stays below the folder that it is joined to.

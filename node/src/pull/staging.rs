@@ -9,7 +9,7 @@ use pomona_common::id::NEXT_VERSION_SUFFIX;
 use pomona_store::StoreError;
 
 use super::download::length;
-use super::source::is_gguf;
+use super::gguf_choice::is_gguf;
 use super::{PullError, io_error, is_safetensors};
 use crate::store::{PARTIAL, partial_folder};
 

@@ -12,6 +12,7 @@ use pomona_common::{ModelDigests, ModelName, ModelRecord, ModelTask};
 use crate::config::DecoderConfig;
 use crate::encoder::{self, EncoderConfig};
 use crate::header::{self, TensorInfo};
+use crate::limited::read_limited;
 use crate::{StoreError, digest, mtp, names, text};
 
 /// Longest JSON file that is read from a folder, tokenizers apart.
@@ -188,18 +189,6 @@ impl ModelFolder {
             created_s,
         })
     }
-}
-
-/// Reads a file that may not be longer than `limit`.
-pub(crate) fn read_limited(path: &Path, limit: u64) -> Result<Vec<u8>, StoreError> {
-    let len = fs::metadata(path).map_err(StoreError::io(path))?.len();
-    if len > limit {
-        return Err(StoreError::invalid(
-            path,
-            format!("{len} bytes exceed the limit of {limit}"),
-        ));
-    }
-    fs::read(path).map_err(StoreError::io(path))
 }
 
 /// Reads the headers of a folder's weight files; tensors keep the names that they have there.

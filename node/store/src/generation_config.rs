@@ -5,9 +5,9 @@ use std::path::Path;
 use pomona_common::{FamilySampling, FamilyTraits, SamplingDefaults};
 use serde_json::{Map, Value};
 
-use crate::folder::read_limited;
 use crate::gguf::Gguf;
-use crate::{StoreError, config, text};
+use crate::limited::read_limited;
+use crate::{StoreError, config, template};
 
 pub(crate) const FILE: &str = "generation_config.json";
 const FILE_LIMIT: u64 = 4 * 1024 * 1024;
@@ -41,7 +41,7 @@ fn family_sampling(folder: &Path) -> Result<Option<FamilySampling>, StoreError> 
     let Some(section) = config::text_section(read_json(&folder.join("config.json"))?) else {
         return Ok(None);
     };
-    let chat_template = text::template_of(folder, &read_json(&folder.join("tokenizer_config.json"))?)?;
+    let chat_template = template::template_of(folder, &read_json(&folder.join("tokenizer_config.json"))?)?;
     Ok(FamilySampling::of(FamilyTraits {
         model_type: section["model_type"].as_str().unwrap_or_default(),
         vocab_size: section["vocab_size"].as_u64().unwrap_or_default(),

@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::encoder::modules::{self, Sidecars};
 use crate::encoder::qwen3::{self, Candidate, Recognized};
 use crate::folder::{self, JSON_LIMIT, ModelFolder, shards};
-use crate::{Provenance, StoreError, text, with_working_encoders};
+use crate::{Provenance, StoreError, limited, template, text, with_working_encoders};
 
 /// Files of multimodal processors that may hold the only chat template, the preferred one first.
 pub const TEMPLATE_SIDECARS: [&str; 2] = ["chat_template.json", "processor_config.json"];
@@ -38,7 +38,7 @@ impl ModelFolder {
 
 /// Returns an encoder's `config.json` with its settings; `None` if the files stay as they are.
 fn encoder_files(path: &Path, provenance: &Provenance) -> Result<Option<Recognized>, StoreError> {
-    let config = folder::read_limited(&path.join("config.json"), JSON_LIMIT)?;
+    let config = limited::read_limited(&path.join("config.json"), JSON_LIMIT)?;
     // Opening the folder reports a damaged file.
     let Ok(config) = serde_json::from_slice::<Value>(&config) else {
         return Ok(None);
@@ -69,7 +69,7 @@ fn encoder_files(path: &Path, provenance: &Provenance) -> Result<Option<Recogniz
     let Ok(tokenizer) = serde_json::from_slice::<Value>(&tokenizer) else {
         return Ok(None);
     };
-    let template = text::template_of(path, &sidecars.tokenizer)?;
+    let template = template::template_of(path, &sidecars.tokenizer)?;
     let candidate = Candidate {
         config: &config,
         files: &sidecars,
@@ -114,15 +114,19 @@ pub fn normalize(path: &Path) -> Result<(), StoreError> {
     }
     normalize_encoder(path, &Provenance::default())?;
     let tokenizer_config = text::optional_json(&path.join("tokenizer_config.json"))?;
-    if !text::template_of(path, &tokenizer_config)?.trim().is_empty() {
+    if !template::template_of(path, &tokenizer_config)?.trim().is_empty() {
         return Ok(());
     }
-    let in_sidecar = |name: &&str| Some(text::chat_template(&text::optional_json(&path.join(name)).ok()?));
+    let in_sidecar = |name: &&str| {
+        Some(template::chat_template(
+            &text::optional_json(&path.join(name)).ok()?,
+        ))
+    };
     let sidecars = TEMPLATE_SIDECARS.iter().filter_map(in_sidecar);
     // An empty `chat_template.jinja` hides the tokenizer's template.
-    let mut templates = std::iter::once(text::chat_template(&tokenizer_config)).chain(sidecars);
+    let mut templates = std::iter::once(template::chat_template(&tokenizer_config)).chain(sidecars);
     let Some(template) = templates.find(|template| !template.trim().is_empty()) else {
         return Ok(());
     };
-    replace(&path.join(text::TEMPLATE_FILE), &template)
+    replace(&path.join(template::TEMPLATE_FILE), &template)
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::folder::read_limited;
+use crate::limited::read_limited;
 
 const MODEL_CARD_BYTES: u64 = 1 << 20;
 

@@ -7,12 +7,9 @@ use pomona_common::protocol::control::TextBundle;
 use serde_json::Value;
 
 use crate::config::DecoderConfig;
-use crate::folder::read_limited;
+use crate::limited::{SMALL_LIMIT, read_limited};
+use crate::template::template_of;
 use crate::{StoreError, generation_config};
-
-pub(crate) const TEMPLATE_FILE: &str = "chat_template.jinja";
-/// Longest configuration or template file.
-const SMALL_LIMIT: u64 = 4 * 1024 * 1024;
 
 /// Reads tokenizer, template and special tokens of a folder.
 ///
@@ -49,35 +46,12 @@ pub(crate) fn tokenizer_json(folder: &Path) -> Result<Vec<u8>, StoreError> {
     read_limited(&folder.join("tokenizer.json"), limit)
 }
 
-/// Reads the template that the digest covers; sidecars are left to [`crate::normalize()`].
-pub(crate) fn template_of(folder: &Path, tokenizer_config: &Value) -> Result<String, StoreError> {
-    let file = folder.join(TEMPLATE_FILE);
-    if !file.exists() {
-        return Ok(chat_template(tokenizer_config));
-    }
-    String::from_utf8(read_limited(&file, SMALL_LIMIT)?).map_err(|_| StoreError::invalid(&file, "not UTF-8"))
-}
-
 pub(crate) fn optional_json(path: &Path) -> Result<Value, StoreError> {
     if !path.exists() {
         return Ok(Value::Null);
     }
     serde_json::from_slice(&read_limited(path, SMALL_LIMIT)?)
         .map_err(|error| StoreError::invalid(path, format!("not JSON: {error}")))
-}
-
-/// A template is a string, or a list of named ones of which `default` counts.
-pub(crate) fn chat_template(tokenizer_config: &Value) -> String {
-    match &tokenizer_config["chat_template"] {
-        Value::String(template) => template.clone(),
-        Value::Array(named) => named
-            .iter()
-            .find(|entry| entry["name"] == "default")
-            .and_then(|entry| entry["template"].as_str())
-            .unwrap_or_default()
-            .to_owned(),
-        _ => String::new(),
-    }
 }
 
 /// A special token is a string, or an object with its content.

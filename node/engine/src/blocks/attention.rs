@@ -1,5 +1,7 @@
 //! Grouped-query attention of rows of equal length over their KV slab.
 
+mod fused;
+
 use mlx_rs::error::Exception;
 use mlx_rs::ops::{broadcast_to, max_axis, maximum, softmax_axis, sum_axis};
 use mlx_rs::{Array, Dtype};
@@ -7,7 +9,9 @@ use mlx_rs::{Array, Dtype};
 use crate::backend::{Backend, METAL_DECODE_TOKENS};
 use crate::blocks::activation::exp;
 use crate::blocks::mask::Mask;
-use crate::{emulation, ops};
+
+/// In the emulation, attention over more pairs of query and key takes [`long_attention`].
+const MAX_FUSED_PAIRS: i32 = 1 << 16;
 
 /// Queries of `rows` rows with `len` tokens each, and the keys they see.
 #[derive(Debug)]
@@ -62,15 +66,15 @@ pub fn attend(input: &Attend<'_>, scale: f32, backend: &Backend) -> Result<Array
     if !backend.fuses_attention(len) || is_short_prompt {
         return attend_unfused(input, scale, backend);
     }
-    if backend.emulation.is_some() && len * seen > emulation::MAX_FUSED_PAIRS {
-        return emulation::long_attention(input, scale, backend);
+    if backend.emulation.is_some() && len * seen > MAX_FUSED_PAIRS {
+        return long_attention(input, scale, backend);
     }
     let queries = input.queries.reshape(&[rows, len, heads, dim])?;
     let queries = backend.widen(&queries.transpose_axes(&[0, 2, 1, 3])?)?;
     let (keys, values) = (backend.widen(input.keys)?, backend.widen(input.values)?);
     let is_forced =
         len as u32 > METAL_DECODE_TOKENS && backend.forces_attention(dim as u32) && backend.is_on_gpu();
-    ops::fused_attention(
+    fused::fused_attention(
         [&queries, &keys, &values],
         scale,
         input.mask,
@@ -143,6 +147,21 @@ pub(crate) fn attend_unfused<T: Operand>(
         .reshape(&[rows, kv_heads, group, len, dim])?
         .transpose_axes(&[0, 3, 1, 2, 4])?
         .reshape(&[rows * len, heads * dim])
+}
+
+/// Stands in for Metal's fused kernel, at three times the speed of MLX's own on a CPU.
+fn long_attention(input: &Attend<'_>, scale: f32, backend: &Backend) -> Result<Array, Exception> {
+    let cpu = Backend {
+        name: "cpu",
+        dtype: Dtype::Float32,
+        ..backend.clone()
+    };
+    let wide = Attend {
+        queries: &backend.widen(input.queries)?,
+        mask: &input.mask.explicit(input.len, input.keys.dim(2), &cpu)?,
+        ..*input
+    };
+    attend_unfused(&wide, scale, &cpu)?.as_dtype(input.queries.dtype())
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use mlx_rs::{Array, Dtype};
 use pomona_store::Packing;
 
 use crate::backend::Backend;
-use crate::blocks::quantized::Quantized;
+use crate::blocks::quantized::{Quantized, products};
 use crate::{emulation, ops};
 
 /// Experts that most models choose for a token.
@@ -132,7 +132,7 @@ impl Weight {
             x.dim(0) as usize,
             backend,
             |x, weight| x.matmul(weight.t()),
-            ops::quantized_matmul,
+            products::quantized_matmul,
         )
     }
 
@@ -201,7 +201,7 @@ impl Linear {
             chosen.size() / USUAL_ACTIVE_EXPERTS,
             backend,
             |x, weight| gather_mm(x, weight.swap_axes(-1, -2)?, None, chosen, is_sorted),
-            |x, weight| ops::gather_qmm(x, weight, chosen, is_sorted),
+            |x, weight| products::gather_qmm(x, weight, chosen, is_sorted),
         )?;
         match &self.bias {
             Some(bias) => y.add(bias.take_axis(chosen, 0)?.expand_dims(-2)?),

@@ -1,11 +1,11 @@
 //! Matrices of packed numbers.
 
+pub(super) mod products;
+
 use mlx_rs::error::Exception;
 use mlx_rs::{Array, Dtype};
 use pomona_store::Packing;
 use pomona_store::quantization::Mode;
-
-use crate::ops;
 
 /// A matrix that is quantised in groups, or a stack of them with one for each expert.
 #[derive(Debug, Clone)]
@@ -28,8 +28,8 @@ impl Quantized {
     pub fn dense(&self, dtype: Dtype) -> Result<Array, Exception> {
         // In f32 from the start: f16 arithmetic is emulated on CPUs and rounds twice.
         let dense = match dtype {
-            Dtype::Float32 => ops::dequantize(&self.clone().with_scales_in(dtype)?),
-            _ => ops::dequantize(self),
+            Dtype::Float32 => products::dequantize(&self.clone().with_scales_in(dtype)?),
+            _ => products::dequantize(self),
         };
         dense?.as_dtype(dtype)
     }

@@ -9,7 +9,7 @@ use pomona_store::quantization::Mode;
 
 use crate::backend::Backend;
 use crate::blocks::attention::{Attend, Operand, attend, attend_unfused};
-use crate::blocks::quantized::Quantized;
+use crate::blocks::quantized::{Quantized, products};
 use crate::ops;
 
 pub(crate) const KV_BITS: u8 = 8;
@@ -54,7 +54,7 @@ impl Operand for Quantized {
     }
 
     fn scores(&self, queries: &Array) -> Result<Array, Exception> {
-        ops::quantized_matmul(queries, self)
+        products::quantized_matmul(queries, self)
     }
 
     /// Each query is a product of its own: from four rows on, Metal does not split the long axis among its cores.
@@ -135,7 +135,7 @@ fn attend_heads(
 fn dequantize(stored: &Quantized, backend: &Backend) -> Result<Array, Exception> {
     // On a CPU, MLX's own function shifts and joins whole arrays, and takes twice the memory.
     let Some(biases) = stored.biases.as_ref().filter(|_| !backend.is_gpu()) else {
-        return ops::dequantize(stored);
+        return products::dequantize(stored);
     };
     let numbers = stored.weight.view::<u8>()?.as_dtype(stored.scales.dtype())?;
     let by_group = [stored.scales.shape(), &[-1]].concat();

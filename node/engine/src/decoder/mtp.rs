@@ -21,7 +21,8 @@ use crate::conv::{after_past, past_after};
 use crate::kv::KvSlabs;
 use crate::ops;
 use crate::pass::{Feed, Pass};
-use crate::states::{Overlay, StateWrite, States};
+use crate::state_write::{Overlay, StateWrite};
+use crate::states::States;
 
 /// Part of the usable context that a head may take, as a divisor. Its KV takes up to a seventh in published models.
 const MAX_CONTEXT_LOSS_DIVISOR: u32 = 5;

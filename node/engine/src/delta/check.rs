@@ -16,7 +16,8 @@ use crate::kernel::Launcher;
 use crate::kv::KvSlabs;
 use crate::pass::{Feed, Pass};
 use crate::sampler::draw::{GAMMA, mix};
-use crate::states::{StateInputs, States};
+use crate::state_write::StateInputs;
+use crate::states::States;
 
 /// Runs with the kernel, since a fault of the launch may come and go.
 pub(super) const ROUNDS: usize = 3;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::eviction::Reclaim;
-use super::row::Row;
+use super::row::{Checkpoint, Rank, Row};
 use super::{KvCache, MIN_STATE_TOKENS};
-use crate::kv_pool::{CheckpointId, RowId};
+use crate::kv_pool::RowId;
 
 const MAX_CHECKPOINTS_PER_ROW: usize = 8;
 /// Divisor of the budget beyond which a row keeps only the checkpoints at its boundaries.
@@ -16,24 +16,6 @@ const CHECKPOINT_INTERVAL: u32 = 8192;
 const MIN_CHECKPOINT_DISTANCE: u32 = 32;
 /// Tokens with which templates begin an answer, at most: the next turn may have others there.
 pub(super) const GENERATION_PROMPT_TOKENS: u32 = 16;
-
-/// Reason for a checkpoint, the least valuable first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Rank {
-    /// A periodic one, or the boundary of an earlier turn.
-    Periodic,
-    /// End of a prefix that another conversation shares.
-    Branch,
-    /// A message boundary of the latest prompt.
-    Boundary,
-}
-
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Checkpoint {
-    pub(super) id: CheckpointId,
-    pub(super) position: u32,
-    pub(super) rank: Rank,
-}
 
 /// A position at which a prefill step has to end, for a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

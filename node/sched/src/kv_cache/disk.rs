@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use pomona_common::ModelName;
 
-use super::checkpoints::{GENERATION_PROMPT_TOKENS, Rank, serves};
-use super::row::{Row, common_prefix};
+use super::checkpoints::{GENERATION_PROMPT_TOKENS, serves};
+use super::row::{Rank, Row, common_prefix};
 use super::{KvCache, MAX_SHARED_CAPACITY, MIN_STATE_TOKENS, Prompt, RowSize};
 use crate::kv_pool::{CheckpointId, KvSlot, RowId};
 use crate::row_cost::RowCost;

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use super::checkpoints::Rank;
-use super::row::Row;
+use super::row::{Rank, Row};
 use super::{KvCache, LONG_CAPACITY_STEP, SHORT_RESERVE_DIVISOR};
 use crate::kv_pool::RowId;
 use crate::row_cost::CAPACITY_STEP;

@@ -4,10 +4,27 @@ use std::time::Duration;
 
 use pomona_common::ModelName;
 
-use super::checkpoints::Checkpoint;
 use super::{MAX_SHARED_CAPACITY, RowSize};
-use crate::kv_pool::{KvSlot, SlabId};
+use crate::kv_pool::{CheckpointId, KvSlot, SlabId};
 use crate::row_cost::RowCost;
+
+/// Reason for a checkpoint, the least valuable first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Rank {
+    /// A periodic one, or the boundary of an earlier turn.
+    Periodic,
+    /// End of a prefix that another conversation shares.
+    Branch,
+    /// A message boundary of the latest prompt.
+    Boundary,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Checkpoint {
+    pub(super) id: CheckpointId,
+    pub(super) position: u32,
+    pub(super) rank: Rank,
+}
 
 /// The engine may pad a chunk to a multiple of this many tokens.
 const MAX_PADDING: u32 = 64;

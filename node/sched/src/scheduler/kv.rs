@@ -47,7 +47,7 @@ impl Scheduler {
     pub fn drop_kv(&mut self, model: &ModelName) {
         let of_model = self.running().filter(|(_, sequence)| sequence.model == *model);
         for id in of_model.map(|(id, _)| *id).collect::<Vec<_>>() {
-            crate::admission::readmit(self, id, false);
+            super::admission::readmit(self, id, false);
         }
         let cost = self.cache.cost(model);
         self.cache.remove_model(model);

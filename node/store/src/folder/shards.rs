@@ -6,8 +6,9 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::{JSON_LIMIT, TensorFile, read_limited};
+use super::{JSON_LIMIT, TensorFile};
 use crate::StoreError;
+use crate::limited::read_limited;
 
 pub(crate) const INDEX: &str = "model.safetensors.index.json";
 

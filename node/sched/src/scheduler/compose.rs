@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use pomona_common::{Class, ModelName};
 
-use crate::admission::window_left;
 use crate::draft_depth::Drafting;
+use crate::scheduler::admission::window_left;
+use crate::scheduler::turns::{self, Turn};
 use crate::scheduler::{Decision, Scheduler};
 use crate::sequence::{Sequence, SequenceId};
 use crate::step::{RowWork, Step};
 use crate::tier::Tier;
-use crate::turns::{self, Turn};
 
 pub(crate) fn compose(scheduler: &mut Scheduler, now: Duration) -> Decision {
     scheduler.pace.end(now);

@@ -1,0 +1,21 @@
+//! Reads files of a model folder that may not exceed a length.
+
+use std::fs;
+use std::path::Path;
+
+use crate::StoreError;
+
+/// Longest configuration or template file.
+pub(crate) const SMALL_LIMIT: u64 = 4 * 1024 * 1024;
+
+/// Reads a file that may not be longer than `limit`.
+pub(crate) fn read_limited(path: &Path, limit: u64) -> Result<Vec<u8>, StoreError> {
+    let len = fs::metadata(path).map_err(StoreError::io(path))?.len();
+    if len > limit {
+        return Err(StoreError::invalid(
+            path,
+            format!("{len} bytes exceed the limit of {limit}"),
+        ));
+    }
+    fs::read(path).map_err(StoreError::io(path))
+}
