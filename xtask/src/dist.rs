@@ -2,6 +2,7 @@
 //! `libexec/pomona` with the programs and their libraries, a link in `bin`, and `share`.
 
 mod checks;
+mod layout;
 mod linux;
 mod mac;
 mod macho;
@@ -75,7 +76,7 @@ pub(crate) fn dist(target: Option<Target>, url: Option<&str>) -> anyhow::Result<
     }
     darwin::ensure_target()?;
     mlx::ensure()?;
-    let programs = darwin::cross_build(mac::RUN_PATH)?;
+    let programs = darwin::cross_build(layout::RUN_PATH)?;
     pack_build(Build::MacOnLinux, &programs, &out, url)
 }
 

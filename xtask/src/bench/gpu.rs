@@ -1,5 +1,6 @@
 //! Pomona with default settings against mlx-lm on an NVIDIA GPU, on random 4-bit weights in the shapes of real models.
 
+mod cases;
 mod folder;
 mod sides;
 mod summary;
@@ -13,8 +14,9 @@ use anyhow::{Context, anyhow};
 use clap::builder::PossibleValuesParser;
 use serde_json::{Value, json};
 
+use self::cases::{Side, Workload};
 use self::folder::Folder;
-use self::sides::{Session, Side, Workload};
+use self::sides::Session;
 use super::rounds::Samples;
 use crate::commands::run;
 use crate::figures;

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use super::PROGRAMS;
-use super::mac::{KERNELS, RUN_PATH, library_folder};
+use super::layout::{KERNELS, RUN_PATH, library_folder};
 use super::macho::MachO;
 use crate::mlx::platform::{METAL_BUILDS, MIN_MACOS, MacOs};
 

@@ -7,20 +7,13 @@ use std::process::Command;
 
 use anyhow::ensure;
 
+use super::layout::{RUN_PATH, library_folder};
 use super::macho::MachO;
 use super::{Build, PROGRAMS, checks};
 use crate::commands::run;
 use crate::darwin::rust_tool;
-use crate::mlx::platform::{METAL_BUILDS, MIN_MACOS, MacOs};
+use crate::mlx::platform::{METAL_BUILDS, MIN_MACOS};
 use crate::mlx::wheels::LIBRARIES;
-
-pub(super) const RUN_PATH: &str = "@executable_path/mlx";
-/// MLX loads it from the folder of its library.
-pub(super) const KERNELS: &str = "mlx.metallib";
-
-pub(super) fn library_folder(min_macos: MacOs) -> String {
-    format!("mlx-{min_macos}")
-}
 
 /// Fills and checks `libexec`, and returns the files that are not our programs.
 pub(super) fn bundle(build: Build, programs: &Path, libexec: &Path) -> anyhow::Result<Vec<PathBuf>> {

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context, anyhow};
 
-use super::sides::Side;
+use super::cases::Side;
 use crate::bench::pomona;
 use crate::commands::{output, run};
 use crate::{figures, mlx, python, up};

@@ -6,9 +6,9 @@ use std::process::{ChildStdin, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
-use clap::ValueEnum;
 use serde_json::{Value, json};
 
+use super::cases::{Side, Workload};
 use super::folder::{Folder, PORTS};
 use super::summary::logit_difference;
 use crate::bench::Running;
@@ -29,63 +29,6 @@ const LOGITS_PROMPT_TOKENS: usize = 1200;
 const START_TIMEOUT: Duration = Duration::from_secs(360);
 const STREAMS_TIMEOUT: Duration = Duration::from_secs(40);
 const DECODE_TIMEOUT: Duration = Duration::from_secs(10);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Side {
-    Pomona,
-    Server,
-    Loop,
-}
-
-impl Side {
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Pomona => "Pomona",
-            Self::Server => "mlx_lm.server",
-            Self::Loop => "mlx-lm loop",
-        }
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Workload {
-    /// This many short requests at once.
-    Streams(usize),
-    /// A prompt of this many tokens, its answer, and the next turn.
-    Context(usize),
-    /// The logits of Pomona's engine against those of the loop.
-    Logits,
-}
-
-impl Workload {
-    pub(super) fn name(self) -> String {
-        match self {
-            Self::Streams(streams) => format!("{streams} streams"),
-            Self::Context(tokens) => format!("context {tokens}"),
-            Self::Logits => "logits".into(),
-        }
-    }
-
-    pub(super) fn context(self) -> Option<usize> {
-        match self {
-            Self::Context(tokens) => Some(tokens),
-            _ => None,
-        }
-    }
-
-    /// Names of the figures that [`Session::measure`] returns, in its order.
-    pub(super) fn rows(self) -> Vec<String> {
-        match self {
-            Self::Streams(streams) => vec![format!("{streams} streams, tok/s")],
-            Self::Context(tokens) => vec![
-                format!("prefill of {tokens}, tok/s"),
-                format!("decode at {tokens}, tok/s"),
-                format!("next turn's TTFT at {tokens}, s"),
-            ],
-            Self::Logits => vec!["relative difference of Pomona's logits".into()],
-        }
-    }
-}
 
 /// The running process of one side, on one model.
 pub(super) struct Session {

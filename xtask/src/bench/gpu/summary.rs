@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use serde_json::{Value, json};
 
-use super::sides::{Side, Workload};
+use super::cases::{Side, Workload};
 use crate::bench::rounds::{Samples, ratio};
 
 /// At these depths bf16 alone moves logits up to 0.044 from f32, on each side. Unrelated logits differ by 1.4.
