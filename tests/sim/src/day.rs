@@ -1,6 +1,7 @@
 //! A working day of a team: eight laptops with a person each and four Mac minis, under Pomona and under others.
 
 pub mod capacity;
+mod case;
 pub mod figures;
 pub mod fleet;
 pub mod kept;
@@ -10,4 +11,5 @@ pub mod report;
 mod run;
 pub mod traces;
 
-pub use run::{Case, run};
+pub use case::Case;
+pub use run::run;

@@ -3,9 +3,9 @@
 
 use serde::Serialize;
 
-use crate::client::{Client, End};
 use crate::side_by_side::side_by_side;
 use crate::world::World;
+use crate::world::client::{Client, End};
 use crate::{gates, trouble};
 
 /// Results of some runs.

@@ -10,11 +10,11 @@ mod tails;
 use pomona_common::Class;
 use pomona_decide::{Availability, Command};
 
-use crate::actions::Action;
-use crate::cluster::{BEGAN_S, node_id};
-use crate::trouble::{COORDINATORS, NODES, ask, heal, model, world};
+use crate::cluster::{BEGAN_S, model, node_id};
+use crate::trouble::{COORDINATORS, NODES, ask, heal, world};
 use crate::wire::Id;
 use crate::world::World;
+use crate::world::actions::Action;
 use reference::History;
 
 /// Length of a run, and of its undisturbed end, in milliseconds.

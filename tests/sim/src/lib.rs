@@ -8,25 +8,22 @@
 //! | `engine.rs` | the product's scheduler; `mac.rs` gives its steps time and energy |
 //! | `mac.rs`, `macs.toml` | a Mac: speed, power, heat, memory, battery, and its person; each number has its source |
 //! | `day/`, `policy.rs` | a working day of a team, and the routers that Pomona is compared with |
-//! | `trouble.rs`, `invariants.rs` | what happens to a cluster, and what every command of a leader must keep |
+//! | `trouble.rs`, `world/invariants.rs` | what happens to a cluster, and what every command of a leader must keep |
 //! | `gates/reference.rs` | when gates must act, by the table of `docs/gates.md` alone |
-//! | `quotas.rs`, `spills.rs` | what keys and clouds took, compared with what is counted |
+//! | `quotas.rs`, `world/spills.rs` | what keys and clouds took, compared with what is counted |
 //! | `planted/` | bugs as patches, each with the test that has to notice it |
 //!
 //! `POMONA_TEST_SEEDS=2000 cargo test --release -p pomona-sim` runs more seeds.
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::panic, reason = "a test"))]
 
-pub mod actions;
 pub mod answers;
-pub mod client;
 pub mod cluster;
 pub mod coordinator;
 pub mod day;
 pub mod engine;
 pub mod faults;
 pub mod gates;
-pub mod invariants;
 pub mod log;
 pub mod mac;
 pub mod machine;
@@ -35,7 +32,6 @@ pub mod node;
 pub mod policy;
 pub mod quotas;
 pub mod side_by_side;
-pub mod spills;
 #[cfg(test)]
 mod tests;
 pub mod tokens;

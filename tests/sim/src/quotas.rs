@@ -4,20 +4,18 @@
 use std::collections::BTreeMap;
 
 use pomona_common::policy::key::{KeyHash, KeyRecord};
-use pomona_common::policy::spending::{Account, Batch, Charged, IngressId, Windows};
+use pomona_common::policy::spending::{Account, Batch, Charged, Windows};
 use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::{KeyId, MachineRole, ModelName, NodeId};
-use pomona_decide::{ClusterState, Command, apply_proposal};
+use pomona_decide::{ClusterState, Command};
 use pomona_keys::{KeyCache, KeyRing, Meter};
-
-use crate::world::World;
 
 /// The key that is used at a node.
 fn key_of(node: NodeId) -> KeyId {
     KeyId::from_bits(node.bits())
 }
 
-fn record(node: NodeId) -> KeyRecord {
+pub(crate) fn record(node: NodeId) -> KeyRecord {
     KeyRecord::new(&format!("k{}", node.bits()), KeyHash([0; 32]), 0)
 }
 
@@ -29,7 +27,7 @@ pub fn make_key(node: NodeId) -> Command {
 
 /// One node's endpoint. The key is on its disk; uncounted usage is lost with its process.
 pub struct Quota {
-    node: NodeId,
+    pub(crate) node: NodeId,
     learned: KeyCache,
     ring: KeyRing,
     meter: Meter,
@@ -39,8 +37,8 @@ pub struct Quota {
     /// Latest batch sent to each coordinator in this session.
     reported: BTreeMap<u64, u64>,
     /// Tokens used by its processes, and those still unconfirmed when a process ended or the clock was set.
-    taken: u64,
-    lost: u64,
+    pub(crate) taken: u64,
+    pub(crate) lost: u64,
     /// Unconfirmed tokens of this process, and those of them that are considered lost.
     uncounted: u64,
     forgiven: u64,
@@ -137,7 +135,7 @@ impl Quota {
     }
 }
 
-fn tokens(batch: &Batch) -> u64 {
+pub(crate) fn tokens(batch: &Batch) -> u64 {
     batch.spent.iter().map(|one| one.amount.tokens).sum()
 }
 
@@ -155,59 +153,8 @@ pub fn updates(state: &ClusterState, node: NodeId, applied: u64, charged: Charge
 }
 
 /// The tokens that are counted for a node's key today.
-fn counted(state: &ClusterState, node: NodeId, now_s: u64) -> u64 {
+pub(crate) fn counted(state: &ClusterState, node: NodeId, now_s: u64) -> u64 {
     let (key, model) = (key_of(node), None);
     let windows = state.keys.spent.get(&Account { key, model });
     windows.map_or(0, |windows| windows.day(now_s).tokens)
-}
-
-impl World {
-    /// Finds usage that was counted twice or lost, after all faults are over and all nodes had time to report.
-    /// Coordinators' clocks may have been off by a day, which resets the daily count, so the right clock is used.
-    pub(crate) fn miscounts(&self, agreed: &ClusterState) -> Vec<String> {
-        let (mut state, now_s) = (ClusterState::default(), self.now_s());
-        // What was ever told, each batch once.
-        let mut reported = BTreeMap::new();
-        for (index, proposal) in self.log.entries.iter().enumerate() {
-            let mut proposal = proposal.clone();
-            if let Command::ChargeKeys {
-                charges,
-                now_s: proposed_s,
-            } = &mut proposal.command
-            {
-                // Rebase times from the leader's clock to now.
-                for one in charges.iter_mut().flat_map(|(_, batch)| &mut batch.spent) {
-                    one.at_s = (one.at_s + now_s).saturating_sub(*proposed_s);
-                }
-                *proposed_s = now_s;
-                let batches = charges.iter().map(|(entry, batch)| {
-                    let number = (*entry, batch.instance, batch.number);
-                    (number, tokens(batch))
-                });
-                reported.extend(batches);
-            }
-            apply_proposal(&mut state, index as u64 + 1, &proposal);
-        }
-        let of_node = |quota: &Quota| {
-            let Quota {
-                node, taken, lost, ..
-            } = *quota;
-            let its = reported
-                .iter()
-                .filter(|((entry, ..), _)| *entry == IngressId::Node(node));
-            let (reported, is) = (its.map(|(_, tokens)| tokens).sum(), counted(&state, node, now_s));
-            let by_their_clocks = counted(agreed, node, now_s);
-            let holds = (taken - lost..=taken).contains(&is) && is.max(by_their_clocks) <= reported;
-            let name = &record(node).name;
-            (!holds).then(|| {
-                format!(
-                    "key {name}: {is} tokens are counted, {reported} told, {taken} taken, {lost} of them lost"
-                )
-            })
-        };
-        self.nodes
-            .iter()
-            .filter_map(|node| of_node(&node.quota))
-            .collect()
-    }
 }

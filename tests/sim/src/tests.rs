@@ -8,13 +8,13 @@ mod standstills;
 use pomona_common::Class;
 use pomona_decide::{Command, Lease, ModelPolicy, Presence};
 
-use crate::actions::Action;
-use crate::client::End;
-use crate::cluster::{BEGAN_S, node_id, place};
+use crate::cluster::{BEGAN_S, model, node_id, place};
 use crate::faults::{self, Faults};
-use crate::trouble::{COORDINATORS, ask, broken, model, run, world};
+use crate::trouble::{COORDINATORS, ask, broken, run, world};
 use crate::wire::Id;
 use crate::world::World;
+use crate::world::actions::Action;
+use crate::world::client::End;
 
 /// What must hold once all is well again.
 fn settled(world: &World, seed: u64) {

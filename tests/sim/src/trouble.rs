@@ -4,14 +4,14 @@ use pomona_common::{Class, EngineKnobs, MachineRole, ModelDigests, ModelName, Mo
 use pomona_decide::offload::usual_comfort;
 use pomona_decide::{Availability, Command, Keep, ModelPolicy, Presence, Replicas, plan};
 
-use crate::actions::Action;
-use crate::client::{End, Request};
-use crate::cluster::{self, BEGAN_S, node_id};
+use crate::cluster::{self, BEGAN_S, model, node_id};
 use crate::engine::Wedged;
 use crate::mac::{DATA, Mac, Person, kinds};
 use crate::node::Node;
 use crate::quotas;
 use crate::wire::Id;
+use crate::world::actions::Action;
+use crate::world::client::{End, Request};
 use crate::world::{World, addresses};
 
 pub const COORDINATORS: u64 = 3;
@@ -27,11 +27,6 @@ const SMALL_GIB: f64 = 7.5;
 const FAULTS_END_MS: u64 = 200_000;
 const HEAL_AT_MS: u64 = 270_000;
 const RUN_END_MS: u64 = 310_000;
-
-#[expect(clippy::panic, reason = "the names are written here")]
-pub fn model(i: usize) -> ModelName {
-    format!("m{i}").parse().unwrap_or_else(|error| panic!("{error}"))
-}
 
 pub fn record(i: usize) -> ModelRecord {
     ModelRecord {

@@ -1,5 +1,11 @@
 //! Everything together: one queue of events, one clock, one source of randomness.
 
+pub mod actions;
+pub mod client;
+pub mod invariants;
+mod miscounts;
+pub mod spills;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -7,17 +13,17 @@ use std::net::SocketAddr;
 use pomona_common::{Class, NodeId, ShedLevel};
 use pomona_decide::{ClusterState, Command, apply_proposal};
 
-use crate::actions::Action;
-use crate::client::Client;
 use crate::cluster::BEGAN_S;
 use crate::coordinator::{self, Coordinator};
 use crate::engine::Requester;
-use crate::invariants::step_of;
 use crate::log::Log;
 use crate::node::{self, Node};
 use crate::policy::{Policy, Router, Tuning};
-use crate::spills::Book;
 use crate::wire::{Id, Wire};
+use crate::world::actions::Action;
+use crate::world::client::Client;
+use crate::world::invariants::step_of;
+use crate::world::spills::Book;
 use pomona_tests::Random;
 
 /// Milliseconds between a machine's ticks, and before an undeliverable message is sent again.

@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, VecDeque};
 use pomona_common::Class;
 use pomona_tests::Random;
 
-use crate::client::Request;
 use crate::day::fleet::Machine;
 use crate::day::traces::{Recorded, tokens};
 use crate::engine::{Engine, Requester};
 use crate::models::Agent;
+use crate::world::client::Request;
 
 /// Simulated milliseconds for which a machine is kept busy, after a time in which it warms up.
 const WARM_UP_MS: u64 = 600_000;

@@ -2,9 +2,9 @@
 
 use pomona_tests::Random;
 
-use crate::actions::Action;
 use crate::mac::Person;
 use crate::wire::Id;
+use crate::world::actions::Action;
 
 const MINUTE: u64 = 60_000;
 /// Bytes that an editor, a browser and a chat take beyond the system's own.

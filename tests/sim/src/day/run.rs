@@ -7,35 +7,24 @@ use std::time::Instant;
 use pomona_common::Class;
 use pomona_tests::Random;
 
-use crate::client::{End, Request};
 use crate::cluster::node_id;
 use crate::day::capacity;
+use crate::day::case::Case;
 use crate::day::figures::{Figures, Interactive, Share, budget, minutes, percentile};
 use crate::day::fleet::{self, Machine, PEOPLE};
 use crate::day::load::{AT_ONCE, Due, HOURS, LENGTH, Load, conversations};
 use crate::day::people::Day;
 use crate::day::traces::{Hour, tokens};
-use crate::models::{Agent, editor};
-use crate::policy::{Policy, Tuning};
+use crate::models::editor;
+use crate::policy::Policy;
 use crate::wire::Id;
 use crate::world::World;
+use crate::world::client::{End, Request};
 
 /// Milliseconds in which models are loaded before the day begins.
 const PRELOAD_MS: u64 = 60_000;
 /// Milliseconds until a refused batch request is sent again.
 const RETRY_DELAY_MS: u64 = 10_000;
-
-#[derive(Debug, Clone, Copy)]
-pub struct Case {
-    pub policy: Policy,
-    pub tuning: Tuning,
-    pub agent: Agent,
-    /// Aggregate load, percent of capacity.
-    pub load: u32,
-    pub seed: u64,
-    /// Hours of the day that are run.
-    pub hours: u64,
-}
 
 struct Running<'a> {
     case: Case,
@@ -339,6 +328,8 @@ impl Running<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::models::Agent;
+    use crate::policy::Tuning;
 
     /// The first hours of a day: reproducible, nothing broken, and laptops cooler than with least-busy routing.
     #[test]

@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 
-use super::reference::REACTION_DELAY_S;
+/// Seconds until a report is written, sent, looked at and acted on.
+pub(super) const REACTION_DELAY_S: usize = 5;
 
 /// Seconds after the end of batch work until its baseline expires.
 const BASELINE_EXPIRY_S: usize = 600;

@@ -9,13 +9,11 @@ use pomona_common::{Class, ModelName, NodeId};
 use pomona_decide::{Command, Transition};
 
 use super::led_by;
-use super::level::{Level, Levels, Observation};
+use super::level::{Level, Levels, Observation, REACTION_DELAY_S};
 use crate::cluster::{BEGAN_S, node_id};
 use crate::trouble::NODES;
 use crate::world::World;
 
-/// Seconds until a report is written, sent, looked at and acted on.
-pub(super) const REACTION_DELAY_S: usize = 5;
 /// Seconds before a transition in which changes may not have been seen.
 pub(super) const TRANSITION_MARGIN_S: usize = 3;
 /// Seconds over which watts are averaged here, and seconds by which the leaders' own smoothing delays changes.

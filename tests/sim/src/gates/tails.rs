@@ -8,12 +8,13 @@ use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::{Class, ShedLevel};
 use pomona_decide::Command;
 
-use super::reference::{REACTION_DELAY_S, RESET_AFTER_S, SESSION_TIMEOUT_S, TRANSITION_MARGIN_S};
+use super::level::REACTION_DELAY_S;
+use super::reference::{RESET_AFTER_S, SESSION_TIMEOUT_S, TRANSITION_MARGIN_S};
 use super::{LENGTH, RECOVERY_MS, disturb, led_by, spread};
-use crate::actions::Action;
-use crate::cluster::{BEGAN_S, node_id};
-use crate::trouble::{COORDINATORS, NODES, ask, heal, model, world};
+use crate::cluster::{BEGAN_S, model, node_id};
+use crate::trouble::{COORDINATORS, NODES, ask, heal, world};
 use crate::world::World;
+use crate::world::actions::Action;
 
 /// The table's line, in seconds: window of answers, lateness until the gate trips and until it escalates, and time
 /// without lateness until it clears.

@@ -6,11 +6,11 @@ use pomona_common::{Class, ShedLevel};
 use pomona_decide::{Command, ModelPolicy, Replicas};
 
 use super::{all_finished, seeds, settled};
-use crate::actions::Action;
-use crate::client::Request;
-use crate::cluster::node_id;
-use crate::trouble::{model, request, world};
+use crate::cluster::{model, node_id};
+use crate::trouble::{request, world};
 use crate::wire::Id;
+use crate::world::actions::Action;
+use crate::world::client::Request;
 
 const LAPTOP: usize = 1;
 

@@ -5,13 +5,13 @@ use pomona_common::{Class, NodeId, ShedLevel};
 use pomona_decide::{Command, ModelPolicy, Replicas};
 
 use super::{all_finished, seeds, settled};
-use crate::actions::Action;
-use crate::client::End;
-use crate::cluster::node_id;
+use crate::cluster::{model, node_id};
 use crate::mac::Person;
-use crate::trouble::{COORDINATORS, ask, model, world};
+use crate::trouble::{COORDINATORS, ask, world};
 use crate::wire::Id;
 use crate::world::World;
+use crate::world::actions::Action;
+use crate::world::client::End;
 
 const LAPTOP: usize = 1;
 /// What is comfortable at a laptop with this chip, in watts.

@@ -3,13 +3,13 @@
 use pomona_common::{Class, NodeId};
 use pomona_decide::{ModelPolicy, Replicas};
 
-use crate::actions::Action;
-use crate::client::{End, Request};
-use crate::cluster::{node_id, place};
+use crate::cluster::{model, node_id, place};
 use crate::mac::{DATA, Mac, Person, kinds};
-use crate::trouble::{broken, model, world};
+use crate::trouble::{broken, world};
 use crate::wire::Id;
 use crate::world::World;
+use crate::world::actions::Action;
+use crate::world::client::{End, Request};
 
 const LAPTOP: usize = 1;
 /// Between two questions, in milliseconds: a MacBook Air stays cool.

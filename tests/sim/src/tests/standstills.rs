@@ -4,13 +4,13 @@ use pomona_common::Class;
 use pomona_decide::{Command, ModelPolicy, Presence};
 
 use super::{all_finished, settled};
-use crate::actions::Action;
-use crate::cluster::node_id;
+use crate::cluster::{model, node_id};
 use crate::engine::Wedged;
 use crate::mac::Person;
-use crate::trouble::{COORDINATORS, ask, model, request, world};
+use crate::trouble::{COORDINATORS, ask, request, world};
 use crate::wire::Id;
 use crate::world::World;
+use crate::world::actions::Action;
 
 const LAPTOP: usize = 1;
 
@@ -28,7 +28,7 @@ fn busy(seed: u64) -> World {
             9_000 + i * 50,
             ask(
                 1 + i % 3,
-                crate::trouble::model(0),
+                crate::cluster::model(0),
                 Class::ALL[i as usize % 3],
                 2_000,
             ),

@@ -7,9 +7,9 @@ use pomona_common::{Class, CloudName, ModelName, Money, Pools, RequestId};
 use pomona_decide::clouds::Approval;
 use pomona_decide::{AuditRecord, CloudUsage, Command, Reserved, Spill, SpillId};
 
-use crate::actions::Action;
-use crate::trouble::model;
+use crate::cluster::model;
 use crate::world::World;
+use crate::world::actions::Action;
 
 const ADDRESS: &str = "https://cloud.example/v1";
 /// A nominal amount: only the token ceiling is tested.

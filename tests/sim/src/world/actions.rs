@@ -3,12 +3,12 @@
 use pomona_common::machine::gate_counters::FirstToken;
 use pomona_decide::{Command, SpillId};
 
-use crate::client::{End, Request};
+use crate::cluster::model;
 use crate::engine::Wedged;
 use crate::mac::Person;
 use crate::machine::Machine;
-use crate::trouble::model;
 use crate::wire::Id;
+use crate::world::client::{End, Request};
 use crate::world::{World, addresses};
 
 /// Clock changes up to this many seconds do not affect recorded usage.
