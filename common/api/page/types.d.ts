@@ -1,6 +1,6 @@
 // The JSON that the page reads. `null` is a reading that is unavailable.
 
-/** One event of `common/api/src/page/events.rs`. */
+/** One event of `common/api/src/endpoint/page/events.rs`. */
 interface PageEvent {
   endpoint: Endpoint;
   cluster: { nodes?: Mac[]; moves?: Move[]; former?: Record<string, string>; error?: string } | null;

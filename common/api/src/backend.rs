@@ -1,4 +1,11 @@
-//! Interface of the `/v1` API to its backend.
+//! The [`Backend`] trait, which node and coordinator implement. Beside it are the parts that their implementations
+//! share, and the look-ups of a model's name and context.
+
+pub(crate) mod context_limit;
+pub(crate) mod naming;
+pub(crate) mod sampling_cache;
+pub(crate) mod stop_handle;
+pub(crate) mod text_cache;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -16,11 +23,11 @@ use pomona_text::ModelText;
 use tokio::sync::mpsc;
 
 use crate::access::Access;
-use crate::error::ErrorReply;
-use crate::ingress_stats::IngressStats;
-use crate::reported::Reported;
-use crate::stop_handle::StopHandle;
-use crate::usage::UsageLog;
+use crate::backend::stop_handle::StopHandle;
+use crate::http::error::ErrorReply;
+use crate::telemetry::ingress_stats::IngressStats;
+use crate::telemetry::reported::Reported;
+use crate::telemetry::usage::UsageLog;
 
 /// An answer being made. Dropping it cancels it, wherever it is.
 #[derive(Debug)]

@@ -1,7 +1,22 @@
 //! The `/v1` surface as an axum router over a [`Backend`], which node and coordinator implement.
 //!
-//! OpenAI's chats, plain completions and responses, and Anthropic's messages, are thin translations of one request and one
-//! stream of answers: `request` and `answers`.
+//! Every protocol is a thin translation of one request and one stream of answers. A module imports only from those
+//! below it in this table.
+//!
+//! | module | holds |
+//! |---|---|
+//! | `endpoint` | the router, and the cluster's page |
+//! | `batch` | the Batch and Files APIs, and the lines of their jobs |
+//! | `vectors` | embeddings and reranking |
+//! | `protocols` | the translations of OpenAI's, Anthropic's, Ollama's and llama.cpp's APIs |
+//! | `pipeline` | the steps of a request, from admission to its streamed answers |
+//! | [`backend`] | the trait that node and coordinator implement |
+//! | `telemetry` | counters, usage records and metrics |
+//! | `access` | keys, operators and their limits |
+//! | `request` | bodies, and the client's request that they become |
+//! | `http` | the server, the route table and errors |
+//!
+//! Chats are normalised on the way:
 //!
 //! - Results of tools are sorted by their calls, since many templates do not name the call of a result.
 //! - What clients change in every request is removed, and system messages stay where they were sent. So each turn
@@ -13,69 +28,20 @@
 #![forbid(unsafe_code)]
 
 mod access;
-mod admission;
-mod answer_check;
-mod answers;
-mod as_text;
-mod attribution;
 pub mod backend;
-mod batch_lines;
-mod batch_routes;
-mod body;
-mod budget;
-mod chat;
-mod choice;
-mod completions;
-mod context_limit;
-mod conversation;
-mod deadline;
-mod embeddings;
-mod encode;
-mod error;
-pub mod fields;
-mod fill;
-mod infill;
-mod ingress_stats;
-mod labels;
-mod lanes;
-mod line_limits;
-mod llama_sampling;
-mod messages;
-mod metrics;
-mod model_task;
-mod naming;
-mod next_turn;
-mod ollama;
-mod ollama_routes;
-mod operators;
-mod output;
-mod page;
-mod pools;
-mod posted;
-mod prompt_size;
-mod random;
-mod reader;
-mod reported;
+mod batch;
+mod endpoint;
+mod http;
+mod pipeline;
+mod protocols;
 mod request;
-mod resolve;
-mod respond;
-mod response_store;
-mod responses;
-mod router;
-mod routes;
-mod running;
-mod sampling_cache;
-mod serve;
-mod size;
-mod stall;
-mod start;
-mod stats;
-mod stop_handle;
+mod telemetry;
 #[cfg(test)]
 mod tests;
-mod text_cache;
-mod tools;
-mod usage;
+mod vectors;
+
+use access::response_store::CallerStore;
+use request::completion::Protocol;
 
 /// Whether the body of a request can be understood: what `/v1` does with it before anything else.
 ///
@@ -83,17 +49,17 @@ mod usage;
 /// Why not, in the client's terms.
 pub fn check_body(path: &str, body: &[u8]) -> Result<(), pomona_common::Failure> {
     let protocol = match path {
-        "/v1/completions" => request::Protocol::Text,
-        "/infill" => request::Protocol::Infill,
-        "/v1/messages" => request::Protocol::Messages,
-        "/v1/responses" => request::Protocol::Responses,
-        "/api/chat" => request::Protocol::OllamaChat,
-        "/api/generate" => request::Protocol::OllamaGenerate,
-        "/v1/embeddings" => request::Protocol::Embeddings,
-        "/v1/rerank" => return encode::check_rerank(body),
-        _ => request::Protocol::Chat,
+        "/v1/completions" => Protocol::Text,
+        "/infill" => Protocol::Infill,
+        "/v1/messages" => Protocol::Messages,
+        "/v1/responses" => Protocol::Responses,
+        "/api/chat" => Protocol::OllamaChat,
+        "/api/generate" => Protocol::OllamaGenerate,
+        "/v1/embeddings" => Protocol::Embeddings,
+        "/v1/rerank" => return vectors::check_rerank(body),
+        _ => Protocol::Chat,
     };
-    completions::parse(protocol, body, &response_store::CallerStore::default()).map(drop)
+    protocols::handlers::parse(protocol, body, &CallerStore::default()).map(drop)
 }
 
 /// This program, to start it again. On Linux its path leads nowhere once an update has replaced it.
@@ -106,23 +72,24 @@ pub fn own_program() -> std::io::Result<std::path::PathBuf> {
     })
 }
 
+pub use access::operators::invite_operator;
 pub use access::{Access, LineOptions, PendingCharge, Tenancy};
+pub use backend::naming::{find_model, resolve_model};
+pub use backend::sampling_cache::SamplingCache;
+pub use backend::stop_handle::{StopHandle, StopSignal, stop_pair};
+pub use backend::text_cache::TextCache;
 pub use backend::{Backend, GenerationStream};
-pub use batch_lines::{LineOutcome, LineResult, check_line, run_line, run_line_with};
-pub use batch_routes::{BatchCaller, batch_request, rented_endpoint};
-pub use error::{Dialect, ErrorReply, RetryCause, json_response};
-pub use fill::fill_body;
-pub use ingress_stats::{Budget, IngressStats};
-pub use lanes::TOKENIZER_THREADS;
-pub use naming::{find_model, resolve_model};
-pub use ollama::timestamp;
-pub use operators::invite_operator;
-pub use page::publish_own_node;
-pub use reported::Reported;
-pub use router::router;
-pub use routes::{ROUTES, RouteRow};
-pub use sampling_cache::SamplingCache;
-pub use serve::{HttpServer, listen};
-pub use stop_handle::{StopHandle, StopSignal, stop_pair};
-pub use text_cache::TextCache;
-pub use usage::UsageLog;
+pub use batch::lines::{LineOutcome, LineResult, check_line, run_line, run_line_with};
+pub use batch::routes::{BatchCaller, batch_request, rented_endpoint};
+pub use endpoint::page::publish_own_node;
+pub use endpoint::router::router;
+pub use http::error::{Dialect, ErrorReply, RetryCause, json_response};
+pub use http::routes::{ROUTES, RouteRow};
+pub use http::server::{HttpServer, listen};
+pub use pipeline::fill::fill_body;
+pub use protocols::ollama::timestamp;
+pub use request::fields;
+pub use request::lanes::TOKENIZER_THREADS;
+pub use telemetry::ingress_stats::{Budget, IngressStats};
+pub use telemetry::reported::Reported;
+pub use telemetry::usage::UsageLog;

@@ -25,8 +25,8 @@ use serde_json::{Value, json};
 use self::fake::{Base, Events, Fake, bundle};
 use crate::Backend;
 use crate::access::Caller;
-use crate::completions::complete;
-use crate::request::{Endpoint, Protocol};
+use crate::protocols::handlers::complete;
+use crate::request::completion::{Endpoint, Protocol};
 
 /// Events, each after so many seconds of silence. The target hangs after the last one.
 type Script = Vec<(u64, GenerationEvent)>;
@@ -222,7 +222,7 @@ async fn requests_time_out_only_without_progress() {
 #[test]
 fn models_show_the_usable_and_the_trained_context() {
     let backend = scripted(Ok(Vec::new()));
-    let listed = crate::router::model_json(&*backend, "m", &backend.models()[0]);
+    let listed = crate::endpoint::router::model_json(&*backend, "m", &backend.models()[0]);
     assert_eq!(listed["context_window"], 512);
     assert_eq!(listed["trained_context_window"], 2048);
 }

@@ -15,9 +15,9 @@ use pomona_keys::{Denied, KeyRing, KeySecret, Meter, PREFIX, Reserved};
 
 pub(crate) use self::line::LineSink;
 pub use self::line::{LineOptions, PendingCharge};
-use crate::operators::Operators;
-use crate::response_store::{CallerStore, ResponseStore};
-use crate::routes::is_about_machine;
+use crate::access::operators::Operators;
+use crate::access::response_store::{CallerStore, ResponseStore};
+use crate::http::routes::is_about_machine;
 
 /// Keys known to an endpoint. Clones share it.
 #[derive(Debug, Clone)]

@@ -16,8 +16,8 @@ use pomona_clocks::wall_s;
 use pomona_common::hex;
 use sha2::{Digest, Sha256};
 
-use crate::error::{Dialect, ErrorReply};
-use crate::serve::{FromThisMachine, OverTls};
+use crate::http::error::{Dialect, ErrorReply};
+use crate::http::server::{FromThisMachine, OverTls};
 
 const TOKEN_HEADER: &str = "x-pomona-session";
 const INVITATIONS: &str = "invitations";

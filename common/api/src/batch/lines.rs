@@ -10,17 +10,17 @@ use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, Response};
 use pomona_common::{BatchEndpoint, Class, Failure, KeyId, ModelName, ModelTask, RequestId};
 
+use crate::access::response_store::CallerStore;
 use crate::access::{Caller, LineOptions, LineSink, PendingCharge};
 use crate::backend::Backend;
-use crate::body::{RequestBody, check_size};
-use crate::completions::{complete, parse};
-use crate::encode::{self, Call};
-use crate::error::{ErrorReply, Refusal, RetryCause, Retryable};
-use crate::model_task::require_task;
-use crate::naming::find_model;
-use crate::random::random;
-use crate::request::{Endpoint, Protocol};
-use crate::response_store::CallerStore;
+use crate::backend::naming::find_model;
+use crate::http::error::{ErrorReply, Refusal, RetryCause, Retryable};
+use crate::pipeline::model_task::require_task;
+use crate::pipeline::random::random;
+use crate::protocols::handlers::{complete, parse};
+use crate::request::body::{RequestBody, check_size};
+use crate::request::completion::{Endpoint, Protocol};
+use crate::vectors::{self, Call};
 
 /// Wait after a transient error that names no time.
 const DEFAULT_RETRY_S: u64 = 1;
@@ -90,7 +90,7 @@ pub fn check_line<B: Backend>(
 fn requested_model(protocol: Protocol, body: &[u8]) -> Result<(String, ModelTask), Failure> {
     check_size(body)?;
     if protocol == Protocol::Embeddings {
-        return Ok((encode::embeddings_model(body)?, ModelTask::Embedding));
+        return Ok((vectors::embeddings_model(body)?, ModelTask::Embedding));
     }
     let (request, _) = parse(protocol, body, &CallerStore::default())?;
     Ok((request.model, ModelTask::Chat))
@@ -166,7 +166,7 @@ async fn respond<B: Backend>(
             caller,
             headers: &headers,
         };
-        return encode::embeddings(backend, call, body).await;
+        return vectors::embeddings(backend, call, body).await;
     }
     Box::pin(complete(
         backend,

@@ -16,8 +16,8 @@ use pomona_common::{BatchOwner, limits};
 
 use crate::access::Caller;
 use crate::backend::Backend;
-use crate::error::{Dialect, ErrorReply};
-use crate::serve::OverTls;
+use crate::http::error::{Dialect, ErrorReply};
+use crate::http::server::OverTls;
 
 /// They describe the body, or mark a repeated request. Credentials are not among them.
 const FORWARDED_HEADERS: [&str; 5] = [

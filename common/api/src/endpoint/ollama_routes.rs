@@ -14,15 +14,15 @@ use serde_json::{Map, Value, json};
 
 use crate::access::Caller;
 use crate::backend::Backend;
-use crate::body::{RequestBody, read_small};
-use crate::completions::complete;
-use crate::encode::{self, Call};
-use crate::error::{Dialect, ErrorReply, Refusal, json_response};
-use crate::fields::{asks, object, unsupported};
-use crate::naming::find_model;
-use crate::ollama::{self, empty_answer, models};
-use crate::posted::{Posted, post_route};
-use crate::request::{Endpoint, Protocol};
+use crate::backend::naming::find_model;
+use crate::http::error::{Dialect, ErrorReply, Refusal, json_response};
+use crate::pipeline::posted::{Posted, post_route};
+use crate::protocols::handlers::complete;
+use crate::protocols::ollama::{self, empty_answer, models};
+use crate::request::body::{RequestBody, read_small};
+use crate::request::completion::{Endpoint, Protocol};
+use crate::request::fields::{asks, object, unsupported};
+use crate::vectors::{self, Call};
 
 /// The release of Ollama whose API this is. Clients compare it with a minimum, so it cannot be Pomona's.
 const VERSION: &str = "0.24.0";
@@ -114,10 +114,10 @@ async fn run<B: Backend>(route: Route, posted: Posted<B>, body: RequestBody) -> 
     match route {
         Route::Chat => complete(backend, endpoint(Protocol::OllamaChat), caller, headers, body).await,
         Route::Generate => complete(backend, endpoint(Protocol::OllamaGenerate), caller, headers, body).await,
-        Route::Embed => encode::embed(backend, call("/api/embed"), body, embed::parse).await,
+        Route::Embed => vectors::embed(backend, call("/api/embed"), body, embed::parse).await,
         Route::Embeddings => {
             let call = call("/api/embeddings");
-            encode::embed(backend, call, body, embed::parse_single).await
+            vectors::embed(backend, call, body, embed::parse_single).await
         }
     }
 }

@@ -16,11 +16,11 @@ use axum::routing::{MethodFilter, delete, get, on, post};
 use serde_json::json;
 use tokio::sync::{Semaphore, watch};
 
+use crate::access::operators::{NotOperator, check_source};
 use crate::backend::Backend;
-use crate::body::read_small;
-use crate::error::json_response;
-use crate::operators::{NotOperator, check_source};
-use crate::routes::ROUTES;
+use crate::http::error::json_response;
+use crate::http::routes::ROUTES;
+use crate::request::body::read_small;
 pub(crate) use files::index;
 
 /// Open pages at one endpoint. Operators count apart, so that others cannot keep them out.

@@ -15,17 +15,19 @@ use tower_http::cors::{AllowHeaders, Any, CorsLayer};
 
 use crate::access::Caller;
 use crate::backend::Backend;
-use crate::batch_routes::{self, base_url};
-use crate::body::RequestBody;
-use crate::completions::{complete, count_tokens};
-use crate::context_limit::usable_context;
-use crate::error::{Dialect, ErrorReply, json_response};
-use crate::naming::{find_model, listed};
-use crate::posted::{Posted, post_route};
-use crate::request::{Endpoint, Protocol};
-use crate::routes::{METRICS, is_open};
-use crate::serve::OverTls;
-use crate::{metrics, ollama_routes, page, stats};
+use crate::backend::context_limit::usable_context;
+use crate::backend::naming::{find_model, listed};
+use crate::batch;
+use crate::batch::routes::base_url;
+use crate::endpoint::{ollama_routes, page};
+use crate::http::error::{Dialect, ErrorReply, json_response};
+use crate::http::routes::{METRICS, is_open};
+use crate::http::server::OverTls;
+use crate::pipeline::posted::{Posted, post_route};
+use crate::protocols::handlers::{complete, count_tokens};
+use crate::request::body::RequestBody;
+use crate::request::completion::{Endpoint, Protocol};
+use crate::telemetry::{engine_stats, metrics};
 
 /// The routes over a backend, for the machine with this state folder. The page calls `admin`, the admin API.
 pub fn router<B: Backend>(backend: Arc<B>, state: &std::path::Path, admin: Router) -> Router {
@@ -88,15 +90,15 @@ fn answering<B: Backend>() -> Router<Arc<B>> {
         .route("/models/{*id}", get(model::<B>))
         .route("/chat/completions", generating::<B>(Protocol::Chat))
         .route("/completions", generating::<B>(Protocol::Text))
-        .route("/embeddings", crate::encode::embeddings_route::<B>())
-        .route("/rerank", crate::encode::rerank_route::<B>())
+        .route("/embeddings", crate::vectors::embeddings_route::<B>())
+        .route("/rerank", crate::vectors::rerank_route::<B>())
         .route("/responses", generating::<B>(Protocol::Responses))
         .route("/messages", generating::<B>(Protocol::Messages))
         .route(
             "/messages/count_tokens",
             post_route(Dialect::Anthropic, count::<B>),
         )
-        .merge(batch_routes::routes::<B>())
+        .merge(batch::routes::routes::<B>())
 }
 
 /// The paths of Cohere's current API and of Text Embeddings Inference, below a prefix.
@@ -104,9 +106,9 @@ fn other_rerank_routes<B: Backend>(prefix: &str) -> Router<Arc<B>> {
     Router::new()
         .route(
             &format!("{prefix}/v2/rerank"),
-            crate::encode::rerank_v2_route::<B>(),
+            crate::vectors::rerank_v2_route::<B>(),
         )
-        .route(&format!("{prefix}/rerank"), crate::encode::rerank_route::<B>())
+        .route(&format!("{prefix}/rerank"), crate::vectors::rerank_route::<B>())
 }
 
 fn generating<B: Backend>(protocol: Protocol) -> MethodRouter<Arc<B>> {
@@ -310,7 +312,10 @@ async fn batch_stats<B: Backend>(
     State(backend): State<Arc<B>>,
     Extension(caller): Extension<Caller>,
 ) -> Response<Body> {
-    json_response(StatusCode::OK, &stats::batch_stats(&backend.reports(), &caller))
+    json_response(
+        StatusCode::OK,
+        &engine_stats::batch_stats(&backend.reports(), &caller),
+    )
 }
 
 async fn metrics_text<B: Backend>(State(backend): State<Arc<B>>) -> Response<Body> {

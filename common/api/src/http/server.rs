@@ -26,8 +26,8 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
 use self::client_stream::ClientStream;
-use crate::error::{Dialect, ErrorReply};
-use crate::routes::is_batch_api;
+use crate::http::error::{Dialect, ErrorReply};
+use crate::http::routes::is_batch_api;
 
 /// The first byte of a TLS connection. No HTTP method begins with it.
 const TLS_HANDSHAKE_RECORD: u8 = 22;

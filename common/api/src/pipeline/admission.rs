@@ -13,16 +13,16 @@ use tracing::{Instrument, Span};
 
 use crate::access::Caller;
 use crate::backend::Backend;
-use crate::body::Lease;
-use crate::error::Refusal;
-use crate::fill;
-use crate::naming::find_model;
-use crate::reported::Reported;
-use crate::request::{CompletionRequest, Endpoint};
-use crate::resolve::resolve;
-use crate::running::{Resuming, Running};
-use crate::start::Start;
-use crate::usage::Tally;
+use crate::backend::naming::find_model;
+use crate::http::error::Refusal;
+use crate::pipeline::fill;
+use crate::pipeline::resolve::resolve;
+use crate::pipeline::running::{Resuming, Running};
+use crate::pipeline::start::Start;
+use crate::request::body::Lease;
+use crate::request::completion::{CompletionRequest, Endpoint};
+use crate::telemetry::reported::Reported;
+use crate::telemetry::usage::Tally;
 
 /// The model and class of a request, if the caller may have both.
 fn authorize<B: Backend>(
@@ -56,7 +56,7 @@ pub(crate) async fn begin<B: Backend>(
     let request = fill::with_model(&**backend, caller, request).await?;
     let (model, (class, class_reason)) =
         authorize(&**backend, (endpoint, &request), caller, headers, classified)?;
-    let pools = crate::pools::narrowed(caller.reach(), headers)?;
+    let pools = crate::access::pools::narrowed(caller.reach(), headers)?;
     let reservation = backend.access().begin(caller, &model.name)?;
     let is_promised = is_promised(backend.slo(class), caller, &pools);
     let note_refusal = |refusal: &Refusal| {

@@ -1,5 +1,11 @@
 //! The answers to one request as they are made, whatever protocol they leave in.
 
+mod check;
+mod choice;
+pub(crate) mod deadline;
+pub(crate) mod reader;
+mod reasoning_budget;
+
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -12,13 +18,13 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::backend::GenerationStream;
-use crate::choice::{Choice, Cut};
-use crate::context_limit::in_tokens;
-use crate::conversation::arguments as arguments_of;
-use crate::deadline::Deadline;
-use crate::error;
-use crate::reader::Delta;
-use crate::running::{Resuming, Running};
+use crate::backend::context_limit::in_tokens;
+use crate::http::error;
+use crate::pipeline::answers::choice::{Choice, Cut};
+use crate::pipeline::answers::deadline::Deadline;
+use crate::pipeline::answers::reader::Delta;
+use crate::pipeline::running::{Resuming, Running};
+use crate::request::conversation::arguments as arguments_of;
 
 /// Time to wait for the accounting of a stopped generation: an engine notices the stop after its current step.
 const ACCOUNTING_TIMEOUT: Duration = Duration::from_millis(500);
@@ -430,7 +436,7 @@ fn deadline(running: &Running, choices: usize) -> Deadline {
 /// No protocol can take a call back, and some clients would complete its arguments and run it.
 fn broken_call() -> Failure {
     Failure::Internal {
-        detail: crate::error::MALFORMED_CALL.into(),
+        detail: crate::http::error::MALFORMED_CALL.into(),
     }
 }
 

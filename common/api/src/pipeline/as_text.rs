@@ -7,9 +7,9 @@ use pomona_text::{Fill, Image, Message, RequiredTool, ToolCall};
 use serde_json::{Value, json};
 
 use crate::access::Caller;
-use crate::output::Output;
-use crate::request::{CompletionRequest, Prompt};
-use crate::tools::arguments_text;
+use crate::request::completion::{CompletionRequest, Prompt};
+use crate::request::output::Output;
+use crate::request::tools::arguments_text;
 
 /// Metadata of a request.
 pub(crate) struct Context<'a> {
@@ -41,7 +41,7 @@ pub(crate) fn as_text(
     }
     means_the_same(request, is_fill)?;
     // Continue sends 12 with each inline completion, and local servers take them.
-    if request.stops.len() > 4 && !(is_adopted && crate::fill::is_fill(request)) {
+    if request.stops.len() > 4 && !(is_adopted && crate::pipeline::fill::is_fill(request)) {
         return Err("`stop` has more than the 4 strings that the OpenAI API allows");
     }
     let caller = context.caller;
@@ -150,7 +150,7 @@ fn body(context: &Context<'_>, request: &CompletionRequest, prompt: &Prompt) -> 
 /// request, so it is passed on.
 fn fill_body(request: &CompletionRequest, fill: &Fill) -> Value {
     let mut said = request.said.clone();
-    let temperature = exact(crate::fill::TEMPERATURE);
+    let temperature = exact(crate::pipeline::fill::TEMPERATURE);
     said.entry("temperature").or_insert(temperature.into());
     let mut body = Value::Object(said);
     let line = fill.context.as_ref().map_or("", |context| &context.line);
@@ -267,7 +267,7 @@ mod tests {
     use pomona_common::{Failure, ModelDigests};
 
     use super::*;
-    use crate::chat::parse_chat;
+    use crate::protocols::chat::parse_chat;
 
     fn translate(
         digests: ModelDigests,

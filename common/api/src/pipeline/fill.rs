@@ -7,10 +7,10 @@ use serde_json::{Map, Value};
 
 use crate::access::Caller;
 use crate::backend::Backend;
-use crate::error::Refusal;
-use crate::fields::{asks, out_of_range, text, wrong_type};
-use crate::prompt_size::PromptSize;
-use crate::request::{CompletionRequest, Prompt};
+use crate::http::error::Refusal;
+use crate::pipeline::prompt_size::PromptSize;
+use crate::request::completion::{CompletionRequest, Prompt};
+use crate::request::fields::{asks, out_of_range, text, wrong_type};
 
 /// Highest temperature of a request that names none. Models' own defaults are made for chat.
 pub(crate) const TEMPERATURE: f32 = 0.2;

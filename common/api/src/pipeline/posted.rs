@@ -10,8 +10,8 @@ use pomona_common::Class;
 
 use crate::access::Caller;
 use crate::backend::Backend;
-use crate::body::RequestBody;
-use crate::error::{Dialect, ErrorReply};
+use crate::http::error::{Dialect, ErrorReply};
+use crate::request::body::RequestBody;
 
 /// A POST request, apart from its body.
 pub(crate) struct Posted<B> {

@@ -4,7 +4,7 @@ use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::{Failure, ModelRecord, limits};
 use pomona_text::ModelText;
 
-use crate::error::Refusal;
+use crate::http::error::Refusal;
 
 /// Longest text that is tokenised without a look at its beginning.
 const UNSAMPLED_BYTES: usize = 1024 * 1024;

@@ -7,15 +7,15 @@ use pomona_common::{Class, Failure, ModelRecord, ModelTask};
 use pomona_text::{AnswerStart, Conversation, EncodedChat, Message, ModelText, Rendered, ToolCall};
 
 use crate::backend::Backend;
-use crate::context_limit::usable_context;
-use crate::conversation::without_images;
-use crate::error::Refusal;
-use crate::lanes::LANES;
-use crate::model_task::{require_task, task_mismatch};
-use crate::next_turn;
-use crate::output;
-use crate::prompt_size::PromptSize;
-use crate::request::{CompletionRequest, Prompt};
+use crate::backend::context_limit::usable_context;
+use crate::http::error::Refusal;
+use crate::pipeline::model_task::{require_task, task_mismatch};
+use crate::pipeline::next_turn;
+use crate::pipeline::prompt_size::PromptSize;
+use crate::request::completion::{CompletionRequest, Prompt};
+use crate::request::conversation::without_images;
+use crate::request::lanes::LANES;
+use crate::request::output;
 
 /// Rough bytes per token where no tokenizer is available: English in current ones.
 const TOKEN_BYTES: usize = 4;
@@ -149,7 +149,7 @@ fn resolve_one(
             }
         }
         Prompt::Fill(fill) => {
-            let encoded = crate::fill::encode(text, fill, model, usable_context)?;
+            let encoded = crate::pipeline::fill::encode(text, fill, model, usable_context)?;
             is_truncated = encoded.is_truncated;
             encoded.ids
         }

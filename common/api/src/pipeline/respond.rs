@@ -13,12 +13,12 @@ use pomona_text::Call;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
-use crate::answers::{Answers, Ending, Event, Scored};
-use crate::error::{Dialect, ErrorReply, json_response};
-use crate::reader::{Delta, Piece};
-use crate::running::Running;
-use crate::size::Size;
-use crate::tools::arguments_text;
+use crate::http::error::{Dialect, ErrorReply, json_response};
+use crate::pipeline::answers::reader::{Delta, Piece};
+use crate::pipeline::answers::{Answers, Ending, Event, Scored};
+use crate::pipeline::running::Running;
+use crate::request::size::Size;
+use crate::request::tools::arguments_text;
 
 #[derive(Debug)]
 pub(crate) struct WholeAnswer {

@@ -9,13 +9,13 @@ use pomona_common::{Accounting, AnswerSource, Class, Failure, ModelRecord, Reque
 use pomona_text::{AnswerParser, ModelText};
 
 use crate::backend::GenerationStream;
-use crate::body::Lease;
-use crate::ingress_stats::{IngressStats, RequestPermit};
-use crate::reported::Reported;
-use crate::request::{CompletionRequest, Prompt};
-use crate::resolve::ResolvedPrompt;
-use crate::stall::Stall;
-use crate::usage::{Cost, Tally};
+use crate::pipeline::resolve::ResolvedPrompt;
+use crate::request::body::Lease;
+use crate::request::completion::{CompletionRequest, Prompt};
+use crate::telemetry::ingress_stats::{IngressStats, RequestPermit};
+use crate::telemetry::reported::Reported;
+use crate::telemetry::stall::Stall;
+use crate::telemetry::usage::{Cost, Tally};
 
 /// An answer that is being started again.
 pub(crate) type Resuming = BoxFuture<'static, Result<GenerationStream, Failure>>;

@@ -12,15 +12,15 @@ use pomona_keys::{Denied, default_answer_lengths, line_reservation};
 use tracing::Span;
 
 use crate::access::{Caller, KeyReservation};
-use crate::as_text::{Context, as_text};
+use crate::backend::context_limit::in_tokens;
 use crate::backend::{Backend, GenerationStream};
-use crate::context_limit::in_tokens;
-use crate::error::Refusal;
-use crate::fill;
-use crate::random::random;
-use crate::request::CompletionRequest;
-use crate::resolve::{Resolved, ResolvedPrompt};
-use crate::usage::RequestInfo;
+use crate::http::error::Refusal;
+use crate::pipeline::as_text::{Context, as_text};
+use crate::pipeline::fill;
+use crate::pipeline::random::random;
+use crate::pipeline::resolve::{Resolved, ResolvedPrompt};
+use crate::request::completion::CompletionRequest;
+use crate::telemetry::usage::RequestInfo;
 
 /// A resolved request, before its answers are started.
 pub(super) struct Start<'a> {

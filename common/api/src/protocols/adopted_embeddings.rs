@@ -1,13 +1,13 @@
-//! Embeddings as adopted servers make them: requests and answers go through as they are. `encode` has the routes.
+//! Embeddings as adopted servers make them: requests and answers go through as they are. `vectors` has the routes.
 
 use pomona_common::Failure;
 use serde_json::{Map, Value};
 
-use crate::answers::{Answers, Event};
-use crate::fields::{asks, missing, object, out_of_range, text, wrong_type};
-use crate::request::{CompletionRequest, Prompt};
-use crate::respond::{Format, WholeAnswer};
-use crate::running::Running;
+use crate::pipeline::answers::{Answers, Event};
+use crate::pipeline::respond::{Format, WholeAnswer};
+use crate::pipeline::running::Running;
+use crate::request::completion::{CompletionRequest, Prompt};
+use crate::request::fields::{asks, missing, object, out_of_range, text, wrong_type};
 
 /// Fields that control the embeddings.
 const FORWARDED_FIELDS: [&str; 3] = ["dimensions", "encoding_format", "input_type"];

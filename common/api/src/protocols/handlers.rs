@@ -9,21 +9,21 @@ use serde_json::json;
 use tracing::Instrument;
 
 use crate::access::Caller;
-use crate::admission::begin;
+use crate::access::response_store::CallerStore;
 use crate::backend::Backend;
-use crate::body::RequestBody;
-use crate::chat::{ChatFormat, parse_chat, parse_text};
-use crate::embeddings::{self, EmbeddingsFormat};
-use crate::error::{self, Dialect, ErrorReply, Refusal};
-use crate::labels::Labels;
-use crate::messages::{self, MessagesFormat};
-use crate::naming::find_model;
-use crate::random::random;
-use crate::request::{CompletionRequest, Endpoint, Protocol};
-use crate::resolve::resolve;
-use crate::respond::{Format, respond};
-use crate::response_store::CallerStore;
-use crate::{infill, ollama, responses};
+use crate::backend::naming::find_model;
+use crate::http::error::{self, Dialect, ErrorReply, Refusal};
+use crate::pipeline::admission::begin;
+use crate::pipeline::labels::Labels;
+use crate::pipeline::random::random;
+use crate::pipeline::resolve::resolve;
+use crate::pipeline::respond::{Format, respond};
+use crate::protocols::adopted_embeddings::{self, EmbeddingsFormat};
+use crate::protocols::chat::{ChatFormat, parse_chat, parse_text};
+use crate::protocols::messages::{self, MessagesFormat};
+use crate::protocols::{infill, ollama, responses};
+use crate::request::body::RequestBody;
+use crate::request::completion::{CompletionRequest, Endpoint, Protocol};
 
 /// Answers a request for completions.
 pub(crate) async fn complete<B: Backend>(
@@ -89,7 +89,7 @@ pub(crate) fn parse(
     Ok(match protocol {
         Protocol::Chat => (parse_chat(body)?, format(ChatFormat::new(true))),
         Protocol::Text => (parse_text(body)?, format(ChatFormat::new(false))),
-        Protocol::Embeddings => (embeddings::parse(body)?, Box::new(EmbeddingsFormat)),
+        Protocol::Embeddings => (adopted_embeddings::parse(body)?, Box::new(EmbeddingsFormat)),
         Protocol::Messages => (messages::parse(body)?, Box::new(MessagesFormat::default())),
         Protocol::OllamaChat => {
             let (request, format) = ollama::parse_chat(body)?;

@@ -3,8 +3,8 @@
 use pomona_common::Failure;
 use serde_json::{Map, Value};
 
-use crate::fields::{integer, number, unsupported};
-use crate::request::{CompletionRequest, said, sampling, stops};
+use crate::request::completion::{CompletionRequest, said, sampling, stops};
+use crate::request::fields::{integer, number, unsupported};
 
 /// Sampling options that have the same name in all protocols.
 const SHARED: [&str; 5] = ["temperature", "top_p", "top_k", "min_p", "logit_bias"];

@@ -1,4 +1,4 @@
-//! Requests and responses of Ollama's API. `ollama_routes` has the handlers.
+//! Requests and responses of Ollama's API. `endpoint::ollama_routes` has the handlers.
 
 mod answer;
 mod context;

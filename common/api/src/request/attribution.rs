@@ -33,8 +33,8 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::chat::parse_chat;
-    use crate::request::Prompt;
+    use crate::protocols::chat::parse_chat;
+    use crate::request::completion::Prompt;
 
     #[test]
     fn only_the_attribution_line_is_stripped() {

@@ -16,8 +16,8 @@ use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::{Failure, limits};
 use tokio::time::{Instant, timeout};
 
-use crate::lanes::LANES;
-use crate::size::Size;
+use crate::request::lanes::LANES;
+use crate::request::size::Size;
 pub(crate) use budget::Lease;
 use budget::{Arrival, BUDGET, Budget, SHORT_BYTES};
 

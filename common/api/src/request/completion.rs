@@ -4,12 +4,12 @@ use pomona_common::{Class, Failure, Sampling, SamplingDefaults, limits};
 use pomona_text::{Fill, Message};
 use serde_json::{Map, Value};
 
-use crate::error::Dialect;
-use crate::fields::{boolean, integer, number, out_of_range, shown, wrong_type};
-use crate::line_limits::LineLimits;
-use crate::output::Output;
-use crate::size::Size;
-use crate::tools::Tools;
+use crate::http::error::Dialect;
+use crate::request::fields::{boolean, integer, number, out_of_range, shown, wrong_type};
+use crate::request::line_limits::LineLimits;
+use crate::request::output::Output;
+use crate::request::size::Size;
+use crate::request::tools::Tools;
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Prompt {

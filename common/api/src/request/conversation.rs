@@ -9,8 +9,8 @@ use pomona_text::{Call, Image, Message, ToolCall};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::attribution;
-use crate::fields::{self, out_of_range, shown, too_many};
+use crate::request::attribution;
+use crate::request::fields::{self, out_of_range, shown, too_many};
 
 const ID_CHARS: usize = 9;
 const IMAGE_NOTE: &str = "[An image, which this model cannot read]";

@@ -6,7 +6,7 @@ use std::time::Duration;
 use pomona_common::{Class, Failure, limits};
 use tokio::sync::Semaphore;
 
-use crate::size::ORDINARY;
+use crate::request::size::ORDINARY;
 
 /// Largest bodies of the first sizes, in bytes: an editor's request, an agent's early turns, and its late ones.
 const SIZE_BOUNDS: [usize; 3] = [16 * 1024, 256 * 1024, ORDINARY.bytes];

@@ -5,7 +5,7 @@ use pomona_common::{Failure, limits};
 use pomona_grammar::{Schema, check_validation, choice, needs_validation, regex};
 use serde_json::{Map, Value, json};
 
-use crate::fields::{asks, missing, out_of_range, shown, unsupported, wrong_type};
+use crate::request::fields::{asks, missing, out_of_range, shown, unsupported, wrong_type};
 
 /// Required format of the answers.
 #[derive(Debug, Clone, PartialEq)]

@@ -7,7 +7,7 @@ use pomona_common::{Failure, limits};
 use pomona_text::RequiredTool;
 use serde_json::{Value, json};
 
-use crate::fields::{out_of_range, shown, too_many};
+use crate::request::fields::{out_of_range, shown, too_many};
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Tools {

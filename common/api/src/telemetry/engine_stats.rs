@@ -5,7 +5,7 @@ use pomona_common::{Class, NodeId};
 use serde_json::{Map, Value, json};
 
 use crate::access::Caller;
-use crate::reported::Reported;
+use crate::telemetry::reported::Reported;
 
 /// Lists only models that the caller may ask for.
 pub(crate) fn batch_stats(reports: &[Reported], caller: &Caller) -> Value {

@@ -9,9 +9,9 @@ use pomona_common::machine::conditions::{Conditions, Supply};
 use pomona_common::machine::report::{EngineReport, MachineReport};
 use pomona_common::policy::gate::Gate;
 
-use crate::ingress_stats::{IngressStats, TokenCounts};
-use crate::reported::Reported;
-use crate::stall::Stall;
+use crate::telemetry::ingress_stats::{IngressStats, TokenCounts};
+use crate::telemetry::reported::Reported;
+use crate::telemetry::stall::Stall;
 use samples::Samples;
 
 pub(crate) fn render(reports: &[Reported], ingress: &IngressStats, usage_lost: u64) -> String {

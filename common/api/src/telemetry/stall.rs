@@ -5,7 +5,7 @@ use std::fmt;
 use pomona_common::ShedLevel;
 use pomona_common::machine::conditions::PRESSURE_MAX;
 
-use crate::reported::Reported;
+use crate::telemetry::reported::Reported;
 
 pub(crate) struct Stall<'a> {
     node: &'a str,

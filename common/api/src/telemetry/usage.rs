@@ -21,7 +21,7 @@ use pomona_common::{
 use pomona_journal::{Bounds, Journal, Losses};
 use serde::Serialize;
 
-use crate::ingress_stats::Budget;
+use crate::telemetry::ingress_stats::Budget;
 pub(crate) use cost::Cost;
 use recent::Recent;
 pub(crate) use tally::{RequestInfo, Tally};

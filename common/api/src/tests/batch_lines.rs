@@ -9,7 +9,7 @@ use pomona_common::{BatchEndpoint, Class, Failure, GenerationEvent, KeyId};
 use serde_json::{Value, json};
 
 use super::{Script, Scripted, body, finished, scripted};
-use crate::request::Protocol;
+use crate::request::completion::Protocol;
 use crate::{Backend, LineOutcome, LineResult, RetryCause, check_line, run_line};
 
 const KEY: KeyId = KeyId::from_bits(5);

@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tower_service::Service;
 
 use super::scripted;
-use crate::routes::is_batch_api;
+use crate::http::routes::is_batch_api;
 use crate::{Backend, HttpServer, ROUTES, listen};
 
 async fn send(router: &mut Router, method: &str, path: &str) -> (u16, Value) {

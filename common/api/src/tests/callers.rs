@@ -13,7 +13,7 @@ use serde_json::json;
 use tower_service::Service;
 
 use super::reciter::Reciter;
-use crate::routes::is_batch_api;
+use crate::http::routes::is_batch_api;
 use crate::{Backend, ROUTES, RouteRow, Tenancy};
 
 /// What a rented machine still serves where keys are required. A new route is closed unless it is added here.

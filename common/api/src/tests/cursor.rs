@@ -4,8 +4,8 @@ use pomona_common::Failure;
 use serde_json::{Value, json};
 
 use super::reciter::Reciter;
-use crate::chat::parse_chat;
-use crate::request::{CompletionRequest, Protocol};
+use crate::protocols::chat::parse_chat;
+use crate::request::completion::{CompletionRequest, Protocol};
 
 const PATCH: &str = "*** Begin Patch\n*** Add File: pear.py\n+print(\"ripe\\n\")\n+# a line that makes this call long enough to be streamed\n*** End Patch";
 

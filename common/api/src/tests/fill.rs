@@ -6,7 +6,7 @@ use pomona_common::{Class, ClassReason, Request};
 use serde_json::{Value, json};
 
 use super::reciter::{PAUSE, Reciter};
-use crate::request::Protocol;
+use crate::request::completion::Protocol;
 
 /// Ids of the reciter's marks.
 const PREFIX: u32 = 128;

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::CHATS;
 use super::reciter::Reciter;
-use crate::request::Protocol;
+use crate::request::completion::Protocol;
 
 async fn ask(say: &str, protocol: Protocol, fields: &Value) -> (u16, String) {
     let response = Reciter::new(say).send(protocol, fields).await;

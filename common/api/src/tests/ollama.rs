@@ -15,8 +15,8 @@ use tower_service::Service;
 use super::reciter::{PAUSE, Reciter, text_of};
 use super::{Script, scripted};
 use crate::Backend;
-use crate::ollama::{parse_chat, parse_generate};
-use crate::request::Prompt;
+use crate::protocols::ollama::{parse_chat, parse_generate};
+use crate::request::completion::Prompt;
 
 struct Reply {
     status: u16,

@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 
 use super::CHATS;
 use super::reciter::{PAUSE, RESUMED, Reciter, events, text_of};
-use crate::request::Protocol;
+use crate::request::completion::Protocol;
 
 const ROWS: &str = "row 0 is ripe; row 1 is ripe; row 2 is ripe; row 3 is ripe; row 4 is ripe; row 5 is ripe";
 

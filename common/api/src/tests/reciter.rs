@@ -15,8 +15,8 @@ use tokio::sync::mpsc::Sender;
 
 use super::fake::{Base, Events, Fake, bundle};
 use crate::access::Caller;
-use crate::completions::complete;
-use crate::request::{Endpoint, Protocol};
+use crate::protocols::handlers::complete;
+use crate::request::completion::{Endpoint, Protocol};
 
 const TEMPLATE: &str =
     "{% for m in messages %}({{ m.role }}){{ m.content }}{% endfor %}{# </think> #}(assistant)";

@@ -6,8 +6,9 @@ use pomona_common::Reuse;
 use serde_json::{Value, json};
 
 use super::reciter::{RESUMED, Reciter, text_of};
-use crate::request::Protocol;
-use crate::{Backend, metrics};
+use crate::Backend;
+use crate::request::completion::Protocol;
+use crate::telemetry::metrics;
 
 const REUSE: Reuse = Reuse {
     disk_tokens: 3,

@@ -3,10 +3,10 @@
 use pomona_common::{EncoderSpec, Failure, ModelTask, RequestId};
 use serde_json::Value;
 
+use super::form::VectorForm;
 use super::options::Options;
 use super::ranking::Ranking;
 use super::summary::{Summary, unwritable};
-use super::vectors::VectorForm;
 
 #[derive(Debug)]
 pub(super) enum Outcome {

@@ -1,21 +1,4 @@
-//! Requests to encoders: embeddings and reranking, by the cluster's engines or by an adopted server.
-//!
-//! A list is tokenised (`inputs`), split by length (`parts`), and sent as several requests at once (`spread`).
-//! A very long one runs in `sections`. Keys, metrics and the usage log see one request.
-
-mod answer;
-mod inputs;
-mod instruction;
-mod options;
-mod parts;
-mod ranking;
-mod request;
-mod rerank;
-mod sections;
-mod spread;
-mod summary;
-mod vectors;
-mod window;
+//! Handlers of embeddings and reranking: they admit a request, and run it on engines or forward it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,31 +13,30 @@ use pomona_text::ModelText;
 use tracing::field::display;
 use tracing::{Instrument, Span};
 
-use self::answer::{Outcome, Writer};
-use self::options::Options;
-use self::parts::Part;
-pub(crate) use self::request::EmbedRequest;
-use self::request::EncodeRequest;
-use self::sections::{Remainder, section_inputs};
-use self::spread::Spread;
-use self::summary::Summary;
-pub(crate) use self::vectors::VectorForm;
+use super::answer::{self, Outcome, Writer};
+use super::options::Options;
+use super::parts::{self, Part};
+use super::request::{self, EmbedRequest, EncodeRequest};
+use super::sections::{Remainder, section_inputs};
+use super::spread::Spread;
+use super::summary::Summary;
+use super::{inputs, instruction, rerank};
 use crate::access::{Caller, KeyReservation};
-use crate::admission::{begin, class_of, is_promised};
-use crate::answers::Answers;
 use crate::backend::Backend;
-use crate::body::{Lease, RequestBody};
-use crate::embeddings::EmbeddingsFormat;
-use crate::error::{self, Dialect, ErrorReply, Refusal};
-use crate::labels::Labels;
-use crate::lanes::LANES;
-use crate::model_task::{require_task, task_mismatch};
-use crate::naming::find_model;
-use crate::posted::{Posted, post_route};
-use crate::random::random;
-use crate::request::{Endpoint, Protocol};
-use crate::respond::collect;
-use crate::usage::{RequestInfo, Tally};
+use crate::backend::naming::find_model;
+use crate::http::error::{self, Dialect, ErrorReply, Refusal};
+use crate::pipeline::admission::{begin, class_of, is_promised};
+use crate::pipeline::answers::Answers;
+use crate::pipeline::labels::Labels;
+use crate::pipeline::model_task::{require_task, task_mismatch};
+use crate::pipeline::posted::{Posted, post_route};
+use crate::pipeline::random::random;
+use crate::pipeline::respond::collect;
+use crate::protocols::adopted_embeddings::EmbeddingsFormat;
+use crate::request::body::{Lease, RequestBody};
+use crate::request::completion::{Endpoint, Protocol};
+use crate::request::lanes::LANES;
+use crate::telemetry::usage::{RequestInfo, Tally};
 
 /// Results up to this size, such as the vector of a query, are formatted without a change of thread.
 const INLINE_WRITE_BYTES: usize = 16 * 1024;
@@ -265,7 +247,7 @@ fn admit<B: Backend>(
     caller.may_be(class.0)?;
     require_task(&model, request.task())?;
     Ok(Admitted {
-        pools: crate::pools::narrowed(caller.reach(), call.headers)?,
+        pools: crate::access::pools::narrowed(caller.reach(), call.headers)?,
         reservation: backend.access().begin(caller, &model.name)?,
         model,
         class,

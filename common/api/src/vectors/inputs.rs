@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::options::Options;
 use super::request::EncodeRequest;
-use crate::fields::{out_of_range, wrong_type};
+use crate::request::fields::{out_of_range, wrong_type};
 
 const REMEDY: &str = "split it, or set `truncate` to true";
 /// LangChain sends the ids of OpenAI's tokenizer by default.

@@ -3,8 +3,8 @@
 use pomona_common::{EncoderSpec, Failure};
 use serde_json::{Map, Value};
 
-use crate::fields::{out_of_range, text, unsupported};
-use crate::request::CompletionRequest;
+use crate::request::completion::CompletionRequest;
+use crate::request::fields::{out_of_range, text, unsupported};
 
 const FIELD: &str = "instruction";
 /// It is tokenised with each document, and never cut.

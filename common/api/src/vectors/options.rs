@@ -3,7 +3,7 @@
 use pomona_common::{EncoderSpec, Failure, limits};
 use serde_json::{Map, Value};
 
-use crate::fields::{boolean, integer, out_of_range, refuse, text, unsupported};
+use crate::request::fields::{boolean, integer, out_of_range, refuse, text, unsupported};
 
 /// Fields of other servers that would change the result.
 const UNSUPPORTED: [&str; 9] = [

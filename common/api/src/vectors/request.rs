@@ -4,11 +4,11 @@ use pomona_common::{Class, ClassReason, Failure, ModelTask};
 use serde_json::{Map, Value};
 
 use super::answer::Writer;
+use super::form::VectorForm;
 use super::options::Options;
-use super::vectors::VectorForm;
-use crate::embeddings;
-use crate::fields::object;
-use crate::request::{CompletionRequest, Prompt};
+use crate::protocols::adopted_embeddings;
+use crate::request::completion::{CompletionRequest, Prompt};
+use crate::request::fields::object;
 
 /// Most texts that count as a search: a question and a few rewordings of it.
 const SEARCH_TEXTS: usize = 8;
@@ -96,7 +96,7 @@ pub(super) fn bulk_class(classified: (Class, ClassReason), alias: Option<Class>)
 pub(super) fn parse_embeddings(body: &[u8]) -> Result<(EncodeRequest, Writer), Failure> {
     let fields = object(body)?;
     let request = EncodeRequest {
-        completion: embeddings::from_fields(&fields)?,
+        completion: adopted_embeddings::from_fields(&fields)?,
         options: Options::parse(&fields),
         is_model_implied: false,
     };
@@ -112,7 +112,7 @@ pub(super) fn translated(sent: EmbedRequest) -> Result<(EncodeRequest, Writer), 
         ..options
     });
     let request = EncodeRequest {
-        completion: embeddings::from_fields(&sent.fields)?,
+        completion: adopted_embeddings::from_fields(&sent.fields)?,
         options,
         is_model_implied: false,
     };

@@ -10,8 +10,10 @@ use super::ranking::Ranking;
 use super::request::EncodeRequest;
 use crate::access::Caller;
 use crate::backend::Backend;
-use crate::fields::{boolean, integer, list, missing, object, out_of_range, text, unsupported, wrong_type};
-use crate::request::{CompletionRequest, Prompt};
+use crate::request::completion::{CompletionRequest, Prompt};
+use crate::request::fields::{
+    boolean, integer, list, missing, object, out_of_range, text, unsupported, wrong_type,
+};
 
 /// Cohere's default for `max_tokens_per_doc`.
 const COHERE_DOCUMENT_TOKENS: i64 = 4096;

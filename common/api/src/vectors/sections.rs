@@ -11,18 +11,18 @@ use pomona_common::{EncoderSpec, Failure, Request, limits};
 use tracing::{Instrument, Span};
 
 use super::answer::finish;
+use super::form::VectorForm;
 use super::options::Options;
 use super::parts::Part;
 use super::spread::Spread;
 use super::summary::Summary;
-use super::vectors::VectorForm;
 use crate::backend::Backend;
-use crate::body::Lease;
-use crate::error;
-use crate::fields::out_of_range;
-use crate::ingress_stats::RequestPermit;
-use crate::lanes::LANES;
-use crate::usage::Tally;
+use crate::http::error;
+use crate::request::body::Lease;
+use crate::request::fields::out_of_range;
+use crate::request::lanes::LANES;
+use crate::telemetry::ingress_stats::RequestPermit;
+use crate::telemetry::usage::Tally;
 
 /// Inputs of each section; all of them if the response fits in memory. Sections are equal, so none is a lone part.
 pub(super) fn section_inputs(inputs: usize, width: u32, is_batch_line: bool) -> Result<usize, Failure> {

@@ -12,10 +12,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::parts::Part;
 use super::window::Window;
-use crate::answers::REFUSAL_DELAY;
 use crate::backend::{Backend, GenerationStream};
-use crate::deadline::Deadline;
-use crate::usage::Tally;
+use crate::pipeline::answers::REFUSAL_DELAY;
+use crate::pipeline::answers::deadline::Deadline;
+use crate::telemetry::usage::Tally;
 
 /// Longest pause before a refused part is sent again, whatever the refusal suggests.
 const MAX_RETRY_PAUSE_S: u32 = 5;

@@ -5,9 +5,9 @@ use std::time::Instant;
 use pomona_common::Failure;
 use serde_json::{Map, Value};
 
-use crate::encode::{EmbedRequest, VectorForm};
-use crate::fields::{asks, boolean, integer, missing, object, text};
-use crate::ollama::model;
+use crate::protocols::ollama::model;
+use crate::request::fields::{asks, boolean, integer, missing, object, text};
+use crate::vectors::{EmbedRequest, VectorForm};
 
 /// A smaller `num_ctx` would leave no room for text between the special tokens.
 const MIN_CONTEXT: i64 = 4;

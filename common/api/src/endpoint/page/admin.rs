@@ -12,8 +12,8 @@ use bytes::Bytes;
 use tower_service::Service;
 
 use super::Page;
+use crate::access::operators::{NotOperator, Operator};
 use crate::backend::Backend;
-use crate::operators::{NotOperator, Operator};
 
 pub(super) const PREFIX: &str = "/page/admin/";
 /// Longer than a change waits for a leader.

@@ -17,11 +17,11 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::{OWN_NODE_FILE, Page, admin};
 use crate::access::Caller;
+use crate::access::operators::Operator;
 use crate::backend::Backend;
-use crate::error::{Dialect, ErrorReply};
-use crate::operators::Operator;
-use crate::respond::event_stream;
-use crate::serve::Stopping;
+use crate::http::error::{Dialect, ErrorReply};
+use crate::http::server::Stopping;
+use crate::pipeline::respond::event_stream;
 
 const EVENT_INTERVAL: Duration = Duration::from_secs(1);
 

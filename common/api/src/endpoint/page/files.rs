@@ -12,7 +12,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self' 'sha256-f8WfsotXFeBi
 
 macro_rules! embed {
     ($name:literal) => {
-        ($name, include_str!(concat!("../../page/", $name)))
+        ($name, include_str!(concat!("../../../page/", $name)))
     };
 }
 
@@ -42,7 +42,7 @@ const FILES: &[(&str, &str)] = &[
     embed!("views/timeline.js"),
     embed!("views/usage.js"),
     // The page shows the manual's own settings for each tool.
-    ("clients.md", include_str!("../../../../docs/clients.md")),
+    ("clients.md", include_str!("../../../../../docs/clients.md")),
 ];
 
 pub(crate) async fn index() -> Response {

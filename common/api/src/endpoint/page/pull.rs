@@ -15,9 +15,9 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::Page;
+use crate::access::operators::{NotOperator, Operator};
 use crate::backend::Backend;
-use crate::error::json_response;
-use crate::operators::{NotOperator, Operator};
+use crate::http::error::json_response;
 
 /// The latest pull, as the page shows it.
 #[derive(Debug, Default, Serialize)]

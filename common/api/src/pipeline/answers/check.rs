@@ -4,8 +4,8 @@ use pomona_common::Failure;
 use pomona_common::protocol::failure::InvalidCode;
 use pomona_grammar::validate;
 
-use crate::output::{Output, approximated};
-use crate::reader::{Delta, Piece};
+use crate::pipeline::answers::reader::{Delta, Piece};
+use crate::request::output::{Output, approximated};
 
 /// Collects the text of one answer.
 #[derive(Debug)]

@@ -5,12 +5,12 @@ use pomona_common::{Accounting, Energy, Request, Reuse};
 use pomona_text::{AnswerText, ModelText};
 use tokio::time::Instant;
 
-use crate::answer_check::AnswerCheck;
-use crate::budget::ReasoningBudget;
-use crate::reader::{Delta, Reader};
-use crate::running::Running;
-use crate::stop_handle::StopHandle;
-use crate::usage::Cost;
+use crate::backend::stop_handle::StopHandle;
+use crate::pipeline::answers::check::AnswerCheck;
+use crate::pipeline::answers::reader::{Delta, Reader};
+use crate::pipeline::answers::reasoning_budget::ReasoningBudget;
+use crate::pipeline::running::Running;
+use crate::telemetry::usage::Cost;
 
 /// Why the endpoint stopped a generation.
 #[derive(Debug)]

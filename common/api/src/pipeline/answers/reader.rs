@@ -3,7 +3,7 @@
 use pomona_text::{AnswerParser, Call, Part, StopStrings};
 use tokio::time::Instant;
 
-use crate::line_limits::{LineCutter, LineLimits};
+use crate::request::line_limits::{LineCutter, LineLimits};
 
 /// A complete part of an answer.
 #[derive(Debug, Clone, PartialEq)]

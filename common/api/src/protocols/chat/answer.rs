@@ -5,13 +5,13 @@ use pomona_text::{Call, ModelText};
 use serde_json::{Value, json};
 
 use super::cursor::{RawCalls, raw_text};
-use crate::answers::{Answers, Ending, Event, Scored};
-use crate::error::{Dialect, ErrorReply};
-use crate::reader::{Delta, Piece};
-use crate::respond::{Format, WholeAnswer};
-use crate::running::Running;
-use crate::tools::arguments_text;
-use crate::usage::total;
+use crate::http::error::{Dialect, ErrorReply};
+use crate::pipeline::answers::reader::{Delta, Piece};
+use crate::pipeline::answers::{Answers, Ending, Event, Scored};
+use crate::pipeline::respond::{Format, WholeAnswer};
+use crate::pipeline::running::Running;
+use crate::request::tools::arguments_text;
+use crate::telemetry::usage::total;
 
 /// Writes chats, or plain completions.
 #[derive(Debug)]

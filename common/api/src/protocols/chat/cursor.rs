@@ -7,12 +7,12 @@ use pomona_common::Failure;
 use pomona_text::Call;
 use serde_json::{Map, Value};
 
-use crate::fields::asks;
-use crate::output::of_format;
-use crate::reader::{Delta, Piece};
-use crate::request::{CompletionRequest, effort, max_tokens};
-use crate::responses::{self, ClientTool, InputDecoder};
-use crate::tools::Tools;
+use crate::pipeline::answers::reader::{Delta, Piece};
+use crate::protocols::responses::{self, ClientTool, InputDecoder};
+use crate::request::completion::{CompletionRequest, effort, max_tokens};
+use crate::request::fields::asks;
+use crate::request::output::of_format;
+use crate::request::tools::Tools;
 
 /// Whether `input` holds the conversation.
 pub(super) fn has_input(fields: &Map<String, Value>) -> bool {

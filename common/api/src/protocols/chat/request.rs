@@ -6,15 +6,17 @@ use pomona_text::Message;
 use serde_json::{Map, Value, json};
 
 use super::cursor;
-use crate::conversation::{Builder, Content, arguments};
-use crate::fields::{
+use crate::protocols::responses::stateless_conversation;
+use crate::request::completion::{
+    self, CompletionRequest, Prompt, effort, max_tokens, said, stops, template_variables,
+};
+use crate::request::conversation::{Builder, Content, arguments};
+use crate::request::fields::{
     asks, boolean, integer, list, missing, object, out_of_range, refuse, shown, text, unknown_type,
     unsupported, wrong_type,
 };
-use crate::output::output;
-use crate::request::{self, CompletionRequest, Prompt, effort, max_tokens, said, stops, template_variables};
-use crate::responses::stateless_conversation;
-use crate::tools::{ToolChoice, Tools};
+use crate::request::output::output;
+use crate::request::tools::{ToolChoice, Tools};
 
 /// Fields that would change the answer and are not offered.
 const REFUSED: [&str; 13] = [
@@ -57,7 +59,7 @@ pub(crate) fn parse_chat(body: &[u8]) -> Result<CompletionRequest, Failure> {
 /// Reads a plain completion.
 pub(crate) fn parse_text(body: &[u8]) -> Result<CompletionRequest, Failure> {
     let mut fields = object(body)?;
-    let prompts = crate::fill::with_suffix(prompts(&fields)?, &mut fields)?;
+    let prompts = crate::pipeline::fill::with_suffix(prompts(&fields)?, &mut fields)?;
     refuse(&fields, &["tools"])?;
     if integer(&fields, "best_of", 1, 20)?.is_some_and(|best_of| best_of != 1) {
         return Err(unsupported("best_of", "`best_of` is not supported"));
@@ -90,7 +92,7 @@ fn common(fields: &Map<String, Value>, prompts: Vec<Prompt>) -> Result<Completio
     refuse(fields, &REFUSED)?;
     let model = text(fields, "model")?.ok_or_else(|| missing("model"))?;
     let seed = integer(fields, "seed", i64::MIN, i64::MAX)?;
-    let mut sampling = request::sampling(fields)?;
+    let mut sampling = completion::sampling(fields)?;
     sampling.seed = seed.unwrap_or(0) as u64;
     let stream = boolean(fields, "stream")?.unwrap_or(false);
     let most = (limits::CHOICES as usize / prompts.len()).max(1) as i64;

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use pomona_common::{Accounting, Reuse};
 use serde_json::{Map, Value, json};
 
-use crate::answers::{Answers, Ending, Event};
-use crate::error::{Dialect, ErrorReply};
-use crate::fill::is_cache_fill;
-use crate::reader::{Delta, Piece};
-use crate::respond::{Format, WholeAnswer};
-use crate::running::Running;
-use crate::size::Size;
+use crate::http::error::{Dialect, ErrorReply};
+use crate::pipeline::answers::reader::{Delta, Piece};
+use crate::pipeline::answers::{Answers, Ending, Event};
+use crate::pipeline::fill::is_cache_fill;
+use crate::pipeline::respond::{Format, WholeAnswer};
+use crate::pipeline::running::Running;
+use crate::request::size::Size;
 
 #[derive(Debug)]
 pub(crate) struct InfillFormat {

@@ -7,10 +7,12 @@ use pomona_text::{ContextFile, EditorContext, Fill};
 use serde_json::{Map, Value};
 
 use super::InfillFormat;
-use crate::fields::{boolean, integer, list, missing, number, object, refuse, text, unsupported, wrong_type};
-use crate::line_limits::LineLimits;
-use crate::llama_sampling;
-use crate::request::{CompletionRequest, Prompt};
+use crate::protocols::llama_sampling;
+use crate::request::completion::{CompletionRequest, Prompt};
+use crate::request::fields::{
+    boolean, integer, list, missing, number, object, refuse, text, unsupported, wrong_type,
+};
+use crate::request::line_limits::LineLimits;
 
 /// Fields that would change the answer and are not offered.
 const REFUSED: [&str; 7] = [

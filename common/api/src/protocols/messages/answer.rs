@@ -2,13 +2,13 @@
 
 use serde_json::{Value, json};
 
-use crate::answers::{Answers, Ending, Event};
-use crate::error::{Dialect, ErrorReply};
-use crate::reader::{Delta, Piece};
-use crate::respond::{Format, WholeAnswer};
-use crate::running::Running;
-use crate::tools::arguments_text;
-use crate::usage::total;
+use crate::http::error::{Dialect, ErrorReply};
+use crate::pipeline::answers::reader::{Delta, Piece};
+use crate::pipeline::answers::{Answers, Ending, Event};
+use crate::pipeline::respond::{Format, WholeAnswer};
+use crate::pipeline::running::Running;
+use crate::request::tools::arguments_text;
+use crate::telemetry::usage::total;
 
 /// Writes the one answer of a request.
 #[derive(Debug, Default)]

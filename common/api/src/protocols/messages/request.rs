@@ -5,15 +5,15 @@ use pomona_common::{Failure, limits};
 use pomona_text::Message;
 use serde_json::{Map, Value, json};
 
-use crate::conversation::{Builder, Content};
-use crate::fields::{
-    boolean, integer, list, missing, object, out_of_range, refuse, shown, text, unknown_type, wrong_type,
-};
-use crate::output::of_format;
-use crate::request::{
+use crate::request::completion::{
     CompletionRequest, Prompt, effort, max_tokens, said, sampling, stops, template_variables,
 };
-use crate::tools::{ToolChoice, Tools, function};
+use crate::request::conversation::{Builder, Content};
+use crate::request::fields::{
+    boolean, integer, list, missing, object, out_of_range, refuse, shown, text, unknown_type, wrong_type,
+};
+use crate::request::output::of_format;
+use crate::request::tools::{ToolChoice, Tools, function};
 
 /// Fields of OpenAI's chats that have other names here.
 const OF_CHATS: [&str; 7] = [

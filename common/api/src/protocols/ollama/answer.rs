@@ -4,13 +4,13 @@ use pomona_text::Call;
 use serde_json::{Value, json};
 
 use super::{context, timestamp};
-use crate::answers::{Answers, Ending, Event, Scored};
-use crate::chat::chat_logprobs;
-use crate::conversation::as_object;
-use crate::error::{Dialect, ErrorReply};
-use crate::reader::{Delta, Piece};
-use crate::respond::{Format, WholeAnswer};
-use crate::running::Running;
+use crate::http::error::{Dialect, ErrorReply};
+use crate::pipeline::answers::reader::{Delta, Piece};
+use crate::pipeline::answers::{Answers, Ending, Event, Scored};
+use crate::pipeline::respond::{Format, WholeAnswer};
+use crate::pipeline::running::Running;
+use crate::protocols::chat::chat_logprobs;
+use crate::request::conversation::as_object;
 
 #[derive(Debug)]
 pub(crate) struct OllamaFormat {

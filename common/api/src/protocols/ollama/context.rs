@@ -7,9 +7,9 @@ use pomona_common::{Failure, limits};
 use pomona_text::{Message, ModelText};
 use serde_json::{Map, Value};
 
-use crate::answers::{Answers, Ending};
-use crate::fields::{list, out_of_range, too_many, unsupported};
-use crate::request::{CompletionRequest, Prompt};
+use crate::pipeline::answers::{Answers, Ending};
+use crate::request::completion::{CompletionRequest, Prompt};
+use crate::request::fields::{list, out_of_range, too_many, unsupported};
 
 /// A packed number is this bit and three bytes.
 const PACKED: u32 = 1 << 24;

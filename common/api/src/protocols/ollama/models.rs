@@ -9,9 +9,9 @@ use super::request::model;
 use super::timestamp;
 use crate::access::Caller;
 use crate::backend::Backend;
-use crate::context_limit::usable_context;
-use crate::fields::{boolean, object, text};
-use crate::naming::{DEFAULT_TAG, listed};
+use crate::backend::context_limit::usable_context;
+use crate::backend::naming::{DEFAULT_TAG, listed};
+use crate::request::fields::{boolean, object, text};
 
 /// The catalogue has no architectures, but clients need one to find `ARCHITECTURE.context_length`.
 const ARCHITECTURE: &str = "pomona";

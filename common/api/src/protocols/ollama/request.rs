@@ -6,15 +6,15 @@ use serde_json::{Map, Value, json};
 
 use super::answer::OllamaFormat;
 use super::context;
-use crate::conversation::{Builder, Content};
-use crate::fields::{
+use crate::protocols::llama_sampling;
+use crate::request::completion::{CompletionRequest, Prompt, effort};
+use crate::request::conversation::{Builder, Content};
+use crate::request::fields::{
     asks, boolean, integer, list, missing, object, out_of_range, refuse, text, unknown_type, unsupported,
     wrong_type,
 };
-use crate::llama_sampling;
-use crate::output::{Output, of_format};
-use crate::request::{CompletionRequest, Prompt, effort};
-use crate::tools::{ToolChoice, Tools, function};
+use crate::request::output::{Output, of_format};
+use crate::request::tools::{ToolChoice, Tools, function};
 
 type Fields = Map<String, Value>;
 

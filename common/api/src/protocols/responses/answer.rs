@@ -6,13 +6,13 @@ use serde_json::{Map, Value, json};
 use super::history::Recorder;
 use super::object::{Item, Kind, finished, repeated, response, response_id, status_of};
 use super::tools::{ClientTool, ClientTools, InputDecoder};
-use crate::answers::{Answers, Ending, Event};
-use crate::error::ErrorReply;
-use crate::reader::{Delta, Piece};
-use crate::respond::{Format, WholeAnswer};
-use crate::running::Running;
-use crate::size::Size;
-use crate::tools::arguments_text;
+use crate::http::error::ErrorReply;
+use crate::pipeline::answers::reader::{Delta, Piece};
+use crate::pipeline::answers::{Answers, Ending, Event};
+use crate::pipeline::respond::{Format, WholeAnswer};
+use crate::pipeline::running::Running;
+use crate::request::size::Size;
+use crate::request::tools::arguments_text;
 
 /// Writes the one answer of a request.
 #[derive(Debug)]

@@ -8,9 +8,9 @@ use pomona_common::{Failure, limits};
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::fields::{boolean, missing, shown, text, wrong_type};
-use crate::response_store::{CallerStore, Name};
-use crate::size::Size;
+use crate::access::response_store::{CallerStore, Name};
+use crate::request::fields::{boolean, missing, shown, text, wrong_type};
+use crate::request::size::Size;
 
 const PREVIOUS: &str = "previous_response_id";
 

@@ -4,9 +4,9 @@ use pomona_common::{Class, Sampling};
 use serde_json::{Map, Value, json};
 
 use super::tools::{ClientTool, ClientTools};
-use crate::answers::{Answers, Ending};
-use crate::running::Running;
-use crate::usage::total;
+use crate::pipeline::answers::{Answers, Ending};
+use crate::pipeline::running::Running;
+use crate::telemetry::usage::total;
 
 /// The fields of a response that repeat its request, with their defaults.
 pub(super) fn repeated(mut fields: Map<String, Value>, is_stored: bool) -> Value {

@@ -8,11 +8,15 @@ use serde_json::{Map, Value};
 use super::answer::ResponsesFormat;
 use super::history::{InputItem, Recorder, resolve};
 use super::tools::{ClientTool, full_name, tools};
-use crate::conversation::{Builder, Content, arguments};
-use crate::fields::{boolean, missing, object, refuse, shown, text, unknown_type, unsupported, wrong_type};
-use crate::output::of_format;
-use crate::request::{CompletionRequest, Prompt, effort, max_tokens, said, sampling, template_variables};
-use crate::response_store::CallerStore;
+use crate::access::response_store::CallerStore;
+use crate::request::completion::{
+    CompletionRequest, Prompt, effort, max_tokens, said, sampling, template_variables,
+};
+use crate::request::conversation::{Builder, Content, arguments};
+use crate::request::fields::{
+    boolean, missing, object, refuse, shown, text, unknown_type, unsupported, wrong_type,
+};
+use crate::request::output::of_format;
 
 /// Fields that need more state than recent responses.
 const NOT_KEPT: [&str; 3] = ["background", "conversation", "prompt"];
@@ -70,7 +74,10 @@ pub(crate) fn stateless_conversation(fields: &mut Map<String, Value>) -> Result<
 }
 
 fn refuse_state(fields: &Map<String, Value>, names: &[&str], alternative: &str) -> Result<(), Failure> {
-    let Some(name) = names.iter().find(|name| crate::fields::asks(fields, name)) else {
+    let Some(name) = names
+        .iter()
+        .find(|name| crate::request::fields::asks(fields, name))
+    else {
         return Ok(());
     };
     let text = format!("`{name}` is not supported: send the whole conversation{alternative}");

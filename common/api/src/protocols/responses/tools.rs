@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use pomona_common::{Failure, limits};
 use serde_json::{Map, Value, json};
 
-use crate::fields::{boolean, list, missing, out_of_range, unknown_type};
-use crate::tools::{ToolChoice, Tools, function};
+use crate::request::fields::{boolean, list, missing, out_of_range, unknown_type};
+use crate::request::tools::{ToolChoice, Tools, function};
 
 /// Searches and images that OpenAI's servers make: clients offer them by default, and do without.
 const HOSTED: [&str; 4] = ["web_search", "image_generation", "tool_search", "local_shell"];

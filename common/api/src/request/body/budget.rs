@@ -10,8 +10,8 @@ use pomona_common::{Failure, limits};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-use crate::request::CompletionRequest;
-use crate::size::{ORDINARY, Size};
+use crate::request::completion::CompletionRequest;
+use crate::request::size::{ORDINARY, Size};
 
 const MIB: usize = 1024 * 1024;
 /// Largest body that takes nothing of the budget, as much as its connection's buffer.

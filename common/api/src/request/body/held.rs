@@ -1,7 +1,7 @@
 //! Measures the memory that a parsed request holds.
 
-use crate::request::{CompletionRequest, Prompt};
-use crate::size::Size;
+use crate::request::completion::{CompletionRequest, Prompt};
+use crate::request::size::Size;
 
 impl Size {
     /// What a request still holds of its body.

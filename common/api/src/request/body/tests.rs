@@ -8,8 +8,8 @@ use futures_util::stream;
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::request::{CompletionRequest, Prompt};
-use crate::size::ORDINARY;
+use crate::request::completion::{CompletionRequest, Prompt};
+use crate::request::size::ORDINARY;
 
 const MIB: usize = 1024 * 1024;
 
@@ -144,10 +144,10 @@ fn echoed_fields_count_against_the_memory_budget() -> Result<(), Failure> {
     for (bytes, is_large) in [(MIB, false), (3 * MIB, true)] {
         let metadata = serde_json::json!({ "note": "a".repeat(bytes) });
         let body = serde_json::json!({ "model": "m", "input": "Hi", "metadata": metadata });
-        let store = crate::response_store::CallerStore::default();
-        let (request, mut format) = crate::responses::parse(body.to_string().as_bytes(), &store)?;
+        let store = crate::access::response_store::CallerStore::default();
+        let (request, mut format) = crate::protocols::responses::parse(body.to_string().as_bytes(), &store)?;
         assert_eq!(Size::of_request(&request).exceeds(ORDINARY), is_large);
-        let kept = crate::respond::Format::accept(&mut format);
+        let kept = crate::pipeline::respond::Format::accept(&mut format);
         assert_eq!(kept.exceeds(ORDINARY), is_large);
     }
     Ok(())

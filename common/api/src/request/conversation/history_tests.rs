@@ -6,8 +6,8 @@ use pomona_text::Message;
 use serde_json::{Value, json};
 
 use super::without_images;
-use crate::request::{CompletionRequest, Prompt};
-use crate::response_store::CallerStore;
+use crate::access::response_store::CallerStore;
+use crate::request::completion::{CompletionRequest, Prompt};
 
 fn messages_of(mut request: CompletionRequest) -> Vec<Message> {
     match request.prompts.remove(0) {
@@ -21,11 +21,11 @@ fn body(field: &str, items: &Value) -> Vec<u8> {
 }
 
 fn chat(messages: &Value) -> Vec<Message> {
-    messages_of(crate::chat::parse_chat(&body("messages", messages)).unwrap())
+    messages_of(crate::protocols::chat::parse_chat(&body("messages", messages)).unwrap())
 }
 
 fn anthropic(messages: &Value) -> Vec<Message> {
-    messages_of(crate::messages::parse(&body("messages", messages)).unwrap())
+    messages_of(crate::protocols::messages::parse(&body("messages", messages)).unwrap())
 }
 
 fn responses(input: &Value) -> Vec<Message> {
@@ -33,7 +33,11 @@ fn responses(input: &Value) -> Vec<Message> {
         store: Arc::default(),
         key: None,
     };
-    messages_of(crate::responses::parse(&body("input", input), &store).unwrap().0)
+    messages_of(
+        crate::protocols::responses::parse(&body("input", input), &store)
+            .unwrap()
+            .0,
+    )
 }
 
 fn texts(messages: &[Message]) -> Vec<&str> {
@@ -92,9 +96,9 @@ fn assistant_turns_without_text_are_accepted() {
 fn lone_surrogates_are_replaced_and_pairs_kept() {
     let text = br#"["\ud83c", "\uDF50\ud83c\ud83c\udf50", "\\ud83c", "\ud83c\n"]"#;
     let expected = json!(["\u{fffd}", "\u{fffd}\u{fffd}🍐", "\\ud83c", "\u{fffd}\n"]);
-    assert_eq!(crate::fields::json(text).unwrap(), expected);
+    assert_eq!(crate::request::fields::json(text).unwrap(), expected);
     for broken in [&br#""\ud83c"#[..], br#""\ud83c\"#, br#""\ud8"#] {
-        assert!(crate::fields::json(broken).is_err());
+        assert!(crate::request::fields::json(broken).is_err());
     }
 }
 

@@ -11,7 +11,7 @@ use pomona_common::{
 
 use super::{AnswerRecord, Cost, Record, UsageLog, Whole};
 use crate::access::{KeyReservation, LineSink};
-use crate::ingress_stats::{Budget, IngressStats};
+use crate::telemetry::ingress_stats::{Budget, IngressStats};
 
 /// Data of the request.
 #[derive(Debug, Clone)]
@@ -247,7 +247,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::usage::BOUNDS;
+    use crate::telemetry::usage::BOUNDS;
 
     fn tally(log: &UsageLog, stats: &Arc<IngressStats>, choices: u32) -> Option<Tally> {
         let info = RequestInfo {

@@ -1,0 +1,6 @@
+//! Puts an endpoint together: the `router` connects each path to its handler, among them `ollama_routes` and the
+//! cluster's `page`.
+
+mod ollama_routes;
+pub(crate) mod page;
+pub(crate) mod router;

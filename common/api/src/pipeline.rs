@@ -1,0 +1,23 @@
+//! The steps that a request for completions takes in every protocol.
+//!
+//! 1. `posted` reads its body, and `labels` name it in the log.
+//! 2. `admission` finds its model and class, and checks them against its key.
+//! 3. `resolve` tokenises its prompts.
+//! 4. `start` reserves its tokens, and hands the backend one [`Request`](pomona_common::Request) for each answer.
+//!    `as_text` writes the same for other servers. From here on it is `running`.
+//! 5. `answers` turns the backend's events into deltas, which `respond` sends in the protocol's format.
+
+pub(crate) mod admission;
+pub(crate) mod answers;
+mod as_text;
+pub(crate) mod fill;
+pub(crate) mod labels;
+pub(crate) mod model_task;
+mod next_turn;
+pub(crate) mod posted;
+mod prompt_size;
+pub(crate) mod random;
+pub(crate) mod resolve;
+pub(crate) mod respond;
+pub(crate) mod running;
+mod start;
