@@ -157,7 +157,7 @@ impl<T: Targets> Forwarder<T> {
             }
             Found::Warmed(warm_up) => {
                 tracing::info!(
-                    node = %warm_up.node, request = %self.failover.rest().request,
+                    node = %warm_up.node, request = %self.failover.rest().id,
                     peer_tokens = warm_up.reuse.peer_tokens, "warmed up another target"
                 );
                 self.handover.on_warmed(warm_up);
@@ -203,7 +203,7 @@ impl<T: Targets> Forwarder<T> {
     fn switch_to(&mut self, targets: &T, (target, stream): Grant<T>) {
         let rest = self.failover.rest();
         tracing::info!(
-            from = %self.stream.node, to = %stream.node, ?target, request = %rest.request,
+            from = %self.stream.node, to = %stream.node, ?target, request = %rest.id,
             tokens = rest.resume.len(), "request continues on another target"
         );
         targets.moved(rest, self.stream.node, stream.node);
