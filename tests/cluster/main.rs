@@ -20,6 +20,7 @@ mod lan_discovery;
 mod leader_kills;
 mod mdns_flood;
 mod memory;
+mod mixed;
 mod node_loss;
 mod nodes_apart;
 mod offload;

@@ -24,7 +24,9 @@ pub(crate) fn run(_: Scale) -> Value {
     let releases = installed("POMONA_TEST_RELEASED");
     let of_release = |folder: PathBuf| {
         let commit = folder.file_name().expect("a name").to_string_lossy().into_owned();
-        (commit, update_from(&folder))
+        let mut figures = update_from(&folder);
+        figures["mixed_answers"] = crate::mixed::ask_both_ways(&folder).into();
+        (commit, figures)
     };
     std::env::split_paths(&releases).map(of_release).collect()
 }
