@@ -72,6 +72,7 @@ mod service;
 mod settings;
 mod sleep;
 mod slo;
+mod spans;
 mod stand_ins;
 mod status;
 mod step_failure;
