@@ -2,7 +2,7 @@
 
 use pomona_common::machine::capacity::{GpuLimit, MemoryBudget};
 use pomona_node::engine_check::EngineInfo;
-use pomona_store::{DecoderConfig, ModelFolder};
+use pomona_store::{DecoderConfig, LayerKind, ModelFolder};
 
 /// Recurrent states are kept in f32.
 const STATE_NUMBER_BYTES: u64 = 4;
@@ -63,18 +63,17 @@ impl Footprint {
     }
 
     fn layer_bytes(&self, layer: u32, tokens: u64) -> u64 {
-        let config = &self.config;
-        if let Some(delta) = config.delta.as_ref().filter(|_| config.is_delta(layer)) {
-            let numbers =
-                u64::from(delta.value_heads) * u64::from(delta.key_dim) * u64::from(delta.value_dim);
-            return numbers * STATE_NUMBER_BYTES;
-        }
-        if config.is_conv(layer) {
-            return 0;
-        }
-        let window = config.windows.as_ref().filter(|_| config.has_window(layer));
-        let seen = window.map_or(tokens, |window| tokens.min(u64::from(window.tokens)));
-        let kv = config.keys_and_values(layer);
+        let seen = match self.config.layer_kind(layer) {
+            LayerKind::FullAttention => tokens,
+            LayerKind::WindowAttention(window) => tokens.min(u64::from(window.tokens)),
+            LayerKind::Delta(delta) => {
+                let numbers =
+                    u64::from(delta.value_heads) * u64::from(delta.key_dim) * u64::from(delta.value_dim);
+                return numbers * STATE_NUMBER_BYTES;
+            }
+            LayerKind::Conv { .. } => return 0,
+        };
+        let kv = self.config.keys_and_values(layer);
         2 * u64::from(kv.heads) * u64::from(kv.dim) * seen * self.kv_number_bytes
     }
 }
@@ -95,7 +94,7 @@ fn read_bytes(name: &str, bytes: u64, is_tied: bool, routed: Option<(u32, u32)>)
 
 #[cfg(test)]
 pub(super) mod tests {
-    use pomona_store::config::Windows;
+    use pomona_store::config::SlidingWindow;
 
     use super::*;
 
@@ -136,10 +135,9 @@ pub(super) mod tests {
     fn a_step_reads_kv_only_as_far_as_a_window_reaches() {
         let mut model = small();
         assert_eq!(model.step_bytes(1000), 7000 + 2 * 256 * 1000);
-        model.config.windows = Some(Windows {
+        model.config.layer_kinds[0] = LayerKind::WindowAttention(SlidingWindow {
             tokens: 100,
             room: 100,
-            layers: vec![true, false],
             rope_theta: None,
         });
         assert_eq!(model.step_bytes(1000), 7000 + 256 * 1100);

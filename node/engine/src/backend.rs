@@ -9,7 +9,7 @@ use pomona_common::machine::report::EngineBuild;
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::{EngineKnobs, Sampling};
 use pomona_sched::{DraftDepth, PrefillCost};
-use pomona_store::{DecoderConfig, ModelFolder};
+use pomona_store::{DecoderConfig, LayerKind, ModelFolder};
 
 use crate::device::{self, DeviceKind};
 use crate::emulation::{self, Emulation};
@@ -282,9 +282,10 @@ impl Backend {
                 _ => self.dtype,
             },
             // Recurrent states would take padding for tokens.
-            prompt_padding: match (&folder.config.delta, &folder.config.short_conv) {
-                (None, None) => self.prompt_padding,
-                _ => 1,
+            prompt_padding: if folder.config.has_recurrent_layers() {
+                1
+            } else {
+                self.prompt_padding
             },
             // MLX's fallback for wider heads reads the keys once for each query head.
             fused_attention: self.fused_attention
@@ -303,22 +304,18 @@ impl Backend {
             u64::from(experts.active) * (2 * hidden + 3 * u64::from(experts.width))
         });
         let dense = 4 * u64::from(config.intermediate_size) + 16 * hidden;
-        let delta = config
-            .delta
-            .as_ref()
-            .map_or(0, |delta| 32 * u64::from(delta.channels()));
+        let mixers = config.layer_kinds.iter().copied().map(mixer_token_bytes);
         let is_fused = |dim: u32| dim <= MAX_FUSED_HEAD || self.forces_attention(dim);
         let has_score_matrix = !self.uses(FastPath::FusedAttention) || !head_widths(config).all(is_fused);
-        let is_full =
-            |layer: &u32| !(config.has_window(*layer) || config.is_delta(*layer) || config.is_conv(*layer));
-        let full_layers = (0..config.num_hidden_layers).filter(is_full);
+        let layers = 0..config.num_hidden_layers;
+        let full_layers = layers.filter(|layer| config.layer_kind(*layer).sees_all_tokens());
         let quantized = full_layers.clone().filter(|_| self.quantizes_kv);
         let dequantized = quantized
             .map(|layer| config.keys_and_values(layer))
             .map(|kept| u64::from(kept.heads) * self.dequantized_bytes(kept.dim));
         let cost = PrefillCost {
             context_bytes: dequantized.max().unwrap_or(0),
-            token_bytes: (dense + routed) * number + delta,
+            token_bytes: (dense + routed) * number + mixers.max().unwrap_or(0),
             // Scores and their softmax for each head, and the mask.
             pair_bytes: if has_score_matrix {
                 (2 * heads + 2) * number
@@ -413,6 +410,14 @@ impl Backend {
 
 pub(crate) fn head_widths(config: &DecoderConfig) -> impl Iterator<Item = u32> {
     (0..config.num_hidden_layers).map(|layer| config.keys_and_values(layer).dim)
+}
+
+/// Temporary bytes for each token of a prefill, beyond those that attention takes.
+fn mixer_token_bytes(kind: LayerKind) -> u64 {
+    match kind {
+        LayerKind::Delta(delta) => 32 * u64::from(delta.channels()),
+        LayerKind::FullAttention | LayerKind::WindowAttention(_) | LayerKind::Conv { .. } => 0,
+    }
 }
 
 fn widest_head(config: &DecoderConfig) -> u32 {

@@ -166,9 +166,9 @@ impl Decoder {
         let own = own
             .map(|own| self.inputs_of_layers(own, tokens, &x))
             .transpose()?;
-        let window = self.config.windows.as_ref().map(|windows| Window {
-            tokens: windows.tokens as i32,
-            room: windows.room as i32,
+        let window = self.config.window().map(|window| Window {
+            tokens: window.tokens as i32,
+            room: window.room as i32,
         });
         let mut pass = Pass::new(spans, x, &self.ropes, window, &self.backend)?;
         pass.per_layer_embeddings = own;

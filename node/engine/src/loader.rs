@@ -19,7 +19,7 @@ use crate::backend::Backend;
 use crate::blocks::linear::{Joined, Weight};
 use crate::blocks::quantized::Quantized;
 use crate::blocks::{Embedding, Linear, Rope};
-use crate::decoder::{Decoder, Layer, Mixer, Mlp, PerLayerEmbeddings, PerLayerInput};
+use crate::decoder::{Decoder, Layer, Mlp, PerLayerEmbeddings, PerLayerInput};
 use crate::delta::SharedKernel;
 pub(crate) use encoder::EncoderLoading;
 use yes_no::YesNo;
@@ -261,13 +261,7 @@ impl Source {
         let (hidden, inner) = (config.hidden_size, config.mlp_width(i));
         let path = |rest: &str| format!("{name}.{rest}");
         let experts = config.experts_of(i).cloned();
-        let mixer = if self.config.is_delta(i) {
-            Mixer::Delta(Box::new(self.delta(&path("linear_attn"))?))
-        } else if self.config.is_conv(i) {
-            Mixer::Conv(Box::new(self.short_conv(&path("conv"))?))
-        } else {
-            Mixer::Attention(Box::new(self.attention(&path("self_attn"), i)?))
-        };
+        let mixer = self.mixer(name, i)?;
         let mlp = match experts {
             Some(experts) if self.config.gemma4.is_some() => self.both(i, inner, &experts)?,
             Some(experts) => Mlp::Experts(Box::new(self.experts(&path("mlp"), &experts)?)),

@@ -17,7 +17,7 @@ use pomona_engine::kv::KvSlabs;
 use pomona_engine::loader;
 use pomona_engine::pass::Feed;
 use pomona_sched::{KvOp, KvSlot, SlabId};
-use pomona_store::ModelFolder;
+use pomona_store::{LayerKind, ModelFolder};
 
 use precision::{Precision, backend_in, dtypes, golden, logits_by_chunk, tiny_path};
 
@@ -186,8 +186,12 @@ fn logits_match_mlx_lm_for_any_chunking() {
 /// Layers with windows have room for 64 tokens here, of which a token sees 16: later ones take the places of the first.
 #[test]
 fn sliding_windows_store_only_their_last_tokens() {
-    for mut folder in tiny_folders().filter(|folder| folder.config.windows.is_some()) {
-        folder.config.windows.as_mut().unwrap().room = 64;
+    for mut folder in tiny_folders().filter(|folder| folder.config.window().is_some()) {
+        for kind in &mut folder.config.layer_kinds {
+            if let LayerKind::WindowAttention(window) = kind {
+                window.room = 64;
+            }
+        }
         for tiny in Tiny::in_each_type(&folder)
             .into_iter()
             .chain([Tiny::load(&folder, &like_cuda())])

@@ -4,9 +4,8 @@ mod parse;
 mod per_layer;
 
 pub(crate) use self::parse::text_section;
-pub use crate::layers::{
-    Activation, DeltaConfig, ExpertsConfig, Gemma4, KeysAndValues, Routing, ShortConv, Windows,
-};
+pub use crate::layer_kind::{DeltaConfig, LayerKind, SlidingWindow};
+pub use crate::layers::{Activation, ExpertsConfig, Gemma4, KeysAndValues, Routing};
 use crate::quantization::Quantization;
 
 /// Shape of a decoder; field names as in `config.json` of Hugging Face transformers.
@@ -17,6 +16,8 @@ pub struct DecoderConfig {
     /// Width inside the MLP.
     pub intermediate_size: u32,
     pub num_hidden_layers: u32,
+    /// One for each hidden layer.
+    pub layer_kinds: Vec<LayerKind>,
     /// Number of query heads.
     pub num_attention_heads: u32,
     /// Key and value heads; query heads are a multiple of them.
@@ -46,7 +47,6 @@ pub struct DecoderConfig {
     pub attention_scale: f32,
     /// Whether heads have attention sinks, as in gpt-oss.
     pub has_sinks: bool,
-    pub windows: Option<Windows>,
     pub activation: Activation,
     /// Gemma scales its embeddings and also normalises the outputs of attention and MLP.
     pub is_gemma: bool,
@@ -58,12 +58,10 @@ pub struct DecoderConfig {
     pub rotary_dim: u32,
     /// Whether the output of attention has a gate.
     pub has_output_gate: bool,
-    /// Recurrent layers in place of attention.
-    pub delta: Option<DeltaConfig>,
-    /// Layers with a convolution in place of attention.
-    pub short_conv: Option<ShortConv>,
     /// Layers behind the last one for multi-token prediction, which are not needed.
     pub mtp_layers: u32,
+    /// Whether the engine can run an MTP head with this family.
+    pub supports_mtp_head: bool,
     /// Whether an MTP head runs with the model. `config.json` never sets it.
     pub has_mtp_head: bool,
     /// Experts in place of the MLP, in some layers or all.
@@ -128,9 +126,23 @@ impl DecoderConfig {
         has_them.then_some(experts)
     }
 
+    /// The kind of a layer. That of an MTP head, behind the hidden layers, has full attention.
+    pub fn layer_kind(&self, layer: u32) -> LayerKind {
+        let kind = self.layer_kinds.get(layer as usize);
+        kind.copied().unwrap_or(LayerKind::FullAttention)
+    }
+
     pub fn has_window(&self, layer: u32) -> bool {
-        let windows = self.windows.as_ref();
-        windows.is_some_and(|windows| windows.layers.get(layer as usize) == Some(&true))
+        self.layer_kind(layer).window().is_some()
+    }
+
+    /// The window of the layers that have one.
+    pub fn window(&self) -> Option<SlidingWindow> {
+        self.layer_kinds.iter().find_map(|kind| kind.window())
+    }
+
+    pub fn has_recurrent_layers(&self) -> bool {
+        self.layer_kinds.iter().any(|kind| kind.is_recurrent())
     }
 
     fn check_ranges(&self) -> Result<(), String> {
@@ -169,18 +181,6 @@ impl DecoderConfig {
             return Err("rms_norm_eps, rope_theta and query_pre_attn_scalar must be positive".into());
         }
         Ok(())
-    }
-
-    /// Whether a layer has a convolution in place of attention.
-    pub fn is_conv(&self, layer: u32) -> bool {
-        let conv = self.short_conv.as_ref();
-        conv.is_some_and(|conv| conv.layers.get(layer as usize) == Some(&true))
-    }
-
-    /// Whether a layer is recurrent, without attention.
-    pub fn is_delta(&self, layer: u32) -> bool {
-        let delta = self.delta.as_ref();
-        delta.is_some_and(|delta| delta.layers.get(layer as usize) == Some(&true))
     }
 
     /// The same model with or without an MTP head.
@@ -241,16 +241,14 @@ impl DecoderConfig {
 
     /// Numbers of KV cache that one token adds, keys and values of all layers.
     pub fn kv_numbers_per_token(&self) -> u64 {
-        let numbers = |layer: u32| {
+        let mut numbers = 0;
+        for layer in 0..self.num_hidden_layers {
             let kept = self.keys_and_values(layer);
-            let is_own = kept.layer == layer && !self.is_delta(layer) && !self.is_conv(layer);
-            if is_own {
-                2 * u64::from(kept.heads) * u64::from(kept.dim)
-            } else {
-                0
+            if kept.layer == layer && !self.layer_kind(layer).is_recurrent() {
+                numbers += 2 * u64::from(kept.heads) * u64::from(kept.dim);
             }
-        };
-        (0..self.num_hidden_layers).map(numbers).sum()
+        }
+        numbers
     }
 }
 
@@ -306,10 +304,33 @@ mod tests {
             (8, 256, 131_072)
         );
         assert_eq!(config.eos_token_ids, [1, 106]);
-        let windows = config.windows.as_ref().ok_or("no windows")?;
-        assert_eq!((windows.tokens, windows.rope_theta), (1024, Some(10_000.0)));
+        let window = config.window().ok_or("no window")?;
+        assert_eq!((window.tokens, window.rope_theta), (1024, Some(10_000.0)));
         let whole: Vec<u32> = (0..34).filter(|layer| !config.has_window(*layer)).collect();
         assert_eq!(whole, [5, 11, 17, 23, 29]);
+        Ok(())
+    }
+
+    #[test]
+    fn each_layer_has_the_kind_that_its_family_names() -> Result<(), String> {
+        let conv = with(r#","model_type":"lfm2","conv_L_cache":3,"full_attn_idxs":[0]"#)?;
+        assert_eq!(
+            conv.layer_kinds,
+            [LayerKind::FullAttention, LayerKind::Conv { kernel: 3 }]
+        );
+        let delta = with(
+            r#","model_type":"qwen3_5","full_attention_interval":2,"linear_num_key_heads":1,"linear_num_value_heads":2,
+            "linear_key_head_dim":8,"linear_value_head_dim":8,"linear_conv_kernel_dim":4"#,
+        )?;
+        assert!(matches!(
+            delta.layer_kinds[..],
+            [LayerKind::Delta(_), LayerKind::FullAttention]
+        ));
+        assert_eq!(
+            delta.layer_kind(delta.mtp_attention_layer()),
+            LayerKind::FullAttention
+        );
+        assert_eq!(with("")?.layer_kinds, [LayerKind::FullAttention; 2]);
         Ok(())
     }
 

@@ -58,7 +58,7 @@ impl ModelFolder {
         let tensors = files.iter().flat_map(|file| &file.tensors);
         let of_head = tensors.filter(|(name, _)| names::of_mtp_head(name).is_some());
         let (mtp_head_bytes, mtp_head_file) = match of_head.map(|(_, tensor)| tensor.bytes).sum() {
-            _ if config.delta.is_none() => (0, None),
+            _ if !config.supports_mtp_head => (0, None),
             0 => {
                 let file = path.join(mtp::FILE);
                 mtp::check(&file, &config).map_or((0, None), |bytes| (bytes, Some(file)))
@@ -85,7 +85,7 @@ impl ModelFolder {
 
     /// Whether it can use an MTP head, and has none among its weights.
     pub fn takes_mtp_file(&self) -> bool {
-        self.config.delta.is_some() && (self.mtp_head_bytes == 0 || self.mtp_head_file.is_some())
+        self.config.supports_mtp_head && (self.mtp_head_bytes == 0 || self.mtp_head_file.is_some())
     }
 
     pub fn task(&self) -> ModelTask {

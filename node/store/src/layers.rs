@@ -1,53 +1,9 @@
-//! Kinds of layers, and what `config.json` says of them.
+//! Parameters of layers, and what `config.json` says of them.
 
 use serde::Deserialize;
 use serde_json::Value;
 
-/// Parameters of the layers with sliding-window attention.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Windows {
-    /// Window size in tokens.
-    pub tokens: u32,
-    /// Number of tokens that are stored: later ones replace the first.
-    pub room: u32,
-    /// Which layers have one.
-    pub layers: Vec<bool>,
-    /// Base of their rotary frequencies, if it is another; these are not scaled.
-    pub rope_theta: Option<f32>,
-}
-
-/// Gated delta networks (Yang et al., 2024): layers with a recurrent state of fixed size.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DeltaConfig {
-    /// Which layers these are.
-    pub layers: Vec<bool>,
-    /// Heads of queries and keys.
-    pub key_heads: u32,
-    /// Heads of values, a multiple of those.
-    pub value_heads: u32,
-    /// Width of a query or key.
-    pub key_dim: u32,
-    /// Width of a value.
-    pub value_dim: u32,
-    /// Tokens that its convolution sees.
-    pub kernel: u32,
-}
-
-impl DeltaConfig {
-    /// Width of queries, keys and values together.
-    pub fn channels(&self) -> u32 {
-        2 * self.key_heads * self.key_dim + self.value_heads * self.value_dim
-    }
-}
-
-/// Layers that see the last tokens by a convolution (LFM2).
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ShortConv {
-    /// Which layers these are.
-    pub layers: Vec<bool>,
-    /// How many tokens it sees.
-    pub kernel: u32,
-}
+use crate::layer_kind::{DeltaConfig, LayerKind, SlidingWindow};
 
 /// What Gemma 4 has beyond Gemma 3.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -207,14 +163,38 @@ pub(crate) struct Raw {
 /// Tokens that one step may add to those that a window sees.
 const MAX_STEP_TOKENS: u32 = 1024;
 
-pub(crate) fn windows(raw: &Raw) -> Result<Windows, String> {
+/// The layers of a family with sliding windows. `rope_theta` is the base of their rotary frequencies, if it is given by
+/// layer type.
+pub(crate) fn with_windows(raw: &Raw, rope_theta: Option<f32>) -> Result<Vec<LayerKind>, String> {
     let tokens = number("sliding_window", raw.sliding_window, 1 << 24)?;
-    Ok(Windows {
+    let window = SlidingWindow {
         tokens,
         room: tokens.next_multiple_of(256) + MAX_STEP_TOKENS,
-        layers: of_layers(raw, "sliding_attention", raw.sliding_window_pattern.unwrap_or(2))?,
-        rope_theta: raw.rope_local_base_freq,
-    })
+        rope_theta: rope_theta.or(raw.rope_local_base_freq),
+    };
+    let selected = of_layers(raw, "sliding_attention", raw.sliding_window_pattern.unwrap_or(2))?;
+    Ok(among_full_attention(
+        LayerKind::WindowAttention(window),
+        &selected,
+    ))
+}
+
+pub(crate) fn with_full_attention(raw: &Raw) -> Vec<LayerKind> {
+    vec![LayerKind::FullAttention; raw.num_hidden_layers.min(1024) as usize]
+}
+
+/// Gives `kind` to the selected layers, and full attention to the others.
+fn among_full_attention(kind: LayerKind, selected: &[bool]) -> Vec<LayerKind> {
+    selected
+        .iter()
+        .map(|is_selected| {
+            if *is_selected {
+                kind
+            } else {
+                LayerKind::FullAttention
+            }
+        })
+        .collect()
 }
 
 /// Which layers are of this kind, by `layer_types` or by the pattern of the family: every `every`-th layer has full
@@ -240,20 +220,22 @@ pub(crate) fn of_layers(raw: &Raw, kind: &str, every: u32) -> Result<Vec<bool>, 
     types.iter().map(is_its).collect()
 }
 
-pub(crate) fn delta(raw: &Raw) -> Result<DeltaConfig, String> {
+/// The layers of a family with gated delta networks.
+pub(crate) fn with_delta(raw: &Raw) -> Result<Vec<LayerKind>, String> {
     let key_heads = number("linear_num_key_heads", raw.linear_num_key_heads, 1024)?;
     let value_heads = number("linear_num_value_heads", raw.linear_num_value_heads, 1024)?;
     if !value_heads.is_multiple_of(key_heads) {
         return Err("linear_num_value_heads is not a multiple of linear_num_key_heads".into());
     }
-    Ok(DeltaConfig {
-        layers: of_layers(raw, "linear_attention", raw.full_attention_interval.unwrap_or(4))?,
+    let selected = of_layers(raw, "linear_attention", raw.full_attention_interval.unwrap_or(4))?;
+    let delta = DeltaConfig {
         key_heads,
         value_heads,
         key_dim: number("linear_key_head_dim", raw.linear_key_head_dim, 1024)?,
         value_dim: number("linear_value_head_dim", raw.linear_value_head_dim, 1024)?,
         kernel: number("linear_conv_kernel_dim", raw.linear_conv_kernel_dim, 64)?,
-    })
+    };
+    Ok(among_full_attention(LayerKind::Delta(delta), &selected))
 }
 
 pub(crate) fn experts(raw: &Raw, model_type: &str) -> Result<ExpertsConfig, String> {
@@ -304,18 +286,16 @@ pub(crate) fn experts(raw: &Raw, model_type: &str) -> Result<ExpertsConfig, Stri
     })
 }
 
-/// A convolution in place of attention (LFM2).
-pub(crate) fn short_conv(raw: &Raw) -> Result<ShortConv, String> {
-    let layers = match &raw.full_attn_idxs {
+/// The layers of a family with convolutions (LFM2).
+pub(crate) fn with_convolutions(raw: &Raw) -> Result<Vec<LayerKind>, String> {
+    let selected: Vec<bool> = match &raw.full_attn_idxs {
         Some(attending) => (0..raw.num_hidden_layers.min(1024))
             .map(|layer| !attending.contains(&layer))
             .collect(),
         None => of_layers(raw, "conv", 1)?,
     };
-    Ok(ShortConv {
-        layers,
-        kernel: number("conv_L_cache", raw.conv_l_cache, 64)?,
-    })
+    let kernel = number("conv_L_cache", raw.conv_l_cache, 64)?;
+    Ok(among_full_attention(LayerKind::Conv { kernel }, &selected))
 }
 
 /// The width of an MLP, which LFM2's files give before it is adjusted.

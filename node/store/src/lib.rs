@@ -14,6 +14,7 @@ mod generation_config;
 pub mod gguf;
 pub mod header;
 pub mod import;
+mod layer_kind;
 mod layers;
 pub mod manifest;
 pub mod mtp;
@@ -28,7 +29,7 @@ mod tokenizer_gguf;
 pub mod transfer;
 mod vet;
 
-pub use config::{DecoderConfig, RopeScaling};
+pub use config::{DecoderConfig, LayerKind, RopeScaling};
 pub use encoder::{BertConfig, EncoderConfig, Pooling};
 pub use error::StoreError;
 pub use folder::{ModelFolder, TensorFile};

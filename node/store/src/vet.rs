@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use crate::encoder::tensors::is_of_bert;
 use crate::folder::ModelFolder;
+use crate::layer_kind::LayerKind;
 use crate::{SUPPORTED_MODELS_HINT, StoreError, mtp, text, with_working_encoders};
 
 /// Tensor that is computed from the configuration; old files have it.
@@ -93,20 +94,14 @@ impl ModelFolder {
         };
         let is_norm = module.ends_with("norm");
         let has_experts = self.config.experts_of(layer).is_some();
+        let kind = self.config.layer_kind(layer);
         let is_taken = match module.split_once('.') {
             None => self.takes_of_layer(module, has_own_inputs, has_experts),
             Some(("mlp", module)) if self.config.gemma4.is_some() => is_of_mlp(module),
             Some(("router" | "experts", _)) if self.config.gemma4.is_some() && has_experts => {
                 self.takes_of_experts(module, part)
             }
-            Some(("self_attn", module)) => {
-                !self.config.is_delta(layer) && !self.config.is_conv(layer) && self.takes_of_attention(module)
-            }
-            Some(("conv", module)) => {
-                let is_known = matches!(module, "conv1d" | "in_proj" | "out_proj") && part != "bias";
-                self.config.is_conv(layer) && is_known
-            }
-            Some(("linear_attn", module)) => self.config.is_delta(layer) && is_of_delta(module),
+            Some((mixer, module)) if mixer == kind.module() => self.takes_of_mixer(kind, module, part),
             Some(("mlp", module)) if has_experts => self.takes_of_experts(module, part),
             Some(("mlp", module)) => is_of_mlp(module),
             Some(_) => false,
@@ -131,6 +126,15 @@ impl ModelFolder {
             "layer_scalar" => is_gemma4,
             "per_layer_input_gate" | "per_layer_projection" | "post_per_layer_input_norm" => has_own_inputs,
             _ => false,
+        }
+    }
+
+    /// Accepts the weights of attention, or of what a layer has in its place.
+    fn takes_of_mixer(&self, kind: LayerKind, module: &str, part: &str) -> bool {
+        match kind {
+            LayerKind::FullAttention | LayerKind::WindowAttention(_) => self.takes_of_attention(module),
+            LayerKind::Delta(_) => is_of_delta(module),
+            LayerKind::Conv { .. } => matches!(module, "conv1d" | "in_proj" | "out_proj") && part != "bias",
         }
     }
 

@@ -92,7 +92,7 @@ impl Rope {
                 ..of_heads(config.num_key_value_heads, config.head_dim)
             },
         };
-        let of_windows = config.windows.as_ref().and_then(|windows| windows.rope_theta);
+        let of_windows = config.window().and_then(|window| window.rope_theta);
         let all = Self::new(heads, config.rope_theta, config.rope_scaling, factors, backend);
         let own = of_windows.map(|theta| {
             let heads = of_heads(config.num_key_value_heads, config.head_dim);

@@ -71,7 +71,7 @@ impl Decoder {
                 &self.backend,
             )
         };
-        self.config.delta.is_some().then(other)
+        self.config.supports_mtp_head.then(other)
     }
 
     /// Writes the head's keys and values of a pass that has been through all layers, and its last hidden states.

@@ -7,8 +7,7 @@ use mlx_rs::transforms::eval;
 use mlx_rs::{Array, Dtype};
 use pomona_common::machine::selftest::FastPath;
 use pomona_sched::{KvOp, KvSlot, SlabId};
-use pomona_store::DecoderConfig;
-use pomona_store::config::DeltaConfig;
+use pomona_store::{DecoderConfig, LayerKind};
 
 use super::{CheckedKernel, GatedDelta};
 use crate::backend::Backend;
@@ -120,10 +119,7 @@ fn run_steps(layer: &GatedDelta, model: &DecoderConfig, backend: &Backend) -> Re
     let one_layer = DecoderConfig {
         num_hidden_layers: 1,
         has_mtp_head: false,
-        delta: Some(DeltaConfig {
-            layers: vec![true],
-            ..config.clone()
-        }),
+        layer_kinds: vec![LayerKind::Delta(*config)],
         ..model.clone()
     };
     let mut kv = KvSlabs::new(&one_layer, backend.dtype);

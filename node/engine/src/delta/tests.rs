@@ -171,7 +171,6 @@ fn a_wrong_kernel_fails_its_check_and_never_runs_again() {
 fn only_heads_that_the_lanes_divide_fit_the_kernel() {
     let fits = |key_dim, value_dim| {
         fused::fits(&DeltaConfig {
-            layers: Vec::new(),
             key_heads: 2,
             value_heads: 4,
             key_dim,

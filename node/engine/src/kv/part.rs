@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use mlx_rs::error::Exception;
 use mlx_rs::{Array, Dtype};
-use pomona_store::DecoderConfig;
+use pomona_store::{DecoderConfig, LayerKind};
 
 use crate::blocks::quantized_attention::{NUMBERS_PER_WORD, group_size};
 use crate::ops;
@@ -33,32 +33,44 @@ pub(super) struct Part {
 impl Part {
     /// The arrays of a layer; none where it uses the keys and values of another.
     pub(super) fn of_layer(config: &DecoderConfig, layer: u32, dtype: Dtype) -> Vec<Self> {
-        let part = |kind, row: &[u32], dtype| Self {
+        if layer == config.mtp_state_layer() {
+            return vec![Self::new(Kind::State, &[1, config.hidden_size], dtype)];
+        }
+        match config.layer_kind(layer) {
+            LayerKind::FullAttention => Self::of_attention(Kind::Full, config, layer, dtype),
+            LayerKind::WindowAttention(window) => {
+                let ring = Kind::Ring {
+                    room: window.room,
+                    window: window.tokens,
+                };
+                Self::of_attention(ring, config, layer, dtype)
+            }
+            LayerKind::Delta(delta) => {
+                let state = [delta.value_heads, delta.value_dim, delta.key_dim];
+                vec![
+                    Self::new(Kind::State, &[delta.kernel - 1, delta.channels()], dtype),
+                    Self::new(Kind::State, &state, Dtype::Float32),
+                ]
+            }
+            LayerKind::Conv { kernel } => {
+                vec![Self::new(Kind::State, &[kernel - 1, config.hidden_size], dtype)]
+            }
+        }
+    }
+
+    fn of_attention(kind: Kind, config: &DecoderConfig, layer: u32, dtype: Dtype) -> Vec<Self> {
+        let kept = config.keys_and_values(layer);
+        if kept.layer != layer {
+            return Vec::new();
+        }
+        vec![Self::new(kind, &[kept.heads, 1, kept.dim], dtype); 2]
+    }
+
+    fn new(kind: Kind, row: &[u32], dtype: Dtype) -> Self {
+        Self {
             kind,
             unit: [1].iter().chain(row).map(|dim| *dim as i32).collect(),
             dtype,
-        };
-        if let Some(delta) = config.delta.as_ref().filter(|_| config.is_delta(layer)) {
-            let state = [delta.value_heads, delta.value_dim, delta.key_dim];
-            return vec![
-                part(Kind::State, &[delta.kernel - 1, delta.channels()], dtype),
-                part(Kind::State, &state, Dtype::Float32),
-            ];
-        }
-        if let Some(conv) = config.short_conv.as_ref().filter(|_| config.is_conv(layer)) {
-            return vec![part(Kind::State, &[conv.kernel - 1, config.hidden_size], dtype)];
-        }
-        if layer == config.mtp_state_layer() {
-            return vec![part(Kind::State, &[1, config.hidden_size], dtype)];
-        }
-        let windows = config.windows.as_ref().filter(|_| config.has_window(layer));
-        let kind = windows.map_or(Kind::Full, |windows| Kind::Ring {
-            room: windows.room,
-            window: windows.tokens,
-        });
-        match config.keys_and_values(layer) {
-            kept if kept.layer == layer => vec![part(kind, &[kept.heads, 1, kept.dim], dtype); 2],
-            _ => Vec::new(),
         }
     }
 

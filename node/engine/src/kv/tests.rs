@@ -117,7 +117,7 @@ fn usable_contexts_match_the_manual() {
     ];
     for (name, config, billions) in plain.into_iter().chain(quantized) {
         // A head is about one more layer.
-        let heads = [false, config.delta.is_some()].map(|has_mtp_head| {
+        let heads = [false, config.supports_mtp_head].map(|has_mtp_head| {
             let head = f64::from(has_mtp_head) * billions / f64::from(config.num_hidden_layers);
             let config = config.with_mtp_head(has_mtp_head);
             (slabs(&config, name.ends_with("8 bits")).cost(), billions + head)

@@ -1,16 +1,31 @@
 //! Weights of attention, and of the layers in its place.
 
 use mlx_rs::{Array, Dtype};
+use pomona_store::config::{DeltaConfig, LayerKind};
 
 use super::{LoadError, Source, check_shape, permuted, shape_error};
 use crate::blocks::linear::Joined;
 use crate::blocks::{Linear, Rope};
 use crate::conv::ShortConv;
+use crate::decoder::Mixer;
 use crate::delta::{GatedDelta, Recurrence};
 use crate::self_attention::{SelfAttention, Values};
 
 impl Source {
-    pub(super) fn attention(&mut self, path: &str, layer: u32) -> Result<SelfAttention, LoadError> {
+    /// Loads what mixes the tokens in the layer at `layer_path`.
+    pub(super) fn mixer(&mut self, layer_path: &str, layer: u32) -> Result<Mixer, LoadError> {
+        let kind = self.config.layer_kind(layer);
+        let path = format!("{layer_path}.{}", kind.module());
+        Ok(match kind {
+            LayerKind::FullAttention | LayerKind::WindowAttention(_) => {
+                Mixer::Attention(Box::new(self.attention(&path, layer)?))
+            }
+            LayerKind::Delta(config) => Mixer::Delta(Box::new(self.delta(&path, config)?)),
+            LayerKind::Conv { kernel } => Mixer::Conv(Box::new(self.short_conv(&path, kernel)?)),
+        })
+    }
+
+    fn attention(&mut self, path: &str, layer: u32) -> Result<SelfAttention, LoadError> {
         let config = self.config.clone();
         let kept = config.keys_and_values(layer);
         let (heads, kv_heads, dim) = (config.num_attention_heads, kept.heads, kept.dim);
@@ -94,11 +109,8 @@ impl Source {
         Ok((rows(0)?, Some(rows(1)?)))
     }
 
-    pub(super) fn delta(&mut self, path: &str) -> Result<GatedDelta, LoadError> {
+    fn delta(&mut self, path: &str, config: DeltaConfig) -> Result<GatedDelta, LoadError> {
         let hidden = self.config.hidden_size;
-        let Some(config) = self.config.delta.clone() else {
-            return Err(LoadError::Missing(path.to_owned()));
-        };
         let of = |part: &str| format!("{path}.{part}");
         let (heads, values) = (config.value_heads, config.value_heads * config.value_dim);
         let channels = config.channels();
@@ -142,12 +154,9 @@ impl Source {
         }
         Ok(delta)
     }
-}
 
-impl Source {
-    pub(super) fn short_conv(&mut self, path: &str) -> Result<ShortConv, LoadError> {
+    fn short_conv(&mut self, path: &str, kernel: u32) -> Result<ShortConv, LoadError> {
         let hidden = self.config.hidden_size;
-        let kernel = self.config.short_conv.as_ref().map_or(0, |conv| conv.kernel);
         Ok(ShortConv {
             input: self.linear(&format!("{path}.in_proj"), 3 * hidden, hidden)?,
             weights: self.convolution(&format!("{path}.conv1d.weight"), hidden, kernel)?,

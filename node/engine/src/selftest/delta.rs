@@ -87,7 +87,6 @@ fn measure(run: Run, kernel: Option<Rc<dyn Launcher>>, backend: &Backend) -> Res
         value_dim,
     } = shape;
     let config = DeltaConfig {
-        layers: Vec::new(),
         key_heads: key_heads as u32,
         value_heads: heads as u32,
         key_dim: key_dim as u32,

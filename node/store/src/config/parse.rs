@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 
 use super::{DecoderConfig, RopeScaling};
 use crate::SUPPORTED_MODELS_HINT;
-use crate::layers::{self, Activation, ExpertsConfig, Raw, Windows};
+use crate::layer_kind::LayerKind;
+use crate::layers::{self, Activation, ExpertsConfig, Raw};
 use crate::quantization::Quantization;
 
 /// The values of `model_type` that run.
@@ -82,7 +83,7 @@ impl Resolver<'_> {
     fn resolve(&self) -> Result<DecoderConfig, String> {
         let (raw, model_type) = (self.raw, self.model_type);
         let activation = self.activation()?;
-        let windows = self.windows()?;
+        let layers_with_windows = self.layers_with_windows()?;
         // Families with states check their own kinds. Version 0.1.0 stored Llama and Mistral whatever the key said.
         if !self.has_delta() && !matches!(model_type, "lfm2" | "llama" | "mistral") {
             layers::of_layers(raw, "sliding_attention", 1)?;
@@ -113,15 +114,15 @@ impl Resolver<'_> {
                 "ministral3" => long_scores(self.rope()),
                 _ => None,
             },
-            short_conv: match model_type {
-                "lfm2" => Some(layers::short_conv(raw)?),
-                _ => None,
+            layer_kinds: match layers_with_windows {
+                Some(kinds) => kinds,
+                None => self.layers_without_windows()?,
             },
             mtp_layers: raw.num_nextn_predict_layers.unwrap_or(0).min(64),
+            supports_mtp_head: self.has_delta(),
             has_mtp_head: false,
             attention_scale: self.attention_scale(rope_scaling),
             has_sinks: self.is_gpt_oss(),
-            windows,
             activation,
             is_gemma: self.is_gemma(),
             gemma4: match self.is_gemma4() {
@@ -131,7 +132,6 @@ impl Resolver<'_> {
             softcap: raw.final_logit_softcapping.filter(|_| self.is_gemma4()),
             rotary_dim: self.rotary_dim(),
             has_output_gate: self.has_delta(),
-            delta: self.has_delta().then(|| layers::delta(raw)).transpose()?,
             experts: self.experts()?,
             quantization: Quantization::parse(raw.quantization.as_ref(), quant_method)?,
             quant_method: quant_method.map(str::to_owned),
@@ -222,14 +222,22 @@ impl Resolver<'_> {
         }
     }
 
-    fn windows(&self) -> Result<Option<Windows>, String> {
+    fn layers_with_windows(&self) -> Result<Option<Vec<LayerKind>>, String> {
         if !self.has_window_layers() {
             return Ok(None);
         }
-        let mut windows = layers::windows(self.raw)?;
         let rope = self.rope_section().and_then(|all| all.get("sliding_attention"));
-        windows.rope_theta = theta(rope).or(windows.rope_theta);
-        Ok(Some(windows))
+        layers::with_windows(self.raw, theta(rope)).map(Some)
+    }
+
+    fn layers_without_windows(&self) -> Result<Vec<LayerKind>, String> {
+        if self.has_delta() {
+            layers::with_delta(self.raw)
+        } else if self.model_type == "lfm2" {
+            layers::with_convolutions(self.raw)
+        } else {
+            Ok(layers::with_full_attention(self.raw))
+        }
     }
 
     /// Returns the RoPE parameters, which are either one set or a set per layer type.
