@@ -8,7 +8,7 @@ use mlx_rs::Array;
 use mlx_rs::transforms::eval;
 use pomona_common::machine::capacity::{GpuLimit, MemoryBudget};
 use pomona_common::machine::selftest::FastPath;
-use pomona_common::{Class, EngineKnobs, Generation};
+use pomona_common::{Class, EngineKnobs, ModelName};
 use pomona_sched::{Caching, Decision, DraftDepth, KvOp, KvSlot, NewSequence, Scheduler};
 use pomona_store::DecoderConfig;
 
@@ -143,11 +143,10 @@ fn chunks_of_27b(generation: u32, tokens_per_s: f64) -> [u32; 2] {
         "max_position_embeddings":262144,"full_attention_interval":4,"linear_num_key_heads":16,
         "linear_num_value_heads":48,"linear_key_head_dim":128,"linear_value_head_dim":128,"linear_conv_kernel_dim":4}"#;
     let config = DecoderConfig::parse(json.as_bytes()).unwrap().with_mtp_head(true);
-    let (backend, memory) = (Backend::metal_on(Some(generation)), 32 << 30);
-    let (cost, generation) = (
-        backend.prefill_cost(&config),
-        Generation::canary("27b".parse().unwrap()),
-    );
+    let backend = Backend::metal_on(Some(generation));
+    let cost = backend.prefill_cost(&config);
+    let model: ModelName = "27b".parse().unwrap();
+    let memory = 32 << 30;
     let scratch =
         MemoryBudget::for_machine(memory, Some(GpuLimit::Unified(memory / 3 * 2)), 16_400_000_000).scratch;
     // Two thirds of 32 GB give the least scratch memory, but their KV budget ends before 100,000 tokens.
@@ -156,16 +155,16 @@ fn chunks_of_27b(generation: u32, tokens_per_s: f64) -> [u32; 2] {
         ..EngineKnobs::default()
     }));
     scheduler.add_model(
-        generation.model.clone(),
+        model.clone(),
         KvSlabs::of(&config, &backend).cost(),
         config.context,
     );
-    scheduler.set_prefill_cost(&generation.model, cost);
+    scheduler.set_prefill_cost(&model, cost);
     scheduler.set_scratch(scratch);
     let prompt = NewSequence {
         id: 0,
-        caching: Caching::of(&generation),
-        model: generation.model,
+        caching: Caching::default(),
+        model,
         class: Class::Interactive,
         is_unmarked: true,
         tokens: vec![0; 104_000],

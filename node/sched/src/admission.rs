@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use pomona_common::{Class, ModelName};
 
+use crate::caching::FollowUp;
 use crate::kv_cache::{MIN_PREFIX_TOKENS, Placement, RowSize};
 use crate::scheduler::Scheduler;
 use crate::sequence::{Phase, RESUMED_QUEUE_KEY, Sequence, SequenceId};
@@ -134,7 +135,9 @@ fn waits_for_prefix(scheduler: &Scheduler, id: SequenceId) -> bool {
             && (&other.model, other.caching.salt) == (&sequence.model, sequence.caching.salt)
             && prefix.is_some_and(|prefix| sequence.tokens.starts_with(prefix))
     };
-    is_new && !sequence.caching.scores_prompt && scheduler.running().any(|(_, other)| is_prefilling_it(other))
+    is_new
+        && !sequence.caching.computes_whole_prompt
+        && scheduler.running().any(|(_, other)| is_prefilling_it(other))
 }
 
 /// Size of the row that a waiting sequence needs; `None` if it exceeds the usable context.
@@ -286,11 +289,12 @@ fn enter(
     let is_first = sequence.admitted == 0;
     let Placement { row, cached, branch } = cache.place(prompt, size, is_first, now);
     if is_first {
-        // Most batch work has no next turn, but it may share a prefix.
-        // A warm-up for a move adds one token to a begun answer, and its row is all that it is for.
-        let is_warm_up = sequence.queue_key == RESUMED_QUEUE_KEY && sequence.left == 1;
-        let is_reused = class != Class::Batch || is_warm_up || cached.max(branch) >= MIN_PREFIX_TOKENS;
-        sequence.keeps_row = is_reused && !sequence.caching.is_one_off;
+        sequence.keeps_row = match sequence.caching.follow_up {
+            // Most batch work has no next turn, but it may share a prefix.
+            FollowUp::Possible => class != Class::Batch || cached.max(branch) >= MIN_PREFIX_TOKENS,
+            FollowUp::Certain => true,
+            FollowUp::Never => false,
+        };
     }
     let lengths = (sequence.known(), sequence.known() + sequence.left);
     sequence.cuts = match sequence.keeps_row || size.is_own {

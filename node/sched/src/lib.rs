@@ -47,6 +47,7 @@
 #![forbid(unsafe_code)]
 
 mod admission;
+mod caching;
 mod chunk;
 mod compose;
 mod draft_depth;
@@ -66,6 +67,7 @@ mod tuning;
 mod turns;
 
 pub use admission::Admission;
+pub use caching::{Caching, FollowUp};
 pub use chunk::PrefillCost;
 pub use draft_depth::{DraftDepth, Drafting, MAX_DRAFTER_SEQUENCES};
 pub use fetch::{FetchProgress, MIN_FETCHED_TOKENS};
@@ -74,7 +76,7 @@ pub use kv_pool::{CheckpointId, KvOp, KvSlot, SlabId};
 pub use repetition::LoopGuard;
 pub use row_cost::{RowCost, WindowCost};
 pub use scheduler::{Decision, Refusal, Scheduler, SequenceCounts};
-pub use sequence::{Caching, NewSequence, SequenceId};
+pub use sequence::{NewSequence, SequenceId};
 pub use steadiness::Steadiness;
 pub use step::{RowWork, Step};
 pub use tier::Tier;

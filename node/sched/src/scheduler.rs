@@ -236,7 +236,7 @@ impl Scheduler {
             .expect(new.caching.prompt(&new.model, &new.tokens), now);
         let queue_key = new.queue_key(now, self.queues[new.class].wait, cached);
         self.note_arrival();
-        if new.class == Class::Interactive && !new.is_unmarked && !new.caching.is_one_off {
+        if new.class == Class::Interactive && !new.is_unmarked && !new.caching.is_one_off() {
             self.editor_active_until = now + EDITOR_MEMORY;
         }
         let waiting = &mut self.waiting[new.class];
@@ -357,7 +357,7 @@ impl Scheduler {
                 sequence.phase = Phase::Decode;
                 sequence.tokens.push(emitted(work.id));
                 sequence.left = sequence.left.saturating_sub(1);
-                sequence.caching.scores_prompt = false;
+                sequence.caching.computes_whole_prompt = false;
                 if work.fills_place() && sequence.left > 0 {
                     crate::admission::readmit(self, work.id, true);
                 }

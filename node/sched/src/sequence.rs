@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use pomona_common::{Class, ClassReason, Generation, ModelName, limits};
+use pomona_common::{Class, ModelName, limits};
 
-use crate::kv_cache::{Cut, Prompt};
+use crate::caching::Caching;
+use crate::kv_cache::Cut;
 use crate::kv_pool::RowId;
 use crate::lookup::Lookup;
 
@@ -27,41 +28,6 @@ pub struct NewSequence {
     /// in its class, and may wait for as long as a request may take.
     pub begun: bool,
     pub caching: Caching,
-}
-
-/// How a sequence uses the prefix cache.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct Caching {
-    /// Only sequences with the same salt share prefixes.
-    pub salt: u64,
-    /// See [`Generation::boundaries`].
-    pub boundaries: Vec<u32>,
-    /// Whether the whole prompt has to be computed, for its log-probabilities.
-    pub scores_prompt: bool,
-    /// Whether no later prompt will continue it.
-    pub is_one_off: bool,
-}
-
-impl Caching {
-    /// The use that a request makes of the cache.
-    pub fn of(generation: &Generation) -> Self {
-        Self {
-            salt: generation.cache_salt,
-            boundaries: generation.boundaries.clone(),
-            scores_prompt: generation.scores_prompt,
-            is_one_off: generation.class_reason == ClassReason::Canary,
-        }
-    }
-
-    pub(crate) fn prompt<'a>(&'a self, model: &'a ModelName, tokens: &'a [u32]) -> Prompt<'a> {
-        Prompt {
-            model,
-            salt: self.salt,
-            tokens,
-            boundaries: &self.boundaries,
-            reads_cache: !self.scores_prompt,
-        }
-    }
 }
 
 /// Head start in the queue for batch requests with a mostly cached prompt: no user waits for them, and the cached part

@@ -144,7 +144,7 @@ impl Scheduler {
     /// Tokens of an admitted sequence that may be restored. One is always left to compute.
     pub fn restorable(&self, id: SequenceId) -> Option<&[u32]> {
         let sequence = self.sequences.get(&id)?;
-        let reads_cache = !sequence.caching.scores_prompt && !sequence.caching.is_one_off;
+        let reads_cache = !sequence.caching.computes_whole_prompt && !sequence.caching.is_one_off();
         let (_, tokens) = sequence.tokens.split_last()?;
         reads_cache.then_some(tokens)
     }

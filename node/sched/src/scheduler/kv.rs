@@ -3,8 +3,9 @@
 use pomona_common::ModelName;
 
 use super::{Refusal, Scheduler};
+use crate::caching::Caching;
 use crate::kv_pool::{KvOp, KvSlot};
-use crate::sequence::{Caching, SequenceId};
+use crate::sequence::SequenceId;
 
 impl Scheduler {
     /// Tokens of prompt and answer that one sequence of a model can hold.

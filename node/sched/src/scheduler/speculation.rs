@@ -123,7 +123,7 @@ impl Scheduler {
         // Canaries measure the speed of plain steps.
         let decodes = |row: &RowWork| {
             let sequence = self.sequences.get(&row.id);
-            sequence.is_some_and(|sequence| sequence.phase == Phase::Decode && !sequence.caching.is_one_off)
+            sequence.is_some_and(|sequence| sequence.phase == Phase::Decode && !sequence.caching.is_one_off())
         };
         self.speculates && step.rows.iter().all(decodes) && self.running().count() <= MAX_DRAFTING_SEQUENCES
     }

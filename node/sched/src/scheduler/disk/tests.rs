@@ -1,10 +1,11 @@
 use pomona_common::EngineKnobs;
 
 use super::*;
+use crate::caching::{Caching, FollowUp};
 use crate::kv_cache::restore_target;
 use crate::row_cost::{RowCost, WindowCost};
 use crate::scheduler::Decision;
-use crate::sequence::{Caching, NewSequence};
+use crate::sequence::NewSequence;
 
 pub(super) const NOW: Duration = Duration::from_secs(1);
 pub(super) const SYSTEM_END: u32 = 1500;
@@ -97,7 +98,7 @@ fn a_tool_loop_keeps_the_states_at_its_question() {
 #[test]
 fn does_not_save_one_offs_or_short_completions() {
     let changes: [fn(&mut NewSequence); 2] = [
-        |new| new.caching.is_one_off = true,
+        |new| new.caching.follow_up = FollowUp::Never,
         |new| new.caching.boundaries.clear(),
     ];
     for change in changes {
@@ -246,13 +247,18 @@ fn a_row_that_is_left_in_a_tail_keeps_only_its_checkpoints() {
 
 #[test]
 fn the_row_of_a_batch_warm_up_stays_cached() {
-    for (begun, cached) in [(true, 2999), (false, 0)] {
+    for (follow_up, begun, cached) in [
+        (FollowUp::Certain, true, 2999),
+        (FollowUp::Possible, true, 0),
+        (FollowUp::Possible, false, 0),
+    ] {
         let mut scheduler = scheduler(ATTENTION, 1 << 30);
-        let new = NewSequence {
+        let mut new = NewSequence {
             class: Class::Batch,
             begun,
             ..turn(1, 3000, 1)
         };
+        new.caching.follow_up = follow_up;
         scheduler.submit(new.clone(), NOW).unwrap();
         let later = NOW + Duration::from_secs(5);
         assert_eq!(scheduler.admit(later).len(), 1);

@@ -1,9 +1,10 @@
 use pomona_common::{Class, EngineKnobs};
 
 use super::*;
+use crate::caching::Caching;
 use crate::row_cost::RowCost;
 use crate::scheduler::Decision;
-use crate::sequence::{Caching, NewSequence};
+use crate::sequence::NewSequence;
 
 fn model() -> ModelName {
     "m".parse().unwrap()

@@ -1,0 +1,93 @@
+//! A sequence's use of the prefix cache, which follows from the task of its request.
+
+use pomona_common::{ModelName, Request, Task};
+
+use crate::kv_cache::Prompt;
+
+/// How a sequence uses the prefix cache. The default is that of a plain answer.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Caching {
+    /// Only sequences with the same salt share prefixes.
+    pub salt: u64,
+    /// See [`pomona_common::Hints::boundaries`].
+    pub boundaries: Vec<u32>,
+    /// Whether every position of the prompt is computed, even if it is cached.
+    pub computes_whole_prompt: bool,
+    pub follow_up: FollowUp,
+}
+
+/// Whether a later prompt will continue a sequence, and so whether its KV is worth keeping.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum FollowUp {
+    /// The scheduler judges by the class and by the prefix that it shares with others.
+    #[default]
+    Possible,
+    /// The sequence runs only to leave its KV in the cache.
+    Certain,
+    /// The sequence is no part of a conversation.
+    Never,
+}
+
+impl Caching {
+    /// The use that a request makes of the cache.
+    pub fn of(request: &Request) -> Self {
+        let follow_up = match request.task {
+            Task::Generate | Task::Score => FollowUp::Possible,
+            Task::WarmUp { .. } => FollowUp::Certain,
+            // The KV of an encoding depends on where its inputs begin, so it fits no other prompt.
+            Task::Encode(_) | Task::Forward(_) | Task::Canary => FollowUp::Never,
+        };
+        Self {
+            salt: request.cache_salt,
+            boundaries: request.hints.boundaries.clone(),
+            computes_whole_prompt: !request.task.reads_cache(),
+            follow_up,
+        }
+    }
+
+    pub(crate) fn is_one_off(&self) -> bool {
+        self.follow_up == FollowUp::Never
+    }
+
+    pub(crate) fn prompt<'a>(&'a self, model: &'a ModelName, tokens: &'a [u32]) -> Prompt<'a> {
+        Prompt {
+            model,
+            salt: self.salt,
+            tokens,
+            boundaries: &self.boundaries,
+            reads_cache: !self.computes_whole_prompt,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use pomona_common::Encoding;
+
+    use super::*;
+
+    #[test]
+    fn the_task_decides_what_is_read_and_kept() {
+        let encoding = Arc::new(Encoding { inputs: Vec::new() });
+        for (task, computes_whole_prompt, follow_up) in [
+            (Task::Generate, false, FollowUp::Possible),
+            (Task::Score, true, FollowUp::Possible),
+            (Task::Encode(encoding), true, FollowUp::Never),
+            (Task::WarmUp { max_tokens: 100 }, false, FollowUp::Certain),
+            (Task::Canary, false, FollowUp::Never),
+        ] {
+            let request = Request {
+                task,
+                ..Request::new("m".parse().unwrap())
+            };
+            let expected = Caching {
+                computes_whole_prompt,
+                follow_up,
+                ..Caching::default()
+            };
+            assert_eq!(Caching::of(&request), expected, "{}", request.task.name());
+        }
+    }
+}
