@@ -78,6 +78,8 @@ pub mod emulation;
 mod encoded;
 mod encoder;
 mod finite;
+#[cfg(test)]
+mod fixtures;
 mod kernel;
 pub mod kv;
 mod lane;

@@ -2,24 +2,25 @@
 //! cancellations, and a budget that evicts and trims rows; and from disk, after a restart.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
+#[path = "../src/fixtures.rs"]
+mod fixtures;
 #[path = "harness/engine.rs"]
 mod harness;
 #[path = "harness/precision.rs"]
 mod precision;
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use mlx_rs::Dtype;
 use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand, EngineEvent};
-use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{ClassReason, EngineKnobs, Generation, Sampling};
+use pomona_common::{EngineKnobs, Hints, Request, Sampling};
 use pomona_engine::kv::KvSlabs;
 use pomona_sched::BLOCK_TOKENS;
 use pomona_store::ModelFolder;
 
-use harness::{EVENT_TIMEOUT, Engine};
-use precision::{Precision, dtypes, tiny_path};
+use fixtures::{Answer, tiny_path};
+use harness::Engine;
+use precision::{Precision, dtypes};
 
 const ROUNDS: u64 = 7;
 
@@ -40,59 +41,37 @@ impl Random {
     }
 }
 
-#[derive(Default)]
-struct Answer {
-    tokens: Vec<u32>,
-    logprobs: Vec<f32>,
-    cached: u32,
-    from_disk: u32,
+/// A turn of a conversation. Its prompt ends with three tokens that the next turn does not have.
+fn turn(messages: &[u32], boundaries: Vec<u32>, sampling: Sampling) -> Request {
+    Request {
+        max_tokens: 12,
+        hints: Hints {
+            boundaries,
+            ..Hints::default()
+        },
+        ..fixtures::request(&[messages, &[91, 92, 93]].concat(), sampling)
+    }
 }
 
 /// Runs sequences together, after one that is cancelled as soon as it has a slot.
-fn run(
-    engine: &Engine,
-    first_id: u64,
-    generations: &[Generation],
-    cancelled: Option<&Generation>,
-) -> Vec<Answer> {
-    for (id, generation) in (first_id..).zip(cancelled.into_iter().chain(generations)) {
-        engine
-            .commands
-            .send(EngineCommand::start(id, generation))
-            .unwrap();
+fn run(engine: &mut Engine, first_id: u64, requests: &[Request], cancelled: Option<&Request>) -> Vec<Answer> {
+    let mut ids = Vec::new();
+    for (id, request) in (first_id..).zip(cancelled.into_iter().chain(requests)) {
+        engine.submit(id, request);
+        ids.push(id);
     }
-    let mut answers: BTreeMap<u64, Answer> = BTreeMap::new();
-    let mut left = generations.len() + usize::from(cancelled.is_some());
-    while left > 0 {
-        match engine.events.recv_timeout(EVENT_TIMEOUT).unwrap() {
-            EngineEvent::Admitted(sequence) if cancelled.is_some() && sequence == first_id => {
-                engine.commands.send(EngineCommand::Cancel { sequence }).unwrap();
-            }
-            EngineEvent::Sequence { sequence, event } => {
-                let answer = answers.entry(sequence).or_default();
-                match event {
-                    GenerationEvent::Chunk(chunk) => {
-                        answer.tokens.extend(chunk.tokens);
-                        answer
-                            .logprobs
-                            .extend(chunk.logprobs.iter().map(|token| token.logprob));
-                    }
-                    GenerationEvent::Finished { accounting, .. } => {
-                        answer.cached = accounting.cached_tokens;
-                        left -= 1;
-                    }
-                    GenerationEvent::Reuse(reuse) => answer.from_disk = reuse.disk_tokens,
-                    GenerationEvent::Failed(failure) => panic!("{failure:?}"),
-                    _ => {}
-                }
-            }
-            _ => {}
+    if cancelled.is_some() {
+        cancel_when_admitted(engine, ids.remove(0));
+    }
+    ids.into_iter().map(|id| engine.take_answer(id)).collect()
+}
+
+fn cancel_when_admitted(engine: &mut Engine, id: u64) {
+    while !engine.has_finished(id) {
+        if matches!(engine.next_event(), EngineEvent::Admitted(admitted) if admitted == id) {
+            engine.cancel(id);
         }
     }
-    answers
-        .into_values()
-        .skip(usize::from(cancelled.is_some()))
-        .collect()
 }
 
 /// Knobs whose budget holds about two of the conversations.
@@ -112,17 +91,18 @@ fn cached_answers_equal_uncached_ones(tiny: &str, system: usize, seed: u64) {
 }
 
 fn converse(tiny: &str, system: usize, seed: u64, dtype: Dtype) {
-    let cached = Engine::start_on(tiny, tight_knobs(tiny, system, dtype), dtype, true);
-    let uncached = Engine::start(tiny, EngineKnobs::default(), dtype);
+    let mut cached = Engine::start_on(tiny, tight_knobs(tiny, system, dtype), dtype, true);
+    let mut uncached = Engine::start(tiny, EngineKnobs::default(), dtype);
     let precision = Precision::of(tiny, dtype);
     let mut random = Random(seed);
     let mut conversations = vec![random.tokens(system); 3];
-    let (mut from_cache, mut all) = (0, 0);
+    let mut from_cache = 0;
+    let mut all = 0;
     for round in 0..ROUNDS {
         let first = random.below(3);
         let chosen = [first, (first + 1) % 3];
         let chosen = &chosen[..1 + random.below(2)];
-        let mut generations = Vec::new();
+        let mut requests = Vec::new();
         for index in chosen {
             let tokens = &mut conversations[*index];
             if random.below(3) == 0 {
@@ -130,31 +110,27 @@ fn converse(tiny: &str, system: usize, seed: u64, dtype: Dtype) {
             }
             let added = 40 + random.below(300);
             tokens.extend(random.tokens(added));
-            generations.push(Generation {
-                prompt: [&tokens[..], &[91, 92, 93]].concat().into(),
-                boundaries: vec![system as u32, tokens.len() as u32],
-                max_tokens: 12,
-                // Without log-probabilities steps are queued ahead, and the answer ends with one in flight.
-                sampling: Sampling {
-                    seed: round,
-                    top_logprobs: (round % 2 == 0).then_some(0),
-                    ..Sampling::default()
-                },
+            // Without log-probabilities steps are queued ahead, and the answer ends with one in flight.
+            let sampling = Sampling {
+                seed: round,
+                top_logprobs: (round % 2 == 0).then_some(0),
+                ..Sampling::default()
+            };
+            requests.push(Request {
                 stop_tokens: (0..12).collect(),
-                class_reason: ClassReason::Default,
-                ..Generation::canary(cached.model.clone())
+                ..turn(tokens, vec![system as u32, tokens.len() as u32], sampling)
             });
         }
-        let cancelled = generations.first().filter(|_| random.below(2) == 0);
-        let answers = run(&cached, 10 * round, &generations, cancelled);
-        for ((index, generation), answer) in chosen.iter().zip(generations).zip(answers) {
+        let cancelled = requests.first().filter(|_| random.below(2) == 0);
+        let answers = run(&mut cached, 10 * round, &requests, cancelled);
+        for ((index, request), answer) in chosen.iter().zip(requests).zip(answers) {
             let id = 10 * round + *index as u64;
-            let alone = Generation {
+            let alone = Request {
                 cache_salt: id + 1,
-                boundaries: Vec::new(),
-                ..generation
+                hints: Hints::default(),
+                ..request
             };
-            let expected = run(&uncached, id, std::slice::from_ref(&alone), None).remove(0);
+            let expected = uncached.run(id, &alone);
             assert_eq!(expected.cached, 0, "{precision}, round {round}");
             let same = precision.assert_same_answer(&alone, &answer.tokens, &expected.tokens);
             for (a, b) in answer.logprobs.iter().zip(&expected.logprobs).take(same) {
@@ -163,7 +139,8 @@ fn converse(tiny: &str, system: usize, seed: u64, dtype: Dtype) {
                     "{precision}, round {round}: {a} and {b}"
                 );
             }
-            (from_cache, all) = (from_cache + answer.cached as usize, all + alone.prompt.len());
+            from_cache += answer.cached as usize;
+            all += alone.prompt.len();
             if random.below(2) == 0 {
                 conversations[*index] = [&alone.prompt[..], &answer.tokens].concat();
             }
@@ -194,9 +171,9 @@ fn with_sliding_windows() {
     cached_answers_equal_uncached_ones("gemma4_small", 1100, 6);
 }
 
-/// Runs generations in a new engine on a cache folder that the salts 1 and 2 may use.
-fn run_after_restart(tiny: &str, folder: &Path, generations: &[Generation]) -> Vec<Answer> {
-    let engine = Engine::start_on(tiny, EngineKnobs::default(), Dtype::Float32, true);
+/// Runs requests in a new engine on a cache folder that the salts 1 and 2 may use.
+fn run_after_restart(tiny: &str, folder: &Path, requests: &[Request]) -> Vec<Answer> {
+    let mut engine = Engine::start_on(tiny, EngineKnobs::default(), Dtype::Float32, true);
     let settings = DiskCacheSettings {
         folder: folder.display().to_string(),
         secret: [7; 32],
@@ -206,8 +183,8 @@ fn run_after_restart(tiny: &str, folder: &Path, generations: &[Generation]) -> V
         daily_write_bytes: 1 << 30,
         scopes: [1, 2].into(),
     };
-    engine.commands.send(EngineCommand::DiskCache(settings)).unwrap();
-    run(&engine, 0, generations, None)
+    engine.send(EngineCommand::DiskCache(settings));
+    run(&mut engine, 0, requests, None)
 }
 
 /// The files of all scopes.
@@ -230,43 +207,38 @@ fn answers_from_disk_equal_uncached_ones(tiny: &str) {
     const FIRST_END: u32 = 1285;
     const SECOND_END: u32 = FIRST_END + 40;
     let tokens = Random(7).tokens(SECOND_END as usize);
-    let turn = |end: u32, cache_salt, sampling| Generation {
-        prompt: [&tokens[..end as usize], &[91, 92, 93]].concat().into(),
-        boundaries: vec![end],
-        max_tokens: 12,
-        sampling,
+    let turn_until = |end: u32, cache_salt, sampling| Request {
         cache_salt,
-        class_reason: ClassReason::Default,
-        ..Generation::canary("tiny".parse().unwrap())
+        ..turn(&tokens[..end as usize], vec![end], sampling)
     };
-    let greedy = |salt| turn(SECOND_END, salt, Sampling::greedy());
+    let greedy = |salt| turn_until(SECOND_END, salt, Sampling::greedy());
     let seeded = |salt| {
         let sampling = Sampling {
             seed: 5,
             top_logprobs: Some(0),
             ..Sampling::default()
         };
-        turn(SECOND_END, salt, sampling)
+        turn_until(SECOND_END, salt, sampling)
     };
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     let expected = run_after_restart(tiny, folder, &[greedy(3), seeded(3)]);
     assert!(stored_files(folder).is_empty(), "{tiny}: a private key was saved");
     let tolerance = Precision::of(tiny, Dtype::Float32).tolerance;
-    let from_disk = |generation: Generation| {
-        let expected = &expected[usize::from(generation.sampling.top_logprobs.is_some())];
-        let answer = run_after_restart(tiny, folder, &[generation]).remove(0);
+    let from_disk = |request: Request| {
+        let expected = &expected[usize::from(request.sampling.top_logprobs.is_some())];
+        let answer = run_after_restart(tiny, folder, &[request]).remove(0);
         assert_eq!(
             (&answer.tokens, answer.cached),
-            (&expected.tokens, answer.from_disk),
+            (&expected.tokens, answer.reuse.disk_tokens),
             "{tiny}"
         );
         let mut logprobs = answer.logprobs.iter().zip(&expected.logprobs);
         assert!(logprobs.all(|(a, b)| (a - b).abs() < tolerance), "{tiny}");
-        answer.from_disk
+        answer.reuse.disk_tokens
     };
 
-    run_after_restart(tiny, folder, &[turn(FIRST_END, 1, Sampling::greedy())]);
+    run_after_restart(tiny, folder, &[turn_until(FIRST_END, 1, Sampling::greedy())]);
     assert_eq!(from_disk(seeded(1)), FIRST_END, "{tiny}");
     assert_eq!(stored_files(folder).len(), 3, "{tiny}: two blocks and a tail");
     assert_eq!(from_disk(greedy(1)), SECOND_END, "{tiny}");

@@ -1,23 +1,25 @@
 //! An answer that outgrows its KV row goes on in a larger one as if nothing had happened.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
+#[path = "../src/fixtures.rs"]
+mod fixtures;
 #[path = "harness/engine.rs"]
 mod harness;
 #[path = "harness/precision.rs"]
 mod precision;
 
-use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
-use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Accounting, EngineKnobs, FinishReason, Generation, Sampling};
+use pomona_common::{EngineKnobs, FinishReason, Request, Sampling};
 
-use harness::{EVENT_TIMEOUT, Engine};
+use fixtures::{Answer, model_name};
+use harness::Engine;
 use precision::{Precision, dtypes};
 
 /// The first row has 2,048 tokens, the second 4,096, and the third is a slab of its own.
 const TOKENS: u32 = 4200;
 
-fn generation(engine: &Engine, resume: &[u32]) -> Generation {
-    Generation {
+/// A canary leaves nothing in the cache, so a resumed answer is read anew.
+fn request(resume: &[u32]) -> Request {
+    Request {
         prompt: [5, 6, 7].into(),
         resume: resume.to_vec(),
         max_tokens: TOKENS,
@@ -25,32 +27,14 @@ fn generation(engine: &Engine, resume: &[u32]) -> Generation {
             seed: 3,
             ..Sampling::default()
         },
-        ..Generation::canary(engine.model.clone())
+        ..Request::canary(model_name())
     }
 }
 
-/// What follows these tokens of an answer.
-fn answer(engine: &Engine, resume: &[u32]) -> (Vec<u32>, Accounting) {
-    let start = EngineCommand::start(resume.len() as u64, &generation(engine, resume));
-    engine.commands.send(start).unwrap();
-    let mut tokens = Vec::new();
-    loop {
-        let EngineEvent::Sequence { event, .. } = engine.events.recv_timeout(EVENT_TIMEOUT).unwrap() else {
-            continue;
-        };
-        match event {
-            GenerationEvent::Chunk(chunk) => {
-                assert_eq!(chunk.position as usize, resume.len() + tokens.len());
-                tokens.extend(chunk.tokens);
-            }
-            GenerationEvent::Finished { reason, accounting } => {
-                assert_eq!(reason, FinishReason::Length);
-                return (tokens, accounting);
-            }
-            GenerationEvent::Failed(failure) => panic!("{failure:?}"),
-            _ => {}
-        }
-    }
+fn answer(engine: &mut Engine, resume: &[u32]) -> Answer {
+    let answer = engine.run(resume.len() as u64, &request(resume));
+    assert_eq!(answer.finish_reason, Some(FinishReason::Length));
+    answer
 }
 
 /// The second model keeps states, which are good for one position.
@@ -58,17 +42,17 @@ fn answer(engine: &Engine, resume: &[u32]) -> (Vec<u32>, Accounting) {
 fn generation_continues_after_kv_row_growth() {
     for (tiny, pipelines) in [("plain", false), ("qwen3_5", true)] {
         for dtype in dtypes() {
-            let engine = Engine::start_on(tiny, EngineKnobs::default(), dtype, pipelines);
-            let (whole, accounting) = answer(&engine, &[]);
+            let mut engine = Engine::start_on(tiny, EngineKnobs::default(), dtype, pipelines);
+            let whole = answer(&mut engine, &[]);
             assert_eq!(
-                (whole.len() as u32, accounting.completion_tokens),
+                (whole.tokens.len() as u32, whole.completion_tokens),
                 (TOKENS, TOKENS),
                 "{tiny}"
             );
             // Its end, after the rest was read in one go in a row that is large enough.
-            let (begun, rest) = whole.split_at(3500);
-            let resumed = answer(&engine, begun).0;
-            Precision::of(tiny, dtype).assert_same_answer(&generation(&engine, begun), &resumed, rest);
+            let (begun, rest) = whole.tokens.split_at(3500);
+            let resumed = answer(&mut engine, begun).tokens.split_off(begun.len());
+            Precision::of(tiny, dtype).assert_same_answer(&request(begun), &resumed, rest);
         }
     }
 }

@@ -1,7 +1,9 @@
 //! KV memory as MLX counts it. MLX has one counter for the process, so this is one test in a program of its own.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
-use std::path::Path;
+#[path = "../src/fixtures.rs"]
+mod fixtures;
+
 use std::time::Duration;
 
 use mlx_rs::Dtype;
@@ -14,6 +16,8 @@ use pomona_engine::loader;
 use pomona_engine::pass::Feed;
 use pomona_sched::{KvOp, KvSlot, SlabId};
 use pomona_store::ModelFolder;
+
+use fixtures::tiny_path;
 
 const CAPACITY: u32 = 32_768;
 /// What a GPU's allocator may add to an array: it rounds up to pages of 16 KiB, and reuses buffers two pages larger.
@@ -98,12 +102,7 @@ fn rows_take_what_the_scheduler_counts(kv: &mut KvSlabs) {
 }
 
 fn tiny_folder(tiny: &str) -> ModelFolder {
-    ModelFolder::open(
-        &Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("tests/tiny")
-            .join(tiny),
-    )
-    .unwrap()
+    ModelFolder::open(&tiny_path(tiny)).unwrap()
 }
 
 fn backend(dtype: Dtype, quantizes_kv: bool) -> Backend {

@@ -1,39 +1,35 @@
 //! Pipelined decoding, as on a GPU, changes no answer.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
+#[path = "../src/fixtures.rs"]
+mod fixtures;
+#[path = "harness/engine.rs"]
+mod harness;
 #[path = "harness/precision.rs"]
 mod precision;
 
 use std::collections::BTreeMap;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::thread::JoinHandle;
-use std::time::Duration;
 
 use mlx_rs::Dtype;
-use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::engine::EngineEvent;
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Class, EngineKnobs, FinishReason, Generation, ModelName, Sampling};
-use pomona_engine::backend::Backend;
-use pomona_engine::worker::Worker;
+use pomona_common::{Class, EngineKnobs, FinishReason, Request, Sampling};
 
-use precision::{Precision, dtypes, golden, logits_after, tiny_path};
+use fixtures::{Answer, model_name, tiny_path};
+use harness::{BUFFERED_EVENTS, Engine};
+use precision::{Precision, dtypes, golden, logits_after};
 
 /// Concurrent sequences, for fewer slots: interactive ones preempt batch.
 const CONCURRENT_SEQUENCES: u64 = 8;
 const SLOTS: u32 = 5;
 const ALL: u64 = 24;
-const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-type Answers = BTreeMap<u64, (Vec<u32>, Option<FinishReason>)>;
+type Answers = BTreeMap<u64, Answer>;
 /// The stop token of each sequence that has one.
 type Stops = BTreeMap<u64, u32>;
 
-fn model() -> ModelName {
-    "tiny".parse().unwrap()
-}
-
-/// Sequences of many lengths; two in three are sampled.
-fn generation(tiny: &str, nth: u64, stops: &Stops) -> Generation {
+/// Sequences of many lengths; two in three are sampled. As canaries they get neither drafts nor cached prefixes.
+fn request(tiny: &str, nth: u64, stops: &Stops) -> Request {
     let prompt: Vec<u32> = serde_json::from_value(golden(tiny)["prompt"].take()).unwrap();
     let from = (nth * 7 % 50) as usize;
     let sampling = if !nth.is_multiple_of(3) {
@@ -47,7 +43,7 @@ fn generation(tiny: &str, nth: u64, stops: &Stops) -> Generation {
     } else {
         Sampling::greedy()
     };
-    Generation {
+    Request {
         class: if nth.is_multiple_of(4) {
             Class::Batch
         } else {
@@ -57,78 +53,43 @@ fn generation(tiny: &str, nth: u64, stops: &Stops) -> Generation {
         max_tokens: 1 + (nth * 13 % 48) as u32,
         stop_tokens: stops.get(&nth).copied().into_iter().collect(),
         sampling,
-        ..Generation::canary(model())
+        ..Request::canary(model_name())
     }
 }
 
-/// Starts a worker that loads a tiny model. It waits while `buffered_events` are unread.
-fn spawn_worker(
-    (tiny, dtype): (&str, Dtype),
-    pipelines: bool,
-    total_slots: u32,
-    buffered_events: usize,
-) -> (SyncSender<EngineCommand>, Receiver<EngineEvent>, JoinHandle<()>) {
-    let (commands, receiver) = sync_channel(64);
-    let (sender, events) = sync_channel(buffered_events);
-    let worker = std::thread::spawn(move || {
-        let backend = Backend {
-            dtype,
-            pipelines,
-            ..Backend::detect()
-        };
-        Worker::new(backend, sender).run(&receiver);
-    });
-    let load = EngineCommand::Load {
-        model: model(),
-        folder: tiny_path(tiny).display().to_string(),
-    };
-    commands.send(load).unwrap();
-    let knobs = EngineKnobs {
+fn with_slots(total_slots: u32) -> EngineKnobs {
+    EngineKnobs {
         total_slots,
         ..EngineKnobs::default()
-    };
-    commands.send(EngineCommand::Knobs(knobs)).unwrap();
-    (commands, events, worker)
+    }
 }
 
 /// Runs all sequences; each that ends lets the next one start.
 fn answers(tiny: &str, dtype: Dtype, pipelines: bool, stops: &Stops) -> Answers {
-    let (commands, events, worker) = spawn_worker((tiny, dtype), pipelines, SLOTS, 8192);
-    let start = |nth: u64| {
-        let start = EngineCommand::start(nth, &generation(tiny, nth, stops));
-        commands.send(start).unwrap();
-    };
+    let mut engine = Engine::without_model(dtype, pipelines, BUFFERED_EVENTS);
+    engine.load(&tiny_path(tiny), with_slots(SLOTS));
+    for nth in 0..CONCURRENT_SEQUENCES {
+        engine.submit(nth, &request(tiny, nth, stops));
+    }
+    let mut unstarted = CONCURRENT_SEQUENCES..ALL;
     let mut answers = Answers::new();
-    let (mut begun, mut ended) = (0, 0);
-    while ended < ALL {
-        match events.recv_timeout(EVENT_TIMEOUT).unwrap() {
-            EngineEvent::Loaded { .. } => {
-                (0..CONCURRENT_SEQUENCES).for_each(start);
-                begun = CONCURRENT_SEQUENCES;
+    while answers.len() < ALL as usize {
+        let EngineEvent::Sequence { sequence, event } = engine.next_event() else {
+            continue;
+        };
+        match event {
+            GenerationEvent::Chunk(chunk) if is_cancelled(sequence) && chunk.position == 2 => {
+                engine.cancel(sequence)
             }
-            EngineEvent::Sequence { sequence, event } => match event {
-                GenerationEvent::Chunk(chunk) => {
-                    answers.entry(sequence).or_default().0.extend(chunk.tokens);
-                    if is_cancelled(sequence) && chunk.position == 2 {
-                        commands.send(EngineCommand::Cancel { sequence }).unwrap();
-                    }
+            GenerationEvent::Finished { .. } => {
+                answers.insert(sequence, engine.take_answer(sequence));
+                if let Some(nth) = unstarted.next() {
+                    engine.submit(nth, &request(tiny, nth, stops));
                 }
-                GenerationEvent::Finished { reason, .. } => {
-                    answers.entry(sequence).or_default().1 = Some(reason);
-                    ended += 1;
-                    if begun < ALL {
-                        start(begun);
-                        begun += 1;
-                    }
-                }
-                GenerationEvent::Failed(failure) => panic!("{failure:?}"),
-                _ => {}
-            },
+            }
             _ => {}
         }
     }
-    drop(commands);
-    worker.join().unwrap();
     answers
 }
 
@@ -139,16 +100,20 @@ fn is_cancelled(sequence: u64) -> bool {
 
 /// Cancelled answers are as long as it takes.
 fn assert_pipelining_gives(reference: &Answers, tiny: &str, dtype: Dtype, stops: &Stops) {
-    let (precision, answers) = (Precision::of(tiny, dtype), answers(tiny, dtype, true, stops));
-    for (nth, (tokens, reason)) in reference {
-        let (other, other_reason) = &answers[nth];
-        let generation = generation(tiny, *nth, stops);
+    let precision = Precision::of(tiny, dtype);
+    let answers = answers(tiny, dtype, true, stops);
+    for (nth, want) in reference {
+        let got = &answers[nth];
+        let request = request(tiny, *nth, stops);
         if is_cancelled(*nth) {
-            let len = tokens.len().min(other.len());
-            precision.assert_same_answer(&generation, &other[..len], &tokens[..len]);
+            let len = want.tokens.len().min(got.tokens.len());
+            precision.assert_same_answer(&request, &got.tokens[..len], &want.tokens[..len]);
         } else {
-            precision.assert_same_answer(&generation, other, tokens);
-            assert!(other != tokens || other_reason == reason, "{precision}: {nth}");
+            precision.assert_same_answer(&request, &got.tokens, &want.tokens);
+            assert!(
+                got.tokens != want.tokens || got.finish_reason == want.finish_reason,
+                "{precision}: {nth}"
+            );
         }
     }
 }
@@ -165,14 +130,10 @@ fn only_near_ties_in_16_bits_may_change_a_token() {
             (logits[order[0]] - logits[order[1]] < tolerance / 2.0).then_some((len, order))
         })
         .unwrap();
-    let generation = Generation {
-        prompt: prompt[..len].into(),
-        sampling: Sampling::greedy(),
-        ..Generation::canary(model())
-    };
+    let request = fixtures::request(&prompt[..len], Sampling::greedy());
     let passes = |dtype, rank: usize| {
         let [got, want] = [rank, 0].map(|rank| [order[rank] as u32]);
-        let compare = || Precision::of("plain", dtype).assert_same_answer(&generation, &got, &want);
+        let compare = || Precision::of("plain", dtype).assert_same_answer(&request, &got, &want);
         std::panic::catch_unwind(std::panic::AssertUnwindSafe(compare)).is_ok()
     };
     assert!(passes(Dtype::Bfloat16, 1) && !passes(Dtype::Bfloat16, 20));
@@ -192,54 +153,58 @@ fn pipelined_decoding_changes_no_answer() {
 fn cancelled_sequence_frees_its_slot_within_a_step() {
     for pipelines in [false, true] {
         // Without a buffer the worker cannot run ahead of this thread, so steps can be counted.
-        let (commands, events, worker) = spawn_worker(("plain", Dtype::Float32), pipelines, 1, 0);
-        let long = Generation {
+        let mut engine = Engine::without_model(Dtype::Float32, pipelines, 0);
+        engine.load(&tiny_path("plain"), with_slots(1));
+        let long = Request {
             max_tokens: 40,
-            ..generation("plain", 3, &Stops::new())
+            ..request("plain", 3, &Stops::new())
         };
+        engine.submit(0, &long);
         let mut abandoned_tokens = 0;
         loop {
-            match events.recv_timeout(EVENT_TIMEOUT).unwrap() {
-                EngineEvent::Loaded { .. } => commands.send(EngineCommand::start(0, &long)).unwrap(),
-                EngineEvent::Sequence {
-                    sequence,
-                    event: GenerationEvent::Chunk(chunk),
-                } => {
-                    if sequence == 1 {
-                        break;
-                    }
-                    abandoned_tokens += chunk.tokens.len();
-                    if abandoned_tokens == 3 {
-                        commands.send(EngineCommand::Cancel { sequence }).unwrap();
-                        commands.send(EngineCommand::start(1, &long)).unwrap();
-                    }
-                }
-                _ => {}
+            let EngineEvent::Sequence {
+                sequence,
+                event: GenerationEvent::Chunk(chunk),
+            } = engine.next_event()
+            else {
+                continue;
+            };
+            if sequence == 1 {
+                break;
+            }
+            abandoned_tokens += chunk.tokens.len();
+            if abandoned_tokens == 3 {
+                engine.cancel(sequence);
+                engine.submit(1, &long);
             }
         }
         assert!((3..=4).contains(&abandoned_tokens), "{abandoned_tokens}");
-        drop((commands, events));
-        worker.join().unwrap();
     }
+}
+
+fn count_ends(answers: &Answers, reason: FinishReason) -> usize {
+    answers
+        .values()
+        .filter(|answer| answer.finish_reason == Some(reason))
+        .count()
 }
 
 fn compare_with_unpipelined(tiny: &str, dtype: Dtype) {
     let whole = answers(tiny, dtype, false, &Stops::new());
-    let ends = |reason| whole.values().filter(|(_, end)| *end == Some(reason)).count();
-    assert!(ends(FinishReason::Length) >= 20);
+    assert!(count_ends(&whole, FinishReason::Length) >= 20);
     // Half of the sequences get a stop token in their middle, which the queued step cannot foresee.
-    let middle = |(nth, (tokens, _)): (&u64, &(Vec<u32>, _))| Some((*nth, *tokens.get(tokens.len() / 2)?));
-    let stops: Stops = whole
-        .iter()
-        .filter(|(nth, _)| *nth % 2 == 1)
-        .filter_map(middle)
-        .collect();
+    let mut stops = Stops::new();
+    for (nth, answer) in &whole {
+        if nth % 2 == 1
+            && let Some(middle) = answer.tokens.get(answer.tokens.len() / 2)
+        {
+            stops.insert(*nth, *middle);
+        }
+    }
     let reference = answers(tiny, dtype, false, &stops);
-    let stopped = reference
-        .values()
-        .filter(|(_, reason)| *reason == Some(FinishReason::Stop));
     // In 16 bits an answer may take another way before its stop token.
-    assert!(stopped.count() >= if dtype == Dtype::Float32 { 10 } else { 5 });
+    let least_stopped = if dtype == Dtype::Float32 { 10 } else { 5 };
+    assert!(count_ends(&reference, FinishReason::Stop) >= least_stopped);
     assert_pipelining_gives(&whole, tiny, dtype, &Stops::new());
     assert_pipelining_gives(&reference, tiny, dtype, &stops);
 }

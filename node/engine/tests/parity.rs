@@ -2,6 +2,8 @@
 //! The goldens are made by `make_tiny.py`.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
+#[path = "../src/fixtures.rs"]
+mod fixtures;
 #[path = "harness/precision.rs"]
 mod precision;
 #[path = "parity/quantized_kv.rs"]
@@ -19,7 +21,8 @@ use pomona_engine::pass::Feed;
 use pomona_sched::{KvOp, KvSlot, SlabId};
 use pomona_store::{LayerKind, ModelFolder};
 
-use precision::{Precision, backend_in, dtypes, golden, logits_by_chunk, tiny_path};
+use fixtures::tiny_path;
+use precision::{Precision, backend_in, dtypes, golden, logits_by_chunk};
 
 const CAPACITY: u32 = 256;
 

@@ -2,6 +2,8 @@
 //! windows: whatever is interrupted, cancelled or restored, each answer is the one that its prompt gets alone.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
+#[path = "../src/fixtures.rs"]
+mod fixtures;
 #[path = "harness/engine.rs"]
 mod harness;
 #[path = "harness/precision.rs"]
@@ -10,11 +12,10 @@ mod precision;
 use std::collections::BTreeMap;
 
 use mlx_rs::Dtype;
-use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
-use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Accounting, Class, ClassReason, EngineKnobs, Generation, Sampling};
+use pomona_common::{Class, EngineKnobs, Request, Sampling};
 
-use harness::{EVENT_TIMEOUT, Engine};
+use fixtures::Answer;
+use harness::Engine;
 use precision::{Precision, dtypes};
 
 const CONVERSATIONS: u64 = 6;
@@ -22,73 +23,49 @@ const TURNS: u64 = 4;
 const TOKENS: u32 = 24;
 /// Tokens with which an answer begins; the next turn has others there.
 const ANSWER_START: usize = 5;
+/// Added to the id of a sequence, gives that of its copy which is cancelled.
+const GIVEN_UP: u64 = 1000;
 
-type Answers = BTreeMap<u64, (Vec<u32>, Accounting)>;
+type Answers = BTreeMap<u64, Answer>;
 
 /// Each turn continues the one before. Half of the conversations are batch, so their steps are interrupted.
-fn generation(engine: &Engine, id: u64, cache_salt: u64, longer: u64) -> Generation {
-    let (conversation, turn) = (id % CONVERSATIONS, id / CONVERSATIONS);
+fn request(id: u64, cache_salt: u64, longer: u64) -> Request {
+    let conversation = id % CONVERSATIONS;
+    let turn = id / CONVERSATIONS;
     let len = longer * (300 + 150 * turn + 40 * conversation);
     let token = |at: u64| ((at * at * (conversation + 3) + 7 * at) % 90) as u32;
     let mut prompt: Vec<u32> = (0..len).map(token).collect();
     prompt.extend([90 + turn as u32; ANSWER_START]);
-    Generation {
+    let sampling = Sampling {
+        seed: id,
+        ..Sampling::default()
+    };
+    Request {
         class: if id.is_multiple_of(2) {
             Class::Interactive
         } else {
             Class::Batch
         },
-        prompt: prompt.into(),
         max_tokens: TOKENS,
-        sampling: Sampling {
-            seed: id,
-            ..Sampling::default()
-        },
         cache_salt,
-        class_reason: ClassReason::Default,
-        ..Generation::canary(engine.model.clone())
+        ..fixtures::request(&prompt, sampling)
     }
 }
 
 /// Runs some sequences together; a few more are given up while they are read or written.
-fn run(engine: &Engine, ids: &[u64], longer: u64, salt: impl Fn(u64) -> u64, answers: &mut Answers) {
-    let start = |sequence: u64, generation: Generation| {
-        let generation = Box::new(generation);
-        let start = EngineCommand::Start { sequence, generation };
-        engine.commands.send(start).unwrap();
-    };
+fn run(engine: &mut Engine, ids: &[u64], longer: u64, cache_salt: u64, answers: &mut Answers) {
     for id in ids {
-        let given_up = 1000 + id;
-        start(given_up, generation(engine, *id, salt(*id), longer));
-        start(*id, generation(engine, *id, salt(*id), longer));
+        let request = request(*id, cache_salt, longer);
+        engine.submit(GIVEN_UP + id, &request);
+        engine.submit(*id, &request);
         if ids.len() > 1 {
             std::thread::sleep(std::time::Duration::from_millis(id % 7 * 3));
         }
-        engine
-            .commands
-            .send(EngineCommand::Cancel { sequence: given_up })
-            .unwrap();
+        engine.cancel(GIVEN_UP + id);
     }
-    collect(engine, ids.len(), answers);
-}
-
-fn collect(engine: &Engine, mut left: usize, answers: &mut Answers) {
-    while left > 0 {
-        let EngineEvent::Sequence { sequence, event } = engine.events.recv_timeout(EVENT_TIMEOUT).unwrap()
-        else {
-            continue;
-        };
-        match event {
-            GenerationEvent::Chunk(chunk) => {
-                answers.entry(sequence).or_default().0.extend(chunk.tokens);
-            }
-            GenerationEvent::Finished { accounting, .. } if sequence < 1000 => {
-                answers.entry(sequence).or_default().1 = accounting;
-                left -= 1;
-            }
-            GenerationEvent::Failed(failure) => panic!("{failure:?}"),
-            _ => {}
-        }
+    for id in ids {
+        engine.take_answer(GIVEN_UP + id);
+        answers.insert(*id, engine.take_answer(*id));
     }
 }
 
@@ -98,22 +75,23 @@ fn every_answer_is_that_of_its_prompt_alone(tiny: &str, longer: u64, dtype: Dtyp
         total_slots: 6,
         ..EngineKnobs::default()
     };
-    let engine = Engine::start(tiny, knobs, dtype);
+    let mut engine = Engine::start(tiny, knobs, dtype);
     let precision = Precision::of(tiny, dtype);
-    let (mut alone, mut together) = (Answers::new(), Answers::new());
+    let mut alone = Answers::new();
+    let mut together = Answers::new();
     for id in 0..CONVERSATIONS * TURNS {
         // With its own salt, so that nothing is found in the cache.
-        run(&engine, &[id], longer, |id| 100 + id, &mut alone);
+        run(&mut engine, &[id], longer, 100 + id, &mut alone);
     }
     for turn in 0..TURNS {
         let ids: Vec<u64> = (turn * CONVERSATIONS..(turn + 1) * CONVERSATIONS).collect();
-        run(&engine, &ids, longer, |_| 1, &mut together);
+        run(&mut engine, &ids, longer, 1, &mut together);
     }
     let mut found = 0;
-    for (id, (tokens, _)) in alone.iter().filter(|(id, _)| **id < 1000) {
-        let (others, accounting) = &together[id];
-        precision.assert_same_answer(&generation(&engine, *id, 1, longer), others, tokens);
-        found += u64::from(u64::from(accounting.cached_tokens) > 250 * longer && *id >= CONVERSATIONS);
+    for (id, expected) in &alone {
+        let answer = &together[id];
+        precision.assert_same_answer(&request(*id, 1, longer), &answer.tokens, &expected.tokens);
+        found += u64::from(u64::from(answer.cached) > 250 * longer && *id >= CONVERSATIONS);
     }
     assert!(
         found >= CONVERSATIONS * (TURNS - 1) / 2,
@@ -155,25 +133,20 @@ fn migrated_generation_is_token_exact() {
         for dtype in dtypes() {
             let (_, whole) = answer_on_new_engine(tiny, &[], dtype);
             assert_eq!(whole.len(), TOKENS as usize);
-            let (generation, rest) = answer_on_new_engine(tiny, &whole[..9], dtype);
-            Precision::of(tiny, dtype).assert_same_answer(&generation, &rest, &whole[9..]);
+            let (request, rest) = answer_on_new_engine(tiny, &whole[..9], dtype);
+            Precision::of(tiny, dtype).assert_same_answer(&request, &rest, &whole[9..]);
         }
     }
 }
 
-fn answer_on_new_engine(tiny: &str, resume: &[u32], dtype: Dtype) -> (Generation, Vec<u32>) {
-    let engine = Engine::start(tiny, EngineKnobs::default(), dtype);
-    let generation = Generation {
+fn answer_on_new_engine(tiny: &str, resume: &[u32], dtype: Dtype) -> (Request, Vec<u32>) {
+    let mut engine = Engine::start(tiny, EngineKnobs::default(), dtype);
+    let request = Request {
         resume: resume.to_vec(),
-        ..generation(&engine, 0, 0, 1)
+        ..request(0, 0, 1)
     };
-    engine
-        .commands
-        .send(EngineCommand::start(0, &generation))
-        .unwrap();
-    let mut answers = Answers::new();
-    collect(&engine, 1, &mut answers);
-    (generation, answers.remove(&0).unwrap().0)
+    let rest = engine.run(0, &request).tokens.split_off(resume.len());
+    (request, rest)
 }
 
 #[test]

@@ -1,5 +1,4 @@
 use std::cell::Cell;
-use std::path::Path;
 
 use mlx_rs::Dtype;
 use mlx_rs::ops::zeros_dtype;
@@ -7,6 +6,7 @@ use pomona_store::ModelFolder;
 
 use super::*;
 use crate::decoder::Mixer;
+use crate::fixtures::tiny_path;
 use crate::kernel::Launch;
 use crate::kernel::emulator::Emulator;
 
@@ -27,7 +27,7 @@ impl Fixture {
             has_kernels: false,
             ..Backend::detect()
         };
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tiny/qwen3_5");
+        let path = tiny_path("qwen3_5");
         let mut decoder = crate::loader::load(&ModelFolder::open(&path).unwrap(), &backend).unwrap();
         let Mixer::Delta(layer) = decoder.layers.remove(0).mixer else {
             panic!("the first layer is recurrent");

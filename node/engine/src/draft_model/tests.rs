@@ -1,10 +1,9 @@
-use std::path::Path;
-
 use mlx_rs::Dtype;
 use pomona_store::ModelFolder;
 
 use super::*;
 use crate::backend::Backend;
+use crate::fixtures::tiny_path;
 
 const DEPTH: u32 = 3;
 
@@ -13,9 +12,7 @@ fn load(tiny: &str) -> DraftModel {
         dtype: Dtype::Float32,
         ..Backend::detect()
     };
-    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/tiny")
-        .join(tiny);
+    let path = tiny_path(tiny);
     DraftModel::new(crate::loader::load(&ModelFolder::open(&path).unwrap(), &backend).unwrap())
 }
 

@@ -2,16 +2,16 @@
 //! mlx-lm's own error on the same model, which `make_tiny.py` measures.
 #![allow(dead_code, reason = "each test program uses a part")]
 
-use std::path::{Path, PathBuf};
-
 use mlx_rs::Dtype;
-use pomona_common::Generation;
+use pomona_common::Request;
 use pomona_engine::backend::Backend;
 use pomona_engine::decoder::Decoder;
 use pomona_engine::pass::Feed;
 use pomona_engine::{loader, sampler};
 use pomona_sched::{KvOp, KvSlot, SlabId};
 use pomona_store::ModelFolder;
+
+use crate::fixtures::tiny_path;
 
 /// Largest difference of any logit in f32.
 const F32_TOLERANCE: f32 = 1e-3;
@@ -35,12 +35,6 @@ pub(crate) fn backend_in(dtype: Dtype) -> Backend {
         dtype,
         ..Backend::detect()
     }
-}
-
-pub(crate) fn tiny_path(tiny: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/tiny")
-        .join(tiny)
 }
 
 pub(crate) fn golden(tiny: &str) -> serde_json::Value {
@@ -78,15 +72,15 @@ impl Precision {
         MEDIAN_FACTOR * golden(&self.tiny)["bf16_error"]["median"].as_f64().unwrap() as f32
     }
 
-    /// Asserts that two answers to a generation are equal, or in 16 bits part at a near tie. Returns the number of
+    /// Asserts that two answers to a request are equal, or in 16 bits part at a near tie. Returns the number of
     /// tokens before they part.
     #[track_caller]
-    pub(crate) fn assert_same_answer(&self, generation: &Generation, got: &[u32], want: &[u32]) -> usize {
+    pub(crate) fn assert_same_answer(&self, request: &Request, got: &[u32], want: &[u32]) -> usize {
         let same = got.iter().zip(want).take_while(|(a, b)| a == b).count();
         assert!(
-            got == want || !self.is_f32() && self.is_near_tie(generation, &got[..same], [got, want]),
+            got == want || !self.is_f32() && self.is_near_tie(request, &got[..same], [got, want]),
             "{self}, seed {}, at {same}: {:?} is not {:?}",
-            generation.sampling.seed,
+            request.sampling.seed,
             &got[same..],
             &want[same..]
         );
@@ -94,20 +88,20 @@ impl Precision {
     }
 
     /// Whether logits within the tolerance of those in f32 yield the next token of either answer.
-    fn is_near_tie(&self, generation: &Generation, same: &[u32], answers: [&[u32]; 2]) -> bool {
-        let answer = [&generation.resume, same].concat();
-        let logits = logits_after(&self.tiny, &[&generation.prompt[..], &answer].concat());
+    fn is_near_tie(&self, request: &Request, same: &[u32], answers: [&[u32]; 2]) -> bool {
+        let answer = [&request.resume, same].concat();
+        let logits = logits_after(&self.tiny, &[&request.prompt[..], &answer].concat());
         let can_win = |token: u32, rival: u32| {
             let mut logits = logits.clone();
             logits[token as usize] += self.tolerance / 2.0;
             logits[rival as usize] -= self.tolerance / 2.0;
-            let (sampling, position) = (&generation.sampling, answer.len() as u32);
-            sampler::sample(&mut logits, sampling, &generation.prompt, &answer, position).0 == token
+            let (sampling, position) = (&request.sampling, answer.len() as u32);
+            sampler::sample(&mut logits, sampling, &request.prompt, &answer, position).0 == token
         };
         // An answer that ends here has drawn a stop token.
         let [first, second] = answers.map(|tokens| {
             let next = tokens.get(same.len()..=same.len());
-            next.map_or_else(|| generation.stop_tokens.clone(), <[u32]>::to_vec)
+            next.map_or_else(|| request.stop_tokens.clone(), <[u32]>::to_vec)
         });
         let is_tie = |a: &u32| {
             second

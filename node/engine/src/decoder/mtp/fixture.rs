@@ -1,10 +1,11 @@
 //! Tiny models with an MTP head, under the names that Qwen publishes.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use mlx_rs::Array;
 use tempfile::TempDir;
+
+use crate::fixtures::tiny_path;
 
 pub(crate) type Tensors = BTreeMap<String, Array>;
 
@@ -22,9 +23,7 @@ fn scattered(a: i32, b: i32) -> f32 {
 
 /// A tiny Qwen3.5 with a head that guesses at random, after `edit`. Its layer is a copy of the model's last.
 pub(crate) fn with_head(tiny: &str, edit: impl FnOnce(&mut Tensors)) -> TempDir {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/tiny")
-        .join(tiny);
+    let source = tiny_path(tiny);
     let loaded = Array::load_safetensors(source.join("model.safetensors")).unwrap();
     let mut tensors: Tensors = loaded.into_iter().collect();
     for (name, tensor) in tensors.clone() {

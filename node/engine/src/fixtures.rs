@@ -1,0 +1,106 @@
+//! Tiny models, requests and collected answers. The programs in `tests/` include this file too, so it imports nothing
+//! from this crate.
+#![allow(dead_code, reason = "each test program uses a part")]
+
+use std::path::{Path, PathBuf};
+
+use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::{ClassReason, Failure, FinishReason, ModelName, Request, Reuse, Sampling};
+
+/// The name under which tests load a model.
+pub(crate) fn model_name() -> ModelName {
+    "tiny".parse().unwrap()
+}
+
+/// The folder of a model that `make_tiny.py` made.
+pub(crate) fn tiny_path(tiny: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/tiny")
+        .join(tiny)
+}
+
+/// A copy of a tiny model with a context of 8,192 tokens, in which the rings of its windows wrap.
+pub(crate) fn with_long_context(tiny: &str) -> tempfile::TempDir {
+    let source = tiny_path(tiny);
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::copy(
+        source.join("model.safetensors"),
+        folder.path().join("model.safetensors"),
+    )
+    .unwrap();
+    let config = std::fs::read(source.join("config.json")).unwrap();
+    let mut config: serde_json::Value = serde_json::from_slice(&config).unwrap();
+    config["max_position_embeddings"] = 8192.into();
+    std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
+    folder
+}
+
+/// A request for 32 tokens whose class is the default, as an agent's is.
+pub(crate) fn request(prompt: &[u32], sampling: Sampling) -> Request {
+    Request {
+        prompt: prompt.into(),
+        max_tokens: 32,
+        class_reason: ClassReason::Default,
+        sampling,
+        ..Request::new(model_name())
+    }
+}
+
+/// The sum of a sequence's events.
+#[derive(Debug, Default)]
+pub(crate) struct Answer {
+    /// With those that it was resumed from.
+    pub(crate) tokens: Vec<u32>,
+    pub(crate) logprobs: Vec<f32>,
+    pub(crate) reuse: Reuse,
+    pub(crate) cached: u32,
+    pub(crate) completion_tokens: u32,
+    pub(crate) finish_reason: Option<FinishReason>,
+    /// The cause of a step that failed twice.
+    pub(crate) failure: Option<String>,
+}
+
+impl Answer {
+    /// The answer to a request before its first event.
+    pub(crate) fn begin(request: &Request) -> Self {
+        Self {
+            tokens: request.resume.clone(),
+            ..Self::default()
+        }
+    }
+
+    /// Adds an event. Panics at a gap between chunks, and at any failure but that of a step.
+    pub(crate) fn note(&mut self, event: GenerationEvent) {
+        match event {
+            GenerationEvent::Chunk(chunk) => {
+                assert_eq!(chunk.position as usize, self.tokens.len());
+                self.tokens.extend(chunk.tokens);
+                self.logprobs
+                    .extend(chunk.logprobs.iter().map(|token| token.logprob));
+            }
+            GenerationEvent::Reuse(reuse) => self.reuse = reuse,
+            GenerationEvent::Finished { reason, accounting } => {
+                self.cached = accounting.cached_tokens;
+                self.completion_tokens = accounting.completion_tokens;
+                self.finish_reason = Some(reason);
+            }
+            GenerationEvent::Failed(Failure::StepFailed { detail }) => self.failure = Some(detail),
+            GenerationEvent::Failed(failure) => panic!("{failure:?}"),
+            _ => {}
+        }
+    }
+
+    pub(crate) fn assert_equals(&self, want: &Self, case: &str) {
+        assert_eq!((&self.tokens, &self.failure), (&want.tokens, &None), "{case}");
+        assert_eq!(self.logprobs.len(), want.logprobs.len(), "{case}");
+        let mut logprobs = self.logprobs.iter().zip(&want.logprobs);
+        assert!(
+            logprobs.all(|(a, b)| (a - b).abs() < 2e-3),
+            "{case}: {self:?}, {want:?}"
+        );
+    }
+
+    pub(crate) fn has_right_and_wrong_drafts(&self) -> bool {
+        (1..self.reuse.drafted_tokens).contains(&self.reuse.accepted_tokens)
+    }
+}
