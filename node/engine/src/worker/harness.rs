@@ -7,13 +7,13 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use mlx_rs::transforms::eval;
 use mlx_rs::{Array, Dtype};
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent, ModelOptions};
-use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{ClassReason, Failure, Generation, ModelName, Reuse, Sampling};
+use pomona_common::{Generation, ModelName, Sampling};
 use pomona_sched::SequenceId;
 use serde_json::{Value, json};
 
 use crate::backend::Backend;
 use crate::emulation::Emulation;
+pub(super) use crate::fixtures::{Answer, request as generation, with_long_context};
 use crate::timeline;
 use crate::worker::Worker;
 
@@ -21,17 +21,6 @@ use crate::worker::Worker;
 pub(super) const ALPHABET: [u32; 3] = [5, 6, 7];
 pub(super) const VOCAB: u32 = 96;
 const MAX_STEPS: usize = 10_000;
-
-#[derive(Debug, Default)]
-pub(super) struct Answer {
-    /// With those that it was resumed from.
-    pub(super) tokens: Vec<u32>,
-    pub(super) logprobs: Vec<f32>,
-    pub(super) reuse: Reuse,
-    pub(super) cached: u32,
-    /// The cause of a step that failed twice.
-    pub(super) failure: Option<String>,
-}
 
 pub(super) struct Engine {
     pub(super) worker: Worker,
@@ -126,66 +115,6 @@ impl Engine {
         }
         self.work_until(|worker| worker.sequences.is_empty());
         std::mem::take(&mut self.answers).into_values().collect()
-    }
-}
-
-impl Answer {
-    fn note(&mut self, event: GenerationEvent) {
-        match event {
-            GenerationEvent::Chunk(chunk) => {
-                assert_eq!(chunk.position as usize, self.tokens.len());
-                self.tokens.extend(chunk.tokens);
-                self.logprobs
-                    .extend(chunk.logprobs.iter().map(|token| token.logprob));
-            }
-            GenerationEvent::Reuse(reuse) => self.reuse = reuse,
-            GenerationEvent::Finished { accounting, .. } => self.cached = accounting.cached_tokens,
-            GenerationEvent::Failed(Failure::StepFailed { detail }) => self.failure = Some(detail),
-            GenerationEvent::Failed(failure) => panic!("{failure:?}"),
-            _ => {}
-        }
-    }
-
-    pub(super) fn assert_equals(&self, want: &Self, case: &str) {
-        assert_eq!((&self.tokens, &self.failure), (&want.tokens, &None), "{case}");
-        assert_eq!(self.logprobs.len(), want.logprobs.len(), "{case}");
-        let mut logprobs = self.logprobs.iter().zip(&want.logprobs);
-        assert!(
-            logprobs.all(|(a, b)| (a - b).abs() < 2e-3),
-            "{case}: {self:?}, {want:?}"
-        );
-    }
-
-    pub(super) fn has_right_and_wrong_drafts(&self) -> bool {
-        (1..self.reuse.drafted_tokens).contains(&self.reuse.accepted_tokens)
-    }
-}
-
-/// A tiny model with a context in which the rings of its windows wrap.
-pub(super) fn with_long_context(tiny: &str) -> tempfile::TempDir {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/tiny")
-        .join(tiny);
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::copy(
-        source.join("model.safetensors"),
-        folder.path().join("model.safetensors"),
-    )
-    .unwrap();
-    let config = std::fs::read(source.join("config.json")).unwrap();
-    let mut config: serde_json::Value = serde_json::from_slice(&config).unwrap();
-    config["max_position_embeddings"] = 8192.into();
-    std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
-    folder
-}
-
-pub(super) fn generation(prompt: &[u32], sampling: Sampling) -> Generation {
-    Generation {
-        prompt: prompt.into(),
-        max_tokens: 32,
-        class_reason: ClassReason::Default,
-        sampling,
-        ..Generation::canary("tiny".parse().unwrap())
     }
 }
 
