@@ -15,7 +15,7 @@ use pomona_common::model_versions::{ModelVersions, TestLoad};
 use pomona_common::policy::spending::Batch;
 use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::{Generation, KnobSet, MachineRole, ModelDigests, ModelName, ModelRecord, limits};
+use pomona_common::{KnobSet, MachineRole, ModelDigests, ModelName, ModelRecord, Request, limits};
 use pomona_decide::{Presence, presence};
 use pomona_link::Session;
 use pomona_routing::ReportAge;
@@ -384,9 +384,9 @@ impl InFlight {
         }
     }
 
-    /// Lets the node fetch the generation's KV while the request runs.
-    pub(crate) fn vouching_for(mut self, generation: &Generation) -> Self {
-        self.kv_request = KvRequest::of(generation).map(Arc::new);
+    /// Lets the node fetch a request's KV while it runs.
+    pub(crate) fn vouching_for(mut self, request: &Request) -> Self {
+        self.kv_request = KvRequest::of(request).map(Arc::new);
         self.connected.soft().kv_requests.extend(self.kv_request.clone());
         self
     }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 use pomona_admin::overview::Migration;
-use pomona_common::{Generation, NodeId};
+use pomona_common::{NodeId, Request};
 
 const KEPT_MOVES: usize = 32;
 
@@ -12,7 +12,7 @@ const KEPT_MOVES: usize = 32;
 pub(crate) struct Moves(Mutex<VecDeque<Migration>>);
 
 impl Moves {
-    pub(crate) fn add(&self, rest: &Generation, from: NodeId, to: NodeId) {
+    pub(crate) fn add(&self, rest: &Request, from: NodeId, to: NodeId) {
         let mut moves = self.0.lock();
         let number = moves.front().map_or(0, |last| last.number + 1);
         moves.push_front(Migration {

@@ -3,7 +3,7 @@
 use pomona_common::machine::gate_counters::FirstToken;
 use pomona_decide::{Command, SpillId};
 
-use crate::client::{End, Request};
+use crate::client::{ClientRequest, End};
 use crate::engine::Wedged;
 use crate::mac::Person;
 use crate::machine::Machine;
@@ -60,7 +60,7 @@ pub enum Action {
     Crash(usize),
     /// The system kills its engine, for want of memory.
     Kills(usize),
-    Ask(Id, Request),
+    Ask(Id, ClientRequest),
 }
 
 impl World {

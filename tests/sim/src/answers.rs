@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Accounting, Class, Failure, Generation, NodeId, Seek, ShedLevel};
+use pomona_common::{Accounting, Class, Failure, NodeId, Request, Seek, ShedLevel};
 use pomona_routing::{FailoverStream, Next};
 
 /// Time limit for finding another target, in milliseconds, as in the product.
@@ -31,7 +31,7 @@ enum Stage<P> {
 
 /// One answer for a client.
 struct Answer<P> {
-    generation: Generation,
+    request: Request,
     relay: Option<FailoverStream<P>>,
     asked: u64,
     /// Time of the request, or of its latest sign of progress.
@@ -54,7 +54,7 @@ struct Answer<P> {
 
 /// Action for an answer, by the answer's number.
 pub enum Effect<P> {
-    Open(P, u64, Box<Generation>),
+    Open(P, u64, Box<Request>),
     Cancel(P, u64),
     Deliver(u64, GenerationEvent),
     /// Final event, and the number of moves.
@@ -64,7 +64,7 @@ pub enum Effect<P> {
 /// An endpoint's view of its targets.
 pub trait Targets<P> {
     /// Targets to ask, the best first. Those in `avoid` have failed this answer.
-    fn order(&self, generation: &Generation, avoid: &[P]) -> Vec<(P, Seek)>;
+    fn order(&self, request: &Request, avoid: &[P]) -> Vec<(P, Seek)>;
     /// Load-shedding level of a target.
     fn shed_level(&self, place: P) -> ShedLevel;
     /// Whether an answer's first token will be late at its current target.
@@ -72,7 +72,7 @@ pub trait Targets<P> {
         false
     }
     /// Best other target to take over an answer.
-    fn better(&self, generation: &Generation, than: P) -> Option<P>;
+    fn better(&self, request: &Request, than: P) -> Option<P>;
     /// A target is asked.
     fn chosen(&self, _place: P) {}
     /// Time that a target has to grant or refuse a request, in milliseconds.
@@ -94,8 +94,8 @@ impl<P> Default for Answers<P> {
 
 impl<P: Copy + Eq> Answer<P> {
     /// Remaining part of the request.
-    fn rest(&self) -> &Generation {
-        self.relay.as_ref().map_or(&self.generation, FailoverStream::rest)
+    fn rest(&self) -> &Request {
+        self.relay.as_ref().map_or(&self.request, FailoverStream::rest)
     }
 
     /// Current target, granted or not.
@@ -131,7 +131,7 @@ impl<P: Copy + Eq> Answer<P> {
         asking: &mut usize,
         now: u64,
     ) -> Vec<Effect<P>> {
-        let limit = ProgressTimeouts::default().of(self.generation.class);
+        let limit = ProgressTimeouts::default().of(self.request.class);
         if now >= self.progressed + limit.as_millis() as u64 {
             let mut effects = self.cancel(number);
             let limit_s = limit.as_secs();
@@ -151,10 +151,10 @@ impl<P: Copy + Eq> Answer<P> {
             return Vec::new();
         }
         let avoid = self.relay.as_ref().map_or(&[][..], FailoverStream::failed);
-        let generation = self.rest();
-        let order = places.order(generation, avoid);
+        let request = self.rest();
+        let order = places.order(request, avoid);
         let best = order.into_iter().find(|ask| !self.refused.contains(ask));
-        let class = generation.class;
+        let class = request.class;
         let patience = match (class, &self.relay) {
             (Class::Batch, Some(_)) => REPLACE_BATCH,
             (_, Some(_)) => FAILOVER_TIMEOUT_MS,
@@ -162,13 +162,13 @@ impl<P: Copy + Eq> Answer<P> {
         };
         match best {
             Some((place, seek)) => {
-                let generation = Box::new(Generation {
+                let request = Box::new(Request {
                     seek,
-                    ..generation.clone()
+                    ..request.clone()
                 });
                 self.stage = Stage::Asked((place, seek), now);
                 places.chosen(place);
-                vec![Effect::Open(place, number, generation)]
+                vec![Effect::Open(place, number, request)]
             }
             None if now >= self.since + patience => {
                 let failure = match self.too_large {
@@ -211,12 +211,12 @@ impl<P: Copy + Eq> Answer<P> {
             self.stays_until = now + MIGRATION_INTERVAL_MS;
             return vec![Effect::Cancel(place, number)];
         }
-        let is_batch = self.generation.class == Class::Batch;
+        let is_batch = self.request.class == Class::Batch;
         let is_due = now >= self.stays_until && (!is_batch || *asking < MAX_MIGRATIONS);
         let Some(relay) = self.relay.as_ref().filter(|relay| is_due && relay.may_migrate()) else {
             return Vec::new();
         };
-        let leaves = match (self.generation.class, relay.has_begun()) {
+        let leaves = match (self.request.class, relay.has_begun()) {
             (Class::Batch, true) => places.shed_level(source) >= ShedLevel::MoveRunning,
             (Class::Batch, false) => places.shed_level(source) >= ShedLevel::MoveQueued,
             _ => relay.is_silent() && places.comes_late(number),
@@ -255,9 +255,9 @@ impl<P: Copy + Eq> Answers<P> {
     }
 
     /// Adds a request that waits up to `hold` for a first target.
-    pub fn ask(&mut self, number: u64, generation: Generation, hold: u64, now: u64) {
+    pub fn ask(&mut self, number: u64, request: Request, hold: u64, now: u64) {
         let answer = Answer {
-            generation,
+            request,
             relay: None,
             asked: now,
             progressed: now,
@@ -274,7 +274,7 @@ impl<P: Copy + Eq> Answers<P> {
     }
 
     /// Answers that this target has granted but not started, with their request times.
-    pub fn not_begun(&self, of: P) -> impl Iterator<Item = (u64, &Generation, u64)> {
+    pub fn not_begun(&self, of: P) -> impl Iterator<Item = (u64, &Request, u64)> {
         let its = move |(_, one): &(&u64, &Answer<P>)| {
             one.relay.as_ref().is_some_and(FailoverStream::is_silent)
                 && matches!(one.stage, Stage::Revision(at) if at == of)
@@ -284,7 +284,7 @@ impl<P: Copy + Eq> Answers<P> {
     }
 
     /// Remaining request of an answer.
-    pub fn asked(&self, number: u64) -> Option<&Generation> {
+    pub fn asked(&self, number: u64) -> Option<&Request> {
         self.answers.get(&number).map(Answer::rest)
     }
 
@@ -304,7 +304,7 @@ impl<P: Copy + Eq> Answers<P> {
         let mut asking = self
             .answers
             .values()
-            .filter(|answer| answer.better.is_some() && answer.generation.class == Class::Batch)
+            .filter(|answer| answer.better.is_some() && answer.request.class == Class::Batch)
             .count();
         self.answers.retain(|number, answer| {
             let next = answer.advance(*number, places, &mut asking, now);
@@ -382,7 +382,7 @@ impl<P: Copy + Eq> Answers<P> {
                 match &mut answer.relay {
                     Some(relay) => relay.failed_over(place, node),
                     none => {
-                        *none = Some(FailoverStream::new(answer.generation.clone(), place, node));
+                        *none = Some(FailoverStream::new(answer.request.clone(), place, node));
                         // Name the granting node at once.
                         effects.push(Effect::Deliver(number, GenerationEvent::GrantedBy(node)));
                     }
@@ -393,7 +393,7 @@ impl<P: Copy + Eq> Answers<P> {
                 answer.better = None;
                 answer.stays_until = now + MIGRATION_INTERVAL_MS;
                 let has_begun = answer.relay.as_ref().is_some_and(FailoverStream::has_begun);
-                if has_begun && answer.generation.class != Class::Batch {
+                if has_begun && answer.request.class != Class::Batch {
                     return vec![Effect::Cancel(place, number)];
                 }
                 if matches!(event, GenerationEvent::Failed(_)) {

@@ -1,9 +1,7 @@
 //! Clients' requests, and checks of their answers.
 
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{
-    Class, ClassReason, Failure, Generation, ModelDigests, ModelName, NodeId, RequestId, Sampling, Seek,
-};
+use pomona_common::{Class, ClassReason, Failure, ModelName, NodeId, Request, RequestId};
 
 use crate::engine::Requester;
 use crate::node;
@@ -35,7 +33,7 @@ pub struct Client {
 }
 
 #[derive(Debug, Clone)]
-pub struct Request {
+pub struct ClientRequest {
     pub model: ModelName,
     pub class: Class,
     pub prompt: Vec<u32>,
@@ -56,31 +54,16 @@ pub enum End {
     TooLarge,
 }
 
-impl Request {
-    pub fn generation(self, number: u64) -> Generation {
-        Generation {
-            request: RequestId::from_bits(number.into()),
-            choice: 0,
-            model: self.model,
-            digests: ModelDigests::default(),
+impl ClientRequest {
+    /// The request as an endpoint makes it, with the answer's number as its id.
+    pub fn numbered(self, number: u64) -> Request {
+        Request {
+            id: RequestId::from_bits(number.into()),
             class: self.class,
             class_reason: ClassReason::Default,
             prompt: self.prompt.into(),
-            resume: Vec::new(),
             max_tokens: self.tokens,
-            stop_tokens: Vec::new(),
-            sampling: Sampling::greedy(),
-            cache_salt: 0,
-            pools: pomona_common::Pools::default(),
-            text: None,
-            seek: Seek::Any,
-            grammar: None,
-            scores_prompt: false,
-            boundaries: Vec::new(),
-            encoding: None,
-            kv_source: None,
-            loop_guard: None,
-            excluded: Vec::new(),
+            ..Request::new(self.model)
         }
     }
 }
@@ -180,7 +163,7 @@ impl World {
     }
 
     /// Sends a request; `None` if the endpoint is down. `owner` is the person's own node, for routers that use it.
-    pub fn ask(&mut self, entry: Id, request: Request, owner: Option<NodeId>) -> Option<u64> {
+    pub fn ask(&mut self, entry: Id, request: ClientRequest, owner: Option<NodeId>) -> Option<u64> {
         if !self.runs(entry) {
             return None;
         }
@@ -202,7 +185,7 @@ impl World {
             end: None,
         };
         self.clients.insert(number, client);
-        let generation = request.generation(number);
+        let request = request.numbered(number);
         match entry {
             Id::Coordinator(coordinator) => {
                 if let (Some(router), Some(owner)) = (&mut self.coordinator(coordinator).router, owner) {
@@ -211,11 +194,11 @@ impl World {
                 let now_s = self.now_s_at(coordinator);
                 let effects = self
                     .coordinator(coordinator)
-                    .on_client(number, generation, now, now_s);
+                    .on_client(number, request, now, now_s);
                 self.apply_coordinator_effects(coordinator, effects);
             }
             Id::Node(node) => {
-                let effects: Vec<node::Effect> = self.nodes[node].ask(number, generation, now);
+                let effects: Vec<node::Effect> = self.nodes[node].ask(number, request, now);
                 self.apply_node_effects(node, effects);
             }
         }

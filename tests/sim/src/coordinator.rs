@@ -15,7 +15,7 @@ use pomona_common::machine::report::NodeReport;
 use pomona_common::policy::spending::{Batch, Charged, IngressId};
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Generation, ModelRecord, NodeId, Shedding};
+use pomona_common::{ModelRecord, NodeId, Request, Shedding};
 use pomona_decide::gates::are_counted;
 use pomona_decide::{
     ClusterState, Command, GateWatch, Inventory, Ladder, NodeInventory, NodeSignals, PlanningDelay, Presence,
@@ -224,11 +224,11 @@ impl Coordinator {
         let mut effects = Vec::new();
         for one in next {
             match one {
-                answers::Effect::Open(node, number, generation) => {
+                answers::Effect::Open(node, number, request) => {
                     if let Some(router) = &mut self.router {
-                        router.asked(node, number, generation.class, now);
+                        router.asked(node, number, request.class, now);
                     }
-                    effects.push(Effect::Send(node, Wire::Open(number, generation)));
+                    effects.push(Effect::Send(node, Wire::Open(number, request)));
                 }
                 answers::Effect::Cancel(node, number) => {
                     effects.push(Effect::Send(node, Wire::Cancel(number)))
@@ -426,10 +426,10 @@ impl Coordinator {
                 let next = self.answers.on_event(node, node, answer, event, now);
                 self.follow(next, now)
             }
-            Wire::Open(answer, generation) => {
+            Wire::Open(answer, request) => {
                 self.asked_by.insert(answer, node);
                 // The client's own endpoint holds requests.
-                self.ask(answer, *generation, 0, now, now_s)
+                self.ask(answer, *request, 0, now, now_s)
             }
             Wire::Cancel(answer) if self.asked_by.remove(&answer).is_some() => {
                 let next = self.answers.drop_answer(answer);
@@ -464,15 +464,8 @@ impl Coordinator {
     }
 
     /// Adds a request that waits up to `hold` milliseconds for a target.
-    pub fn ask(
-        &mut self,
-        number: u64,
-        generation: Generation,
-        hold: u64,
-        now: u64,
-        now_s: u64,
-    ) -> Vec<Effect> {
-        self.answers.ask(number, generation, hold, now);
+    pub fn ask(&mut self, number: u64, request: Request, hold: u64, now: u64, now_s: u64) -> Vec<Effect> {
+        self.answers.ask(number, request, hold, now);
         let next = self.with_view(now, now_s, |answers, view| answers.advance_one(number, view, now));
         self.follow(next, now)
     }
@@ -487,9 +480,9 @@ impl Coordinator {
     }
 
     /// Handles a client's request.
-    pub fn on_client(&mut self, number: u64, generation: Generation, now: u64, now_s: u64) -> Vec<Effect> {
-        let hold = self.state.fallback(generation.class).hold().as_millis() as u64;
-        self.ask(number, generation, hold.max(LOAD_TIMEOUT_MS), now, now_s)
+    pub fn on_client(&mut self, number: u64, request: Request, now: u64, now_s: u64) -> Vec<Effect> {
+        let hold = self.state.fallback(request.class).hold().as_millis() as u64;
+        self.ask(number, request, hold.max(LOAD_TIMEOUT_MS), now, now_s)
     }
 }
 

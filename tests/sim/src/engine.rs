@@ -15,8 +15,7 @@ use pomona_common::machine::gate_counters::FirstToken;
 use pomona_common::protocol::engine::PromptStep;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
-    Accounting, Class, EngineKnobs, Failure, FinishReason, Generation, ModelName, ModelRecord, PerClass,
-    limits,
+    Accounting, Class, EngineKnobs, Failure, FinishReason, ModelName, ModelRecord, PerClass, Request, limits,
 };
 use pomona_sched::{Caching, Decision, NewSequence, Refusal, Scheduler, SequenceId, Steadiness, Step, Tier};
 use pomona_tests::Random;
@@ -44,7 +43,7 @@ pub enum Requester {
 pub type EngineEvent = ((Requester, u64), GenerationEvent);
 
 /// A request and its source.
-type Ask = ((Requester, u64), Generation);
+type Ask = ((Requester, u64), Request);
 
 struct Running {
     step: Step,
@@ -93,9 +92,9 @@ pub struct Engine {
     wedged: Option<(Wedged, Vec<Ask>)>,
 }
 
-fn not_begun(generation: &Generation) -> GenerationEvent {
+fn not_begun(request: &Request) -> GenerationEvent {
     GenerationEvent::Failed(Failure::ModelNotLoaded {
-        model: generation.model.to_string(),
+        model: request.model.to_string(),
         detail: "the engine is started anew".into(),
     })
 }
@@ -216,38 +215,38 @@ impl Engine {
     }
 
     /// Accepts or refuses a request; `None` while it is wedged.
-    pub fn start(&mut self, asked: (Requester, u64), generation: Generation) -> Option<GenerationEvent> {
+    pub fn start(&mut self, asked: (Requester, u64), request: Request) -> Option<GenerationEvent> {
         match &mut self.wedged {
             Some((_, waiting)) => {
-                waiting.push((asked, generation));
+                waiting.push((asked, request));
                 None
             }
-            None => Some(self.take(asked, generation)),
+            None => Some(self.take(asked, request)),
         }
     }
 
-    fn take(&mut self, asked: (Requester, u64), generation: Generation) -> GenerationEvent {
+    fn take(&mut self, asked: (Requester, u64), request: Request) -> GenerationEvent {
         // Some repeat the last tokens of `resume`.
         let again = (asked.1 % 3) as u32;
-        let emitted = (generation.resume.len() as u32).saturating_sub(again);
+        let emitted = (request.resume.len() as u32).saturating_sub(again);
         let id = self.last_id + 1;
         let now = Duration::from_micros(self.now);
-        let seed = tokens::seed(&generation.prompt);
+        let seed = tokens::seed(&request.prompt);
         let answer = (0..emitted).map(|position| tokens::token(seed, position));
         let new = NewSequence {
             id,
-            model: generation.model.clone(),
-            class: generation.class,
-            is_unmarked: generation.has_default_class(),
-            tokens: generation.prompt.iter().copied().chain(answer).collect(),
-            max_new: generation.max_tokens.saturating_sub(emitted),
-            begun: !generation.resume.is_empty(),
-            caching: Caching::of(&generation),
+            model: request.model.clone(),
+            class: request.class,
+            is_unmarked: request.has_default_class(),
+            tokens: request.prompt.iter().copied().chain(answer).collect(),
+            max_new: request.max_tokens.saturating_sub(emitted),
+            begun: !request.resume.is_empty(),
+            caching: Caching::of(&request),
         };
         if let Err(refusal) = self.scheduler.submit(new, now) {
             return GenerationEvent::Failed(match refusal {
                 Refusal::UnknownModel => Failure::ModelNotLoaded {
-                    model: generation.model.to_string(),
+                    model: request.model.to_string(),
                     detail: "not here".into(),
                 },
                 Refusal::ContextExceeded { tokens, context } => Failure::ContextExceeded { tokens, context },
@@ -268,7 +267,7 @@ impl Engine {
             began: None,
             cached: None,
             unsent: Vec::new(),
-            generation,
+            request,
         };
         self.sequences.insert(id, sequence);
         self.ids.insert(asked, id);
@@ -324,10 +323,10 @@ impl Engine {
         let ended = std::mem::take(&mut self.sequences).into_values();
         let ended = ended.map(|sequence| match sequence.began.is_some() {
             true => (sequence.asked, GenerationEvent::Failed(Failure::EngineLost)),
-            false => (sequence.asked, not_begun(&sequence.generation)),
+            false => (sequence.asked, not_begun(&sequence.request)),
         });
         let waiting = self.wedged.take().into_iter().flat_map(|(_, waiting)| waiting);
-        let waiting = waiting.map(|(asked, generation)| (asked, not_begun(&generation)));
+        let waiting = waiting.map(|(asked, request)| (asked, not_begun(&request)));
         ended.chain(waiting).collect()
     }
 
@@ -346,19 +345,19 @@ impl Engine {
     }
 
     /// Queued and running requests.
-    pub fn asked(&self) -> impl Iterator<Item = ((Requester, u64), &Generation)> {
+    pub fn asked(&self) -> impl Iterator<Item = ((Requester, u64), &Request)> {
         self.sequences
             .values()
-            .map(|sequence| (sequence.asked, &sequence.generation))
+            .map(|sequence| (sequence.asked, &sequence.request))
     }
 
     /// Finds a request; `None` while wedged.
-    pub fn makes(&self, asked: (Requester, u64)) -> Option<&Generation> {
+    pub fn makes(&self, asked: (Requester, u64)) -> Option<&Request> {
         if self.is_wedged() {
             return None;
         }
         let id = self.ids.get(&asked)?;
-        self.sequences.get(id).map(|sequence| &sequence.generation)
+        self.sequences.get(id).map(|sequence| &sequence.request)
     }
 
     /// Prompt tokens of an answer taken from the prefix cache, once it has a slot.
@@ -441,9 +440,9 @@ impl Engine {
             let Some(sequence) = self.sequences.get_mut(&admission.id) else {
                 continue;
             };
-            self.cached[sequence.generation.class] += u64::from(admission.cached);
+            self.cached[sequence.request.class] += u64::from(admission.cached);
             sequence.started.get_or_insert(self.now);
-            let prompt = sequence.generation.prompt.len() as u32;
+            let prompt = sequence.request.prompt.len() as u32;
             sequence.cached.get_or_insert(admission.cached.min(prompt));
         }
         for (model, op) in self.scheduler.kv_ops() {
@@ -457,7 +456,7 @@ impl Engine {
     }
 
     /// Prompt tokens in the prefix cache.
-    pub fn kept(&self, asked: &Generation) -> u32 {
+    pub fn kept(&self, asked: &Request) -> u32 {
         self.scheduler
             .cached_prefix(&asked.model, &asked.prompt, &Caching::of(asked))
     }
@@ -506,7 +505,7 @@ impl Engine {
         self.joules += running.watts * seconds;
         let is_batch = |row: &pomona_sched::RowWork| {
             let sequence = self.sequences.get(&row.id);
-            sequence.is_some_and(|sequence| sequence.generation.class != Class::Interactive)
+            sequence.is_some_and(|sequence| sequence.request.class != Class::Interactive)
         };
         if running.step.rows.iter().any(is_batch) {
             self.batch_s += seconds;
@@ -531,7 +530,7 @@ impl Engine {
         let is_awaited = |row: &pomona_sched::RowWork| {
             let sequence = self.sequences.get(&row.id);
             sequence.is_some_and(|sequence| {
-                let last = sequence.emitted + 1 >= sequence.generation.max_tokens;
+                let last = sequence.emitted + 1 >= sequence.request.max_tokens;
                 row.emits && (last || sequence.began.is_none())
             })
         };
@@ -587,13 +586,13 @@ impl Engine {
         let Some(sequence) = self.sequences.get_mut(&id) else {
             return;
         };
-        let class = sequence.generation.class;
+        let class = sequence.request.class;
         sequence
             .unsent
             .push(tokens::token(sequence.seed, sequence.emitted));
         sequence.emitted += 1;
         self.tokens[class] += 1;
-        let is_done = sequence.emitted >= sequence.generation.max_tokens;
+        let is_done = sequence.emitted >= sequence.request.max_tokens;
         if sequence.began.is_none() {
             sequence.began = Some(now);
             let first = sequence.first(now, false);
@@ -608,7 +607,7 @@ impl Engine {
         };
         out.extend(sequence.chunk());
         let accounting = Accounting {
-            prompt_tokens: sequence.generation.prompt.len() as u32,
+            prompt_tokens: sequence.request.prompt.len() as u32,
             completion_tokens: sequence.emitted,
             cached_tokens: sequence.cached.unwrap_or(0),
             queue_ms: sequence.waited_us() as f64 / 1e3,

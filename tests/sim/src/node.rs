@@ -17,7 +17,7 @@ use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::unit::{Bytes, Reading};
 use pomona_common::{
-    Class, EngineKnobs, Fallback, Generation, ModelName, ModelRecord, NodeId, ShedLevel, Shedding,
+    Class, EngineKnobs, Fallback, ModelName, ModelRecord, NodeId, Request, ShedLevel, Shedding,
 };
 use pomona_link::{Contacts, Source};
 use pomona_node_decide::{IngressTarget, Pacer, Promptness, Scarcity, Watchdog};
@@ -224,22 +224,22 @@ impl Node {
         let mut effects = Vec::new();
         for one in next {
             match one {
-                answers::Effect::Open(IngressTarget::Here, number, generation) => {
-                    if let Some(event) = self.start((Requester::Here, number), *generation) {
+                answers::Effect::Open(IngressTarget::Here, number, request) => {
+                    if let Some(event) = self.start((Requester::Here, number), *request) {
                         let place = IngressTarget::Here;
                         let next = self.answers.on_event(place, self.id, number, event, now);
                         effects.extend(self.follow(next, now));
                     }
                 }
-                answers::Effect::Open(IngressTarget::Coordinator(to), number, generation) => {
+                answers::Effect::Open(IngressTarget::Coordinator(to), number, request) => {
                     let is_made_here = self.engine.makes((Requester::Here, number)).is_some();
-                    if generation.class == Class::Interactive
+                    if request.class == Class::Interactive
                         && is_made_here
-                        && !self.may_leave(number, &generation, now)
+                        && !self.may_leave(number, &request, now)
                     {
                         effects.push(Effect::Strays(number));
                     }
-                    effects.push(Effect::Send(to, Wire::Open(number, generation)));
+                    effects.push(Effect::Send(to, Wire::Open(number, request)));
                 }
                 answers::Effect::Cancel(IngressTarget::Here, number) => {
                     self.engine.cancel((Requester::Here, number));
@@ -257,13 +257,13 @@ impl Node {
     }
 
     /// Handles a client's request.
-    pub fn ask(&mut self, number: u64, generation: Generation, now: u64) -> Vec<Effect> {
+    pub fn ask(&mut self, number: u64, request: Request, now: u64) -> Vec<Effect> {
         let mut effects = self.catch_up(now);
-        let (class, model) = (generation.class, generation.model.clone());
+        let (class, model) = (request.class, request.model.clone());
         let hold = Fallback::of(class).hold().as_millis() as u64;
-        let view = self.view(Some(&generation), now);
-        let may_leave = self.may_leave(number, &generation, now);
-        self.answers.ask(number, generation, hold, now);
+        let view = self.view(Some(&request), now);
+        let may_leave = self.may_leave(number, &request, now);
+        self.answers.ask(number, request, hold, now);
         let next = self.answers.advance_one(number, &view, now);
         let strays = class == Class::Interactive
             && !may_leave
@@ -288,7 +288,7 @@ impl Node {
     }
 
     /// Routing input of its endpoint; `asked` is the new request, if any.
-    fn view(&self, asked: Option<&Generation>, now: u64) -> View {
+    fn view(&self, asked: Option<&Request>, now: u64) -> View {
         View {
             shed_level: self.shedding.1.shed_level,
             loaded: self.engine.models().map(|record| record.name.clone()).collect(),
@@ -442,8 +442,8 @@ impl Node {
         };
         match wire {
             Wire::Close => effects.extend(self.lose(coordinator, now)),
-            Wire::Open(answer, generation) => {
-                let event = self.start((Requester::Coordinator(coordinator), answer), *generation);
+            Wire::Open(answer, request) => {
+                let event = self.start((Requester::Coordinator(coordinator), answer), *request);
                 effects.extend(event.map(|event| Effect::Send(coordinator, Wire::Event(answer, event))));
             }
             Wire::Cancel(answer) => self.engine.cancel((Requester::Coordinator(coordinator), answer)),
@@ -468,23 +468,23 @@ impl Node {
     }
 
     /// Passes work to the engine, unless the node sheds it.
-    fn start(&mut self, asked: (Requester, u64), generation: Generation) -> Option<GenerationEvent> {
-        if generation.class != Class::Interactive && self.is_short_of_memory() {
+    fn start(&mut self, asked: (Requester, u64), request: Request) -> Option<GenerationEvent> {
+        if request.class != Class::Interactive && self.is_short_of_memory() {
             return Some(GenerationEvent::Failed(pomona_common::Failure::Overloaded {
                 detail: "this node is short of memory".into(),
                 retry_after_s: 10,
             }));
         }
         let shed_level = self.shedding.1.shed_level;
-        let is_held = shed_level > ShedLevel::Normal
-            && (generation.resume.is_empty() || shed_level >= ShedLevel::Pause);
-        if generation.class == Class::Batch && is_held {
+        let is_held =
+            shed_level > ShedLevel::Normal && (request.resume.is_empty() || shed_level >= ShedLevel::Pause);
+        if request.class == Class::Batch && is_held {
             return Some(GenerationEvent::Failed(pomona_common::Failure::Overloaded {
                 detail: "this node is relieved of batch work".into(),
                 retry_after_s: 5,
             }));
         }
-        self.engine.start(asked, generation)
+        self.engine.start(asked, request)
     }
 
     fn obey(&mut self, coordinator: u64, message: CoordinatorMessage, now: u64) -> Vec<Effect> {

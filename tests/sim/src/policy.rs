@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Class, Generation, MachineRole, NodeId};
+use pomona_common::{Class, MachineRole, NodeId, Request};
 use pomona_tests::Random;
 use serde::{Deserialize, Serialize};
 
@@ -213,13 +213,13 @@ impl Router {
     }
 
     /// Candidates, the best first.
-    pub fn order(&self, generation: &Generation, seen: &[Seen]) -> Vec<NodeId> {
-        let owner = self.owners.get(&(generation.request.bits() as u64)).copied();
+    pub fn order(&self, request: &Request, seen: &[Seen]) -> Vec<NodeId> {
+        let owner = self.owners.get(&(request.id.bits() as u64)).copied();
         // Ties go to the rack first, then to the fastest machine, as an operator would list them.
         let mut nodes: Vec<Seen> = seen.to_vec();
         nodes.sort_by(|a, b| self.place(a.node).total_cmp(&self.place(b.node)));
         let mut asked: BTreeMap<NodeId, u32> = BTreeMap::new();
-        for one in self.asked.values().filter(|one| one.class == generation.class) {
+        for one in self.asked.values().filter(|one| one.class == request.class) {
             *asked.entry(one.node).or_default() += 1;
         }
         let asked = |node: NodeId| asked.get(&node).copied().unwrap_or(0);
@@ -227,7 +227,7 @@ impl Router {
         match self.policy {
             Policy::Pomona => {}
             Policy::Local => nodes.retain(|one| Some(one.node) == owner),
-            Policy::Split if generation.class == Class::Interactive => {
+            Policy::Split if request.class == Class::Interactive => {
                 nodes.retain(|one| Some(one.node) == owner);
             }
             Policy::Split => {
@@ -243,10 +243,10 @@ impl Router {
                 least_busy(&mut nodes);
                 nodes.sort_by_key(|one| Reverse(if one.warm < MIN_PREFIX_TOKENS { 0 } else { one.warm }));
             }
-            Policy::Latency => self.by_latency(generation.class, &mut nodes),
+            Policy::Latency => self.by_latency(request.class, &mut nodes),
             Policy::Score => {
                 nodes.retain(|one| !one.calls);
-                let score = |one: &Seen| self.score(generation.class, one, asked(one.node));
+                let score = |one: &Seen| self.score(request.class, one, asked(one.node));
                 nodes.sort_by(|a, b| score(b).total_cmp(&score(a)));
             }
         }

@@ -5,7 +5,7 @@ use pomona_decide::offload::usual_comfort;
 use pomona_decide::{Availability, Command, Keep, ModelPolicy, Presence, Replicas, plan};
 
 use crate::actions::Action;
-use crate::client::{End, Request};
+use crate::client::{ClientRequest, End};
 use crate::cluster::{self, BEGAN_S, node_id};
 use crate::engine::Wedged;
 use crate::mac::{DATA, Mac, Person, kinds};
@@ -69,8 +69,8 @@ fn founding() -> Vec<Command> {
     commands
 }
 
-pub fn request(model: ModelName, class: Class, tokens: u32) -> Request {
-    Request {
+pub fn request(model: ModelName, class: Class, tokens: u32) -> ClientRequest {
+    ClientRequest {
         model,
         class,
         prompt: vec![tokens, 7, 7, 7],

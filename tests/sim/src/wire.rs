@@ -3,7 +3,7 @@
 use std::fmt;
 
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
-use pomona_common::{Generation, GenerationEvent};
+use pomona_common::{GenerationEvent, Request};
 
 /// Identifies a simulated machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,7 +28,7 @@ pub enum Wire {
     FromCoordinator(Box<CoordinatorMessage>),
     /// A coordinator asks a node's engine for an answer, or a node a coordinator for one from anywhere, under
     /// a number of the asker's.
-    Open(u64, Box<Generation>),
+    Open(u64, Box<Request>),
     Event(u64, GenerationEvent),
     Cancel(u64),
     KeepAlive,

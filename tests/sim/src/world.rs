@@ -408,8 +408,8 @@ impl World {
         for effect in effects {
             match effect {
                 coordinator::Effect::Send(id, wire) => {
-                    if let Wire::Open(answer, generation) = &wire
-                        && generation.class == Class::Interactive
+                    if let Wire::Open(answer, request) = &wire
+                        && request.class == Class::Interactive
                     {
                         self.check_stays(number, *answer, id);
                     }

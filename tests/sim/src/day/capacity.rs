@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use pomona_common::Class;
 use pomona_tests::Random;
 
-use crate::client::Request;
+use crate::client::ClientRequest;
 use crate::day::fleet::Machine;
 use crate::day::traces::{Recorded, tokens};
 use crate::engine::{Engine, Requester};
@@ -46,13 +46,13 @@ pub fn of_machine(machine: &Machine, agent: Agent, talks: &[Vec<&Recorded>], ran
             };
             asked += 1;
             under_way.insert(asked, turns);
-            let request = Request {
+            let request = ClientRequest {
                 model: model.name.clone(),
                 class: Class::Batch,
                 prompt: tokens(request),
                 tokens: request.answer,
             };
-            engine.start((Requester::Here, asked), request.generation(asked));
+            engine.start((Requester::Here, asked), request.numbered(asked));
         }
         engine.advance(&mac, now * 1000);
         let (spent, _) = engine.take_spent();

@@ -7,7 +7,7 @@ use std::time::Instant;
 use pomona_common::Class;
 use pomona_tests::Random;
 
-use crate::client::{End, Request};
+use crate::client::{ClientRequest, End};
 use crate::cluster::node_id;
 use crate::day::capacity;
 use crate::day::figures::{Figures, Interactive, Share, budget, minutes, percentile};
@@ -206,7 +206,7 @@ impl Running<'_> {
             Policy::Pomona if *interactive => Id::Node(*owner),
             _ => Id::Coordinator(1),
         };
-        let asked = Request {
+        let asked = ClientRequest {
             model,
             class,
             prompt: tokens(request),

@@ -2,13 +2,13 @@
 
 use pomona_common::machine::gate_counters::FirstToken;
 use pomona_common::protocol::generation::{Chunk, GenerationEvent};
-use pomona_common::{Class, Generation};
+use pomona_common::{Class, Request};
 
 use super::{EngineEvent, Requester};
 
 pub(super) struct Sequence {
     pub(super) asked: (Requester, u64),
-    pub(super) generation: Generation,
+    pub(super) request: Request,
     /// Of its prompt, see [`tokens`](crate::tokens).
     pub(super) seed: u32,
     /// Tokens of the whole answer that are made.
@@ -26,9 +26,9 @@ pub(super) struct Sequence {
 impl Sequence {
     pub(super) fn first(&self, now: u64, given_up: bool) -> Option<FirstToken> {
         let took = now - self.arrived;
-        (self.generation.class == Class::Interactive).then(|| FirstToken {
-            model: self.generation.model.clone(),
-            uncached: self.generation.prompt.len() as u32 - self.cached.unwrap_or(0),
+        (self.request.class == Class::Interactive).then(|| FirstToken {
+            model: self.request.model.clone(),
+            uncached: self.request.prompt.len() as u32 - self.cached.unwrap_or(0),
             ttft_ms: took as f32 / 1000.0,
             took_ms: (took / 1000) as u32,
             given_up,

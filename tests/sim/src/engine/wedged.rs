@@ -38,7 +38,7 @@ impl Engine {
         }
         self.now += stood;
         self.due = self.now;
-        let takes = |(asked, generation)| (asked, self.take(asked, generation));
+        let takes = |(asked, request)| (asked, self.take(asked, request));
         waiting.into_iter().map(takes).collect()
     }
 

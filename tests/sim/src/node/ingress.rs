@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pomona_common::{Fallback, Generation, ModelName, Seek, ShedLevel};
+use pomona_common::{Fallback, ModelName, Request, Seek, ShedLevel};
 use pomona_node_decide::{Attempt, IngressTarget, LocalModel, Reachable, attempts};
 
 use crate::answers::Targets;
@@ -26,8 +26,8 @@ pub(super) struct View {
 }
 
 impl View {
-    fn places(&self, generation: &Generation, avoid: &[IngressTarget]) -> Vec<Attempt> {
-        let here = match &generation.model {
+    fn places(&self, request: &Request, avoid: &[IngressTarget]) -> Vec<Attempt> {
+        let here = match &request.model {
             model if self.loaded.contains(model) && self.is_late => LocalModel::Late,
             model if self.loaded.contains(model) => LocalModel::Loaded,
             model if self.expected.contains(model) => LocalModel::Expected,
@@ -41,20 +41,14 @@ impl View {
                 rtt_us: 0,
             })
             .collect();
-        let list = Fallback::of(generation.class);
-        attempts(
-            generation.class,
-            (here, self.shed_level),
-            &list,
-            &reachable,
-            avoid,
-        )
+        let list = Fallback::of(request.class);
+        attempts(request.class, (here, self.shed_level), &list, &reachable, avoid)
     }
 }
 
 impl Targets<IngressTarget> for View {
-    fn order(&self, generation: &Generation, avoid: &[IngressTarget]) -> Vec<(IngressTarget, Seek)> {
-        let asks = self.places(generation, avoid).into_iter();
+    fn order(&self, request: &Request, avoid: &[IngressTarget]) -> Vec<(IngressTarget, Seek)> {
+        let asks = self.places(request, avoid).into_iter();
         asks.map(|ask| (ask.target, ask.seek)).collect()
     }
 
@@ -70,8 +64,8 @@ impl Targets<IngressTarget> for View {
         self.late.contains(&number)
     }
 
-    fn better(&self, generation: &Generation, than: IngressTarget) -> Option<IngressTarget> {
-        let others = self.places(generation, &[than]);
+    fn better(&self, request: &Request, than: IngressTarget) -> Option<IngressTarget> {
+        let others = self.places(request, &[than]);
         others
             .into_iter()
             .map(|ask| ask.target)
@@ -81,7 +75,7 @@ impl Targets<IngressTarget> for View {
     fn grant(&self, seek: Seek) -> u64 {
         match seek {
             Seek::Any => GRANT_TIMEOUT_MS,
-            Seek::Better | Seek::WarmUp { .. } | Seek::At(_) => MIGRATION_GRANT_TIMEOUT_MS,
+            Seek::Better | Seek::At(_) => MIGRATION_GRANT_TIMEOUT_MS,
         }
     }
 }

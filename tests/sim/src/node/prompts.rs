@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Generation, Slo};
+use pomona_common::{Request, Slo};
 use pomona_node_decide::{IngressTarget, Strain};
 
 use super::Node;
@@ -40,7 +40,7 @@ impl Node {
 
     /// Whether a request may leave although the node is awake and has the model: by the Mac's true speed its prefill
     /// takes over `SLOWED_MS` longer than usual, now or when the steps ran that the node goes by.
-    pub(super) fn may_leave(&self, number: u64, asked: &Generation, now: u64) -> bool {
+    pub(super) fn may_leave(&self, number: u64, asked: &Request, now: u64) -> bool {
         let running = self.machine.running(now);
         let counts = if Strain::of(&self.mac.report()).is_warm {
             SLOW_STEPS
@@ -66,7 +66,7 @@ impl Node {
     }
 
     /// Whether a request would be late here because the machine is slowed down.
-    pub(super) fn is_late(&self, asked: &Generation, waited: u64, now: u64) -> bool {
+    pub(super) fn is_late(&self, asked: &Request, waited: u64, now: u64) -> bool {
         let at = Duration::from_millis(self.machine.running(now));
         let slo = Slo::of(asked.class);
         self.leaves_late

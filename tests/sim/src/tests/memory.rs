@@ -7,7 +7,7 @@ use pomona_decide::{Command, ModelPolicy, Replicas};
 
 use super::{all_finished, seeds, settled};
 use crate::actions::Action;
-use crate::client::Request;
+use crate::client::ClientRequest;
 use crate::cluster::node_id;
 use crate::trouble::{model, request, world};
 use crate::wire::Id;
@@ -26,7 +26,7 @@ fn sustained_memory_pressure_unloads_non_interactive_models_for_an_hour() {
             let model = model(i);
             world.at(1_000, Action::Commit(Command::SetPolicy { model, policy }));
         }
-        let ask = |i, class| -> Request { request(model(i), class, 20) };
+        let ask = |i, class| -> ClientRequest { request(model(i), class, 20) };
         for i in 0..60 {
             // Its person uses one of them, and other people's batch work both.
             world.at(

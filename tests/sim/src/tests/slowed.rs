@@ -4,7 +4,7 @@ use pomona_common::{Class, NodeId};
 use pomona_decide::{ModelPolicy, Replicas};
 
 use crate::actions::Action;
-use crate::client::{End, Request};
+use crate::client::{ClientRequest, End};
 use crate::cluster::{node_id, place};
 use crate::mac::{DATA, Mac, Person, kinds};
 use crate::trouble::{broken, model, world};
@@ -41,7 +41,7 @@ fn asked(world: &mut World, of: &[(u32, bool)]) -> Vec<Option<NodeId>> {
         };
         // Let the probe notice.
         world.at(at - 15_000, Action::Person(LAPTOP, person));
-        let request = Request {
+        let request = ClientRequest {
             model: model(0),
             class: Class::Interactive,
             prompt: (0..*tokens).map(|token| token + i * LONG_PROMPT).collect(),
