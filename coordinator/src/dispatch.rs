@@ -1,30 +1,26 @@
-//! Dispatch of requests: the shell around `pomona_routing`'s router.
+//! Dispatch of requests: the shell around `pomona_decide::dispatch`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pomona_api::GenerationStream;
 use pomona_clocks::wall_s;
-use pomona_common::machine::capacity::ContextFit;
-use pomona_common::machine::report::EngineReport;
-use pomona_common::{
-    Accounting, Class, Failure, Generation, ModelName, NodeId, Pools, Seek, ShedLevel, TextRequest, limits,
+use pomona_common::{Accounting, Failure, ModelName, NodeId, Request, ShedLevel, TextRequest};
+use pomona_decide::dispatch::{
+    Cluster, History, KvSource, NodeSnapshot, Search, is_handover, not_loaded, waits_for_replica,
 };
 use pomona_decide::{ClusterState, Command, plan};
 use pomona_dispatch::{GrantedStream, Targets, Waiting, fails_everywhere, soonest_retry};
 use pomona_raft::Replica;
-use pomona_routing::{
-    Affinity, Candidate, Prefills, PrefixHashes, PrefixHit, PromptMemory, ReportAge, route,
-};
+use pomona_routing::{Affinity, Candidate, Prefills, PrefixHashes};
 use tokio::sync::Semaphore;
 
 use crate::clouds::Clouds;
-use crate::connected::{Connected, InFlight};
+use crate::connected::InFlight;
 use crate::inventory::{inventory, is_stale};
-use crate::kv_permits;
 use crate::moves::Moves;
 use crate::sessions::Sessions;
 
@@ -55,8 +51,8 @@ pub(crate) struct Dispatcher {
     prefills: Arc<Mutex<Prefills>>,
     clouds: Arc<Clouds>,
     began: Instant,
-    /// The node that asks, which is no better target for its own request.
-    asker: Option<NodeId>,
+    /// The node that forwards the requests.
+    ingress: Option<NodeId>,
 }
 
 /// Unplaced models with the reasons, and when these were computed.
@@ -75,14 +71,14 @@ impl Dispatcher {
             prefills: Arc::default(),
             clouds,
             began: Instant::now(),
-            asker: None,
+            ingress: None,
         }
     }
 
     /// Dispatcher for requests that this node forwards.
     pub(crate) fn of(&self, node: NodeId) -> Self {
         Self {
-            asker: Some(node),
+            ingress: Some(node),
             ..self.clone()
         }
     }
@@ -91,23 +87,23 @@ impl Dispatcher {
     /// requests that find no free slot are held.
     pub(crate) async fn generate_held(
         &self,
-        generation: Generation,
+        request: Request,
         text: Result<&TextRequest, &'static str>,
     ) -> Result<GenerationStream, Failure> {
-        let list = self.replica.known().fallback(generation.class).into_owned();
+        let list = self.replica.known().fallback(request.class).into_owned();
         let clouds = text.map(|ask| || self.clouds.answer(&list, ask));
-        self.waiting.generate(self, &generation, &list, clouds).await
+        self.waiting.generate(self, &request, &list, clouds).await
     }
 
     /// Starts an answer, which fails over to another replica when its node is lost.
-    pub(crate) async fn generate(&self, generation: Generation) -> Result<GenerationStream, Failure> {
-        let stream = pomona_dispatch::generate(self, &generation).await?;
+    pub(crate) async fn generate(&self, request: Request) -> Result<GenerationStream, Failure> {
+        let stream = pomona_dispatch::generate(self, &request).await?;
         // A node hands over an answer that began at its own endpoint.
-        if let (Seek::Better | Seek::At(_), Some(from), Some(to)) =
-            (generation.seek, self.asker, stream.source.node())
-            && !generation.resume.is_empty()
+        if is_handover(&request)
+            && let Some(from) = self.ingress
+            && let Some(to) = stream.source.node()
         {
-            self.moved(&generation, from, to);
+            self.moved(&request, from, to);
         }
         Ok(stream)
     }
@@ -166,49 +162,13 @@ impl Dispatcher {
 
     /// Why no node can answer for a model now.
     pub(crate) fn not_loaded(&self, model: &ModelName) -> Failure {
-        let unplaced = self.unplaced();
-        let detail = match unplaced.get(model) {
-            Some(why) => why.clone(),
-            None if self.sessions.all().is_empty() => "no node is connected".to_owned(),
-            None => "a node is loading it".to_owned(),
-        };
-        Failure::ModelNotLoaded {
-            model: model.to_string(),
-            detail,
-        }
+        not_loaded(model, &self.unplaced(), !self.sessions.is_empty())
     }
 
-    fn not_loaded_for(&self, generation: &Generation) -> Failure {
-        let Generation {
-            model, pools, class, ..
-        } = generation;
+    fn not_loaded_for(&self, request: &Request) -> Failure {
         let state = self.replica.known();
-        let list = state.fallback(*class);
-        let has_it = |id: &NodeId| {
-            let target = state.plan.nodes.get(id);
-            target.is_some_and(|target| target.models.contains_key(model))
-        };
-        let may = |id: &NodeId| state.reaches(model, pools, *id);
-        let holders: Vec<NodeId> = self.sessions.all().into_keys().filter(has_it).collect();
-        let detail = if holders.iter().any(may) {
-            if holders
-                .iter()
-                .any(|id| state.rank(&list, (model, pools), *id).is_some())
-            {
-                return self.not_loaded(model);
-            }
-            format!("no target of {class} requests has it ({list}; see `pomona fallback show`)")
-        } else if state.clouds.is_private(model) && !holders.is_empty() {
-            "it is private, and the machines that have it are rented".to_owned()
-        } else if !pools.is_any() {
-            format!("no machine in the pools of this request or API key has it ({pools})")
-        } else {
-            return self.not_loaded(model);
-        };
-        Failure::ModelNotLoaded {
-            model: model.to_string(),
-            detail,
-        }
+        let restriction = self.snapshot(&state, request).restriction(request);
+        restriction.unwrap_or_else(|| self.not_loaded(&request.model))
     }
 
     /// Unplaced models with the reasons. Cached, because refusals may be many.
@@ -226,242 +186,120 @@ impl Dispatcher {
         }
     }
 
-    fn affinity(&self) -> MutexGuard<'_, Affinity> {
-        self.affinity.lock()
-    }
-
-    fn prefills(&self) -> MutexGuard<'_, Prefills> {
-        self.prefills.lock()
-    }
-
-    fn candidates(&self, generation: &Generation, hashes: &PrefixHashes) -> Vec<Candidate> {
-        let now_s = wall_s();
-        let state = self.replica.known();
-        let list = state.fallback(generation.class);
-        let now = self.began.elapsed();
-        let warm = self.affinity().warm(hashes, now);
-        let prefills = self.prefills();
-        let record = state.catalogue.get(&generation.model);
-        let memory = PromptMemory::of(generation, record.map_or(0, |record| record.kv_bytes_per_token));
-        self.sessions
-            .all()
-            .iter()
-            .filter(|(id, connected)| {
-                !generation.excluded.contains(id) && !is_outdated(&state, connected, generation)
-            })
-            .filter_map(|(id, connected)| {
-                let asked = (&generation.model, &generation.pools);
-                let rank = state.rank(&list, asked, *id)?;
-                let (_, report) = connected.report()?;
-                let engine = report.engine.as_ref()?;
-                let loaded = engine.models.get(&generation.model)?;
-                let in_flight = connected.in_flight.load(Ordering::Relaxed);
-                let class = engine.classes.get(&generation.class);
-                let of_class = class.map_or(0, |class| class.running + class.waiting);
-                // The report may still count the warm-up that has just ended.
-                let of_class = of_class.saturating_sub(generation.seek.node().is_some().into());
-                let slots = engine.knobs.class(generation.class).max_slots;
-                let shed_level = state.shedding(*id).shed_level;
-                let context = connected
-                    .capacity()
-                    .and_then(|capacity| capacity.context(&generation.model));
-                let cached = warm.get(id).map_or(0, |hit| hit.tokens);
-                let (unreported, queued) = requests_ahead(generation, engine, in_flight);
-                let lacks_memory = memory
-                    .behind(unreported + queued)
-                    .would_wait(engine, context, cached);
-                let candidate = Candidate {
-                    node: *id,
+    /// The cluster as a request finds it now. Reports are shared, not copied.
+    fn snapshot<'a>(&self, state: &'a ClusterState, request: &Request) -> Cluster<'a> {
+        let model = &request.model;
+        let needs_version = state.needs_stored_version(request);
+        let mut nodes = Vec::new();
+        for (id, connected) in self.sessions.all() {
+            let report = connected.report().map(|(_, report)| report);
+            let engine = report.as_ref().and_then(|report| report.engine.as_ref());
+            let is_loaded = engine.is_some_and(|engine| engine.models.contains_key(model));
+            // No decision needs the other nodes, and a report's age locks the node's connection.
+            if is_loaded || state.is_planned_on(model, id) {
+                nodes.push(NodeSnapshot {
+                    id,
+                    report,
                     report_age: connected.report_age(),
-                    queued: loaded.running + loaded.waiting,
-                    in_flight,
-                    draining: state.availability(*id, now_s).is_draining()
-                        || state.gates.relocates(*id, &generation.model, now_s),
-                    is_shedding: shed_level.sheds(generation.class),
-                    rank,
-                    is_personal: state.is_personal(*id),
-                    slots,
-                    full: of_class + unreported >= slots || lacks_memory,
-                    warm: Candidate::warmth(
-                        warm.get(id),
-                        generation.class,
-                        shed_level,
-                        of_class >= slots,
-                        slots,
-                    ),
-                    prefill_ms: prefills.ms_per_token(&generation.model, *id, now),
-                    context: ContextFit::of(generation, context),
-                };
-                Some(match generation.encoding {
-                    Some(_) => candidate.for_encoding(generation.class, of_class),
-                    None => candidate,
-                })
-            })
-            .collect()
+                    in_flight: connected.in_flight.load(Ordering::Relaxed),
+                    context: connected.capacity().and_then(|capacity| capacity.context(model)),
+                    is_outdated: needs_version && connected.lacks_version(model, &request.digests),
+                });
+            }
+        }
+        Cluster {
+            state,
+            nodes,
+            now_s: wall_s(),
+        }
     }
 
-    async fn worth_asking(
-        &self,
-        generation: &Generation,
-        hashes: &PrefixHashes,
-        avoid: &[NodeId],
-    ) -> Vec<Candidate> {
-        let mut candidates = match generation.seek {
-            Seek::WarmUp { max_tokens, .. } => {
-                let answer = Generation {
-                    max_tokens,
-                    ..generation.clone()
-                };
-                self.candidates(&answer, hashes)
-            }
-            Seek::Any | Seek::Better | Seek::At(_) => self.candidates(generation, hashes),
-        };
-        if let Some(node) = generation.seek.node() {
-            candidates.retain(|one| one.node == node);
-        }
-        if generation.seek.is_optional() {
-            // A node that would queue or pause the request is no better.
-            let is_asked = |node: NodeId| self.asker != Some(node) && !avoid.contains(&node);
-            candidates.retain(|one| one.is_better(generation.class) && is_asked(one.node));
+    async fn worth_asking(&self, search: Search<'_>, hashes: &PrefixHashes) -> Vec<Candidate> {
+        if let Some(candidates) = self.worth_asking_now(search, hashes) {
             return candidates;
         }
-        if candidates.is_empty() {
-            self.expect_replica(&generation.model).await;
-        }
-        // Nodes that shed load refuse batch requests; other classes only try them last.
-        let is_batch = generation.class == Class::Batch;
-        let is_no_use = |one: &Candidate| {
-            avoid.contains(&one.node) || (is_batch && one.is_shedding) || one.context.refusal().is_some()
-        };
-        if candidates.iter().all(is_no_use) {
-            let known: Vec<NodeId> = candidates.iter().map(|one| one.node).collect();
-            let planned = self.planned(generation).into_iter();
-            candidates.extend(planned.filter(|one| !known.contains(&one.node)));
-        }
-        candidates
+        self.expect_replica(&search.request.model).await;
+        let state = self.replica.known();
+        self.snapshot(&state, search.request).planned(search.request)
     }
 
-    /// The request as `target` gets it, with the best node from which it may fetch KV.
-    fn request_for(&self, generation: &Generation, hashes: &PrefixHashes, target: NodeId) -> Generation {
+    /// `None` if the request has to wait for a replica.
+    fn worth_asking_now(&self, search: Search<'_>, hashes: &PrefixHashes) -> Option<Vec<Candidate>> {
+        let state = self.replica.known();
         let now = self.began.elapsed();
-        let sources = self
-            .affinity()
-            .kv_sources((generation, hashes), Some(target), now);
-        let state = self.replica.known();
-        let mut request = Generation {
-            seek: Seek::Any,
-            ..generation.clone()
+        let hits = self.affinity.lock().warm(hashes, now);
+        let cluster = self.snapshot(&state, search.request);
+        let prefills = self.prefills.lock();
+        let history = History {
+            hits: &hits,
+            prefills: &prefills,
+            now,
         };
-        for source in sources
-            .into_iter()
-            .filter(|source| !generation.excluded.contains(source))
-        {
-            request.kv_source = Some(source);
-            // The target would wait for a silent node.
-            let is_alive = self
-                .sessions
-                .get(source)
-                .is_some_and(|node| !node.report_age().is_late());
-            if is_alive && kv_permits::is_allowed(&state, &self.sessions, &request, self.asker, target) {
-                return request;
-            }
+        let loaded = cluster.candidates(search.request, history);
+        drop(prefills);
+        if waits_for_replica(search.request, &loaded) {
+            return None;
         }
-        // Pools are applied here, so nodes need them only to ask for KV.
-        Generation {
-            pools: Pools::default(),
-            kv_source: None,
-            ..request
-        }
+        Some(cluster.worth_asking(search, loaded))
     }
 
-    /// Connected nodes that are planned to have the model, loaded or not. One that restarts its engine keeps the
-    /// request until the model is back.
-    fn planned(&self, generation: &Generation) -> Vec<Candidate> {
-        let model = &generation.model;
-        let now_s = wall_s();
-        let state = self.replica.known();
-        let list = state.fallback(generation.class);
-        let nodes = state.plan.nodes.iter();
-        nodes
-            .filter(|(id, target)| target.models.contains_key(model) && !generation.excluded.contains(id))
-            .filter(|(id, _)| {
-                let connected = self.sessions.get(**id);
-                connected.is_some_and(|connected| !is_outdated(&state, &connected, generation))
-            })
-            .filter_map(|(id, _)| Some((id, state.rank(&list, (model, &generation.pools), *id)?)))
-            .map(|(id, rank)| Candidate {
-                node: *id,
-                report_age: ReportAge::NOW,
-                queued: 0,
-                in_flight: 0,
-                draining: state.availability(*id, now_s).is_draining(),
-                is_shedding: state.shedding(*id).shed_level.sheds(generation.class),
-                rank,
-                is_personal: state.is_personal(*id),
-                slots: 0,
-                full: false,
-                warm: PrefixHit::default(),
-                prefill_ms: None,
-                context: ContextFit::of(generation, None),
-            })
-            .collect()
+    fn request_for(
+        &self,
+        search: Search<'_>,
+        hashes: &PrefixHashes,
+        target: NodeId,
+        protocol: u16,
+    ) -> Request {
+        let now = self.began.elapsed();
+        let holders = self
+            .affinity
+            .lock()
+            .kv_sources((search.request, hashes), Some(target), now);
+        let sources = holders.into_iter().filter_map(|node| self.kv_source(node));
+        search.request_for(&self.replica.known(), target, protocol, sources)
     }
-}
 
-/// Whether a node lacks the version that a request needs. An engine may still have a replaced one that has left the store.
-fn is_outdated(state: &ClusterState, node: &Connected, generation: &Generation) -> bool {
-    let Generation { model, digests, .. } = generation;
-    state.versions.contains_key(model)
-        && !state.is_replaced(model, digests)
-        && node.lacks_version(model, digests)
-}
-
-/// Requests at a node that its report lacks, and those of the same class that wait. They count only against a handover:
-/// a laptop hands over many answers within one report's interval.
-fn requests_ahead(generation: &Generation, engine: &EngineReport, in_flight: u32) -> (u32, u32) {
-    if !generation.seek.is_optional() || generation.class == Class::Batch {
-        return (0, 0);
+    fn kv_source(&self, node: NodeId) -> Option<KvSource> {
+        let connected = self.sessions.get(node)?;
+        Some(KvSource {
+            node,
+            protocol: connected.session.version(),
+            report_age: connected.report_age(),
+        })
     }
-    let reported = engine.classes.values().map(|class| class.running + class.waiting);
-    let waiting = engine
-        .classes
-        .get(&generation.class)
-        .map_or(0, |class| class.waiting);
-    (in_flight.saturating_sub(reported.sum()), waiting)
 }
 
 impl Targets for Dispatcher {
     type Target = NodeId;
 
-    async fn select(
-        &self,
-        generation: &Generation,
-        avoid: &[NodeId],
-    ) -> Result<(NodeId, GrantedStream), Failure> {
-        let hashes = PrefixHashes::of(generation);
-        let candidates = self.worth_asking(generation, &hashes, avoid).await;
+    async fn select(&self, request: &Request, avoid: &[NodeId]) -> Result<(NodeId, GrantedStream), Failure> {
+        let search = Search {
+            request,
+            avoid,
+            ingress: self.ingress,
+        };
+        let hashes = PrefixHashes::of(request);
+        let candidates = self.worth_asking(search, &hashes).await;
         // Nodes that cannot hold the prompt are not asked, and count as having refused.
-        let too_small = candidates.iter().filter_map(|one| one.context.refusal());
+        let too_small = candidates
+            .iter()
+            .filter_map(|candidate| candidate.context.refusal());
         let mut refusal = too_small.reduce(soonest_retry);
-        let (others, fresh): (Vec<_>, Vec<_>) = candidates
-            .into_iter()
-            .partition(|candidate| avoid.contains(&candidate.node));
-        let tries = 1 + limits::RETRIES as usize;
-        let class = generation.class;
-        let order = route(&fresh, class).into_iter().chain(route(&others, class));
-        for route in order.take(tries) {
+        for route in search.tries(candidates) {
             let Some(connected) = self.sessions.get(route.node) else {
                 continue;
             };
-            tracing::debug!(node = %route.node, reason = route.reason, request = %generation.request, "routed");
-            let request = self.request_for(generation, &hashes, route.node);
+            tracing::debug!(node = %route.node, reason = route.reason, "routed");
+            let sent = self.request_for(search, &hashes, route.node, connected.session.version());
             // Counted before the node is asked, so that simultaneous requests spread.
-            let in_flight = InFlight::new(connected.clone()).vouching_for(&request);
-            match pomona_dispatch::request_from_node(&connected.session, route.node, request, GRANT_TIMEOUT)
+            let in_flight = InFlight::new(connected.clone()).vouching_for(&sent);
+            match pomona_dispatch::request_from_node(&connected.session, route.node, sent, GRANT_TIMEOUT)
                 .await
             {
                 Ok(granted) => {
-                    self.affinity().note(&hashes, route.node, self.began.elapsed());
+                    self.affinity
+                        .lock()
+                        .note(&hashes, route.node, self.began.elapsed());
                     // The maker is the node that was asked, whatever it reports.
                     let granted = granted.made_by(route.node).holding(in_flight);
                     return Ok((route.node, granted));
@@ -474,14 +312,15 @@ impl Targets for Dispatcher {
                 }
             }
         }
-        Err(refusal.unwrap_or_else(|| self.not_loaded_for(generation)))
+        Err(refusal.unwrap_or_else(|| self.not_loaded_for(request)))
     }
 
-    async fn expects_model(&self, generation: &Generation) -> bool {
+    async fn expects_model(&self, request: &Request) -> bool {
         // Reports lag behind: the model may just have been unloaded, or the node learns of its new target after this
         // request.
-        self.expect_replica(&generation.model).await;
-        !self.planned(generation).is_empty()
+        self.expect_replica(&request.model).await;
+        let state = self.replica.known();
+        !self.snapshot(&state, request).planned(request).is_empty()
     }
 
     fn tries_others(_node: NodeId) -> bool {
@@ -502,11 +341,13 @@ impl Targets for Dispatcher {
         }
     }
 
-    fn ended(&self, generation: &Generation, accounting: &Accounting) {
-        self.prefills().note(generation, accounting, self.began.elapsed());
+    fn ended(&self, request: &Request, accounting: &Accounting) {
+        self.prefills
+            .lock()
+            .note(request, accounting, self.began.elapsed());
     }
 
-    fn moved(&self, rest: &Generation, from: NodeId, to: NodeId) {
+    fn moved(&self, rest: &Request, from: NodeId, to: NodeId) {
         self.moves.add(rest, from, to);
     }
 

@@ -3,26 +3,14 @@
 #[cfg(test)]
 mod tests;
 
+use pomona_common::NodeId;
 use pomona_common::protocol::kv_permit::{KvPermit, KvRequest, KvTicket, KvVerdict};
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::{Generation, NodeId};
 use pomona_decide::{ClusterState, KvRefusal, KvTransfer};
 
 use crate::random::random;
 use crate::rented::may_dial;
 use crate::sessions::Sessions;
-
-/// Whether `target` may fetch KV from the generation's source. `ingress` is the node that forwarded the request.
-pub(crate) fn is_allowed(
-    state: &ClusterState,
-    sessions: &Sessions,
-    generation: &Generation,
-    ingress: Option<NodeId>,
-    target: NodeId,
-) -> bool {
-    KvRequest::of(generation)
-        .is_some_and(|request| refusal(state, sessions, &request, ingress, target).is_none())
-}
 
 fn refusal(
     state: &ClusterState,

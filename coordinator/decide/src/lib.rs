@@ -1,5 +1,5 @@
 //! The pure decisions of the coordinator: what a command does to the replicated state, which
-//! model belongs on which node, which coordinators vote, and which node sheds work.
+//! model belongs on which node, which nodes get a request, which coordinators vote, and which node sheds work.
 //! No clock, no network, no Raft: time and observations are parameters, and
 //! every decision returns its reason.
 //!
@@ -12,6 +12,7 @@ mod batch_command;
 mod batch_quota;
 pub mod command;
 pub mod coordinators;
+pub mod dispatch;
 mod ewma;
 mod fallback;
 pub mod gates;

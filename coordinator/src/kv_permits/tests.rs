@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_common::protocol::weights::WeightsRequest;
-use pomona_common::{MachineRole, ModelDigests, ModelRecord};
+use pomona_common::{MachineRole, ModelDigests, ModelRecord, Request};
 use pomona_decide::NodeRecord;
 use pomona_link::{Purpose, Role};
 use tokio::task::JoinSet;
@@ -18,7 +18,7 @@ const SOURCE: NodeId = NodeId::from_bits(1);
 const TARGET: NodeId = NodeId::from_bits(2);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn state_with_target(role: MachineRole, generation: &Generation) -> ClusterState {
+fn state_with_target(role: MachineRole, request: &Request) -> ClusterState {
     let mut state = ClusterState::default();
     for (node, role) in [(SOURCE, MachineRole::Rack), (TARGET, role)] {
         state.nodes.insert(
@@ -30,7 +30,7 @@ fn state_with_target(role: MachineRole, generation: &Generation) -> ClusterState
         );
     }
     let record = ModelRecord {
-        name: generation.model.clone(),
+        name: request.model.clone(),
         digests: ModelDigests::default(),
         weight_bytes: 1,
         dequantized_bytes: 1,
@@ -60,13 +60,11 @@ async fn a_rented_node_gets_one_kv_permit_for_a_request_while_it_runs() {
             send.finish();
         }
     });
-    let generation = Generation {
-        kv_source: Some(SOURCE),
-        cache_salt: 7,
-        ..Generation::canary("m".parse().unwrap())
-    };
-    let request = KvRequest::of(&generation).unwrap();
-    let state = state_with_target(MachineRole::Rented, &generation);
+    let mut dispatched = Request::new("m".parse().unwrap());
+    dispatched.cache_salt = 7;
+    dispatched.hints.kv_source = Some(SOURCE);
+    let request = KvRequest::of(&dispatched).unwrap();
+    let state = state_with_target(MachineRole::Rented, &dispatched);
     let ask = |salt| {
         verdict(
             &state,
@@ -80,11 +78,11 @@ async fn a_rented_node_gets_one_kv_permit_for_a_request_while_it_runs() {
     };
     let refused = KvVerdict::Refused(KvRefusal::NotVouched(TARGET).to_string());
 
-    assert!(is_allowed(&state, &sessions, &generation, None, TARGET));
-    assert!(!is_allowed(&state, &sessions, &generation, Some(TARGET), TARGET));
-    drop(InFlight::new(at_target.clone()).vouching_for(&generation));
+    assert!(refusal(&state, &sessions, &request, None, TARGET).is_none());
+    assert!(refusal(&state, &sessions, &request, Some(TARGET), TARGET).is_some());
+    drop(InFlight::new(at_target.clone()).vouching_for(&dispatched));
     assert_eq!(ask(7).await, refused, "after the request");
-    let _running = InFlight::new(at_target).vouching_for(&generation);
+    let _running = InFlight::new(at_target).vouching_for(&dispatched);
     assert_eq!(ask(8).await, refused, "another salt");
     let granted = ask(7).await;
     let KvVerdict::Granted { ticket, address } = granted else {
@@ -100,7 +98,7 @@ async fn a_rented_node_gets_one_kv_permit_for_a_request_while_it_runs() {
     assert_eq!(ask(7).await, refused, "a second time");
     assert!(announced.try_recv().is_err());
 
-    let state = state_with_target(MachineRole::Laptop, &generation);
+    let state = state_with_target(MachineRole::Laptop, &dispatched);
     let at_own_endpoint = verdict(&state, &sessions, TARGET, request).await;
     assert!(
         matches!(at_own_endpoint, KvVerdict::Granted { .. }),

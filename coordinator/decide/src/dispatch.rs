@@ -1,0 +1,24 @@
+//! Decides which nodes a coordinator asks for a request, and what it sends them.
+//!
+//! | step | function |
+//! |---|---|
+//! | describe the nodes that have the model loaded | [`Cluster::candidates`] |
+//! | if there are none, wait for one | [`waits_for_replica`] |
+//! | keep the acceptable ones, or add those that will have the model | [`Cluster::worth_asking`] |
+//! | order them | [`Search::tries`] |
+//! | name a source of KV for each | [`Search::request_for`] |
+//! | if none was asked, say why | [`Cluster::restriction`], [`not_loaded()`] |
+
+mod candidates;
+mod cluster;
+mod kv_source;
+mod not_loaded;
+mod search;
+#[cfg(test)]
+mod tests;
+
+pub use candidates::History;
+pub use cluster::{Cluster, NodeSnapshot};
+pub use kv_source::KvSource;
+pub use not_loaded::not_loaded;
+pub use search::{Search, is_handover, waits_for_replica};

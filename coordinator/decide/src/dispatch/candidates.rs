@@ -1,0 +1,157 @@
+//! Describes nodes as candidates for the router.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use pomona_common::machine::capacity::ContextFit;
+use pomona_common::machine::report::EngineReport;
+use pomona_common::{Class, Fallback, NodeId, Request, Task};
+use pomona_routing::{Candidate, Prefills, PrefixHit, PromptMemory, ReportAge};
+
+use super::cluster::{Cluster, NodeSnapshot};
+
+/// Knowledge from the earlier requests of this coordinator.
+#[derive(Debug, Clone, Copy)]
+pub struct History<'a> {
+    /// Cached prefixes of the request's prompt, from [`Affinity::warm`](pomona_routing::Affinity::warm).
+    pub hits: &'a BTreeMap<NodeId, PrefixHit>,
+    pub prefills: &'a Prefills,
+    /// By the clock of `prefills`.
+    pub now: Duration,
+}
+
+impl Cluster<'_> {
+    /// Nodes that have the model loaded, and that the request may use.
+    pub fn candidates(&self, request: &Request, history: History<'_>) -> Vec<Candidate> {
+        // A warm-up asks for one token, but the answer that follows it has to fit.
+        if let Task::WarmUp { max_tokens } = request.task {
+            let answer = Request {
+                max_tokens,
+                ..request.clone()
+            };
+            return self.loaded(&answer, history);
+        }
+        self.loaded(request, history)
+    }
+
+    /// Nodes that are planned to have the model, loaded or not. One that restarts its engine keeps the request until
+    /// the model is back.
+    pub fn planned(&self, request: &Request) -> Vec<Candidate> {
+        let state = self.state;
+        let list = state.fallback(request.class);
+        let mut candidates = Vec::new();
+        for node in &self.nodes {
+            if state.is_planned_on(&request.model, node.id)
+                && let Some(rank) = self.rank(request, &list, node)
+            {
+                candidates.push(Candidate {
+                    node: node.id,
+                    report_age: ReportAge::NOW,
+                    queued: 0,
+                    in_flight: 0,
+                    draining: state.availability(node.id, self.now_s).is_draining(),
+                    is_shedding: state.shedding(node.id).shed_level.sheds(request.class),
+                    rank,
+                    is_personal: state.is_personal(node.id),
+                    slots: 0,
+                    full: false,
+                    warm: PrefixHit::default(),
+                    prefill_ms: None,
+                    context: ContextFit::of(request, None),
+                });
+            }
+        }
+        candidates
+    }
+
+    fn loaded(&self, request: &Request, history: History<'_>) -> Vec<Candidate> {
+        let list = self.state.fallback(request.class);
+        let record = self.state.catalogue.get(&request.model);
+        let memory = PromptMemory::of(request, record.map_or(0, |record| record.kv_bytes_per_token));
+        self.nodes
+            .iter()
+            .filter_map(|node| self.candidate(request, &list, memory, history, node))
+            .collect()
+    }
+
+    fn candidate(
+        &self,
+        request: &Request,
+        list: &Fallback,
+        memory: PromptMemory,
+        history: History<'_>,
+        node: &NodeSnapshot,
+    ) -> Option<Candidate> {
+        let state = self.state;
+        let rank = self.rank(request, list, node)?;
+        let engine = node.report.as_ref()?.engine.as_ref()?;
+        let loaded = engine.models.get(&request.model)?;
+        let of_class = sequences_of_class(request, engine);
+        let slots = engine.knobs.class(request.class).max_slots;
+        let shed_level = state.shedding(node.id).shed_level;
+        let hit = history.hits.get(&node.id);
+        let cached = hit.map_or(0, |hit| hit.tokens);
+        let ahead = requests_ahead(request, engine, node.in_flight);
+        let memory = memory.behind(ahead.unreported + ahead.waiting);
+        let lacks_memory = memory.would_wait(engine, node.context, cached);
+        let candidate = Candidate {
+            node: node.id,
+            report_age: node.report_age,
+            queued: loaded.running + loaded.waiting,
+            in_flight: node.in_flight,
+            draining: state.availability(node.id, self.now_s).is_draining()
+                || state.gates.relocates(node.id, &request.model, self.now_s),
+            is_shedding: shed_level.sheds(request.class),
+            rank,
+            is_personal: state.is_personal(node.id),
+            slots,
+            full: of_class + ahead.unreported >= slots || lacks_memory,
+            warm: Candidate::warmth(hit, request.class, shed_level, of_class >= slots, slots),
+            prefill_ms: history
+                .prefills
+                .ms_per_token(&request.model, node.id, history.now),
+            context: ContextFit::of(request, node.context),
+        };
+        if request.task.encoding().is_some() {
+            return Some(candidate.for_encoding(request.class, of_class));
+        }
+        Some(candidate)
+    }
+
+    /// A node's position in the fallback list; `None` if it must not be asked.
+    fn rank(&self, request: &Request, list: &Fallback, node: &NodeSnapshot) -> Option<usize> {
+        if node.is_outdated || request.hints.excluded.contains(&node.id) {
+            return None;
+        }
+        self.state.rank(list, (&request.model, &request.pools), node.id)
+    }
+}
+
+/// Reported sequences of the request's class, of all models.
+fn sequences_of_class(request: &Request, engine: &EngineReport) -> u32 {
+    let class = engine.classes.get(&request.class);
+    let reported = class.map_or(0, |class| class.running + class.waiting);
+    // The report may still count the warm-up that has just ended.
+    reported.saturating_sub(request.seek.node().is_some().into())
+}
+
+/// Requests at a node that hold no slot and no memory by its last report.
+#[derive(Default)]
+struct RequestsAhead {
+    unreported: u32,
+    /// Of the same class.
+    waiting: u32,
+}
+
+/// They count only against a handover: a laptop hands over many answers within one report's interval.
+fn requests_ahead(request: &Request, engine: &EngineReport, in_flight: u32) -> RequestsAhead {
+    if !request.seek.is_optional() || request.class == Class::Batch {
+        return RequestsAhead::default();
+    }
+    let reported = engine.classes.values().map(|class| class.running + class.waiting);
+    let class = engine.classes.get(&request.class);
+    RequestsAhead {
+        unreported: in_flight.saturating_sub(reported.sum()),
+        waiting: class.map_or(0, |class| class.waiting),
+    }
+}

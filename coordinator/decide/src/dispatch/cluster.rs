@@ -1,0 +1,48 @@
+//! The cluster as one request finds it.
+
+use std::sync::Arc;
+
+use pomona_common::machine::report::NodeReport;
+use pomona_common::{ModelName, NodeId, Request};
+use pomona_routing::ReportAge;
+
+use crate::state::ClusterState;
+
+/// The replicated state and the connected nodes at one moment.
+#[derive(Debug)]
+pub struct Cluster<'a> {
+    pub state: &'a ClusterState,
+    /// Nodes that neither have the request's model loaded nor are planned to have it may be left out.
+    pub nodes: Vec<NodeSnapshot>,
+    /// Seconds since 1970.
+    pub now_s: u64,
+}
+
+/// A connected node, with respect to one request.
+#[derive(Debug, Clone)]
+pub struct NodeSnapshot {
+    pub id: NodeId,
+    /// `None` before its first report.
+    pub report: Option<Arc<NodeReport>>,
+    pub report_age: ReportAge,
+    /// Requests from this coordinator that run there.
+    pub in_flight: u32,
+    /// Usable context of the request's model in tokens, if reported.
+    pub context: Option<u32>,
+    /// Whether it lacks the version that the request [needs](ClusterState::needs_stored_version).
+    pub is_outdated: bool,
+}
+
+impl ClusterState {
+    /// Whether the plan puts a model on a node.
+    pub fn is_planned_on(&self, model: &ModelName, node: NodeId) -> bool {
+        let target = self.plan.nodes.get(&node);
+        target.is_some_and(|target| target.models.contains_key(model))
+    }
+
+    /// Whether only nodes that store the request's version of its model can answer. An engine may still have a
+    /// replaced version that has left the store.
+    pub fn needs_stored_version(&self, request: &Request) -> bool {
+        self.versions.contains_key(&request.model) && !self.is_replaced(&request.model, &request.digests)
+    }
+}

@@ -1,0 +1,75 @@
+//! Selects the candidates to ask, and their order.
+
+use pomona_common::{Class, NodeId, Request, limits};
+use pomona_routing::{Candidate, Route, route};
+
+use super::cluster::Cluster;
+
+/// Nodes that one search asks at most.
+const MAX_TRIES: usize = 1 + limits::RETRIES as usize;
+
+/// One search for a node that grants a request.
+#[derive(Debug, Clone, Copy)]
+pub struct Search<'a> {
+    pub request: &'a Request,
+    /// Nodes that have failed this answer, or that it is leaving.
+    pub avoid: &'a [NodeId],
+    /// The node that forwarded the request, which is no better target for it.
+    pub ingress: Option<NodeId>,
+}
+
+impl Search<'_> {
+    /// The nodes to ask in turn, until one grants the request. Avoided ones come last.
+    pub fn tries(self, candidates: Vec<Candidate>) -> Vec<Route> {
+        let (avoided, fresh): (Vec<_>, Vec<_>) = candidates
+            .into_iter()
+            .partition(|candidate| self.avoid.contains(&candidate.node));
+        let mut routes = route(&fresh, self.request.class);
+        routes.extend(route(&avoided, self.request.class));
+        routes.truncate(MAX_TRIES);
+        routes
+    }
+
+    /// Whether a node may take a request from its current target. One that would queue or pause it is no better.
+    fn accepts_as_better(self, candidate: &Candidate) -> bool {
+        let node = candidate.node;
+        self.request.seek.node().is_none_or(|warmed| warmed == node)
+            && self.ingress != Some(node)
+            && !self.avoid.contains(&node)
+            && candidate.is_better(self.request.class)
+    }
+
+    fn expects_refusal(self, candidate: &Candidate) -> bool {
+        // Nodes that shed load refuse batch requests; other classes only try them last.
+        let sheds_batch = self.request.class == Class::Batch && candidate.is_shedding;
+        sheds_batch || self.avoid.contains(&candidate.node) || candidate.context.refusal().is_some()
+    }
+}
+
+impl Cluster<'_> {
+    /// Narrows the [candidates](Self::candidates) to better ones if the request has a target already. Otherwise adds
+    /// the [planned](Self::planned) nodes if every candidate is expected to refuse.
+    pub fn worth_asking(&self, search: Search<'_>, mut candidates: Vec<Candidate>) -> Vec<Candidate> {
+        if search.request.seek.is_optional() {
+            candidates.retain(|candidate| search.accepts_as_better(candidate));
+        } else if candidates
+            .iter()
+            .all(|candidate| search.expects_refusal(candidate))
+        {
+            let mut planned = self.planned(search.request);
+            planned.retain(|planned| candidates.iter().all(|loaded| loaded.node != planned.node));
+            candidates.extend(planned);
+        }
+        candidates
+    }
+}
+
+/// Whether a request with these [candidates](Cluster::candidates) first waits for a planned node to connect.
+pub fn waits_for_replica(request: &Request, candidates: &[Candidate]) -> bool {
+    candidates.is_empty() && !request.seek.is_optional()
+}
+
+/// Whether a request moves an answer that has begun away from a target that still generates it.
+pub fn is_handover(request: &Request) -> bool {
+    request.seek.is_optional() && !request.task.is_warm_up() && !request.resume.is_empty()
+}
