@@ -38,7 +38,7 @@ const LOAD_TIMEOUT_MS: u64 = 5_000;
 pub struct Connected {
     end: End,
     stored: Vec<ModelRecord>,
-    report: Option<(u64, NodeReport)>,
+    report: Option<(u64, Arc<NodeReport>)>,
     gate_counters: Option<Arc<GateCounters>>,
     speeds: Option<Speeds>,
     /// Key usage at its endpoint, and the counted part that it was told.
@@ -50,6 +50,14 @@ pub struct Connected {
     sent_generation: Option<u64>,
     sent_evict: bool,
     sent_shedding: Option<Shedding>,
+}
+
+impl Connected {
+    /// Age of its last report, or of the session while there is none.
+    fn report_age(&self, awake: u64) -> ReportAge {
+        let reported_at = self.report.as_ref().map_or(self.since, |(at, _)| *at);
+        report_age(awake - reported_at)
+    }
 }
 
 pub enum Effect {
@@ -122,10 +130,10 @@ impl Coordinator {
             .get(&node)
             .map_or_else(Default::default, |node| node.role);
         let awake = self.machine.awake(now);
-        let age = self.sessions.get(&node).map(|connected| {
-            let reported_at = connected.report.as_ref().map_or(connected.since, |(at, _)| *at);
-            report_age(awake - reported_at)
-        });
+        let age = self
+            .sessions
+            .get(&node)
+            .map(|connected| connected.report_age(awake));
         presence(role, age)
     }
 
@@ -450,7 +458,7 @@ impl Coordinator {
             NodeMessage::Store { models } => connected.stored = models,
             NodeMessage::Report(mut report) => {
                 keep_plausible(&mut report);
-                connected.report = Some((awake, *report));
+                connected.report = Some((awake, Arc::from(report)));
             }
             NodeMessage::GateCounters(gate_counters) => {
                 connected.gate_counters = Some(Arc::new(*gate_counters))

@@ -1,4 +1,4 @@
-//! The simulator: a whole cluster on one thread. The decisions of the product (planner, router, entry, relay,
+//! The simulator: a whole cluster on one thread. The decisions of the product (planner, dispatch, entry, relay,
 //! ladder, gates, contacts, leases, patience, scheduler, clocks) over Macs, a network, people and clients that
 //! are made up, and a log that is ideal. A seed decides everything, and gives the same history byte by byte.
 //!

@@ -4,11 +4,11 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pomona_common::machine::capacity::ContextFit;
 use pomona_common::{NodeId, Request, Seek, ShedLevel};
-use pomona_routing::{Candidate, PrefixHashes, PrefixHit, route};
+use pomona_decide::dispatch::{Cluster, History, NodeSnapshot, Search};
+use pomona_routing::{PrefixHashes, PrefixHit, Route};
 
-use super::{Connected, Coordinator, report_age};
+use super::{Connected, Coordinator};
 use crate::answers::Targets;
 use crate::policy::Seen;
 
@@ -29,48 +29,48 @@ impl View<'_> {
         self.coordinator.affinity.warm(&PrefixHashes::of(request), now)
     }
 
-    /// As `coordinator/src/dispatch.rs` has them.
-    fn candidates(&self, request: &Request) -> Vec<Candidate> {
-        let Coordinator {
-            machine,
-            state,
-            prefills,
-            ..
-        } = self.coordinator;
-        let awake = machine.awake(self.now);
-        let list = state.fallback(request.class);
-        let warm = self.warm(request);
-        let of_node = |(id, connected): (&NodeId, &Connected)| {
-            let (at, report) = connected.report.as_ref()?;
-            let engine = report.engine.as_ref()?;
-            let loaded = engine.models.get(&request.model)?;
-            let of_class = engine.classes.get(&request.class);
-            let of_class = of_class.map_or(0, |class| class.running + class.waiting);
-            let shed_level = state.shedding(*id).shed_level;
-            let slots = engine.knobs.class(request.class).max_slots;
-            Some(Candidate {
-                node: *id,
-                report_age: report_age(awake - at),
-                queued: loaded.running + loaded.waiting,
-                in_flight: self.in_flight.borrow().iter().filter(|at| *at == id).count() as u32,
-                draining: state.availability(*id, self.now_s).is_draining()
-                    || state.gates.relocates(*id, &request.model, self.now_s),
-                is_shedding: shed_level.sheds(request.class),
-                rank: state.rank(&list, (&request.model, &request.pools), *id)?,
-                is_personal: state.is_personal(*id),
-                slots,
-                full: of_class >= slots,
-                warm: Candidate::warmth(warm.get(id), request.class, shed_level, of_class >= slots, slots),
-                prefill_ms: prefills.ms_per_token(&request.model, *id, Duration::from_millis(self.now)),
+    fn snapshot(&self) -> Cluster<'_> {
+        let awake = self.coordinator.machine.awake(self.now);
+        let in_flight = self.in_flight.borrow();
+        let mut nodes = Vec::new();
+        for (id, connected) in &self.coordinator.sessions {
+            nodes.push(NodeSnapshot {
+                id: *id,
+                report: connected.report.as_ref().map(|(_, report)| report.clone()),
+                report_age: connected.report_age(awake),
+                in_flight: in_flight.iter().filter(|target| *target == id).count() as u32,
                 // Simulated nodes report no capacity: their engines refuse by themselves.
-                context: ContextFit::of(request, None),
-            })
-        };
-        self.coordinator.sessions.iter().filter_map(of_node).collect()
+                context: None,
+                // Simulated models have one version.
+                is_outdated: false,
+            });
+        }
+        Cluster {
+            state: &self.coordinator.state,
+            nodes,
+            now_s: self.now_s,
+        }
     }
-}
 
-impl View<'_> {
+    /// The nodes that the product would ask, in its order.
+    fn tries(&self, request: &Request, avoid: &[NodeId]) -> Vec<Route> {
+        let number = request.id.bits() as u64;
+        let search = Search {
+            request,
+            avoid,
+            ingress: self.coordinator.asked_by.get(&number).copied(),
+        };
+        let hits = self.warm(request);
+        let history = History {
+            hits: &hits,
+            prefills: &self.coordinator.prefills,
+            now: Duration::from_millis(self.now),
+        };
+        let cluster = self.snapshot();
+        let loaded = cluster.candidates(request, history);
+        search.tries(cluster.worth_asking(search, loaded))
+    }
+
     /// Input for other routers: nodes with the model, their prefix hits and their users' activity.
     fn seen(&self, request: &Request) -> Vec<Seen> {
         let warm = self.warm(request);
@@ -95,15 +95,7 @@ impl Targets<NodeId> for View<'_> {
             let order = router.order(request, &self.seen(request)).into_iter();
             return order.map(|node| (node, Seek::Any)).collect();
         }
-        let mut candidates = self.candidates(request);
-        if request.seek == Seek::Better {
-            candidates.retain(|one| one.is_better(request.class));
-        }
-        let (others, fresh): (Vec<_>, Vec<_>) = candidates
-            .into_iter()
-            .partition(|candidate| avoid.contains(&candidate.node));
-        let class = request.class;
-        let order = route(&fresh, class).into_iter().chain(route(&others, class));
+        let order = self.tries(request, avoid).into_iter();
         // The machines are chosen here.
         order.map(|route| (route.node, Seek::Any)).collect()
     }
@@ -113,9 +105,11 @@ impl Targets<NodeId> for View<'_> {
     }
 
     fn better(&self, request: &Request, than: NodeId) -> Option<NodeId> {
-        let mut others = self.candidates(request);
-        others.retain(|one| one.node != than && one.is_better(request.class));
-        route(&others, request.class).first().map(|route| route.node)
+        let handover = Request {
+            seek: Seek::Better,
+            ..request.clone()
+        };
+        self.tries(&handover, &[than]).first().map(|route| route.node)
     }
 
     fn chosen(&self, place: NodeId) {
