@@ -17,8 +17,11 @@ const ENGINE: &str = "echo:50";
 /// Endpoints on loopback ignore a value that is not a key.
 pub(crate) const NO_KEY: &str = "none";
 /// Errors after which the manual says to repeat the command.
-const PASSING_ERRORS: [&str; 3] = ["nothing was changed", "no quorum", "they are being copied"];
-const ATTEMPTS: usize = 10;
+const PASSING_ERRORS: [&str; 2] = ["nothing was changed", "no quorum"];
+const ATTEMPTS: usize = 3;
+/// A refusal that lasts until the batch files are copied, which takes longer than an election.
+const COPYING_REFUSAL: &str = "they are being copied";
+const ATTEMPTS_WHILE_COPYING: usize = 10;
 
 /// The result of a command.
 pub(crate) struct Ended {
@@ -156,8 +159,17 @@ impl World {
     /// Runs a command that must succeed, and returns its output.
     pub(crate) fn run(&mut self, machine: usize, line: &str) -> Outcome<String> {
         let mut ended = self.try_run(machine, line)?;
-        for _ in 1..ATTEMPTS {
-            if ended.status == Some(0) || !PASSING_ERRORS.iter().any(|error| ended.errors.contains(error)) {
+        let mut attempts = 1;
+        let mut attempts_while_copying = 1;
+        while ended.status != Some(0) {
+            if ended.errors.contains(COPYING_REFUSAL) {
+                attempts_while_copying += 1;
+            } else if PASSING_ERRORS.iter().any(|error| ended.errors.contains(error)) {
+                attempts += 1;
+            } else {
+                break;
+            }
+            if attempts > ATTEMPTS || attempts_while_copying > ATTEMPTS_WHILE_COPYING {
                 break;
             }
             std::thread::sleep(Duration::from_secs(2));
