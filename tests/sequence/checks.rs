@@ -39,19 +39,20 @@ fn only_valid_secrets_open(world: &World, expected: &Expected) -> Outcome {
 /// Waits until every coordinator has the expected members and keys, and knows a leader.
 pub(crate) fn state_is_as_expected(world: &World, expected: &Expected) -> Outcome {
     for machine in expected.present(|part| part == Part::Coordinator) {
-        let wait = |check: &'static str, list: &str, compare: Comparison| {
+        let wait = |check: &'static str, route: &str, list: &str, compare: Comparison| {
             wait_for(check, || {
-                let compared = rows(world, machine, list).and_then(|rows| compare(expected, &rows));
+                let compared = rows(world, machine, route, list).and_then(|rows| compare(expected, &rows));
                 compared.map_err(|detail| format!("on {}: {detail}", machine_name(machine)))
             })
         };
         wait(
             "the coordinators have a leader",
             "coordinators",
+            "coordinators",
             compare_coordinators,
         )?;
-        wait("the nodes are as expected", "nodes", compare_nodes)?;
-        wait("the keys are as expected", "keys", compare_keys)?;
+        wait("the nodes are as expected", "status", "nodes", compare_nodes)?;
+        wait("the keys are as expected", "keys", "keys", compare_keys)?;
     }
     Ok(())
 }
@@ -59,8 +60,7 @@ pub(crate) fn state_is_as_expected(world: &World, expected: &Expected) -> Outcom
 type Comparison = fn(&Expected, &[Value]) -> Result<(), String>;
 
 /// Uses the admin socket, which costs less than a command.
-fn rows(world: &World, machine: usize, list: &str) -> Result<Vec<Value>, String> {
-    let route = if list == "nodes" { "status" } else { list };
+fn rows(world: &World, machine: usize, route: &str, list: &str) -> Result<Vec<Value>, String> {
     let response = world.machines[machine].admin("GET", &format!("/admin/v1/{route}"), &Value::Null);
     let rows = match &response {
         Ok((200, body)) => body.get(list).unwrap_or(body).as_array(),
