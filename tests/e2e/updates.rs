@@ -132,6 +132,33 @@ fn an_update_keeps_policy_aliases_and_running_answers_and_reaches_a_machine_that
 }
 
 #[test]
+fn a_rented_machine_cannot_pull_under_the_name_of_a_team_model_that_it_lacks() {
+    let mut studio = Machine::empty();
+    update(&studio, 0);
+    studio.start_up("echo");
+    eventually("it answers", SOON, || {
+        version_at(studio.coordinator, "m") == Some(0)
+    });
+    let before = digests(&studio);
+    let mut rented = Machine::empty();
+    rented.join(&studio, &["token", "create", "--role", "rented"]);
+    rented.start_node("echo");
+    eventually("it has saved the team's models", SOON, || {
+        let saved = std::fs::read_to_string(rented.path("node/told.json")).unwrap_or_default();
+        let saved: Value = serde_json::from_str(&saved).unwrap_or_default();
+        saved["catalogue"][0]["name"] == "m"
+    });
+    assert_eq!(rented.json(&["status"])["models"], json!([]));
+
+    let (ok, errors) = pull(&rented, 1);
+    assert!(!ok && errors.contains("only an operator updates"), "{errors}");
+    assert!(!rented.path("node/models/m").exists());
+    assert_eq!(rented.json(&["model", "list"]), json!([]));
+    assert_eq!(digests(&studio), before);
+    assert_eq!(version_at(studio.coordinator, "m"), Some(0));
+}
+
+#[test]
 fn a_real_engine_changes_weights_with_and_without_memory_for_both_and_keeps_them_if_the_new_ones_fail() {
     let mut mini = Machine::empty();
     let readings = mini.path("readings.json");
