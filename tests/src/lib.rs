@@ -13,9 +13,8 @@ mod admin;
 pub use admin::ask as admin_at;
 pub use host::with_battery;
 pub use machine::{Machine, send};
-pub use ports::free_port;
+pub use pomona_rig::{Streamed, free_port};
 pub use random::Random;
-pub use streamed::Streamed;
 pub mod batches;
 pub mod encoder_folder;
 pub mod file_server;
@@ -26,11 +25,9 @@ mod machine;
 pub mod mdns_forger;
 pub mod memory_group;
 pub mod model_folder;
-mod ports;
 mod processes;
 mod random;
 mod stored_model;
-mod streamed;
 pub mod transcript;
 pub mod udp_relay;
 
@@ -40,9 +37,8 @@ use std::process::{Child, Command};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use pomona_rig::free_ports;
 use serde_json::{Value, json};
-
-use crate::ports::free_ports;
 
 /// Name of the model that clusters serve.
 pub const MODEL: &str = "smollm2-135m-instruct";

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 use std::process::{Child, Command};
 
+use pomona_rig::free_ports;
 use serde_json::Value;
 
 use crate::lan::command_on;
 use crate::memory_group::MemoryGroup;
-use crate::ports::free_ports;
 use crate::{MODEL, admin_at, end, gguf, host, processes, programs, stored_model};
 
 /// Another machine: a state folder and ports of its own, and what is started there.

@@ -48,6 +48,6 @@ pub fn free_port() -> u16 {
     }
 }
 
-pub(crate) fn free_ports() -> [u16; 3] {
+pub fn free_ports() -> [u16; 3] {
     [(); 3].map(|()| free_port())
 }
