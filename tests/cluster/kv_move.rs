@@ -223,7 +223,7 @@ fn ask_counting_start(machine: &Machine, port: u16, body: &Value, started: &Atom
     let mut input = curl.stdin.take().expect("a pipe");
     input.write_all(body.to_string().as_bytes()).expect("curl reads");
     drop(input);
-    let answer = Streamed::read(curl.stdout.take().expect("a pipe"), asked, started);
+    let answer = Streamed::read(curl.stdout.take().expect("a pipe"), asked, started).expect("JSON");
     let ended = curl.wait().expect("curl");
     assert!(
         answer.done && answer.error.is_none(),

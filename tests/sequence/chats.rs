@@ -130,7 +130,8 @@ impl RunningAnswer {
 
     /// Reads the stream to its end. One that a step may break must not look complete.
     pub(crate) fn finish(self) -> Outcome {
-        let streamed = Streamed::read(self.events.into_reader(), Instant::now(), &AtomicUsize::new(0));
+        let streamed =
+            Streamed::read(self.events.into_reader(), Instant::now(), &AtomicUsize::new(0)).expect("JSON");
         let looks_complete = streamed.error.is_none() && (streamed.done || streamed.finish.is_some());
         let is_whole = streamed.text.len() == STREAM_TOKENS;
         let detail = format!(

@@ -13,6 +13,7 @@ mod admin;
 pub use admin::ask as admin_at;
 pub use host::with_battery;
 pub use machine::{Machine, send};
+pub use pomona_rig::http::agent;
 pub use pomona_rig::{Streamed, free_port};
 pub use random::Random;
 pub mod batches;
@@ -31,13 +32,14 @@ mod stored_model;
 pub mod transcript;
 pub mod udp_relay;
 
-use std::io::{BufRead, BufReader};
+use std::io::BufRead;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use pomona_rig::free_ports;
+use pomona_rig::events::Events;
+use pomona_rig::{free_ports, http};
 use serde_json::{Value, json};
 
 /// Name of the model that clusters serve.
@@ -45,8 +47,6 @@ pub const MODEL: &str = "smollm2-135m-instruct";
 
 /// Bound of a wait for something that takes seconds. Only a failing test reaches it, however slow the machine is.
 pub const SOON: Duration = Duration::from_secs(90);
-/// Bound of one request: a real engine on a slow machine takes minutes.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(900);
 /// Nearly the context of the default model.
 const HELD_TOKENS: u32 = 8000;
 
@@ -321,17 +321,8 @@ pub fn hold_stream(port: u16, prompt: &str) -> impl BufRead + use<> {
 pub fn hold_request(port: u16, mut body: Value) -> impl BufRead {
     body["stream"] = true.into();
     let url = format!("http://127.0.0.1:{port}/v1/chat/completions");
-    let response = agent().post(url).send_json(&body).expect("an answer");
-    assert_eq!(response.status(), 200);
-    let mut reader = BufReader::new(response.into_body().into_reader());
-    let has_content = |line: String| {
-        let data = line.strip_prefix("data: ").unwrap_or_default();
-        let event: Value = serde_json::from_str(data).unwrap_or_default();
-        let content = event["choices"][0]["delta"]["content"].as_str();
-        content.is_some_and(|text| !text.is_empty())
-    };
-    let has_started = (&mut reader).lines().map_while(Result::ok).any(has_content);
-    assert!(has_started, "the stream ended without content");
+    let mut reader = http::open_stream(&agent(), &url, &body).expect("an answer");
+    Events::new(&mut reader).wait_for_content().expect("content");
     reader
 }
 
@@ -346,15 +337,8 @@ pub fn try_stream(port: u16, body: &Value) -> Result<Streamed, String> {
 fn read_stream(port: u16, body: &Value, started: &AtomicUsize) -> Result<Streamed, String> {
     let url = format!("http://127.0.0.1:{port}/v1/chat/completions");
     let asked = Instant::now();
-    let mut response = agent()
-        .post(url)
-        .send_json(body)
-        .map_err(|error| error.to_string())?;
-    if response.status() != 200 {
-        let text = response.body_mut().read_to_string().unwrap_or_default();
-        return Err(format!("{}: {text}", response.status()));
-    }
-    Ok(Streamed::read(response.into_body().into_reader(), asked, started))
+    let reader = http::open_stream(&agent(), &url, body).map_err(|error| error.to_string())?;
+    Ok(Streamed::read(reader, asked, started).expect("JSON"))
 }
 
 impl Drop for Cluster {
@@ -416,16 +400,6 @@ pub fn greedy(prompt: &str, max_tokens: u32) -> Value {
         "model": MODEL, "temperature": 0, "max_tokens": max_tokens,
         "messages": [{ "role": "user", "content": prompt }],
     })
-}
-
-/// An HTTP client without proxy and without errors for statuses.
-pub fn agent() -> ureq::Agent {
-    ureq::Agent::config_builder()
-        .http_status_as_error(false)
-        .timeout_global(Some(REQUEST_TIMEOUT))
-        .proxy(None)
-        .build()
-        .into()
 }
 
 /// Runs a command, and returns whether it succeeded, its stdout and its stderr.

@@ -29,12 +29,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use clap::ValueEnum;
 use pomona_common::quantile::quantile;
+use pomona_rig::http;
 use serde_json::{Value, json};
 
 pub(crate) use self::gpu::Options as GpuOptions;
 use self::rounds::Samples;
 use crate::commands::{cargo, output, run};
-use crate::{figures, load, mlx, up};
+use crate::{figures, mlx, up};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kind {
@@ -252,7 +253,7 @@ fn free_ports<const N: usize>() -> anyhow::Result<[u16; N]> {
 }
 
 fn wait_for(url: &str) -> anyhow::Result<()> {
-    let agent = load::agent();
+    let agent = http::agent();
     let deadline = Instant::now() + Duration::from_secs(120);
     while Instant::now() < deadline {
         if agent

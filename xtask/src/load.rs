@@ -2,13 +2,13 @@
 //! server. Every prompt starts with a nonce, so that nothing but a template's own prefix can be
 //! reused; tokens are the server's `usage`, never counted events.
 
-use std::io::{BufRead, BufReader};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use parking_lot::Mutex;
-use pomona_common::sse;
+use pomona_rig::Streamed;
+use pomona_rig::http::{agent, open_stream};
 use serde_json::{Value, json};
 
 /// A server and the model to ask there.
@@ -80,70 +80,36 @@ pub(crate) fn one(
 pub(crate) fn chat(agent: &ureq::Agent, base: &str, mut body: Value) -> anyhow::Result<(Answer, String)> {
     body["stream"] = json!(true);
     body["stream_options"] = json!({ "include_usage": true });
-    let (route, content_pointer) = match body.get("prompt") {
-        Some(_) => ("completions", "/choices/0/text"),
-        None => ("chat/completions", "/choices/0/delta/content"),
+    let route = match body.get("prompt") {
+        Some(_) => "completions",
+        None => "chat/completions",
     };
     let began = Instant::now();
-    let mut response = agent.post(format!("{base}/{route}")).send_json(&body)?;
-    if !response.status().is_success() {
-        bail!(
-            "status {}: {}",
-            response.status(),
-            response.body_mut().read_to_string()?
-        );
+    let stream = open_stream(agent, &format!("{base}/{route}"), &body)?;
+    let streamed = Streamed::read(stream, began, &AtomicUsize::new(0))?;
+    let whole_s = began.elapsed().as_secs_f64();
+    if let Some(error) = &streamed.error {
+        bail!("error in the stream: {error}");
     }
-    let (mut first, mut usage, mut done) = (None, None, false);
-    let (mut last_s, mut text) = (0.0, String::new());
-    let mut accounting = Value::Null;
-    for line in BufReader::new(response.into_body().into_reader()).lines() {
-        let line = line?;
-        let Some(data) = sse::data(&line) else {
-            continue;
-        };
-        if data == "[DONE]" {
-            done = true;
-            continue;
-        }
-        let event: Value = serde_json::from_str(data)?;
-        if !event["error"].is_null() {
-            bail!("error in the stream: {}", event["error"]);
-        }
-        let count = |field: &str| event["usage"][field].as_u64();
-        usage = count("prompt_tokens").zip(count("completion_tokens")).or(usage);
-        if let Some(own) = event.pointer("/pomona/0") {
-            accounting = own.clone();
-        }
-        let content = event.pointer(content_pointer).and_then(Value::as_str);
-        if let Some(content) = content.filter(|content| !content.is_empty()) {
-            last_s = began.elapsed().as_secs_f64();
-            first.get_or_insert(last_s);
-            text.push_str(content);
-        }
+    if let Some(error) = &streamed.broken {
+        bail!("{error}");
     }
-    let (prompt_tokens, tokens) = usage
-        .filter(|_| done)
+    let (prompt_tokens, tokens) = streamed.usage["prompt_tokens"]
+        .as_u64()
+        .zip(streamed.usage["completion_tokens"].as_u64())
+        .filter(|_| streamed.done)
         .context("the stream ended without usage or [DONE]")?;
+    let accounting = &streamed.accounting[0];
     let answer = Answer {
-        first_s: first.context("no content")?,
-        last_s,
-        whole_s: began.elapsed().as_secs_f64(),
+        first_s: streamed.first.context("no content")?.as_secs_f64(),
+        last_s: streamed.last.context("no content")?.as_secs_f64(),
+        whole_s,
         prompt_tokens,
         tokens,
         drafted_tokens: accounting["drafted_tokens"].as_u64().unwrap_or(0),
         accepted_tokens: accounting["accepted_tokens"].as_u64().unwrap_or(0),
     };
-    Ok((answer, text))
-}
-
-/// Posts JSON, and reads the JSON of a successful answer.
-pub(crate) fn post(agent: &ureq::Agent, url: &str, body: &Value) -> anyhow::Result<Value> {
-    let mut response = agent.post(url).send_json(body)?;
-    let text = response.body_mut().read_to_string()?;
-    if !response.status().is_success() {
-        bail!("status {}: {text}", response.status());
-    }
-    Ok(serde_json::from_str(&text)?)
+    Ok((answer, streamed.text))
 }
 
 /// `streams` clients that send one request after the other, `requests` in all.
@@ -250,20 +216,6 @@ pub(crate) fn mixed(
     })?;
     mixed.aggregate_tok_s = total.into_inner() as f64 / began.elapsed().as_secs_f64();
     Ok(mixed)
-}
-
-/// An agent that waits long enough for a loaded server.
-pub(crate) fn agent() -> ureq::Agent {
-    agent_with_timeout(Duration::from_secs(900))
-}
-
-pub(crate) fn agent_with_timeout(timeout: Duration) -> ureq::Agent {
-    ureq::Agent::config_builder()
-        .http_status_as_error(false)
-        .timeout_global(Some(timeout))
-        .proxy(None)
-        .build()
-        .into()
 }
 
 pub(crate) fn nonce() -> u64 {

@@ -2,6 +2,8 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::expect_used, reason = "helpers of tests")]
 
+pub mod events;
+pub mod http;
 mod ports;
 mod streamed;
 

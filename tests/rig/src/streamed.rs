@@ -1,10 +1,12 @@
-//! Reads the events of a streamed chat.
+//! Puts the events of a streamed chat or completion together.
 
-use std::io::{BufRead, BufReader, Read};
+use std::io::{self, BufReader, Read};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+
+use crate::events::{Event, Events, content};
 
 /// A streamed answer, put together.
 #[derive(Debug, Default)]
@@ -13,6 +15,8 @@ pub struct Streamed {
     pub text: String,
     /// From the request to the first content.
     pub first: Option<Duration>,
+    /// From the request to the last content.
+    pub last: Option<Duration>,
     /// When each event with content arrived.
     pub arrivals: Vec<Instant>,
     /// Log-probabilities of its tokens, if the request asks for them.
@@ -26,57 +30,99 @@ pub struct Streamed {
     pub accounting: Value,
     /// Whether the stream ended with `[DONE]`.
     pub done: bool,
+    /// The error of the connection, if it broke.
+    pub broken: Option<String>,
     /// The longest time between two lines, keep-alives included.
     pub longest_silence: Duration,
 }
 
 impl Streamed {
-    /// Reads a response's body to its end, and adds one to `started` at the first content.
-    pub fn read(body: impl Read, asked: Instant, started: &AtomicUsize) -> Self {
+    /// Reads a response's body until it ends or breaks, and adds one to `started` at the first content.
+    ///
+    /// # Errors
+    /// An event is no JSON.
+    pub fn read(body: impl Read, asked: Instant, started: &AtomicUsize) -> anyhow::Result<Self> {
         let mut streamed = Self::default();
-        let mut last_line_at = Instant::now();
-        for line in BufReader::new(body).lines() {
-            let Ok(line) = line else {
-                break;
-            };
-            streamed.longest_silence = streamed.longest_silence.max(last_line_at.elapsed());
-            last_line_at = Instant::now();
-            let Some(data) = line.strip_prefix("data: ") else {
-                continue;
-            };
-            if data == "[DONE]" {
-                streamed.done = true;
-                continue;
-            }
-            let event: Value = serde_json::from_str(data).expect("JSON");
-            if let Some(text) = event["choices"][0]["delta"]["content"].as_str() {
-                if !text.is_empty() && streamed.first.is_none() {
-                    streamed.first = Some(asked.elapsed());
-                    started.fetch_add(1, Ordering::Relaxed);
+        let mut events = Events::new(BufReader::new(body));
+        loop {
+            match events.next_event() {
+                Ok(Some(Event::Json(event))) => {
+                    if let Some(text) = content(&event) {
+                        streamed.last = Some(asked.elapsed());
+                        if streamed.first.is_none() {
+                            streamed.first = streamed.last;
+                            started.fetch_add(1, Ordering::Relaxed);
+                        }
+                        streamed.arrivals.push(events.last_line_at());
+                        streamed.text.push_str(text);
+                    }
+                    streamed.record_fields(&event);
                 }
-                streamed
-                    .arrivals
-                    .extend((!text.is_empty()).then_some(last_line_at));
-                streamed.text.push_str(text);
-            }
-            let scored = event["choices"][0]["logprobs"]["content"]
-                .as_array()
-                .into_iter()
-                .flatten();
-            streamed
-                .logprobs
-                .extend(scored.filter_map(|token| token["logprob"].as_f64()));
-            if let Some(reason) = event["choices"][0]["finish_reason"].as_str() {
-                streamed.finish = Some(reason.to_owned());
-            }
-            if !event["error"].is_null() {
-                streamed.error = Some(event["error"].clone());
-            }
-            if event["usage"].is_object() {
-                streamed.usage = event["usage"].clone();
-                streamed.accounting = event["pomona"].clone();
+                Ok(Some(Event::Done)) => streamed.done = true,
+                Ok(None) => break,
+                Err(error) if error.is::<io::Error>() => {
+                    streamed.broken = Some(error.to_string());
+                    break;
+                }
+                Err(error) => return Err(error),
             }
         }
-        streamed
+        streamed.longest_silence = events.longest_silence();
+        Ok(streamed)
+    }
+
+    fn record_fields(&mut self, event: &Value) {
+        let choice = &event["choices"][0];
+        for token in choice["logprobs"]["content"].as_array().into_iter().flatten() {
+            self.logprobs.extend(token["logprob"].as_f64());
+        }
+        if let Some(reason) = choice["finish_reason"].as_str() {
+            self.finish = Some(reason.to_owned());
+        }
+        if !event["error"].is_null() {
+            self.error = Some(event["error"].clone());
+        }
+        if event["usage"].is_object() {
+            self.usage = event["usage"].clone();
+            self.accounting = event["pomona"].clone();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CHAT: &str = ": ping\n\n\
+        data: {\"choices\":[{\"delta\":{\"content\":\"\"}}]}\n\n\
+        data: {\"choices\":[{\"delta\":{\"content\":\"a\"}}]}\n\n";
+
+    struct Reset;
+
+    impl Read for Reset {
+        fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+            Err(io::ErrorKind::ConnectionReset.into())
+        }
+    }
+
+    fn read(body: impl Read) -> anyhow::Result<Streamed> {
+        Streamed::read(body, Instant::now(), &AtomicUsize::new(0))
+    }
+
+    #[test]
+    fn only_events_with_text_count_as_content() {
+        let rest = "data: {\"choices\":[{\"text\":\"b\"}]}\n\ndata: [DONE]\n\n";
+        let streamed = read(CHAT.as_bytes().chain(rest.as_bytes())).unwrap();
+        assert_eq!(streamed.text, "ab");
+        assert_eq!(streamed.arrivals.len(), 2);
+        assert!(streamed.done && streamed.broken.is_none());
+    }
+
+    #[test]
+    fn a_broken_connection_keeps_the_text_and_bad_json_fails() {
+        let streamed = read(CHAT.as_bytes().chain(Reset)).unwrap();
+        assert_eq!(streamed.text, "a");
+        assert!(!streamed.done && streamed.broken.is_some());
+        assert!(read("data: {\n\n".as_bytes()).is_err());
     }
 }

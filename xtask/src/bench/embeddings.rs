@@ -6,13 +6,13 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
+use pomona_rig::http;
 use serde_json::{Value, json};
 
 use self::servers::{MODEL, Server};
 use super::results::{Bound, Results};
 use super::rounds::Samples;
 use super::{source, work_folder};
-use crate::load;
 
 const CHUNKS: usize = 2000;
 /// Inputs of a request; Continue sends up to 128.
@@ -97,7 +97,7 @@ fn chunks(count: usize) -> Vec<String> {
 /// Returns the vectors and the tokens of a list.
 fn embed(server: &Server, list: &[String]) -> anyhow::Result<(Vec<Vec<f64>>, u64)> {
     let url = format!("{}/v1/embeddings", server.base);
-    let answer = load::post(&load::agent(), &url, &json!({ "model": MODEL, "input": list }))?;
+    let answer = http::post(&http::agent(), &url, &json!({ "model": MODEL, "input": list }))?;
     let items = answer["data"].as_array().into_iter().flatten();
     let vector = |item: &Value| -> Option<Vec<f64>> {
         item["embedding"].as_array()?.iter().map(Value::as_f64).collect()

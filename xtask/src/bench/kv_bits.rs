@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use pomona_rig::http;
 use serde_json::{Value, json};
 
 use super::results::{Group, Results};
@@ -97,7 +98,7 @@ fn measure(
 /// Scores each token of a text but the first.
 fn predict(side: &Single, text: &str) -> anyhow::Result<Vec<Prediction>> {
     let body = json!({ "model": MODEL, "prompt": text, "echo": true, "logprobs": 1, "max_tokens": 1, "temperature": 0 });
-    let answer = load::post(&load::agent(), &format!("{}/completions", side.base()), &body)?;
+    let answer = http::post(&http::agent(), &format!("{}/completions", side.base()), &body)?;
     let tokens = answer["usage"]["prompt_tokens"]
         .as_u64()
         .context("an answer without usage")?;
@@ -165,7 +166,7 @@ fn compare_speed(
                 "model": MODEL, "max_tokens": DECODED_TOKENS, "temperature": 0, "ignore_eos": true,
                 "messages": [{ "role": "user", "content": format!("{round}. Summarise this page.\n\n{text}") }],
             });
-            let (answer, _) = load::chat(&load::agent(), &sides[nth].base(), body)?;
+            let (answer, _) = load::chat(&http::agent(), &sides[nth].base(), body)?;
             prefill[nth].push(answer.prompt_tokens as f64 / answer.first_s);
             decode[nth].push(answer.tokens.saturating_sub(1) as f64 / (answer.whole_s - answer.first_s));
             prompt_tokens = answer.prompt_tokens;

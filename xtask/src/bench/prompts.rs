@@ -4,10 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
+use pomona_rig::http;
 use serde_json::{Value, json};
 
 use super::{quantile, rivals, work_folder};
-use crate::load::{self, Answer, Server, one, text};
+use crate::load::{Answer, Server, one, text};
 
 /// Tokens of long prompts; SmolLM2's context is 8,192.
 const LONG: [usize; 2] = [4000, 8000];
@@ -58,7 +59,7 @@ pub(super) fn prompts(programs: &Path) -> anyhow::Result<(Value, Value)> {
 
 /// Short requests while several long prompts are read; the clients of these leave once that is over.
 fn beside_a_crowd(server: &Server, tokens: usize) -> anyhow::Result<Vec<f64>> {
-    let agent = load::agent();
+    let agent = http::agent();
     let mut waiting = Vec::new();
     for i in 0..CROWD {
         let prompt = format!("{i}. {}", text(tokens - 100));
@@ -85,7 +86,7 @@ fn beside_a_crowd(server: &Server, tokens: usize) -> anyhow::Result<Vec<f64>> {
 fn long(server: &Server, tokens: usize) -> anyhow::Result<Answer> {
     // The nonce and the template take their part.
     one(
-        &load::agent(),
+        &http::agent(),
         server,
         &server.model,
         &text(tokens - 100),
@@ -96,7 +97,7 @@ fn long(server: &Server, tokens: usize) -> anyhow::Result<Answer> {
 
 fn short(server: &Server) -> anyhow::Result<f64> {
     let question = "What is the capital of France?";
-    Ok(one(&load::agent(), server, &server.model, question, 16, &json!({}))?.whole_s)
+    Ok(one(&http::agent(), server, &server.model, question, 16, &json!({}))?.whole_s)
 }
 
 fn shorts(server: &Server) -> anyhow::Result<Vec<f64>> {

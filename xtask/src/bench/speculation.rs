@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, anyhow, ensure};
+use pomona_rig::http;
 use serde_json::{Value, json};
 
 use super::results::{Bound, Group, Results};
@@ -340,7 +341,7 @@ impl Workload {
             body["temperature"] = temperature.into();
             body["seed"] = seed.into();
         }
-        load::chat(&load::agent(), &side.base, body)
+        load::chat(&http::agent(), &side.base, body)
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
+use pomona_rig::http;
 use serde_json::{Value, json};
 
 use super::results::{Bound, Group, Results};
@@ -107,13 +108,13 @@ fn of_llama_server(work: &Path, gguf: &Path) -> anyhow::Result<Vec<Sample>> {
 
 /// Opens the file, which fills the cache, and types.
 fn replay(base: &str) -> anyhow::Result<Vec<Sample>> {
-    infill(&load::agent(), base, &request("")).context("opening the file")?;
+    infill(&http::agent(), base, &request("")).context("opening the file")?;
     type_function(base, "def best")
 }
 
 fn type_function(base: &str, start: &str) -> anyhow::Result<Vec<Sample>> {
     println!("typing {KEYSTROKES} keystrokes at {base}");
-    let agent = load::agent();
+    let agent = http::agent();
     let keystroke = |(nth, typed): (usize, &String)| {
         std::thread::sleep(PAUSE);
         infill(&agent, base, &request(typed)).with_context(|| format!("keystroke {}", nth + 1))
@@ -132,7 +133,7 @@ fn beside_batch(base: &str) -> anyhow::Result<(Vec<Sample>, usize)> {
     };
     let is_typing = AtomicBool::new(true);
     let batch = || -> anyhow::Result<usize> {
-        let (agent, prompt) = (load::agent(), load::text(BATCH_PROMPT_TOKENS));
+        let (agent, prompt) = (http::agent(), load::text(BATCH_PROMPT_TOKENS));
         let mut answers = 0;
         while is_typing.load(Ordering::Relaxed) {
             load::one(
@@ -192,7 +193,7 @@ fn request(typed: &str) -> Value {
 
 fn infill(agent: &ureq::Agent, base: &str, request: &Value) -> anyhow::Result<Sample> {
     let began = Instant::now();
-    let answer = load::post(agent, &format!("{base}/infill"), request)?;
+    let answer = http::post(agent, &format!("{base}/infill"), request)?;
     let count = |pointer: &str| {
         let count = answer.pointer(pointer).and_then(Value::as_u64);
         count.with_context(|| format!("the answer has no {pointer}"))

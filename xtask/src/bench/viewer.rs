@@ -6,11 +6,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use pomona_rig::http;
 use serde_json::{Value, json};
 
 use super::{Running, pomona, processor_seconds, wait_for, work_folder};
 use crate::commands::output;
-use crate::{load, model};
+use crate::model;
 
 const NODES: usize = 200;
 const SECONDS: usize = 30;
@@ -58,14 +59,14 @@ pub(super) fn viewer(programs: &Path) -> anyhow::Result<Value> {
 
 /// Reads an operator's events, one a second.
 fn watch(link: &str) -> anyhow::Result<()> {
-    let sign_in = load::agent()
+    let sign_in = http::agent()
         .post(format!("{ORIGIN}/page/session"))
         .header("origin", ORIGIN);
     let session: Value = sign_in
         .send_json(link.rsplit('=').next())?
         .body_mut()
         .read_json()?;
-    let events = load::agent().get(format!("{ORIGIN}/page/events"));
+    let events = http::agent().get(format!("{ORIGIN}/page/events"));
     let events = events
         .header(
             "x-pomona-session",

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use pomona_rig::http;
 use serde_json::{Value, json};
 
 use super::scale::{Kind, MODELS, ScaleModel, ScaleModels};
@@ -263,9 +264,9 @@ fn ask(pomona: &Single, mut body: Value, max_tokens: u32) -> anyhow::Result<Turn
     body["model"] = MODEL.into();
     body["max_tokens"] = max_tokens.into();
     body["temperature"] = 0.into();
-    let (agent, url) = (load::agent(), format!("{}/chat/completions", pomona.base()));
+    let (agent, url) = (http::agent(), format!("{}/chat/completions", pomona.base()));
     let began = Instant::now();
-    let answer = load::post(&agent, &url, &body)?;
+    let answer = http::post(&agent, &url, &body)?;
     let count = |pointer: &str| {
         let count = answer.pointer(pointer).and_then(Value::as_u64);
         count.with_context(|| format!("the answer has no {pointer}"))

@@ -1,13 +1,11 @@
 //! Streamed chats, as agents and editors send them.
 
-use std::io::{BufRead, BufReader, Lines};
 use std::time::Instant;
 
 use anyhow::{Context, bail, ensure};
-use pomona_common::sse;
+use pomona_rig::events::{Event, Events, content};
+use pomona_rig::http::{self, StreamBody};
 use serde_json::{Value, json};
-
-use crate::load;
 
 /// The `max_tokens` of Claude Code and opencode.
 const MAX_TOKENS: u32 = 32_000;
@@ -34,7 +32,7 @@ impl Usage {
 
 /// An answer in progress. Dropping it cancels the request.
 pub(super) struct Stream {
-    lines: Lines<BufReader<ureq::BodyReader<'static>>>,
+    events: Events<StreamBody>,
     sent_at: Instant,
 }
 
@@ -49,41 +47,28 @@ impl Endpoint {
         }
         let url = format!("http://127.0.0.1:{}/v1/chat/completions", self.port);
         let sent_at = Instant::now();
-        let mut response = load::agent().post(url).send_json(&body)?;
-        if !response.status().is_success() {
-            bail!(
-                "status {}: {}",
-                response.status(),
-                response.body_mut().read_to_string()?
-            );
-        }
-        let lines = BufReader::new(response.into_body().into_reader()).lines();
-        Ok(Stream { lines, sent_at })
+        let events = Events::new(http::open_stream(&http::agent(), &url, &body)?);
+        Ok(Stream { events, sent_at })
     }
 }
 
 impl Stream {
     /// Returns `None` after the last event, and an error for a stream that fails or breaks off.
     pub(super) fn next_event(&mut self) -> anyhow::Result<Option<Value>> {
-        for line in &mut self.lines {
-            match sse::data(&line?) {
-                None => {}
-                Some("[DONE]") => return Ok(None),
-                Some(data) => {
-                    let event: Value = serde_json::from_str(data)?;
-                    ensure!(event["error"].is_null(), "the answer failed: {}", event["error"]);
-                    return Ok(Some(event));
-                }
+        match self.events.next_event()? {
+            Some(Event::Json(event)) => {
+                ensure!(event["error"].is_null(), "the answer failed: {}", event["error"]);
+                Ok(Some(event))
             }
+            Some(Event::Done) => Ok(None),
+            None => bail!("the stream ended without [DONE]"),
         }
-        bail!("the stream ended without [DONE]")
     }
 
     /// Waits for the first text, and returns the seconds since the request.
     pub(super) fn first_token(&mut self) -> anyhow::Result<f64> {
         while let Some(event) = self.next_event()? {
-            let text = event["choices"][0]["delta"]["content"].as_str();
-            if text.is_some_and(|text| !text.is_empty()) {
+            if content(&event).is_some() {
                 return Ok(self.sent_at.elapsed().as_secs_f64());
             }
         }

@@ -4,12 +4,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use pomona_rig::http;
 
 use super::client::Endpoint;
 use super::scale::ScaleModels;
 use crate::bench::results::{Bound, Group};
 use crate::bench::{Running, cluster, free_ports, wait_for};
-use crate::{load, model, python};
+use crate::{model, python};
 
 /// The two servers run at the same time, on a core each.
 const BLAS_THREADS: (&str, &str) = ("OPENBLAS_NUM_THREADS", "1");
@@ -108,7 +109,7 @@ impl Pomona {
         let url = format!("http://127.0.0.1:{}/metrics", self.port);
         let deadline = Instant::now() + GAUGE_TIMEOUT;
         while Instant::now() < deadline {
-            let metrics = load::agent().get(&url).call()?.body_mut().read_to_string()?;
+            let metrics = http::agent().get(&url).call()?.body_mut().read_to_string()?;
             if let Some(value) = gauge(&metrics, name, model).filter(|value| *value > 0) {
                 return Ok(value);
             }

@@ -6,11 +6,12 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use pomona_rig::http;
 use serde_json::{Map, Value};
 
 use crate::bench::{Running, default_cluster, default_pomona, free_ports, wait_for};
 use crate::commands::{output, run, sha256};
-use crate::{load, model};
+use crate::model;
 
 pub(super) const MODEL: &str = "all-minilm-l6-v2";
 const SOURCE: &str = "https://huggingface.co/sentence-transformers/all-MiniLM-L6-v2/resolve/main";
@@ -135,7 +136,7 @@ fn pinned(command: &Command, core: usize) -> Command {
 fn wait_for_replicas(base: &str, replicas: usize) -> anyhow::Result<()> {
     let deadline = Instant::now() + LOAD_TIMEOUT;
     loop {
-        let mut response = load::agent().get(format!("{base}/metrics")).call()?;
+        let mut response = http::agent().get(format!("{base}/metrics")).call()?;
         let metrics = response.body_mut().read_to_string()?;
         let is_replica = |line: &&str| line.starts_with("pomona_model_weight_bytes{");
         let loaded = metrics.lines().filter(is_replica).count();

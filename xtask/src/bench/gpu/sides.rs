@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::ValueEnum;
+use pomona_rig::http;
 use serde_json::{Value, json};
 
 use super::folder::{Folder, PORTS};
@@ -199,7 +200,7 @@ fn sampling() -> Value {
 }
 
 fn wait_until_ready(process: &mut Running, url: &str) -> anyhow::Result<()> {
-    let agent = load::agent_with_timeout(Duration::from_secs(5));
+    let agent = http::agent_with_timeout(Duration::from_secs(5));
     let deadline = Instant::now() + START_TIMEOUT;
     while !agent
         .get(url)
@@ -226,7 +227,7 @@ impl Endpoint {
         body["model"] = json!(self.model);
         body["messages"] = json!(messages);
         body["max_tokens"] = json!(tokens);
-        let (answer, text) = load::chat(&load::agent_with_timeout(timeout), &self.base, body)
+        let (answer, text) = load::chat(&http::agent_with_timeout(timeout), &self.base, body)
             .with_context(|| format!("request with a timeout of {} s", timeout.as_secs()))?;
         ensure!(
             answer.tokens == tokens as u64,
