@@ -6,8 +6,10 @@ mod bodies;
 mod large;
 mod sockets;
 
-use std::io::{BufRead, BufReader};
+use std::io::BufRead;
 
+use pomona_common::sse;
+use pomona_rig::http::open_stream;
 use pomona_tests::{Cluster, agent, greedy};
 use serde_json::Value;
 
@@ -20,12 +22,8 @@ fn bad_bodies_get_4xx_without_disturbing_streams() {
     assert!(cases.len() >= 200, "{} cases", cases.len());
     let mut long = greedy("Go on.", 2000);
     long["stream"] = true.into();
-    let response = agent()
-        .post(format!("{}/chat/completions", cluster.base()))
-        .send_json(&long)
-        .unwrap();
-    assert_eq!(response.status(), 200);
-    let mut stream = BufReader::new(response.into_body().into_reader()).lines();
+    let url = format!("{}/chat/completions", cluster.base());
+    let mut stream = open_stream(&agent(), &url, &long).unwrap().lines();
 
     let mut failures = Vec::new();
     for case in &cases {
@@ -44,7 +42,7 @@ fn bad_bodies_get_4xx_without_disturbing_streams() {
     let events = stream
         .by_ref()
         .take(50)
-        .filter(|line| line.as_ref().is_ok_and(|l| l.starts_with("data: ")))
+        .filter(|line| line.as_ref().is_ok_and(|l| sse::data(l).is_some()))
         .count();
     assert!(events >= 20, "the stream stopped");
     assert!(!cluster.log().contains("panicked"), "{}", cluster.log());

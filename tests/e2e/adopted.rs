@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use pomona_rig::events;
 use pomona_tests::{
     Cluster, MODEL, Machine, SOON, agent, eventually, free_port, get_from, greedy, installed, post_to,
     stream_from,
@@ -60,16 +61,8 @@ fn is_served(home: &Cluster, expected: &str, body: &Value) {
             .send_json(&streamed)
             .unwrap();
         assert!(response.headers().get("x-pomona-node").is_some());
-        let events = response.body_mut().read_to_string().unwrap();
-        let events = events.lines().filter_map(|line| line.strip_prefix("data: {"));
-        let parts = events.map(|event| serde_json::from_str::<Value>(&format!("{{{event}")).unwrap());
-        let parts: String = parts
-            .filter_map(|event| {
-                event["choices"][0]["delta"]["content"]
-                    .as_str()
-                    .map(str::to_owned)
-            })
-            .collect();
+        let parsed = events::parse(&response.body_mut().read_to_string().unwrap()).unwrap();
+        let parts: String = parsed.iter().filter_map(events::content).collect();
         assert_eq!(parts, expected);
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use pomona_rig::events;
 use pomona_tests::{Cluster, MODEL, SOON, agent, eventually, greedy};
 use serde_json::{Value, json};
 
@@ -206,13 +207,8 @@ fn answers_are_passed_on(home: &Cluster, away: &Cluster) {
         streamed["stream"] = true.into();
         streamed["stream_options"] = json!({ "include_usage": true });
         let reply = post(port, &streamed, &[("x-pomona-class", "batch")]);
-        let events = reply.body.lines().filter_map(|line| line.strip_prefix("data: {"));
-        let events: Vec<Value> = events
-            .map(|event| serde_json::from_str(&format!("{{{event}")).unwrap())
-            .collect();
-        let parts = events
-            .iter()
-            .filter_map(|event| event["choices"][0]["delta"]["content"].as_str());
+        let events = events::parse(&reply.body).unwrap();
+        let parts = events.iter().filter_map(events::content);
         assert_eq!(parts.collect::<String>(), there, "{}", reply.body);
         let usage = &events.last().unwrap()["usage"];
         assert_eq!(usage["completion_tokens"], 6, "{}", reply.body);

@@ -1,7 +1,8 @@
 //! What a user gets without any setting: the first machine's role, the printed URLs, and a laptop away from its cluster.
 
-use std::io::{BufRead, BufReader};
+use std::io::BufReader;
 
+use pomona_rig::events::Events;
 use pomona_tests::{MODEL, Machine, SOON, agent, eventually, get_from, greedy, hold_stream, post_to};
 use serde_json::{Value, json};
 
@@ -113,11 +114,8 @@ fn page_endpoint(port: u16) -> Value {
         .get(format!("http://127.0.0.1:{port}/page/events"))
         .call()
         .unwrap();
-    let mut lines = BufReader::new(events.into_body().into_reader())
-        .lines()
-        .map(Result::unwrap);
-    let event = lines.find_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok());
-    event.unwrap()["endpoint"].clone()
+    let mut events = Events::new(BufReader::new(events.into_body().into_reader()));
+    events.next_json().unwrap()["endpoint"].clone()
 }
 
 #[test]

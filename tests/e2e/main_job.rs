@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use pomona_rig::events;
 use pomona_tests::{Machine, SOON, agent, eventually, get_from, installed, root};
 use serde_json::{Value, json};
 
@@ -136,8 +137,8 @@ impl Client {
         let mut response = request.send(body.to_string()).unwrap();
         let text = response.body_mut().read_to_string().unwrap();
         assert_eq!(response.status(), 200, "{text}");
-        let data = text.lines().filter_map(|line| line.strip_prefix("data: "));
-        let events: Vec<Value> = data.map(|data| serde_json::from_str(data).unwrap()).collect();
+        assert!(!text.contains("data: [DONE]"), "{text}");
+        let events = events::parse(&text).unwrap();
         let [.., delta, stop] = events.as_slice() else {
             panic!("no answer: {text}");
         };

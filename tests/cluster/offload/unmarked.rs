@@ -1,9 +1,9 @@
 //! Ten agents without a class heat a laptop: eight continue in the rack, and an editor stays fast on the laptop.
 
-use std::io::{BufRead, BufReader};
+use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
 
-use pomona_tests::{Machine, agent, eventually, greedy, hold_stream};
+use pomona_tests::{Machine, Streamed, agent, eventually, greedy, hold_stream};
 use serde_json::{Value, json};
 
 use super::{EVERY, HANDOVER, LOADED, TtftSamples, of_role};
@@ -77,18 +77,8 @@ fn ask_as_editor(laptop: &Machine, nth: usize) -> (String, Duration) {
         .to_str()
         .expect("an id")
         .to_owned();
-    let mut ttft = None;
-    for line in BufReader::new(response.into_body().into_reader()).lines() {
-        let line = line.expect("a line");
-        let event = line
-            .strip_prefix("data: ")
-            .and_then(|data| serde_json::from_str::<Value>(data).ok());
-        let content = event
-            .as_ref()
-            .and_then(|event| event["choices"][0]["delta"]["content"].as_str());
-        if content.is_some_and(|content| !content.is_empty()) {
-            ttft.get_or_insert_with(|| asked.elapsed());
-        }
-    }
-    (node, ttft.expect("content"))
+    let streamed =
+        Streamed::read(response.into_body().into_reader(), asked, &AtomicUsize::new(0)).expect("JSON");
+    assert_eq!(streamed.broken, None);
+    (node, streamed.first.expect("content"))
 }

@@ -1,5 +1,6 @@
 //! An answer of any protocol, streamed or not, as a client puts it together.
 
+use pomona_rig::events;
 use pomona_tests::agent;
 use serde_json::{Value, json};
 
@@ -51,21 +52,18 @@ pub(super) fn ask(port: u16, protocol: Protocol, body: &Value) -> Result<Answer,
     if response.status() != 200 {
         return Err(format!("{}: {content}", response.status()));
     }
-    let events: Vec<&str> = match body["stream"] == true {
-        true => content
-            .lines()
-            .filter_map(|line| line.strip_prefix("data: "))
-            .collect(),
-        false => vec![&content],
+    let events = if body["stream"] == true {
+        events::parse(&content).map_err(|error| format!("{error:#}"))?
+    } else {
+        vec![serde_json::from_str(&content).map_err(|error| format!("{error}: {content}"))?]
     };
     let mut answer = Answer {
         comments: content.lines().filter(|line| line.starts_with(':')).count(),
         ..Answer::default()
     };
-    for data in events.into_iter().filter(|data| *data != "[DONE]") {
-        let event: Value = serde_json::from_str(data).map_err(|error| format!("{error}: {data}"))?;
+    for event in events {
         if event["error"].is_object() || event["response"]["error"].is_object() {
-            return Err(data.to_owned());
+            return Err(event.to_string());
         }
         match protocol {
             Protocol::Chat => answer.read_chat(&event),
