@@ -3,8 +3,9 @@
 //! server has started counts as its memory.
 
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::Command;
 
+use pomona_rig::Process;
 use pomona_tests::memory_group::MemoryGroup;
 use pomona_tests::{Cluster, eventually, free_port, greedy, post_to};
 use serde_json::{Value, json};
@@ -21,28 +22,13 @@ const HEADROOM_BYTES: u64 = 300_000_000;
 /// Reports from when a process is known until it is watched.
 const WATCH_DELAY_REPORTS: u64 = 3;
 
-/// The server; it ends with the value.
-struct Server(Child);
-
-impl Server {
-    fn start(group: &MemoryGroup, port: u16) -> Self {
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/growing_server.py");
-        let mut python = Command::new("python3");
-        python.arg(script).arg(port.to_string());
-        Self(group.confine(&python).spawn().expect("python3"))
-    }
-
-    fn is_dead(&mut self) -> bool {
-        self.0.try_wait().expect("a child").is_some()
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        // It has ended already where the kernel killed it.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+fn start_server(group: &MemoryGroup, port: u16) -> Process {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/growing_server.py");
+    let mut python = Command::new("python3");
+    python.arg(script).arg(port.to_string());
+    Process::spawn(&mut group.confine(&python))
+        .expect("python3")
+        .without_grace()
 }
 
 pub(crate) fn run(_scale: Scale) -> Value {
@@ -50,7 +36,7 @@ pub(crate) fn run(_scale: Scale) -> Value {
     let port = free_port();
     let url = format!("http://127.0.0.1:{port}/v1");
     let home = Cluster::start("echo:1");
-    let mut server = Server::start(&group, port);
+    let mut server = start_server(&group, port);
     let adopt = ["engine", "adopt", &url, "--name", SERVED];
     eventually("it is adopted", SOON, || home.pomona(&adopt).0);
     eventually("it answers", SOON, || ask(&home, "Hi").0 == 200);
@@ -60,7 +46,7 @@ pub(crate) fn run(_scale: Scale) -> Value {
     // One that ends in another way was not killed for want of memory.
     drop(server);
     eventually("it is gone", SOON, || ask(&home, "Hi").0 != 200);
-    server = Server::start(&group, port);
+    server = start_server(&group, port);
     eventually("it is back", SOON, || ask(&home, "Hi").0 == 200);
     assert_eq!(kills(&home), 0);
     // Its processes are looked for every ten seconds, and watched from the next second on.
@@ -73,16 +59,16 @@ pub(crate) fn run(_scale: Scale) -> Value {
         ask(&home, "Please have it grow").0 == 200
     });
     eventually("that kill is counted", SOON, || kills(&home) == 1);
-    assert!(!server.is_dead(), "it goes on without");
+    assert!(!server.has_ended(), "it goes on without");
     eventually("it has started another", SOON, || ask(&home, "Hi").0 == 200);
     group.limit(group.used() + HEADROOM_BYTES);
     std::thread::scope(|scope| {
         scope.spawn(|| ask(&home, "Please grow"));
-        eventually("the kernel kills it", SOON, || server.is_dead());
+        eventually("the kernel kills it", SOON, || server.has_ended());
     });
     eventually("the kill is counted", SOON, || kills(&home) == 2);
     group.limit(8_000_000_000);
-    let _server = Server::start(&group, port);
+    let _server = start_server(&group, port);
     eventually("the last copy of its model stays", SOON, || {
         ask(&home, "Hi").0 == 200
     });

@@ -2,9 +2,10 @@
 //! first token. The laptop answers short ones, those in its cache, and all of them after the build. Real engines, each
 //! on a core of its own; another program shares the laptop's core, and the reading of a build is scripted.
 
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
+use pomona_rig::{Process, resources};
 use pomona_tests::{MODEL, Machine, agent, eventually, greedy};
 use serde_json::{Value, json};
 
@@ -47,7 +48,7 @@ pub(crate) fn run(_: Scale) -> Value {
         (0..count).map(|_| one()).collect()
     };
     let usual = ask(LONG_PROMPT_WORDS, BASELINE_PROMPTS);
-    let build = Build::on(0);
+    let build = start_build(0);
     builds(true);
     let first = ask(LONG_PROMPT_WORDS, 1);
     let left = || {
@@ -113,20 +114,10 @@ fn ask_case(port: u16, nth: usize, words: usize) -> (String, f64) {
     (node, began.elapsed().as_secs_f64())
 }
 
-/// Another program that wants all of a core.
-struct Build(Child);
-
-impl Build {
-    fn on(core: usize) -> Self {
-        let busy = ["-c", &core.to_string(), "sh", "-c", "while :; do :; done"];
-        Self(Command::new("taskset").args(busy).spawn().expect("taskset"))
-    }
-}
-
-impl Drop for Build {
-    fn drop(&mut self) {
-        // It ends only so.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+/// Starts another program that wants all of a core.
+fn start_build(core: usize) -> Process {
+    let mut busy = Command::new("sh");
+    busy.args(["-c", "while :; do :; done"]);
+    let started = Process::spawn(&mut resources::pinned(&busy, &core.to_string()));
+    started.expect("taskset").without_grace()
 }

@@ -1,13 +1,14 @@
 //! The manual's scrape configuration, dashboard and alert rules in a running Prometheus.
 
 use std::fs;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
+use pomona_rig::Process;
 use pomona_tests::{Cluster, SOON, agent, eventually, free_port, get_from, greedy, installed, root, send};
 use serde_json::Value;
 
 struct Prometheus {
-    process: Child,
+    _process: Process,
     port: u16,
 }
 
@@ -21,11 +22,11 @@ impl Prometheus {
         let mut command = Command::new(program);
         command.current_dir(folder).stderr(Stdio::null());
         command.args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"]);
-        let process = command
-            .arg(format!("--web.listen-address=127.0.0.1:{port}"))
-            .spawn()
-            .unwrap();
-        let prometheus = Self { process, port };
+        command.arg(format!("--web.listen-address=127.0.0.1:{port}"));
+        let prometheus = Self {
+            _process: Process::spawn(&mut command).unwrap().without_grace(),
+            port,
+        };
         eventually("Prometheus accepts the files", SOON, || {
             get_from(port, "/-/ready").0 == 200
         });
@@ -47,13 +48,6 @@ impl Prometheus {
             .unwrap()
             .iter()
             .any(|series| series["value"][1] != "NaN")
-    }
-}
-
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 

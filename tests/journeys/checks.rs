@@ -2,9 +2,9 @@
 
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::process::Child;
 use std::time::{Duration, Instant};
 
+use pomona_rig::Process;
 use pomona_tests::{SOON, eventually, greedy, transcript};
 use serde_json::Value;
 
@@ -160,7 +160,7 @@ fn chat(model: &str, prompt: &str, max_tokens: u32) -> Value {
 
 /// An agent's long answer; it ends with the value.
 struct Stream {
-    curl: Child,
+    _curl: Process,
     file: PathBuf,
 }
 
@@ -175,19 +175,15 @@ impl Stream {
         let file = at.path(&format!("stream-{number}"));
         let mut curl = at.curl();
         curl.args(["--header", AGENT, "--data", &body.to_string(), THIS_MAC]);
-        let curl = curl.stdout(File::create(&file).unwrap()).spawn().unwrap();
-        Self { curl, file }
+        let curl = Process::spawn(curl.stdout(File::create(&file).unwrap())).unwrap();
+        Self {
+            _curl: curl.without_grace(),
+            file,
+        }
     }
 
     fn events(&self) -> usize {
         let received = fs::read(&self.file).unwrap();
         String::from_utf8_lossy(&received).matches("data: ").count()
-    }
-}
-
-impl Drop for Stream {
-    fn drop(&mut self) {
-        let _ = self.curl.kill();
-        let _ = self.curl.wait();
     }
 }

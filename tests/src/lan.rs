@@ -4,7 +4,9 @@
 mod internet;
 
 use std::ffi::OsStr;
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::process::{ChildStdin, Command, Stdio};
+
+use pomona_rig::Process;
 
 pub use internet::Internet;
 
@@ -120,26 +122,19 @@ pub fn command_on(namespace: &str, program: impl AsRef<OsStr>) -> Command {
 
 /// This test program in another role on a host, which its first argument names; it ends with the
 /// value.
-pub struct HelperProcess(Child);
+pub struct HelperProcess(Process);
 
 impl HelperProcess {
     /// Starts it; its standard input is a pipe.
     pub fn start(namespace: &str, arguments: &[&str]) -> Self {
         let own = std::env::current_exe().expect("this program");
         let mut command = command_on(namespace, own);
-        let started = command.args(arguments).stdin(Stdio::piped()).spawn();
-        Self(started.expect("this program starts again"))
+        let started = Process::spawn(command.args(arguments).stdin(Stdio::piped()));
+        Self(started.expect("this program starts again").without_grace())
     }
 
     pub fn input(&mut self) -> &mut ChildStdin {
-        self.0.stdin.as_mut().expect("a pipe")
-    }
-}
-
-impl Drop for HelperProcess {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        self.0.child().stdin.as_mut().expect("a pipe")
     }
 }
 

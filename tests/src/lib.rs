@@ -34,12 +34,12 @@ pub mod udp_relay;
 
 use std::io::BufRead;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use pomona_rig::events::Events;
-use pomona_rig::{free_ports, http};
+use pomona_rig::{Ports, Process, http, resources};
 use serde_json::{Value, json};
 
 /// Name of the model that clusters serve.
@@ -105,7 +105,8 @@ pub fn gguf() -> PathBuf {
 
 /// A running cluster of one.
 pub struct Cluster {
-    child: Child,
+    /// Ends before its folder is removed.
+    process: Option<Process>,
     pub state: tempfile::TempDir,
     /// HTTP port of the node.
     pub node: u16,
@@ -142,9 +143,13 @@ impl Cluster {
         let state = tempfile::tempdir().expect("a temporary folder");
         stored_model::copy_to(state.path());
         std::fs::write(state.path().join("pomona.toml"), configuration).expect("a file");
-        let [node, coordinator, quic] = free_ports();
+        let Ports {
+            node,
+            coordinator,
+            quic,
+        } = Ports::free();
         let mut cluster = Self {
-            child: Command::new("true").spawn().expect("a process"),
+            process: None,
             state,
             node,
             coordinator,
@@ -166,23 +171,27 @@ impl Cluster {
         let configuration = self.state.path().join("pomona.toml");
         let mut command = Command::new(programs().join("pomona"));
         host::calm_sensors(&mut command, &configuration);
-        self.child = command
+        self.ports().configure(&mut command, self.state.path());
+        command
             .arg("up")
             .envs(self.is_on_cpu.then_some(("POMONA_ENGINE_DEVICE", "cpu")))
             .env("POMONA_CONFIG", configuration)
-            .env("POMONA_STATE", self.state.path())
             .env("POMONA_ENGINE", &self.engine)
-            .env("POMONA_NODE_HTTP", format!("127.0.0.1:{}", self.node))
-            .env(
-                "POMONA_COORDINATOR_HTTP",
-                format!("127.0.0.1:{}", self.coordinator),
-            )
-            .env("POMONA_QUIC", format!("127.0.0.1:{}", self.quic))
-            .env("POMONA_MDNS", "false")
             .env("NO_COLOR", "1")
-            .stderr(log)
-            .spawn()
-            .expect("pomona is built");
+            .stderr(log);
+        self.process = Some(Process::spawn(&mut command).expect("pomona is built"));
+    }
+
+    fn pid(&self) -> u32 {
+        self.process.as_ref().expect("it runs").id()
+    }
+
+    fn ports(&self) -> Ports {
+        Ports {
+            node: self.node,
+            coordinator: self.coordinator,
+            quic: self.quic,
+        }
     }
 
     /// Waits until the coordinator's `/v1` answers.
@@ -199,8 +208,7 @@ impl Cluster {
 
     /// Ends the process without warning, and starts it again on the same state.
     pub fn kill_and_restart(&mut self) {
-        self.child.kill().expect("kill");
-        self.child.wait().expect("wait");
+        self.process.take().expect("it runs").kill();
         self.spawn();
         self.wait_ready();
     }
@@ -225,12 +233,12 @@ impl Cluster {
 
     /// The most resident memory so far, in KiB; the present one where the system keeps no record.
     pub fn peak_rss_kib(&self) -> u64 {
-        processes::peak_rss_kib(self.child.id())
+        resources::peak_rss_kib(self.pid()).expect("its memory")
     }
 
     /// The process id of the engine.
     pub fn engine_pid(&self) -> u32 {
-        processes::engine(self.child.id())
+        processes::engine(self.pid())
     }
 
     /// Runs the `pomona` command against this cluster.
@@ -248,25 +256,19 @@ impl Cluster {
     /// That command, not started yet.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(programs().join("pomona"));
-        command
-            .args(arguments)
-            .env("POMONA_STATE", self.state.path())
-            .env("POMONA_NODE_HTTP", format!("127.0.0.1:{}", self.node))
-            .env(
-                "POMONA_COORDINATOR_HTTP",
-                format!("127.0.0.1:{}", self.coordinator),
-            );
+        self.ports().configure_client(&mut command, self.state.path());
+        command.args(arguments);
         command
     }
 
     /// Where nodes dial in.
     pub fn quic(&self) -> String {
-        format!("127.0.0.1:{}", self.quic)
+        self.ports().quic_address()
     }
 
     /// Base URL of the coordinator's API.
     pub fn base(&self) -> String {
-        format!("http://127.0.0.1:{}/v1", self.coordinator)
+        self.ports().coordinator_url("/v1")
     }
 
     /// GET on the coordinator.
@@ -339,26 +341,6 @@ fn read_stream(port: u16, body: &Value, started: &AtomicUsize) -> Result<Streame
     let asked = Instant::now();
     let reader = http::open_stream(&agent(), &url, body).map_err(|error| error.to_string())?;
     Ok(Streamed::read(reader, asked, started).expect("JSON"))
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        end(&mut self.child);
-    }
-}
-
-/// Ends a process that this test started: SIGTERM, then SIGKILL.
-fn end(child: &mut Child) {
-    let _ = Command::new("kill").arg(child.id().to_string()).status();
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while Instant::now() < deadline {
-        if matches!(child.try_wait(), Ok(Some(_))) {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    let _ = child.kill();
-    let _ = child.wait();
 }
 
 /// Sets the flag when dropped, also in a panic: threads of a scope that never stop would keep it open

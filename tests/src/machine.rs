@@ -1,19 +1,19 @@
 //! A machine of its own: a state folder, ports, clocks, and what is started there.
 
 use std::path::PathBuf;
-use std::process::{Child, Command};
+use std::process::Command;
 
-use pomona_rig::free_ports;
+use pomona_rig::{Ports, Process, resources};
 use serde_json::Value;
 
 use crate::lan::command_on;
 use crate::memory_group::MemoryGroup;
-use crate::{MODEL, admin_at, end, gguf, host, processes, programs, stored_model};
+use crate::{MODEL, admin_at, gguf, host, processes, programs, stored_model};
 
 /// Another machine: a state folder and ports of its own, and what is started there.
 pub struct Machine {
     pub state: tempfile::TempDir,
-    running: Option<Child>,
+    running: Option<Process>,
     /// HTTP port of the node.
     pub node: u16,
     /// HTTP port of the coordinator.
@@ -32,15 +32,25 @@ pub struct Machine {
 impl Machine {
     /// A machine without anything on it.
     pub fn empty() -> Self {
-        Self::new(free_ports(), None)
+        Self::new(Ports::free(), None)
     }
 
     /// A machine on a LAN of the test's own, with the default ports.
     pub fn on_lan(namespace: &str) -> Self {
-        Self::new([7710, 7711, 7712], Some(namespace.to_owned()))
+        let ports = Ports {
+            node: 7710,
+            coordinator: 7711,
+            quic: 7712,
+        };
+        Self::new(ports, Some(namespace.to_owned()))
     }
 
-    fn new([node, coordinator, quic]: [u16; 3], namespace: Option<String>) -> Self {
+    fn new(ports: Ports, namespace: Option<String>) -> Self {
+        let Ports {
+            node,
+            coordinator,
+            quic,
+        } = ports;
         let state = tempfile::tempdir().expect("a temporary folder");
         Self {
             state,
@@ -87,7 +97,7 @@ impl Machine {
 
     /// Seconds of CPU time that its engine has used; Linux only.
     pub fn engine_cpu_s(&self) -> f64 {
-        processes::cpu_s(self.engine_pid())
+        resources::cpu_s(self.engine_pid()).expect("a running engine")
     }
 
     /// A machine whose clocks [`Machine::sleep`] moves.
@@ -154,22 +164,22 @@ impl Machine {
 
     /// Resident memory of what runs there, in KiB.
     pub fn rss_kib(&self) -> u64 {
-        processes::rss_kib(self.pid())
+        resources::rss_kib(self.pid()).expect("its memory")
     }
 
     /// Its highest value since the start, or since [`Machine::reset_peak_rss`].
     pub fn peak_rss_kib(&self) -> u64 {
-        processes::peak_rss_kib(self.pid())
+        resources::peak_rss_kib(self.pid()).expect("its memory")
     }
 
     pub fn reset_peak_rss(&self) {
-        processes::reset_peak_rss(self.pid());
+        resources::reset_peak_rss(self.pid()).expect("a process of this test");
     }
 
     /// Whether what ran there has ended by itself, and well.
     pub fn has_ended_well(&mut self) -> bool {
         let running = self.running.as_mut().expect("something runs");
-        let ended = running.try_wait().expect("a process");
+        let ended = running.child().try_wait().expect("a process");
         ended.is_some_and(|status| status.success())
     }
 
@@ -240,23 +250,20 @@ impl Machine {
             .open(self.state.path().join("log"))
             .expect("a log");
         command.stdout(log.try_clone().expect("a log")).stderr(log);
-        let running = command.env("POMONA_ENGINE", engine).spawn();
+        let running = Process::spawn(command.env("POMONA_ENGINE", engine));
         self.running = Some(running.expect("pomona is built"));
     }
 
     /// Ends what runs there without warning.
     pub fn kill(&mut self) {
-        if let Some(mut running) = self.running.take() {
-            running.kill().expect("kill");
-            running.wait().expect("wait");
+        if let Some(running) = self.running.take() {
+            running.kill();
         }
     }
 
     /// Ends what runs there.
     pub fn stop(&mut self) {
-        if let Some(mut running) = self.running.take() {
-            end(&mut running);
-        }
+        self.running = None;
     }
 
     /// What is on its disk under this name.
@@ -289,7 +296,15 @@ impl Machine {
 
     /// Where its coordinator is dialled.
     pub fn quic(&self) -> String {
-        format!("127.0.0.1:{}", self.quic)
+        self.ports().quic_address()
+    }
+
+    fn ports(&self) -> Ports {
+        Ports {
+            node: self.node,
+            coordinator: self.coordinator,
+            quic: self.quic,
+        }
     }
 
     /// Sends a request to its coordinator's admin socket: status and answer.
@@ -325,15 +340,10 @@ impl Machine {
         if self.configuration().exists() {
             command.arg("--config").arg(self.configuration());
         }
+        self.ports().configure_client(&mut command, self.state.path());
         command
             .args(arguments)
-            .env("POMONA_STATE", self.state.path())
             .env("POMONA_MDNS", self.namespace.is_some().to_string())
-            .env("POMONA_NODE_HTTP", format!("127.0.0.1:{}", self.node))
-            .env(
-                "POMONA_COORDINATOR_HTTP",
-                format!("127.0.0.1:{}", self.coordinator),
-            )
             .env("POMONA_QUIC", format!("{listens}:{}", self.quic))
             .env("POMONA_NODE_QUIC", format!("{listens}:0"))
             .env("POMONA_FIRST_MODEL", "none")

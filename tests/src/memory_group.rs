@@ -4,6 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use pomona_rig::wrapped;
+
 /// Where groups are made, with the names of what is in use, of the limit, and of what keeps it from swap at 0.
 const VERSIONS: [(&str, &str, &str, &str); 2] = [
     (
@@ -45,18 +47,11 @@ impl MemoryGroup {
 
     /// A command that goes into the group before it begins, with all that it starts.
     pub fn confine(&self, command: &Command) -> Command {
-        let mut confined = Command::new("sh");
-        confined
+        let mut shell = Command::new("sh");
+        shell
             .args(["-c", "echo $$ > \"$0\" && exec \"$@\""])
-            .arg(self.folder.join("cgroup.procs"))
-            .arg(command.get_program())
-            .args(command.get_args());
-        for (name, value) in command.get_envs() {
-            if let Some(value) = value {
-                confined.env(name, value);
-            }
-        }
-        confined
+            .arg(self.folder.join("cgroup.procs"));
+        wrapped(shell, command)
     }
 
     /// Memory in use, in bytes.

@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+use pomona_rig::resources;
+
 use crate::{SOON, eventually};
 
 fn ps(arguments: &[&str]) -> String {
@@ -55,44 +57,8 @@ pub(crate) fn pin(pid: u32, core: usize) {
     if cfg!(target_os = "linux") {
         // `taskset` fails if a thread ends meanwhile.
         eventually("the process is pinned", SOON, || {
-            let mut taskset = Command::new("taskset");
-            taskset.args(["-acp", &core.to_string(), &pid.to_string()]);
-            taskset.output().expect("taskset").status.success()
+            resources::pin(pid, &core.to_string()).is_ok()
         });
-    }
-}
-
-/// Seconds of user and system time of all threads; Linux only, where a tick has 10 ms.
-pub(crate) fn cpu_s(pid: u32) -> f64 {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("a running process");
-    let (_, fields) = stat.rsplit_once(')').expect("a name");
-    let ticks = fields.split_whitespace().skip(11).take(2);
-    ticks
-        .map(|ticks| ticks.parse::<f64>().expect("a number"))
-        .sum::<f64>()
-        / 100.0
-}
-
-/// Resident memory of a process, in KiB.
-pub(crate) fn rss_kib(pid: u32) -> u64 {
-    let listed = ps(&["-o", "rss=", "-p", &pid.to_string()]);
-    listed.trim().parse().expect("its memory")
-}
-
-/// The most resident memory so far, in KiB; the present one where the system keeps no record.
-pub(crate) fn peak_rss_kib(pid: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
-    let peak = status.ok().and_then(|status| {
-        let (_, rest) = status.split_once("VmHWM:")?;
-        rest.split_whitespace().next()?.parse().ok()
-    });
-    peak.unwrap_or_else(|| rss_kib(pid))
-}
-
-/// Lowers that record to the present resident memory, on Linux.
-pub(crate) fn reset_peak_rss(pid: u32) {
-    if cfg!(target_os = "linux") {
-        std::fs::write(format!("/proc/{pid}/clear_refs"), "5").expect("a process of this test");
     }
 }
 
@@ -120,7 +86,7 @@ mod tests {
             .spawn()
             .unwrap();
         assert_eq!(engine(std::process::id()), child.id());
-        assert!(rss_kib(std::process::id()) > 100);
+        assert!(resources::rss_kib(std::process::id()).unwrap() > 100);
         // Closes its input first.
         child.wait().unwrap();
     }

@@ -5,7 +5,10 @@
 pub mod events;
 pub mod http;
 mod ports;
+mod process;
+pub mod resources;
 mod streamed;
 
-pub use ports::{free_port, free_ports};
+pub use ports::{Ports, free_port};
+pub use process::{Process, READY_TIMEOUT, wrapped};
 pub use streamed::Streamed;

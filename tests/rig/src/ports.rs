@@ -1,7 +1,9 @@
-//! Loopback ports that no other test gets, in this process or in another one.
+//! Loopback ports that no other test or benchmark gets, in this process or in another one.
 
 use std::net::{TcpListener, UdpSocket};
 use std::ops::Range;
+use std::path::Path;
+use std::process::Command;
 
 use parking_lot::Mutex;
 
@@ -48,6 +50,54 @@ pub fn free_port() -> u16 {
     }
 }
 
-pub fn free_ports() -> [u16; 3] {
-    [(); 3].map(|()| free_port())
+/// The loopback ports of one machine that runs Pomona.
+#[derive(Debug, Clone, Copy)]
+pub struct Ports {
+    /// HTTP port of the node.
+    pub node: u16,
+    /// HTTP port of the coordinator.
+    pub coordinator: u16,
+    pub quic: u16,
+}
+
+impl Ports {
+    pub fn free() -> Self {
+        Self {
+            node: free_port(),
+            coordinator: free_port(),
+            quic: free_port(),
+        }
+    }
+
+    /// Makes a `pomona` command use this state folder and these endpoints.
+    pub fn configure_client(self, command: &mut Command, state: &Path) {
+        command
+            .env("POMONA_STATE", state)
+            .env("POMONA_NODE_HTTP", format!("127.0.0.1:{}", self.node))
+            .env(
+                "POMONA_COORDINATOR_HTTP",
+                format!("127.0.0.1:{}", self.coordinator),
+            );
+    }
+
+    /// The same for any command: a coordinator takes QUIC on loopback, and nothing uses mDNS.
+    pub fn configure(self, command: &mut Command, state: &Path) {
+        self.configure_client(command, state);
+        command
+            .env("POMONA_QUIC", self.quic_address())
+            .env("POMONA_MDNS", "false");
+    }
+
+    pub fn node_url(self, path: &str) -> String {
+        format!("http://127.0.0.1:{}{path}", self.node)
+    }
+
+    pub fn coordinator_url(self, path: &str) -> String {
+        format!("http://127.0.0.1:{}{path}", self.coordinator)
+    }
+
+    /// Where nodes dial the coordinator.
+    pub fn quic_address(self) -> String {
+        format!("127.0.0.1:{}", self.quic)
+    }
 }
