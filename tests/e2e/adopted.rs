@@ -2,10 +2,11 @@
 //! real one, in full ones.
 
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
-use pomona_rig::events;
+use pomona_rig::servers::{self, Server};
+use pomona_rig::{Process, events, python};
 use pomona_tests::{
     Cluster, MODEL, Machine, SOON, agent, eventually, free_port, get_from, greedy, installed, post_to,
     stream_from,
@@ -205,52 +206,16 @@ fn adopted_server_serves_and_sheds_like_the_engine() {
     );
 }
 
-/// A server of another program on a model of this store.
-pub(crate) struct Server {
-    child: Child,
-    pub(crate) port: u16,
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-/// A Python module, with the packages of a folder; its files go to another.
-fn python(packages: &Path, arguments: &[&str], folder: &Path) -> Command {
-    // It looks for the models of the hub here, and finds none.
+/// Gives a Python server a cache of the hub in this folder, where it finds no models.
+fn with_empty_hub(mut command: Command, folder: &Path) -> Command {
     std::fs::create_dir_all(folder.join("hub")).unwrap();
-    let mut command = pomona_tests::python(packages);
-    command
-        .arg("-m")
-        .args(arguments)
-        .env("HF_HOME", folder)
-        .env("HF_HUB_OFFLINE", "1");
+    command.env("HF_HOME", folder).env("HF_HUB_OFFLINE", "1");
     command
 }
 
 /// Runs a server; its address comes last.
 pub(crate) fn serve(mut command: Command, folder: &Path) -> Server {
-    let port = free_port();
-    command.args(["--host", "127.0.0.1", "--port", &port.to_string()]);
-    serve_at(command, port, folder)
-}
-
-fn serve_at(mut command: Command, port: u16, folder: &Path) -> Server {
-    let log = std::fs::File::create(folder.join("log")).unwrap();
-    let child = command
-        .stdout(log.try_clone().unwrap())
-        .stderr(Stdio::from(log))
-        .spawn()
-        .expect("a server");
-    let server = Server { child, port };
-    eventually("the server answers", Duration::from_secs(120), || {
-        let listed = agent().get(format!("http://127.0.0.1:{port}/v1/models")).call();
-        listed.is_ok_and(|listed| listed.status() == 200)
-    });
-    server
+    Server::start(&mut command, &folder.join("log"), "/v1/models").unwrap()
 }
 
 /// Adopted, it answers as it does by itself, and sheds work; `variable` names the folder of its packages, or the program.
@@ -265,7 +230,7 @@ fn is_adopted(variable: &str, command: impl Fn(&Path, &str, &Path) -> Command) -
     let there = model.canonicalize().unwrap().display().to_string();
     let command = command(&program, &there, folder.path());
     let server = serve(command, folder.path());
-    let url = format!("http://127.0.0.1:{}/v1", server.port);
+    let url = server.url("/v1");
     let adoption = home.json(&["engine", "adopt", &url, "--name", SERVED]);
     let prompt = "What is the capital of France?";
     let (status, own) = post_to(server.port, "/v1/chat/completions", &asking(&there, prompt, 24));
@@ -284,7 +249,7 @@ fn is_adopted(variable: &str, command: impl Fn(&Path, &str, &Path) -> Command) -
 #[ignore = "large: `cargo xtask test servers`"]
 fn mlx_lm_server_is_adopted() {
     is_adopted("POMONA_TEST_ORACLE", |packages, model, folder| {
-        python(packages, &["mlx_lm", "server", "--model", model], folder)
+        with_empty_hub(servers::mlx_lm(packages, Path::new(model)), folder)
     });
 }
 
@@ -292,7 +257,9 @@ fn mlx_lm_server_is_adopted() {
 #[ignore = "large: `cargo xtask test servers`"]
 fn vllm_mlx_is_adopted() {
     is_adopted("POMONA_TEST_VLLM_MLX", |packages, model, folder| {
-        python(packages, &["vllm_mlx.cli", "serve", model], folder)
+        let mut command = python(packages);
+        command.args(["-m", "vllm_mlx.cli", "serve", model]);
+        with_empty_hub(command, folder)
     });
 }
 
@@ -322,16 +289,13 @@ fn ollama_is_adopted() {
     let port = free_port();
     let host = format!("127.0.0.1:{port}");
     let ollama = |arguments: &[&str]| {
-        let mut command = Command::new(installed("POMONA_TEST_OLLAMA"));
+        let mut command = servers::ollama(&installed("POMONA_TEST_OLLAMA"), folder.path(), port);
         command.args(arguments).current_dir(folder.path());
-        command
-            .env("HOME", folder.path())
-            .env("OLLAMA_MODELS", folder.path().join("models"));
-        command.env("OLLAMA_HOST", &host).env("OLLAMA_NO_CLOUD", "1");
         command.env("OLLAMA_CONTEXT_LENGTH", "2048");
         command
     };
-    let _server = serve_at(ollama(&["serve"]), port, folder.path());
+    let ready = format!("http://{host}/v1/models");
+    let _server = Process::serve(&mut ollama(&["serve"]), &folder.path().join("log"), &ready).unwrap();
     let modelfile = format!("FROM {}\n", pomona_tests::gguf().display());
     std::fs::write(folder.path().join("Modelfile"), modelfile).unwrap();
     let created = ollama(&["create", TAGGED]).output().unwrap();

@@ -1,36 +1,24 @@
 //! LiteLLM's real proxy: in front of a cluster, as the cloud of another, and with its configuration imported.
 
 use std::fmt::Write as _;
-use std::process::{Child, Stdio};
-use std::time::Duration;
 
-use pomona_tests::{Cluster, MODEL, agent, eventually, free_port, greedy, installed};
+use pomona_rig::servers::Server;
+use pomona_tests::{Cluster, MODEL, agent, greedy, installed};
 use serde_json::Value;
 
-/// It imports a hundred packages before it listens.
-const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// API key of the proxy.
 const MASTER_KEY: &str = "sk-litellm-test";
 
 /// A proxy that ends with the test.
 struct Proxy {
-    child: Child,
-    port: u16,
+    server: Server,
     folder: tempfile::TempDir,
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }
 
 /// Starts one for this endpoint.
 fn proxy(behind: u16) -> Proxy {
     let packages = installed("POMONA_TEST_LITELLM");
     let folder = tempfile::tempdir().unwrap();
-    let port = free_port();
     let mut config = String::new();
     write!(
         config,
@@ -41,29 +29,18 @@ fn proxy(behind: u16) -> Proxy {
     )
     .unwrap();
     std::fs::write(folder.path().join("config.yaml"), config).unwrap();
-    let log = std::fs::File::create(folder.path().join("log")).unwrap();
-    let child = pomona_tests::python(&packages)
+    let mut command = pomona_tests::python(&packages);
+    command
         .arg(packages.join("bin/litellm"))
         .arg("--config")
         .arg(folder.path().join("config.yaml"))
-        .args(["--host", "127.0.0.1", "--telemetry", "False", "--port"])
-        .arg(port.to_string())
+        .args(["--telemetry", "False"])
         // Nothing is fetched.
         .env("LITELLM_LOCAL_MODEL_COST_MAP", "True")
         .env("NO_PROXY", "*")
-        .current_dir(folder.path())
-        .stdout(log.try_clone().unwrap())
-        .stderr(Stdio::from(log))
-        .spawn()
-        .expect("python3");
-    let proxy = Proxy { child, port, folder };
-    eventually("LiteLLM answers", START_TIMEOUT, || {
-        let ready = agent()
-            .get(format!("http://127.0.0.1:{port}/health/liveliness"))
-            .call();
-        ready.is_ok_and(|ready| ready.status() == 200)
-    });
-    proxy
+        .current_dir(folder.path());
+    let server = Server::start(&mut command, &folder.path().join("log"), "/health/liveliness").unwrap();
+    Proxy { server, folder }
 }
 
 fn chat(port: u16, body: &Value, class: &str) -> (u16, Option<String>, Value) {
@@ -96,11 +73,11 @@ fn litellm_works_as_client_and_upstream() {
     let proxy = proxy(away.coordinator);
     // In front: whole and streamed answers are the same as the cluster's own.
     let (_, _, own) = chat(away.coordinator, &greedy("Hi", 6), "batch");
-    let (status, _, through) = chat(proxy.port, &greedy("Hi", 6), "batch");
+    let (status, _, through) = chat(proxy.server.port, &greedy("Hi", 6), "batch");
     assert_eq!((status, content(&through)), (200, content(&own)), "{through}");
     let mut streamed = greedy("Hi", 6);
     streamed["stream"] = true.into();
-    let (status, _, events) = chat(proxy.port, &streamed, "batch");
+    let (status, _, events) = chat(proxy.server.port, &streamed, "batch");
     let events = events.as_str().unwrap_or_default();
     assert!(
         status == 200 && events.trim_end().ends_with("data: [DONE]"),
@@ -111,7 +88,7 @@ fn litellm_works_as_client_and_upstream() {
     let key = proxy.folder.path().join("key");
     std::fs::write(&key, MASTER_KEY).unwrap();
     let models = format!("models.{MODEL} = {{ name = \"{MODEL}\", input = 1, output = 2 }}\n");
-    let port = proxy.port;
+    let port = proxy.server.port;
     let cloud =
         format!("[cloud.litellm]\nurl = \"http://127.0.0.1:{port}/v1\"\nkey_file = {key:?}\n{models}");
     // Its configuration, imported: the cluster behind it is the cloud.

@@ -14,7 +14,7 @@ pub use admin::ask as admin_at;
 pub use host::with_battery;
 pub use machine::{Machine, send};
 pub use pomona_rig::http::agent;
-pub use pomona_rig::{Streamed, free_port};
+pub use pomona_rig::{Streamed, free_port, interpreter, python};
 pub use random::Random;
 pub mod batches;
 pub mod encoder_folder;
@@ -67,21 +67,6 @@ pub fn installed(variable: &str) -> PathBuf {
     let path = std::env::var_os(variable);
     path.unwrap_or_else(|| panic!("{variable} is not set: run this test through `cargo xtask test`"))
         .into()
-}
-
-/// The Python that the packages of a folder were installed for: the default one may be too old for them.
-pub fn interpreter(packages: &Path) -> PathBuf {
-    let recorded = std::fs::read_to_string(packages.join(".python"));
-    recorded.unwrap_or_else(|_| "python3".to_owned()).into()
-}
-
-/// Python with the packages of a folder that `cargo xtask test` has installed.
-pub fn python(packages: &Path) -> Command {
-    let mut command = Command::new(interpreter(packages));
-    command
-        .env("PYTHONPATH", packages)
-        .env("PYTHONDONTWRITEBYTECODE", "1");
-    command
 }
 
 /// Root folder of the workspace.

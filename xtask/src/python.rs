@@ -8,9 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail};
-
-/// File of an installed folder with the path of the Python that its packages were chosen for. Tests read it too.
-const INTERPRETER_FILE: &str = ".python";
+pub(crate) use pomona_rig::python;
+use pomona_rig::{INTERPRETER_FILE, recorded_interpreter};
 
 /// Installs a requirements file of `xtask/mlx` into a folder below `target/py`, once. Files with hashes hold programs
 /// or data: they are installed without dependencies, and by any Python.
@@ -42,7 +41,7 @@ fn pip(requirements: &str, options: &[&str]) -> anyhow::Result<PathBuf> {
     let folder = crate::target().join("py").join(requirements);
     let wanted = fs::read_to_string(&file)?;
     let is_current = fs::read_to_string(folder.join(".done")).is_ok_and(|installed| installed == wanted);
-    if is_current && interpreter_of(&folder).is_none_or(|python| python.exists()) {
+    if is_current && recorded_interpreter(&folder).is_none_or(|python| python.exists()) {
         return Ok(folder);
     }
     let has_hashes = wanted.contains("--hash=");
@@ -157,20 +156,6 @@ pub(crate) fn with_openblas(packages: &Path) -> anyhow::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Python with the packages of a folder.
-pub(crate) fn python(packages: &Path) -> Command {
-    let mut command = Command::new(interpreter_of(packages).unwrap_or_else(|| "python3".into()));
-    command
-        .env("PYTHONPATH", packages)
-        .env("PYTHONDONTWRITEBYTECODE", "1");
-    command
-}
-
-fn interpreter_of(packages: &Path) -> Option<PathBuf> {
-    let path = fs::read_to_string(packages.join(INTERPRETER_FILE));
-    path.ok().map(PathBuf::from)
 }
 
 #[cfg(test)]

@@ -6,9 +6,12 @@ pub mod events;
 pub mod http;
 mod ports;
 mod process;
+mod python;
 pub mod resources;
+pub mod servers;
 mod streamed;
 
 pub use ports::{Ports, free_port};
 pub use process::{Process, READY_TIMEOUT, wrapped};
+pub use python::{INTERPRETER_FILE, interpreter, python, recorded_interpreter};
 pub use streamed::Streamed;
