@@ -9,6 +9,7 @@ mod gateway;
 mod gpu;
 mod idle;
 mod kv_bits;
+mod machines;
 mod prompts;
 mod results;
 mod rivals;
@@ -20,16 +21,13 @@ mod structured;
 mod typing;
 mod viewer;
 
-use std::net::{TcpListener, UdpSocket};
 use std::num::NonZero;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::path::PathBuf;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use clap::ValueEnum;
 use pomona_common::quantile::quantile;
-use pomona_rig::http;
+use pomona_rig::resources;
 use serde_json::{Value, json};
 
 pub(crate) use self::gpu::Options as GpuOptions;
@@ -169,105 +167,6 @@ fn of_crate(package: &str, name: &str) -> anyhow::Result<(Value, Value)> {
     Ok((result["figures"].clone(), result["raw"].clone()))
 }
 
-/// A process that is ended with the benchmark.
-struct Running(Child);
-
-impl Running {
-    fn start(command: &mut Command, log: &Path) -> anyhow::Result<Self> {
-        let log = std::fs::File::create(log)?;
-        let child = command
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .stdin(Stdio::null())
-            .spawn();
-        Ok(Self(child.context("cannot start a server")?))
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        // SIGTERM first, so that it ends its own children.
-        let _ = Command::new("kill").arg(self.0.id().to_string()).status();
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while Instant::now() < deadline {
-            if matches!(self.0.try_wait(), Ok(Some(_))) {
-                return;
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-/// A cluster of one on ports of its own.
-fn cluster(programs: &Path, state: &Path, engine: &str, ports: [u16; 3]) -> Command {
-    let mut command = pomona(programs, state, engine, ports);
-    command.arg("up");
-    command
-}
-
-/// The program on a machine of its own: a state folder and ports of node, coordinator and QUIC.
-fn pomona(programs: &Path, state: &Path, engine: &str, ports: [u16; 3]) -> Command {
-    let mut command = Command::new(programs.join("pomona"));
-    command
-        .env("POMONA_STATE", state)
-        .env("POMONA_ENGINE", engine)
-        .env("POMONA_NODE_HTTP", format!("127.0.0.1:{}", ports[0]))
-        .env("POMONA_COORDINATOR_HTTP", format!("127.0.0.1:{}", ports[1]))
-        .env("POMONA_QUIC", format!("127.0.0.1:{}", ports[2]))
-        .env("POMONA_MDNS", "false")
-        .env("POMONA_LOG", "warn")
-        .envs([SPECULATION_OFF, DISK_CACHE_OFF])
-        .env("OPENBLAS_NUM_THREADS", THREADS);
-    command
-}
-
-/// The same with the real engine, which chooses its threads, speculates and caches as it does for users.
-fn default_pomona(programs: &Path, state: &Path, ports: [u16; 3]) -> Command {
-    let mut command = pomona(programs, state, "mlx", ports);
-    for variable in ["OPENBLAS_NUM_THREADS", SPECULATION_OFF.0, DISK_CACHE_OFF.0] {
-        command.env_remove(variable);
-    }
-    command.env("POMONA_FIRST_MODEL", "none");
-    command
-}
-
-/// Starts a cluster of one with default settings, and returns it with the URL of its node once that is ready.
-fn default_cluster(programs: &Path, state: &Path, log: &Path) -> anyhow::Result<(Running, String)> {
-    let ports = free_ports()?;
-    let process = Running::start(default_pomona(programs, state, ports).arg("up"), log)?;
-    let base = format!("http://127.0.0.1:{}", ports[0]);
-    wait_for(&format!("{base}/v1/ready")).with_context(|| format!("see {}", log.display()))?;
-    Ok((process, base))
-}
-
-/// Ports that are free for TCP and UDP. They are below the ephemeral range, so that no connection takes one meanwhile.
-fn free_ports<const N: usize>() -> anyhow::Result<[u16; N]> {
-    let is_free = |port: &u16| {
-        let address = ("127.0.0.1", *port);
-        TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
-    };
-    let ports: Vec<u16> = (17_800..18_000).filter(is_free).take(N).collect();
-    ports.try_into().ok().context("too few free ports")
-}
-
-fn wait_for(url: &str) -> anyhow::Result<()> {
-    let agent = http::agent();
-    let deadline = Instant::now() + Duration::from_secs(120);
-    while Instant::now() < deadline {
-        if agent
-            .get(url)
-            .call()
-            .is_ok_and(|response| response.status().is_success())
-        {
-            return Ok(());
-        }
-        std::thread::sleep(Duration::from_millis(200));
-    }
-    bail!("{url} does not become ready")
-}
-
 fn work_folder(name: &str) -> anyhow::Result<PathBuf> {
     let folder = crate::target().join("bench").join(name);
     let _ = std::fs::remove_dir_all(&folder);
@@ -275,27 +174,6 @@ fn work_folder(name: &str) -> anyhow::Result<PathBuf> {
     Ok(folder)
 }
 
-/// Resident memory of a process.
 fn resident_mb(pid: u32) -> anyhow::Result<f64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let value = |line: &str| {
-        line.strip_prefix("VmRSS:")?
-            .split_whitespace()
-            .next()?
-            .parse()
-            .ok()
-    };
-    let kib: f64 = status.lines().find_map(value).context("no VmRSS")?;
-    Ok(kib / 1024.0)
-}
-
-/// User and system time of a process; it has no children here.
-fn processor_seconds(pid: u32) -> anyhow::Result<f64> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let rest = stat.rsplit(')').next().context("bad stat")?;
-    let fields: Vec<&str> = rest.split_whitespace().collect();
-    let ticks: f64 = fields.get(11).context("bad stat")?.parse::<f64>()?
-        + fields.get(12).context("bad stat")?.parse::<f64>()?;
-    // USER_HZ is 100 on every Linux that matters.
-    Ok(ticks / 100.0)
+    Ok(resources::rss_kib(pid)? as f64 / 1024.0)
 }

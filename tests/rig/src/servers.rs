@@ -12,7 +12,7 @@ use crate::python::python;
 #[derive(Debug)]
 pub struct Server {
     pub port: u16,
-    _process: Process,
+    pub process: Process,
 }
 
 impl Server {
@@ -38,10 +38,7 @@ impl Server {
         command.args(["--host", "127.0.0.1", "--port", &port.to_string()]);
         let mut process = Process::start(command, log)?;
         process.wait_for(&format!("http://127.0.0.1:{port}{ready_path}"), timeout)?;
-        Ok(Self {
-            port,
-            _process: process,
-        })
+        Ok(Self { port, process })
     }
 
     pub fn url(&self, path: &str) -> String {

@@ -9,10 +9,13 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::bail;
+use pomona_rig::resources::{cpu_s, pin, pinned};
+use pomona_rig::{Ports, Process};
 use serde_json::{Value, json};
 
-use super::{Running, processor_seconds, quantile, resident_mb, wait_for, work_folder};
+use super::machines::{join_rack, plain_pomona};
+use super::{quantile, resident_mb, work_folder};
 use crate::commands::output;
 use crate::model;
 
@@ -22,67 +25,51 @@ const PAIRS: usize = 4000;
 const CONNECTIONS: usize = 32;
 const SECONDS: u64 = 10;
 
-const NODE: u16 = 17720;
-const COORDINATOR: u16 = 17721;
-const QUIC: u16 = 17722;
-
 pub(super) fn gateway(programs: &Path) -> anyhow::Result<(Value, Value)> {
     let work = work_folder("gateway")?;
-    let pomona = programs.join("pomona");
-    let (at, node) = (work.join("coordinator"), work.join("node"));
-    let name = model::ensure(&node, &pomona)?;
+    let coordinator_state = work.join("coordinator");
+    let node_state = work.join("node");
+    let name = model::ensure(&node_state, &programs.join("pomona"))?;
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let (all, others) = match cores {
         1 => ("0".to_owned(), "0".to_owned()),
         _ => (format!("0-{}", cores - 1), format!("1-{}", cores - 1)),
     };
 
-    let coordinator = Running::start(
-        pinned("0", &pomona, &at).arg("coordinator"),
+    let ports = Ports::free();
+    let coordinator = Process::serve(
+        pinned(&plain_pomona(programs, &coordinator_state, ports), "0").arg("coordinator"),
         &work.join("coordinator.log"),
+        &ports.coordinator_url("/healthz"),
     )?;
-    wait_for(&format!("http://127.0.0.1:{COORDINATOR}/healthz"))?;
-    let mut create = pinned(&all, &pomona, &at);
-    let made = output(
-        "token",
-        create.args(["--json", "token", "create", "--role", "rack"]),
+    let at_coordinator = plain_pomona(programs, &coordinator_state, ports);
+    join_rack(
+        plain_pomona(programs, &node_state, ports),
+        at_coordinator,
+        ports,
+        &[],
     )?;
-    let made: Value = serde_json::from_str(&made)?;
-    let token = made["token"].as_str().context("no token")?;
-    let mut join = pinned(&all, &pomona, &node);
-    output(
-        "join",
-        join.args(["join", token, "--coordinator", &format!("127.0.0.1:{QUIC}")]),
-    )?;
-    let mut serve = pinned(&all, &pomona, &node);
-    let serving = Running::start(
-        serve.arg("node").env("POMONA_ENGINE", "echo"),
+    let mut node = pinned(&plain_pomona(programs, &node_state, ports), &all);
+    let serving = Process::serve(
+        node.arg("node").env("POMONA_ENGINE", "echo"),
         &work.join("node.log"),
+        &ports.coordinator_url("/v1/ready"),
     )?;
-    wait_for(&format!("http://127.0.0.1:{COORDINATOR}/v1/ready"))?;
 
-    let pairs = pairs(name)?;
+    let pairs = pairs(ports, name)?;
     let added: Vec<f64> = pairs.iter().map(|(direct, through)| through - direct).collect();
     let direct: Vec<f64> = pairs.iter().map(|pair| pair.0).collect();
-    for pid in children(serving.0.id())?
+    for pid in children(serving.id())?
         .into_iter()
-        .chain([serving.0.id(), std::process::id()])
+        .chain([serving.id(), std::process::id()])
     {
-        let pid = pid.to_string();
-        output(
-            "taskset",
-            Command::new("taskset").args(["-a", "-p", "-c", &others, &pid]),
-        )?;
+        pin(pid, &others)?;
     }
-    let straight = flood(NODE, name)?;
-    let before = processor_seconds(coordinator.0.id())?;
-    let through = flood(COORDINATOR, name)?;
-    let used = processor_seconds(coordinator.0.id())? - before;
-    let own = std::process::id().to_string();
-    output(
-        "taskset",
-        Command::new("taskset").args(["-a", "-p", "-c", &all, &own]),
-    )?;
+    let straight = flood(ports.node, name)?;
+    let before = cpu_s(coordinator.id())?;
+    let through = flood(ports.coordinator, name)?;
+    let used = cpu_s(coordinator.id())? - before;
+    pin(std::process::id(), &all)?;
     let requests = through * SECONDS as f64;
     let figures = json!({
         "cores": cores,
@@ -94,7 +81,7 @@ pub(super) fn gateway(programs: &Path) -> anyhow::Result<(Value, Value)> {
         "coordinator_core_share": used / SECONDS as f64,
         "coordinator_us_per_request": used * 1e6 / requests,
         "coordinator_alone_would_do_req_s": requests / used,
-        "coordinator_rss_mb": resident_mb(coordinator.0.id())?,
+        "coordinator_rss_mb": resident_mb(coordinator.id())?,
     });
     Ok((figures, json!({ "pairs_ms": pairs })))
 }
@@ -111,25 +98,11 @@ fn children(pid: u32) -> anyhow::Result<Vec<u32>> {
         .collect())
 }
 
-fn pinned(cores: &str, pomona: &Path, state: &Path) -> Command {
-    let mut command = Command::new("taskset");
-    command
-        .args(["-c", cores])
-        .arg(pomona)
-        .env("POMONA_STATE", state)
-        .env("POMONA_NODE_HTTP", format!("127.0.0.1:{NODE}"))
-        .env("POMONA_COORDINATOR_HTTP", format!("127.0.0.1:{COORDINATOR}"))
-        .env("POMONA_QUIC", format!("127.0.0.1:{QUIC}"))
-        .env("POMONA_MDNS", "false")
-        .env("POMONA_LOG", "warn");
-    command
-}
-
 /// Milliseconds of requests straight to the node and through the coordinator. The order alternates,
 /// so that neither side always follows the other.
-fn pairs(model: &str) -> anyhow::Result<Vec<(f64, f64)>> {
-    let mut node = Client::connect(NODE, model)?;
-    let mut coordinator = Client::connect(COORDINATOR, model)?;
+fn pairs(ports: Ports, model: &str) -> anyhow::Result<Vec<(f64, f64)>> {
+    let mut node = Client::connect(ports.node, model)?;
+    let mut coordinator = Client::connect(ports.coordinator, model)?;
     for _ in 0..200 {
         node.ask()?;
         coordinator.ask()?;

@@ -3,9 +3,11 @@
 use std::ffi::OsString;
 use std::path::Path;
 
+use pomona_rig::{Ports, Process, servers};
 use serde_json::json;
 
-use super::{Running, THREADS, cluster, wait_for};
+use super::THREADS;
+use super::machines::cluster;
 use crate::commands::run;
 use crate::load::Server;
 use crate::{model, python};
@@ -13,7 +15,8 @@ use crate::{model, python};
 pub(super) struct Rivals {
     pub(super) ours: Server,
     pub(super) theirs: Server,
-    _processes: [Running; 2],
+    _peer: servers::Server,
+    _pomona: Process,
 }
 
 /// What both are started with.
@@ -58,29 +61,25 @@ pub(super) fn start(terms: &Terms<'_>) -> anyhow::Result<Rivals> {
     for name in terms.names {
         model::import(&terms.programs.join("pomona"), &state, name, terms.weights)?;
     }
-    let mut peer = python::python(terms.packages);
-    peer.args(["-m", "mlx_lm", "server", "--port", "18080"])
-        .args(["--decode-concurrency", "32", "--prompt-concurrency", "8"])
-        .arg("--model")
-        .arg(terms.weights)
+    let mut peer = servers::mlx_lm(terms.packages, terms.weights);
+    peer.args(["--decode-concurrency", "32", "--prompt-concurrency", "8"])
         .envs(environment());
-    let mut pomona = cluster(terms.programs, &state, "mlx", [17710, 17711, 17712]);
-    pomona.envs(environment());
-    let processes = [
-        Running::start(&mut peer, &terms.work.join("mlx_lm.log"))?,
-        Running::start(&mut pomona, &terms.work.join("pomona.log"))?,
-    ];
-    wait_for("http://127.0.0.1:18080/v1/models")?;
-    wait_for("http://127.0.0.1:17711/v1/ready")?;
+    let peer = servers::Server::start(&mut peer, &terms.work.join("mlx_lm.log"), "/v1/models")?;
+    let ports = Ports::free();
+    let pomona = Process::serve(
+        cluster(terms.programs, &state, "mlx", ports).envs(environment()),
+        &terms.work.join("pomona.log"),
+        &ports.coordinator_url("/v1/ready"),
+    )?;
     let ours = Server {
-        base: "http://127.0.0.1:17711/v1".into(),
+        base: ports.coordinator_url("/v1"),
         model: terms.names.first().copied().unwrap_or_default().into(),
         interactive: json!({ "service_tier": "priority" }),
         batch: json!({ "service_tier": "flex" }),
         interactive_model: None,
     };
     let theirs = Server {
-        base: "http://127.0.0.1:18080/v1".into(),
+        base: peer.url("/v1"),
         model: terms.weights.display().to_string(),
         interactive: json!({}),
         batch: json!({}),
@@ -89,6 +88,7 @@ pub(super) fn start(terms: &Terms<'_>) -> anyhow::Result<Rivals> {
     Ok(Rivals {
         ours,
         theirs,
-        _processes: processes,
+        _peer: peer,
+        _pomona: pomona,
     })
 }

@@ -6,9 +6,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use pomona_rig::{Ports, Process};
 use serde_json::Value;
 
-use super::{Running, default_pomona, free_ports, wait_for};
+use super::machines::default_pomona;
 use crate::commands::output;
 use crate::model;
 
@@ -20,9 +21,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct Single {
     programs: PathBuf,
     state: PathBuf,
-    ports: [u16; 3],
+    ports: Ports,
     variables: Vec<(&'static str, OsString)>,
-    process: Option<Running>,
+    process: Option<Process>,
 }
 
 impl Single {
@@ -38,7 +39,7 @@ impl Single {
         Ok(single)
     }
 
-    /// Imports `weights`. Its ports are not reserved, so it has to start before another cluster is made.
+    /// Imports `weights`.
     pub(super) fn stopped(
         programs: &Path,
         state: PathBuf,
@@ -49,7 +50,7 @@ impl Single {
         let single = Self {
             programs: programs.to_owned(),
             state,
-            ports: free_ports()?,
+            ports: Ports::free(),
             variables: variables.collect(),
             process: None,
         };
@@ -78,13 +79,14 @@ impl Single {
     pub(super) fn restart(&mut self) -> anyhow::Result<()> {
         self.process = None;
         let log = self.state.with_extension("log");
-        self.process = Some(Running::start(self.command().arg("up"), &log)?);
-        wait_for(&format!("{}/ready", self.base())).with_context(|| format!("see {}", log.display()))
+        let ready = self.ports.node_url("/v1/ready");
+        self.process = Some(Process::serve(self.command().arg("up"), &log, &ready)?);
+        Ok(())
     }
 
     /// The URL of its node's `/v1`.
     pub(super) fn base(&self) -> String {
-        format!("http://127.0.0.1:{}/v1", self.ports[0])
+        self.ports.node_url("/v1")
     }
 
     /// The size of its disk cache, by `pomona cache`.

@@ -5,11 +5,12 @@ use std::time::Instant;
 
 use anyhow::{Context, anyhow, ensure};
 use pomona_rig::http;
+use pomona_rig::servers::{Server, mlx_lm};
 use serde_json::{Value, json};
 
 use super::results::{Bound, Group, Results};
 use super::single::{MODEL, Single};
-use super::{Running, SPECULATION_OFF, free_ports, wait_for, work_folder};
+use super::{SPECULATION_OFF, work_folder};
 use crate::commands::run;
 use crate::load::{self, Answer};
 use crate::{model, python};
@@ -128,7 +129,7 @@ fn with_ngram_lookup(
     )?;
     let with = Single::start(programs, work.join("on"), &weights, &[])?;
     let without = Single::start(programs, work.join("off"), &weights, &[SPECULATION_OFF])?;
-    let (_process, peer) = start_peer(&packages, &weights, &work.join("mlx_lm.log"))?;
+    let (_server, peer) = start_peer(&packages, &weights, &work.join("mlx_lm.log"))?;
     let [on, off] = [&with, &without].map(Side::of);
 
     let mut group = results.group("rewrite");
@@ -188,21 +189,14 @@ fn from_hub(programs: &Path, source: &str) -> anyhow::Result<PathBuf> {
     model::import(&programs.join("pomona"), &state, &name, Path::new(source))
 }
 
-fn start_peer(packages: &Path, weights: &Path, log: &Path) -> anyhow::Result<(Running, Side)> {
-    let [port] = free_ports()?;
-    let mut command = python::python(packages);
-    command.args(["-m", "mlx_lm", "server", "--host", "127.0.0.1"]);
-    command
-        .args(["--port", &port.to_string(), "--model"])
-        .arg(weights);
-    let process = Running::start(command.env("HF_HUB_OFFLINE", "1"), log)?;
-    wait_for(&format!("http://127.0.0.1:{port}/health")).with_context(|| format!("see {}", log.display()))?;
+fn start_peer(packages: &Path, weights: &Path, log: &Path) -> anyhow::Result<(Server, Side)> {
+    let server = Server::start(&mut mlx_lm(packages, weights), log, "/health")?;
     let side = Side {
-        base: format!("http://127.0.0.1:{port}/v1"),
+        base: server.url("/v1"),
         model: "default_model",
         max_tokens: PEER_TOKENS,
     };
-    Ok((process, side))
+    Ok((server, side))
 }
 
 /// A plain completion in the model's chat format, because mlx_lm.server does not continue an assistant's message.

@@ -2,10 +2,12 @@
 
 use std::path::Path;
 
+use pomona_rig::{Ports, Process};
 use serde_json::{Value, json};
 
+use super::machines::cluster;
 use super::rounds::{Samples, ratio};
-use super::{Running, cluster, wait_for, work_folder};
+use super::work_folder;
 use crate::commands::{cargo, output};
 use crate::load::{Server, closed_loop_with};
 use crate::model;
@@ -19,11 +21,15 @@ pub(super) fn structured(programs: &Path, rounds: usize) -> anyhow::Result<(Valu
     let work = work_folder("structured")?;
     let state = work.join("state");
     let name = model::ensure(&state, &programs.join("pomona"))?;
-    let mut pomona = cluster(programs, &state, "mlx", [17710, 17711, 17712]);
-    let _running = Running::start(&mut pomona, &work.join("pomona.log"))?;
-    wait_for("http://127.0.0.1:17711/v1/ready")?;
+    let ports = Ports::free();
+    let mut pomona = cluster(programs, &state, "mlx", ports);
+    let _running = Process::serve(
+        &mut pomona,
+        &work.join("pomona.log"),
+        &ports.coordinator_url("/v1/ready"),
+    )?;
     let server = Server {
-        base: "http://127.0.0.1:17711/v1".into(),
+        base: ports.coordinator_url("/v1"),
         model: name.to_owned(),
         interactive: json!({}),
         batch: json!({}),

@@ -9,8 +9,9 @@ use anyhow::{Context, anyhow};
 use pomona_rig::http;
 use serde_json::{Value, json};
 
+use super::machines::default_cluster;
 use super::results::{Bound, Group, Results};
-use super::{Running, default_cluster, free_ports, quantile, source, wait_for, work_folder};
+use super::{quantile, source, work_folder};
 use crate::commands::output;
 use crate::load::{self, Server};
 use crate::{model, servers};
@@ -97,13 +98,9 @@ fn of_llama_server(work: &Path, gguf: &Path) -> anyhow::Result<Vec<Sample>> {
         .arg("F32");
     output("llama-quantize", &mut convert)?;
     let mut command = Command::new(program);
-    let [port] = free_ports()?;
-    command.args(["--host", "127.0.0.1", "--port", &port.to_string()]);
-    let log = work.join("llama-server.log");
-    let _process = Running::start(command.arg("--model").arg(converted), &log)?;
-    let base = format!("http://127.0.0.1:{port}");
-    wait_for(&format!("{base}/health")).with_context(|| format!("see {}", log.display()))?;
-    replay(&base)
+    command.arg("--model").arg(converted);
+    let server = pomona_rig::servers::Server::start(&mut command, &work.join("llama-server.log"), "/health")?;
+    replay(&server.url(""))
 }
 
 /// Opens the file, which fills the cache, and types.

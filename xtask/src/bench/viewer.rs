@@ -6,23 +6,31 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use pomona_rig::http;
+use pomona_rig::resources::cpu_s;
+use pomona_rig::{Ports, Process, http};
 use serde_json::{Value, json};
 
-use super::{Running, pomona, processor_seconds, wait_for, work_folder};
+use super::machines::pomona;
+use super::work_folder;
 use crate::commands::output;
 use crate::model;
 
 const NODES: usize = 200;
 const SECONDS: usize = 30;
-const PORTS: [u16; 3] = [0, 17741, 17742];
-const ORIGIN: &str = "http://127.0.0.1:17741";
 
 pub(super) fn viewer(programs: &Path) -> anyhow::Result<Value> {
     let work = work_folder("viewer")?;
-    let machine = |name: &str| pomona(programs, &work.join(name), "echo", PORTS);
-    let coordinator = Running::start(machine("coordinator").arg("coordinator"), &work.join("log"))?;
-    wait_for(&format!("{ORIGIN}/healthz"))?;
+    // Each node takes any port.
+    let ports = Ports {
+        node: 0,
+        ..Ports::free()
+    };
+    let machine = |name: &str| pomona(programs, &work.join(name), "echo", ports);
+    let coordinator = Process::serve(
+        machine("coordinator").arg("coordinator"),
+        &work.join("log"),
+        &ports.coordinator_url("/healthz"),
+    )?;
     model::ensure(&work, &programs.join("pomona"))?;
     let mut nodes = Vec::new();
     for name in (0..NODES).map(|nth| format!("mini-{nth}")) {
@@ -31,13 +39,13 @@ pub(super) fn viewer(programs: &Path) -> anyhow::Result<Value> {
         symlink(work.join("node/models"), state.join("node/models"))?;
         // A node with the cluster's authority needs no token, of which there are only 64 at a time.
         symlink(work.join("coordinator/cluster"), state.join("cluster"))?;
-        nodes.push(Running::start(
+        nodes.push(Process::start(
             machine(&name).env("POMONA_NODE_NAME", &name).arg("node"),
             &state.join("log"),
         )?);
     }
     let rest = || std::thread::sleep(Duration::from_secs(SECONDS as u64));
-    let used = || processor_seconds(coordinator.0.id());
+    let used = || cpu_s(coordinator.id());
     rest();
     let before = used()?;
     rest();
@@ -45,7 +53,10 @@ pub(super) fn viewer(programs: &Path) -> anyhow::Result<Value> {
 
     let page: Value = output("page", machine("coordinator").args(["--json", "page"]))?.parse()?;
     let (before, began) = (used()?, Instant::now());
-    watch(page["link"].as_str().context("no link")?)?;
+    watch(
+        &ports.coordinator_url(""),
+        page["link"].as_str().context("no link")?,
+    )?;
     let watched = 100.0 * (used()? - before) / began.elapsed().as_secs_f64();
     std::thread::scope(|scope| {
         for node in nodes {
@@ -58,15 +69,15 @@ pub(super) fn viewer(programs: &Path) -> anyhow::Result<Value> {
 }
 
 /// Reads an operator's events, one a second.
-fn watch(link: &str) -> anyhow::Result<()> {
+fn watch(origin: &str, link: &str) -> anyhow::Result<()> {
     let sign_in = http::agent()
-        .post(format!("{ORIGIN}/page/session"))
-        .header("origin", ORIGIN);
+        .post(format!("{origin}/page/session"))
+        .header("origin", origin);
     let session: Value = sign_in
         .send_json(link.rsplit('=').next())?
         .body_mut()
         .read_json()?;
-    let events = http::agent().get(format!("{ORIGIN}/page/events"));
+    let events = http::agent().get(format!("{origin}/page/events"));
     let events = events
         .header(
             "x-pomona-session",

@@ -4,13 +4,14 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use pomona_rig::http;
+use pomona_rig::servers::{Server, mlx_lm};
+use pomona_rig::{Ports, Process, http};
 
 use super::client::Endpoint;
 use super::scale::ScaleModels;
+use crate::bench::machines::cluster;
 use crate::bench::results::{Bound, Group};
-use crate::bench::{Running, cluster, free_ports, wait_for};
-use crate::{model, python};
+use crate::model;
 
 /// The two servers run at the same time, on a core each.
 const BLAS_THREADS: (&str, &str) = ("OPENBLAS_NUM_THREADS", "1");
@@ -43,7 +44,7 @@ impl Memory {
 pub(super) struct Pomona {
     port: u16,
     names: Vec<&'static str>,
-    _process: Running,
+    _process: Process,
 }
 
 impl Pomona {
@@ -60,7 +61,7 @@ impl Pomona {
         for name in names {
             model::import(&programs.join("pomona"), &state, name, &models.folder(name))?;
         }
-        let ports = free_ports()?;
+        let ports = Ports::free();
         let mut command = cluster(programs, &state, "mlx", ports);
         command
             .env("POMONA_KV_BUDGET_MIB", budget_mib.to_string())
@@ -69,12 +70,11 @@ impl Pomona {
             .envs([BLAS_THREADS]);
         let log = models.work.join(format!("{label}.log"));
         let pomona = Self {
-            port: ports[1],
+            port: ports.coordinator,
             names: names.to_vec(),
-            _process: Running::start(&mut command, &log)?,
+            _process: Process::serve(&mut command, &log, &ports.coordinator_url("/v1/ready"))?,
         };
         let see_log = || format!("see {}", log.display());
-        wait_for(&format!("http://127.0.0.1:{}/v1/ready", pomona.port)).with_context(see_log)?;
         for name in names {
             pomona.usable_context(name).with_context(see_log)?;
         }
@@ -120,27 +120,15 @@ impl Pomona {
 }
 
 /// Starts mlx_lm.server with its defaults, which put no limit on the bytes of its cache.
-pub(super) fn peer(packages: &Path, models: &ScaleModels, name: &str) -> anyhow::Result<(Running, Endpoint)> {
-    let [port] = free_ports()?;
-    let mut command = python::python(packages);
-    command
-        .args([
-            "-m",
-            "mlx_lm",
-            "server",
-            "--host",
-            "127.0.0.1",
-            "--port",
-            &port.to_string(),
-            "--model",
-        ])
-        .arg(models.folder(name))
-        .env("HF_HUB_OFFLINE", "1")
-        .envs([BLAS_THREADS]);
-    let process = Running::start(&mut command, &models.work.join(format!("{name}-mlx_lm.log")))?;
-    wait_for(&format!("http://127.0.0.1:{port}/health"))?;
-    let model = "default_model".to_owned();
-    Ok((process, Endpoint { port, model }))
+pub(super) fn peer(packages: &Path, models: &ScaleModels, name: &str) -> anyhow::Result<(Server, Endpoint)> {
+    let mut command = mlx_lm(packages, &models.folder(name));
+    let log = models.work.join(format!("{name}-mlx_lm.log"));
+    let server = Server::start(command.envs([BLAS_THREADS]), &log, "/health")?;
+    let endpoint = Endpoint {
+        port: server.port,
+        model: "default_model".to_owned(),
+    };
+    Ok((server, endpoint))
 }
 
 /// Finds a sample in Prometheus's text format.

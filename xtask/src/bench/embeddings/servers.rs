@@ -6,10 +6,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use pomona_rig::http;
+use pomona_rig::resources::pinned;
+use pomona_rig::{Ports, Process, READY_TIMEOUT, free_port, http, servers};
 use serde_json::{Map, Value};
 
-use crate::bench::{Running, default_cluster, default_pomona, free_ports, wait_for};
+use crate::bench::machines::{default_cluster, default_pomona, join_rack};
 use crate::commands::{output, run, sha256};
 use crate::model;
 
@@ -32,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct Server {
     pub(super) base: String,
-    _processes: Vec<Running>,
+    _processes: Vec<Process>,
 }
 
 /// Downloads the model from the hub once, and returns its folder.
@@ -86,50 +87,32 @@ pub(super) fn rack(programs: &Path, work: &Path, weights: &Path, nodes: usize) -
     );
     let work = work.join(format!("rack-of-{nodes}"));
     fs::create_dir_all(&work)?;
-    let ports = free_ports()?;
-    let at_coordinator = |arguments: &[&str]| {
-        let mut command = default_pomona(programs, &work.join("coordinator"), ports);
-        command.args(arguments);
-        command
-    };
-    let see_logs = || format!("see the logs in {}", work.display());
-    let log = work.join("coordinator.log");
-    let mut processes = vec![Running::start(&mut at_coordinator(&["coordinator"]), &log)?];
-    let base = format!("http://127.0.0.1:{}", ports[1]);
-    wait_for(&format!("{base}/healthz")).with_context(see_logs)?;
-    let quic = format!("127.0.0.1:{}", ports[2]);
+    let ports = Ports::free();
+    let coordinator_state = work.join("coordinator");
+    let mut processes = vec![Process::serve(
+        default_pomona(programs, &coordinator_state, ports).arg("coordinator"),
+        &work.join("coordinator.log"),
+        &ports.coordinator_url("/healthz"),
+    )?];
+    let base = ports.coordinator_url("");
     for core in 0..nodes {
         let name = format!("node-{core}");
         let state = work.join(&name);
         model::import(&programs.join("pomona"), &state, MODEL, weights)?;
-        let create = ["--json", "token", "create", "--role", "rack", "--name", &name];
-        let made: Value = serde_json::from_str(&output("token", &mut at_coordinator(&create))?)?;
-        let token = made["token"].as_str().context("no token")?;
-        let node_ports = free_ports()?;
-        let node = || default_pomona(programs, &state, node_ports);
-        output("join", node().args(["join", token, "--coordinator", &quic]))?;
-        let log = work.join(format!("{name}.log"));
-        processes.push(Running::start(&mut pinned(node().arg("node"), core), &log)?);
-        wait_for_replicas(&base, core + 1).with_context(see_logs)?;
+        let node_ports = Ports::free();
+        let at_node = default_pomona(programs, &state, node_ports);
+        let at_coordinator = default_pomona(programs, &coordinator_state, ports);
+        join_rack(at_node, at_coordinator, ports, &["--name", &name])?;
+        let mut command = pinned(&default_pomona(programs, &state, node_ports), &core.to_string());
+        let mut node = Process::start(command.arg("node"), &work.join(format!("{name}.log")))?;
+        wait_for_replicas(&base, core + 1).with_context(|| format!("see the logs in {}", work.display()))?;
+        node.wait_for(&ports.coordinator_url("/v1/ready"), READY_TIMEOUT)?;
+        processes.push(node);
     }
     Ok(Server {
         base,
         _processes: processes,
     })
-}
-
-/// The same command under `taskset`, whose choice the engine inherits.
-fn pinned(command: &Command, core: usize) -> Command {
-    let mut taskset = Command::new("taskset");
-    taskset.args(["-c", &core.to_string()]);
-    taskset.arg(command.get_program()).args(command.get_args());
-    for (name, value) in command.get_envs() {
-        match value {
-            Some(value) => taskset.env(name, value),
-            None => taskset.env_remove(name),
-        };
-    }
-    taskset
 }
 
 /// An endpoint is ready with the first replica, so only the metrics tell of the others.
@@ -141,7 +124,7 @@ fn wait_for_replicas(base: &str, replicas: usize) -> anyhow::Result<()> {
         let is_replica = |line: &&str| line.starts_with("pomona_model_weight_bytes{");
         let loaded = metrics.lines().filter(is_replica).count();
         if loaded >= replicas {
-            return wait_for(&format!("{base}/v1/ready"));
+            return Ok(());
         }
         ensure!(
             Instant::now() < deadline,
@@ -157,19 +140,15 @@ pub(super) fn ollama(work: &Path, weights: &Path) -> anyhow::Result<Server> {
     let home = work.join("ollama");
     let folder = home.join("import");
     write_for_ollama(weights, &folder)?;
-    let [port] = free_ports()?;
+    let port = free_port();
     let ollama = || {
-        let mut command = Command::new(&program);
-        command.current_dir(&folder).env("HOME", &home);
-        command.env("OLLAMA_MODELS", home.join("models"));
-        command.env("OLLAMA_HOST", format!("127.0.0.1:{port}"));
-        command.env("OLLAMA_NO_CLOUD", "1");
+        let mut command = servers::ollama(&program, &home, port);
+        command.current_dir(&folder);
         command
     };
-    let log = work.join("ollama.log");
-    let process = Running::start(ollama().arg("serve"), &log)?;
     let base = format!("http://127.0.0.1:{port}");
-    wait_for(&format!("{base}/api/version")).with_context(|| format!("see {}", log.display()))?;
+    let ready = format!("{base}/api/version");
+    let process = Process::serve(ollama().arg("serve"), &work.join("ollama.log"), &ready)?;
     output("ollama create", ollama().args(["create", MODEL]))?;
     Ok(Server {
         base,

@@ -7,16 +7,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, anyhow};
+use pomona_rig::Ports;
 
 use super::sides::Side;
-use crate::bench::pomona;
+use crate::bench::machines::pomona;
 use crate::commands::{output, run};
 use crate::{figures, mlx, python, up};
 
 /// Version on the machine with the GPU.
 pub(super) const PYTHON: &str = "3.12";
-/// Ports of Pomona's node, coordinator and QUIC.
-pub(super) const PORTS: [u16; 3] = [17710, 17711, 17712];
 /// The engine's libraries beside MLX.
 const LIBRARIES: [&str; 3] = ["libopenblas.so", "libgfortran.so", "libquadmath.so"];
 const SCRIPTS: [&str; 2] = ["gpu_model.py", "gpu_peer.py"];
@@ -28,6 +27,7 @@ pub(super) struct Folder {
     scripts: PathBuf,
     packages: PathBuf,
     environment: Vec<(&'static str, OsString)>,
+    pub(super) ports: Ports,
     is_dry_run: bool,
 }
 
@@ -73,6 +73,7 @@ impl Folder {
             scripts: here.to_owned(),
             packages: here.join("python"),
             environment: vec![("LD_LIBRARY_PATH", library_path(here)?)],
+            ports: Ports::free(),
             is_dry_run: false,
         }))
     }
@@ -84,6 +85,7 @@ impl Folder {
             scripts: crate::root().join("xtask/mlx"),
             packages: python::oracle()?,
             environment: Vec::new(),
+            ports: Ports::free(),
             is_dry_run: true,
         })
     }
@@ -123,7 +125,7 @@ impl Folder {
 
     /// Pomona with default settings, and a store that has only this model.
     pub(super) fn pomona(&self, model: &str) -> Command {
-        let mut command = pomona(&self.programs, &self.state(model), "mlx", PORTS);
+        let mut command = pomona(&self.programs, &self.state(model), "mlx", self.ports);
         command
             .env_remove("POMONA_CONFIG")
             .env("POMONA_FIRST_MODEL", "none");

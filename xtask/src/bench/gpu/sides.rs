@@ -2,21 +2,20 @@
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
-use std::process::{ChildStdin, ChildStdout, Command, Stdio};
+use std::process::{ChildStdin, ChildStdout, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::ValueEnum;
-use pomona_rig::http;
+use pomona_rig::servers::Server;
+use pomona_rig::{Process, http};
 use serde_json::{Value, json};
 
-use super::folder::{Folder, PORTS};
+use super::folder::Folder;
 use super::summary::logit_difference;
-use crate::bench::Running;
 use crate::commands::output;
 use crate::load::{self, Answer};
 
-const PEER_PORT: u16 = 18080;
 const ANSWER_TOKENS: usize = 128;
 /// New tokens of the next turn, as of a tool's result.
 const NEXT_TURN_TOKENS: usize = 300;
@@ -92,7 +91,7 @@ impl Workload {
 pub(super) struct Session {
     client: Client,
     is_warm: bool,
-    _process: Running,
+    _process: Process,
 }
 
 enum Client {
@@ -102,36 +101,34 @@ enum Client {
 
 impl Session {
     pub(super) fn start(folder: &Folder, model: &str, side: Side) -> anyhow::Result<Self> {
-        let (log, weights) = (folder.log(model, side), folder.weights(model));
-        let serve = |command: &mut Command, port: u16, ready: &str, name: String| {
-            let mut process = Running::start(command, &log)?;
-            let base = format!("http://127.0.0.1:{port}/v1");
-            wait_until_ready(&mut process, &format!("{base}/{ready}"))?;
-            anyhow::Ok((Client::Http(Endpoint { base, model: name }), process))
-        };
+        let log = folder.log(model, side);
+        let weights = folder.weights(model);
         let mut peer = folder.script("gpu_peer.py");
         let (client, process) = match side {
-            Side::Pomona => serve(
-                folder.pomona(model).arg("up"),
-                PORTS[1],
-                "ready",
-                model.to_owned(),
-            )?,
+            Side::Pomona => {
+                let mut process = Process::start(folder.pomona(model).arg("up"), &log)?;
+                process.wait_for(&folder.ports.coordinator_url("/v1/ready"), START_TIMEOUT)?;
+                let endpoint = Endpoint {
+                    base: folder.ports.coordinator_url("/v1"),
+                    model: model.to_owned(),
+                };
+                (Client::Http(endpoint), process)
+            }
             Side::Server => {
-                peer.args(["server", "--port", &PEER_PORT.to_string(), "--model"]);
-                serve(
-                    peer.arg(&weights),
-                    PEER_PORT,
-                    "models",
-                    weights.display().to_string(),
-                )?
+                peer.args(["server", "--model"]).arg(&weights);
+                let server = Server::start_within(&mut peer, &log, "/v1/models", START_TIMEOUT)?;
+                let endpoint = Endpoint {
+                    base: server.url("/v1"),
+                    model: weights.display().to_string(),
+                };
+                (Client::Http(endpoint), server.process)
             }
             Side::Loop => {
                 peer.arg("loop").arg(&weights).stderr(File::create(&log)?);
-                let mut process = Running(peer.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
+                let mut process = Process::spawn(peer.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
                 let pipes = Pipes {
-                    input: process.0.stdin.take().context("no pipe")?,
-                    output: BufReader::new(process.0.stdout.take().context("no pipe")?),
+                    input: process.child().stdin.take().context("no pipe")?,
+                    output: BufReader::new(process.child().stdout.take().context("no pipe")?),
                 };
                 (Client::Loop(pipes), process)
             }
@@ -197,23 +194,6 @@ impl Client {
 /// The settings that Qwen recommends for its coding models.
 fn sampling() -> Value {
     json!({ "temperature": 0.7, "top_p": 0.8, "top_k": 20 })
-}
-
-fn wait_until_ready(process: &mut Running, url: &str) -> anyhow::Result<()> {
-    let agent = http::agent_with_timeout(Duration::from_secs(5));
-    let deadline = Instant::now() + START_TIMEOUT;
-    while !agent
-        .get(url)
-        .call()
-        .is_ok_and(|response| response.status().is_success())
-    {
-        if let Some(status) = process.0.try_wait()? {
-            bail!("the server ended with {status}");
-        }
-        ensure!(Instant::now() < deadline, "{url} does not become ready");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    Ok(())
 }
 
 struct Endpoint {
