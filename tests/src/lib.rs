@@ -13,9 +13,9 @@ mod admin;
 pub use admin::ask as admin_at;
 pub use host::with_battery;
 pub use machine::{Machine, send};
-pub use ports::free_port;
+pub use pomona_rig::http::agent;
+pub use pomona_rig::{Streamed, free_port, interpreter, python};
 pub use random::Random;
-pub use streamed::Streamed;
 pub mod batches;
 pub mod encoder_folder;
 pub mod file_server;
@@ -26,31 +26,27 @@ mod machine;
 pub mod mdns_forger;
 pub mod memory_group;
 pub mod model_folder;
-mod ports;
 mod processes;
 mod random;
 mod stored_model;
-mod streamed;
 pub mod transcript;
 pub mod udp_relay;
 
-use std::io::{BufRead, BufReader};
+use std::io::BufRead;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use pomona_rig::events::Events;
+use pomona_rig::{Ports, Process, http, resources};
 use serde_json::{Value, json};
-
-use crate::ports::free_ports;
 
 /// Name of the model that clusters serve.
 pub const MODEL: &str = "smollm2-135m-instruct";
 
 /// Bound of a wait for something that takes seconds. Only a failing test reaches it, however slow the machine is.
 pub const SOON: Duration = Duration::from_secs(90);
-/// Bound of one request: a real engine on a slow machine takes minutes.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(900);
 /// Nearly the context of the default model.
 const HELD_TOKENS: u32 = 8000;
 
@@ -71,21 +67,6 @@ pub fn installed(variable: &str) -> PathBuf {
     let path = std::env::var_os(variable);
     path.unwrap_or_else(|| panic!("{variable} is not set: run this test through `cargo xtask test`"))
         .into()
-}
-
-/// The Python that the packages of a folder were installed for: the default one may be too old for them.
-pub fn interpreter(packages: &Path) -> PathBuf {
-    let recorded = std::fs::read_to_string(packages.join(".python"));
-    recorded.unwrap_or_else(|_| "python3".to_owned()).into()
-}
-
-/// Python with the packages of a folder that `cargo xtask test` has installed.
-pub fn python(packages: &Path) -> Command {
-    let mut command = Command::new(interpreter(packages));
-    command
-        .env("PYTHONPATH", packages)
-        .env("PYTHONDONTWRITEBYTECODE", "1");
-    command
 }
 
 /// Root folder of the workspace.
@@ -109,7 +90,8 @@ pub fn gguf() -> PathBuf {
 
 /// A running cluster of one.
 pub struct Cluster {
-    child: Child,
+    /// Ends before its folder is removed.
+    process: Option<Process>,
     pub state: tempfile::TempDir,
     /// HTTP port of the node.
     pub node: u16,
@@ -146,9 +128,13 @@ impl Cluster {
         let state = tempfile::tempdir().expect("a temporary folder");
         stored_model::copy_to(state.path());
         std::fs::write(state.path().join("pomona.toml"), configuration).expect("a file");
-        let [node, coordinator, quic] = free_ports();
+        let Ports {
+            node,
+            coordinator,
+            quic,
+        } = Ports::free();
         let mut cluster = Self {
-            child: Command::new("true").spawn().expect("a process"),
+            process: None,
             state,
             node,
             coordinator,
@@ -170,23 +156,27 @@ impl Cluster {
         let configuration = self.state.path().join("pomona.toml");
         let mut command = Command::new(programs().join("pomona"));
         host::calm_sensors(&mut command, &configuration);
-        self.child = command
+        self.ports().configure(&mut command, self.state.path());
+        command
             .arg("up")
             .envs(self.is_on_cpu.then_some(("POMONA_ENGINE_DEVICE", "cpu")))
             .env("POMONA_CONFIG", configuration)
-            .env("POMONA_STATE", self.state.path())
             .env("POMONA_ENGINE", &self.engine)
-            .env("POMONA_NODE_HTTP", format!("127.0.0.1:{}", self.node))
-            .env(
-                "POMONA_COORDINATOR_HTTP",
-                format!("127.0.0.1:{}", self.coordinator),
-            )
-            .env("POMONA_QUIC", format!("127.0.0.1:{}", self.quic))
-            .env("POMONA_MDNS", "false")
             .env("NO_COLOR", "1")
-            .stderr(log)
-            .spawn()
-            .expect("pomona is built");
+            .stderr(log);
+        self.process = Some(Process::spawn(&mut command).expect("pomona is built"));
+    }
+
+    fn pid(&self) -> u32 {
+        self.process.as_ref().expect("it runs").id()
+    }
+
+    fn ports(&self) -> Ports {
+        Ports {
+            node: self.node,
+            coordinator: self.coordinator,
+            quic: self.quic,
+        }
     }
 
     /// Waits until the coordinator's `/v1` answers.
@@ -203,8 +193,7 @@ impl Cluster {
 
     /// Ends the process without warning, and starts it again on the same state.
     pub fn kill_and_restart(&mut self) {
-        self.child.kill().expect("kill");
-        self.child.wait().expect("wait");
+        self.process.take().expect("it runs").kill();
         self.spawn();
         self.wait_ready();
     }
@@ -229,12 +218,12 @@ impl Cluster {
 
     /// The most resident memory so far, in KiB; the present one where the system keeps no record.
     pub fn peak_rss_kib(&self) -> u64 {
-        processes::peak_rss_kib(self.child.id())
+        resources::peak_rss_kib(self.pid()).expect("its memory")
     }
 
     /// The process id of the engine.
     pub fn engine_pid(&self) -> u32 {
-        processes::engine(self.child.id())
+        processes::engine(self.pid())
     }
 
     /// Runs the `pomona` command against this cluster.
@@ -252,25 +241,19 @@ impl Cluster {
     /// That command, not started yet.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(programs().join("pomona"));
-        command
-            .args(arguments)
-            .env("POMONA_STATE", self.state.path())
-            .env("POMONA_NODE_HTTP", format!("127.0.0.1:{}", self.node))
-            .env(
-                "POMONA_COORDINATOR_HTTP",
-                format!("127.0.0.1:{}", self.coordinator),
-            );
+        self.ports().configure_client(&mut command, self.state.path());
+        command.args(arguments);
         command
     }
 
     /// Where nodes dial in.
     pub fn quic(&self) -> String {
-        format!("127.0.0.1:{}", self.quic)
+        self.ports().quic_address()
     }
 
     /// Base URL of the coordinator's API.
     pub fn base(&self) -> String {
-        format!("http://127.0.0.1:{}/v1", self.coordinator)
+        self.ports().coordinator_url("/v1")
     }
 
     /// GET on the coordinator.
@@ -325,17 +308,8 @@ pub fn hold_stream(port: u16, prompt: &str) -> impl BufRead + use<> {
 pub fn hold_request(port: u16, mut body: Value) -> impl BufRead {
     body["stream"] = true.into();
     let url = format!("http://127.0.0.1:{port}/v1/chat/completions");
-    let response = agent().post(url).send_json(&body).expect("an answer");
-    assert_eq!(response.status(), 200);
-    let mut reader = BufReader::new(response.into_body().into_reader());
-    let has_content = |line: String| {
-        let data = line.strip_prefix("data: ").unwrap_or_default();
-        let event: Value = serde_json::from_str(data).unwrap_or_default();
-        let content = event["choices"][0]["delta"]["content"].as_str();
-        content.is_some_and(|text| !text.is_empty())
-    };
-    let has_started = (&mut reader).lines().map_while(Result::ok).any(has_content);
-    assert!(has_started, "the stream ended without content");
+    let mut reader = http::open_stream(&agent(), &url, &body).expect("an answer");
+    Events::new(&mut reader).wait_for_content().expect("content");
     reader
 }
 
@@ -350,35 +324,8 @@ pub fn try_stream(port: u16, body: &Value) -> Result<Streamed, String> {
 fn read_stream(port: u16, body: &Value, started: &AtomicUsize) -> Result<Streamed, String> {
     let url = format!("http://127.0.0.1:{port}/v1/chat/completions");
     let asked = Instant::now();
-    let mut response = agent()
-        .post(url)
-        .send_json(body)
-        .map_err(|error| error.to_string())?;
-    if response.status() != 200 {
-        let text = response.body_mut().read_to_string().unwrap_or_default();
-        return Err(format!("{}: {text}", response.status()));
-    }
-    Ok(Streamed::read(response.into_body().into_reader(), asked, started))
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        end(&mut self.child);
-    }
-}
-
-/// Ends a process that this test started: SIGTERM, then SIGKILL.
-fn end(child: &mut Child) {
-    let _ = Command::new("kill").arg(child.id().to_string()).status();
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while Instant::now() < deadline {
-        if matches!(child.try_wait(), Ok(Some(_))) {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    let _ = child.kill();
-    let _ = child.wait();
+    let reader = http::open_stream(&agent(), &url, body).map_err(|error| error.to_string())?;
+    Ok(Streamed::read(reader, asked, started).expect("JSON"))
 }
 
 /// Sets the flag when dropped, also in a panic: threads of a scope that never stop would keep it open
@@ -420,16 +367,6 @@ pub fn greedy(prompt: &str, max_tokens: u32) -> Value {
         "model": MODEL, "temperature": 0, "max_tokens": max_tokens,
         "messages": [{ "role": "user", "content": prompt }],
     })
-}
-
-/// An HTTP client without proxy and without errors for statuses.
-pub fn agent() -> ureq::Agent {
-    ureq::Agent::config_builder()
-        .http_status_as_error(false)
-        .timeout_global(Some(REQUEST_TIMEOUT))
-        .proxy(None)
-        .build()
-        .into()
 }
 
 /// Runs a command, and returns whether it succeeded, its stdout and its stderr.

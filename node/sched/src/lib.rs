@@ -46,6 +46,7 @@
 //! row, but takes part in no step.
 #![forbid(unsafe_code)]
 
+mod caching;
 mod chunk;
 mod draft_depth;
 mod fetch;
@@ -62,6 +63,7 @@ mod step;
 mod tier;
 mod tuning;
 
+pub use caching::{Caching, FollowUp};
 pub use chunk::PrefillCost;
 pub use draft_depth::{DraftDepth, Drafting, MAX_DRAFTER_SEQUENCES};
 pub use fetch::{FetchProgress, MIN_FETCHED_TOKENS};
@@ -70,7 +72,7 @@ pub use kv_pool::{CheckpointId, KvOp, KvSlot, SlabId};
 pub use repetition::LoopGuard;
 pub use row_cost::{RowCost, WindowCost};
 pub use scheduler::{Admission, Decision, Refusal, Scheduler, SequenceCounts};
-pub use sequence::{Caching, NewSequence, SequenceId};
+pub use sequence::{NewSequence, SequenceId};
 pub use steadiness::Steadiness;
 pub use step::{RowWork, Step};
 pub use tier::Tier;

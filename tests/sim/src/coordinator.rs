@@ -15,7 +15,7 @@ use pomona_common::machine::report::NodeReport;
 use pomona_common::policy::spending::{Batch, Charged, IngressId};
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Generation, ModelRecord, NodeId, Shedding};
+use pomona_common::{ModelRecord, NodeId, Request, Shedding};
 use pomona_decide::gates::are_counted;
 use pomona_decide::{
     ClusterState, Command, GateWatch, Inventory, Ladder, NodeInventory, NodeSignals, PlanningDelay, Presence,
@@ -38,7 +38,7 @@ const LOAD_TIMEOUT_MS: u64 = 5_000;
 pub struct Connected {
     end: End,
     stored: Vec<ModelRecord>,
-    report: Option<(u64, NodeReport)>,
+    report: Option<(u64, Arc<NodeReport>)>,
     gate_counters: Option<Arc<GateCounters>>,
     speeds: Option<Speeds>,
     /// Key usage at its endpoint, and the counted part that it was told.
@@ -50,6 +50,14 @@ pub struct Connected {
     sent_generation: Option<u64>,
     sent_evict: bool,
     sent_shedding: Option<Shedding>,
+}
+
+impl Connected {
+    /// Age of its last report, or of the session while there is none.
+    fn report_age(&self, awake: u64) -> ReportAge {
+        let reported_at = self.report.as_ref().map_or(self.since, |(at, _)| *at);
+        report_age(awake - reported_at)
+    }
 }
 
 pub enum Effect {
@@ -122,10 +130,10 @@ impl Coordinator {
             .get(&node)
             .map_or_else(Default::default, |node| node.role);
         let awake = self.machine.awake(now);
-        let age = self.sessions.get(&node).map(|connected| {
-            let reported_at = connected.report.as_ref().map_or(connected.since, |(at, _)| *at);
-            report_age(awake - reported_at)
-        });
+        let age = self
+            .sessions
+            .get(&node)
+            .map(|connected| connected.report_age(awake));
         presence(role, age)
     }
 
@@ -224,11 +232,11 @@ impl Coordinator {
         let mut effects = Vec::new();
         for one in next {
             match one {
-                answers::Effect::Open(node, number, generation) => {
+                answers::Effect::Open(node, number, request) => {
                     if let Some(router) = &mut self.router {
-                        router.asked(node, number, generation.class, now);
+                        router.asked(node, number, request.class, now);
                     }
-                    effects.push(Effect::Send(node, Wire::Open(number, generation)));
+                    effects.push(Effect::Send(node, Wire::Open(number, request)));
                 }
                 answers::Effect::Cancel(node, number) => {
                     effects.push(Effect::Send(node, Wire::Cancel(number)))
@@ -426,10 +434,10 @@ impl Coordinator {
                 let next = self.answers.on_event(node, node, answer, event, now);
                 self.follow(next, now)
             }
-            Wire::Open(answer, generation) => {
+            Wire::Open(answer, request) => {
                 self.asked_by.insert(answer, node);
                 // The client's own endpoint holds requests.
-                self.ask(answer, *generation, 0, now, now_s)
+                self.ask(answer, *request, 0, now, now_s)
             }
             Wire::Cancel(answer) if self.asked_by.remove(&answer).is_some() => {
                 let next = self.answers.drop_answer(answer);
@@ -450,7 +458,7 @@ impl Coordinator {
             NodeMessage::Store { models } => connected.stored = models,
             NodeMessage::Report(mut report) => {
                 keep_plausible(&mut report);
-                connected.report = Some((awake, *report));
+                connected.report = Some((awake, Arc::from(report)));
             }
             NodeMessage::GateCounters(gate_counters) => {
                 connected.gate_counters = Some(Arc::new(*gate_counters))
@@ -464,15 +472,8 @@ impl Coordinator {
     }
 
     /// Adds a request that waits up to `hold` milliseconds for a target.
-    pub fn ask(
-        &mut self,
-        number: u64,
-        generation: Generation,
-        hold: u64,
-        now: u64,
-        now_s: u64,
-    ) -> Vec<Effect> {
-        self.answers.ask(number, generation, hold, now);
+    pub fn ask(&mut self, number: u64, request: Request, hold: u64, now: u64, now_s: u64) -> Vec<Effect> {
+        self.answers.ask(number, request, hold, now);
         let next = self.with_view(now, now_s, |answers, view| answers.advance_one(number, view, now));
         self.follow(next, now)
     }
@@ -487,9 +488,9 @@ impl Coordinator {
     }
 
     /// Handles a client's request.
-    pub fn on_client(&mut self, number: u64, generation: Generation, now: u64, now_s: u64) -> Vec<Effect> {
-        let hold = self.state.fallback(generation.class).hold().as_millis() as u64;
-        self.ask(number, generation, hold.max(LOAD_TIMEOUT_MS), now, now_s)
+    pub fn on_client(&mut self, number: u64, request: Request, now: u64, now_s: u64) -> Vec<Effect> {
+        let hold = self.state.fallback(request.class).hold().as_millis() as u64;
+        self.ask(number, request, hold.max(LOAD_TIMEOUT_MS), now, now_s)
     }
 }
 

@@ -11,7 +11,7 @@ use crate::node::Node;
 use crate::quotas;
 use crate::wire::Id;
 use crate::world::actions::Action;
-use crate::world::client::{End, Request};
+use crate::world::client::{ClientRequest, End};
 use crate::world::{World, addresses};
 
 pub const COORDINATORS: u64 = 3;
@@ -64,8 +64,8 @@ fn founding() -> Vec<Command> {
     commands
 }
 
-pub fn request(model: ModelName, class: Class, tokens: u32) -> Request {
-    Request {
+pub fn request(model: ModelName, class: Class, tokens: u32) -> ClientRequest {
+    ClientRequest {
         model,
         class,
         prompt: vec![tokens, 7, 7, 7],

@@ -10,7 +10,7 @@ use crate::day::fleet::Machine;
 use crate::day::traces::{Recorded, tokens};
 use crate::engine::{Engine, Requester};
 use crate::models::Agent;
-use crate::world::client::Request;
+use crate::world::client::ClientRequest;
 
 /// Simulated milliseconds for which a machine is kept busy, after a time in which it warms up.
 const WARM_UP_MS: u64 = 600_000;
@@ -46,13 +46,13 @@ pub fn of_machine(machine: &Machine, agent: Agent, talks: &[Vec<&Recorded>], ran
             };
             asked += 1;
             under_way.insert(asked, turns);
-            let request = Request {
+            let request = ClientRequest {
                 model: model.name.clone(),
                 class: Class::Batch,
                 prompt: tokens(request),
                 tokens: request.answer,
             };
-            engine.start((Requester::Here, asked), request.generation(asked));
+            engine.start((Requester::Here, asked), request.numbered(asked));
         }
         engine.advance(&mac, now * 1000);
         let (spent, _) = engine.take_spent();

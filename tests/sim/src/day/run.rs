@@ -19,7 +19,7 @@ use crate::models::editor;
 use crate::policy::Policy;
 use crate::wire::Id;
 use crate::world::World;
-use crate::world::client::{End, Request};
+use crate::world::client::{ClientRequest, End};
 
 /// Milliseconds in which models are loaded before the day begins.
 const PRELOAD_MS: u64 = 60_000;
@@ -195,7 +195,7 @@ impl Running<'_> {
             Policy::Pomona if *interactive => Id::Node(*owner),
             _ => Id::Coordinator(1),
         };
-        let asked = Request {
+        let asked = ClientRequest {
             model,
             class,
             prompt: tokens(request),

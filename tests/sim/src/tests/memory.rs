@@ -10,7 +10,7 @@ use crate::cluster::{model, node_id};
 use crate::trouble::{request, world};
 use crate::wire::Id;
 use crate::world::actions::Action;
-use crate::world::client::Request;
+use crate::world::client::ClientRequest;
 
 const LAPTOP: usize = 1;
 
@@ -26,7 +26,7 @@ fn sustained_memory_pressure_unloads_non_interactive_models_for_an_hour() {
             let model = model(i);
             world.at(1_000, Action::Commit(Command::SetPolicy { model, policy }));
         }
-        let ask = |i, class| -> Request { request(model(i), class, 20) };
+        let ask = |i, class| -> ClientRequest { request(model(i), class, 20) };
         for i in 0..60 {
             // Its person uses one of them, and other people's batch work both.
             world.at(

@@ -9,7 +9,7 @@ use crate::trouble::{broken, world};
 use crate::wire::Id;
 use crate::world::World;
 use crate::world::actions::Action;
-use crate::world::client::{End, Request};
+use crate::world::client::{ClientRequest, End};
 
 const LAPTOP: usize = 1;
 /// Between two questions, in milliseconds: a MacBook Air stays cool.
@@ -41,7 +41,7 @@ fn asked(world: &mut World, of: &[(u32, bool)]) -> Vec<Option<NodeId>> {
         };
         // Let the probe notice.
         world.at(at - 15_000, Action::Person(LAPTOP, person));
-        let request = Request {
+        let request = ClientRequest {
             model: model(0),
             class: Class::Interactive,
             prompt: (0..*tokens).map(|token| token + i * LONG_PROMPT).collect(),

@@ -8,7 +8,7 @@ use crate::engine::Wedged;
 use crate::mac::Person;
 use crate::machine::Machine;
 use crate::wire::Id;
-use crate::world::client::{End, Request};
+use crate::world::client::{ClientRequest, End};
 use crate::world::{World, addresses};
 
 /// Clock changes up to this many seconds do not affect recorded usage.
@@ -60,7 +60,7 @@ pub enum Action {
     Crash(usize),
     /// The system kills its engine, for want of memory.
     Kills(usize),
-    Ask(Id, Request),
+    Ask(Id, ClientRequest),
 }
 
 impl World {

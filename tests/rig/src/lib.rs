@@ -1,0 +1,17 @@
+//! What tests and benchmarks share: processes that end with their owner, ports, and one HTTP client.
+#![forbid(unsafe_code)]
+#![allow(clippy::expect_used, reason = "helpers of tests")]
+
+pub mod events;
+pub mod http;
+mod ports;
+mod process;
+mod python;
+pub mod resources;
+pub mod servers;
+mod streamed;
+
+pub use ports::{Ports, free_port};
+pub use process::{Process, READY_TIMEOUT, wrapped};
+pub use python::{INTERPRETER_FILE, interpreter, python, recorded_interpreter};
+pub use streamed::Streamed;
