@@ -1,6 +1,6 @@
 //! Acceptance runs: trials of knobs, and stored steps.
 
-use pomona_common::policy::trial::{Trial, TrialView};
+use pomona_common::protocol::trial::{Trial, TrialView};
 use serde_json::Value;
 
 use crate::{Access, Empty, Endpoint, Route};

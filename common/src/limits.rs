@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use crate::policy::class::Class;
-
 /// Body of a chat or completion request. Agents send all their screenshots again in each turn.
 pub const CHAT_BODY_BYTES: usize = 32 * 1024 * 1024;
 /// Memory of a process for bodies that arrive or are parsed, and for large requests until they are answered.
@@ -112,13 +110,6 @@ pub const MAX_WAIT: Duration = Duration::from_secs(600);
 /// The same for batch requests, which queue last and pause when their machine is needed. A limit of ten minutes wasted
 /// repeated prefills (`cargo xtask sim day`: half of all work at 70 % load).
 pub const BATCH_MAX_WAIT: Duration = Duration::from_secs(3600);
-/// Longest wait without progress of a request of this class.
-pub const fn max_wait(class: Class) -> Duration {
-    match class {
-        Class::Interactive | Class::Background => MAX_WAIT,
-        Class::Batch => BATCH_MAX_WAIT,
-    }
-}
 
 /// An SSE comment goes out when nothing else did for this long.
 pub const SSE_KEEP_ALIVE: Duration = Duration::from_secs(5);

@@ -7,6 +7,5 @@ pub mod gate_counters;
 pub mod line;
 pub mod plausible;
 pub mod report;
-pub mod role;
 pub mod selftest;
 pub mod tuning;

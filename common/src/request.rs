@@ -4,21 +4,24 @@
 //! faster or cheaper, and a peer that does not know it skips it. Every other field is a *need*: a peer that does not
 //! know it refuses the request, so an optional one is sent only when it is set.
 
+pub mod context_fit;
+pub mod encoding;
 mod packed;
+pub mod text_request;
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::catalogue::ModelDigests;
+use crate::failure::{Failure, InvalidCode};
 use crate::id::{ModelName, NodeId, RequestId};
 use crate::limits;
-use crate::machine::role::Pools;
 use crate::policy::class::{Class, ClassReason};
-use crate::protocol::encoding::Encoding;
-use crate::protocol::failure::{Failure, InvalidCode};
-use crate::protocol::sampling::Sampling;
-use crate::protocol::text_request::TextRequest;
+use crate::policy::role::Pools;
+use crate::policy::sampling::Sampling;
+use crate::request::encoding::Encoding;
+use crate::request::text_request::TextRequest;
 
 /// Most boundaries that a peer may send: each one costs an engine a checkpoint.
 const MAX_BOUNDARIES: usize = 8;

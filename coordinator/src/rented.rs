@@ -6,7 +6,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{Failure, MachineRole, ModelName, NodeId, Pools};
 use pomona_decide::ClusterState;

@@ -8,9 +8,9 @@ use axum::body::Body;
 use axum::http::{Response, StatusCode};
 use pomona_admin::access::{Caller, Role};
 use pomona_api::{Backend, Dialect, ErrorReply};
+use pomona_common::failure::InvalidCode;
 use pomona_common::policy::spending::IngressId;
 use pomona_common::protocol::batch_call::BatchCall;
-use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_api::GenerationStream;
-use pomona_common::machine::capacity::ContextFit;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::control::TextBundle;
+use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{
     Accounting, Aliases, AnswerSource, Class, Failure, Fallback, ModelName, NodeId, Request,
     SamplingDefaults, SamplingOverrides, Seek, ShedLevel, Slo, SloSet, TextRequest, Truncation,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use pomona_common::policy::trial::{TRIAL_LEASE, Trial, TrialStage};
+use pomona_common::protocol::trial::{TRIAL_LEASE, Trial, TrialStage};
 use pomona_common::{
     Aliases, Fallbacks, KnobSet, ModelRecord, SamplingOverrides, Shedding, SloSet, Truncation, Versioned,
     Watts,

@@ -12,7 +12,7 @@ use indicatif::{HumanDuration, ProgressBar};
 use pomona_admin::acceptance;
 use pomona_admin::knobs::{self, KnobChange};
 use pomona_cluster_config::Config;
-use pomona_common::policy::trial::{TRIAL_VERSION, TrialStage, TrialView};
+use pomona_common::protocol::trial::{TRIAL_VERSION, TrialStage, TrialView};
 use pomona_report::acceptance::{Conditions, Load, Measurement, Plan, Run, Shape, Step, judge};
 use pomona_report::ticket;
 

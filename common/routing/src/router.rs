@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use pomona_common::machine::capacity::ContextFit;
+use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{Class, NodeId, ShedLevel};
 
 use crate::affinity::PrefixHit;

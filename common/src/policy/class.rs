@@ -3,8 +3,11 @@
 use std::fmt;
 use std::ops::{Index, IndexMut};
 use std::str::FromStr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+
+use crate::limits;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -27,6 +30,14 @@ impl Class {
             Class::Interactive => "interactive",
             Class::Background => "background",
             Class::Batch => "batch",
+        }
+    }
+
+    /// Longest wait without progress of a request of this class.
+    pub const fn max_wait(self) -> Duration {
+        match self {
+            Self::Interactive | Self::Background => limits::MAX_WAIT,
+            Self::Batch => limits::BATCH_MAX_WAIT,
         }
     }
 }

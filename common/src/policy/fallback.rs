@@ -8,9 +8,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::limits;
-use crate::machine::role::MachineRole;
 use crate::policy::class::Class;
 use crate::policy::cloud::CloudName;
+use crate::policy::role::MachineRole;
 
 /// Seconds that a `pause` without a time holds a request.
 const DEFAULT_PAUSE_S: u32 = 10;

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::ModelName;
 use crate::limits;
-use crate::machine::role::{MachineRole, Pools};
 use crate::policy::class::Class;
+use crate::policy::role::{MachineRole, Pools};
 
 /// SHA-256 of a key's secret, which is 128 random bits: nothing to guess, so nothing to stretch. It is
 /// compared in constant time by `pomona-keys`; equality here is for states, which are no secrets to each other.

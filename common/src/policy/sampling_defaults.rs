@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::id::ModelName;
-use crate::protocol::sampling::Sampling;
+use crate::policy::sampling::Sampling;
 
 /// Models with overrides: every version of the set is one entry of the Raft log.
 const MAX_MODELS: usize = 64;

@@ -96,7 +96,7 @@ impl Slo {
     }
 
     fn problems(&self, class: Class) -> Vec<String> {
-        let longest = limits::max_wait(class).as_secs();
+        let longest = class.max_wait().as_secs();
         let most = limits::QUEUE.capacity;
         let within = |value: u32, least: u64, most: u64| (least..=most).contains(&value.into());
         let checks = [

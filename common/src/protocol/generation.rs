@@ -2,12 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::failure::{Failure, STEP_FAILURES_SINCE};
 use crate::id::NodeId;
 use crate::policy::cloud::CloudName;
 use crate::protocol::control::CONTEXTS_SINCE;
-use crate::protocol::encoding::{ENCODINGS_SINCE, Vectors};
-use crate::protocol::failure::{Failure, STEP_FAILURES_SINCE};
-use crate::protocol::text_request::TextPart;
+use crate::request::encoding::{ENCODINGS_SINCE, Vectors};
+use crate::request::text_request::TextPart;
 
 /// One step of an answer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

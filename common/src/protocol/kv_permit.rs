@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ModelName, NodeId, RequestId};
-use crate::machine::role::Pools;
+use crate::policy::role::Pools;
 use crate::request::Request;
 
 /// Version of the protocol that brought transfers of KV.

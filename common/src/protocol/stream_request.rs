@@ -1,15 +1,15 @@
 //! The opening message of every stream beside the control stream.
 
 use crate::id::ModelName;
-use crate::policy::trial::Trial;
 use crate::protocol::admin::AdminCall;
 use crate::protocol::batch_call::{BATCH_CALLS_SINCE, BatchCall};
 use crate::protocol::blobs::{BLOBS_SINCE, BlobRequest};
 use crate::protocol::control::{OLDEST_PROTOCOL, SAMPLING_SINCE};
 use crate::protocol::kv_permit::{KV_TRANSFERS_SINCE, KvPermit, KvRequest};
 use crate::protocol::store::{STORE_REQUESTS_SINCE, StoreRequest};
-use crate::protocol::text_request::TextRequest;
+use crate::protocol::trial::Trial;
 use crate::request::Request;
+use crate::request::text_request::TextRequest;
 
 /// First message on a stream beside the control stream. Coordinators ask nodes for what is local; nodes ask
 /// coordinators for the rest of the cluster.

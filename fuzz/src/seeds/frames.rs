@@ -5,7 +5,6 @@ use pomona_common::machine::gate_counters::Speeds;
 use pomona_common::machine::report::{EngineReport, ModelProgress, NodeReport};
 use pomona_common::policy::plan::NodeTarget;
 use pomona_common::policy::spending::Windows;
-use pomona_common::policy::trial::{Trial, TrialStage};
 use pomona_common::protocol::admin::{AdminCall, AdminFrame};
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::blobs::{BlobRequest, StoredBlob};
@@ -16,6 +15,7 @@ use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
 use pomona_common::protocol::kv_permit::{KvPermit, KvRequest, KvTicket};
 use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
 use pomona_common::protocol::stream_request::StreamRequest;
+use pomona_common::protocol::trial::{Trial, TrialStage};
 use pomona_common::protocol::weights::{Manifest, ManifestFile, WeightsRequest};
 use pomona_common::{
     Class, EncoderInput, Encoding, Energy, Failure, GenerationEvent, KeyId, MachineRole, NodeId, Pools,

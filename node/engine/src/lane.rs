@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::protocol::generation::Chunk;
 use pomona_common::{Accounting, ClassReason, Failure, Generation, Reuse};
 

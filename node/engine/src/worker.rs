@@ -20,9 +20,9 @@ use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError};
 use std::time::{Duration, Instant};
 
+use pomona_common::failure::InvalidCode;
 use pomona_common::machine::report::EngineBuild;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent, PromptStep};
-use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{EngineKnobs, Failure, FinishReason, Generation, ModelName};
 use pomona_sched::{Caching, NewSequence, Refusal, Scheduler, SequenceId, Steadiness, Tier};

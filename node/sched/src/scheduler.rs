@@ -222,7 +222,7 @@ impl Scheduler {
         let queue = match new.begun {
             true => QueueBound {
                 capacity: limits::QUEUE.capacity,
-                wait: limits::max_wait(new.class),
+                wait: new.class.max_wait(),
             },
             false => self.queues[new.class],
         };

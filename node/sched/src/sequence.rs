@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pomona_common::{Class, ModelName, limits};
+use pomona_common::{Class, ModelName};
 
 use crate::caching::Caching;
 use crate::kv_cache::Cut;
@@ -122,7 +122,7 @@ impl Sequence {
     pub(crate) fn requeue(&mut self, now: Duration) {
         self.phase = Phase::Waiting;
         // The queue timeout covers the wait for the first slot only.
-        self.expires = now + limits::max_wait(self.class);
+        self.expires = now + self.class.max_wait();
         let before_others = self.arrived.saturating_sub(HEAD_START).max(MIN_ARRIVAL_QUEUE_KEY);
         self.queue_key = self.queue_key.min(before_others);
     }

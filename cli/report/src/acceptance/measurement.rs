@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pomona_common::policy::trial::{TrialNode, TrialView};
+use pomona_common::protocol::trial::{TrialNode, TrialView};
 use pomona_common::quantile::nearest_rank;
 use pomona_common::{Class, NodeId};
 use serde::{Deserialize, Serialize};

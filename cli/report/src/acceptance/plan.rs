@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use pomona_common::machine::report::EngineBuild;
-use pomona_common::policy::trial::{TRIAL_VERSION, TrialNode, TrialView};
+use pomona_common::protocol::trial::{TRIAL_VERSION, TrialNode, TrialView};
 use pomona_common::{Class, KnobSet, ModelRecord, NodeId, Pools};
 use serde::{Deserialize, Serialize};
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::policy::cloud::SPILLED_HEADER;
-use pomona_common::policy::trial::TRIAL_VERSION;
+use pomona_common::protocol::trial::TRIAL_VERSION;
 use pomona_common::sse;
 use pomona_common::{Class, ModelName, Pools};
 use pomona_report::acceptance::{Load, Plan, Sample, Shape};

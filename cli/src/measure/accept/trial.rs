@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context, ensure};
 use pomona_admin::acceptance::RENEW_TRIAL;
 use pomona_cluster_config::Config;
-use pomona_common::policy::trial::{TRIAL_LEASE, Trial, TrialStage, TrialView};
+use pomona_common::protocol::trial::{TRIAL_LEASE, Trial, TrialStage, TrialView};
 
 use crate::client::admin;
 

@@ -1,7 +1,7 @@
 //! The header with which a request keeps to some kinds of machine.
 
 use axum::http::HeaderMap;
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::{Failure, MachineRole, Pools};
 
 /// The kinds that both the key and the header allow.

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::http::HeaderMap;
+use pomona_common::failure::InvalidCode;
 use pomona_common::policy::class::{Hints, classify};
 use pomona_common::policy::cloud::SPILLED_HEADER;
-use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::{Class, ClassReason, Failure, ModelRecord, Pools, Request, RequestId, Sampling, Slo};
 use tracing::field::display;
 use tracing::{Instrument, Span};

@@ -1,6 +1,6 @@
 //! Rules that all fill-in-the-middle requests share, whatever route they came by.
 
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::{Class, ClassReason, Failure, ModelRecord, TextRequest};
 use pomona_text::{EncodedFill, Fill, ModelText, has_fill_marks};
 use serde_json::{Map, Value};

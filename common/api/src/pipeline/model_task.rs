@@ -1,6 +1,6 @@
 //! Refuses a request for which its model is not made.
 
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::{Failure, ModelRecord, ModelTask};
 
 /// For models of the cluster's engines. The task of an adopted server's model is unknown.

@@ -1,6 +1,6 @@
 //! Refuses oversized prompts before they are tokenised, which takes a hundred times their text in memory.
 
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::{Failure, ModelRecord, limits};
 use pomona_text::ModelText;
 

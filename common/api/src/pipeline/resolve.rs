@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::{Class, Failure, ModelRecord, ModelTask};
 use pomona_text::{AnswerStart, Conversation, EncodedChat, Message, ModelText, Rendered, ToolCall};
 

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use pomona_common::policy::timeouts::{ProgressTimeouts, StallDetector};
+use pomona_common::policy::timeouts::ProgressTimeouts;
+use pomona_common::protocol::stall::StallDetector;
 use pomona_common::{Accounting, AnswerSource, Class, Failure, ModelRecord, Request, RequestId};
 use pomona_text::{AnswerParser, ModelText};
 

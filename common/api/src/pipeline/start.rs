@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::{
     AnswerSource, Class, ClassReason, Failure, Hints, ModelRecord, NodeId, Pools, Request, RequestId,
     Sampling, Seek, Slo, Task, TextRequest, limits,

@@ -12,7 +12,7 @@ use axum::body::{Body, BodyDataStream, HttpBody};
 use axum::http::{HeaderMap, header};
 use flate2::read::{MultiGzDecoder, ZlibDecoder};
 use futures_util::StreamExt;
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::{Failure, limits};
 use tokio::time::{Instant, timeout};
 

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use pomona_common::failure::InvalidCode;
 use pomona_common::hex;
-use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::{Failure, limits};
 use pomona_text::{Call, Image, Message, ToolCall};
 use serde_json::{Value, json};

@@ -1,6 +1,6 @@
 //! Fields of a request's body: typed, in every form that clients write them.
 
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::{Failure, limits};
 use serde_json::{Map, Value};
 

@@ -53,7 +53,7 @@ impl Lanes {
             Class::Interactive | Class::Background => &self.urgent[size],
             Class::Batch => &self.batch[size],
         };
-        Self::run_in(lane, limits::max_wait(class), work).await
+        Self::run_in(lane, class.max_wait(), work).await
     }
 
     /// The same for parsing a body.

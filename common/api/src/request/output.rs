@@ -1,6 +1,6 @@
 //! Structured output, by the names of OpenAI, vLLM and llama-server.
 
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::{Failure, limits};
 use pomona_grammar::{Schema, check_validation, choice, needs_validation, regex};
 use serde_json::{Map, Value, json};

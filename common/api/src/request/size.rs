@@ -1,6 +1,6 @@
 //! Measures what a body will take in memory, before it is parsed.
 
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::{Failure, limits};
 use serde_json::Value;
 

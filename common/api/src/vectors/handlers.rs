@@ -7,7 +7,7 @@ use std::time::Instant;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, header};
 use axum::routing::MethodRouter;
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::{Class, ClassReason, Failure, ModelName, ModelRecord, Pools, Request, RequestId};
 use pomona_text::ModelText;
 use tracing::field::display;

@@ -1,6 +1,6 @@
 //! Tokenises the inputs of a request, and names the one at fault.
 
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::{Failure, limits};
 use pomona_text::{InputError, InputTokens, ModelText};
 use serde_json::Value;

@@ -1,6 +1,6 @@
 //! Bodies of requests for reranking: the form of Jina and Cohere's v1, Cohere's v2, and Text Embeddings Inference (TEI).
 
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::{Failure, ModelTask, limits};
 use serde_json::{Map, Value};
 

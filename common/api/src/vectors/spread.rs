@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use pomona_common::policy::timeouts::StallDetector;
+use pomona_common::protocol::stall::StallDetector;
 use pomona_common::{Accounting, Energy, Failure, GenerationEvent, Request, Task, Vectors, limits};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};

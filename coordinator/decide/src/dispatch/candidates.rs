@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pomona_common::machine::capacity::ContextFit;
 use pomona_common::machine::report::EngineReport;
+use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{Class, Fallback, NodeId, Request, Task};
 use pomona_routing::{Candidate, Prefills, PrefixHit, PromptMemory, ReportAge};
 

@@ -9,7 +9,7 @@ use axum::response::Response;
 use pomona_api::{check_line, fields};
 use pomona_batch::{Check, Fault, Request, Summary};
 use pomona_clocks::wall_s;
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::{BatchEndpoint, BlobDigest, BlobRef, Failure, KeyId, ModelName, limits};
 use pomona_decide::{BatchCommand, ClusterState, FilePurpose, JobError, JobSpec, NewJob};
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::{ClassReason, EncoderInput, Encoding, Failure, Generation, ModelName};
 use pomona_sched::{SequenceId, Step};
 use pomona_store::EncoderConfig;

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use pomona_common::failure::InvalidCode;
 use pomona_common::policy::timeouts::ProgressTimeouts;
-use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Accounting, Failure, FinishReason, ModelName, TextRequest, Usage};
 use pomona_upstream::{Client, Piece, UpstreamError};

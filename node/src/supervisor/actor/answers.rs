@@ -1,10 +1,10 @@
 //! Starts and cancels sequences, and passes their events on to the clients.
 
 use pomona_api::StopSignal;
-use pomona_common::machine::capacity::ContextFit;
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::kv_permit::KvRequest;
+use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{Class, Failure, Generation, ModelName, SloSet, limits};
 use tokio::sync::mpsc;
 

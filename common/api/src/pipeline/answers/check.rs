@@ -1,7 +1,7 @@
 //! Keeps answers to schemas that a grammar only approximates: the finished answer is validated.
 
 use pomona_common::Failure;
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_grammar::validate;
 
 use crate::pipeline::answers::reader::{Delta, Piece};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use pomona_common::policy::timeouts::StallDetector;
 use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::protocol::stall::StallDetector;
 use tokio::time::Instant;
 
 #[derive(Debug)]

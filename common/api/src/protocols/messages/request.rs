@@ -1,6 +1,6 @@
 //! Bodies of Anthropic's messages.
 
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::{Failure, limits};
 use pomona_text::Message;
 use serde_json::{Map, Value, json};

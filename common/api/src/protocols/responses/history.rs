@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use pomona_common::failure::InvalidCode;
 use pomona_common::hex;
-use pomona_common::protocol::failure::InvalidCode;
 use pomona_common::{Failure, limits};
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};

@@ -1,7 +1,7 @@
 //! Bodies of OpenAI's responses.
 
 use pomona_common::Failure;
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_text::Message;
 use serde_json::{Map, Value};
 

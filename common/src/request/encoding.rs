@@ -3,8 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::failure::{Failure, InvalidCode};
 use crate::limits;
-use crate::protocol::failure::{Failure, InvalidCode};
 
 /// Version of the protocol that brought encodings.
 pub const ENCODINGS_SINCE: u16 = 21;

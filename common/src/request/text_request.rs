@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalogue::ModelDigests;
 use crate::id::{KeyId, ModelName, RequestId};
-use crate::machine::role::Pools;
 use crate::policy::class::Class;
-use crate::protocol::sampling::Sampling;
+use crate::policy::role::Pools;
+use crate::policy::sampling::Sampling;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum TextPrompt {

@@ -1,0 +1,111 @@
+//! How well a request fits a node's usable context.
+
+use crate::failure::Failure;
+use crate::request::Request;
+
+/// Room for an answer, in tokens, below which it is likely to be cut.
+const TIGHT_ANSWER_TOKENS: u32 = 4096;
+
+/// Fit of a request in a node's usable context, best first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ContextFit {
+    /// The prompt and the longest answer fit.
+    Whole,
+    /// The prompt and a long answer fit, or the context is unknown.
+    Partial,
+    /// The prompt fits, but its answer is likely to be cut.
+    Tight,
+    /// No token fits after the prompt.
+    Exceeded { tokens: u32, context: u32 },
+}
+
+impl ContextFit {
+    pub fn of(request: &Request, context: Option<u32>) -> Self {
+        let Some(context) = context else {
+            return Self::Partial;
+        };
+        // Inputs are independent, and no answer follows them.
+        if let Some(encoding) = request.task.encoding() {
+            return match encoding.longest() {
+                tokens if tokens > context => Self::Exceeded { tokens, context },
+                _ => Self::Whole,
+            };
+        }
+        let count = |tokens: usize| u32::try_from(tokens).unwrap_or(u32::MAX);
+        let tokens = count(request.prompt.len() + request.resume.len());
+        let remaining = request.max_tokens.saturating_sub(count(request.resume.len()));
+        match context.saturating_sub(tokens) {
+            0 => Self::Exceeded { tokens, context },
+            room if room >= remaining => Self::Whole,
+            room if room >= TIGHT_ANSWER_TOKENS => Self::Partial,
+            _ => Self::Tight,
+        }
+    }
+
+    /// Whether a node with a larger context should be preferred.
+    pub fn is_poor(self) -> bool {
+        self >= Self::Tight
+    }
+
+    /// The refusal of a prompt that does not fit.
+    pub fn refusal(self) -> Option<Failure> {
+        match self {
+            Self::Exceeded { tokens, context } => Some(Failure::ContextExceeded { tokens, context }),
+            Self::Whole | Self::Partial | Self::Tight => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_input_of_an_encoding_may_fill_the_context() -> Result<(), crate::id::IdError> {
+        let inputs = [512, 3, 512].map(crate::EncoderInput::single).into();
+        let request = Request {
+            prompt: vec![0; 1027].into(),
+            task: crate::Task::Encode(crate::Encoding { inputs }.into()),
+            ..Request::new("m".parse()?)
+        };
+        assert_eq!(ContextFit::of(&request, Some(512)), ContextFit::Whole);
+        let (tokens, context) = (512, 511);
+        assert_eq!(
+            ContextFit::of(&request, Some(context)),
+            ContextFit::Exceeded { tokens, context }
+        );
+        Ok(())
+    }
+
+    #[test]
+    fn fit_counts_prompt_and_generated_tokens() -> Result<(), crate::id::IdError> {
+        let request = Request {
+            prompt: vec![0; 1000].into(),
+            resume: vec![0; 100],
+            max_tokens: 8100,
+            ..Request::new("m".parse()?)
+        };
+        let exceeded = |context| ContextFit::Exceeded {
+            tokens: 1100,
+            context,
+        };
+        for (context, fit) in [
+            (0, exceeded(0)),
+            (1100, exceeded(1100)),
+            (1101, ContextFit::Tight),
+            (5195, ContextFit::Tight),
+            (5196, ContextFit::Partial),
+            (9099, ContextFit::Partial),
+            (9100, ContextFit::Whole),
+        ] {
+            assert_eq!(ContextFit::of(&request, Some(context)), fit, "{context}");
+        }
+        assert_eq!(ContextFit::of(&request, None), ContextFit::Partial);
+        let short = Request {
+            max_tokens: 110,
+            ..request
+        };
+        assert_eq!(ContextFit::of(&short, Some(1110)), ContextFit::Whole);
+        Ok(())
+    }
+}
