@@ -1,113 +1,91 @@
-//! Keeps import circles out of a crate's modules. The vertices are its top-level modules (`foo.rs` with `foo/`), the
-//! edges are `crate::` paths outside comments and tests.
+//! Keeps import circles out of every library and program of the workspace, at every level of folders.
+//!
+//! Sibling modules are compared, each with everything below it. A module and its own children may use each other.
+
+mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use pomona_tests::root;
+use self::source::{Segments, Source};
+use crate::metadata;
 
-const FOLDERS: [&str; 5] = [
-    "common/link/src",
-    "common/routing/src",
-    "common/text/src",
-    "coordinator/src",
-    "coordinator/decide/src",
-];
+/// Longest chain of `use` items that is followed. Names are compared without their namespace, so a chain can loop.
+const MAX_IMPORT_CHAIN: usize = 8;
 
-/// The modules that each module imports.
+/// The siblings that each module imports.
 type Graph = BTreeMap<String, BTreeSet<String>>;
 
-/// Removes comments and `#[cfg(test)]` items. Relies on rustfmt: an item ends at the indentation of its attribute.
-fn production_code(source: &str) -> String {
-    let mut code = String::new();
-    let mut test_indent = None;
-    for line in source.lines() {
-        let indent = line.len() - line.trim_start().len();
-        let line = line.split_once("//").map_or(line, |(code, _)| code).trim();
-        match test_indent {
-            Some(start) if indent == start && line.ends_with([';', '}', ',']) => test_indent = None,
-            Some(_) => {}
-            None if line == "#[cfg(test)]" => test_indent = Some(indent),
-            None => code.extend([line, "\n"]),
-        }
-    }
-    code
-}
+/// The modules of one crate, by their path from its root.
+#[derive(Default)]
+struct Modules(BTreeMap<Segments, Source>);
 
-/// Reads the production code of a file, or of all files in a folder.
-fn read_code(path: &Path) -> String {
-    if path.ends_with("tests") || path.ends_with("tests.rs") {
-        String::new()
-    } else if path.is_dir() {
-        let entries = fs::read_dir(path).unwrap();
-        entries.map(|entry| read_code(&entry.unwrap().path())).collect()
-    } else if path.extension().is_some_and(|extension| extension == "rs") {
-        production_code(&fs::read_to_string(path).unwrap())
-    } else {
-        String::new()
-    }
-}
-
-fn identifiers(code: &str) -> impl Iterator<Item = &str> {
-    code.split(|c: char| !c.is_alphanumeric() && c != '_')
-        .filter(|word| !word.is_empty())
-}
-
-/// Returns the first segment of the path at the start of `code`, or of each path in a `{…}` group.
-fn first_segments(code: &str) -> Vec<&str> {
-    let mut segments: Vec<&str> = identifiers(code).take(1).collect();
-    let mut depth = 0;
-    for (at, c) in code.char_indices() {
-        match c {
-            '{' => depth += 1,
-            '}' => depth -= 1,
-            ',' if depth == 1 && !code[at + 1..].trim_start().starts_with('}') => {
-                segments.extend(identifiers(&code[at..]).next());
+impl Modules {
+    /// Loads a crate from the file of its root. `read` returns a file's text if the file exists.
+    fn load(root: &Path, read: &dyn Fn(&Path) -> Option<String>) -> Self {
+        let mut modules = Self::default();
+        let mut pending = vec![(Segments::new(), root.to_owned())];
+        while let Some((module, file)) = pending.pop() {
+            // A program in a string may declare modules that have no file.
+            let source = Source::parse(&read(&file).unwrap_or_default());
+            for child in &source.children {
+                let mut path = module.clone();
+                path.push(child.clone());
+                let file = root.with_file_name(format!("{}.rs", path.join("/")));
+                pending.push((path, file));
             }
-            _ => {}
+            modules.0.insert(module, source);
         }
-        if depth <= 0 {
-            break;
-        }
+        modules
     }
-    segments
-}
 
-/// Maps each name that `lib.rs` imports or re-exports to the first segment of its path.
-fn reexports(lib: &str) -> BTreeMap<&str, &str> {
-    let mut origins = BTreeMap::new();
-    for statement in lib.split(';') {
-        let words = identifiers(statement).skip_while(|word| *word != "use");
-        let mut path = words.filter(|word| !["use", "crate", "self"].contains(word));
-        if let Some(module) = path.next() {
-            origins.extend(path.map(|name| (name, module)));
-        }
-    }
-    origins
-}
-
-fn import_graph(lib: &str, code_of: impl Fn(&str) -> String) -> Graph {
-    let pairs = identifiers(lib).zip(identifiers(lib).skip(1));
-    let modules: BTreeSet<&str> = pairs
-        .filter(|(word, _)| *word == "mod")
-        .map(|(_, name)| name)
-        .collect();
-    let origins = reexports(lib);
-    let mut graph = Graph::new();
-    for &module in &modules {
-        let code = code_of(module);
-        let imports = graph.entry(module.to_owned()).or_default();
-        for name in code.split("crate::").skip(1).flat_map(first_segments) {
-            if let Some(&target) = modules.get(name).or_else(|| origins.get(name))
-                && target != module
-                && modules.contains(target)
-            {
-                imports.insert(target.to_owned());
+    /// Follows a path from a module, also through imports and re-exports, and notes each module that it enters.
+    /// Returns the module that the path names, if it names one.
+    fn follow(
+        &self,
+        mut module: Segments,
+        path: &[String],
+        chain: usize,
+        entered: &mut Vec<Segments>,
+    ) -> Option<Segments> {
+        for segment in path {
+            let source = &self.0[&module];
+            if segment == "crate" {
+                module.clear();
+            } else if segment == "super" {
+                module.pop();
+            } else if source.children.contains(segment) {
+                module.push(segment.clone());
+                entered.push(module.clone());
+            } else if chain < MAX_IMPORT_CHAIN {
+                module = self.follow(module, source.imports.get(segment)?, chain + 1, entered)?;
+            } else {
+                return None;
             }
         }
+        Some(module)
     }
-    graph
+
+    fn import_graph(&self) -> Graph {
+        let mut graph = Graph::new();
+        for (module, source) in &self.0 {
+            let mut entered = Vec::new();
+            for path in &source.paths {
+                self.follow(module.clone(), path, 0, &mut entered);
+            }
+            for target in entered {
+                // The edge lies at the level where the two paths part.
+                if let Some(level) = module.iter().zip(&target).position(|(own, other)| own != other) {
+                    let importer = module[..=level].join("::");
+                    let imported = target[..=level].join("::");
+                    graph.entry(imported.clone()).or_default();
+                    graph.entry(importer).or_default().insert(imported);
+                }
+            }
+        }
+        graph
+    }
 }
 
 /// Returns one circle as `a -> b -> a`.
@@ -130,25 +108,48 @@ fn find_circle(mut graph: Graph) -> Option<String> {
     Some(format!("{} -> {module}", walk[start..].join(" -> ")))
 }
 
+/// The root files of the workspace's libraries and programs.
+fn crate_roots() -> Vec<PathBuf> {
+    let members = metadata()["workspace_members"].as_array().unwrap();
+    let mut roots = Vec::new();
+    for package in metadata()["packages"].as_array().unwrap() {
+        if !members.contains(&package["id"]) {
+            continue;
+        }
+        for target in package["targets"].as_array().unwrap() {
+            if target["kind"][0] == "lib" || target["kind"][0] == "bin" {
+                roots.push(PathBuf::from(target["src_path"].as_str().unwrap()));
+            }
+        }
+    }
+    roots
+}
+
 #[test]
 fn modules_have_no_import_cycles() {
     let mut circles = Vec::new();
-    for folder in FOLDERS {
-        let src = root().join(folder);
-        let graph = import_graph(&read_code(&src.join("lib.rs")), |module| {
-            [
-                read_code(&src.join(format!("{module}.rs"))),
-                read_code(&src.join(module)),
-            ]
-            .concat()
-        });
-        assert!(
-            graph.values().any(|imports| !imports.is_empty()),
-            "no imports found in {folder}"
-        );
-        circles.extend(find_circle(graph).map(|circle| format!("{folder}: {circle}")));
+    let mut crates_with_imports = 0;
+    for root in crate_roots() {
+        let graph = Modules::load(&root, &|file| fs::read_to_string(file).ok()).import_graph();
+        if !graph.is_empty() {
+            crates_with_imports += 1;
+        }
+        circles.extend(find_circle(graph).map(|circle| format!("{}: {circle}", root.display())));
     }
+    assert!(
+        crates_with_imports > 20,
+        "only {crates_with_imports} crates have imports"
+    );
     assert!(circles.is_empty(), "import circles:\n{}", circles.join("\n"));
+}
+
+/// Finds a circle in a crate of these files and texts.
+fn circle_in(files: &[(&str, &str)]) -> Option<String> {
+    let modules = Modules::load(Path::new("lib.rs"), &|file| {
+        let (_, text) = files.iter().find(|(name, _)| Path::new(name) == file)?;
+        Some((*text).to_owned())
+    });
+    find_circle(modules.import_graph())
 }
 
 #[test]
@@ -167,11 +168,33 @@ fn cycles_are_found_through_groups_and_reexports_but_not_comments_or_tests() {
             None,
         ),
     ] {
-        let graph = import_graph("mod a; mod b; mod c; pub use a::A;", |module| match module {
-            "a" => "use crate::b::B;".to_owned(),
-            "b" => production_code(b),
-            _ => String::new(),
-        });
-        assert_eq!(find_circle(graph).as_deref(), expected, "{b}");
+        let files = [
+            ("lib.rs", "mod a; mod b; mod c; pub use a::A;"),
+            ("a.rs", "use crate::b::B;"),
+            ("b.rs", b),
+        ];
+        assert_eq!(circle_in(&files).as_deref(), expected, "{b}");
+    }
+}
+
+#[test]
+fn cycles_are_found_inside_and_between_rooms() {
+    let inside = Some("room::a -> room::b -> room::a");
+    for (b, expected) in [
+        ("use super::a::A;", inside),
+        ("use super::Renamed;", inside),
+        ("use crate::room::{self};\nfn f() { room::a::f() }", inside),
+        ("use crate::other::c;", Some("other -> room -> other")),
+        ("use super::Room;", None),
+    ] {
+        let files = [
+            ("lib.rs", "mod other; mod room;"),
+            ("other.rs", "mod c;"),
+            ("other/c.rs", "use crate::room::a;"),
+            ("room.rs", "mod a; mod b; use self::a::A as Renamed; struct Room;"),
+            ("room/a.rs", "use super::b::B;"),
+            ("room/b.rs", b),
+        ];
+        assert_eq!(circle_in(&files).as_deref(), expected, "{b}");
     }
 }
