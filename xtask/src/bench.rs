@@ -2,6 +2,7 @@
 //! table in `docs/benchmarks/`; the last line is one JSON object with every figure.
 
 pub(crate) mod agent;
+mod before;
 pub(crate) mod embeddings;
 mod engine;
 mod families;
@@ -65,6 +66,8 @@ pub(crate) enum Kind {
     /// Latency that coordinator and QUIC add, with the echo engine, and requests per second that one
     /// coordinator core handles.
     Gateway,
+    /// `gateway` and a prompt of 100,000 tokens, against the build in POMONA_BENCH_BEFORE. Writes no file.
+    Before,
     /// Memory of full histories of 256 nodes, and the share of a core that 5,000 reports a second take.
     Telemetry,
     /// Milliseconds of a plan for 64 nodes × 50 models and 1,000 × 200.
@@ -109,7 +112,7 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
             up::build()?;
         }
         // Without MLX.
-        Kind::Gateway | Kind::Idle | Kind::Viewer => run(
+        Kind::Gateway | Kind::Before | Kind::Idle | Kind::Viewer => run(
             "build",
             cargo().args(["build", "--release", "--locked", "-p", "pomona"]),
         )?,
@@ -118,6 +121,7 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
     let programs = crate::target().join("release");
     let (name, measured) = match kind {
         Kind::Gpu => return gpu::gpu(gpu, rounds),
+        Kind::Before => return before::compare(&programs, rounds),
         Kind::Page => return figures::write_page(),
         Kind::Engine => ("engine", engine::engine(&programs, rounds)),
         Kind::Agent => ("agent", agent::agent(rounds)),

@@ -27,35 +27,14 @@ const SECONDS: u64 = 10;
 
 pub(super) fn gateway(programs: &Path) -> anyhow::Result<(Value, Value)> {
     let work = work_folder("gateway")?;
-    let coordinator_state = work.join("coordinator");
-    let node_state = work.join("node");
-    let name = model::ensure(&node_state, &programs.join("pomona"))?;
+    let name = model::ensure(&work.join("node"), &programs.join("pomona"))?;
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let (all, others) = match cores {
         1 => ("0".to_owned(), "0".to_owned()),
         _ => (format!("0-{}", cores - 1), format!("1-{}", cores - 1)),
     };
 
-    let ports = Ports::free();
-    let coordinator = Process::serve(
-        pinned(&plain_pomona(programs, &coordinator_state, ports), "0").arg("coordinator"),
-        &work.join("coordinator.log"),
-        &ports.coordinator_url("/healthz"),
-    )?;
-    let at_coordinator = plain_pomona(programs, &coordinator_state, ports);
-    join_rack(
-        plain_pomona(programs, &node_state, ports),
-        at_coordinator,
-        ports,
-        &[],
-    )?;
-    let mut node = pinned(&plain_pomona(programs, &node_state, ports), &all);
-    let serving = Process::serve(
-        node.arg("node").env("POMONA_ENGINE", "echo"),
-        &work.join("node.log"),
-        &ports.coordinator_url("/v1/ready"),
-    )?;
-
+    let (ports, coordinator, serving) = start(programs, &work, &all)?;
     let pairs = pairs(ports, name)?;
     let added: Vec<f64> = pairs.iter().map(|(direct, through)| through - direct).collect();
     let direct: Vec<f64> = pairs.iter().map(|pair| pair.0).collect();
@@ -84,6 +63,36 @@ pub(super) fn gateway(programs: &Path) -> anyhow::Result<(Value, Value)> {
         "coordinator_rss_mb": resident_mb(coordinator.id())?,
     });
     Ok((figures, json!({ "pairs_ms": pairs })))
+}
+
+/// Starts a coordinator, and on `node_cores` a node with the echo engine whose store is in `work/node`.
+pub(super) fn start(
+    programs: &Path,
+    work: &Path,
+    node_cores: &str,
+) -> anyhow::Result<(Ports, Process, Process)> {
+    let coordinator_state = work.join("coordinator");
+    let node_state = work.join("node");
+    let ports = Ports::free();
+    let coordinator = Process::serve(
+        pinned(&plain_pomona(programs, &coordinator_state, ports), "0").arg("coordinator"),
+        &work.join("coordinator.log"),
+        &ports.coordinator_url("/healthz"),
+    )?;
+    let at_coordinator = plain_pomona(programs, &coordinator_state, ports);
+    join_rack(
+        plain_pomona(programs, &node_state, ports),
+        at_coordinator,
+        ports,
+        &[],
+    )?;
+    let mut node = pinned(&plain_pomona(programs, &node_state, ports), node_cores);
+    let serving = Process::serve(
+        node.arg("node").env("POMONA_ENGINE", "echo"),
+        &work.join("node.log"),
+        &ports.coordinator_url("/v1/ready"),
+    )?;
+    Ok((ports, coordinator, serving))
 }
 
 /// Processes that a process started: the engine of a node.
@@ -153,7 +162,7 @@ fn flood(port: u16, model: &str) -> anyhow::Result<f64> {
 
 /// A connection that stays open. Less than an HTTP library does, because it shares its cores with
 /// what is measured.
-struct Client {
+pub(super) struct Client {
     reader: BufReader<TcpStream>,
     request: Vec<u8>,
     answer: Vec<u8>,
@@ -161,10 +170,14 @@ struct Client {
 
 impl Client {
     fn connect(port: u16, model: &str) -> anyhow::Result<Self> {
+        Self::with_prompt(port, model, &json!("a"))
+    }
+
+    pub(super) fn with_prompt(port: u16, model: &str, prompt: &Value) -> anyhow::Result<Self> {
         let stream = TcpStream::connect(("127.0.0.1", port))?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(Duration::from_secs(30)))?;
-        let body = json!({ "model": model, "prompt": "a", "max_tokens": 1, "temperature": 0 }).to_string();
+        let body = json!({ "model": model, "prompt": prompt, "max_tokens": 1, "temperature": 0 }).to_string();
         let request = format!(
             "POST /v1/completions HTTP/1.1\r\nhost: 127.0.0.1:{port}\r\ncontent-type: application/json\r\n\
              content-length: {}\r\n\r\n{body}",
@@ -178,7 +191,7 @@ impl Client {
     }
 
     /// Milliseconds of one request.
-    fn ask(&mut self) -> anyhow::Result<f64> {
+    pub(super) fn ask(&mut self) -> anyhow::Result<f64> {
         let began = Instant::now();
         self.reader.get_mut().write_all(&self.request)?;
         let (mut line, mut length, mut status) = (String::new(), 0, String::new());

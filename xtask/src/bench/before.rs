@@ -1,0 +1,66 @@
+//! Compares the way of a request with that of another build, whose folder `POMONA_BENCH_BEFORE` names. The two take
+//! turns, with the echo engine.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use serde_json::{Value, json};
+
+use super::gateway::{Client, gateway, start};
+use super::{quantile, work_folder};
+use crate::model;
+
+const PROMPT_TOKENS: u32 = 100_000;
+const LONG_REQUESTS: usize = 200;
+const GATEWAY_FIGURES: [&str; 5] = [
+    "direct_p50_ms",
+    "added_p50_ms",
+    "straight_to_node_req_s",
+    "through_coordinator_req_s",
+    "coordinator_us_per_request",
+];
+
+/// Prints each figure's samples on both sides, and the ratio of their medians.
+pub(super) fn compare(programs: &Path, rounds: usize) -> anyhow::Result<()> {
+    let before = std::env::var_os("POMONA_BENCH_BEFORE")
+        .context("set POMONA_BENCH_BEFORE to the folder of another release build of `pomona`")?;
+    let sides = [PathBuf::from(before), programs.to_owned()];
+    let mut samples: BTreeMap<&str, [Vec<f64>; 2]> = BTreeMap::new();
+    for round in 0..rounds {
+        for side in [round % 2, (round + 1) % 2] {
+            let (figures, _) = gateway(&sides[side])?;
+            for name in GATEWAY_FIGURES {
+                samples.entry(name).or_default()[side].push(figures[name].as_f64().context(name)?);
+            }
+            samples.entry("long_prompt_p50_ms").or_default()[side].push(long_prompt_ms(&sides[side])?);
+        }
+    }
+    for (name, [before, now]) in samples {
+        let ratio = quantile(&now, 0.5) / quantile(&before, 0.5);
+        println!(
+            "{}",
+            json!({ "figure": name, "ratio": ratio, "before": before, "now": now })
+        );
+    }
+    Ok(())
+}
+
+/// Median time of a long prompt through the coordinator. It is sent as token ids, so that tokenising hides nothing.
+fn long_prompt_ms(programs: &Path) -> anyhow::Result<f64> {
+    let work = work_folder("long-prompt")?;
+    let pomona = programs.join("pomona");
+    let source = model::import(&pomona, &work.join("source"), model::NAME, &model::gguf()?)?;
+    let config_path = source.join("config.json");
+    let mut config: Value = serde_json::from_slice(&std::fs::read(&config_path)?)?;
+    config["max_position_embeddings"] = (2 * PROMPT_TOKENS).into();
+    std::fs::write(&config_path, config.to_string())?;
+    model::import(&pomona, &work.join("node"), model::NAME, &source)?;
+
+    let last_core = std::thread::available_parallelism()?.get() - 1;
+    let (ports, _coordinator, _node) = start(programs, &work, &format!("0-{last_core}"))?;
+    let prompt: Vec<u32> = (0..PROMPT_TOKENS).map(|at| at * 7919 % 49_000).collect();
+    let mut client = Client::with_prompt(ports.coordinator, model::NAME, &json!(prompt))?;
+    let times = (0..LONG_REQUESTS).map(|_| client.ask());
+    Ok(quantile(&times.collect::<anyhow::Result<Vec<f64>>>()?, 0.5))
+}
