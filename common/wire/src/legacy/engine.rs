@@ -18,7 +18,7 @@ const START_WITH_BOUNDARIES: u8 = 13;
 const START_ENCODING: u8 = 15;
 
 pub(crate) fn encode_start(sequence: u64, request: &Request, frame: &mut Vec<u8>) -> Result<(), WireError> {
-    let head = (sequence, Generation::of(request));
+    let head = (sequence, Generation::of(request)?);
     let boundaries = &request.hints.boundaries;
     match (&request.task, &request.grammar) {
         (Task::Encode(encoding), _) => encode(&(START_ENCODING, head, encoding), frame),

@@ -98,8 +98,12 @@ struct SamplingShape {
 
 impl Generation {
     /// The part of a request that every release knows.
-    pub(super) fn of(request: &Request) -> Self {
-        // Without `..`, so that a new need does not compile until it is refused here.
+    ///
+    /// # Errors
+    /// The request has a need that no release knows.
+    #[expect(clippy::unnecessary_wraps, reason = "the first such need is refused here")]
+    pub(super) fn of(request: &Request) -> Result<Self, WireError> {
+        // Without `..` and `_`, so that a new field or task does not compile until it is decided here.
         let Request {
             id,
             choice,
@@ -107,7 +111,7 @@ impl Generation {
             digests,
             class,
             class_reason,
-            task: _,
+            task,
             prompt,
             resume,
             max_tokens,
@@ -119,7 +123,11 @@ impl Generation {
             seek: _,
             hints: _,
         } = request.clone();
-        Self {
+        match task {
+            Task::Generate | Task::Score | Task::Encode(_) | Task::Forward(_) => {}
+            Task::WarmUp { .. } | Task::Canary => {}
+        }
+        Ok(Self {
             id,
             choice,
             model,
@@ -132,7 +140,7 @@ impl Generation {
             stop_tokens,
             sampling,
             cache_salt,
-        }
+        })
     }
 
     /// Joins a generation and the parts beside it.

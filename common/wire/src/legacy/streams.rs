@@ -23,7 +23,7 @@ const SPILL_WITH: u8 = 7;
 pub(crate) fn encode_run(request: &Request, release: Release, frame: &mut Vec<u8>) -> Result<(), WireError> {
     check_needs(request, release).map_err(WireError::refused)?;
     let payload_start = frame.len();
-    let generation = Generation::of(request);
+    let generation = Generation::of(request)?;
     let extensions = extensions(request, release);
     if extensions.iter().all(has_own_tag) {
         encode_without_extensions(generation, request, frame)?;
