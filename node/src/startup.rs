@@ -35,7 +35,7 @@ use crate::session::SessionContext;
 use crate::sharing::Sharing;
 use crate::store::Store;
 use crate::store_requests::StoreRequests;
-use crate::supervisor::{EngineProgram, Features, Setup, Supervisor};
+use crate::supervisor::{EngineProgram, Features, ModelSettings, Setup, Supervisor};
 use crate::vault::Vault;
 use crate::{NodeError, admin_proxy, default_name, dial_back, engine_path, node_id, random, state_error};
 
@@ -136,8 +136,14 @@ impl Services {
         let store = Store::open(state.models.clone(), tasks, stop.clone());
         let instructed = Instructed::new();
         let (kv_sockets, kv_queues) = KvSockets::new(&config.state);
-        let inputs = (store.clone(), instructed.watch());
-        let supervisor = Supervisor::start(setup, inputs, kv_sockets, tasks, stop.clone());
+        let supervisor = Supervisor::start(
+            setup,
+            store.clone(),
+            instructed.watch(),
+            kv_sockets,
+            tasks,
+            stop.clone(),
+        );
         let lease = Lease::open(&state.folder, state.vault.clone());
 
         let stop_writers = stop.child_token();
@@ -375,6 +381,7 @@ fn supervisor_setup(config: &Config, state: &LocalState, disk_cache: &Keeper) ->
         knobs: config.knobs.clone(),
         automatic_kv_budget: config.automatic_kv_budget,
         features: Features::new(config, disk_cache.settings()),
+        models: ModelSettings::new(config),
         slos: config.slos.clone(),
         timeouts: config.timeouts,
         folder: state.folder.clone(),

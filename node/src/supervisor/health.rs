@@ -1,44 +1,61 @@
-//! The actor's watchdog over its engine: canaries, and the end of a wedged engine.
+//! The watchdog over a running engine, and its canaries.
 
-use pomona_common::protocol::engine::EngineCommand;
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Failure, Generation};
-use pomona_node_decide::watchdog::{EngineObservation, Verdict, may_stand};
+use pomona_common::{Failure, Request};
+use pomona_node_decide::Watchdog;
+use pomona_node_decide::watchdog::{EngineObservation, Verdict};
 
-use crate::supervisor::actor::Actor;
+use super::engine::Engine;
+use super::models::Models;
+use super::sequences::Sequences;
+use super::settings::Settings;
 
-impl Actor {
-    /// Kills the engine if it is wedged. The end of its pipe tells when it has exited.
-    pub(super) fn watch(&mut self) {
-        let shed_level = self.instructions.borrow().shedding.shed_level;
+/// The health of one run of the engine.
+#[derive(Default)]
+pub(super) struct Health {
+    watchdog: Watchdog,
+}
+
+impl Health {
+    /// Notes the signs of life in an event.
+    pub(super) fn observe(&mut self, event: &EngineEvent) {
+        self.watchdog.heard();
+        match event {
+            EngineEvent::Progress(done) => self.watchdog.progress(*done),
+            EngineEvent::Ready(build) => self.watchdog.ready(&build.backend),
+            _ => {}
+        }
+    }
+
+    /// Sends a canary if one is due, or kills the engine if it is wedged.
+    pub(super) fn on_tick(
+        &mut self,
+        engine: &mut Engine,
+        sequences: &mut Sequences,
+        models: &Models,
+        settings: &Settings,
+    ) {
+        let works = sequences
+            .with_engine()
+            .any(|request| !settings.may_stand(request.class));
         let seen = EngineObservation {
-            works: self
-                .sequences
-                .any_with_engine(|one| !may_stand(one.class, shed_level, self.pace, self.is_short)),
-            loads: self.is_loading(),
-            can_sing: !self.view.loaded.is_empty(),
+            works,
+            loads: models.is_loading() || models.is_loading_second(),
+            can_sing: !models.loaded().is_empty(),
         };
         match self.watchdog.tick(seen) {
             Verdict::Fine => {}
-            Verdict::SendCanary => self.send_canary(),
-            Verdict::Wedged(why) => self.end_wedged(&why),
+            Verdict::SendCanary => self.send_canary(sequences.next_number(), models, engine),
+            Verdict::Wedged(why) => engine.kill_wedged(&why),
         }
     }
 
-    /// Sends a canary: one token, of one model after the other.
-    fn send_canary(&mut self) {
-        let sequence = self.sequences.next_number();
-        let nth = sequence as usize % self.view.loaded.len().max(1);
-        let (Some(model), Some(engine)) = (self.view.loaded.iter().nth(nth), &self.engine) else {
-            return;
-        };
-        let generation = Box::new(Generation::canary(self.names.translate(model)));
-        if engine.send(EngineCommand::Start { sequence, generation }) {
-            self.watchdog.sent(sequence);
-        }
+    pub(super) fn is_canary(&self, sequence: u64) -> bool {
+        self.watchdog.is_canary(sequence)
     }
 
-    pub(super) fn on_canary(&mut self, event: &GenerationEvent) {
+    pub(super) fn on_canary_event(&mut self, event: &GenerationEvent, engine: &mut Engine) {
         match event {
             GenerationEvent::Granted
             | GenerationEvent::GrantedBy(_)
@@ -53,7 +70,7 @@ impl Actor {
             | GenerationEvent::Looped { .. }
             | GenerationEvent::Chunk(_) => {}
             GenerationEvent::Failed(failure @ (Failure::Internal { .. } | Failure::EngineLost)) => {
-                self.end_wedged(&format!("it generates no tokens: {failure}"));
+                engine.kill_wedged(&format!("it generates no tokens: {failure}"));
             }
             // The model's weights or the chip are at fault, so a new engine would fail in the same way.
             GenerationEvent::Failed(failure @ Failure::StepFailed { .. }) => {
@@ -65,11 +82,17 @@ impl Actor {
         }
     }
 
-    fn end_wedged(&mut self, why: &str) {
-        if let Some(engine) = &mut self.engine {
-            tracing::error!(why, "the engine is wedged: restarting it");
-            engine.kill();
-            self.wedged = true;
+    /// Asks for one token, of one model after the other.
+    fn send_canary(&mut self, sequence: u64, models: &Models, engine: &Engine) {
+        let loaded = models.loaded();
+        let nth = sequence as usize % loaded.len().max(1);
+        if let Some(model) = loaded.iter().nth(nth)
+            && let Some(process) = engine.process()
+        {
+            let request = Box::new(Request::canary(models.name_in_engine(model)));
+            if process.send(EngineCommand::Start { sequence, request }) {
+                self.watchdog.sent(sequence);
+            }
         }
     }
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use crate::files::{self, write_json};
-use crate::supervisor::Request;
+use crate::supervisor::message::Message;
 
 /// File with the running engine, in the node's folder.
 const FILE: &str = "engine.json";
@@ -118,13 +118,13 @@ fn remove(path: &Path) {
 }
 
 /// Searches for what killed an earlier process's engine, for as long as reports may come.
-pub(super) async fn find_kill(left: Running, folder: PathBuf, requests: mpsc::WeakSender<Request>) {
+pub(super) async fn find_kill(left: Running, folder: PathBuf, messages: mpsc::WeakSender<Message>) {
     let began = UNIX_EPOCH + Duration::from_millis(left.began_ms);
     if let Some(cause) = reported(&left.tally, began).await
-        && let Some(requests) = requests.upgrade()
+        && let Some(messages) = messages.upgrade()
     {
         let model = left.suspect;
-        let _ = requests.send(Request::KilledBefore { model, cause }).await;
+        let _ = messages.send(Message::KilledBefore { model, cause }).await;
     }
     remove(&before(&folder));
 }

@@ -1,14 +1,11 @@
-//! The engine's memory: the GPU's limit, the automatic KV budget, and the capacity that the engine reports.
+//! Asks the engine's program for the GPU's limit.
 
 use std::time::Duration;
 
-use pomona_common::machine::capacity::EngineCapacity;
-use pomona_common::protocol::engine::EngineCommand;
 use tokio::task::JoinSet;
 
+use super::process::EngineProgram;
 use crate::engine_check;
-use crate::supervisor::EngineProgram;
-use crate::supervisor::actor::Actor;
 
 /// Longest delay of a node's start by the engine's `info`. A later answer goes out with the next report.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,37 +32,6 @@ impl LimitProbe {
     /// Gives the limit at most once. Cancel-safe.
     pub(super) async fn limit(&mut self) -> Option<u64> {
         self.0.join_next().await?.ok()?
-    }
-}
-
-impl Actor {
-    /// Tells a new engine to derive its KV budget, unless the configuration sets one.
-    pub(super) fn send_budget(&self) {
-        let Some(engine) = self.engine.as_ref().filter(|_| self.view.capacity.is_automatic) else {
-            return;
-        };
-        match pomona_probe::usable_memory() {
-            Some(memory_bytes) => {
-                engine.send(EngineCommand::AutomaticBudget { memory_bytes });
-            }
-            None => tracing::warn!(
-                bytes = self.knobs.kv_budget_bytes,
-                "the machine's memory is unknown, using the default KV budget"
-            ),
-        }
-    }
-
-    /// Records a limit that came after the node's start, unless a running engine has reported its own.
-    pub(super) fn on_late_limit(&mut self, bytes: u64) {
-        self.view.capacity.gpu_limit.get_or_insert(bytes);
-        self.publish();
-    }
-
-    /// Records a capacity. The event that follows it publishes the view.
-    pub(super) fn on_capacity(&mut self, engine: EngineCapacity) {
-        let capacity = &mut self.view.capacity;
-        capacity.gpu_limit = engine.gpu_limit.or(capacity.gpu_limit);
-        capacity.engine = Some(engine);
     }
 }
 

@@ -1,19 +1,24 @@
 //! One run of the engine process and its pipes.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
 
+use pomona_common::Failure;
 use pomona_common::machine::selftest::{DISABLE_VARIABLE, FastPath};
 use pomona_common::policy::timeouts::ProgressTimeouts;
-use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
-use tokio::io::{AsyncWriteExt, BufReader};
-use tokio::process::{Child, Command};
+use pomona_common::protocol::control::PROTOCOL;
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent, TUNING_SINCE};
+use pomona_common::protocol::generation::{GenerationEvent, REUSE_SINCE};
+use pomona_wire::WireError;
+use tokio::io::{AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::process::{Child, ChildStdout, Command};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::engine_check::disable_value;
 use crate::pipes::read_frame;
-use crate::supervisor::EngineProgram;
 
 /// Capacity of the queue to the engine, which takes commands between two steps.
 const COMMANDS: usize = 4096;
@@ -24,13 +29,39 @@ const EVENTS: usize = 4096;
 const SHAPES_CHECK: &str = "MLX_ENABLE_CACHE_THRASHING_CHECK";
 
 /// Time to wait for the exit of a killed process.
-const REAP: std::time::Duration = std::time::Duration::from_secs(5);
+const REAP: Duration = Duration::from_secs(5);
+/// Time for a stopping engine to write its last blocks; less than the node waits for its tasks.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The program that runs as engine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum EngineProgram {
+    /// `pomona-engine` at this path.
+    Mlx(PathBuf),
+    /// This program's own echo engine.
+    Echo {
+        step_ms: u64,
+    },
+    /// A proxy to a server of another program.
+    Adopted,
+    None,
+}
+
+/// The terms on which a program starts. The default is for the echo and adopted engines.
+#[derive(Default)]
+pub(super) struct Clearance {
+    pub(super) switched_off: BTreeSet<FastPath>,
+    /// The protocol that `pomona-engine` has named, 0 if it has named none.
+    pub(super) mlx_protocol: Option<u16>,
+}
 
 /// A running engine. Dropping it kills the process.
 pub(super) struct EngineProcess {
     child: Child,
     commands: mpsc::Sender<EngineCommand>,
-    pub(super) events: mpsc::Receiver<EngineEvent>,
+    events: mpsc::Receiver<EngineEvent>,
+    /// `None` for the echo and adopted engines, which have none of the optional features.
+    mlx_protocol: Option<u16>,
     /// Reader and writer of the pipes; they end with it.
     _tasks: JoinSet<()>,
 }
@@ -39,13 +70,13 @@ impl EngineProcess {
     pub(super) fn spawn(
         program: &EngineProgram,
         timeouts: ProgressTimeouts,
-        switched_off: &BTreeSet<FastPath>,
+        clearance: &Clearance,
     ) -> std::io::Result<Self> {
         let mut command = match program {
             EngineProgram::Mlx(path) => {
                 let mut command = Command::new(path);
                 command.env(SHAPES_CHECK, "0");
-                command.env(DISABLE_VARIABLE, disable_value(switched_off));
+                command.env(DISABLE_VARIABLE, disable_value(&clearance.switched_off));
                 command
             }
             EngineProgram::Echo { step_ms } => {
@@ -69,49 +100,45 @@ impl EngineProcess {
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()?;
-        let (Some(mut stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) else {
+        let (Some(stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) else {
             return Err(std::io::Error::other("the engine has no pipes"));
         };
-        let (commands, mut outgoing) = mpsc::channel::<EngineCommand>(COMMANDS);
+        let (commands, outgoing) = mpsc::channel(COMMANDS);
         let (incoming, events) = mpsc::channel(EVENTS);
+        // The other engines are this very program.
+        let protocol = clearance.mlx_protocol.unwrap_or(PROTOCOL);
         let mut tasks = JoinSet::new();
-        tasks.spawn(async move {
-            while let Some(command) = outgoing.recv().await {
-                let Ok(frame) = pomona_wire::encode(&command) else {
-                    continue;
-                };
-                if stdin.write_all(&frame).await.is_err() {
-                    return;
-                }
-            }
-        });
-        tasks.spawn(async move {
-            let mut reader = BufReader::new(stdout);
-            loop {
-                match read_frame::<EngineEvent>(&mut reader).await {
-                    Ok(Some(event)) => {
-                        if incoming.send(event).await.is_err() {
-                            return;
-                        }
-                    }
-                    Ok(None) => return,
-                    Err(error) => {
-                        tracing::error!(%error, "engine sent a bad frame");
-                        return;
-                    }
-                }
-            }
-        });
+        tasks.spawn(write_commands(outgoing, stdin, protocol, incoming.downgrade()));
+        tasks.spawn(read_events(stdout, incoming));
         Ok(Self {
             child,
             commands,
             events,
+            mlx_protocol: clearance.mlx_protocol,
             _tasks: tasks,
         })
     }
 
     pub(super) fn pid(&self) -> Option<u32> {
         self.child.id()
+    }
+
+    pub(super) fn is_mlx(&self) -> bool {
+        self.mlx_protocol.is_some()
+    }
+
+    /// Whether it knows the commands of [`REUSE_SINCE`]. An older engine exits on them.
+    pub(super) fn supports_reuse(&self) -> bool {
+        self.mlx_protocol.is_some_and(|protocol| protocol >= REUSE_SINCE)
+    }
+
+    pub(super) fn supports_tuning(&self) -> bool {
+        self.mlx_protocol.is_some_and(|protocol| protocol >= TUNING_SINCE)
+    }
+
+    /// The next event; `None` at the end of its pipe. Cancel-safe.
+    pub(super) async fn next_event(&mut self) -> Option<EngineEvent> {
+        self.events.recv().await
     }
 
     /// Passes a command on; false when the engine does not take any more.
@@ -124,6 +151,13 @@ impl EngineProcess {
         self.commands = mpsc::channel(1).0;
     }
 
+    /// Closes the engine's input, and gives it some time to finish its writes.
+    pub(super) async fn flush(&mut self) {
+        self.close();
+        let exited = async { while self.events.recv().await.is_some() {} };
+        let _ = tokio::time::timeout(FLUSH_TIMEOUT, exited).await;
+    }
+
     /// Ends the process at once; the end of its pipe tells when it has.
     pub(super) fn kill(&mut self) {
         // Fails only when it has ended already.
@@ -132,7 +166,7 @@ impl EngineProcess {
 
     /// Waits for the exit after the pipe has closed, else kills the process. Also returns whether it had to.
     pub(super) async fn end(mut self) -> (Option<ExitStatus>, bool) {
-        let patience = std::time::Duration::from_secs(2);
+        let patience = Duration::from_secs(2);
         if let Ok(status) = tokio::time::timeout(patience, self.child.wait()).await {
             return (status.ok(), false);
         }
@@ -140,5 +174,92 @@ impl EngineProcess {
         // One that the kernel holds is left to it: dropping the handle reaps it later.
         let status = tokio::time::timeout(REAP, self.child.wait()).await;
         (status.ok().and_then(Result::ok), true)
+    }
+}
+
+/// Writes commands in the shapes of `protocol`. A start that cannot be encoded fails its sequence through `events`,
+/// which is weak because the end of that channel tells of the engine's end.
+async fn write_commands(
+    mut commands: mpsc::Receiver<EngineCommand>,
+    mut pipe: impl AsyncWrite + Unpin,
+    protocol: u16,
+    events: mpsc::WeakSender<EngineEvent>,
+) {
+    while let Some(command) = commands.recv().await {
+        match pomona_wire::encode_for(&command, protocol) {
+            Ok(frame) => {
+                if pipe.write_all(&frame).await.is_err() {
+                    return;
+                }
+            }
+            Err(error) => {
+                if let EngineCommand::Start { sequence, .. } = command
+                    && let Some(events) = events.upgrade()
+                {
+                    let event = GenerationEvent::Failed(failure_of(error));
+                    let _ = events.send(EngineEvent::Sequence { sequence, event }).await;
+                }
+            }
+        }
+    }
+}
+
+fn failure_of(error: WireError) -> Failure {
+    match error {
+        WireError::Refused { failure, .. } => *failure,
+        other => Failure::Internal {
+            detail: format!("the request cannot be sent to the engine: {other}"),
+        },
+    }
+}
+
+async fn read_events(pipe: ChildStdout, events: mpsc::Sender<EngineEvent>) {
+    let mut reader = BufReader::new(pipe);
+    loop {
+        match read_frame::<EngineEvent>(&mut reader).await {
+            Ok(Some(event)) => {
+                if events.send(event).await.is_err() {
+                    return;
+                }
+            }
+            Ok(None) => return,
+            Err(error) => {
+                tracing::error!(%error, "engine sent a bad frame");
+                return;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pomona_common::Request;
+    use pomona_wire::Message;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_start_that_cannot_be_encoded_fails_its_sequence_only() {
+        let request = Box::new(Request {
+            grammar: Some("a".repeat(EngineCommand::LIMIT + 1).into()),
+            ..Request::new("m".parse().unwrap())
+        });
+        let (commands, outgoing) = mpsc::channel(2);
+        commands
+            .try_send(EngineCommand::Start { sequence: 7, request })
+            .unwrap();
+        commands.try_send(EngineCommand::Report).unwrap();
+        drop(commands);
+        let (incoming, mut events) = mpsc::channel(1);
+        let mut pipe = Vec::<u8>::new();
+        write_commands(outgoing, &mut pipe, PROTOCOL, incoming.downgrade()).await;
+        assert!(matches!(
+            events.try_recv(),
+            Ok(EngineEvent::Sequence {
+                sequence: 7,
+                event: GenerationEvent::Failed(_)
+            })
+        ));
+        assert_eq!(pipe, pomona_wire::encode(&EngineCommand::Report).unwrap());
     }
 }

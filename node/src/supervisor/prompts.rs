@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::protocol::engine::PromptStep;
-use pomona_common::{Accounting, Generation, ModelName, NodeId, Slo};
+use pomona_common::{Accounting, ModelName, NodeId, Request, Slo};
 use pomona_node_decide::{Promptness, Strain};
 use tokio::sync::watch;
 
@@ -34,9 +34,9 @@ impl Prompts {
         self.steps.send_replace(());
     }
 
-    pub(super) fn note_answer(&self, generation: &Generation, accounting: &Accounting) {
+    pub(super) fn note_answer(&self, request: &Request, accounting: &Accounting) {
         self.known()
-            .note_answer(generation, accounting, self.began.elapsed());
+            .note_answer(request, accounting, self.began.elapsed());
     }
 
     pub(super) fn forget(&self, model: &ModelName) {
@@ -48,8 +48,8 @@ impl Prompts {
         self.steps.subscribe()
     }
 
-    pub(super) fn is_late(&self, asked: (&Generation, Duration), slo: &Slo) -> bool {
-        self.known().is_late(asked, slo, self.began.elapsed())
+    pub(super) fn is_late(&self, request: &Request, waited: Duration, slo: &Slo) -> bool {
+        self.known().is_late((request, waited), slo, self.began.elapsed())
     }
 
     fn known(&self) -> MutexGuard<'_, Promptness> {

@@ -1,56 +1,88 @@
 //! The self-test before an engine starts. It runs beside the actor's loop, so requests wait as for any start.
 
-use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::PathBuf;
 
 use pomona_common::machine::selftest::FastPath;
+use tokio::task::JoinSet;
 
-use super::Actor;
+use super::process::{Clearance, EngineProgram};
 use crate::engine_check::{self, EngineFault, Outcome, Record};
-use crate::supervisor::EngineProgram;
 
-impl Actor {
-    /// The fast paths to switch off; `None` if the program has to be checked first, which then begins.
-    pub(super) fn clearance(&mut self, program: &Path) -> Option<BTreeSet<FastPath>> {
-        if let Some(record) = self.checked.as_ref().filter(|record| record.is_current(program)) {
-            return Some(record.switched_off());
+pub(super) struct SelfTest {
+    /// The node's folder, with the saved result.
+    folder: PathBuf,
+    running: JoinSet<Result<Record, EngineFault>>,
+    latest: Option<Record>,
+}
+
+/// The end of a self-test.
+pub(super) enum Tested {
+    /// The program may start.
+    Cleared,
+    /// The program cannot compute, for this reason.
+    Unusable(String),
+    Aborted,
+}
+
+impl SelfTest {
+    pub(super) fn new(folder: PathBuf) -> Self {
+        Self {
+            folder,
+            running: JoinSet::new(),
+            latest: None,
         }
-        let (program, stored) = (program.to_owned(), Record::read(&self.folder));
-        self.checking
-            .spawn(async move { engine_check::check(&program, stored).await });
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        !self.running.is_empty()
+    }
+
+    /// The terms on which a program may start; `None` if it has to be tested first, which then begins.
+    pub(super) fn clearance(&mut self, program: &EngineProgram) -> Option<Clearance> {
+        let EngineProgram::Mlx(path) = program else {
+            return Some(Clearance::default());
+        };
+        if let Some(record) = self.latest.as_ref().filter(|record| record.is_current(path)) {
+            return Some(Clearance {
+                switched_off: record.switched_off(),
+                mlx_protocol: Some(record.protocol()),
+            });
+        }
+        let path = path.clone();
+        let saved = Record::read(&self.folder);
+        self.running
+            .spawn(async move { engine_check::check(&path, saved).await });
         None
     }
 
-    /// The protocol version that a cleared `pomona-engine` has reported; `None` for other programs.
-    pub(super) fn protocol_of(&self, program: &EngineProgram) -> Option<u16> {
-        let is_checked = matches!(program, EngineProgram::Mlx(_));
-        self.checked.as_ref().filter(|_| is_checked).map(Record::protocol)
+    /// Waits for the end of the running test; `None` at once if there is none. Cancel-safe.
+    pub(super) async fn finished(&mut self) -> Option<Tested> {
+        let tested = match self.running.join_next().await? {
+            Ok(Ok(record)) => {
+                log(&record.outcome);
+                self.latest = Some(record);
+                Tested::Cleared
+            }
+            Ok(Err(fault)) => {
+                tracing::error!(%fault, "engine cannot be started");
+                Tested::Unusable(fault.to_string())
+            }
+            Err(_) => Tested::Aborted,
+        };
+        Some(tested)
     }
 
-    pub(super) fn on_checked(&mut self, result: Result<Record, EngineFault>) {
-        match result {
-            Ok(record) => {
-                log(&record.outcome);
-                // Without a target nothing is written: the folder may be about to be deleted.
-                if !self.target.is_empty()
-                    && let Err(error) = record.write(&self.folder)
-                {
-                    tracing::warn!(%error, "failed to save the result of the self-test");
-                }
-                self.checked = Some(record);
-                self.view.failed.clear();
-            }
-            Err(fault) => {
-                tracing::error!(%fault, "engine cannot be started");
-                let reason = fault.to_string();
-                for model in self.target.clone() {
-                    self.give_back_parked(&model, &reason);
-                    self.view.failed.insert(model, reason.clone());
-                }
-                self.wait_before_restart();
-            }
+    pub(super) fn abort(&mut self) {
+        self.running.abort_all();
+    }
+
+    /// Saves the latest result for the node's next start.
+    pub(super) fn save(&self) {
+        if let Some(record) = &self.latest
+            && let Err(error) = record.write(&self.folder)
+        {
+            tracing::warn!(%error, "failed to save the result of the self-test");
         }
-        self.publish();
     }
 }
 

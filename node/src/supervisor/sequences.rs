@@ -1,113 +1,113 @@
-//! Sequences that clients of this node wait for: with the engine, or parked until it can take them.
+//! Sequences that clients of this node wait for: with the engine, or parked until it can take them. Also the sockets
+//! over which their KV moves.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
+mod active;
+mod answer_stats;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use pomona_api::StopSignal;
+use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Class, ClassReason, Failure, Generation, ModelName, limits};
+use pomona_common::protocol::kv_permit::KvRequest;
+use pomona_common::{Accounting, Class, ClassReason, Failure, ModelName, NodeId, Request, Slo, Task, limits};
 use tokio::sync::mpsc;
-use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::Instant;
-use tokio_util::sync::DropGuard;
+use tokio::task::JoinSet;
 
-pub(super) struct Active {
-    pub(super) generation: Generation,
-    pub(super) events: mpsc::Sender<GenerationEvent>,
-    pub(super) granted: bool,
-    pub(super) answered: bool,
-    /// Only the last event is still needed.
-    pub(super) is_stopped: bool,
-    /// Ends the fetch of its KV when the sequence ends.
-    pub(super) kv_fetch: Option<DropGuard>,
-    restarts: u32,
-    /// When it was parked, while it is.
-    parked: Option<Instant>,
-    /// With the engine, since then.
-    submitted: Option<Instant>,
-    watcher: AbortHandle,
-}
+use super::machine_now::MachineNow;
+use super::models::Models;
+use super::process::EngineProcess;
+use super::prompts::Prompts;
+use super::view::EngineView;
+use crate::kv_sockets::{KvSockets, PendingServe};
+use active::{Active, Delivery};
+use answer_stats::AnswerStats;
 
-impl Active {
-    /// Accepts the sequence, whenever the engine can take it.
-    pub(super) fn grant(&mut self) {
-        if !self.granted {
-            self.granted = true;
-            let _ = self.events.try_send(GenerationEvent::Granted);
-        }
-    }
-
-    /// Drops further events: the client has missed some, so its stream must not end normally.
-    pub(super) fn tells_nobody(&mut self) {
-        (self.events, _) = mpsc::channel(1);
-    }
-
-    /// Parks it for another attempt after a failed step, unless it has answered or failed too often. Routers do not
-    /// fail over before the first token, because they rely on this retry. Requests to adopted servers are not repeated.
-    pub(super) fn retry(&mut self) -> bool {
-        self.restarts += 1;
-        let retries = !self.answered && self.generation.text.is_none() && self.restarts <= limits::RETRIES;
-        if retries {
-            self.parked = Some(Instant::now());
-        }
-        retries
-    }
-
-    pub(super) fn has_unread_events(&self) -> bool {
-        self.events.capacity() < self.events.max_capacity()
-    }
-
-    /// Marks it as handed to the engine.
-    pub(super) fn is_submitted(&mut self) {
-        self.parked = None;
-        self.submitted = Some(Instant::now());
-    }
-
-    /// Time that the engine has had it without a token.
-    pub(super) fn waited_in_vain(&self) -> Option<Duration> {
-        let submitted = self.submitted.filter(|_| !self.answered && self.parked.is_none());
-        submitted.map(|submitted| submitted.elapsed())
-    }
-}
-
-impl Drop for Active {
-    fn drop(&mut self) {
-        // The watcher holds a sender: without this the stream would never end.
-        self.watcher.abort();
-    }
-}
-
-#[derive(Default)]
 pub(super) struct Sequences {
+    node: NodeId,
     active: BTreeMap<u64, Active>,
-    last: u64,
+    last_number: u64,
     /// Tasks that watch for clients that disconnect or stop, one per sequence; they end with it.
     watchers: JoinSet<u64>,
+    kv_sockets: KvSockets,
+    stats: AnswerStats,
+}
+
+/// A demand of a client or of another node.
+pub(super) enum Demand {
+    /// The client of this sequence has disconnected or stopped it.
+    Cancel(u64),
+    ServeKv(PendingServe),
 }
 
 impl Sequences {
-    /// Returns an unused sequence number.
-    pub(super) fn next_number(&mut self) -> u64 {
-        self.last += 1;
-        self.last
+    pub(super) fn new(node: NodeId, kv_sockets: KvSockets) -> Self {
+        Self {
+            node,
+            active: BTreeMap::new(),
+            last_number: 0,
+            watchers: JoinSet::new(),
+            kv_sockets,
+            stats: AnswerStats::default(),
+        }
     }
 
-    /// Adds a sequence, parked; `None` if too many are.
+    /// Returns an unused sequence number.
+    pub(super) fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.active.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.active.is_empty()
+    }
+
+    /// The requests that the engine has.
+    pub(super) fn with_engine(&self) -> impl Iterator<Item = &Request> {
+        let submitted = self.active.values().filter(|active| !active.is_parked());
+        submitted.map(|active| &active.request)
+    }
+
+    /// Whether the engine has granted a sequence that has not ended.
+    pub(super) fn are_any_answering(&self) -> bool {
+        self.active.values().any(Active::is_answering)
+    }
+
+    /// Waits for the next demand. Cancel-safe.
+    pub(super) async fn next_demand(&mut self) -> Demand {
+        tokio::select! {
+            sequence = next_stopped(&mut self.watchers) => Demand::Cancel(sequence),
+            Some(pending) = self.kv_sockets.serves.recv() => Demand::ServeKv(pending),
+        }
+    }
+
+    /// Why a request of this class cannot wait here, if so. Less urgent classes do not count.
+    pub(super) fn refusal(&self, class: Class) -> Option<Failure> {
+        let parked = self.active.values().filter(|active| active.is_parked());
+        let ahead = parked.filter(|active| active.request.class <= class).count();
+        (ahead >= limits::QUEUE.capacity).then(|| Failure::Overloaded {
+            detail: "the engine is starting and this node's queue is full".into(),
+            retry_after_s: 5,
+        })
+    }
+
+    /// Adds a sequence, parked, and returns its number.
     pub(super) fn add(
         &mut self,
-        mut generation: Generation,
-        events: &mpsc::Sender<GenerationEvent>,
+        mut request: Request,
+        events: mpsc::Sender<GenerationEvent>,
         mut stop_signal: StopSignal,
-    ) -> Option<u64> {
-        // Less urgent classes do not count.
-        let is_ahead =
-            |active: &&Active| active.parked.is_some() && active.generation.class <= generation.class;
-        if self.active.values().filter(is_ahead).count() >= limits::QUEUE.capacity {
-            return None;
+    ) -> u64 {
+        // Only the node's own canaries are not counted.
+        if request.task == Task::Canary {
+            request.task = Task::Generate;
         }
-        if generation.class_reason == ClassReason::Canary {
-            // Only the node's own requests are not counted.
-            generation.class_reason = ClassReason::Default;
+        if request.class_reason == ClassReason::Canary {
+            request.class_reason = ClassReason::Default;
         }
         let sequence = self.next_number();
         let watched = events.clone();
@@ -118,158 +118,289 @@ impl Sequences {
             }
             sequence
         });
-        let active = Active {
-            generation,
-            events: events.clone(),
-            granted: false,
-            answered: false,
-            is_stopped: false,
-            kv_fetch: None,
-            restarts: 0,
-            parked: Some(Instant::now()),
-            submitted: None,
-            watcher,
+        self.active
+            .insert(sequence, Active::new(request, events, watcher));
+        sequence
+    }
+
+    /// Gives a sequence to the engine, or leaves it parked until its model is loaded.
+    pub(super) fn submit(&mut self, sequence: u64, models: &mut Models, engine: Option<&EngineProcess>) {
+        let class = self.active.get(&sequence).map(|active| active.request.class);
+        let may_fetch = class.is_some_and(|class| self.may_fetch_kv(class));
+        let Some(active) = self.active.get_mut(&sequence) else {
+            return;
         };
-        self.active.insert(sequence, active);
-        Some(sequence)
+        let _entered = active.span.clone().entered();
+        if let Some(engine) = engine
+            && let Some(model) = models.use_version_for(&active.request)
+        {
+            if may_fetch
+                && engine.supports_reuse()
+                && let Some(kv) = KvRequest::of(&active.request)
+                && kv.source != self.node
+                && let Some((command, guard)) = self.kv_sockets.fetch(sequence, kv)
+                && engine.send(command)
+            {
+                active.kv_fetch = Some(guard);
+            }
+            let request = Box::new(Request {
+                model,
+                ..active.request.clone()
+            });
+            if engine.send(EngineCommand::Start { sequence, request }) {
+                tracing::debug!(sequence, "submitted to the engine");
+                active.mark_submitted();
+                return;
+            }
+        }
+        active.grant();
     }
 
-    pub(super) fn get_mut(&mut self, sequence: u64) -> Option<&mut Active> {
-        self.active.get_mut(&sequence)
-    }
-
-    pub(super) fn remove(&mut self, sequence: u64) -> Option<Active> {
-        self.active.remove(&sequence)
-    }
-
-    pub(super) fn len(&self) -> usize {
-        self.active.len()
-    }
-
-    /// Whether the engine has a sequence that `is_its` accepts.
-    pub(super) fn any_with_engine(&self, is_its: impl Fn(&Generation) -> bool) -> bool {
-        let mut active = self.active.values();
-        active.any(|active| active.parked.is_none() && is_its(&active.generation))
-    }
-
-    /// Restarts the wait of a parked sequence.
-    pub(super) fn park_again(&mut self, sequence: u64) {
-        if let Some(active) = self.active.get_mut(&sequence) {
-            active.parked = Some(Instant::now());
+    /// Submits the sequences that wait for a model.
+    pub(super) fn resume_parked(&mut self, model: &ModelName, models: &mut Models, engine: &EngineProcess) {
+        for sequence in self.parked(|of| of == model) {
+            self.submit(sequence, models, Some(engine));
         }
     }
 
-    /// Whether the engine has granted a sequence that has not ended.
-    pub(super) fn are_any_answering(&self) -> bool {
-        self.active
-            .values()
-            .any(|active| active.parked.is_none() && active.granted)
+    /// Stops a sequence that its client no longer needs. If it had begun, it stays for its last event, which has its
+    /// time.
+    pub(super) fn cancel(&mut self, sequence: u64, engine: Option<&EngineProcess>) {
+        let Some(active) = self.active.get_mut(&sequence) else {
+            return;
+        };
+        if !active.stop() {
+            return;
+        }
+        if let Some(waited) = active.waited_in_vain() {
+            self.stats.note_given_up(&active.request, waited);
+        }
+        let is_told = engine.is_some_and(|engine| engine.send(EngineCommand::Cancel { sequence }));
+        if !is_told || !active.has_answered {
+            self.active.remove(&sequence);
+        }
+    }
+
+    /// Tells the engine to serve KV, unless it has other weights under that name. Shedding does not stop this.
+    pub(super) fn serve_kv(
+        &mut self,
+        mut pending: PendingServe,
+        models: &Models,
+        engine: Option<&EngineProcess>,
+    ) {
+        let Some(engine) = engine.filter(|engine| engine.supports_reuse()) else {
+            return;
+        };
+        let kv = &mut pending.request;
+        if models.has_other_weights(&kv.model, &kv.weights) {
+            return;
+        }
+        kv.model = models.name_in_engine(&kv.model);
+        if let Some(command) = self.kv_sockets.serve(pending) {
+            engine.send(command);
+        }
+    }
+
+    /// Tells the client that its sequence has left the engine's queue.
+    pub(super) fn on_admitted(&self, sequence: u64) {
+        if let Some(active) = self.active.get(&sequence) {
+            active.notify(GenerationEvent::Granted);
+        }
+    }
+
+    /// Parks a sequence if the event is a failure that another attempt may avoid. Returns whether it did.
+    pub(super) fn retry_after(&mut self, sequence: u64, event: &GenerationEvent) -> bool {
+        matches!(event, GenerationEvent::Failed(Failure::EngineLost))
+            && self.active.get_mut(&sequence).is_some_and(Active::retry)
+    }
+
+    /// Counts a finished answer, and tells its client the energy that it took.
+    pub(super) fn account(
+        &mut self,
+        sequence: u64,
+        accounting: &mut Accounting,
+        slo: &Slo,
+        prompts: &Prompts,
+        machine: &MachineNow,
+    ) {
+        let Some(active) = self.active.get(&sequence) else {
+            return;
+        };
+        accounting.node = Some(self.node);
+        self.stats.note_answer(&active.request, accounting, slo);
+        // Prompts from other endpoints are in this cache too. Those of batch would displace conversations.
+        if active.request.class != Class::Batch && accounting.completion_tokens > 0 {
+            prompts.note_answer(&active.request, accounting);
+        }
+        if let Some(energy) = machine.energy(accounting.step_share_ms) {
+            active.notify_energy(energy);
+        }
+    }
+
+    /// Passes an event of the engine on to its client.
+    pub(super) fn deliver(&mut self, sequence: u64, event: GenerationEvent, engine: Option<&EngineProcess>) {
+        let Some(active) = self.active.get_mut(&sequence) else {
+            return;
+        };
+        match active.deliver(event) {
+            Delivery::Continues => {}
+            Delivery::Ended => {
+                self.active.remove(&sequence);
+            }
+            Delivery::Missed => {
+                active
+                    .span
+                    .in_scope(|| tracing::debug!(sequence, "stream given up"));
+                active.disconnect();
+                self.cancel(sequence, engine);
+            }
+        }
+    }
+
+    /// Fails the sequences that wait for a model that could not be loaded: they go elsewhere.
+    pub(super) fn fail_parked(&mut self, model: &ModelName, reason: &str) {
+        for sequence in self.parked(|of| of == model) {
+            self.fail_without_model(sequence, reason);
+        }
+    }
+
+    /// Fails the sequences that wait for a model outside the target: they go elsewhere.
+    pub(super) fn fail_unwanted(&mut self, target: &BTreeSet<ModelName>) {
+        for sequence in self.parked(|model| !target.contains(model)) {
+            self.fail_without_model(sequence, "it is no longer placed on this node");
+        }
+    }
+
+    /// Fails the sequences that have been parked for too long.
+    pub(super) fn expire_parked(&mut self, models: &Models) {
+        let mut expired = Vec::new();
+        for (sequence, active) in &mut self.active {
+            if !active.is_parked_longer_than(limits::QUEUE.wait) {
+                continue;
+            }
+            // The watchdog bounds a load, and a deadline the drain before it.
+            if models.is_changing(&active.request.model) {
+                active.park();
+            } else {
+                expired.push(*sequence);
+            }
+        }
+        for sequence in expired {
+            self.fail_without_model(sequence, "the engine did not restart in time");
+        }
+    }
+
+    /// Parks sequences for the next engine, and fails those that cannot start again.
+    pub(super) fn on_engine_exit(&mut self) {
+        self.active.retain(|_, active| {
+            let survives = active.await_next_engine();
+            if !survives {
+                active.notify(GenerationEvent::Failed(Failure::EngineLost));
+            }
+            survives
+        });
+    }
+
+    pub(super) fn describe(&self, view: &mut EngineView) {
+        self.stats.describe(view);
     }
 
     /// Whether another sequence of this class may fetch KV. A long queue of batch gets only half of the sockets, so
     /// that an agent's conversation can still move here.
-    pub(super) fn may_fetch_kv(&self, class: Class) -> bool {
-        let holds = |active: &&Active| active.generation.class == Class::Batch && active.kv_fetch.is_some();
-        class != Class::Batch || self.active.values().filter(holds).count() < limits::KV_PENDING_TRANSFERS / 2
+    fn may_fetch_kv(&self, class: Class) -> bool {
+        let fetching = self.active.values().filter(|active| active.kv_fetch.is_some());
+        let of_batch = fetching.filter(|active| active.request.class == Class::Batch);
+        class != Class::Batch || of_batch.count() < limits::KV_PENDING_TRANSFERS / 2
     }
 
-    /// Ends a sequence with an error.
-    pub(super) fn fail(&mut self, sequence: u64, failure: Failure) {
-        if let Some(active) = self.active.remove(&sequence) {
-            let _ = active.events.try_send(GenerationEvent::Failed(failure));
-        }
-    }
-
-    /// Parked sequences whose model `is_its` accepts.
-    pub(super) fn parked(&self, is_its: impl Fn(&ModelName) -> bool) -> Vec<u64> {
-        let parked = self.active.iter().filter(|(_, active)| active.parked.is_some());
-        parked
-            .filter(|(_, active)| is_its(&active.generation.model))
+    /// Parked sequences whose model `accepts` accepts.
+    fn parked(&self, accepts: impl Fn(&ModelName) -> bool) -> Vec<u64> {
+        self.active
+            .iter()
+            .filter(|(_, active)| active.is_parked() && accepts(&active.request.model))
             .map(|(sequence, _)| *sequence)
             .collect()
     }
 
-    /// Sequences that have been parked for longer than `wait`, with their models.
-    pub(super) fn parked_longer_than(&self, wait: Duration) -> Vec<(u64, ModelName)> {
-        let is_over = |active: &Active| active.parked.is_some_and(|since| since.elapsed() > wait);
-        let over = self.active.iter().filter(|(_, active)| is_over(active));
-        over.map(|(sequence, active)| (*sequence, active.generation.model.clone()))
-            .collect()
-    }
-
-    /// Parks sequences for the next engine. Returns those that fail instead: they had answered already, or have lost
-    /// too many engines.
-    pub(super) fn park_all(&mut self) -> Vec<u64> {
-        let now = Instant::now();
-        let mut lost = Vec::new();
-        for (sequence, active) in &mut self.active {
-            active.restarts += 1;
-            if active.answered || active.restarts > limits::RETRIES {
-                lost.push(*sequence);
-            } else {
-                active.parked.get_or_insert(now);
-                active.grant();
-            }
+    fn fail_without_model(&mut self, sequence: u64, detail: &str) {
+        if let Some(active) = self.active.remove(&sequence) {
+            active.notify(GenerationEvent::Failed(Failure::ModelNotLoaded {
+                model: active.request.model.to_string(),
+                detail: detail.to_owned(),
+            }));
         }
-        lost
     }
+}
 
-    /// The next sequence whose client disconnected or stopped it; pending while there is none. Cancel-safe.
-    pub(super) async fn next_stopped(&mut self) -> u64 {
-        loop {
-            match self.watchers.join_next().await {
-                Some(Ok(sequence)) => return sequence,
-                // The watcher was aborted.
-                Some(Err(_)) => {}
-                None => std::future::pending().await,
-            }
+/// The next sequence whose client disconnected or stopped it; pending while there is none. Cancel-safe.
+async fn next_stopped(watchers: &mut JoinSet<u64>) -> u64 {
+    loop {
+        match watchers.join_next().await {
+            Some(Ok(sequence)) => return sequence,
+            // The watcher was aborted.
+            Some(Err(_)) => {}
+            None => std::future::pending().await,
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use pomona_api::stop_pair;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
 
+    fn sequences() -> Sequences {
+        // The folder is only made for a transfer.
+        let (kv_sockets, _) = KvSockets::new(Path::new("unused"));
+        Sequences::new(NodeId::from_bits(1), kv_sockets)
+    }
+
+    fn request() -> Request {
+        Request::new("m".parse().unwrap())
+    }
+
+    fn add(sequences: &mut Sequences, request: Request) -> &mut Active {
+        let sequence = sequences.add(request, mpsc::channel(1).0, stop_pair().1);
+        sequences.active.get_mut(&sequence).unwrap()
+    }
+
     #[tokio::test]
-    async fn batch_leaves_sockets_for_the_kv_of_other_classes() -> Result<(), Box<dyn std::error::Error>> {
-        let (events, _receiver) = mpsc::channel(1);
-        let mut sequences = Sequences::default();
+    async fn batch_leaves_sockets_for_the_kv_of_other_classes() {
+        let mut sequences = sequences();
         for _ in 0..limits::KV_PENDING_TRANSFERS / 2 {
             assert!(sequences.may_fetch_kv(Class::Batch));
-            let generation = Generation {
+            assert_eq!(sequences.refusal(Class::Batch), None);
+            let batch = Request {
                 class: Class::Batch,
-                ..Generation::canary("m".parse()?)
+                ..request()
             };
-            let added = sequences.add(generation, &events, stop_pair().1);
-            let active = added
-                .and_then(|sequence| sequences.get_mut(sequence))
-                .ok_or("not added")?;
-            active.is_submitted();
+            let active = add(&mut sequences, batch);
+            active.mark_submitted();
             active.kv_fetch = Some(CancellationToken::new().drop_guard());
         }
         assert!(!sequences.may_fetch_kv(Class::Batch));
         assert!(sequences.may_fetch_kv(Class::Interactive));
-        Ok(())
     }
 
     #[tokio::test]
-    async fn a_failed_step_is_retried_a_bounded_number_of_times_and_only_before_the_first_token()
-    -> Result<(), Box<dyn std::error::Error>> {
-        let (events, _receiver) = mpsc::channel(1);
-        let mut sequences = Sequences::default();
-        for (answered, expected) in [(false, limits::RETRIES as usize), (true, 0)] {
-            let (_stop_handle, stop_signal) = stop_pair();
-            let added = sequences.add(Generation::canary("m".parse()?), &events, stop_signal);
-            let active = added
-                .and_then(|sequence| sequences.get_mut(sequence))
-                .ok_or("not added")?;
-            active.answered = answered;
+    async fn a_failed_step_is_retried_a_bounded_number_of_times_and_only_before_the_first_token() {
+        let mut sequences = sequences();
+        for (has_answered, expected) in [(false, limits::RETRIES as usize), (true, 0)] {
+            let active = add(&mut sequences, request());
+            active.has_answered = has_answered;
             assert_eq!((0..10).filter(|_| active.retry()).count(), expected);
         }
-        Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_canary_of_a_peer_is_an_ordinary_request() {
+        let mut sequences = sequences();
+        let active = add(&mut sequences, Request::canary("m".parse().unwrap()));
+        assert_eq!(active.request.task, Task::Generate);
+        assert_eq!(active.request.class_reason, ClassReason::Default);
     }
 }

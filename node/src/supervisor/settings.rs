@@ -1,92 +1,228 @@
-//! Applies the coordinators' instructions to the engine: the knobs, the service levels, and the batch work that it
-//! refuses.
+//! Tells the engine how to work: knobs, service levels, pace, optional features and the permission to tune. Also
+//! decides which work is shed.
+
+mod features;
+
+use std::sync::Arc;
 
 use pomona_common::protocol::engine::EngineCommand;
-use pomona_common::{Class, EngineKnobs, Failure, Generation, ShedLevel, SloSet};
+use pomona_common::{Class, EngineKnobs, Failure, ModelRecord, Request, ShedLevel, Slo, SloSet};
+use pomona_node_decide::Pacer;
+use pomona_node_decide::tuning::{TuningConditions, TuningPermit};
+use pomona_node_decide::watchdog::may_stand;
+use tokio::sync::watch;
 
-use crate::supervisor::actor::Actor;
+use super::machine_now::MachineNow;
+use super::process::EngineProcess;
+use crate::instructions::Instructions;
+
+pub(crate) use features::Features;
 
 /// Seconds after which refused batch work may be retried: no shed level ends sooner.
 const SHEDDING_RETRY_S: u32 = 30;
-
 /// Likewise while memory is short, which is checked every second and lasts for some.
 const SHORT_RETRY_S: u32 = 10;
+/// The pace of a new engine, in percent.
+const FULL_PACE: u32 = 100;
 
-impl Actor {
-    /// The knobs on trial, of the cluster, or of the configuration, at the current shed level.
-    pub(super) fn knobs_now(&mut self) -> EngineKnobs {
+pub(super) struct Settings {
+    /// The configuration's knobs and service levels, which the cluster's replace.
+    knobs: EngineKnobs,
+    slos: SloSet,
+    automatic_kv_budget: bool,
+    instructions: watch::Receiver<Instructions>,
+    features: Features,
+    pacer: Pacer,
+    /// Pace that the engine was last told, in percent.
+    pace: u32,
+    /// Whether it was last told that memory is short.
+    is_short: bool,
+    tuning_permit: TuningPermit,
+    is_laptop: bool,
+}
+
+/// The source of settings that has changed.
+pub(super) enum Changed {
+    Instructions,
+    DiskCache,
+}
+
+impl Settings {
+    pub(super) fn new(
+        knobs: EngineKnobs,
+        slos: SloSet,
+        automatic_kv_budget: bool,
+        features: Features,
+        instructions: watch::Receiver<Instructions>,
+    ) -> Self {
+        Self {
+            knobs,
+            slos,
+            automatic_kv_budget,
+            instructions,
+            features,
+            pacer: Pacer::default(),
+            pace: FULL_PACE,
+            is_short: false,
+            tuning_permit: TuningPermit::default(),
+            is_laptop: pomona_probe::is_laptop(),
+        }
+    }
+
+    /// Waits for new settings. Cancel-safe.
+    pub(super) async fn changed(&mut self) -> Changed {
+        tokio::select! {
+            Ok(()) = self.instructions.changed() => Changed::Instructions,
+            () = self.features.changed() => Changed::DiskCache,
+        }
+    }
+
+    /// Configures a new engine.
+    pub(super) fn on_engine_start(&mut self, engine: &EngineProcess, machine: &MachineNow) {
+        self.pace = FULL_PACE;
+        self.is_short = false;
+        self.features.start(engine);
+        self.send_budget(engine);
+        self.send_instructions(Some(engine));
+        self.send_shortage(engine, machine);
+    }
+
+    /// Sends the knobs and the service levels: those on trial, else the cluster's, else the configuration's.
+    pub(super) fn send_instructions(&mut self, engine: Option<&EngineProcess>) {
         let now = self.instructions.borrow_and_update();
+        let Some(engine) = engine else {
+            return;
+        };
         let set = now.trial_knobs.as_ref().or(now.agreed.knobs.as_ref());
         let agreed = set.map(|set| self.knobs.with(set));
-        agreed.as_ref().unwrap_or(&self.knobs).shed(now.shedding)
+        let knobs = agreed.as_ref().unwrap_or(&self.knobs).shed(now.shedding);
+        let slos = now.agreed.slos.as_ref().unwrap_or(&self.slos).clone();
+        engine.send(EngineCommand::Knobs(knobs));
+        engine.send(EngineCommand::Slos(Box::new(slos)));
     }
 
-    /// The service levels of the cluster, or of the configuration.
-    fn slos_now(&self) -> SloSet {
-        let now = self.instructions.borrow();
-        now.agreed.slos.as_ref().unwrap_or(&self.slos).clone()
-    }
-
-    /// Tells the engine how to work.
-    pub(super) fn instruct(&mut self) {
-        let (knobs, slos) = (self.knobs_now(), self.slos_now());
-        if let Some(engine) = &self.engine {
-            engine.send(EngineCommand::Knobs(knobs));
-            engine.send(EngineCommand::Slos(Box::new(slos)));
+    pub(super) fn send_disk_cache(&mut self, engine: Option<&EngineProcess>) {
+        if let Some(engine) = engine {
+            self.features.send_pending(engine);
         }
     }
 
-    /// Gives batch work the share of the engine's time that keeps the machine's power comfortable.
-    pub(super) fn keep_pace(&mut self) {
-        let batch = self
-            .view
-            .report
-            .as_ref()
-            .and_then(|report| report.classes.get(&Class::Batch));
-        let (comfort, shed_level) = {
-            let now = self.instructions.borrow();
-            (now.comfort, now.shedding.shed_level)
+    /// Sends what has changed with the machine's readings. Pace and permit follow them without an engine too.
+    pub(super) fn on_tick(
+        &mut self,
+        engine: Option<&EngineProcess>,
+        machine: &MachineNow,
+        is_running_batch: bool,
+        has_models: bool,
+    ) {
+        let pace = self.next_pace(machine, is_running_batch);
+        let may_tune = self.may_tune(machine);
+        let Some(engine) = engine else {
+            return;
         };
-        let works = batch.is_some_and(|batch| batch.running > 0) && shed_level < ShedLevel::Pause;
-        let machine = &self.machine;
-        let pace = self
-            .pacer
-            .look(machine.warmth(), comfort, works, machine.read_at());
-        if let Some(engine) = &self.engine
-            && pace != self.pace
-            && engine.send(EngineCommand::Pace(pace))
-        {
+        if pace != self.pace && engine.send(EngineCommand::Pace(pace)) {
             self.pace = pace;
         }
-    }
-
-    /// Tells the engine while the system is short of memory, so that it starts no background or batch work, even if
-    /// that was queued before.
-    pub(super) fn spare_memory(&mut self) {
-        let is_short = self.machine.is_short_of_memory();
-        if let Some(engine) = &self.engine
-            && is_short != self.is_short
-            && engine.send(EngineCommand::Short(is_short))
-        {
-            self.is_short = is_short;
+        self.features.send_pending(engine);
+        self.send_shortage(engine, machine);
+        if let Some(may_tune) = may_tune {
+            // Without a target nothing is written: the folder may be about to be deleted.
+            self.features.permit_tuning(engine, may_tune && has_models);
         }
     }
 
     /// Why background or batch work is refused now. Batch work that was begun elsewhere is accepted unless it would be
     /// paused. While the system is short of memory, none is.
-    pub(super) fn shedding_refusal(&self, generation: &Generation) -> Option<Failure> {
-        if generation.class != Class::Interactive && self.machine.is_short_of_memory() {
+    pub(super) fn refusal(&self, request: &Request, machine: &MachineNow) -> Option<Failure> {
+        if request.class != Class::Interactive && machine.is_short_of_memory() {
             return Some(Failure::Overloaded {
                 detail: "this machine is short of memory; retry later".into(),
                 retry_after_s: SHORT_RETRY_S,
             });
         }
-        let shed_level = self.instructions.borrow().shedding.shed_level;
-        let is_held = shed_level > ShedLevel::Normal
-            && (generation.resume.is_empty() || shed_level >= ShedLevel::Pause);
-        (generation.class == Class::Batch && is_held).then(|| Failure::Overloaded {
+        let shed_level = self.shed_level();
+        let is_held =
+            shed_level > ShedLevel::Normal && (request.resume.is_empty() || shed_level >= ShedLevel::Pause);
+        (request.class == Class::Batch && is_held).then(|| Failure::Overloaded {
             detail: "this machine is shedding batch work; retry later".into(),
             retry_after_s: SHEDDING_RETRY_S,
         })
+    }
+
+    /// Clears the hints of a request that the configuration switches off.
+    pub(super) fn restrict(&self, request: &mut Request) {
+        self.features.restrict(request);
+    }
+
+    /// Whether these settings may stall work of a class in a healthy engine.
+    pub(super) fn may_stand(&self, class: Class) -> bool {
+        may_stand(class, self.shed_level(), self.pace, self.is_short)
+    }
+
+    pub(super) fn has_disk_cache(&self, engine: &EngineProcess) -> bool {
+        self.features.has_disk_cache(engine)
+    }
+
+    pub(super) fn interactive_slo(&self) -> Slo {
+        let now = self.instructions.borrow();
+        SloSet::in_force(now.agreed.slos.as_ref(), Class::Interactive)
+    }
+
+    /// The cluster's models as last known.
+    pub(super) fn catalogue(&self) -> Arc<Vec<ModelRecord>> {
+        self.instructions.borrow().catalogue.clone()
+    }
+
+    fn shed_level(&self) -> ShedLevel {
+        self.instructions.borrow().shedding.shed_level
+    }
+
+    /// Tells a new engine to derive its KV budget, unless the configuration sets one.
+    fn send_budget(&self, engine: &EngineProcess) {
+        if !self.automatic_kv_budget {
+            return;
+        }
+        match pomona_probe::usable_memory() {
+            Some(memory_bytes) => {
+                engine.send(EngineCommand::AutomaticBudget { memory_bytes });
+            }
+            None => tracing::warn!(
+                bytes = self.knobs.kv_budget_bytes,
+                "the machine's memory is unknown, using the default KV budget"
+            ),
+        }
+    }
+
+    /// Tells the engine while the system is short of memory, so that it starts no background or batch work, even if
+    /// that was queued before.
+    fn send_shortage(&mut self, engine: &EngineProcess, machine: &MachineNow) {
+        let is_short = machine.is_short_of_memory();
+        if is_short != self.is_short && engine.send(EngineCommand::Short(is_short)) {
+            self.is_short = is_short;
+        }
+    }
+
+    /// The share of the engine's time for batch work that keeps the machine's power comfortable.
+    fn next_pace(&mut self, machine: &MachineNow, is_running_batch: bool) -> u32 {
+        let comfort = self.instructions.borrow().comfort;
+        let works = is_running_batch && self.shed_level() < ShedLevel::Pause;
+        self.pacer
+            .look(machine.warmth(), comfort, works, machine.read_at())
+    }
+
+    /// Whether the machine allows tuning now; `None` before its first reading.
+    fn may_tune(&mut self, machine: &MachineNow) -> Option<bool> {
+        let power = machine.power_state()?;
+        let is_short_of_memory = machine.is_short_of_memory();
+        let now = self.instructions.borrow();
+        let conditions = TuningConditions {
+            power,
+            is_laptop: self.is_laptop,
+            budget: now.comfort,
+            is_short_of_memory,
+            is_draining: now.is_draining,
+        };
+        drop(now);
+        Some(self.tuning_permit.allows(&conditions, machine.read_at()))
     }
 }

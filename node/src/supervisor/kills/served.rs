@@ -11,9 +11,9 @@ use pomona_probe::{KillCause, KillTally};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::Request;
-use super::last_run::reported;
-use super::machine_now::ProcessTree;
+use crate::supervisor::last_run::reported;
+use crate::supervisor::machine_now::ProcessTree;
+use crate::supervisor::message::Message;
 
 /// Number of a server's child processes that are watched, the largest first.
 pub(super) const MOST: usize = 16;
@@ -143,11 +143,11 @@ impl Seen {
     }
 
     /// Waits for a report that names the process.
-    pub(super) async fn find_report(self, model: ModelName, requests: mpsc::WeakSender<Request>) {
+    pub(super) async fn find_report(self, model: ModelName, messages: mpsc::WeakSender<Message>) {
         if let Some(cause) = reported(&self.tally, self.began).await
-            && let Some(requests) = requests.upgrade()
+            && let Some(messages) = messages.upgrade()
         {
-            let _ = requests.send(Request::KilledBefore { model, cause }).await;
+            let _ = messages.send(Message::KilledBefore { model, cause }).await;
         }
     }
 }

@@ -1,52 +1,130 @@
-//! Tells the engine which models to hold.
+//! Sends loads and unloads to the engine, and tracks the version that serves each model.
 
-use pomona_common::protocol::engine::EngineCommand;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use pomona_common::machine::report::EngineReport;
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::{ModelName, ModelRecord};
 
-use super::Actor;
+use super::names::EngineNames;
+use super::options::ModelSettings;
+use crate::store::Store;
+use crate::supervisor::process::EngineProcess;
+use crate::supervisor::view::EngineView;
 
-impl Actor {
-    /// Loads and unloads models to match the target and the store.
-    pub(super) fn reconcile(&mut self) {
-        let stored = self.store.models().borrow().clone();
-        self.follow_draft_models(&stored);
-        self.change_versions();
-        if self.engine.is_none() {
-            return;
+pub(super) struct Loads {
+    store: Store,
+    settings: ModelSettings,
+    names: EngineNames,
+    /// The version that the engine was last told to load under each model's name.
+    requested: BTreeMap<ModelName, ModelRecord>,
+    loaded: BTreeSet<ModelName>,
+    /// Bytes of weights read, and in all (0 when not known yet).
+    loading: BTreeMap<ModelName, (u64, u64)>,
+    /// Models that could not be loaded, and why.
+    failed: BTreeMap<ModelName, String>,
+}
+
+impl Loads {
+    pub(super) fn new(store: Store, settings: ModelSettings) -> Self {
+        Self {
+            store,
+            settings,
+            names: EngineNames::default(),
+            requested: BTreeMap::new(),
+            loaded: BTreeSet::new(),
+            loading: BTreeMap::new(),
+            failed: BTreeMap::new(),
         }
-        // Unloads first, so that a new model is checked against the memory that it will have.
-        let present = self.view.loaded.iter().chain(self.view.loading.keys());
-        for model in present.filter(|model| !self.target.contains(*model)) {
-            self.send_unload(model);
-        }
-        // Missing models come from other nodes; the next tick checks again.
-        for record in stored.iter() {
-            let model = &record.name;
-            let is_settled = self.view.loaded.contains(model)
-                || self.view.loading.contains_key(model)
-                || self.view.failed.contains_key(model)
-                || self.changes.has_second(model);
-            if self.target.contains(model) && !is_settled && self.send_load(record, model) {
-                self.view.loading.insert(model.clone(), (0, 0));
-                self.loaded_versions.insert(model.clone(), record.clone());
+    }
+
+    pub(super) fn store(&self) -> &Store {
+        &self.store
+    }
+
+    pub(super) fn stored(&self) -> Arc<Vec<ModelRecord>> {
+        self.store.models().borrow().clone()
+    }
+
+    pub(super) fn loaded(&self) -> &BTreeSet<ModelName> {
+        &self.loaded
+    }
+
+    pub(super) fn is_loading(&self) -> bool {
+        !self.loading.is_empty()
+    }
+
+    pub(super) fn failure(&self, model: &ModelName) -> Option<&str> {
+        self.failed.get(model).map(String::as_str)
+    }
+
+    /// Whether the model's load has ended, well or not.
+    pub(super) fn is_settled(&self, model: &ModelName) -> bool {
+        self.loaded.contains(model) || self.failed.contains_key(model)
+    }
+
+    pub(super) fn is_untried(&self, model: &ModelName) -> bool {
+        !self.is_settled(model) && !self.loading.contains_key(model)
+    }
+
+    pub(super) fn requested(&self, model: &ModelName) -> Option<&ModelRecord> {
+        self.requested.get(model)
+    }
+
+    /// The version that answers under the model's name.
+    pub(super) fn serving(&self, model: &ModelName) -> Option<&ModelRecord> {
+        self.requested(model).filter(|_| self.loaded.contains(model))
+    }
+
+    pub(super) fn name_in_engine(&self, name: &ModelName) -> ModelName {
+        self.names.translate(name)
+    }
+
+    pub(super) fn translate_event(&self, event: &mut EngineEvent) {
+        self.names.translate_event(event);
+    }
+
+    /// The model that an engine most likely died of: the one being loaded, because it grew last, else the heaviest of
+    /// those that work (with `by_work`) or at least are loaded.
+    pub(super) fn suspect(&self, report: Option<&EngineReport>, by_work: bool) -> Option<&ModelName> {
+        for (model, (_, total)) in &self.loading {
+            if *total > 0 {
+                return Some(model);
             }
         }
-        // Without a target nothing is written: the folder may be about to be deleted.
-        let suspect = self.view.suspect(false).filter(|_| !self.target.is_empty());
-        self.last_run.note(&self.tally, suspect);
+        let heaviest = self.loaded.iter().max_by_key(|name| {
+            let model = report.and_then(|report| report.models.get(*name));
+            let works = by_work && model.is_some_and(|model| model.running + model.waiting > 0);
+            (works, model.map_or(0, |model| model.weight_bytes))
+        });
+        // The first part of a load is not reported.
+        heaviest.or_else(|| self.loading.keys().next())
+    }
+
+    /// Loads a version to serve its model.
+    pub(super) fn load(&mut self, record: &ModelRecord, engine: &EngineProcess) {
+        if self.send_load(record, &record.name, engine) {
+            self.loading.insert(record.name.clone(), (0, 0));
+            self.requested.insert(record.name.clone(), record.clone());
+        }
     }
 
     /// Loads a stored version under a name. False if its files have changed since the store's last scan.
-    pub(super) fn send_load(&mut self, record: &ModelRecord, name: &ModelName) -> bool {
-        let (Some(engine), Some(folder)) = (&self.engine, self.store.folder_of(record)) else {
+    pub(super) fn send_load(
+        &mut self,
+        record: &ModelRecord,
+        name: &ModelName,
+        engine: &EngineProcess,
+    ) -> bool {
+        let Some(folder) = self.store.folder_of(record) else {
             return false;
         };
         let model = self.names.translate(name);
-        let stored = self.store.models().borrow().clone();
-        if self.features.is_supported()
+        let stored = self.stored();
+        if engine.supports_reuse()
             && let Some(options) = self
-                .features
-                .models
+                .settings
                 .for_load(&record.name, &stored, |draft| self.store.path(draft))
             && !engine.send(EngineCommand::ModelOptions {
                 model: model.clone(),
@@ -59,52 +137,117 @@ impl Actor {
         engine.send(EngineCommand::Load { model, folder })
     }
 
-    pub(super) fn send_unload(&self, name: &ModelName) -> bool {
-        let command = EngineCommand::Unload(self.names.translate(name));
-        self.engine.as_ref().is_some_and(|engine| engine.send(command))
+    pub(super) fn send_unload(&self, name: &ModelName, engine: &EngineProcess) -> bool {
+        engine.send(EngineCommand::Unload(self.names.translate(name)))
+    }
+
+    pub(super) fn unload_all_but(&self, target: &BTreeSet<ModelName>, engine: &EngineProcess) {
+        for model in self.loaded.iter().chain(self.loading.keys()) {
+            if !target.contains(model) {
+                self.send_unload(model, engine);
+            }
+        }
     }
 
     /// Unloads a model of the target. New requests wait for its next load instead of meeting the unload.
-    pub(super) fn unload_for_reload(&mut self, model: &ModelName) -> bool {
-        let is_sent = self.send_unload(model);
+    pub(super) fn unload_for_reload(&mut self, model: &ModelName, engine: &EngineProcess) -> bool {
+        let is_sent = self.send_unload(model, engine);
         if is_sent {
-            self.view.loaded.remove(model);
-            self.view.loading.insert(model.clone(), (0, 0));
+            self.loaded.remove(model);
+            self.loading.insert(model.clone(), (0, 0));
         }
         is_sent
     }
 
-    pub(super) fn on_loaded(&mut self, model: ModelName) {
-        let version = self.loaded_versions.get(&model);
-        if version.is_some_and(|record| self.store.folder_of(record).is_none()) {
-            // It may have other weights than its digest says, and cached KV is found by that digest.
-            tracing::warn!(%model, "the model's files changed while it was loaded: loading it again");
-            self.unload_for_reload(&model);
-            return;
-        }
-        self.prompts.forget(&model);
-        tracing::info!(%model, "model loaded");
-        self.view.loading.remove(&model);
-        self.view.failed.remove(&model);
-        self.view.loaded.insert(model.clone());
-        self.resume_parked(&model);
-        // The target may have changed while it loaded.
-        self.reconcile();
-        self.publish();
+    /// Exchanges the serving version with the second one. False if none serves.
+    pub(super) fn swap(&mut self, model: &ModelName, second: &mut ModelRecord) -> bool {
+        let Some(serving) = self
+            .requested
+            .get_mut(model)
+            .filter(|_| self.loaded.contains(model))
+        else {
+            return false;
+        };
+        std::mem::swap(serving, second);
+        self.names.exchange(model);
+        true
     }
 
-    /// Has a model loaded again after its draft model changed, once no answer runs.
-    fn follow_draft_models(&mut self, stored: &[ModelRecord]) {
-        if self.engine.is_none() || !self.features.is_supported() {
+    pub(super) fn follow_drafts(&mut self, stored: &[ModelRecord], is_idle: bool, engine: &EngineProcess) {
+        if !engine.supports_reuse() {
             return;
         }
-        let has_changed = |model: &ModelName| self.features.models.has_draft_changed(model, stored);
-        self.view.failed.retain(|model, _| !has_changed(model));
-        let outdated = self.view.loaded.iter().find(|model| has_changed(model)).cloned();
-        if let Some(model) = outdated.filter(|_| self.sequences.len() == 0)
-            && self.unload_for_reload(&model)
+        let settings = &self.settings;
+        self.failed
+            .retain(|model, _| !settings.has_draft_changed(model, stored));
+        let outdated = self
+            .loaded
+            .iter()
+            .find(|model| settings.has_draft_changed(model, stored));
+        if let Some(model) = outdated.cloned()
+            && is_idle
+            && self.unload_for_reload(&model, engine)
         {
             tracing::info!(%model, "reloading the model, because its draft model changed");
         }
+    }
+
+    pub(super) fn on_loading(&mut self, model: &ModelName, done: u64, total: u64) -> bool {
+        let Some(progress) = self.loading.get_mut(model) else {
+            return false;
+        };
+        *progress = (done, total);
+        true
+    }
+
+    pub(super) fn on_loaded(&mut self, model: &ModelName, engine: &EngineProcess) -> bool {
+        let version = self.requested.get(model);
+        if version.is_some_and(|record| self.store.folder_of(record).is_none()) {
+            // It may have other weights than its digest says, and cached KV is found by that digest.
+            tracing::warn!(%model, "the model's files changed while it was loaded: loading it again");
+            self.unload_for_reload(model, engine);
+            return false;
+        }
+        tracing::info!(%model, "model loaded");
+        self.loading.remove(model);
+        self.failed.remove(model);
+        self.loaded.insert(model.clone());
+        true
+    }
+
+    pub(super) fn on_failed(&mut self, model: ModelName, reason: String) {
+        self.loading.remove(&model);
+        self.failed.insert(model, reason);
+    }
+
+    pub(super) fn on_unloaded(&mut self, model: &ModelName) {
+        self.loaded.remove(model);
+        self.loading.remove(model);
+    }
+
+    pub(super) fn on_engine_exit(&mut self) {
+        self.loaded.clear();
+        self.loading.clear();
+        self.names = EngineNames::default();
+    }
+
+    pub(super) fn forget_failures(&mut self) {
+        self.failed.clear();
+    }
+
+    pub(super) fn forget_outdated_failures(&mut self) {
+        let stored = self.stored();
+        self.failed.retain(|model, _| {
+            let failed = self.requested.get(model);
+            stored.iter().any(|record| {
+                record.name == *model && failed.is_none_or(|failed| failed.digests == record.digests)
+            })
+        });
+    }
+
+    pub(super) fn describe(&self, view: &mut EngineView) {
+        view.loaded.clone_from(&self.loaded);
+        view.loading.clone_from(&self.loading);
+        view.failed.clone_from(&self.failed);
     }
 }

@@ -8,14 +8,14 @@ use pomona_common::protocol::engine::ModelOptions;
 use pomona_common::{ModelName, ModelRecord};
 
 #[derive(Debug, Clone)]
-pub(super) struct ModelSettings {
+pub(crate) struct ModelSettings {
     configured: BTreeMap<ModelName, ModelConfig>,
     /// Digest of the draft model's weights in each model's latest load.
     loaded_drafts: BTreeMap<ModelName, String>,
 }
 
 impl ModelSettings {
-    pub(super) fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         let mut configured = config.models.clone();
         if !config.speculation {
             // A draft model would only take memory.

@@ -1,19 +1,14 @@
 //! Sends the settings of optional features to engines that know them.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use pomona_cluster_config::Config;
+use pomona_common::Request;
 use pomona_common::machine::tuning;
-use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand, TUNING_SINCE};
-use pomona_common::protocol::generation::{Generation, LOOP_GUARD_SINCE, REUSE_SINCE};
+use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand};
 use tokio::sync::watch;
 
-use crate::supervisor::model_options::ModelSettings;
 use crate::supervisor::process::EngineProcess;
-
-/// Time for a stopping engine to write its last blocks; less than the node waits for its tasks.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
 pub(crate) struct Features {
@@ -23,11 +18,8 @@ pub(crate) struct Features {
     tuning_folder: PathBuf,
     /// Whether the engine was last told that it may tune.
     may_tune: bool,
-    pub(super) models: ModelSettings,
     /// `None` until the cache is first allowed.
     disk_cache: watch::Receiver<Option<DiskCacheSettings>>,
-    /// Protocol version of the running engine; 0 for stand-ins and proxies.
-    protocol: u16,
     /// Whether the engine has the latest settings of the disk cache.
     is_sent: bool,
 }
@@ -40,66 +32,44 @@ impl Features {
             tune: config.tune,
             tuning_folder: config.state.join(tuning::FOLDER),
             may_tune: false,
-            models: ModelSettings::new(config),
             disk_cache,
-            protocol: 0,
             is_sent: false,
         }
     }
 
-    /// Configures a new engine. `protocol` is `None` for stand-ins and proxies, which have none of the features.
-    pub(super) fn start(&mut self, engine: &EngineProcess, protocol: Option<u16>) {
-        self.protocol = protocol.unwrap_or(0);
+    /// Configures a new engine.
+    pub(super) fn start(&mut self, engine: &EngineProcess) {
         self.is_sent = false;
-        if self.is_supported() {
+        self.may_tune = false;
+        if engine.supports_reuse() {
             engine.send(EngineCommand::Speculation(self.speculation));
-        } else if protocol.is_some() {
+        } else if engine.is_mlx() {
             tracing::warn!(
                 "the engine is older than this node: the disk cache, KV transfer, speculation and settings of models are off"
             );
         }
-        self.may_tune = false;
-        if self.protocol >= TUNING_SINCE {
-            engine.send(EngineCommand::TuningFolder(
-                self.tuning_folder.to_string_lossy().into_owned(),
-            ));
+        if engine.supports_tuning() {
+            let folder = self.tuning_folder.to_string_lossy().into_owned();
+            engine.send(EngineCommand::TuningFolder(folder));
         }
-        self.send_pending(Some(engine));
+        self.send_pending(engine);
     }
 
     /// Tells the engine when the permission to tune changes.
     pub(super) fn permit_tuning(&mut self, engine: &EngineProcess, is_allowed: bool) {
-        let may_tune = is_allowed && self.tune && self.protocol >= TUNING_SINCE;
+        let may_tune = is_allowed && self.tune && engine.supports_tuning();
         if may_tune != self.may_tune && engine.send(EngineCommand::MayTune(may_tune)) {
             self.may_tune = may_tune;
         }
     }
 
-    /// Whether the running engine knows the commands of [`REUSE_SINCE`]. An older one exits on them.
-    pub(super) fn is_supported(&self) -> bool {
-        self.protocol >= REUSE_SINCE
+    pub(super) fn restrict(&self, request: &mut Request) {
+        request.hints.loop_guard &= self.loop_guard;
     }
 
-    /// The command that starts a sequence on the running engine.
-    pub(super) fn start_command(&self, sequence: u64, generation: &Generation) -> EngineCommand {
-        match self.loop_guard && self.protocol >= LOOP_GUARD_SINCE {
-            true => EngineCommand::start_guarded(sequence, generation),
-            false => EngineCommand::start(sequence, generation),
-        }
-    }
-
-    /// Ends an engine. One with a disk cache may finish its writes before it is dropped, which kills it.
-    pub(super) async fn stop(&self, mut engine: EngineProcess) {
-        if self.has_disk_cache() {
-            engine.close();
-            let exited = async { while engine.events.recv().await.is_some() {} };
-            let _ = tokio::time::timeout(FLUSH_TIMEOUT, exited).await;
-        }
-    }
-
-    fn has_disk_cache(&self) -> bool {
+    pub(super) fn has_disk_cache(&self, engine: &EngineProcess) -> bool {
         let settings = self.disk_cache.borrow();
-        self.is_supported() && settings.as_ref().is_some_and(|now| !now.scopes.is_empty())
+        engine.supports_reuse() && settings.as_ref().is_some_and(|now| !now.scopes.is_empty())
     }
 
     /// Waits for new settings of the disk cache. Cancel-safe.
@@ -111,8 +81,8 @@ impl Features {
     }
 
     /// Also runs at every tick, so that a full queue does not leave the engine with a revoked key.
-    pub(super) fn send_pending(&mut self, engine: Option<&EngineProcess>) {
-        if let Some(engine) = engine.filter(|_| self.is_supported() && !self.is_sent) {
+    pub(super) fn send_pending(&mut self, engine: &EngineProcess) {
+        if engine.supports_reuse() && !self.is_sent {
             let settings = self.disk_cache.borrow_and_update().clone();
             self.is_sent = settings.is_none_or(|settings| engine.send(EngineCommand::DiskCache(settings)));
         }
@@ -123,31 +93,38 @@ impl Features {
 mod tests {
     use std::collections::BTreeMap;
 
+    use pomona_common::protocol::control::PROTOCOL;
+
     use super::*;
+
+    fn start_frame(request: Request, protocol: u16) -> Vec<u8> {
+        let command = EngineCommand::Start {
+            sequence: 1,
+            request: Box::new(request),
+        };
+        pomona_wire::encode_for(&command, protocol).unwrap()
+    }
 
     #[test]
     fn the_loop_guard_needs_the_setting_the_request_and_a_new_engine()
     -> Result<(), Box<dyn std::error::Error>> {
         let variables: BTreeMap<String, String> = BTreeMap::new();
         for (file, protocol, loop_guard, is_guarded) in [
-            ("", 22, None, true),
-            ("", 21, None, false),
-            ("", 22, Some(false), false),
-            ("[engine]\nloop_guard = false", 22, None, false),
+            ("", PROTOCOL, true, true),
+            ("", 21, true, false),
+            ("", PROTOCOL, false, false),
+            ("[engine]\nloop_guard = false", PROTOCOL, true, false),
         ] {
-            let mut features = Features::new(&Config::load(file, &variables)?, watch::channel(None).1);
-            features.protocol = protocol;
-            let generation = Generation {
+            let features = Features::new(&Config::load(file, &variables)?, watch::channel(None).1);
+            let unguarded = Request {
                 stop_tokens: vec![2],
-                loop_guard,
-                ..Generation::canary("m".parse()?)
+                ..Request::new("m".parse()?)
             };
-            let command = features.start_command(1, &generation);
-            assert_eq!(
-                matches!(command, EngineCommand::StartGuarded(_)),
-                is_guarded,
-                "{file} {protocol}"
-            );
+            let mut request = unguarded.clone();
+            request.hints.loop_guard = loop_guard;
+            features.restrict(&mut request);
+            let differs = start_frame(request, protocol) != start_frame(unguarded, protocol);
+            assert_eq!(differs, is_guarded, "{file} {protocol}");
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! A node's watch over its engine, as `node/src/supervisor/watched.rs`.
+//! A node's watch over its engine, as `node/src/supervisor/health.rs`.
 
 use pomona_node_decide::watchdog::{EngineObservation, Verdict, may_stand};
 

@@ -1,0 +1,150 @@
+//! Passes the engine's events, and its end, to the parts that they concern.
+
+use pomona_common::ModelName;
+use pomona_common::protocol::engine::EngineEvent;
+use pomona_common::protocol::generation::GenerationEvent;
+
+use super::Actor;
+use crate::supervisor::kills::Suspect;
+use crate::supervisor::models::{SecondOutcome, second_version_in};
+use crate::tuning::has_running_trial;
+
+impl Actor {
+    pub(super) fn on_event(&mut self, mut event: EngineEvent) {
+        self.health.observe(&event);
+        self.models.translate_event(&mut event);
+        if let Some(model) = second_version_in(&event) {
+            self.on_second_event(&model, &event);
+            return;
+        }
+        match event {
+            EngineEvent::Progress(_) => {}
+            EngineEvent::Ready(build) => tracing::info!(
+                backend = build.backend,
+                precision = build.precision,
+                threads = build.threads,
+                blas = build.blas,
+                mlx = build.mlx_version,
+                build = build.build,
+                "engine is ready"
+            ),
+            EngineEvent::Loading { model, done, total } => {
+                let is_under_way = self.models.on_loading(&model, done, total);
+                if is_under_way {
+                    self.publish();
+                }
+            }
+            EngineEvent::Loaded { model } => self.on_loaded(&model),
+            EngineEvent::LoadFailed { model, reason } => {
+                tracing::error!(%model, reason, "failed to load the model");
+                self.sequences.fail_parked(&model, &reason);
+                self.models.on_load_failed(model, reason);
+                self.publish();
+            }
+            EngineEvent::Unloaded(model) => {
+                self.models.on_unloaded(&model);
+                self.reconcile();
+                self.publish();
+            }
+            EngineEvent::Steadiness(percent) => self.status.on_steadiness(percent),
+            EngineEvent::Prompt(step) => self.shared.prompts.note_step(&step),
+            EngineEvent::Admitted(sequence) => self.sequences.on_admitted(sequence),
+            // The event that follows it publishes the view.
+            EngineEvent::Capacity(capacity) => self.status.on_capacity(capacity),
+            EngineEvent::Serves(pid) => {
+                self.check_server();
+                let suspect = self.models.suspect(self.status.report(), true);
+                self.kills.replace_server(pid, suspect);
+                self.publish();
+            }
+            EngineEvent::Sequence { sequence, event } => self.on_sequence_event(sequence, event),
+            EngineEvent::Report(report) => {
+                self.status.on_report(*report);
+                self.publish();
+            }
+        }
+    }
+
+    pub(super) async fn on_engine_end(&mut self) {
+        let Some(exit) = self.engine.reap().await else {
+            return;
+        };
+        if exit.was_closed {
+            // What it said of models, while it was on its way out, is not true of the next one.
+            self.models.forget_failures();
+        }
+        let in_trial = self.ended_in_trial();
+        let suspect = if in_trial {
+            Suspect::Trial
+        } else if self.models.is_loading_second() {
+            Suspect::NewVersion
+        } else {
+            Suspect::Model(self.models.suspect(self.status.report(), true))
+        };
+        let counted = self.kills.on_engine_exit(&exit, suspect);
+        tracing::warn!(
+            status = ?exit.status,
+            killed = counted.is_kill,
+            in_trial,
+            cause = counted.cause,
+            sequences = self.sequences.len(),
+            "engine ended"
+        );
+        self.status.on_engine_exit();
+        self.models.on_engine_exit();
+        self.sequences.on_engine_exit();
+        self.publish();
+    }
+
+    /// Whether the engine that has just ended was in a trial of its tuner, and had not begun any other work.
+    fn ended_in_trial(&self) -> bool {
+        !self.models.is_loading()
+            && !self.sequences.are_any_answering()
+            && has_running_trial(self.engine.folder(), self.models.loaded())
+    }
+
+    fn on_loaded(&mut self, model: &ModelName) {
+        let Some(engine) = self.engine.process() else {
+            return;
+        };
+        if self.models.on_loaded(model, engine) {
+            self.shared.prompts.forget(model);
+            self.sequences.resume_parked(model, &mut self.models, engine);
+            // The target may have changed while it loaded.
+            self.reconcile();
+            self.publish();
+        }
+    }
+
+    fn on_second_event(&mut self, model: &ModelName, event: &EngineEvent) {
+        let Some(engine) = self.engine.process() else {
+            return;
+        };
+        match self.models.on_second_event(model, event, engine) {
+            SecondOutcome::Ignored => return,
+            SecondOutcome::CanAnswer => self.sequences.resume_parked(model, &mut self.models, engine),
+            SecondOutcome::CannotAnswer => {}
+        }
+        self.reconcile();
+        self.publish();
+    }
+
+    fn on_sequence_event(&mut self, sequence: u64, mut event: GenerationEvent) {
+        if self.health.is_canary(sequence) {
+            self.health.on_canary_event(&event, &mut self.engine);
+            return;
+        }
+        let engine = self.engine.process();
+        if self.sequences.retry_after(sequence, &event) {
+            self.sequences.submit(sequence, &mut self.models, engine);
+            return;
+        }
+        if let GenerationEvent::Finished { accounting, .. } = &mut event {
+            let slo = self.settings.interactive_slo();
+            let shared = &self.shared;
+            self.sequences
+                .account(sequence, accounting, &slo, &shared.prompts, &shared.machine);
+        }
+        self.sequences.deliver(sequence, event, engine);
+    }
+}

@@ -1,0 +1,215 @@
+//! The engine's life: which program runs, when it starts again, and how it ends.
+
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
+use std::time::{Duration, SystemTime};
+
+use pomona_common::policy::timeouts::ProgressTimeouts;
+use pomona_common::protocol::engine::EngineEvent;
+use tokio::time::Instant;
+
+use super::process::{Clearance, EngineProcess, EngineProgram};
+use super::view::EngineView;
+use crate::adopted::GpuLease;
+
+/// First wait before a restart; doubled while the engine dies young.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+/// An engine that lived this long died of something new.
+const STABLE_AFTER: Duration = Duration::from_secs(10);
+/// Signals that end an engine that is short of memory: SIGKILL of the system, and SIGABRT when Metal or the
+/// allocator give up.
+const MEMORY_SIGNALS: [i32; 2] = [9, 6];
+
+pub(super) struct Engine {
+    configured: EngineProgram,
+    timeouts: ProgressTimeouts,
+    folder: PathBuf,
+    /// The server that the GPU is lent to.
+    lease: Option<GpuLease>,
+    process: Option<EngineProcess>,
+    /// The process was told to exit, because the GPU changes hands.
+    is_closing: bool,
+    /// The process was killed because it was wedged.
+    is_wedged: bool,
+    attempted_at: Instant,
+    backoff: Duration,
+    restart_at: Instant,
+}
+
+/// How a process ended.
+pub(super) struct Exit {
+    pub(super) status: Option<ExitStatus>,
+    pub(super) started_at: SystemTime,
+    /// It was told to exit, because the GPU changes hands.
+    pub(super) was_closed: bool,
+    was_wedged: bool,
+    /// It outlived its pipe, so this node killed it.
+    was_enforced: bool,
+}
+
+impl Exit {
+    pub(super) fn is_kill(&self) -> bool {
+        self.was_wedged || self.signal().is_some()
+    }
+
+    /// The signal, if it points to a lack of memory: not one of this node, or an operator's polite one.
+    pub(super) fn memory_signal(&self) -> Option<i32> {
+        if self.was_wedged || self.was_enforced {
+            return None;
+        }
+        self.signal().filter(|signal| MEMORY_SIGNALS.contains(signal))
+    }
+
+    fn signal(&self) -> Option<i32> {
+        self.status?.signal()
+    }
+}
+
+impl Engine {
+    pub(super) fn new(program: EngineProgram, timeouts: ProgressTimeouts, folder: PathBuf) -> Self {
+        // An unreadable lease counts as lent, to be safe.
+        let lease = GpuLease::read(&folder).unwrap_or_else(|error| {
+            tracing::error!(%error, "cannot read the GPU lease; assuming that an adopted server has the GPU");
+            Some(GpuLease::default())
+        });
+        Self {
+            configured: program,
+            timeouts,
+            folder,
+            lease,
+            process: None,
+            is_closing: false,
+            is_wedged: false,
+            attempted_at: Instant::now(),
+            backoff: INITIAL_BACKOFF,
+            restart_at: Instant::now(),
+        }
+    }
+
+    /// The program to run now: only one may compute on the GPU.
+    pub(super) fn program(&self) -> EngineProgram {
+        match self.lease {
+            Some(_) => EngineProgram::Adopted,
+            None => self.configured.clone(),
+        }
+    }
+
+    pub(super) fn process(&self) -> Option<&EngineProcess> {
+        self.process.as_ref()
+    }
+
+    /// The node's folder.
+    pub(super) fn folder(&self) -> &Path {
+        &self.folder
+    }
+
+    /// Whether there is a program, and it does not run.
+    pub(super) fn can_start(&self) -> bool {
+        self.process.is_none() && self.program() != EngineProgram::None
+    }
+
+    pub(super) fn restart_at(&self) -> Instant {
+        self.restart_at
+    }
+
+    /// Begins an attempt to start, which may need a self-test first. Returns the program.
+    pub(super) fn begin_attempt(&mut self) -> EngineProgram {
+        self.attempted_at = Instant::now();
+        self.program()
+    }
+
+    /// Starts the process, or backs off if that fails.
+    pub(super) fn start(&mut self, clearance: &Clearance) {
+        match EngineProcess::spawn(&self.program(), self.timeouts, clearance) {
+            Ok(process) => {
+                tracing::info!(pid = process.pid(), "engine started");
+                self.process = Some(process);
+            }
+            Err(error) => {
+                tracing::error!(%error, "engine cannot be started");
+                self.back_off();
+            }
+        }
+    }
+
+    /// Sets the time of the next attempt.
+    pub(super) fn back_off(&mut self) {
+        // One that is found wedged has lived for as long as that takes.
+        let was_wedged = std::mem::take(&mut self.is_wedged);
+        self.backoff = if self.attempted_at.elapsed() > STABLE_AFTER && !was_wedged {
+            INITIAL_BACKOFF
+        } else {
+            (self.backoff * 2).min(MAX_BACKOFF)
+        };
+        self.restart_at = Instant::now() + self.backoff;
+    }
+
+    /// The next event of the process, `None` at its end; pending while none runs. Cancel-safe.
+    pub(super) async fn next_event(&mut self) -> Option<EngineEvent> {
+        match &mut self.process {
+            Some(process) => process.next_event().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Reads the GPU lease. If the GPU changes hands, closes the process and returns true.
+    pub(super) fn follow_lease(&mut self) -> bool {
+        let lease = match GpuLease::read(&self.folder) {
+            Ok(lease) if lease != self.lease => lease,
+            // An unreadable file changes nothing.
+            Ok(_) | Err(_) => return false,
+        };
+        tracing::info!(
+            to = lease.as_ref().map(|lease| lease.server.as_str()),
+            "the GPU lease changed"
+        );
+        self.lease = lease;
+        if let Some(process) = &mut self.process {
+            process.close();
+            self.is_closing = true;
+        }
+        true
+    }
+
+    pub(super) fn kill_wedged(&mut self, why: &str) {
+        if let Some(process) = &mut self.process {
+            tracing::error!(why, "the engine is wedged: restarting it");
+            process.kill();
+            self.is_wedged = true;
+        }
+    }
+
+    pub(super) fn is_wedged(&self) -> bool {
+        self.is_wedged
+    }
+
+    /// Waits for the exit of the process, if there is one, and backs off.
+    pub(super) async fn reap(&mut self) -> Option<Exit> {
+        let process = self.process.take()?;
+        let (status, was_enforced) = process.end().await;
+        let exit = Exit {
+            status,
+            started_at: SystemTime::now() - self.attempted_at.elapsed(),
+            was_closed: std::mem::take(&mut self.is_closing),
+            was_wedged: self.is_wedged,
+            was_enforced,
+        };
+        self.back_off();
+        Some(exit)
+    }
+
+    /// Ends the process for good. One with a disk cache may finish its writes before it is dropped, which kills it.
+    pub(super) async fn stop(&mut self, has_disk_cache: bool) {
+        if let Some(mut process) = self.process.take()
+            && has_disk_cache
+        {
+            process.flush().await;
+        }
+    }
+
+    pub(super) fn describe(&self, view: &mut EngineView) {
+        view.pid = self.process().and_then(EngineProcess::pid);
+    }
+}

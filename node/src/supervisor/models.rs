@@ -1,0 +1,292 @@
+//! Makes the models in the engine follow the target and the store.
+
+mod loads;
+mod names;
+mod options;
+mod room;
+mod versions;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use pomona_common::machine::report::EngineReport;
+use pomona_common::policy::plan::NodeTarget;
+use pomona_common::protocol::engine::EngineEvent;
+use pomona_common::{Failure, ModelName, ModelRecord, Request};
+use tokio::sync::watch;
+
+use super::machine_now::MachineNow;
+use super::process::EngineProcess;
+use super::status::EngineStatus;
+use super::view::EngineView;
+use crate::store::{Store, Versions};
+use loads::Loads;
+use room::Room;
+use versions::VersionChanges;
+
+pub(crate) use options::ModelSettings;
+
+pub(super) struct Models {
+    target: BTreeSet<ModelName>,
+    /// `None` before the first target.
+    target_generation: Option<u64>,
+    loads: Loads,
+    changes: VersionChanges,
+}
+
+/// The effect of an event about a model's second version.
+pub(super) enum SecondOutcome {
+    /// No such version was expected.
+    Ignored,
+    CanAnswer,
+    CannotAnswer,
+}
+
+impl Models {
+    pub(super) fn new(store: Store, settings: ModelSettings) -> Self {
+        Self {
+            target: BTreeSet::new(),
+            target_generation: None,
+            loads: Loads::new(store, settings),
+            changes: VersionChanges::default(),
+        }
+    }
+
+    pub(super) fn target(&self) -> &BTreeSet<ModelName> {
+        &self.target
+    }
+
+    /// Adopts a target, unless it is outdated. Returns whether it did.
+    pub(super) fn set_target(&mut self, generation: u64, models: BTreeSet<ModelName>) -> bool {
+        if !NodeTarget::replaces(generation, self.target_generation.unwrap_or(0)) {
+            return false;
+        }
+        self.target_generation = Some(generation);
+        self.target = models;
+        self.forget_failures();
+        true
+    }
+
+    pub(super) fn loaded(&self) -> &BTreeSet<ModelName> {
+        self.loads.loaded()
+    }
+
+    /// Whether a model's first version is being loaded.
+    pub(super) fn is_loading(&self) -> bool {
+        self.loads.is_loading()
+    }
+
+    pub(super) fn is_loading_second(&self) -> bool {
+        self.changes.is_loading()
+    }
+
+    /// Whether requests for a model wait for a change of version, which may take longer than a restart.
+    pub(super) fn is_changing(&self, model: &ModelName) -> bool {
+        self.changes.is_under_way(model)
+    }
+
+    /// Why requests for a model are refused, if they are.
+    pub(super) fn refusal(&self, model: &ModelName) -> Option<Failure> {
+        let detail = if self.target.contains(model) {
+            self.loads.failure(model)?
+        } else {
+            "it is not placed on this node"
+        };
+        Some(Failure::ModelNotLoaded {
+            model: model.to_string(),
+            detail: detail.to_owned(),
+        })
+    }
+
+    pub(super) fn name_in_engine(&self, model: &ModelName) -> ModelName {
+        self.loads.name_in_engine(model)
+    }
+
+    /// The engine's name of the version that answers a request, which keeps that version loaded. `None` if the request
+    /// has to wait.
+    pub(super) fn use_version_for(&mut self, request: &Request) -> Option<ModelName> {
+        let Request { model, digests, .. } = request;
+        // A canary names no weights.
+        let is_serving = self
+            .loads
+            .serving(model)
+            .is_some_and(|serving| digests.weights.is_empty() || serving.digests.loads_like(digests));
+        if is_serving {
+            return (!self.changes.holds_back(model)).then(|| self.name_in_engine(model));
+        }
+        let has_second = self.changes.use_second(model, digests);
+        has_second.then(|| self.name_in_engine(&model.next_version()))
+    }
+
+    /// Whether the engine was told to load other weights under this name.
+    pub(super) fn has_other_weights(&self, model: &ModelName, weights: &str) -> bool {
+        let requested = self.loads.requested(model);
+        requested.is_some_and(|record| record.digests.weights != weights)
+    }
+
+    /// The model that an engine most likely dies of. Those that work go first if `by_work` is set.
+    pub(super) fn suspect(&self, report: Option<&EngineReport>, by_work: bool) -> Option<&ModelName> {
+        self.loads.suspect(report, by_work)
+    }
+
+    pub(super) fn stored_models(&self) -> Arc<Vec<ModelRecord>> {
+        self.loads.stored()
+    }
+
+    pub(super) fn stored_versions(&self) -> watch::Receiver<Arc<Versions>> {
+        self.loads.store().versions()
+    }
+
+    /// Has a model loaded again after its draft model changed, once no answer runs.
+    pub(super) fn follow_drafts(&mut self, stored: &[ModelRecord], is_idle: bool, engine: &EngineProcess) {
+        self.loads.follow_drafts(stored, is_idle, engine);
+    }
+
+    /// Unloads and loads models to match the target.
+    pub(super) fn follow_target(&mut self, stored: &[ModelRecord], engine: &EngineProcess) {
+        // Unloads first, so that a new model is checked against the memory that it will have.
+        self.loads.unload_all_but(&self.target, engine);
+        // Missing models come from other nodes; the next tick checks again.
+        for record in stored {
+            let model = &record.name;
+            if self.target.contains(model) && self.loads.is_untried(model) && !self.changes.has_second(model)
+            {
+                self.loads.load(record, engine);
+            }
+        }
+    }
+
+    /// Forgets the test loads of versions that are not stored as the next one any more.
+    pub(super) fn forget_outdated_tests(&mut self, stored: &Versions) {
+        self.changes.forget_outdated_tests(stored);
+    }
+
+    pub(super) fn with_second_version(&self) -> Vec<ModelName> {
+        self.changes.with_second()
+    }
+
+    /// Keeps a model's second version, unloads it, or lets it serve. Returns whether it serves from now on.
+    pub(super) fn manage_second(
+        &mut self,
+        model: &ModelName,
+        stored: &Versions,
+        running: &[&Request],
+        engine: &EngineProcess,
+    ) -> bool {
+        let is_wanted = self.target.contains(model);
+        self.changes.manage_second(
+            model,
+            stored.get(model),
+            is_wanted,
+            running,
+            &mut self.loads,
+            engine,
+        )
+    }
+
+    /// Advances the versions that wait for their load. Returns the models of those that were withdrawn, which hold no
+    /// requests back any more.
+    pub(super) fn load_waiting_versions(
+        &mut self,
+        stored: &Versions,
+        running: &[&Request],
+        status: &EngineStatus,
+        machine: &MachineNow,
+        engine: &EngineProcess,
+    ) -> Vec<ModelName> {
+        self.changes.release_withheld(&self.target, &self.loads);
+        let room = Room { status, machine };
+        self.changes
+            .load_waiting(stored, &self.target, running, &room, &mut self.loads, engine)
+    }
+
+    /// Has the store replace the versions whose successors are due.
+    pub(super) fn promote_due(&self, stored: &Versions, catalogue: &[ModelRecord]) {
+        // Before the first target the saved catalogue may not be read yet.
+        if self.target_generation.is_none() {
+            return;
+        }
+        for (model, versions) in stored {
+            let listed = catalogue.iter().find(|listed| listed.name == *model);
+            let is_wanted = self.target.contains(model);
+            if self.changes.is_promotion_due(model, versions, listed, is_wanted) {
+                self.loads.store().promote(model);
+            }
+        }
+    }
+
+    /// Gives an event the node's names. Reports lose the models that drain, so that coordinators prefer other nodes.
+    pub(super) fn translate_event(&self, event: &mut EngineEvent) {
+        self.loads.translate_event(event);
+        if let EngineEvent::Report(report) = event {
+            report.models.retain(|model, _| !self.changes.is_draining(model));
+        }
+    }
+
+    /// Returns whether the progress is that of a load under way.
+    pub(super) fn on_loading(&mut self, model: &ModelName, done: u64, total: u64) -> bool {
+        self.loads.on_loading(model, done, total)
+    }
+
+    /// Returns whether the model answers from now on.
+    pub(super) fn on_loaded(&mut self, model: &ModelName, engine: &EngineProcess) -> bool {
+        self.loads.on_loaded(model, engine)
+    }
+
+    pub(super) fn on_load_failed(&mut self, model: ModelName, reason: String) {
+        self.loads.on_failed(model, reason);
+    }
+
+    pub(super) fn on_unloaded(&mut self, model: &ModelName) {
+        self.loads.on_unloaded(model);
+    }
+
+    /// Handles an event for which [`second_version_in`] has named this model.
+    pub(super) fn on_second_event(
+        &mut self,
+        model: &ModelName,
+        event: &EngineEvent,
+        engine: &EngineProcess,
+    ) -> SecondOutcome {
+        if !self.changes.has_second(model) {
+            SecondOutcome::Ignored
+        } else if self.changes.on_event(model, event, &self.loads, engine) {
+            SecondOutcome::CanAnswer
+        } else {
+            SecondOutcome::CannotAnswer
+        }
+    }
+
+    pub(super) fn on_engine_exit(&mut self) {
+        self.loads.on_engine_exit();
+        self.changes.on_engine_exit();
+    }
+
+    pub(super) fn forget_failures(&mut self) {
+        self.loads.forget_failures();
+    }
+
+    /// Forgets failures of versions that left the store, so that repaired folders are tried again.
+    pub(super) fn forget_outdated_failures(&mut self) {
+        self.loads.forget_outdated_failures();
+    }
+
+    pub(super) fn describe(&self, view: &mut EngineView) {
+        view.generation = self.target_generation.unwrap_or(0);
+        view.wanted.clone_from(&self.target);
+        self.loads.describe(view);
+        view.test_loads.clone_from(self.changes.test_loads());
+        let serving = self.loaded().iter().filter_map(|model| self.loads.serving(model));
+        view.loaded_versions = serving.chain(self.changes.loaded()).cloned().collect();
+    }
+}
+
+/// The model whose second version has loaded, failed to load or was unloaded, if the event says so.
+pub(super) fn second_version_in(event: &EngineEvent) -> Option<ModelName> {
+    match event {
+        EngineEvent::Loaded { model }
+        | EngineEvent::LoadFailed { model, .. }
+        | EngineEvent::Unloaded(model) => model.next_version_of(),
+        _ => None,
+    }
+}

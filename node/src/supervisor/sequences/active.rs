@@ -1,0 +1,205 @@
+//! One sequence, and the stream of events to its client.
+
+use std::time::Duration;
+
+use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::{Energy, Request, limits};
+use tokio::sync::mpsc;
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
+use tokio_util::sync::DropGuard;
+use tracing::Span;
+
+pub(super) struct Active {
+    pub(super) request: Request,
+    pub(super) span: Span,
+    /// Ends the fetch of its KV when the sequence ends.
+    pub(super) kv_fetch: Option<DropGuard>,
+    pub(super) has_answered: bool,
+    events: mpsc::Sender<GenerationEvent>,
+    is_granted: bool,
+    /// Only the last event is still needed.
+    is_stopped: bool,
+    restarts: u32,
+    /// When it was parked, while it is.
+    parked: Option<Instant>,
+    /// With the engine, since then.
+    submitted: Option<Instant>,
+    watcher: AbortHandle,
+}
+
+/// The state of a stream after an event.
+pub(super) enum Delivery {
+    Continues,
+    Ended,
+    /// The client is gone, or so slow that every buffer is full.
+    Missed,
+}
+
+impl Active {
+    /// A parked sequence. `watcher` ends with it.
+    pub(super) fn new(request: Request, events: mpsc::Sender<GenerationEvent>, watcher: AbortHandle) -> Self {
+        let span = tracing::error_span!("request", id = %request.id, task = request.task.name());
+        Self {
+            request,
+            span,
+            kv_fetch: None,
+            has_answered: false,
+            events,
+            is_granted: false,
+            is_stopped: false,
+            restarts: 0,
+            parked: Some(Instant::now()),
+            submitted: None,
+            watcher,
+        }
+    }
+
+    pub(super) fn is_parked(&self) -> bool {
+        self.parked.is_some()
+    }
+
+    pub(super) fn is_parked_longer_than(&self, wait: Duration) -> bool {
+        self.parked.is_some_and(|since| since.elapsed() > wait)
+    }
+
+    /// Whether the engine has granted it.
+    pub(super) fn is_answering(&self) -> bool {
+        !self.is_parked() && self.is_granted
+    }
+
+    /// Time that the engine has had it without a token.
+    pub(super) fn waited_in_vain(&self) -> Option<Duration> {
+        let submitted = self.submitted.filter(|_| !self.has_answered && !self.is_parked());
+        submitted.map(|submitted| submitted.elapsed())
+    }
+
+    /// Parks it, or restarts its wait.
+    pub(super) fn park(&mut self) {
+        self.parked = Some(Instant::now());
+    }
+
+    pub(super) fn mark_submitted(&mut self) {
+        self.parked = None;
+        self.submitted = Some(Instant::now());
+    }
+
+    /// Marks it as no longer needed, which ends the fetch of its KV. Returns false if it was already.
+    pub(super) fn stop(&mut self) -> bool {
+        if self.is_stopped {
+            return false;
+        }
+        self.is_stopped = true;
+        self.kv_fetch = None;
+        true
+    }
+
+    /// Parks it for another attempt after a failed step, unless it has answered or failed too often. Routers do not
+    /// fail over before the first token, because they rely on this retry. Requests to adopted servers are not repeated.
+    pub(super) fn retry(&mut self) -> bool {
+        self.restarts += 1;
+        let retries =
+            !self.has_answered && self.request.task.text().is_none() && self.restarts <= limits::RETRIES;
+        if retries {
+            self.park();
+        }
+        retries
+    }
+
+    /// Parks it for the next engine. Returns false if it has answered already, or has lost too many engines.
+    pub(super) fn await_next_engine(&mut self) -> bool {
+        self.restarts += 1;
+        if self.has_answered || self.restarts > limits::RETRIES {
+            return false;
+        }
+        if !self.is_parked() {
+            self.park();
+        }
+        self.grant();
+        true
+    }
+
+    /// Accepts the sequence, whenever the engine can take it.
+    pub(super) fn grant(&mut self) {
+        if !self.is_granted {
+            self.is_granted = true;
+            self.notify(GenerationEvent::Granted);
+        }
+    }
+
+    /// Sends an event if the client has room for it.
+    pub(super) fn notify(&self, event: GenerationEvent) {
+        let _ = self.events.try_send(event);
+    }
+
+    pub(super) fn notify_energy(&self, energy: Energy) {
+        if self.has_spare_room() {
+            self.notify(GenerationEvent::Energy(energy));
+        }
+    }
+
+    /// Passes an event of the engine on, if the client needs it.
+    pub(super) fn deliver(&mut self, event: GenerationEvent) -> Delivery {
+        if self.skips(&event) {
+            return Delivery::Continues;
+        }
+        match event {
+            GenerationEvent::Granted => self.is_granted = true,
+            // Scores of the prompt do not count: another engine would send them again.
+            GenerationEvent::Chunk(_)
+            | GenerationEvent::Text(_)
+            | GenerationEvent::Part(_)
+            | GenerationEvent::Vectors(_) => self.has_answered = true,
+            GenerationEvent::Finished { .. } | GenerationEvent::Failed(_) => {
+                self.notify(event);
+                return Delivery::Ended;
+            }
+            _ => {}
+        }
+        match self.events.try_send(event) {
+            Ok(()) => Delivery::Continues,
+            Err(_) => Delivery::Missed,
+        }
+    }
+
+    /// Drops further events: the client has missed some, so its stream must not end normally.
+    pub(super) fn disconnect(&mut self) {
+        self.events = mpsc::channel(1).0;
+    }
+
+    fn skips(&self, event: &GenerationEvent) -> bool {
+        match event {
+            // An engine sends none of these.
+            GenerationEvent::GrantedBy(_)
+            | GenerationEvent::GrantedByCloud(_)
+            | GenerationEvent::Energy(_) => true,
+            GenerationEvent::Granted => self.is_granted,
+            // Unread events signal progress as well, and the buffer is kept for tokens.
+            GenerationEvent::Progress => !self.is_granted || self.has_unread_events(),
+            GenerationEvent::Reuse(_) | GenerationEvent::Looped { .. } => !self.has_spare_room(),
+            GenerationEvent::Prompt(_)
+            | GenerationEvent::Chunk(_)
+            | GenerationEvent::Text(_)
+            | GenerationEvent::Part(_)
+            | GenerationEvent::Vectors(_)
+            | GenerationEvent::Finished { .. }
+            | GenerationEvent::Failed(_) => false,
+        }
+    }
+
+    fn has_unread_events(&self) -> bool {
+        self.events.capacity() < self.events.max_capacity()
+    }
+
+    /// The last free slot is kept for the end.
+    fn has_spare_room(&self) -> bool {
+        self.events.capacity() > 1
+    }
+}
+
+impl Drop for Active {
+    fn drop(&mut self) {
+        // The watcher holds a sender: without this the stream would never end.
+        self.watcher.abort();
+    }
+}

@@ -1,0 +1,84 @@
+//! The speed of this node's interactive answers, for the gates.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use pomona_common::machine::gate_counters::FirstToken;
+use pomona_common::{Accounting, Class, Request, Slo, limits};
+
+use crate::supervisor::view::EngineView;
+
+#[derive(Default)]
+pub(super) struct AnswerStats {
+    /// Interactive answers that have ended.
+    ended: u64,
+    /// The latest of them, the newest last.
+    first_tokens: VecDeque<FirstToken>,
+    /// Answers whose speed could be compared with their service level.
+    measured: u64,
+    slow: u64,
+}
+
+impl AnswerStats {
+    /// Counts a finished answer. Interactive ones are compared with their service level.
+    pub(super) fn note_answer(&mut self, request: &Request, accounting: &Accounting, slo: &Slo) {
+        if !is_judged(request) {
+            return;
+        }
+        // Servers of other programs may send several tokens at once.
+        if request.task.text().is_none()
+            && let Some(is_slow) = slo.is_slow(accounting.completion_tokens, accounting.decode_ms)
+        {
+            self.measured += 1;
+            self.slow += u64::from(is_slow);
+        }
+        if accounting.completion_tokens > 0 {
+            let ttft_ms = accounting.queue_ms + accounting.prefill_ms;
+            self.note_first_token(FirstToken {
+                model: request.model.clone(),
+                uncached: accounting.prompt_tokens.saturating_sub(accounting.cached_tokens),
+                ttft_ms: ttft_ms as f32,
+                took_ms: (ttft_ms + accounting.decode_ms) as u32,
+                given_up: false,
+            });
+        }
+    }
+
+    /// Records a client that gave up before the first token, as editors do: the slowest case of all.
+    pub(super) fn note_given_up(&mut self, request: &Request, waited: Duration) {
+        if !is_judged(request) {
+            return;
+        }
+        let waited_ms = waited.as_secs_f32() * 1e3;
+        self.note_first_token(FirstToken {
+            model: request.model.clone(),
+            uncached: match request.task.text() {
+                Some(text) => text.prompt_tokens,
+                None => u32::try_from(request.prompt.len()).unwrap_or(u32::MAX),
+            },
+            ttft_ms: waited_ms,
+            took_ms: waited_ms as u32,
+            given_up: true,
+        });
+    }
+
+    pub(super) fn describe(&self, view: &mut EngineView) {
+        view.answers = self.ended;
+        view.first_tokens.clone_from(&self.first_tokens);
+        view.speeds.answers = self.measured;
+        view.speeds.slow = self.slow;
+    }
+
+    fn note_first_token(&mut self, first: FirstToken) {
+        self.ended += 1;
+        self.first_tokens.push_back(first);
+        if self.first_tokens.len() > limits::FIRST_TOKENS {
+            self.first_tokens.pop_front();
+        }
+    }
+}
+
+/// Whether the speed of an answer says something of this node: that of a resumed one, or of an encoding, does not.
+fn is_judged(request: &Request) -> bool {
+    request.class == Class::Interactive && request.resume.is_empty() && request.task.encoding().is_none()
+}

@@ -1,0 +1,67 @@
+//! The state that the supervisor publishes. Each part writes its own fields.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use pomona_common::machine::capacity::NodeCapacity;
+use pomona_common::machine::gate_counters::{FirstToken, Speeds};
+use pomona_common::machine::report::EngineReport;
+use pomona_common::model_versions::TestLoad;
+use pomona_common::{ModelDigests, ModelName, ModelRecord};
+
+/// The tested version and its outcome, by model.
+pub(super) type TestLoads = BTreeMap<ModelName, (ModelRecord, TestLoad)>;
+
+/// What the rest of the node sees of the engine.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct EngineView {
+    /// Process id while it runs.
+    pub(crate) pid: Option<u32>,
+    /// The process that does the work, where that is a server of another program.
+    pub(crate) serves: Option<u32>,
+    pub(crate) report: Option<Arc<EngineReport>>,
+    /// Since when its batch work has had no time.
+    pub(crate) stalled_since: Option<tokio::time::Instant>,
+    /// Models of the target.
+    pub(crate) wanted: BTreeSet<ModelName>,
+    pub(crate) loaded: BTreeSet<ModelName>,
+    /// The versions that can answer: two of a model during its update.
+    pub(super) loaded_versions: Vec<ModelRecord>,
+    /// Outcomes of the test loads of next versions.
+    pub(crate) test_loads: TestLoads,
+    /// Models being loaded: bytes of weights read, and in all (0 when not known yet).
+    pub(crate) loading: BTreeMap<ModelName, (u64, u64)>,
+    /// Models that could not be loaded, and why.
+    pub(crate) failed: BTreeMap<ModelName, String>,
+    /// Configured KV budget. Under an automatic budget it is the default, which older coordinators reserve.
+    pub(crate) kv_budget_bytes: u64,
+    pub(crate) capacity: NodeCapacity,
+    /// Whether the GPU's limit has been asked for.
+    pub(super) is_probed: bool,
+    /// Times that a signal has ended the engine.
+    pub(crate) kills: u64,
+    /// Kills by the system, by the model that is to blame.
+    pub(crate) kills_of: BTreeMap<ModelName, u64>,
+    /// Cause of the latest kill, by model.
+    pub(crate) kill_causes: BTreeMap<ModelName, String>,
+    /// Interactive answers that have ended.
+    pub(crate) answers: u64,
+    /// The latest of them, the newest last.
+    pub(crate) first_tokens: VecDeque<FirstToken>,
+    pub(crate) speeds: Speeds,
+    /// Generation of the target that is being followed.
+    pub(crate) generation: u64,
+}
+
+impl EngineView {
+    pub(crate) fn has_loaded(&self, model: &ModelName, digests: &ModelDigests) -> bool {
+        let mut loaded = self.loaded_versions.iter();
+        loaded.any(|record| record.name == *model && record.digests.loads_like(digests))
+    }
+
+    /// Why the target is not reached, if so.
+    pub(crate) fn blocked(&self) -> Option<String> {
+        let (model, why) = self.failed.first_key_value()?;
+        Some(format!("{model}: {why}"))
+    }
+}
