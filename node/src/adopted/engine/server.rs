@@ -249,7 +249,7 @@ impl Ended {
                 GenerationEvent::Finished { reason, accounting }
             }
             Ended::CannotFill(why) => {
-                let text = format!("`{}` cannot fill in the middle: {why}", job.generation.model);
+                let text = format!("`{}` cannot fill in the middle: {why}", job.request.model);
                 GenerationEvent::Failed(Failure::invalid("suffix", InvalidCode::Unsupported, text))
             }
             Ended::Failed(error) => {
@@ -289,7 +289,7 @@ fn failure(error: &UpstreamError, job: &Job) -> Failure {
         }
         | UpstreamError::Filtered => Failure::invalid("", InvalidCode::InvalidValue, text),
         _ => Failure::ModelNotLoaded {
-            model: job.generation.model.to_string(),
+            model: job.request.model.to_string(),
             detail: text,
         },
     }
