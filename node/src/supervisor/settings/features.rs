@@ -1,0 +1,131 @@
+//! Sends the settings of optional features to engines that know them.
+
+use std::path::PathBuf;
+
+use pomona_cluster_config::Config;
+use pomona_common::Request;
+use pomona_common::machine::tuning;
+use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand};
+use tokio::sync::watch;
+
+use crate::supervisor::process::EngineProcess;
+
+#[derive(Debug, Clone)]
+pub(crate) struct Features {
+    speculation: bool,
+    loop_guard: bool,
+    tune: bool,
+    tuning_folder: PathBuf,
+    /// Whether the engine was last told that it may tune.
+    may_tune: bool,
+    /// `None` until the cache is first allowed.
+    disk_cache: watch::Receiver<Option<DiskCacheSettings>>,
+    /// Whether the engine has the latest settings of the disk cache.
+    is_sent: bool,
+}
+
+impl Features {
+    pub(crate) fn new(config: &Config, disk_cache: watch::Receiver<Option<DiskCacheSettings>>) -> Self {
+        Self {
+            speculation: config.speculation,
+            loop_guard: config.loop_guard,
+            tune: config.tune,
+            tuning_folder: config.state.join(tuning::FOLDER),
+            may_tune: false,
+            disk_cache,
+            is_sent: false,
+        }
+    }
+
+    /// Configures a new engine.
+    pub(super) fn start(&mut self, engine: &EngineProcess) {
+        self.is_sent = false;
+        self.may_tune = false;
+        if engine.supports_reuse() {
+            engine.send(EngineCommand::Speculation(self.speculation));
+        } else if engine.is_mlx() {
+            tracing::warn!(
+                "the engine is older than this node: the disk cache, KV transfer, speculation and settings of models are off"
+            );
+        }
+        if engine.supports_tuning() {
+            let folder = self.tuning_folder.to_string_lossy().into_owned();
+            engine.send(EngineCommand::TuningFolder(folder));
+        }
+        self.send_pending(engine);
+    }
+
+    /// Tells the engine when the permission to tune changes.
+    pub(super) fn permit_tuning(&mut self, engine: &EngineProcess, is_allowed: bool) {
+        let may_tune = is_allowed && self.tune && engine.supports_tuning();
+        if may_tune != self.may_tune && engine.send(EngineCommand::MayTune(may_tune)) {
+            self.may_tune = may_tune;
+        }
+    }
+
+    pub(super) fn restrict(&self, request: &mut Request) {
+        request.hints.loop_guard &= self.loop_guard;
+    }
+
+    pub(super) fn has_disk_cache(&self, engine: &EngineProcess) -> bool {
+        let settings = self.disk_cache.borrow();
+        engine.supports_reuse() && settings.as_ref().is_some_and(|now| !now.scopes.is_empty())
+    }
+
+    /// Waits for new settings of the disk cache. Cancel-safe.
+    pub(super) async fn changed(&mut self) {
+        match self.disk_cache.changed().await {
+            Ok(()) => self.is_sent = false,
+            Err(_) => std::future::pending().await,
+        }
+    }
+
+    /// Also runs at every tick, so that a full queue does not leave the engine with a revoked key.
+    pub(super) fn send_pending(&mut self, engine: &EngineProcess) {
+        if engine.supports_reuse() && !self.is_sent {
+            let settings = self.disk_cache.borrow_and_update().clone();
+            self.is_sent = settings.is_none_or(|settings| engine.send(EngineCommand::DiskCache(settings)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use pomona_common::protocol::control::PROTOCOL;
+
+    use super::*;
+
+    fn start_frame(request: Request, protocol: u16) -> Vec<u8> {
+        let command = EngineCommand::Start {
+            sequence: 1,
+            request: Box::new(request),
+        };
+        pomona_wire::encode_for(&command, protocol).unwrap()
+    }
+
+    #[test]
+    fn the_loop_guard_needs_the_setting_the_request_and_a_new_engine()
+    -> Result<(), Box<dyn std::error::Error>> {
+        let variables: BTreeMap<String, String> = BTreeMap::new();
+        for (file, protocol, loop_guard, is_guarded) in [
+            ("", PROTOCOL, true, true),
+            ("", 21, true, false),
+            ("", PROTOCOL, false, false),
+            ("[engine]\nloop_guard = false", PROTOCOL, true, false),
+        ] {
+            let features = Features::new(&Config::load(file, &variables)?, watch::channel(None).1);
+            let unguarded = Request {
+                stop_tokens: vec![2],
+                ..Request::new("m".parse()?)
+            };
+            let mut request = unguarded.clone();
+            request.hints.loop_guard = loop_guard;
+            features.restrict(&mut request);
+            let differs = start_frame(request, protocol) != start_frame(unguarded, protocol);
+            assert_eq!(differs, is_guarded, "{file} {protocol}");
+        }
+        Ok(())
+    }
+}
