@@ -2,7 +2,7 @@
 
 mod answers;
 mod budget;
-mod disk;
+
 mod drafts;
 mod encodings;
 mod failure;
@@ -14,6 +14,7 @@ mod mtp;
 mod sampling;
 mod scores;
 mod steps;
+mod transfers;
 mod tuning;
 
 use std::collections::BTreeMap;
@@ -34,7 +35,7 @@ use crate::pace::LayerTimings;
 use crate::stats::Stats;
 use crate::timeline;
 use crate::tuner::Tuner;
-use crate::worker::disk::DiskCache;
+use crate::worker::transfers::DiskCache;
 use crate::worker::loads::Loads;
 use crate::worker::lookahead::QueuedStep;
 use crate::worker::steps::Running;

@@ -12,7 +12,7 @@ use pomona_common::limits::KV_READ_WAIT;
 use pomona_sched::{Admission, BLOCK_TOKENS, SequenceId};
 use pomona_store::blocks::{BlockId, BlockStore, Miss, Pending};
 
-use super::export::{BATCH_BYTES, pause};
+use super::pace::{BATCH_BYTES, pause};
 use super::fetch::Fetch;
 use super::{BlockPath, POLL_INTERVAL, extents};
 use crate::kv::{Extent, Import, KvSlabs};

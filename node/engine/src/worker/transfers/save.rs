@@ -8,7 +8,7 @@ use pomona_common::ModelName;
 use pomona_sched::{KvSource, SavePlan};
 use pomona_store::blocks::{BlockStore, Chain, Room};
 
-use super::export::BATCH_BYTES;
+use super::pace::BATCH_BYTES;
 use super::supersede::SavedTurns;
 use super::{Block, BlockPath, POLL_INTERVAL};
 use crate::kv::{Export, Extent, KvSlabs};

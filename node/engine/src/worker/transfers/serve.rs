@@ -10,7 +10,7 @@ use pomona_sched::{KvSource, restore_target};
 use pomona_store::blocks::BlockId;
 use pomona_store::transfer::{Offer, Request, Upload};
 
-use super::export::BATCH_BYTES;
+use super::pace::BATCH_BYTES;
 use super::{BlockPath, POLL_INTERVAL, extents, layout};
 use crate::kv::{Export, Extent};
 use crate::worker::{Disconnected, Worker};

@@ -1,7 +1,7 @@
 //! KV on disk and between engines: saves finished turns, serves other engines and restores prompts, a bounded piece
 //! between two steps. The scheduler decides what is saved, and other threads do the I/O. Any failure is a cache miss.
 
-mod export;
+mod pace;
 mod fetch;
 mod restore;
 mod save;
