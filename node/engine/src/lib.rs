@@ -47,7 +47,7 @@
 //! them in place; prefill and other back ends dequantise as many heads of one layer as the scratch memory holds.
 //!
 //! Finished turns are copied to disk between steps, and a prompt that has more on disk than in memory is restored before
-//! it is prefilled. The same blocks move between engines (`worker/disk.rs`).
+//! it is prefilled. The same blocks move between engines (`worker/transfers.rs`).
 //!
 //! A step that fails or is not finite drops the whole KV cache of its model. Its answers are retried on plain operations,
 //! and then continue elsewhere (`recovery.rs`). After an error of the GPU itself the process ends, and the node starts a

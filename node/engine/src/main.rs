@@ -10,13 +10,13 @@ use anyhow::Context;
 use clap::{Parser, Subcommand};
 use mlx_rs::transforms::eval;
 use pomona_common::machine::selftest::{DISABLE_VARIABLE, FastPath};
-use pomona_common::protocol::engine::{CANNOT_LOAD, EngineCommand, EngineEvent};
+use pomona_common::protocol::engine::{CANNOT_LOAD, EngineEvent};
 use pomona_engine::backend::Backend;
 use pomona_engine::device::{self, DEVICE_VARIABLE};
 use pomona_engine::loader::{self, LoadError};
 use pomona_engine::pass::Feed;
 use pomona_engine::selftest;
-use pomona_engine::worker::Worker;
+use pomona_engine::worker::{Input, Worker, read_commands};
 use pomona_sched::{KvOp, KvSlot};
 use pomona_store::ModelFolder;
 
@@ -161,26 +161,10 @@ fn serve(backend: Backend) {
         disabled = FastPath::list(backend.disabled.iter().copied()),
         "engine is starting"
     );
-    let (command_sender, commands) = mpsc::sync_channel::<EngineCommand>(COMMAND_QUEUE_CAPACITY);
+    let (command_sender, commands) = mpsc::sync_channel::<Input>(COMMAND_QUEUE_CAPACITY);
     let (event_sender, events) = mpsc::sync_channel::<EngineEvent>(EVENT_QUEUE_CAPACITY);
     // Ends with the node's end of the pipe; dropping the sender ends the worker.
-    let reader = std::thread::spawn(move || {
-        let mut input = BufReader::new(std::io::stdin());
-        loop {
-            match pomona_wire::read_from::<EngineCommand>(&mut input) {
-                Ok(Some(command)) => {
-                    if command_sender.send(command).is_err() {
-                        return;
-                    }
-                }
-                Ok(None) => return,
-                Err(error) => {
-                    tracing::error!(%error, "command pipe failed");
-                    return;
-                }
-            }
-        }
-    });
+    let reader = std::thread::spawn(move || read_commands(BufReader::new(std::io::stdin()), &command_sender));
     // Ends when the worker drops its sender or the node its end of the pipe.
     let writer = std::thread::spawn(move || {
         let mut output = BufWriter::new(std::io::stdout());

@@ -1,85 +1,93 @@
 //! The engine's one thread: commands in, steps, events out.
+//!
+//! [`Worker`] owns the parts below and decides their order. A part has its own state and borrows what it needs of the
+//! others. Only the worker waits for a queued step outside of a step, since a failure there concerns nearly all parts.
+//!
+//! | part | job |
+//! |---|---|
+//! | `events` | the channel to the node, and the clock |
+//! | `models` | loaded models with their KV, and their fast paths |
+//! | `sequences`, `intake` | requests from their start to their end |
+//! | `answers` | tokens, results and counters |
+//! | `steps` | passes, slices and the queued step; they use `drafts`, `sampling`, `scores` and `encodings` |
+//! | `failure` | the remedy for a failed step |
+//! | `loads`, `budget` | pending loads, and the memory that weights leave |
+//! | `transfers` | KV on disk and between nodes |
+//! | `tuning` | trials in idle time |
+//!
+//! This file orders commands, steps and recovery. `upkeep.rs` orders the work between two steps.
 
 mod answers;
 mod budget;
-
 mod drafts;
 mod encodings;
+mod events;
 mod failure;
 #[cfg(test)]
 mod harness;
+mod input;
+mod intake;
 mod loads;
-mod lookahead;
+mod models;
 mod mtp;
+mod phases;
+mod running;
 mod sampling;
 mod scores;
+mod sequence;
+mod sequences;
 mod steps;
 mod transfers;
 mod tuning;
+mod upkeep;
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use pomona_common::failure::InvalidCode;
-use pomona_common::machine::report::EngineBuild;
-use pomona_common::protocol::engine::{EngineCommand, EngineEvent, PromptStep};
-use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{EngineKnobs, Failure, FinishReason, Generation, ModelName};
-use pomona_sched::{Caching, NewSequence, Refusal, Scheduler, SequenceId, Steadiness, Tier};
+use mlx_rs::error::Exception;
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::{EngineKnobs, Failure, GenerationEvent, ModelName, Request};
+use pomona_sched::{Decision, Scheduler, SequenceId, Step};
 
 use crate::backend::Backend;
-use crate::lane::{EncoderLane, Lane, Sequence};
-use crate::memory::{BudgetRule, GpuMemory};
-use crate::pace::LayerTimings;
-use crate::stats::Stats;
-use crate::timeline;
+use crate::finite::NotFinite;
+use crate::recovery::Cause;
 use crate::tuner::Tuner;
-use crate::worker::transfers::DiskCache;
-use crate::worker::loads::Loads;
-use crate::worker::lookahead::QueuedStep;
-use crate::worker::steps::Running;
+use answers::Answers;
+use budget::{Budget, Buffers};
+use events::{Clock, Disconnected, Events};
+use failure::{FailedStep, StepError, is_device_error};
+pub use input::{Input, read_commands};
+use loads::Loads;
+use models::Models;
+use running::{Finished, Outcome};
+use sequences::Sequences;
+use steps::Steps;
+use transfers::KvTransfers;
 
 /// Longest sleep without work, after which expiries are checked again.
 const MAX_IDLE_SLEEP: Duration = Duration::from_secs(1);
 
 pub struct Worker {
     backend: Backend,
-    gpu_memory: Option<GpuMemory>,
-    budget_rule: BudgetRule,
-    build: EngineBuild,
+    clock: Clock,
+    events: Events,
     scheduler: Scheduler,
-    lanes: BTreeMap<ModelName, Lane>,
-    encoders: BTreeMap<ModelName, EncoderLane>,
-    sequences: BTreeMap<SequenceId, Sequence>,
+    models: Models,
+    sequences: Sequences,
+    answers: Answers,
+    steps: Steps,
     loads: Loads,
-    disk: DiskCache,
+    budget: Budget,
+    buffers: Buffers,
+    transfers: KvTransfers,
     tuner: Tuner,
     /// Whether the node knows [`Failure::StepFailed`]. Such nodes begin with `TuningFolder`.
     reports_failed_steps: bool,
-    /// Whether MLX should return unused memory to the system.
-    frees: bool,
-    /// Slices of steps and parts of loads that were done.
+    /// Slices of steps, parts of loads and pieces of KV that were done.
     progress: u64,
-    /// Interactive steps since the last part of a load.
-    interactive_steps: u32,
-    /// Passes of interrupted steps.
-    passes: BTreeMap<Tier, Running>,
-    queued: Option<QueuedStep>,
-    /// When sequences without tokens were last told of progress.
-    progress_sent: Duration,
-    pace: LayerTimings,
-    steadiness: Steadiness,
-    /// Measurement of interactive prompts that is not reported yet.
-    prompt: Option<PromptStep>,
-    stats: Stats,
-    started: Instant,
-    events: SyncSender<EngineEvent>,
 }
-
-/// The receiver of events is gone: the node has ended, and so does the engine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Disconnected;
 
 impl Drop for Worker {
     /// A step may still be computing, and would crash in the libraries that an exiting process shuts down.
@@ -91,53 +99,33 @@ impl Drop for Worker {
 impl Worker {
     /// A worker without models; events go to `events`, which blocks when the node is slow.
     pub fn new(backend: Backend, events: SyncSender<EngineEvent>) -> Self {
+        let build = backend.build();
         Self {
-            build: backend.build(),
-            gpu_memory: GpuMemory::of(&backend),
+            clock: Clock::start(),
+            events: Events::new(events),
             scheduler: Scheduler::new(backend.knobs(EngineKnobs::default())),
-            lanes: BTreeMap::new(),
-            encoders: BTreeMap::new(),
-            budget_rule: BudgetRule::Fixed(EngineKnobs::default().kv_budget_bytes),
-            sequences: BTreeMap::new(),
-            loads: Loads::default(),
-            disk: DiskCache::default(),
+            models: Models::default(),
+            sequences: Sequences::default(),
+            steps: Steps::new(backend.clone()),
+            loads: Loads::new(backend.clone()),
+            budget: Budget::new(&backend),
+            buffers: Buffers::default(),
+            transfers: KvTransfers::new(&build, &backend),
+            answers: Answers::new(build),
             tuner: Tuner::default(),
             reports_failed_steps: false,
-            frees: false,
             progress: 0,
-            interactive_steps: 0,
-            passes: BTreeMap::new(),
-            queued: None,
-            progress_sent: Duration::ZERO,
-            pace: LayerTimings::default(),
-            steadiness: Steadiness::default(),
-            prompt: None,
-            stats: Stats::default(),
-            started: timeline::now(),
             backend,
-            events,
         }
     }
 
     /// Works until the commands end.
-    pub fn run(mut self, commands: &Receiver<EngineCommand>) {
-        let ready = EngineEvent::Ready(self.build.clone());
-        if self.send(ready).is_err() {
+    pub fn run(mut self, commands: &Receiver<impl Into<Input>>) {
+        let ready = EngineEvent::Ready(self.answers.build().clone());
+        if self.events.send(ready).is_err() {
             return;
         }
-        loop {
-            let worked = self.load_part().and_then(|()| self.work());
-            let worked = worked.and_then(|wait| self.transfer_kv(wait));
-            let worked = worked.and_then(|wait| self.tune(wait));
-            let Ok(wait) = worked.map(|wait| {
-                if self.loads.are_done() || self.has_retired_kv() {
-                    wait
-                } else {
-                    Duration::ZERO
-                }
-            }) else {
-                return;
-            };
+        while let Ok(wait) = self.take_turn() {
             if self.take_commands(commands, wait).is_err() {
                 self.release_tuner();
                 return self.save_before_stop();
@@ -145,231 +133,367 @@ impl Worker {
         }
     }
 
+    /// Gives each kind of work a bounded piece of time. Returns how long to wait for commands.
+    fn take_turn(&mut self) -> Result<Duration, Disconnected> {
+        self.load_part()?;
+        let wait = self.work()?;
+        let wait = self.transfer_kv(wait)?;
+        let wait = self.tune(wait)?;
+        Ok(if self.has_load_to_do() {
+            Duration::ZERO
+        } else {
+            wait
+        })
+    }
+
     /// Takes all waiting commands, after sleeping for at most `wait` for the first.
     fn take_commands(
         &mut self,
-        commands: &Receiver<EngineCommand>,
+        commands: &Receiver<impl Into<Input>>,
         wait: Duration,
     ) -> Result<(), Disconnected> {
         if !wait.is_zero() {
             match commands.recv_timeout(wait) {
-                Ok(command) => self.handle_command(command)?,
+                Ok(input) => self.handle_input(input.into())?,
                 Err(RecvTimeoutError::Timeout) => return Ok(()),
                 Err(RecvTimeoutError::Disconnected) => return Err(Disconnected),
             }
         }
         loop {
             match commands.try_recv() {
-                Ok(command) => self.handle_command(command)?,
+                Ok(input) => self.handle_input(input.into())?,
                 Err(TryRecvError::Empty) => return Ok(()),
                 Err(TryRecvError::Disconnected) => return Err(Disconnected),
             }
         }
     }
 
+    fn handle_input(&mut self, input: Input) -> Result<(), Disconnected> {
+        match input {
+            Input::Command(command) => self.handle_command(command),
+            Input::Refused { sequence, failure } => self.events.send_failure(sequence, *failure),
+        }
+    }
+
     fn handle_command(&mut self, command: EngineCommand) -> Result<(), Disconnected> {
         match command {
             EngineCommand::Load { model, folder } => self.load(model, folder)?,
-            EngineCommand::ModelOptions { model, options } => self.set_model_options(model, options),
+            EngineCommand::ModelOptions { model, options } => self.loads.set_options(model, options),
             EngineCommand::Unload(model) => self.unload(model)?,
-            EngineCommand::Start { sequence, generation } => self.start(sequence, *generation)?,
-            EngineCommand::StartGuarded(start) => self.start_guarded(*start)?,
-            EngineCommand::StartWithin {
-                sequence,
-                mut generation,
-                grammar,
-            } => {
-                generation.grammar = Some(grammar.into());
-                self.start(sequence, *generation)?;
-            }
-            EngineCommand::StartWithBoundaries {
-                sequence,
-                mut generation,
-                boundaries,
-                grammar,
-            } => {
-                (generation.boundaries, generation.grammar) = (boundaries, grammar.map(Into::into));
-                self.start(sequence, *generation)?;
-            }
-            EngineCommand::StartScoring {
-                sequence,
-                mut generation,
-            } => {
-                generation.scores_prompt = true;
-                self.start(sequence, *generation)?;
-            }
-            EngineCommand::StartEncoding {
-                sequence,
-                mut generation,
-                encoding,
-            } => {
-                generation.encoding = Some(encoding.into());
-                self.start(sequence, *generation)?;
-            }
-            EngineCommand::StartText { sequence, .. } | EngineCommand::StartTextWith { sequence, .. } => {
-                let detail = "this engine accepts only token ids".to_owned();
-                self.send_event(sequence, GenerationEvent::Failed(Failure::Internal { detail }))?;
-            }
+            EngineCommand::Start { sequence, request } => self.start(sequence, *request)?,
             EngineCommand::Cancel { sequence } => self.cancel(sequence)?,
             EngineCommand::Knobs(knobs) => self.set_knobs(knobs),
             EngineCommand::AutomaticBudget { memory_bytes } => {
-                self.budget_rule = BudgetRule::Automatic { memory: memory_bytes };
+                self.budget.make_automatic(memory_bytes);
                 self.update_budget();
             }
             EngineCommand::Pace(percent) => self.scheduler.set_pace(percent),
             EngineCommand::Short(is_short) => self.set_memory_pressure(is_short),
             EngineCommand::Slos(slos) => self.scheduler.set_slos(&slos),
             EngineCommand::Speculation(is_on) => self.scheduler.set_speculation(is_on),
-            EngineCommand::DiskCache(settings) => self.set_disk_cache(settings),
-            EngineCommand::FetchKv { sequence, socket } => self.expect_fetch(sequence, socket),
+            EngineCommand::DiskCache(settings) => {
+                self.transfers.disk.configure(settings, &mut self.scheduler)
+            }
+            EngineCommand::FetchKv { sequence, socket } => {
+                self.transfers
+                    .restores
+                    .expect_fetch(sequence, socket, &self.sequences);
+            }
             EngineCommand::ServeKv {
                 socket,
                 model,
                 weights,
                 salt,
-            } => self.begin_serve(&socket, model, weights, salt),
+            } => self.transfers.serves.begin(&socket, model, weights, salt),
             EngineCommand::TuningFolder(folder) => {
-                (self.tuner.folder, self.reports_failed_steps) = (Some(folder.into()), true);
+                self.tuner.folder = Some(folder.into());
+                self.reports_failed_steps = true;
             }
-            EngineCommand::MayTune(is_allowed) => self.tuner.pace.allow(is_allowed, self.now()),
+            EngineCommand::MayTune(is_allowed) => self.tuner.pace.allow(is_allowed, self.clock.now()),
             EngineCommand::Report => self.report()?,
         }
         Ok(())
     }
 
     fn report(&mut self) -> Result<(), Disconnected> {
-        self.send(EngineEvent::Progress(self.progress))?;
+        self.events.send(EngineEvent::Progress(self.progress))?;
         self.send_capacity()?;
-        let weights = self
-            .models()
-            .map(|(model, bytes)| (model.clone(), bytes))
-            .collect();
-        let canary = self.sequences.values().find(|sequence| sequence.is_canary());
-        let canary = canary.map(|canary| (canary.generation.class, &canary.generation.model));
         let report = self
-            .stats
-            .report(&self.build, &mut self.scheduler, &weights, canary);
-        self.send(EngineEvent::Report(Box::new(report)))?;
-        let percent = self.steadiness.percent(self.now());
-        self.send(EngineEvent::Steadiness(percent))
+            .answers
+            .report(&self.models, &self.sequences, &mut self.scheduler);
+        self.events.send(EngineEvent::Report(Box::new(report)))?;
+        let percent = self.steps.times.steadiness_percent(self.clock.now());
+        self.events.send(EngineEvent::Steadiness(percent))
     }
 
-    /// The loaded models, with the bytes of their weights.
-    fn models(&self) -> impl Iterator<Item = (&ModelName, u64)> {
-        let decoders = self.lanes.iter().map(|(model, lane)| (model, lane.weight_bytes));
-        decoders.chain(
-            self.encoders
-                .iter()
-                .map(|(model, lane)| (model, lane.weight_bytes)),
-        )
-    }
-
-    fn start(&mut self, id: SequenceId, mut generation: Generation) -> Result<(), Disconnected> {
-        self.adapt_canary(&mut generation);
-        let lane = self.lanes.get(&generation.model);
-        let constraint = lane.map_or(Ok(None), |lane| lane.constraint(&generation, &generation.resume));
-        let accepted = constraint.and_then(|constraint| {
-            self.accept(id, &generation)?;
-            Ok(constraint)
-        });
-        match accepted {
-            Ok(constraint) => {
-                let mut sequence = Sequence::new(generation, self.now());
-                sequence.constraint = constraint;
-                if !sequence.is_canary() {
-                    self.yield_tuner();
-                }
-                self.sequences.insert(id, sequence);
-                self.send_event(id, GenerationEvent::Granted)
-            }
-            Err(failure) => self.send_event(id, GenerationEvent::Failed(failure)),
-        }
-    }
-
-    fn accept(&mut self, id: SequenceId, generation: &Generation) -> Result<(), Failure> {
-        let of_encoder = || Some(self.encoders.get(&generation.model)?.encoder.vocab());
-        let of_decoder = self.lanes.get(&generation.model).map(|lane| lane.vocab);
-        let Some(vocab) = of_decoder.or_else(of_encoder) else {
-            return Err(Failure::ModelNotLoaded {
-                model: generation.model.to_string(),
-                detail: "it is not loaded in this engine".into(),
-            });
+    fn start(&mut self, id: SequenceId, request: Request) -> Result<(), Disconnected> {
+        let sequence = match intake::accept(id, request, &self.models, &mut self.scheduler, self.clock) {
+            Ok(sequence) => sequence,
+            Err(failure) => return self.events.send_failure(id, failure),
         };
-        self.check_task(generation)?;
-        let invalid =
-            |parameter, message: &str| Failure::invalid(parameter, InvalidCode::InvalidValue, message);
-        if generation.prompt.is_empty() {
-            return Err(invalid("prompt", "the prompt has no tokens"));
+        if !sequence.is_canary() {
+            self.tuner.pace.note_request(self.clock.now());
+            self.release_tuner();
         }
-        if generation
-            .prompt
-            .iter()
-            .chain(&generation.resume)
-            .any(|token| *token >= vocab)
-        {
-            return Err(invalid("prompt", "the prompt has a token beyond the vocabulary"));
-        }
-        let now = self.now();
-        let mut new = NewSequence {
-            id,
-            model: generation.model.clone(),
-            class: generation.class,
-            is_unmarked: generation.has_default_class(),
-            tokens: [&generation.prompt[..], &generation.resume].concat(),
-            max_new: generation
-                .max_tokens
-                .saturating_sub(generation.resume.len() as u32),
-            begun: !generation.resume.is_empty(),
-            caching: Caching::of(generation),
-        };
-        if generation.encoding.is_some() {
-            // Its KV depends on where its inputs begin, so it neither reads the prefix cache nor stays in it.
-            (new.caching.scores_prompt, new.caching.is_one_off) = (true, true);
-            (new.tokens, new.max_new) = (generation.prompt.to_vec(), 1);
-        }
-        if new.max_new == 0 {
-            return Err(invalid("max_tokens", "nothing is left to generate"));
-        }
-        self.scheduler.submit(new, now).map_err(refused)
+        self.sequences.insert(id, sequence);
+        self.events.send_for(id, GenerationEvent::Granted)?;
+        // Its previous node may have been lost between the last token and the end.
+        let now = self.clock.now();
+        self.answers
+            .end_if_looping(id, 0, now, &mut self.sequences, &mut self.scheduler, &self.events)
     }
 
     fn cancel(&mut self, id: SequenceId) -> Result<(), Disconnected> {
-        self.scheduler.end(id);
-        let Some(sequence) = self.sequences.remove(&id) else {
-            return Ok(());
+        let now = self.clock.now();
+        self.answers
+            .cancel(id, now, &mut self.sequences, &mut self.scheduler, &self.events)
+    }
+
+    /// Runs one step, or one slice of one, if there is any. Returns how long to wait for commands.
+    fn work(&mut self) -> Result<Duration, Disconnected> {
+        let now = self.clock.now();
+        self.sequences.expire(now, &mut self.scheduler, &self.events)?;
+        self.admit(now)?;
+        self.steps.drop_ended_passes(&self.scheduler);
+        self.update_retries();
+        self.buffers.free_unused();
+        let (step, outcome) = match self.scheduler.compose(now) {
+            Decision::Idle => {
+                self.steps.rest();
+                return Ok(MAX_IDLE_SLEEP);
+            }
+            Decision::WaitUntil(at, _) => {
+                self.steps.rest();
+                return Ok(at.saturating_sub(now).min(MAX_IDLE_SLEEP));
+            }
+            Decision::Begin(mut step) => {
+                let outcome = self.begin_step(&mut step);
+                (step, outcome)
+            }
+            Decision::Resume(step) => {
+                let outcome =
+                    self.steps
+                        .resume(&step, &mut self.models, &mut self.sequences, &mut self.scheduler);
+                (step, outcome)
+            }
         };
-        if !sequence.is_canary() {
-            self.stats.class(sequence.generation.class).cancelled += 1;
+        self.progress += u64::from(outcome.is_ok());
+        self.steps
+            .count(step.class, matches!(outcome, Ok(Outcome::Interrupted(_))));
+        let slice_time = self.clock.now() - now;
+        match outcome {
+            Ok(Outcome::Done(finished)) => self.finish_step(step, finished, slice_time)?,
+            Ok(Outcome::Interrupted(running)) => {
+                self.steps
+                    .interrupt(step, *running, slice_time, &mut self.scheduler);
+            }
+            Err(error) => {
+                let failed = self.steps.fail(step, &mut self.scheduler);
+                self.recover(&failed, error)?;
+            }
         }
-        let accounting = sequence.accounting(self.now(), self.scheduler.knobs().version, &self.build.build);
-        let reason = FinishReason::Cancelled;
-        self.send_reuse(id, sequence.reuse)?;
-        self.send_event(id, GenerationEvent::Finished { reason, accounting })
+        self.send_progress(now)?;
+        Ok(Duration::ZERO)
     }
 
-    fn send_event(&self, sequence: SequenceId, event: GenerationEvent) -> Result<(), Disconnected> {
-        self.send(EngineEvent::Sequence { sequence, event })
+    /// Admits waiting sequences, and prepares their rows.
+    fn admit(&mut self, now: Duration) -> Result<(), Disconnected> {
+        let admitted = self.scheduler.admit(now);
+        if !admitted.is_empty() {
+            self.wait_for_device()?;
+        }
+        for admission in admitted {
+            // A failure of the queued step has taken its row again.
+            let has_row = self.scheduler.kv_slot(admission.id).is_some();
+            let Some(sequence) = self.sequences.get_mut(admission.id).filter(|_| has_row) else {
+                continue;
+            };
+            sequence.note_admitted(admission.cached, now);
+            self.transfers.begin_restore(
+                admission,
+                sequence,
+                &self.models,
+                &self.tuner,
+                &mut self.scheduler,
+            );
+            self.events.send(EngineEvent::Admitted(admission.id))?;
+        }
+        self.apply_kv_ops()
     }
 
-    fn send(&self, event: EngineEvent) -> Result<(), Disconnected> {
-        self.events.send(event).map_err(|_| Disconnected)
+    fn begin_step(&mut self, step: &mut Step) -> Result<Outcome, StepError> {
+        let depths = self.scheduler.add_drafts(step);
+        if self.steps.is_queued(step, &self.sequences) {
+            return self
+                .steps
+                .finish_queued(step, &mut self.models, &self.sequences, &self.scheduler);
+        }
+        self.steps.settle_queued(&mut self.sequences)?;
+        if let Err(error) = drafts::add(step, &depths, &mut self.models, &self.sequences, &self.backend) {
+            drafts::drop_drafter(&step.model, error, &mut self.models, &mut self.scheduler)?;
+            self.buffers.note_unused();
+        }
+        self.steps
+            .begin(step, &mut self.models, &mut self.sequences, &mut self.scheduler)
     }
 
-    fn now(&self) -> Duration {
-        timeline::now().saturating_duration_since(self.started)
+    fn finish_step(
+        &mut self,
+        mut step: Step,
+        finished: Finished,
+        slice_time: Duration,
+    ) -> Result<(), Disconnected> {
+        let took = finished.spent + slice_time;
+        // The time of an encoding's step depends on the lengths of its inputs, which the step does not show.
+        if self.models.encoder_config(&step.model).is_none() {
+            self.steps.times.note(
+                &step,
+                &finished,
+                took,
+                self.clock,
+                &mut self.scheduler,
+                &self.events,
+            )?;
+        }
+        failure::blame_if_repaired(&step, &mut self.models, &mut self.tuner);
+        let now = self.clock.now();
+        self.steps
+            .complete(&mut step, &finished.outputs, &mut self.scheduler);
+        self.answers.count_step(&step, took, &mut self.sequences);
+        self.answers.deliver(
+            &step,
+            finished.outputs,
+            now,
+            &mut self.sequences,
+            &mut self.scheduler,
+            &self.events,
+        )
     }
-}
 
-fn refused(refusal: Refusal) -> Failure {
-    match refusal {
-        Refusal::UnknownModel => Failure::EngineLost,
-        Refusal::ContextExceeded { tokens, context } => Failure::ContextExceeded { tokens, context },
-        Refusal::QueueFull {
-            capacity,
-            retry_after_s,
-        } => Failure::Overloaded {
-            detail: format!("{capacity} requests are waiting on this node"),
-            retry_after_s,
-        },
+    fn send_progress(&mut self, now: Duration) -> Result<(), Disconnected> {
+        self.answers
+            .send_progress(now, &self.sequences, &self.scheduler, &self.events)
+    }
+
+    /// Waits for the queued step, if there is one.
+    fn wait_for_device(&mut self) -> Result<(), Disconnected> {
+        if let Err(error) = self.steps.settle_queued(&mut self.sequences)
+            && let Some(failed) = self.steps.failed_queued_step()
+        {
+            return self.recover(&failed, error);
+        }
+        Ok(())
+    }
+
+    /// Changes the KV memory as the scheduler decided.
+    fn apply_kv_ops(&mut self) -> Result<(), Disconnected> {
+        if self.scheduler.has_kv_ops() {
+            self.wait_for_device()?;
+        }
+        let mut failed = Vec::new();
+        for (model, op) in self.scheduler.kv_ops() {
+            if let Some(lane) = self.models.lane_mut(&model).filter(|_| !failed.contains(&model))
+                && let Err(error) = lane.kv.apply(op)
+            {
+                self.fail_model(&model, &error)?;
+                failed.push(model);
+            }
+        }
+        Ok(())
+    }
+
+    /// Follows a failed step with the remedy for its error.
+    fn recover(&mut self, failed: &FailedStep, error: StepError) -> Result<(), Disconnected> {
+        let model = &failed.model;
+        match error {
+            StepError::Mlx(error) if is_device_error(error.what()) || self.models.lane(model).is_none() => {
+                self.fail_model(model, &error)
+            }
+            StepError::Mlx(error) => {
+                let ids = failed.ids.iter().copied().collect();
+                self.retry(failed, ids, &Cause::Error(error.what().to_owned()))
+            }
+            StepError::NotFinite(NotFinite::Sequences(ids)) => self.retry(failed, ids, &Cause::NotFinite),
+            StepError::NotFinite(NotFinite::MtpHead) => {
+                drafts::drop_mtp_head(model, &mut self.models, &mut self.scheduler);
+                self.drop_kv(model);
+                Ok(())
+            }
+        }
+    }
+
+    /// Drops the KV of a failed step's model, and has the sequences `ids` prefilled again on plain operations. Those that
+    /// have failed there too end.
+    fn retry(
+        &mut self,
+        failed: &FailedStep,
+        mut ids: BTreeSet<SequenceId>,
+        cause: &Cause,
+    ) -> Result<(), Disconnected> {
+        let model = &failed.model;
+        ids.retain(|id| self.sequences.contains(*id));
+        let lost = failed.record(&ids, cause, &mut self.models);
+        self.drop_kv(model);
+        self.models.choose_paths(model, &self.tuner, &mut self.scheduler);
+        if lost.is_empty() {
+            tracing::warn!(%model, ?cause, "step failed, retrying on plain operations");
+            return Ok(());
+        }
+        tracing::error!(%model, ?cause, "step failed on plain operations");
+        let failure = failed.final_failure(cause, self.reports_failed_steps);
+        for id in lost {
+            self.scheduler.end(id);
+            self.sequences.fail(id, failure.clone(), &self.events)?;
+        }
+        Ok(())
+    }
+
+    /// Switches models between plain operations and their fast paths as their retries come and go.
+    fn update_retries(&mut self) {
+        let is_interrupted = self.steps.is_interrupted();
+        for model in
+            failure::update_retries(&mut self.models, &self.sequences, &self.scheduler, is_interrupted)
+        {
+            self.models.choose_paths(&model, &self.tuner, &mut self.scheduler);
+        }
+    }
+
+    /// Drops the whole KV cache of a model: rows share arrays, and attention multiplies even with the numbers that it masks.
+    fn drop_kv(&mut self, model: &ModelName) {
+        self.steps.drop_queued(model);
+        self.scheduler.drop_kv(model);
+        self.steps.drop_ended_passes(&self.scheduler);
+        self.buffers.note_unused();
+        if let Some(lane) = self.models.lane_mut(model) {
+            lane.take_kv();
+            self.sequences.rebuild_constraints(model, lane);
+        }
+    }
+
+    /// Fails all sequences of a model over to other targets, and drops its KV cache: its rows share arrays, and a queued
+    /// step may have written to cached ones.
+    fn fail_model(&mut self, model: &ModelName, error: &Exception) -> Result<(), Disconnected> {
+        tracing::error!(%model, error = %error.what(), "step failed");
+        if is_device_error(error.what()) {
+            // The node fails all answers over, and starts a new engine.
+            return Err(Disconnected);
+        }
+        self.close_lane(model, &Failure::EngineLost)?;
+        if let Some(lane) = self.models.lane_mut(model) {
+            lane.take_kv();
+        }
+        self.models.schedule(model, &self.tuner, &mut self.scheduler);
+        Ok(())
+    }
+
+    /// Takes a model from the scheduler, and ends its sequences with a failure.
+    fn close_lane(&mut self, model: &ModelName, failure: &Failure) -> Result<(), Disconnected> {
+        self.steps.drop_queued(model);
+        for id in self.scheduler.remove_model(model) {
+            self.sequences.fail(id, failure.clone(), &self.events)?;
+        }
+        self.steps.drop_ended_passes(&self.scheduler);
+        self.buffers.note_unused();
+        Ok(())
     }
 }

@@ -1,37 +1,194 @@
-//! Results of a step: tokens, finished sequences, counters.
+//! Sends the results of steps to the node, ends answers, and counts both.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pomona_common::protocol::engine::GuardedStart;
-use pomona_common::protocol::generation::{Chunk, GenerationEvent};
-use pomona_common::{FinishReason, Reuse};
-use pomona_grammar::Constraint;
-use pomona_sched::{LoopGuard, SequenceId, Step};
+use pomona_common::machine::report::{EngineBuild, EngineReport};
+use pomona_common::{Accounting, Chunk, FinishReason, GenerationEvent, Reuse};
+use pomona_sched::{Scheduler, SequenceId, Step};
 
-use crate::worker::sampling::Emitted;
-use crate::worker::{Disconnected, Worker};
+use crate::stats::Stats;
+use crate::worker::events::{Disconnected, Events};
+use crate::worker::models::Models;
+use crate::worker::running::{Output, Outputs, Sampled};
+use crate::worker::sequence::Sequence;
+use crate::worker::sequences::Sequences;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Worker {
-    pub(super) fn start_guarded(&mut self, start: GuardedStart) -> Result<(), Disconnected> {
-        let id = start.sequence;
-        self.start(id, start.into_generation())?;
-        self.guard_loops(id)
+#[derive(Debug)]
+pub(crate) struct Answers {
+    build: EngineBuild,
+    stats: Stats,
+    /// When sequences without tokens were last told of progress.
+    progress_sent: Duration,
+}
+
+impl Answers {
+    pub(crate) fn new(build: EngineBuild) -> Self {
+        Self {
+            build,
+            stats: Stats::default(),
+            progress_sent: Duration::ZERO,
+        }
     }
 
-    fn guard_loops(&mut self, id: SequenceId) -> Result<(), Disconnected> {
-        if let Some(sequence) = self.sequences.get_mut(&id) {
-            sequence.loop_guard = Some(LoopGuard::default());
+    /// The build that computes them.
+    pub(crate) fn build(&self) -> &EngineBuild {
+        &self.build
+    }
+
+    pub(crate) fn report(
+        &mut self,
+        models: &Models,
+        sequences: &Sequences,
+        scheduler: &mut Scheduler,
+    ) -> EngineReport {
+        let weights = models
+            .weights()
+            .map(|(model, bytes)| (model.clone(), bytes))
+            .collect();
+        let canary = sequences.iter().find(|(_, sequence)| sequence.is_canary());
+        let canary = canary.map(|(_, canary)| (canary.request.class, &canary.request.model));
+        self.stats.report(&self.build, scheduler, &weights, canary)
+    }
+
+    pub(crate) fn count_step(&mut self, step: &Step, took: Duration, sequences: &mut Sequences) {
+        let tokens: u32 = step.rows.iter().map(|row| row.len).sum();
+        let mut rows = BTreeMap::new();
+        for row in &step.rows {
+            if let Some(sequence) = sequences.get_mut(row.id) {
+                let share = f64::from(row.len) / f64::from(tokens.max(1));
+                sequence.step_share_ms += took.as_secs_f64() * 1e3 * share;
+                *rows.entry(sequence.request.class).or_default() += 1;
+            }
         }
-        // Its previous node may have been lost between the last token and the end.
-        self.end_if_looping(id, 0, self.now())
+        let mut paused = BTreeMap::new();
+        for id in &step.paused {
+            if let Some(sequence) = sequences.get(*id) {
+                *paused.entry(sequence.request.class).or_default() += 1;
+            }
+        }
+        self.stats.step(took, &rows, paused);
+    }
+
+    /// Sends the scores and outputs of a completed step, and ends the answers that are done.
+    pub(crate) fn deliver(
+        &mut self,
+        step: &Step,
+        mut outputs: Outputs,
+        now: Duration,
+        sequences: &mut Sequences,
+        scheduler: &mut Scheduler,
+        events: &Events,
+    ) -> Result<(), Disconnected> {
+        for row in &step.rows {
+            let id = row.id;
+            let Some(sequence) = sequences.get_mut(id) else {
+                continue;
+            };
+            for scores in std::mem::take(&mut sequence.scores) {
+                events.send_for(id, GenerationEvent::Prompt(scores))?;
+            }
+            match outputs.remove(&id) {
+                None => {}
+                Some(Output::Vectors) => {
+                    if let Some(encoded) = sequence.encoded.take().filter(|_| !sequence.is_canary()) {
+                        events.send_for(id, GenerationEvent::Vectors(encoded.vectors()))?;
+                    }
+                    self.finish(id, FinishReason::Stop, now, sequences, scheduler, events)?;
+                }
+                Some(Output::Tokens { accepted, last }) => {
+                    let mut drafts = accepted.into_iter();
+                    while let Some(draft) = drafts.next() {
+                        self.emit_draft(id, draft, sequences, events)?;
+                        self.end_if_looping(id, drafts.len() as u32, now, sequences, scheduler, events)?;
+                    }
+                    self.emit(id, last, now, sequences, scheduler, events)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn emit_draft(
+        &mut self,
+        id: SequenceId,
+        draft: Sampled,
+        sequences: &mut Sequences,
+        events: &Events,
+    ) -> Result<(), Disconnected> {
+        let Some(sequence) = sequences.get_mut(id) else {
+            return Ok(());
+        };
+        self.stats.token(sequence.request.class, &sequence.request.model);
+        let position = sequence.answer.len() as u32;
+        sequence.answer.push(draft.token);
+        events.send_for(id, chunk(position, draft))
+    }
+
+    /// Adds the last token of a step to an answer, which may end with it.
+    fn emit(
+        &mut self,
+        id: SequenceId,
+        sampled: Sampled,
+        now: Duration,
+        sequences: &mut Sequences,
+        scheduler: &mut Scheduler,
+        events: &Events,
+    ) -> Result<(), Disconnected> {
+        let Some(sequence) = sequences.get_mut(id) else {
+            return Ok(());
+        };
+        self.count_token(sequence, now);
+        if sequence.first_token.is_none() {
+            sequence.note_first_token(now);
+        }
+        if let Some(failure) = sequence.failure.take() {
+            scheduler.end(id);
+            return sequences.fail(id, failure, events);
+        }
+        let stops = sequence.request.stop_tokens.contains(&sampled.token);
+        let position = sequence.answer.len() as u32;
+        sequence.answer.push(sampled.token);
+        sequence.last_token = Some(now);
+        let is_full = sequence.answer.len() as u32 >= sequence.request.max_tokens || scheduler.left(id) == 0;
+        if !stops {
+            events.send_for(id, chunk(position, sampled))?;
+        }
+        if stops || sequence.has_complete_grammar() {
+            return self.finish(id, FinishReason::Stop, now, sequences, scheduler, events);
+        }
+        self.end_if_looping(id, 0, now, sequences, scheduler, events)?;
+        if is_full && sequences.contains(id) {
+            self.finish(id, FinishReason::Length, now, sequences, scheduler, events)?;
+        }
+        Ok(())
+    }
+
+    fn count_token(&mut self, sequence: &Sequence, now: Duration) {
+        if sequence.is_canary() {
+            return;
+        }
+        let class = sequence.request.class;
+        self.stats.token(class, &sequence.request.model);
+        if sequence.first_token.is_none() {
+            let ttft_ms = (now - sequence.arrived).as_secs_f64() * 1e3;
+            self.stats.class(class).ttft_ms.record(ttft_ms);
+        }
     }
 
     /// Ends an answer that repeats itself, without the `unsent` drafts that were accepted after its last token.
-    fn end_if_looping(&mut self, id: SequenceId, unsent: u32, now: Duration) -> Result<(), Disconnected> {
-        let Some(sequence) = self.sequences.get_mut(&id) else {
+    pub(crate) fn end_if_looping(
+        &mut self,
+        id: SequenceId,
+        unsent: u32,
+        now: Duration,
+        sequences: &mut Sequences,
+        scheduler: &mut Scheduler,
+        events: &Events,
+    ) -> Result<(), Disconnected> {
+        let Some(sequence) = sequences.get_mut(id) else {
             return Ok(());
         };
         let guard = sequence.loop_guard.as_mut();
@@ -40,170 +197,93 @@ impl Worker {
         };
         sequence.last_token = Some(now);
         sequence.reuse.accepted_tokens = sequence.reuse.accepted_tokens.saturating_sub(unsent);
-        tracing::info!(request = %sequence.generation.request, cycle_tokens, "ended an answer that repeats itself");
-        self.send_event(id, GenerationEvent::Looped { cycle_tokens })?;
-        self.finish(id, FinishReason::Length, now)
+        {
+            let _in_request = sequence.phases.enter();
+            tracing::info!(cycle_tokens, "ended an answer that repeats itself");
+        }
+        events.send_for(id, GenerationEvent::Looped { cycle_tokens })?;
+        self.finish(id, FinishReason::Length, now, sequences, scheduler, events)
     }
 
-    pub(super) fn finish_step(
+    pub(crate) fn cancel(
         &mut self,
-        mut step: Step,
-        mut emitted: BTreeMap<SequenceId, Emitted>,
-        took: Duration,
+        id: SequenceId,
+        now: Duration,
+        sequences: &mut Sequences,
+        scheduler: &mut Scheduler,
+        events: &Events,
     ) -> Result<(), Disconnected> {
-        let now = self.now();
-        self.scheduler
-            .accept_drafts(&mut step, |id| emitted[&id].accepted.len());
-        self.scheduler.complete(&step, |id| emitted[&id].token);
-        self.note_queued();
-        self.count_step(&step, took);
-        for row in &step.rows {
-            let scores = self.sequences.get_mut(&row.id);
-            for scores in scores.map_or_else(Vec::new, |sequence| std::mem::take(&mut sequence.scores)) {
-                self.send_event(row.id, GenerationEvent::Prompt(scores))?;
-            }
-            if let Some(mut emitted) = emitted.remove(&row.id) {
-                let mut drafts = std::mem::take(&mut emitted.accepted).into_iter();
-                while let Some(draft) = drafts.next() {
-                    self.emit_accepted(row.id, draft)?;
-                    self.end_if_looping(row.id, drafts.len() as u32, now)?;
-                }
-                self.emit(row.id, emitted, now)?;
-            }
-        }
-        Ok(())
+        self.finish(id, FinishReason::Cancelled, now, sequences, scheduler, events)
     }
 
-    fn count_step(&mut self, step: &Step, took: Duration) {
-        let tokens: u32 = step.rows.iter().map(|row| row.len).sum();
-        let mut rows = BTreeMap::new();
-        for row in &step.rows {
-            if let Some(sequence) = self.sequences.get_mut(&row.id) {
-                let share = f64::from(row.len) / f64::from(tokens.max(1));
-                sequence.step_share_ms += took.as_secs_f64() * 1e3 * share;
-                *rows.entry(sequence.generation.class).or_default() += 1;
-            }
-        }
-        let mut paused = BTreeMap::new();
-        for id in &step.paused {
-            if let Some(sequence) = self.sequences.get(id) {
-                *paused.entry(sequence.generation.class).or_default() += 1;
-            }
-        }
-        self.stats.step(took, &rows, paused);
-    }
-
-    fn emit_accepted(&mut self, id: SequenceId, draft: Emitted) -> Result<(), Disconnected> {
-        let Some(sequence) = self.sequences.get_mut(&id) else {
+    fn finish(
+        &mut self,
+        id: SequenceId,
+        reason: FinishReason,
+        now: Duration,
+        sequences: &mut Sequences,
+        scheduler: &mut Scheduler,
+        events: &Events,
+    ) -> Result<(), Disconnected> {
+        scheduler.end(id);
+        let Some(sequence) = sequences.remove(id) else {
             return Ok(());
         };
-        self.stats
-            .token(sequence.generation.class, &sequence.generation.model);
-        let position = sequence.answer.len() as u32;
-        sequence.answer.push(draft.token);
-        self.send_token(id, position, draft)
+        let accounting = sequence.accounting(now, scheduler.knobs().version, &self.build.build);
+        self.count_end(&sequence, &reason, &accounting);
+        if sequence.reuse != Reuse::default() {
+            events.send_for(id, GenerationEvent::Reuse(sequence.reuse))?;
+        }
+        events.send_for(id, GenerationEvent::Finished { reason, accounting })
     }
 
-    fn send_token(&self, id: SequenceId, position: u32, emitted: Emitted) -> Result<(), Disconnected> {
-        let chunk = Chunk {
-            position,
-            tokens: vec![emitted.token],
-            logprobs: emitted.logprob.into_iter().collect(),
-        };
-        self.send_event(id, GenerationEvent::Chunk(chunk))
-    }
-
-    fn emit(&mut self, id: SequenceId, emitted: Emitted, now: Duration) -> Result<(), Disconnected> {
-        let Some(sequence) = self.sequences.get_mut(&id) else {
-            return Ok(());
-        };
-        let class = sequence.generation.class;
-        let counts = !sequence.is_canary();
-        if let Some(encoded) = sequence.encoded.take() {
-            if counts {
-                self.send_event(id, GenerationEvent::Vectors(encoded.vectors()))?;
-            }
-            return self.finish(id, FinishReason::Stop, now);
+    fn count_end(&mut self, sequence: &Sequence, reason: &FinishReason, accounting: &Accounting) {
+        if sequence.is_canary() {
+            return;
         }
-        if counts {
-            self.stats.token(class, &sequence.generation.model);
+        let class = sequence.request.class;
+        if *reason == FinishReason::Cancelled {
+            self.stats.class(class).cancelled += 1;
+        } else {
+            self.stats.finished(class, accounting);
         }
-        if sequence.first_token.is_none() {
-            sequence.first_token = Some(now);
-            let ttft = (now - sequence.arrived).as_secs_f64() * 1e3;
-            if counts {
-                self.stats.class(class).ttft_ms.record(ttft);
-            }
-        }
-        let stops = sequence.generation.stop_tokens.contains(&emitted.token);
-        if let Some(failure) = sequence.failure.take() {
-            self.scheduler.end(id);
-            self.sequences.remove(&id);
-            return self.send_event(id, GenerationEvent::Failed(failure));
-        }
-        let position = sequence.answer.len() as u32;
-        sequence.answer.push(emitted.token);
-        sequence.last_token = Some(now);
-        let full =
-            sequence.answer.len() as u32 >= sequence.generation.max_tokens || self.scheduler.left(id) == 0;
-        if !stops {
-            self.send_token(id, position, emitted)?;
-        }
-        let is_complete = self.sequences[&id]
-            .constraint
-            .as_ref()
-            .is_some_and(Constraint::is_complete);
-        if stops || is_complete {
-            return self.finish(id, FinishReason::Stop, now);
-        }
-        self.end_if_looping(id, 0, now)?;
-        if full && self.sequences.contains_key(&id) {
-            self.finish(id, FinishReason::Length, now)?;
-        }
-        Ok(())
-    }
-
-    fn finish(&mut self, id: SequenceId, reason: FinishReason, now: Duration) -> Result<(), Disconnected> {
-        self.scheduler.end(id);
-        let Some(sequence) = self.sequences.remove(&id) else {
-            return Ok(());
-        };
-        let accounting = sequence.accounting(now, self.scheduler.knobs().version, &self.build.build);
-        if !sequence.is_canary() {
-            self.stats.finished(sequence.generation.class, &accounting);
-        }
-        self.send_reuse(id, sequence.reuse)?;
-        self.send_event(id, GenerationEvent::Finished { reason, accounting })
-    }
-
-    pub(super) fn send_reuse(&self, id: SequenceId, reuse: Reuse) -> Result<(), Disconnected> {
-        if reuse == Reuse::default() {
-            return Ok(());
-        }
-        self.send_event(id, GenerationEvent::Reuse(reuse))
     }
 
     /// Tells the sequences that get no tokens that the engine is working toward them, so that they do not time out.
-    pub(super) fn send_progress(&mut self, now: Duration) -> Result<(), Disconnected> {
+    pub(crate) fn send_progress(
+        &mut self,
+        now: Duration,
+        sequences: &Sequences,
+        scheduler: &Scheduler,
+        events: &Events,
+    ) -> Result<(), Disconnected> {
         if now < self.progress_sent + PROGRESS_INTERVAL {
             return Ok(());
         }
         self.progress_sent = now;
-        for (id, sequence) in &self.sequences {
+        for (id, sequence) in sequences.iter() {
             let is_silent = sequence.last_token.unwrap_or(sequence.arrived) + PROGRESS_INTERVAL <= now;
-            if is_silent && self.scheduler.is_served(*id) {
-                self.send_event(*id, GenerationEvent::Progress)?;
+            if is_silent && scheduler.is_served(id) {
+                events.send_for(id, GenerationEvent::Progress)?;
             }
         }
         Ok(())
     }
 }
 
+fn chunk(position: u32, sampled: Sampled) -> GenerationEvent {
+    GenerationEvent::Chunk(Chunk {
+        position,
+        tokens: vec![sampled.token],
+        logprobs: sampled.logprob.into_iter().collect(),
+    })
+}
+
 #[cfg(test)]
 mod tests {
-    use pomona_common::{Generation, Sampling};
+    use pomona_common::{Request, Sampling};
 
-    use crate::worker::harness::{Answer, Engine, generation, letters, with_long_context};
+    use crate::worker::harness::{Answer, Engine, letters, request, with_long_context};
 
     const MAX_TOKENS: u32 = 2070;
 
@@ -213,15 +293,13 @@ mod tests {
             logit_bias: vec![(5, 100.0)],
             ..Sampling::greedy()
         };
-        let id = engine.start(Generation {
+        let mut request = Request {
             resume: vec![5; resumed],
             max_tokens: MAX_TOKENS,
-            ..generation(&letters(8), sampling)
-        });
-        if is_guarded {
-            engine.worker.guard_loops(id).unwrap();
-        }
-        engine.run(Vec::new()).remove(0)
+            ..request(&letters(8), sampling)
+        };
+        request.hints.loop_guard = is_guarded;
+        engine.run(vec![request]).remove(0)
     }
 
     #[test]

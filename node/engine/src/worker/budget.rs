@@ -1,76 +1,139 @@
-//! Applies the memory budget as knobs and loaded weights change, and reports it.
+//! The memory that weights leave for KV and steps, and MLX's unused buffers.
 
+use std::collections::BTreeMap;
+
+use pomona_common::EngineKnobs;
 use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget};
-use pomona_common::protocol::engine::EngineEvent;
-use pomona_common::{EngineKnobs, ModelName};
-use pomona_sched::PrefillCost;
+use pomona_sched::{PrefillCost, RowCost, Scheduler, usable_context};
 
-use crate::memory::{self, BudgetRule};
-use crate::worker::{Disconnected, Worker};
+use crate::backend::Backend;
+use crate::memory::{BudgetRule, GpuMemory};
+use crate::worker::models::Models;
 
-impl Worker {
-    pub(super) fn set_knobs(&mut self, knobs: EngineKnobs) {
-        self.frees |= knobs.batch.max_slots == 0;
-        if let BudgetRule::Fixed(bytes) = &mut self.budget_rule {
-            *bytes = knobs.kv_budget_bytes;
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Budget {
+    rule: BudgetRule,
+    gpu: Option<GpuMemory>,
+}
+
+impl Budget {
+    pub(crate) fn new(backend: &Backend) -> Self {
+        Self {
+            rule: BudgetRule::Fixed(EngineKnobs::default().kv_budget_bytes),
+            gpu: GpuMemory::of(backend),
         }
-        self.apply_budget(self.backend.knobs(knobs));
     }
 
-    pub(super) fn set_memory_pressure(&mut self, is_short: bool) {
-        self.save_before_eviction(self.scheduler.knobs().kv_budget_bytes, is_short);
-        if is_short {
-            self.release_tuner();
-            self.frees = true;
+    /// Derives the budget from so many bytes of RAM from now on.
+    pub(crate) fn make_automatic(&mut self, memory: u64) {
+        self.rule = BudgetRule::Automatic { memory };
+    }
+
+    /// Sets the bytes for KV, unless the budget is automatic.
+    pub(crate) fn set_fixed_bytes(&mut self, kv_bytes: u64) {
+        if let BudgetRule::Fixed(bytes) = &mut self.rule {
+            *bytes = kv_bytes;
         }
-        self.scheduler.set_memory_pressure(is_short);
     }
 
-    /// Recomputes the budget; the next KV changes evict what it no longer holds.
-    pub(super) fn update_budget(&mut self) {
-        self.apply_budget(self.scheduler.knobs().clone());
+    /// The budget beside so many bytes of weights.
+    pub(crate) fn beside(&self, weights: u64) -> MemoryBudget {
+        self.rule.budget(self.gpu, weights)
     }
 
-    fn apply_budget(&mut self, knobs: EngineKnobs) {
-        let budget = self.budget();
-        self.save_before_eviction(budget.kv, knobs.batch.max_slots == 0);
-        memory::limit_mlx(budget, self.weight_bytes(), self.backend.is_gpu());
-        self.scheduler.set_scratch(budget.scratch);
-        for lane in self.lanes.values_mut() {
-            lane.decoder.backend.max_dequantized_bytes = PrefillCost::max_context_bytes(budget.scratch);
+    /// The room for another model beside `loaded` bytes of weights.
+    pub(crate) fn room(&self, loaded: u64) -> Room {
+        Room {
+            budget: *self,
+            loaded,
         }
-        self.scheduler.set_knobs(EngineKnobs {
-            kv_budget_bytes: budget.kv,
-            ..knobs
-        });
     }
 
-    pub(super) fn budget(&self) -> MemoryBudget {
-        self.budget_rule.budget(self.gpu_memory, self.weight_bytes())
+    /// Wires `loaded` bytes of weights. MLX fills the wired limit from all its buffers, so unused ones are freed first.
+    pub(crate) fn wire(&self, loaded: u64) {
+        crate::device::synchronize();
+        let _ = mlx_rs::memory::clear_cache();
+        if let Some(gpu) = self.gpu {
+            gpu.wire(loaded);
+        }
     }
 
-    /// Bytes of the models that are loaded or being loaded, and of the KV that unloaded ones still save.
-    fn weight_bytes(&self) -> u64 {
-        self.loaded_bytes() + self.loads.reserved_bytes + self.retired_kv_bytes()
-    }
-
-    pub(super) fn loaded_bytes(&self) -> u64 {
-        self.models().map(|(_, bytes)| bytes).sum()
-    }
-
-    pub(super) fn send_capacity(&self) -> Result<(), Disconnected> {
-        let context = |(model, _): (&ModelName, u64)| {
-            let of_input = self
+    pub(crate) fn capacity(&self, weights: u64, models: &Models, scheduler: &Scheduler) -> EngineCapacity {
+        let mut contexts = BTreeMap::new();
+        for (model, _) in models.weights() {
+            let of_input = models
                 .encoder_config(model)
                 .map_or(u32::MAX, |config| config.spec.max_tokens);
-            Some((model.clone(), self.scheduler.usable_context(model)?.min(of_input)))
-        };
-        self.send(EngineEvent::Capacity(EngineCapacity {
-            budget: self.budget(),
-            gpu_limit: self.gpu_memory.map(|gpu| gpu.bytes),
-            cached: self.scheduler.kv_allocated() - self.scheduler.kv_running(),
+            if let Some(context) = scheduler.usable_context(model) {
+                contexts.insert(model.clone(), context.min(of_input));
+            }
+        }
+        EngineCapacity {
+            budget: self.beside(weights),
+            gpu_limit: self.gpu.map(|gpu| gpu.bytes),
+            cached: scheduler.kv_allocated() - scheduler.kv_running(),
             peak: mlx_rs::memory::peak_memory().unwrap_or(0) as u64,
-            contexts: self.models().filter_map(context).collect(),
-        }))
+            contexts,
+        }
+    }
+}
+
+/// Gives a budget, with the other knobs, to the scheduler and the models.
+pub(crate) fn apply(
+    budget: MemoryBudget,
+    knobs: EngineKnobs,
+    models: &mut Models,
+    scheduler: &mut Scheduler,
+) {
+    scheduler.set_scratch(budget.scratch);
+    for (_, lane) in models.lanes_mut() {
+        lane.decoder.backend.max_dequantized_bytes = PrefillCost::max_context_bytes(budget.scratch);
+    }
+    scheduler.set_knobs(EngineKnobs {
+        kv_budget_bytes: budget.kv,
+        ..knobs
+    });
+}
+
+/// The memory for a model that is about to be loaded.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Room {
+    budget: Budget,
+    /// Bytes of the other models.
+    loaded: u64,
+}
+
+impl Room {
+    /// Checks that weights of this size leave room for a sequence.
+    pub(crate) fn check(self, cost: RowCost, weights: u64) -> anyhow::Result<()> {
+        let Budget { rule, gpu } = self.budget;
+        rule.check(gpu, cost, weights, self.loaded)
+            .map_err(anyhow::Error::msg)
+    }
+
+    /// The longest context beside weights of this size; 0 if they do not fit.
+    pub(crate) fn context(self, cost: RowCost, weights: u64) -> u32 {
+        if self.check(cost, weights).is_err() {
+            return 0;
+        }
+        usable_context(cost, self.budget.beside(weights + self.loaded).kv)
+    }
+}
+
+/// MLX's cache of freed buffers, which is returned to the system before the next step when much has been freed.
+#[derive(Debug, Default)]
+pub(crate) struct Buffers {
+    has_unused: bool,
+}
+
+impl Buffers {
+    pub(crate) fn note_unused(&mut self) {
+        self.has_unused = true;
+    }
+
+    pub(crate) fn free_unused(&mut self) {
+        if std::mem::take(&mut self.has_unused) {
+            let _ = mlx_rs::memory::clear_cache();
+        }
     }
 }

@@ -8,60 +8,67 @@ use pomona_common::protocol::generation::{Chunk, TokenLogprob};
 use pomona_sched::Step;
 
 use crate::finite::NotFinite;
-use crate::lane::Sequence;
+use crate::lane::Lane;
 use crate::ops;
-use crate::worker::Worker;
 use crate::worker::failure::StepError;
-use crate::worker::steps::Running;
+use crate::worker::running::Running;
+use crate::worker::sequence::Sequence;
+use crate::worker::sequences::Sequences;
 
 /// Number of tokens that are scored and reported together: with large vocabularies their logits take 600 kB each.
 const SCORE_BATCH_TOKENS: usize = 128;
 
-impl Worker {
-    /// Scores the prompt tokens of this step, for requests that ask for it.
-    pub(super) fn score_prompts(&mut self, step: &Step, running: &Running) -> Result<(), StepError> {
-        let is_scored = |id| self.sequences.get(id).is_some_and(Sequence::is_scored);
-        if !running.ids.iter().any(is_scored) {
-            return Ok(());
-        }
-        let (Some(pass), Some(lane)) = (&running.pass, self.lanes.get(&step.model)) else {
-            return Ok(());
-        };
-        for (id, kv_slot) in running.ids.iter().zip(pass.places()) {
-            let row = step.rows.iter().find(|row| row.id == *id);
-            let (Some(row), Some(sequence)) = (row, self.sequences.get_mut(id)) else {
-                continue;
-            };
-            if !sequence.is_scored() {
-                continue;
-            }
-            // The logits after a token say how likely the next one is.
-            let prompt = &sequence.generation.prompt;
-            let next = prompt.get(row.start as usize + 1..).unwrap_or_default();
-            let next = &next[..next.len().min(row.len as usize)];
-            let after: Vec<i32> = kv_slot.take(next.len()).collect();
-            let top = sequence.generation.sampling.top_logprobs.unwrap_or_default();
-            let mut position = row.start + 1;
-            for (after, next) in after
-                .chunks(SCORE_BATCH_TOKENS)
-                .zip(next.chunks(SCORE_BATCH_TOKENS))
-            {
-                let logits = lane.decoder.logits_after(pass, after)?;
-                let logprobs = logprobs(&logits, next, top as i32)?;
-                if logprobs.iter().any(|token| !token.logprob.is_finite()) {
-                    return Err(NotFinite::Sequences([*id].into()).into());
-                }
-                sequence.scores.push(Chunk {
-                    position,
-                    tokens: next.to_vec(),
-                    logprobs,
-                });
-                position += next.len() as u32;
-            }
-            sequence.scored = sequence.scored.max(position);
-        }
-        Ok(())
+/// Scores the prompt tokens of this step, for requests that ask for it.
+pub(crate) fn score_prompts(
+    step: &Step,
+    running: &Running,
+    lane: &Lane,
+    sequences: &mut Sequences,
+) -> Result<(), StepError> {
+    if !running
+        .ids
+        .iter()
+        .any(|id| sequences.get(*id).is_some_and(Sequence::is_scored))
+    {
+        return Ok(());
     }
+    let Some(pass) = &running.pass else {
+        return Ok(());
+    };
+    for (id, kv_slot) in running.ids.iter().zip(pass.places()) {
+        let row = step.rows.iter().find(|row| row.id == *id);
+        let (Some(row), Some(sequence)) = (row, sequences.get_mut(*id)) else {
+            continue;
+        };
+        if !sequence.is_scored() {
+            continue;
+        }
+        // The logits after a token say how likely the next one is.
+        let prompt = &sequence.request.prompt;
+        let next = prompt.get(row.start as usize + 1..).unwrap_or_default();
+        let next = &next[..next.len().min(row.len as usize)];
+        let after: Vec<i32> = kv_slot.take(next.len()).collect();
+        let top = sequence.request.sampling.top_logprobs.unwrap_or_default();
+        let mut position = row.start + 1;
+        for (after, next) in after
+            .chunks(SCORE_BATCH_TOKENS)
+            .zip(next.chunks(SCORE_BATCH_TOKENS))
+        {
+            let logits = lane.decoder.logits_after(pass, after)?;
+            let logprobs = logprobs(&logits, next, top as i32)?;
+            if logprobs.iter().any(|token| !token.logprob.is_finite()) {
+                return Err(NotFinite::Sequences([*id].into()).into());
+            }
+            sequence.scores.push(Chunk {
+                position,
+                tokens: next.to_vec(),
+                logprobs,
+            });
+            position += next.len() as u32;
+        }
+        sequence.scored = sequence.scored.max(position);
+    }
+    Ok(())
 }
 
 /// Log-probabilities of these tokens and of the `top` likeliest ones, from `[tokens, vocab]` logits.

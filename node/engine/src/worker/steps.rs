@@ -1,350 +1,138 @@
-//! Steps: decided by the scheduler, run on the device whole or in slices.
+//! Runs the scheduler's steps on the device, whole or in slices.
+
+mod lookahead;
+mod times;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
-use pomona_common::protocol::engine::{EngineEvent, PromptStep};
-use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Class, Failure, ModelName};
-use pomona_sched::{Decision, RowWork, SequenceId, Step};
+use pomona_common::{Class, ModelName};
+use pomona_sched::{RowWork, Scheduler, SequenceId, Step, Tier};
 
-use crate::encoder::EncoderPass;
+use crate::backend::Backend;
 use crate::finite::FiniteCheck;
-use crate::pass::{Feed, Pass};
+use crate::lane::Lane;
+use crate::pace::LayerTimings;
+use crate::pass::Feed;
 use crate::sampler::device;
 use crate::timeline;
-use crate::worker::failure::StepError;
-use crate::worker::sampling::Emitted;
-use crate::worker::{Disconnected, MAX_IDLE_SLEEP, Worker, refused};
+use crate::worker::failure::{FailedStep, StepError};
+use crate::worker::models::Models;
+use crate::worker::running::{EncoderStep, Finished, Outcome, Output, Outputs, Running, not_loaded};
+use crate::worker::sequences::Sequences;
+use crate::worker::{encodings, sampling, scores};
+use lookahead::{QueuedStep, select};
+use times::StepTimes;
 
-/// Least number of prompt tokens to report: with fewer, the fixed cost of a step dominates.
-const MIN_REPORTED_TOKENS: u32 = 128;
-
-/// A step on its way.
-#[derive(Debug, Default)]
-pub(crate) struct Running {
-    /// Sequences of the pass, in the order of its feeds.
-    pub(super) ids: Vec<SequenceId>,
-    /// `None` when a queued step has computed all rows.
-    pub(super) pass: Option<Pass>,
-    /// Takes the place of `ids` and `pass` for an encoder.
-    pub(super) encoder: Option<Box<EncoderStep>>,
-    /// Time in earlier slices.
-    spent: Duration,
-    /// Part of that on the device.
-    computed: Duration,
-    ahead: Duration,
-}
+/// Interactive steps that run before a part of a load may delay the next one.
+const STEPS_PER_LOAD_PART: u32 = 4;
 
 #[derive(Debug)]
-pub(super) struct EncoderStep {
-    pub(super) pass: EncoderPass,
-    /// The sequence of each input.
-    pub(super) owners: Vec<SequenceId>,
+pub(crate) struct Steps {
+    backend: Backend,
+    /// Passes of interrupted steps.
+    passes: BTreeMap<Tier, Running>,
+    queued: Option<QueuedStep>,
+    pace: LayerTimings,
+    /// Interactive steps since the last part of a load.
+    interactive_steps: u32,
+    pub(crate) times: StepTimes,
 }
 
-/// Result of a slice.
-pub(super) enum Outcome {
-    /// The step is done.
-    Done {
-        /// The next token of every row that emits.
-        emitted: BTreeMap<SequenceId, Emitted>,
-        /// Time of the device.
-        computed: Duration,
-        /// Whether that is the time of the whole step, and of nothing else.
-        is_whole: bool,
-        /// Time of queueing the next step, which is nearly all of that step's.
-        ahead: Duration,
-    },
-    /// The slice ended before the last layer.
-    Interrupted(Box<Running>),
+/// The computed results of a pass that has been through all layers.
+struct Head<'a> {
+    /// The rows that have logits.
+    rows: Vec<&'a RowWork>,
+    logits: Option<Array>,
+    /// Their tokens, if the device has drawn them.
+    drawn: Option<Array>,
 }
 
-impl Worker {
-    /// Runs one step, or one slice of one, if there is any. Returns how long to wait for commands.
-    pub(super) fn work(&mut self) -> Result<Duration, Disconnected> {
-        let now = self.now();
-        self.expire(now)?;
-        self.admit(now)?;
-        self.drop_ended_passes();
-        self.update_retries();
-        if std::mem::take(&mut self.frees) {
-            let _ = mlx_rs::memory::clear_cache();
+impl Steps {
+    pub(crate) fn new(backend: Backend) -> Self {
+        Self {
+            backend,
+            passes: BTreeMap::new(),
+            queued: None,
+            pace: LayerTimings::default(),
+            interactive_steps: 0,
+            times: StepTimes::default(),
         }
-        let (step, running) = match self.scheduler.compose(now) {
-            Decision::Idle => return Ok(self.rest(MAX_IDLE_SLEEP)),
-            Decision::WaitUntil(at, _) => return Ok(self.rest(at.saturating_sub(now))),
-            Decision::Begin(mut step) => {
-                let depths = self.scheduler.add_drafts(&mut step);
-                let running = (!self.is_queued(&step)).then(|| self.begin(&mut step, &depths));
-                (step, running)
-            }
-            Decision::Resume(step) => {
-                let running = self.resume(&step);
-                (step, Some(running))
-            }
-        };
-        let mut spent = Duration::ZERO;
-        let outcome = match running {
-            Some(running) => running.and_then(|mut running| {
-                spent = running.spent;
-                match running.encoder.take() {
-                    Some(work) => Ok(self.encoder_slice(&step, running, work)?),
-                    None => self.slice(&step, running),
-                }
-            }),
-            None => self.finish_queued(&step),
-        };
-        self.progress += u64::from(outcome.is_ok());
-        self.interactive_steps = match (step.class, &outcome) {
-            // A long prompt is one step, however many slices it takes.
-            (Class::Interactive, Ok(Outcome::Interrupted(_))) => self.interactive_steps.max(1),
-            (Class::Interactive, _) => self.interactive_steps.saturating_add(1),
-            (Class::Background | Class::Batch, _) => 0,
-        };
-        match outcome {
-            Ok(Outcome::Done {
-                emitted,
-                computed,
-                is_whole,
-                ahead,
-            }) => {
-                let took = spent + (self.now() - now);
-                self.note_times(&step, &emitted, computed, is_whole.then(|| took - ahead))?;
-                self.note_repaired(&step);
-                self.finish_step(step, emitted, took)?;
-            }
-            Ok(Outcome::Interrupted(mut running)) => {
-                running.spent += self.now() - now;
-                self.passes.insert(step.tier, *running);
-                self.scheduler.interrupt(step);
-            }
-            Err(error) => self.fail_step(step, error)?,
-        }
-        self.send_progress(now)?;
-        Ok(Duration::ZERO)
     }
 
-    fn fail_step(&mut self, step: Step, error: StepError) -> Result<(), Disconnected> {
-        // Where waiting for a queued step has failed, that one is still there.
-        let (model, ids, tokens) = match &self.queued {
-            Some(queued) => (queued.model.clone(), queued.ids.clone(), 1),
-            None => {
-                let tokens = step.rows.iter().map(RowWork::fed).fold(1, u32::max);
-                (
-                    step.model.clone(),
-                    step.rows.iter().map(|row| row.id).collect(),
-                    tokens,
-                )
-            }
-        };
-        if model != step.model && self.passes.contains_key(&step.tier) {
-            self.scheduler.interrupt(step);
-        }
-        self.recover(&model, &ids, tokens, error)
-    }
-
-    /// Learns from a step's time on the device, and from its time with the host's work if it was computed as a whole.
-    fn note_times(
+    /// Runs the first slice of a step, while none is queued.
+    pub(crate) fn begin(
         &mut self,
         step: &Step,
-        emitted: &BTreeMap<SequenceId, Emitted>,
-        computed: Duration,
-        whole: Option<Duration>,
-    ) -> Result<(), Disconnected> {
-        // The time of an encoding's step depends on the lengths of its inputs, which the step does not show.
-        if self.encoder_config(&step.model).is_some() {
-            return Ok(());
-        }
-        if let Some(took) = whole {
-            let accepted = |id: SequenceId| emitted[&id].accepted.len();
-            self.scheduler.note_step_time(step, took.max(computed), accepted);
-            self.steadiness.note(step, computed, self.now());
-        }
-        step.prompt(computed)
-            .map_or(Ok(()), |prompt| self.note_prompt(prompt))
-    }
-
-    /// Returns how long to wait for commands while there is no step for `time`.
-    fn rest(&mut self, time: Duration) -> Duration {
-        self.stop_timing_queued();
-        self.interactive_steps = 0;
-        time.min(MAX_IDLE_SLEEP)
-    }
-
-    /// Admits waiting sequences, and prepares their rows.
-    fn admit(&mut self, now: Duration) -> Result<(), Disconnected> {
-        let admitted = self.scheduler.admit(now);
-        if !admitted.is_empty() {
-            self.wait_for_device()?;
-        }
-        for admission in admitted {
-            // A failure of the queued step has taken its row again.
-            let has_row = self.scheduler.kv_slot(admission.id).is_some();
-            let Some(sequence) = self.sequences.get_mut(&admission.id).filter(|_| has_row) else {
-                continue;
-            };
-            // After a preemption its row lacks what a queued step wrote.
-            sequence.next_token = None;
-            if sequence.prefill_started.is_none() {
-                sequence.prefill_started = Some(now);
-                sequence.cached = admission.cached.min(sequence.generation.prompt.len() as u32);
+        models: &mut Models,
+        sequences: &mut Sequences,
+        scheduler: &mut Scheduler,
+    ) -> Result<Outcome, StepError> {
+        let running = if let Some(encoder) = models.encoder(&step.model) {
+            encodings::begin_encoder(step, encoder, sequences)?
+        } else {
+            let lane = models.lane(&step.model).ok_or_else(not_loaded)?;
+            match lane.embeds {
+                Some(_) => encodings::begin_embedding(step, lane, sequences)?,
+                None => begin_decoder(step, lane, sequences)?,
             }
-            self.begin_restore(admission);
-            self.send(EngineEvent::Admitted(admission.id))?;
-        }
-        self.apply_kv_ops()
-    }
-
-    /// Waits for the queued step, if there is one.
-    pub(super) fn wait_for_device(&mut self) -> Result<(), Disconnected> {
-        match (self.settle_queued(), &self.queued) {
-            (Err(error), Some(queued)) => self.recover(&queued.model.clone(), &queued.ids.clone(), 1, error),
-            _ => Ok(()),
-        }
-    }
-
-    /// Reports the speed of reading prompts, with small chunks of one added up.
-    fn note_prompt(&mut self, step: PromptStep) -> Result<(), Disconnected> {
-        let step = match self.prompt.take() {
-            Some(before) if before.model == step.model && before.context <= step.context => PromptStep {
-                tokens: before.tokens + step.tokens,
-                took_us: before.took_us + step.took_us,
-                ..step
-            },
-            _ => step,
         };
-        if step.tokens < MIN_REPORTED_TOKENS {
-            self.prompt = Some(step);
-            return Ok(());
-        }
-        self.send(EngineEvent::Prompt(step))
+        self.slice(step, running, models, sequences, scheduler)
     }
 
-    fn expire(&mut self, now: Duration) -> Result<(), Disconnected> {
-        for (id, refusal) in self.scheduler.evict_oversized() {
-            self.sequences.remove(&id);
-            self.send_event(id, GenerationEvent::Failed(refused(refusal)))?;
-        }
-        for id in self.scheduler.expire(now) {
-            let class = self
-                .sequences
-                .remove(&id)
-                .map_or(pomona_common::Class::Batch, |one| one.generation.class);
-            let failure = Failure::Overloaded {
-                detail: "no slot became free in time".into(),
-                retry_after_s: self.scheduler.slot_comes_in(class, now),
-            };
-            self.send_event(id, GenerationEvent::Failed(failure))?;
-        }
-        Ok(())
-    }
-
-    /// Drops interrupted steps that have no rows left.
-    pub(super) fn drop_ended_passes(&mut self) {
-        let scheduler = &self.scheduler;
-        self.passes.retain(|tier, _| scheduler.is_interrupted(*tier));
-    }
-
-    /// Changes the KV memory as the scheduler decided.
-    pub(super) fn apply_kv_ops(&mut self) -> Result<(), Disconnected> {
-        if self.scheduler.has_kv_ops() {
-            self.wait_for_device()?;
-        }
-        let mut failed = Vec::new();
-        for (model, op) in self.scheduler.kv_ops() {
-            if let Some(lane) = self.lanes.get_mut(&model).filter(|_| !failed.contains(&model))
-                && let Err(error) = lane.kv.apply(op)
-            {
-                self.fail_model(&model, &error)?;
-                failed.push(model);
-            }
-        }
-        Ok(())
-    }
-
-    /// `depths` are those that the scheduler wants from the model's drafter.
-    fn begin(&mut self, step: &mut Step, depths: &[u32]) -> Result<Running, StepError> {
-        self.settle_queued()?;
-        self.run_drafter(step, depths)?;
-        if self.encoders.contains_key(&step.model) {
-            return Ok(self.begin_encoder(step)?);
-        }
-        if self.encoder_config(&step.model).is_some() {
-            return Ok(self.begin_embedding(step)?);
-        }
-        let is_fed = |row: &&RowWork| self.sequences[&row.id].next_token.is_none();
-        let fed: Vec<&RowWork> = step.rows.iter().filter(is_fed).collect();
-        let lane = self.lanes.get(&step.model).ok_or_else(not_loaded)?;
-        let feed = |row: &&RowWork| Feed {
-            slot: row.kv_slot,
-            start: row.start,
-            tokens: [
-                &self.sequences[&row.id].span(row.start, row.len)[..],
-                &row.drafts[..],
-            ]
-            .concat(),
-            wants_logits: row.emits,
-        };
-        let feeds: Vec<Feed> = fed.iter().map(feed).collect();
-        let mut pass = (!feeds.is_empty())
-            .then(|| lane.decoder.begin(feeds))
-            .transpose()?;
-        if let Some(pass) = &mut pass {
-            pass.has_drafts = step.drafted() > 0;
-        }
-        Ok(Running {
-            ids: fed.iter().map(|row| row.id).collect(),
-            pass,
-            ..Running::default()
-        })
-    }
-
-    fn resume(&mut self, step: &Step) -> Result<Running, StepError> {
-        self.settle_queued()?;
+    /// Runs the next slice of an interrupted step, whose rows may have moved or ended.
+    pub(crate) fn resume(
+        &mut self,
+        step: &Step,
+        models: &mut Models,
+        sequences: &mut Sequences,
+        scheduler: &mut Scheduler,
+    ) -> Result<Outcome, StepError> {
+        self.settle_queued(sequences)?;
         let running = self.passes.remove(&step.tier);
         let mut running = running.ok_or_else(|| Exception::custom("an interrupted step has no pass"))?;
-        let slot = |id: &SequenceId| step.rows.iter().find(|row| row.id == *id).map(|row| row.kv_slot);
-        let slots: Vec<_> = running.ids.iter().map(slot).collect();
-        running.ids.retain(|id| slot(id).is_some());
-        running.pass.take_if(|_| running.ids.is_empty());
+        let rows = running.ids.iter().map(|id| row_of(step, *id));
+        let slots: Vec<_> = rows.map(|row| row.map(|row| row.kv_slot)).collect();
+        running.ids.retain(|id| row_of(step, *id).is_some());
+        if running.ids.is_empty() {
+            running.pass = None;
+        }
         if let Some(pass) = &mut running.pass {
-            let lane = self.lanes.get(&step.model).ok_or_else(not_loaded)?;
+            let lane = models.lane(&step.model).ok_or_else(not_loaded)?;
             pass.relocate(&slots, &lane.decoder.backend)?;
         }
-        Ok(running)
+        self.slice(step, running, models, sequences, scheduler)
     }
 
-    /// Layers of a pass over so many tokens that take about as long as a slice.
-    pub(super) fn layers_of_slice(&self, model: &ModelName, tokens: usize) -> usize {
-        let slice = Duration::from_millis(self.scheduler.knobs().slice_ms.into());
-        self.pace.layers(model, tokens, slice)
-    }
-
-    /// Runs the step on the device, to its end or for a slice.
-    fn slice(&mut self, step: &Step, mut running: Running) -> Result<Outcome, StepError> {
-        let began = self.now();
-        let emitting: Vec<&RowWork> = step
+    /// Runs a step on the device, to its end or for a slice.
+    fn slice(
+        &mut self,
+        step: &Step,
+        mut running: Running,
+        models: &mut Models,
+        sequences: &mut Sequences,
+        scheduler: &mut Scheduler,
+    ) -> Result<Outcome, StepError> {
+        if let Some(work) = running.encoder.take() {
+            return Ok(self.encoder_slice(step, running, work, models, sequences, scheduler)?);
+        }
+        let began = timeline::now();
+        let Some(pass) = &mut running.pass else {
+            return Ok(running.finish(step, Outputs::new(), sequences));
+        };
+        let emitting = step
             .rows
             .iter()
-            .filter(|row| row.emits && running.ids.contains(&row.id))
-            .collect();
-        let draws = self.draws(emitting.iter().copied(), 0);
-        let needs_states = running.ids.iter().any(|id| self.sequences[id].needs_states());
-        let Some(pass) = &mut running.pass else {
-            return Ok(self.done(step, BTreeMap::new(), &running));
-        };
+            .filter(|row| row.emits && running.ids.contains(&row.id));
+        let rows: Vec<&RowWork> = emitting.collect();
+        let draws = sampling::draws(&rows, 0, sequences, &self.backend);
+        let needs_states = running.ids.iter().any(|id| sequences[*id].needs_states());
         let tokens = pass.tokens();
-        let slice = self.layers_of_slice(&step.model, tokens);
-        let lane = self.lanes.get_mut(&step.model).ok_or_else(not_loaded)?;
+        let lane = models.lane_mut(&step.model).ok_or_else(not_loaded)?;
         let left = lane.decoder.layers_left(pass);
-        let layers = if step.is_interruptible() {
-            slice.min(left)
-        } else {
-            left
-        };
+        let layers = self.layers_of_slice(step, tokens, scheduler).min(left);
         let is_first_slice = pass.is_fresh();
         lane.decoder.advance(pass, &mut lane.kv, layers)?;
         // The head takes as long as several layers: after more than one slice it gets its own.
@@ -369,83 +157,304 @@ impl Worker {
                 .chain(results)
                 .chain(check.iter().flat_map(FiniteCheck::arrays)),
         )?;
-        let took = self.now() - began;
+        let took = timeline::now() - began;
         running.computed += took;
         // A slice of the last layer alone may have computed nearly nothing.
         if layers > usize::from(!rests && logits.is_none()) {
             // With the head, where the whole step fitted one slice: that errs on the safe side.
             self.pace.record(&step.model, tokens, layers, took);
-            self.scheduler.note_layer(step, took / layers as u32);
+            scheduler.note_layer(step, took / layers as u32);
         }
         let Some(check) = check else {
             return Ok(Outcome::Interrupted(Box::new(running)));
         };
         check.result(&running.ids)?;
-        self.finish_pass(step, running, &emitting, logits, drawn)
+        self.finish_pass(
+            step,
+            running,
+            Head { rows, logits, drawn },
+            lane,
+            sequences,
+            scheduler,
+        )
     }
 
-    /// Takes the results of a pass that has been through all layers, and queues the next step.
+    fn encoder_slice(
+        &mut self,
+        step: &Step,
+        mut running: Running,
+        mut work: Box<EncoderStep>,
+        models: &Models,
+        sequences: &mut Sequences,
+        scheduler: &Scheduler,
+    ) -> Result<Outcome, Exception> {
+        let began = timeline::now();
+        let tokens = work.pass.tokens();
+        let encoder = models.encoder(&step.model).ok_or_else(not_loaded)?;
+        let left = encoder.layers_left(&work.pass);
+        let layers = self.layers_of_slice(step, tokens, scheduler).min(left);
+        encoder.advance(&mut work.pass, layers)?;
+        self.pace
+            .record(&step.model, tokens, layers, timeline::now() - began);
+        if layers < left {
+            running.encoder = Some(work);
+            return Ok(Outcome::Interrupted(Box::new(running)));
+        }
+        encodings::finish_encoder(step, *work, encoder, sequences)?;
+        Ok(running.finish(step, Outputs::new(), sequences))
+    }
+
+    /// Most layers of a step over so many tokens that run without a look for more urgent work.
+    fn layers_of_slice(&self, step: &Step, tokens: usize, scheduler: &Scheduler) -> usize {
+        if !step.is_interruptible() {
+            return usize::MAX;
+        }
+        let slice = Duration::from_millis(scheduler.knobs().slice_ms.into());
+        self.pace.layers(&step.model, tokens, slice)
+    }
+
+    /// Takes the results of a pass, and queues the next step.
     fn finish_pass(
         &mut self,
         step: &Step,
         mut running: Running,
-        emitting: &[&RowWork],
-        logits: Option<Array>,
-        drawn: Option<Array>,
+        head: Head<'_>,
+        lane: &mut Lane,
+        sequences: &mut Sequences,
+        scheduler: &Scheduler,
     ) -> Result<Outcome, StepError> {
-        self.score_prompts(step, &running)?;
-        self.pool_last_tokens(step, &running)?;
-        let emitted = logits.map(|logits| self.sample(emitting, drawn.as_ref(), &logits));
-        let emitted = emitted.unwrap_or_default();
-        self.commit_accepted(step, &mut running, &emitted)?;
-        let finished = self.now();
-        if let Some(drawn) = drawn.filter(|_| emitting.len() == step.rows.len()) {
-            self.queue_next(step, &drawn, None)?;
+        scores::score_prompts(step, &running, lane, sequences)?;
+        encodings::pool_last_tokens(&running, lane, sequences)?;
+        let outputs = match head.logits {
+            Some(logits) => sampling::sample(&head.rows, head.drawn.as_ref(), &logits, sequences),
+            None => Outputs::new(),
+        };
+        commit_accepted(&mut running, &outputs, lane)?;
+        let finished = timeline::now();
+        if let Some(drawn) = &head.drawn
+            && head.rows.len() == step.rows.len()
+            && self.queues_next(step, lane, scheduler)
+        {
+            self.queued = QueuedStep::after(step, drawn, None, lane, sequences, scheduler, &self.backend)?;
         }
-        running.ahead = self.now() - finished;
-        Ok(self.done(step, emitted, &running))
+        running.ahead = timeline::now() - finished;
+        Ok(running.finish(step, outputs, sequences))
     }
 
-    /// Writes the states of a pass with drafts, as they are after the accepted ones.
-    fn commit_accepted(
+    /// Whether the step after this one is to be queued before the scheduler asks for it.
+    fn queues_next(&self, step: &Step, lane: &Lane, scheduler: &Scheduler) -> bool {
+        if !self.backend.pipelines {
+            return false;
+        }
+        // More urgent work waits for the whole queued step, and a throttled machine rests after each.
+        let is_short = self.layers_of_slice(step, step.rows.len(), scheduler) >= lane.decoder.layer_count();
+        let rests = step.class == Class::Batch && scheduler.is_throttled();
+        // Drafts continue the last token, so the host has to read it first.
+        let drafts = step.drafted() > 0 || scheduler.expects_drafts(step);
+        step.rows.iter().all(|row| row.emits && row.len == 1) && is_short && !rests && !drafts
+    }
+
+    /// Whether the queued step is this one, but for sequences that have ended.
+    pub(crate) fn is_queued(&self, step: &Step, sequences: &Sequences) -> bool {
+        self.queued.as_ref().is_some_and(|queued| {
+            let left = queued.ids.iter().filter(|id| sequences.contains(**id));
+            left.eq(step.rows.iter().map(|row| &row.id))
+        })
+    }
+
+    /// Ends a step that [was queued](Self::is_queued), after queueing the next.
+    pub(crate) fn finish_queued(
         &mut self,
         step: &Step,
-        running: &mut Running,
-        emitted: &BTreeMap<SequenceId, Emitted>,
-    ) -> Result<(), Exception> {
-        let Some(pass) = running.pass.as_mut().filter(|pass| pass.has_drafts) else {
+        models: &mut Models,
+        sequences: &Sequences,
+        scheduler: &Scheduler,
+    ) -> Result<Outcome, StepError> {
+        let queued = self.queued.take();
+        let queued = queued.ok_or_else(|| Exception::custom("no step is queued"))?;
+        let indices: Vec<usize> = step
+            .rows
+            .iter()
+            .filter_map(|row| queued.index_of(row.id))
+            .collect();
+        if let Some(lane) = models.lane_mut(&step.model)
+            && self.queues_next(step, lane, scheduler)
+        {
+            let tokens = select(&queued.tokens, &indices)?;
+            let halfway = Some(&queued.halfway);
+            self.queued =
+                QueuedStep::after(step, &tokens, halfway, lane, sequences, scheduler, &self.backend)?;
+        }
+        let tokens = queued.read()?;
+        let rows = step.rows.iter().zip(indices);
+        let outputs = rows
+            .map(|(row, index)| (row.id, Output::plain(tokens[index])))
+            .collect();
+        let took = queued.started.map(|started| timeline::now() - started);
+        Ok(Outcome::Done(Finished {
+            outputs,
+            spent: Duration::ZERO,
+            computed: took.unwrap_or_default(),
+            // Queueing blocks for most of a step, so only the time from one queueing to the next is a step's.
+            is_whole: took.is_some() && self.queued.is_some(),
+            ahead: Duration::ZERO,
+        }))
+    }
+
+    /// Waits for the queued step, and leaves its tokens with their sequences for later steps.
+    pub(crate) fn settle_queued(&mut self, sequences: &mut Sequences) -> Result<(), StepError> {
+        let Some(queued) = &self.queued else {
             return Ok(());
         };
-        let lane = self.lanes.get_mut(&step.model).ok_or_else(not_loaded)?;
-        let kept = |id: &SequenceId| 1 + emitted[id].accepted.len() as u32;
-        let kept: Vec<u32> = running.ids.iter().map(kept).collect();
-        lane.decoder.commit_first(pass, &mut lane.kv, &kept)
+        for (id, token) in queued.ids.iter().zip(queued.read()?) {
+            if let Some(sequence) = sequences.get_mut(*id) {
+                sequence.next_token = Some(*token);
+            }
+        }
+        self.queued = None;
+        Ok(())
     }
 
-    /// The outcome of a finished step, with the tokens that were computed ahead.
-    pub(super) fn done(
+    /// Tells the scheduler the results of a step, and the rows that the queued step has written to.
+    pub(crate) fn complete(&self, step: &mut Step, outputs: &Outputs, scheduler: &mut Scheduler) {
+        scheduler.accept_drafts(step, |id| outputs[&id].accepted_drafts());
+        // The scheduler takes a token where a prompt ends. An encoding ends there, so its token is never fed.
+        scheduler.complete(step, |id| outputs[&id].last_token().unwrap_or_default());
+        for id in self.queued.iter().flat_map(|queued| &queued.ids) {
+            scheduler.note_ahead(*id);
+        }
+    }
+
+    /// Keeps the pass of a step whose last slice `took` so long, until the scheduler resumes it.
+    pub(crate) fn interrupt(
         &mut self,
-        step: &Step,
-        mut emitted: BTreeMap<SequenceId, Emitted>,
-        running: &Running,
-    ) -> Outcome {
-        for row in &step.rows {
-            let token = self.sequences.get_mut(&row.id).and_then(|one| match one.encoded {
-                // The scheduler needs a token where a prompt ends.
-                Some(_) => row.emits.then_some(0),
-                None => one.next_token.take(),
-            });
-            emitted.extend(token.map(|token| (row.id, Emitted::plain(token))));
+        step: Step,
+        mut running: Running,
+        took: Duration,
+        scheduler: &mut Scheduler,
+    ) {
+        running.spent += took;
+        self.passes.insert(step.tier, running);
+        scheduler.interrupt(step);
+    }
+
+    /// Finds out which step has failed: this one, or the queued one that it has waited for.
+    pub(crate) fn fail(&self, step: Step, scheduler: &mut Scheduler) -> FailedStep {
+        let failed = self.failed_queued_step().unwrap_or_else(|| FailedStep::of(&step));
+        if failed.model != step.model && self.passes.contains_key(&step.tier) {
+            scheduler.interrupt(step);
         }
-        Outcome::Done {
-            emitted,
-            computed: running.computed,
-            is_whole: running.ids.len() == step.rows.len(),
-            ahead: running.ahead,
+        failed
+    }
+
+    /// Describes the queued step after an error. One that is still there then is the one that has failed.
+    pub(crate) fn failed_queued_step(&self) -> Option<FailedStep> {
+        self.queued.as_ref().map(|queued| FailedStep {
+            model: queued.model.clone(),
+            ids: queued.ids.clone(),
+            tokens: 1,
+        })
+    }
+
+    pub(crate) fn drop_queued(&mut self, model: &ModelName) {
+        self.queued.take_if(|queued| queued.model == *model);
+    }
+
+    /// Drops interrupted steps that have no rows left.
+    pub(crate) fn drop_ended_passes(&mut self, scheduler: &Scheduler) {
+        self.passes.retain(|tier, _| scheduler.is_interrupted(*tier));
+    }
+
+    /// Whether any step rests between two slices.
+    pub(crate) fn is_interrupted(&self) -> bool {
+        !self.passes.is_empty()
+    }
+
+    /// Forgets the times of a model that is gone.
+    pub(crate) fn forget(&mut self, model: &ModelName) {
+        self.pace.forget(model);
+        self.times.forget(model);
+    }
+
+    /// Notes that there is no step to run. The queued one is then not read when it ends, so its time is unknown.
+    pub(crate) fn rest(&mut self) {
+        if let Some(queued) = &mut self.queued {
+            queued.started = None;
         }
+        self.interactive_steps = 0;
+    }
+
+    /// Counts a slice of a step of this class.
+    pub(crate) fn count(&mut self, class: Class, is_interrupted: bool) {
+        self.interactive_steps = match class {
+            // A long prompt is one step, however many slices it takes.
+            Class::Interactive if is_interrupted => self.interactive_steps.max(1),
+            Class::Interactive => self.interactive_steps.saturating_add(1),
+            Class::Background | Class::Batch => 0,
+        };
+    }
+
+    pub(crate) fn are_interactive(&self) -> bool {
+        self.interactive_steps > 0
+    }
+
+    /// Returns whether it is the turn of a load: after every step, but only after some when they are interactive.
+    pub(crate) fn yield_to_load(&mut self) -> bool {
+        if (1..STEPS_PER_LOAD_PART).contains(&self.interactive_steps) {
+            return false;
+        }
+        self.interactive_steps = 0;
+        true
     }
 }
 
-pub(super) fn not_loaded() -> Exception {
-    Exception::custom("step of a model that is not loaded")
+#[cfg(test)]
+impl Steps {
+    pub(crate) fn passes(&self) -> &BTreeMap<Tier, Running> {
+        &self.passes
+    }
+}
+
+fn row_of(step: &Step, id: SequenceId) -> Option<&RowWork> {
+    step.rows.iter().find(|row| row.id == id)
+}
+
+/// Starts a pass over the rows whose next token no queued step has computed.
+fn begin_decoder(step: &Step, lane: &Lane, sequences: &Sequences) -> Result<Running, Exception> {
+    let mut running = Running::default();
+    let mut feeds = Vec::new();
+    for row in &step.rows {
+        let sequence = &sequences[row.id];
+        if sequence.next_token.is_some() {
+            continue;
+        }
+        let mut tokens = sequence.known_tokens(row.start, row.len);
+        tokens.extend_from_slice(&row.drafts);
+        running.ids.push(row.id);
+        feeds.push(Feed {
+            slot: row.kv_slot,
+            start: row.start,
+            tokens,
+            wants_logits: row.emits,
+        });
+    }
+    if !feeds.is_empty() {
+        let mut pass = lane.decoder.begin(feeds)?;
+        pass.has_drafts = step.drafted() > 0;
+        running.pass = Some(pass);
+    }
+    Ok(running)
+}
+
+/// Writes the states of a pass with drafts, as they are after the accepted ones.
+fn commit_accepted(running: &mut Running, outputs: &Outputs, lane: &mut Lane) -> Result<(), Exception> {
+    let Some(pass) = running.pass.as_mut().filter(|pass| pass.has_drafts) else {
+        return Ok(());
+    };
+    let kept: Vec<u32> = running
+        .ids
+        .iter()
+        .map(|id| 1 + outputs[id].accepted_drafts() as u32)
+        .collect();
+    lane.decoder.commit_first(pass, &mut lane.kv, &kept)
 }

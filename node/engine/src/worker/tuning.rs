@@ -1,107 +1,92 @@
-//! Gives idle time to the tuner, and its choices to the models.
+//! Chooses the trial that gets idle time, and says what its verdict means for the loaded models.
 
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
-
 use pomona_common::ModelName;
+use pomona_common::machine::capacity::MemoryBudget;
 use pomona_common::machine::selftest::FastPath;
-use pomona_sched::Tuning;
+use pomona_common::machine::tuning::TuningKey;
+use pomona_sched::Scheduler;
 
-use crate::tuner::Memory;
+use crate::decoder::Decoder;
+use crate::tuner::{Memory, Tuner};
+use crate::worker::events::{Clock, Disconnected};
 use crate::worker::failure::is_device_error;
-use crate::worker::{Disconnected, Worker};
+use crate::worker::models::Models;
 
-impl Worker {
-    /// Runs a slice of a trial if there is nothing else to do. Takes and returns how long to wait for commands.
-    pub(super) fn tune(&mut self, wait: Duration) -> Result<Duration, Disconnected> {
-        let now = self.now();
-        if self.sequences.values().any(|sequence| !sequence.is_canary()) {
-            // The idle delay counts from a request's end. Its start has freed the trial's memory.
-            self.tuner.pace.note_request(now);
-        }
-        let is_idle = self.sequences.is_empty() && self.loads.are_done() && !self.has_disk_work();
-        let next = if is_idle { self.next_trial() } else { None };
-        let Some((model, variant, memory)) = next.filter(|_| self.tuner.pace.begin_slice(now)) else {
-            self.frees |= self.tuner.pause();
-            return Ok(wait);
+/// A variant of a model that is not measured, and the memory that its trial may take.
+pub(crate) struct PendingTrial {
+    pub(crate) model: ModelName,
+    variant: FastPath,
+    memory: Memory,
+}
+
+pub(crate) struct EndedTrial {
+    /// Whether models of this shape have computed with a variant that is now known to be wrong.
+    pub(crate) has_spoiled_kv: bool,
+}
+
+impl PendingTrial {
+    pub(crate) fn first(
+        budget: MemoryBudget,
+        models: &Models,
+        tuner: &Tuner,
+        scheduler: &Scheduler,
+    ) -> Option<Self> {
+        let memory = Memory {
+            kv_budget: budget.kv,
+            free_kv: budget.kv.saturating_sub(scheduler.kv_allocated()),
+            scratch: budget.scratch,
         };
-        // A finished answer may have left a step behind.
-        self.wait_for_device()?;
-        let Some(lane) = self.lanes.get_mut(&model) else {
-            return Ok(wait);
-        };
-        let was_used = lane.decoder.backend.uses(variant);
-        match self.tuner.advance(&model, variant, &mut lane.decoder, memory) {
-            Ok(false) => return Ok(Duration::ZERO),
+        models.lanes().find_map(|(model, lane)| {
+            let variant = tuner.next_variant(model, &lane.decoder, memory)?;
+            let model = model.clone();
+            Some(Self {
+                model,
+                variant,
+                memory,
+            })
+        })
+    }
+
+    /// Runs a slice, while no step is queued. Returns `None` if the trial goes on.
+    pub(crate) fn advance(
+        &self,
+        decoder: &mut Decoder,
+        tuner: &mut Tuner,
+        clock: Clock,
+    ) -> Result<Option<EndedTrial>, Disconnected> {
+        let was_used = decoder.backend.uses(self.variant);
+        match tuner.advance(&self.model, self.variant, decoder, self.memory) {
+            Ok(false) => return Ok(None),
             Ok(true) => {}
             // The record still names the variant, for the next engine.
             Err(error) if is_device_error(error.what()) => return Err(Disconnected),
             Err(error) => {
-                self.tuner.note_error(&model, variant, &error);
+                tuner.note_error(&self.model, self.variant, &error);
                 // A shortage of memory may pass before the second try.
-                self.yield_tuner();
+                tuner.pace.note_request(clock.now());
+                tuner.release();
             }
         }
-        self.frees = true;
-        self.apply_verdict(&model, variant, was_used);
-        Ok(Duration::ZERO)
+        let tuning = tuner.tuning(&self.model);
+        let is_wrong = tuning.is_some_and(|tuning| tuning.wrong_defaults().contains(&self.variant));
+        Ok(Some(EndedTrial {
+            has_spoiled_kv: was_used && is_wrong,
+        }))
     }
+}
 
-    /// The first variant of any model that is not measured, and the memory that its trial may take.
-    fn next_trial(&self) -> Option<(ModelName, FastPath, Memory)> {
-        let budget = self.budget();
-        let memory = Memory {
-            kv_budget: budget.kv,
-            free_kv: budget.kv.saturating_sub(self.scheduler.kv_allocated()),
-            scratch: budget.scratch,
-        };
-        self.lanes.iter().find_map(|(model, lane)| {
-            let variant = self.tuner.next_variant(model, &lane.decoder, memory)?;
-            Some((model.clone(), variant, memory))
-        })
-    }
+/// The loaded models that share their verdicts with `model`, itself included.
+pub(crate) fn of_same_shape(model: &ModelName, models: &Models, tuner: &Tuner) -> Vec<ModelName> {
+    let names = models.lanes().map(|(name, _)| name);
+    names
+        .filter(|other| shape(other, tuner) == shape(model, tuner))
+        .cloned()
+        .collect()
+}
 
-    /// Ends the tuner's session and frees its memory, for a request.
-    pub(super) fn yield_tuner(&mut self) {
-        self.tuner.pace.note_request(self.now());
-        self.release_tuner();
-    }
-
-    pub(super) fn release_tuner(&mut self) {
-        self.frees |= self.tuner.release();
-    }
-
-    fn apply_verdict(&mut self, model: &ModelName, variant: FastPath, was_used: bool) {
-        let shape = |model: &ModelName| self.tuner.tuning(model).map(|tuning| &tuning.record().key);
-        let alike: Vec<ModelName> = self
-            .lanes
-            .keys()
-            .filter(|other| shape(other) == shape(model))
-            .cloned()
-            .collect();
-        let wrong = self
-            .tuner
-            .tuning(model)
-            .map(Tuning::wrong_defaults)
-            .unwrap_or_default();
-        for model in &alike {
-            self.choose_paths(model);
-            if was_used && wrong.contains(&variant) {
-                self.drop_kv(model);
-            }
-        }
-    }
-
-    /// Sets the fast paths of a model, and what the scheduler derives from them.
-    pub(super) fn choose_paths(&mut self, model: &ModelName) {
-        let Some(lane) = self.lanes.get_mut(model) else {
-            return;
-        };
-        let decoder = &mut lane.decoder;
-        decoder.backend.unused = &self.tuner.unused(model) | &lane.recovery.unused();
-        self.scheduler
-            .set_prefill_cost(model, decoder.backend.prefill_cost(&decoder.config));
-    }
+fn shape<'a>(model: &ModelName, tuner: &'a Tuner) -> Option<&'a TuningKey> {
+    tuner.tuning(model).map(|tuning| &tuning.record().key)
 }

@@ -1,7 +1,7 @@
 use std::path::Path;
 
 use pomona_common::protocol::engine::ModelOptions;
-use pomona_common::{Generation, Sampling};
+use pomona_common::{Request, Sampling};
 
 use crate::backend::Backend;
 use crate::decoder::mtp::fixture::with_head;
@@ -10,7 +10,7 @@ use crate::emulation::Emulation;
 use crate::lane::Drafter;
 use crate::timeline::simulated;
 use crate::worker::Worker;
-use crate::worker::harness::{Answer, Engine, VOCAB, generation, with_tokenizer};
+use crate::worker::harness::{Answer, Engine, VOCAB, request, tiny_model, with_tokenizer};
 
 fn options(draft: &Path) -> ModelOptions {
     ModelOptions {
@@ -31,7 +31,7 @@ fn plain(tiny: &str) -> Engine {
 }
 
 fn draft_model(worker: &mut Worker) -> Option<&mut DraftModel> {
-    match &mut worker.lanes.values_mut().next()?.drafter {
+    match &mut worker.models.lane_mut(&tiny_model())?.drafter {
         Some(Drafter::Model(model)) => Some(model),
         _ => None,
     }
@@ -60,14 +60,14 @@ fn varied() -> Sampling {
 /// Two answers alone, then three of which one ends early.
 fn answers(mut engine: Engine) -> Vec<Answer> {
     let prompt = prompt(300);
-    let mut answers = engine.run(vec![generation(&prompt, seeded(1))]);
-    answers.extend(engine.run(vec![generation(&prompt, varied())]));
+    let mut answers = engine.run(vec![request(&prompt, seeded(1))]);
+    answers.extend(engine.run(vec![request(&prompt, varied())]));
     answers.extend(engine.run(vec![
-        generation(&prompt[..50], Sampling::greedy()),
-        generation(&prompt[..60], seeded(2)),
-        Generation {
+        request(&prompt[..50], Sampling::greedy()),
+        request(&prompt[..60], seeded(2)),
+        Request {
             max_tokens: 4,
-            ..generation(&prompt[..70], seeded(3))
+            ..request(&prompt[..70], seeded(3))
         },
     ]));
     answers
@@ -96,11 +96,11 @@ fn a_copy_of_the_model_drafts_nearly_every_token() {
     for (tiny, pipelines) in [("untied_biased", false), ("qwen3_5", true), ("gemma3", false)] {
         let mut engine = with_draft(tiny, tiny, pipelines, Some(7));
         for sampling in [seeded(1), varied()] {
-            let generation = Generation {
+            let request = Request {
                 max_tokens: 64,
-                ..generation(&prompt(40), sampling)
+                ..request(&prompt(40), sampling)
             };
-            let reuse = engine.run(vec![generation])[0].reuse;
+            let reuse = engine.run(vec![request])[0].reuse;
             assert!(reuse.accepted_tokens >= 50, "{tiny}: {reuse:?}");
         }
     }
@@ -120,13 +120,13 @@ fn a_step_with_drafts_waits_for_the_device_twice() {
         };
         let mut engine = Engine::on(backend, true);
         engine.load(folder.path(), options).unwrap();
-        let id = engine.start(generation(&prompt(5), seeded(1)));
-        engine.start(generation(&prompt(6), varied()));
+        let id = engine.start(request(&prompt(5), seeded(1)));
+        engine.start(request(&prompt(6), varied()));
         let (mut before, mut waits) = ((0, 0), Vec::new());
         engine.work_until(|worker| {
             let drafted = worker
                 .sequences
-                .get(&id)
+                .get(id)
                 .map_or(0, |sequence| sequence.reuse.drafted_tokens);
             if drafted >= before.0 + 3 {
                 waits.push(simulated::waits() - before.1);
@@ -144,9 +144,9 @@ fn a_step_with_drafts_waits_for_the_device_twice() {
 #[test]
 fn a_draft_model_that_is_mostly_wrong_stops_drafting() {
     let mut engine = with_draft("untied_biased", "plain", false, None);
-    engine.start(Generation {
+    engine.start(Request {
         max_tokens: 400,
-        ..generation(&prompt(40), varied())
+        ..request(&prompt(40), varied())
     });
     let (mut rows, mut drafting_steps) = (Vec::new(), 0);
     engine.work_until(|worker| {
@@ -160,13 +160,13 @@ fn a_draft_model_that_is_mostly_wrong_stops_drafting() {
 
 #[test]
 fn a_failure_of_the_draft_model_fails_no_answer() {
-    let generation = generation(&prompt(40), seeded(1));
+    let request = request(&prompt(40), seeded(1));
     let mut engine = with_draft("untied_biased", "plain", false, Some(3));
-    engine.start(generation.clone());
+    engine.start(request.clone());
     engine.work_until(|worker| !draft_model(worker).unwrap().rows.is_empty());
     let model = draft_model(&mut engine.worker).unwrap();
     model.kv = model.decoder.new_slabs();
-    let want = plain("untied_biased").run(vec![generation]);
+    let want = plain("untied_biased").run(vec![request]);
     engine.run(Vec::new())[0].assert_equals(&want[0], "after the failure");
     assert!(draft_model(&mut engine.worker).is_none());
 }
@@ -176,9 +176,9 @@ fn a_draft_model_counts_in_the_budget_until_its_model_is_unloaded() {
     let mut engine = with_draft("plain", "qwen3_5", false, None);
     let worker = &mut engine.worker;
     let kv_bytes = draft_model(worker).unwrap().kv_bytes();
-    assert!(worker.loaded_bytes() >= kv_bytes, "{}", worker.loaded_bytes());
+    assert!(worker.models.bytes() >= kv_bytes, "{}", worker.models.bytes());
     worker.unload("tiny".parse().unwrap()).unwrap();
-    assert_eq!(worker.loaded_bytes(), 0);
+    assert_eq!(worker.models.bytes(), 0);
 }
 
 #[test]

@@ -1,17 +1,22 @@
 //! Tiny encoders in a worker, against the results of transformers that `tests/make_encoders.py` has saved, and
 //! those of mlx-lm from `tests/make_rerankers.py`.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
 
 use mlx_rs::Dtype;
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Class, EngineKnobs, FinishReason};
+use pomona_common::{
+    Class, ClassReason, EncoderInput, Encoding, EngineKnobs, Failure, FinishReason, ModelName, Request, Task,
+};
 use pomona_sched::Tier;
 
-use super::*;
 use crate::backend::Backend;
+use crate::worker::Worker;
+use crate::worker::harness::tiny_model;
 
 const MODELS: [&str; 9] = [
     "bert",
@@ -60,10 +65,10 @@ fn in_f32() -> Backend {
     }
 }
 
-fn plain() -> Generation {
-    Generation {
+fn plain() -> Request {
+    Request {
         class_reason: ClassReason::Default,
-        ..Generation::canary("tiny".parse().unwrap())
+        ..Request::new(tiny_model())
     }
 }
 
@@ -117,16 +122,13 @@ impl Engine {
         let encoding = Encoding {
             inputs: goldens.iter().map(input).collect(),
         };
-        let generation = Box::new(Generation {
+        let request = Box::new(Request {
             class,
             prompt,
+            task: Task::Encode(Arc::new(encoding)),
             ..plain()
         });
-        self.command(EngineCommand::StartEncoding {
-            sequence,
-            generation,
-            encoding,
-        });
+        self.command(EngineCommand::Start { sequence, request });
     }
 
     fn start_all(&mut self, sequence: u64, class: Class) {
@@ -230,7 +232,7 @@ fn a_query_passes_interrupted_batch_work() {
         engine.start(2, Class::Interactive, 0..1);
         engine.work(1);
         assert!(
-            engine.worker.sequences.keys().eq(&[1]),
+            engine.worker.sequences.iter().map(|(id, _)| id).eq([1]),
             "{name}: the query takes one step"
         );
         let results = engine.results();
@@ -245,13 +247,20 @@ fn lists_longer_than_a_pass_take_turns_in_their_tiers() {
     let repeated = engine.goldens.iter().cycle().take(84);
     engine.goldens = repeated.cloned().collect();
     let tokens: usize = engine.goldens.iter().map(|golden| golden.tokens.len()).sum();
-    let lane = engine.worker.encoders.values().next().unwrap();
-    assert!(tokens > lane.encoder.pass_tokens());
+    let encoder = engine.worker.models.encoder(&tiny_model()).unwrap();
+    assert!(tokens > encoder.pass_tokens());
     engine.start_all(1, Class::Batch);
     engine.work(1);
     engine.start_all(2, Class::Interactive);
     engine.work(1);
-    assert!(engine.worker.passes.keys().eq(&[Tier::LongPrompts, Tier::Batch]));
+    assert!(
+        engine
+            .worker
+            .steps
+            .passes()
+            .keys()
+            .eq(&[Tier::LongPrompts, Tier::Batch])
+    );
     let results = engine.results();
     for id in [1, 2] {
         engine.assert_golden(&results[&id], 0..engine.goldens.len());
@@ -275,7 +284,7 @@ fn batch_work_obeys_the_pace_and_survives_preemption() {
         without_batch.batch.max_slots = 0;
         engine.command(EngineCommand::Knobs(without_batch));
         engine.work(1);
-        assert!(engine.worker.passes.is_empty(), "{name}");
+        assert!(engine.worker.steps.passes().is_empty(), "{name}");
         engine.command(EngineCommand::Knobs(knobs()));
         engine.command(EngineCommand::Pace(100));
         let results = engine.results();
@@ -312,9 +321,9 @@ fn unfit_requests_fail_and_the_canary_succeeds() {
             "chat",
             concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tiny/plain").to_owned(),
         );
-        let encoding = |model: &str, prompt: Vec<u32>| Generation {
+        let encoding = |model: &str, prompt: Vec<u32>| Request {
             model: model.parse().unwrap(),
-            encoding: Some(Arc::new(Encoding {
+            task: Task::Encode(Arc::new(Encoding {
                 inputs: vec![EncoderInput::single(prompt.len() as u32)],
             })),
             prompt: prompt.into(),
@@ -325,10 +334,10 @@ fn unfit_requests_fail_and_the_canary_succeeds() {
             encoding("chat", vec![2]),
             encoding("tiny", vec![64]),
             encoding("tiny", vec![2; CONTEXT as usize + 1]),
-            Generation::canary("tiny".parse().unwrap()),
+            Request::canary("tiny".parse().unwrap()),
         ];
-        for (id, generation) in (0..).zip(requests) {
-            engine.worker.start(id, generation).unwrap();
+        for (id, request) in (0..).zip(requests) {
+            engine.worker.start(id, request).unwrap();
         }
         let results = engine.results();
         for (id, cause) in [
@@ -359,7 +368,7 @@ fn yes_no_reranker_refuses_the_pairs_of_an_older_endpoint_and_answers_the_canary
     let mut engine = Engine::new("qwen3_reranker_q4", in_f32());
     engine.goldens[0].first_segment = engine.goldens[0].tokens.len() as u32;
     engine.start(1, Class::Interactive, 0..2);
-    let canary = Generation::canary("tiny".parse().unwrap());
+    let canary = Request::canary("tiny".parse().unwrap());
     engine.worker.start(2, canary).unwrap();
     let results = engine.results();
     let is_refused = matches!(
@@ -395,5 +404,5 @@ fn an_encoder_is_reported_and_unloaded() {
         results[&1][..],
         [GenerationEvent::Failed(Failure::ModelNotLoaded { .. })]
     ));
-    assert!(engine.worker.passes.is_empty() && engine.worker.models().next().is_none());
+    assert!(engine.worker.steps.passes().is_empty() && engine.worker.models.weights().next().is_none());
 }

@@ -2,7 +2,7 @@ use std::path::Path;
 
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::protocol::engine::ModelOptions;
-use pomona_common::{Generation, Sampling};
+use pomona_common::{Request, Sampling, Task};
 
 use crate::backend::Backend;
 use crate::decoder::mtp::fixture::with_head;
@@ -12,12 +12,12 @@ use crate::timeline::simulated;
 use crate::worker::Worker;
 use crate::worker::failure::is_device_error;
 use crate::worker::harness::{
-    Answer, Engine, biased, generation, letters, replace_first, with_long_context, with_number,
+    Answer, Engine, biased, letters, replace_first, request, tiny_model, with_long_context, with_number,
     with_tokenizer,
 };
 
 fn lane(worker: &mut Worker) -> &mut Lane {
-    worker.lanes.values_mut().next().unwrap()
+    worker.models.lane_mut(&tiny_model()).unwrap()
 }
 
 fn plant(worker: &mut Worker, path: FastPath, fault: Fault) {
@@ -36,8 +36,8 @@ fn exact(folder: &Path, speculates: bool) -> Engine {
     engine
 }
 
-fn assert_fails_and_caches_nothing(engine: &mut Engine, generation: Generation, case: &str) {
-    let Answer { tokens, failure, .. } = engine.run(vec![generation]).remove(0);
+fn assert_fails_and_caches_nothing(engine: &mut Engine, request: Request, case: &str) {
+    let Answer { tokens, failure, .. } = engine.run(vec![request]).remove(0);
     assert!(tokens.is_empty(), "{case}: {tokens:?}");
     assert!(
         failure.is_some_and(|why| why.contains("NaN or infinity")),
@@ -65,7 +65,7 @@ fn nan_or_infinity_in_any_kind_of_layer_fails_the_answer_and_caches_nothing() {
             let mut engine = Engine::like_metal(folder.path(), Emulation::default());
             engine.worker.scheduler.enable_saves();
             let case = format!("{number} in {tensor} of {tiny}");
-            assert_fails_and_caches_nothing(&mut engine, generation(&letters(40), sampling), &case);
+            assert_fails_and_caches_nothing(&mut engine, request(&letters(40), sampling), &case);
             engine.worker.update_retries();
             assert!(
                 lane(&mut engine.worker)
@@ -86,10 +86,10 @@ fn a_chunk_without_logits_is_checked_in_its_last_layer() {
         f32::NAN,
     );
     let mut engine = Engine::like_metal(folder.path(), Emulation::default());
-    let id = engine.start(generation(&letters(5000), Sampling::greedy()));
+    let id = engine.start(request(&letters(5000), Sampling::greedy()));
     engine.work_until(|worker| !lane(worker).recovery.unused().is_empty());
     assert_eq!(
-        engine.worker.sequences[&id].step_share_ms, 0.0,
+        engine.worker.sequences[id].step_share_ms, 0.0,
         "no step has counted"
     );
 }
@@ -97,9 +97,9 @@ fn a_chunk_without_logits_is_checked_in_its_last_layer() {
 #[test]
 fn a_scored_prompt_sends_no_nan() {
     let folder = with_number("qwen3_5", |name| name.ends_with("lm_head.weight"), f32::NAN);
-    let scored = Generation {
-        scores_prompt: true,
-        ..generation(&letters(40), biased(0.0, 0))
+    let scored = Request {
+        task: Task::Score,
+        ..request(&letters(40), biased(0.0, 0))
     };
     assert_fails_and_caches_nothing(&mut exact(folder.path(), false), scored, "scored");
 }
@@ -107,31 +107,31 @@ fn a_scored_prompt_sends_no_nan() {
 #[test]
 fn a_faulty_fast_path_changes_no_answer_and_is_switched_off() {
     let folder = with_tokenizer("qwen3_5_moe_q4", 5);
-    let constrained = Generation {
+    let constrained = Request {
         grammar: Some("start: /[a-c]{40}/".into()),
-        ..generation(&letters(9), biased(2.0, 2))
+        ..request(&letters(9), biased(2.0, 2))
     };
     let sampled = Sampling {
         temperature: 2.0,
         ..Sampling::default()
     };
     // Queued steps, steps with drafts, and a grammar.
-    for (speculates, generations) in [
+    for (speculates, requests) in [
         (
             false,
             vec![
-                generation(&letters(70), sampled.clone()),
-                generation(&letters(20), sampled),
+                request(&letters(70), sampled.clone()),
+                request(&letters(20), sampled),
             ],
         ),
-        (true, vec![generation(&letters(70), biased(2.0, 1))]),
+        (true, vec![request(&letters(70), biased(2.0, 1))]),
         (true, vec![constrained]),
     ] {
-        let want = exact(folder.path(), speculates).run(generations.clone());
+        let want = exact(folder.path(), speculates).run(requests.clone());
         for (fault, after) in [(Fault::Nan, 0), (Fault::Nan, 6), (Fault::Exception, 6)] {
             let mut engine = exact(folder.path(), speculates);
-            let ids: Vec<_> = generations.iter().map(|one| engine.start(one.clone())).collect();
-            engine.work_until(|worker| worker.sequences[&ids[0]].answer.len() >= after);
+            let ids: Vec<_> = requests.iter().map(|one| engine.start(one.clone())).collect();
+            engine.work_until(|worker| worker.sequences[ids[0]].answer.len() >= after);
             plant(&mut engine.worker, FastPath::JoinedExperts, fault);
             for (got, want) in engine.run(Vec::new()).iter().zip(&want) {
                 got.assert_equals(want, &format!("{fault:?} after {after}"));
@@ -150,9 +150,9 @@ fn a_prompt_that_gives_nan_does_not_fail_its_neighbour() {
         |name| name.ends_with("embed_tokens.weight"),
         f32::NAN,
     );
-    let sound = generation(&letters(30), biased(2.0, 1));
+    let sound = request(&letters(30), biased(2.0, 1));
     let want = exact(folder.path(), false).run(vec![sound.clone()]);
-    let got = exact(folder.path(), false).run(vec![sound, generation(&[5, 0, 6], biased(2.0, 1))]);
+    let got = exact(folder.path(), false).run(vec![sound, request(&[5, 0, 6], biased(2.0, 1))]);
     got[0].assert_equals(&want[0], "beside NaN");
     assert!(got[1].failure.is_some() && got[1].tokens.is_empty(), "{got:?}");
 }
@@ -165,7 +165,7 @@ fn nan_in_an_mtp_head_costs_only_the_head() {
     });
     let run = |engine: &mut Engine| {
         engine
-            .run(vec![generation(&letters(30), Sampling::greedy())])
+            .run(vec![request(&letters(30), Sampling::greedy())])
             .remove(0)
     };
     let mut engine = exact(folder.path(), true);
@@ -179,9 +179,9 @@ fn the_check_adds_no_wait() {
     simulated::start();
     let mut engine = exact(with_long_context("qwen3_5").path(), false);
     // Log-probabilities keep steps from being queued.
-    let id = engine.start(generation(&letters(30), biased(2.0, 1)));
+    let id = engine.start(request(&letters(30), biased(2.0, 1)));
     let mut waits_at = |tokens: usize| {
-        engine.work_until(|worker| worker.sequences[&id].answer.len() == tokens);
+        engine.work_until(|worker| worker.sequences[id].answer.len() == tokens);
         simulated::waits()
     };
     let before = waits_at(5);
@@ -190,14 +190,14 @@ fn the_check_adds_no_wait() {
 
 #[test]
 fn an_error_of_mlx_is_retried_and_blames_nothing() {
-    let (folder, generation) = (
+    let (folder, request) = (
         with_long_context("plain"),
-        generation(&letters(50), Sampling::greedy()),
+        request(&letters(50), Sampling::greedy()),
     );
-    let want = exact(folder.path(), false).run(vec![generation.clone()]);
+    let want = exact(folder.path(), false).run(vec![request.clone()]);
     let mut engine = exact(folder.path(), false);
-    let id = engine.start(generation);
-    engine.work_until(|worker| worker.sequences[&id].answer.len() == 3);
+    let id = engine.start(request);
+    engine.work_until(|worker| worker.sequences[id].answer.len() == 3);
     let broken = lane(&mut engine.worker);
     broken.kv = broken.decoder.new_slabs();
     engine.run(Vec::new())[0].assert_equals(&want[0], "after the error");

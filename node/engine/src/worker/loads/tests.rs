@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use pomona_common::protocol::engine::{DiskCacheSettings, ModelOptions};
-use pomona_common::{EngineKnobs, Generation, ModelName};
+use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand, ModelOptions};
+use pomona_common::{EngineKnobs, Hints, ModelName, Request};
 
 use crate::decoder::mtp::fixture::with_head;
-use crate::worker::harness::{Answer, Engine, biased, generation, letters, with_long_context};
+use crate::worker::harness::{Answer, Engine, biased, letters, request, tiny_model, with_long_context};
 
 /// The window before this position lies across the end of the rings.
 const FIRST_END: u32 = 1285;
@@ -26,7 +26,7 @@ fn options(kv_bits: Option<u8>) -> ModelOptions {
 fn converse(model: &Path, cache: &Path, kv_bits: Option<u8>, speculates: bool, ends: &[u32]) -> Answer {
     let mut engine = Engine::without_model(speculates, false, Some(7));
     engine.load(model, options(kv_bits)).unwrap();
-    engine.worker.set_disk_cache(DiskCacheSettings {
+    let settings = DiskCacheSettings {
         folder: cache.display().to_string(),
         secret: [7; 32],
         max_bytes: 1 << 30,
@@ -34,12 +34,19 @@ fn converse(model: &Path, cache: &Path, kv_bits: Option<u8>, speculates: bool, e
         max_age_s: 3600,
         daily_write_bytes: 1 << 30,
         scopes: [1].into(),
-    });
+    };
+    engine
+        .worker
+        .handle_command(EngineCommand::DiskCache(settings))
+        .unwrap();
     for end in ends {
-        engine.start(Generation {
-            boundaries: vec![*end],
+        engine.start(Request {
+            hints: Hints {
+                boundaries: vec![*end],
+                ..Hints::default()
+            },
             cache_salt: 1,
-            ..generation(&[letters(*end), vec![91, 92, 93]].concat(), biased(2.0, 1))
+            ..request(&[letters(*end), vec![91, 92, 93]].concat(), biased(2.0, 1))
         });
         let (worker, began) = (&mut engine.worker, Instant::now());
         while !worker.sequences.is_empty() {
@@ -96,7 +103,7 @@ fn an_mtp_head_drafts_from_kv_in_8_bits() {
     let [plain, drafted] = [false, true].map(|speculates| {
         let mut engine = Engine::without_model(speculates, false, Some(3));
         engine.load(model.path(), options(Some(8))).unwrap();
-        let lane = engine.worker.lanes.values().next().unwrap();
+        let lane = engine.worker.models.lane(&tiny_model()).unwrap();
         assert!(
             !speculates
                 || lane
@@ -105,7 +112,7 @@ fn an_mtp_head_drafts_from_kv_in_8_bits() {
         );
         // Without repetitions, so that the first drafts are the head's.
         let prompt = Vec::from_iter(10..90);
-        let answer = engine.run(vec![generation(&prompt, biased(2.0, 1))]).remove(0);
+        let answer = engine.run(vec![request(&prompt, biased(2.0, 1))]).remove(0);
         assert_eq!(answer.reuse.drafted_tokens > 0, speculates);
         answer
     });
@@ -129,7 +136,7 @@ fn kv_bits_last_until_a_model_is_unloaded() {
         engine.load(model.path(), options(kv_bits)).unwrap();
         assert_eq!(engine.worker.scheduler.usable_context(&name), Some(context));
         engine.worker.unload(name.clone()).unwrap();
-        assert_eq!(engine.worker.model_options(&name), ModelOptions::default());
+        assert_eq!(engine.worker.loads.options(&name), ModelOptions::default());
     }
 }
 
@@ -149,7 +156,7 @@ fn unusable_kv_bits_fail_the_load_with_a_remedy() {
             .unwrap_err();
         assert!(reason.contains(message), "{reason}");
         assert_eq!(
-            engine.worker.model_options(&"tiny".parse().unwrap()),
+            engine.worker.loads.options(&"tiny".parse().unwrap()),
             ModelOptions::default()
         );
     }

@@ -1,12 +1,12 @@
-use pomona_common::{Generation, Sampling};
+use pomona_common::{Request, Sampling};
 use pomona_sched::budget_for_context;
 use pomona_store::ModelFolder;
 
+use super::{has_head, head_fits};
 use crate::decoder::mtp::fixture::{counting, counting_with_errors, with_head};
 use crate::emulation::Emulation;
-use crate::memory::BudgetRule;
 use crate::timeline::{self, simulated};
-use crate::worker::harness::{Answer, Engine, biased, generation};
+use crate::worker::harness::{Answer, Engine, biased, request, tiny_model};
 
 /// Tokens that the counting model does not emit, so that the n-gram lookup finds no match.
 fn prompt() -> Vec<u32> {
@@ -25,9 +25,9 @@ fn drafts_of_a_predicting_mtp_head_are_accepted() {
                 temperature: 0.0,
                 ..Sampling::default()
             };
-            let turn = engine.run(vec![Generation {
+            let turn = engine.run(vec![Request {
                 max_tokens: 16,
-                ..generation(&prompt, greedy)
+                ..request(&prompt, greedy)
             }]);
             let Answer {
                 tokens,
@@ -63,11 +63,11 @@ fn a_head_that_is_right_78_percent_of_the_time_drafts_half_of_the_tokens_on_a_gp
                 seed,
                 ..Sampling::default()
             };
-            let id = engine.start(Generation {
+            let id = engine.start(Request {
                 max_tokens: 56,
-                ..generation(&[70, 80, 5 * seed as u32], sampling)
+                ..request(&[70, 80, 5 * seed as u32], sampling)
             });
-            engine.work_until(|worker| !worker.sequences[&id].answer.is_empty());
+            engine.work_until(|worker| !worker.sequences[id].answer.is_empty());
             let began = timeline::now();
             let answer = engine.run(Vec::new()).remove(0);
             decoding += timeline::now() - began;
@@ -86,22 +86,18 @@ fn an_mtp_head_changes_no_answer() {
         let folder = with_head(tiny, |_| {});
         let run = |speculates: bool, pipelines: bool| {
             let mut engine = Engine::new(folder.path(), speculates, pipelines);
-            let has_head = engine
-                .worker
-                .lanes
-                .values()
-                .any(|lane| lane.decoder.has_mtp_head());
-            assert_eq!(has_head, speculates, "{tiny}");
+            let lane = engine.worker.models.lane(&tiny_model()).unwrap();
+            assert_eq!(lane.decoder.has_mtp_head(), speculates, "{tiny}");
             let prompt = prompt();
             let sampled = |temperature: f32| Sampling {
                 temperature,
                 seed: 3,
                 ..Sampling::default()
             };
-            let mut answers = engine.run(vec![generation(&prompt, sampled(0.0))]);
+            let mut answers = engine.run(vec![request(&prompt, sampled(0.0))]);
             answers.extend(engine.run(vec![
-                generation(&prompt, sampled(2.0)),
-                generation(&prompt[..40], biased(2.0, 1)),
+                request(&prompt, sampled(2.0)),
+                request(&prompt[..40], biased(2.0, 1)),
             ]));
             answers
         };
@@ -123,15 +119,14 @@ fn an_mtp_head_is_left_out_where_it_would_halve_the_context() {
     let path = with_head("qwen3_5", |_| {});
     let folder = ModelFolder::open(path.path()).unwrap();
     let mut worker = Engine::new(path.path(), true, false).worker;
-    let (model, backend) = ("tiny".parse().unwrap(), worker.backend.clone());
+    let model = tiny_model();
+    let backend = worker.backend.clone();
+    assert!(has_head(&model, &folder));
     let cost = crate::kv::KvSlabs::of(&folder.config, &backend).cost();
     // The model has one layer with attention, and a context of 512 tokens.
     for (tokens, is_used) in [(512, false), (2048, true)] {
-        worker.budget_rule = BudgetRule::Fixed(budget_for_context(cost, tokens));
-        assert_eq!(
-            worker.uses_mtp_head(&model, &folder, &backend),
-            is_used,
-            "{tokens}"
-        );
+        worker.budget.set_fixed_bytes(budget_for_context(cost, tokens));
+        let room = worker.budget.room(worker.models.bytes());
+        assert_eq!(head_fits(&model, &folder, &backend, room), is_used, "{tokens}");
     }
 }

@@ -1,11 +1,10 @@
 //! Speculation changes no answer.
 
-use pomona_common::{Class, Generation, Reuse, Sampling};
+use pomona_common::{Class, Request, Reuse, Sampling};
 
-use crate::pace::LayerTimings;
 use crate::worker::Worker;
 use crate::worker::harness::{
-    ALPHABET, Answer, Engine, VOCAB, biased, generation, letters, with_long_context, with_tokenizer,
+    ALPHABET, Answer, Engine, VOCAB, biased, letters, request, tiny_model, with_long_context, with_tokenizer,
 };
 
 /// Models with attention, recurrent states and windows, and prompt lengths. The ring of gemma3 has 1,280 places.
@@ -23,12 +22,12 @@ fn answers(mut engine: Engine, prompt_len: u32) -> Vec<Answer> {
         frequency_penalty: 0.5,
         ..sampling
     };
-    let mut answers = engine.run(vec![generation(&prompt, penalized(biased(0.0, 0)))]);
-    answers.extend(engine.run(vec![generation(&prompt, penalized(biased(2.0, 1)))]));
+    let mut answers = engine.run(vec![request(&prompt, penalized(biased(0.0, 0)))]);
+    answers.extend(engine.run(vec![request(&prompt, penalized(biased(2.0, 1)))]));
     let short = &prompt[..60];
-    let in_slices = |seed: u64| Generation {
+    let in_slices = |seed: u64| Request {
         class: Class::Batch,
-        ..generation(short, biased(2.0, seed))
+        ..request(short, biased(2.0, seed))
     };
     answers.extend(engine.run(vec![in_slices(2), in_slices(3)]));
     // Without biases the device draws. Whatever its first token is, the prompt has a match for it.
@@ -41,13 +40,13 @@ fn answers(mut engine: Engine, prompt_len: u32) -> Vec<Answer> {
             ..Sampling::default()
         };
         let prompt: Vec<u32> = trigrams.chain([0, last]).collect();
-        answers.extend(engine.run(vec![generation(&prompt, sampling)]));
+        answers.extend(engine.run(vec![request(&prompt, sampling)]));
     }
     // Drafts contain the stop token, and the next turn continues the row.
     for seed in 10..18 {
-        let turn = engine.run(vec![Generation {
+        let turn = engine.run(vec![Request {
             stop_tokens: vec![ALPHABET[2]],
-            ..generation(&prompt, biased(2.0, seed))
+            ..request(&prompt, biased(2.0, seed))
         }]);
         prompt.extend(&turn[0].tokens);
         prompt.extend([ALPHABET[2], ALPHABET[0]]);
@@ -84,10 +83,10 @@ fn drafts_keep_to_a_grammar() {
     let folder = with_tokenizer("qwen3_5", ALPHABET[0] as u8);
     let run = |speculates| {
         // Drafts from the prompt run across every `d`, and beyond the end.
-        let constrained = |seed: u64| Generation {
+        let constrained = |seed: u64| Request {
             grammar: Some(pomona_grammar::regex("([abc]{7}d){4}[ab]{3}").into()),
             max_tokens: 64,
-            ..generation(&letters(300), biased(2.0, seed))
+            ..request(&letters(300), biased(2.0, seed))
         };
         Engine::new(folder.path(), speculates, false).run((0..3).map(constrained).collect())
     };
@@ -117,13 +116,13 @@ fn an_answer_with_drafts_resumes_on_another_engine() {
             ..biased(2.0, 4)
         };
         let run = |speculates, resume: &[u32]| {
-            let generation = Generation {
+            let request = Request {
                 resume: resume.to_vec(),
                 max_tokens: 48,
-                ..generation(&letters(300), sampling.clone())
+                ..request(&letters(300), sampling.clone())
             };
             Engine::new(folder.path(), speculates, false)
-                .run(vec![generation])
+                .run(vec![request])
                 .remove(0)
         };
         let whole = run(false, &[]);
@@ -137,28 +136,32 @@ fn an_answer_with_drafts_resumes_on_another_engine() {
 
 /// Whether two answers, both begun, rest in the middle of a step with drafts. Until then, slices have one layer.
 fn rests_in_verification(worker: &mut Worker) -> bool {
-    worker.pace = LayerTimings::default();
-    let mut passes = worker.passes.values().filter_map(|running| running.pass.as_ref());
+    worker.steps.forget(&tiny_model());
+    let mut passes = worker
+        .steps
+        .passes()
+        .values()
+        .filter_map(|running| running.pass.as_ref());
     passes.any(|pass| pass.has_drafts && pass.spans.len() == 2)
         && worker
             .sequences
-            .values()
-            .all(|sequence| sequence.answer.len() >= 16)
+            .iter()
+            .all(|(_, sequence)| sequence.answer.len() >= 16)
 }
 
 #[test]
 fn a_cancel_within_a_verification_leaves_valid_rows() {
     for (tiny, prompt_len) in MODELS {
         let (folder, prompt) = (with_long_context(tiny), letters(prompt_len + 1));
-        let in_slices = |prompt: &[u32], seed: u64| Generation {
+        let in_slices = |prompt: &[u32], seed: u64| Request {
             class: Class::Background,
             max_tokens: 64,
-            ..generation(prompt, biased(2.0, seed))
+            ..request(prompt, biased(2.0, seed))
         };
         let (cancelled, other) = (in_slices(&prompt[1..], 1), in_slices(&prompt, 2));
         let mut engine = Engine::new(folder.path(), true, false);
         // It goes on while the other prompt is read, however small the chunks are.
-        let id = engine.start(Generation {
+        let id = engine.start(Request {
             max_tokens: 1000,
             ..cancelled
         });
@@ -167,7 +170,7 @@ fn a_cancel_within_a_verification_leaves_valid_rows() {
         engine.worker.cancel(id).unwrap();
         let answers = engine.run(Vec::new());
         let next_turn = [&prompt[1..], &answers[0].tokens[..], &ALPHABET[..]].concat();
-        let next_turn = generation(&next_turn, biased(2.0, 3));
+        let next_turn = request(&next_turn, biased(2.0, 3));
         let continued = engine.run(vec![next_turn.clone()]).remove(0);
         let plain = Engine::new(folder.path(), false, false).run(vec![other, next_turn]);
         answers[1].assert_equals(&plain[0], &format!("{tiny}, the other answer"));

@@ -3,13 +3,14 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use pomona_sched::{FetchProgress, MIN_FETCHED_TOKENS, SequenceId};
+use pomona_common::{ModelName, Request};
+use pomona_sched::{FetchProgress, MIN_FETCHED_TOKENS, Scheduler, SequenceId};
 use pomona_store::blocks::Pending;
-use pomona_store::transfer::{Download, Request};
+use pomona_store::transfer::{self, Download};
 
-use super::{extents, layout};
+use super::blocks::{extents, layout};
 use crate::kv::{Extent, KvSlabs};
-use crate::worker::Worker;
+use crate::lane::Lane;
 
 #[derive(Debug)]
 pub(super) struct Fetch {
@@ -23,6 +24,41 @@ pub(super) struct Fetch {
 }
 
 impl Fetch {
+    /// Asks for the tokens of a sequence after the first `cached`, if these are enough.
+    pub(super) fn begin(
+        socket: &str,
+        id: SequenceId,
+        cached: u32,
+        request: &Request,
+        lane: &Lane,
+        scheduler: &Scheduler,
+    ) -> Option<Self> {
+        let tokens = scheduler.restorable(id)?;
+        let end = tokens.len() as u32;
+        if end < cached + MIN_FETCHED_TOKENS {
+            return None;
+        }
+        let other = lane.decoder.other_slabs();
+        let wanted = transfer::Request {
+            weights: request.digests.weights.clone(),
+            layout: layout(&lane.kv),
+            other_layout: other.as_ref().map(layout),
+            salt: request.cache_salt,
+            needs_tail: lane.kv.cost().has_checkpoints(),
+            cached,
+            checkpoints: scheduler.boundary_cuts(id),
+            tokens: tokens.to_vec(),
+        };
+        let download = Download::connect(socket, wanted);
+        let download = download.inspect_err(|error| tracing::warn!(%error, "KV cannot be fetched"));
+        Some(Self {
+            download: download.ok()?,
+            end,
+            offered: None,
+            other,
+        })
+    }
+
     pub(super) fn awaits_offer(&self) -> bool {
         self.offered.is_none()
     }
@@ -55,56 +91,24 @@ impl Fetch {
         self.download
             .read_valid(kv.payload_bytes(extent), kv.validator(extent))
     }
-}
 
-impl Worker {
-    /// Remembers where the sequence that starts next can fetch KV.
-    pub(in crate::worker) fn expect_fetch(&mut self, id: SequenceId, socket: String) {
-        let sequences = &self.sequences;
-        self.disk.sockets.retain(|id, _| sequences.contains_key(id));
-        self.disk.sockets.insert(id, socket);
-    }
-
-    /// Asks for the tokens of a sequence after the first `cached`, if these are enough.
-    pub(super) fn begin_fetch(&self, id: SequenceId, socket: &str, cached: u32) -> Option<Fetch> {
-        let tokens = self.scheduler.restorable(id)?;
-        let end = Some(tokens.len() as u32).filter(|end| *end >= cached + MIN_FETCHED_TOKENS)?;
-        let generation = &self.sequences.get(&id)?.generation;
-        let lane = self.lanes.get(&generation.model)?;
-        let (kv, other) = (&lane.kv, lane.decoder.other_slabs());
-        let request = Request {
-            weights: generation.digests.weights.clone(),
-            layout: layout(kv),
-            other_layout: other.as_ref().map(layout),
-            salt: generation.cache_salt,
-            needs_tail: kv.cost().has_checkpoints(),
-            cached,
-            checkpoints: self.scheduler.boundary_cuts(id),
-            tokens: tokens.to_vec(),
-        };
-        let download = Download::connect(socket, request);
-        let download = download.inspect_err(|error| tracing::warn!(%error, "KV cannot be fetched"));
-        Some(Fetch {
-            download: download.ok()?,
-            end,
-            offered: None,
-            other,
-        })
-    }
-
-    /// Whether to wait for more of one of so many `fetches`, instead of prefilling from `reached`.
-    pub(super) fn continues_fetch(&self, id: SequenceId, fetch: &Fetch, reached: u32, fetches: u32) -> bool {
-        let model = self.sequences.get(&id).map(|one| &one.generation.model);
-        let Some((model, lane)) = model.and_then(|model| self.lanes.get_key_value(model)) else {
-            return false;
-        };
+    /// Whether to wait for more of this one of so many `fetches`, instead of prefilling from `reached`.
+    pub(super) fn should_continue(
+        &self,
+        reached: u32,
+        fetches: u32,
+        model: &ModelName,
+        lane: &Lane,
+        scheduler: &Scheduler,
+        now: Duration,
+    ) -> bool {
         let layers = lane.decoder.layer_count();
         let progress = FetchProgress {
-            offered: fetch.offered.map(|(bytes, _)| bytes),
-            received: fetch.download.received(),
-            elapsed: fetch.offered.map_or(Duration::ZERO, |(_, at)| self.now() - at),
-            silence: fetch.download.silence(),
-            prefill: self.scheduler.prefill_time(model, reached..fetch.end, layers),
+            offered: self.offered.map(|(bytes, _)| bytes),
+            received: self.download.received(),
+            elapsed: self.offered.map_or(Duration::ZERO, |(_, at)| now - at),
+            silence: self.download.silence(),
+            prefill: scheduler.prefill_time(model, reached..self.end, layers),
             fetches,
         };
         let continues = progress.should_continue();

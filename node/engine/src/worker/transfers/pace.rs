@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use crate::worker::{Disconnected, Worker};
-
 /// Bytes that are copied between two steps when a peer or a prompt waits for them: a few milliseconds on a Mac.
 pub(super) const BATCH_BYTES: usize = 32 << 20;
 /// Time that steps get after a copy, as a multiple of the copy's: decoding loses at most 3 %.
@@ -21,22 +19,20 @@ pub(super) fn pause(took: Duration, bytes: usize) -> Duration {
     at_max_rate.max(PAUSE_FACTOR * took).clamp(MIN_PAUSE, MAX_PAUSE)
 }
 
-impl Worker {
-    pub(super) fn may_export(&self, has_steps: bool) -> bool {
-        !has_steps || self.now() >= self.disk.exports_paused_until
-    }
+#[derive(Debug, Default)]
+pub(crate) struct ExportPace {
+    /// Time before which steps are not interrupted again for a save or another engine.
+    pub(super) paused_until: Duration,
+}
 
-    /// Brings the rows to the state that the scheduler knows, and returns the time. A view of a row that a queued step
-    /// writes to would make MLX copy all of it.
-    pub(super) fn settle_rows(&mut self) -> Result<Duration, Disconnected> {
-        self.wait_for_device()?;
-        self.apply_kv_ops()?;
-        Ok(self.now())
+impl ExportPace {
+    pub(crate) fn may_export(&self, has_steps: bool, now: Duration) -> bool {
+        !has_steps || now >= self.paused_until
     }
 
     /// Gives steps time after an export that has cost them `lost`.
-    pub(super) fn pause_exports(&mut self, lost: Duration, bytes: usize) {
-        self.disk.exports_paused_until = self.now() + pause(lost, bytes);
+    pub(crate) fn pause(&mut self, lost: Duration, bytes: usize, now: Duration) {
+        self.paused_until = now + pause(lost, bytes);
     }
 }
 

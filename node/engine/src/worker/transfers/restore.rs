@@ -3,28 +3,59 @@
 //! Full blocks only add KV behind the row's prefix, and a tail is written only when all of it has arrived. So the row
 //! can be continued wherever a source fails.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::task::Poll;
 use std::time::Duration;
 
-use pomona_common::Class;
+use mlx_rs::error::Exception;
 use pomona_common::limits::KV_READ_WAIT;
-use pomona_sched::{Admission, BLOCK_TOKENS, SequenceId};
+use pomona_common::{Class, ModelName, Request};
+use pomona_sched::{Admission, BLOCK_TOKENS, Scheduler, SequenceId};
 use pomona_store::blocks::{BlockId, BlockStore, Miss, Pending};
 
-use super::pace::{BATCH_BYTES, pause};
+use super::blocks::{BlockPath, extents};
+use super::disk::DiskCache;
 use super::fetch::Fetch;
-use super::{BlockPath, POLL_INTERVAL, extents};
+use super::pace::{BATCH_BYTES, pause};
 use crate::kv::{Extent, Import, KvSlabs};
-use crate::worker::{Disconnected, Worker};
+use crate::tuner::Tuner;
+use crate::worker::events::Clock;
+use crate::worker::models::Models;
+use crate::worker::sequence::Sequence;
+use crate::worker::sequences::Sequences;
 
 /// Blocks of a sequence that are read at a time: one arrives while another is copied.
 const READS_IN_FLIGHT: usize = 2;
 /// Time without reads from disk after one took too long, so that a hung disk does not delay every request.
 const STALL_BACKOFF: Duration = Duration::from_secs(60);
 
+#[derive(Debug, Default)]
+pub(crate) struct Restores {
+    running: BTreeMap<SequenceId, Restore>,
+    /// Sockets on which sequences can fetch KV, until they are used.
+    sockets: BTreeMap<SequenceId, String>,
+    /// Time before which interactive steps are not interrupted again for the restore of another class.
+    paused_until: Duration,
+    /// Time before which no block is read from disk, after one took too long.
+    stalled_until: Duration,
+}
+
+pub(crate) enum RestoreProgress {
+    Waiting,
+    /// A block is ready for [`Restores::import`].
+    Arrived,
+    /// The sequence goes on with the next source, or with its prefill.
+    SourceEnded,
+}
+
+/// MLX could not write into a row of this model.
+pub(crate) struct FailedImport {
+    pub(crate) model: ModelName,
+    pub(crate) error: Exception,
+}
+
 #[derive(Debug)]
-pub(super) struct Restore {
+struct Restore {
     source: Source,
     /// Blocks that have not arrived yet.
     extents: VecDeque<Extent>,
@@ -44,6 +75,50 @@ enum Source {
 }
 
 impl Restore {
+    fn new(source: Source, extents: VecDeque<Extent>, cached: u32) -> Self {
+        Self {
+            source,
+            extents,
+            reads: VecDeque::new(),
+            import: None,
+            reached: cached,
+        }
+    }
+
+    fn from_disk(
+        admission: Admission,
+        request: &Request,
+        disk: &DiskCache,
+        models: &Models,
+        tuner: &Tuner,
+        scheduler: &Scheduler,
+    ) -> Option<Self> {
+        let Admission { id, cached } = admission;
+        let tokens = scheduler.restorable(id);
+        let tokens = tokens.filter(|tokens| tokens.len() >= BLOCK_TOKENS as usize)?;
+        let needs_tail = models.lane(&request.model)?.kv.cost().has_checkpoints();
+        let chain = disk.model_chain(&request.model, request.cache_salt, models, tuner)?;
+        let path = BlockPath::new(chain, tokens);
+        let end = path.stored_end(disk.store()?, cached..tokens.len() as u32, needs_tail)?;
+        let extents = extents(cached, &[end], needs_tail);
+        let ids = extents.iter().map(|extent| path.id(*extent)).collect();
+        Some(Self::new(Source::Disk(ids), extents, cached))
+    }
+
+    /// Notes that the row can be continued from `end`, and counts the prompt tokens that this saves.
+    fn reach(&mut self, end: u32, sequence: &mut Sequence) {
+        if sequence.first_token.is_none() {
+            let uncached = sequence.request.prompt.len() as u32 - sequence.cached;
+            let restored = (end - self.reached).min(uncached);
+            sequence.cached += restored;
+            match self.source {
+                Source::Disk(_) => sequence.reuse.disk_tokens += restored,
+                Source::Peer(_) => sequence.reuse.peer_tokens += restored,
+            }
+        }
+        self.reached = end;
+    }
+
     fn is_from_disk(&self) -> bool {
         matches!(self.source, Source::Disk(_))
     }
@@ -89,133 +164,171 @@ impl Restore {
     }
 }
 
-impl Worker {
-    /// Starts the restore of a sequence that was just admitted, if the disk or a peer may have more of it than memory.
-    pub(in crate::worker) fn begin_restore(&mut self, Admission { id, cached }: Admission) {
-        self.disk.restores.remove(&id);
-        let Some(sequence) = self.sequences.get(&id).filter(|one| !one.is_canary()) else {
-            return;
-        };
-        let generation = &sequence.generation;
-        let weights = generation.digests.weights.clone();
-        self.disk.weights.insert(generation.model.clone(), weights);
-        let restore = self.restore_from_disk(id, cached);
-        if let Some(restore) = restore.or_else(|| self.restore_from_peer(id, cached)) {
-            self.disk.restores.insert(id, restore);
-            self.scheduler.begin_restore(id);
-        }
+impl Restores {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.running.is_empty()
     }
 
-    fn restore_from_disk(&self, id: SequenceId, cached: u32) -> Option<Restore> {
-        let tokens = self.scheduler.restorable(id);
-        let tokens = tokens.filter(|tokens| tokens.len() >= BLOCK_TOKENS as usize)?;
-        let (store, generation) = (self.disk.store.as_ref()?, &self.sequences.get(&id)?.generation);
-        let needs_tail = self.lanes.get(&generation.model)?.kv.cost().has_checkpoints();
-        let path = BlockPath::new(
-            self.model_chain(&generation.model, generation.cache_salt)?,
-            tokens,
-        );
-        let end = path.stored_end(store, cached..tokens.len() as u32, needs_tail)?;
-        let extents = extents(cached, &[end], needs_tail);
-        Some(Restore {
-            source: Source::Disk(extents.iter().map(|extent| path.id(*extent)).collect()),
-            extents,
-            reads: VecDeque::new(),
-            import: None,
-            reached: cached,
-        })
+    /// Remembers where the sequence that starts next can fetch KV.
+    pub(crate) fn expect_fetch(&mut self, id: SequenceId, socket: String, sequences: &Sequences) {
+        self.sockets.retain(|id, _| sequences.contains(*id));
+        self.sockets.insert(id, socket);
+    }
+
+    pub(super) fn begin(
+        &mut self,
+        admission: Admission,
+        sequence: &Sequence,
+        disk: &DiskCache,
+        models: &Models,
+        tuner: &Tuner,
+        scheduler: &mut Scheduler,
+    ) {
+        let _in_request = sequence.phases.enter();
+        let Admission { id, cached } = admission;
+        self.running.remove(&id);
+        let restore = Restore::from_disk(admission, &sequence.request, disk, models, tuner, scheduler)
+            .or_else(|| self.ask_peer(id, cached, &sequence.request, models, scheduler));
+        if let Some(restore) = restore {
+            self.running.insert(id, restore);
+            scheduler.begin_restore(id);
+        }
     }
 
     /// Uses up the sequence's socket, if it has one.
-    fn restore_from_peer(&mut self, id: SequenceId, cached: u32) -> Option<Restore> {
-        let socket = self.disk.sockets.remove(&id)?;
-        Some(Restore {
-            source: Source::Peer(self.begin_fetch(id, &socket, cached)?),
-            extents: VecDeque::new(),
-            reads: VecDeque::new(),
-            import: None,
-            reached: cached,
-        })
+    fn ask_peer(
+        &mut self,
+        id: SequenceId,
+        cached: u32,
+        request: &Request,
+        models: &Models,
+        scheduler: &Scheduler,
+    ) -> Option<Restore> {
+        let socket = self.sockets.remove(&id)?;
+        let lane = models.lane(&request.model)?;
+        let fetch = Fetch::begin(&socket, id, cached, request, lane, scheduler)?;
+        Some(Restore::new(Source::Peer(fetch), VecDeque::new(), cached))
     }
 
-    /// Advances restores by a batch each. Returns the time until there is more to do.
-    pub(super) fn restore_part(&mut self) -> Result<Duration, Disconnected> {
-        let (scheduler, sequences) = (&self.scheduler, &self.sequences);
-        self.disk.restores.retain(|id, _| scheduler.is_restoring(*id));
-        let urgency = |(id, restore): (&SequenceId, &Restore)| {
-            let is_new = restore.reads.is_empty() && restore.import.is_none();
-            Some((
-                sequences.get(id)?.generation.class,
-                is_new,
-                *id,
-                restore.is_from_disk(),
-            ))
-        };
-        let mut order: Vec<_> = self.disk.restores.iter().filter_map(urgency).collect();
-        if order.is_empty() {
-            return Ok(Duration::MAX);
-        }
-        order.sort_unstable();
-        let now = self.now();
-        self.send_progress(now)?;
-        let is_paused = self.interactive_steps > 0 && now < self.disk.restores_paused_until;
-        let (mut wait, mut is_disk_busy) = (POLL_INTERVAL, false);
-        for (class, _, id, is_from_disk) in order {
-            // The disk serves one at a time, so that the buffers of reads stay few.
-            let waits_for_disk = is_from_disk && std::mem::replace(&mut is_disk_busy, true);
-            let yields = is_paused && class != Class::Interactive;
-            if !waits_for_disk && !yields && self.advance_restore(id)? {
-                wait = Duration::ZERO;
+    /// Drops the restores of sequences that have ended or lost their rows.
+    pub(crate) fn drop_ended(&mut self, scheduler: &Scheduler) {
+        self.running.retain(|id, _| scheduler.is_restoring(*id));
+    }
+
+    /// The sequences whose restores advance now, the most urgent first.
+    pub(crate) fn due(
+        &self,
+        sequences: &Sequences,
+        has_interactive_steps: bool,
+        now: Duration,
+    ) -> Vec<SequenceId> {
+        let mut order = Vec::new();
+        for (id, restore) in &self.running {
+            if let Some(sequence) = sequences.get(*id) {
+                let is_new = restore.reads.is_empty() && restore.import.is_none();
+                order.push((sequence.request.class, is_new, *id, restore.is_from_disk()));
             }
         }
-        Ok(wait)
+        order.sort_unstable();
+        let is_paused = has_interactive_steps && now < self.paused_until;
+        let mut is_disk_busy = false;
+        let mut due = Vec::new();
+        for (class, _, id, is_from_disk) in order {
+            // The disk serves one at a time, so that the buffers of reads stay few.
+            let waits_for_disk = is_from_disk && is_disk_busy;
+            is_disk_busy |= is_from_disk;
+            let yields = is_paused && class != Class::Interactive;
+            if !waits_for_disk && !yields {
+                due.push(id);
+            }
+        }
+        due
     }
 
-    /// Imports a batch, or goes on to the next source or to prefill. Returns false if the restore waits for a block.
-    fn advance_restore(&mut self, id: SequenceId) -> Result<bool, Disconnected> {
-        let Some(mut restore) = self.disk.restores.remove(&id) else {
-            return Ok(false);
+    /// Does what needs no device: looks for the next block, or goes on to the next source or to prefill.
+    pub(crate) fn poll(
+        &mut self,
+        id: SequenceId,
+        disk: &DiskCache,
+        sequences: &Sequences,
+        models: &Models,
+        scheduler: &mut Scheduler,
+        now: Duration,
+    ) -> RestoreProgress {
+        let (Some(mut restore), Some(sequence)) = (self.running.remove(&id), sequences.get(id)) else {
+            scheduler.end_restore(id);
+            return RestoreProgress::SourceEnded;
         };
-        // Waits count too, since each is bounded: a tail on a slow link outlasts the node's watchdog.
-        self.progress += 1;
+        let _in_request = sequence.phases.enter();
+        let request = &sequence.request;
         let next = match restore.import.take() {
             Some(import) => Poll::Ready(Some(import)),
-            None => self.next_block(id, &mut restore),
+            None => self.next_block(&mut restore, &request.model, disk, models, scheduler, now),
         };
-        let has_advanced = next.is_ready();
-        let restore = match next {
-            Poll::Pending => Some(restore),
-            Poll::Ready(Some(import)) => self.import(id, import, &mut restore)?.then_some(restore),
-            Poll::Ready(None) => self.restore_from_peer(id, restore.reached),
-        };
-        match restore {
-            Some(restore) => self.disk.restores.extend([(id, restore)]),
-            None => self.scheduler.end_restore(id),
+        match next {
+            Poll::Pending => {
+                self.running.insert(id, restore);
+                RestoreProgress::Waiting
+            }
+            Poll::Ready(Some(import)) => {
+                restore.import = Some(import);
+                self.running.insert(id, restore);
+                RestoreProgress::Arrived
+            }
+            Poll::Ready(None) => {
+                if let Some(from_peer) = self.ask_peer(id, restore.reached, request, models, scheduler) {
+                    self.running.insert(id, from_peer);
+                } else {
+                    scheduler.end_restore(id);
+                }
+                RestoreProgress::SourceEnded
+            }
         }
-        Ok(has_advanced)
     }
 
     /// Takes the next block when it has arrived; `None` if the source has ended or failed.
-    fn next_block(&mut self, id: SequenceId, restore: &mut Restore) -> Poll<Option<Import>> {
-        let now = self.now();
-        let is_stalled = restore.is_from_disk() && now < self.disk.stalled_until;
-        let sequence = self.sequences.get(&id).filter(|_| !is_stalled);
-        let lane = sequence.and_then(|one| self.lanes.get(&one.generation.model));
-        let Some(lane) = lane.filter(|lane| restore.read_ahead(self.disk.store.as_ref(), &lane.kv, now))
-        else {
+    fn next_block(
+        &mut self,
+        restore: &mut Restore,
+        model: &ModelName,
+        disk: &DiskCache,
+        models: &Models,
+        scheduler: &Scheduler,
+        now: Duration,
+    ) -> Poll<Option<Import>> {
+        let is_stalled = restore.is_from_disk() && now < self.stalled_until;
+        let Some(lane) = models.lane(model).filter(|_| !is_stalled) else {
             return Poll::Ready(None);
         };
+        if !restore.read_ahead(disk.store(), &lane.kv, now) {
+            return Poll::Ready(None);
+        }
         let Some(read) = restore
             .reads
             .front()
             .and_then(|(read, _)| read.wait(Duration::ZERO))
         else {
-            return match self.keeps_waiting(id, restore) {
-                true => Poll::Pending,
-                false => Poll::Ready(None),
+            let keeps_waiting = match &restore.source {
+                Source::Disk(_) => self.waits_for_disk(restore, now),
+                Source::Peer(fetch) => {
+                    let others = self.running.values().filter(|other| !other.is_from_disk());
+                    fetch.should_continue(
+                        restore.reached,
+                        1 + others.count() as u32,
+                        model,
+                        lane,
+                        scheduler,
+                        now,
+                    )
+                }
+            };
+            return if keeps_waiting {
+                Poll::Pending
+            } else {
+                Poll::Ready(None)
             };
         };
-        let block = restore.take_block(read, self.disk.store.as_ref());
+        let block = restore.take_block(read, disk.store());
         if block.is_none() {
             let from_disk = restore.is_from_disk();
             tracing::warn!(
@@ -230,64 +343,61 @@ impl Worker {
         }))
     }
 
-    fn keeps_waiting(&mut self, id: SequenceId, restore: &Restore) -> bool {
-        if let Source::Peer(fetch) = &restore.source {
-            let others = self.disk.restores.values().filter(|other| !other.is_from_disk());
-            return self.continues_fetch(id, fetch, restore.reached, 1 + others.count() as u32);
-        }
-        let now = self.now();
+    fn waits_for_disk(&mut self, restore: &Restore, now: Duration) -> bool {
         let is_in_time = restore
             .reads
             .front()
             .is_some_and(|(_, began)| now < *began + KV_READ_WAIT);
         if !is_in_time {
             tracing::warn!("the disk cache does not answer, so it is not read for a minute");
-            self.disk.stalled_until = now + STALL_BACKOFF;
+            self.stalled_until = now + STALL_BACKOFF;
         }
         is_in_time
     }
 
-    /// Writes a batch of a block into the row of a sequence. Returns false if the sequence has lost its row.
-    fn import(
+    /// Writes a batch of the block that has arrived into the sequence's row, while no step is queued. The restore ends if
+    /// the sequence has lost its row.
+    pub(crate) fn import(
         &mut self,
         id: SequenceId,
-        mut import: Import,
-        restore: &mut Restore,
-    ) -> Result<bool, Disconnected> {
-        // The wait for a queued step is not lost time, so it does not lengthen the pause.
-        let began = self.settle_rows()?;
-        let (Some(sequence), Some(slot)) = (self.sequences.get_mut(&id), self.scheduler.kv_slot(id)) else {
-            return Ok(false);
+        sequences: &mut Sequences,
+        models: &mut Models,
+        scheduler: &mut Scheduler,
+        clock: Clock,
+    ) -> Result<(), Box<FailedImport>> {
+        let began = clock.now();
+        let (Some(mut restore), Some(sequence), Some(slot)) = (
+            self.running.remove(&id),
+            sequences.get_mut(id),
+            scheduler.kv_slot(id),
+        ) else {
+            scheduler.end_restore(id);
+            return Ok(());
         };
-        let model = sequence.generation.model.clone();
-        let Some(lane) = self.lanes.get_mut(&model) else {
-            return Ok(false);
+        let (Some(mut import), Some(lane)) =
+            (restore.import.take(), models.lane_mut(&sequence.request.model))
+        else {
+            scheduler.end_restore(id);
+            return Ok(());
         };
         let extent = import.extent;
         let bytes = lane.kv.payload_bytes(extent).min(BATCH_BYTES);
         if extent.is_tail {
-            self.scheduler.begin_tail(id);
+            scheduler.begin_tail(id);
         }
-        match lane.kv.import(&mut import, slot, BATCH_BYTES) {
-            Err(error) => return self.fail_model(&model, &error).map(|()| false),
-            Ok(false) => restore.import = Some(import),
-            Ok(true) if extent.is_tail || !lane.kv.cost().has_checkpoints() => {
-                if sequence.first_token.is_none() {
-                    let uncached = sequence.generation.prompt.len() as u32 - sequence.cached;
-                    let restored = (extent.end - restore.reached).min(uncached);
-                    sequence.cached += restored;
-                    match restore.source {
-                        Source::Disk(_) => sequence.reuse.disk_tokens += restored,
-                        Source::Peer(_) => sequence.reuse.peer_tokens += restored,
-                    }
-                }
-                restore.reached = extent.end;
-                self.scheduler.advance_restore(id, extent.end);
-            }
-            Ok(true) => {}
+        let is_complete = lane.kv.import(&mut import, slot, BATCH_BYTES).map_err(|error| {
+            let model = sequence.request.model.clone();
+            Box::new(FailedImport { model, error })
+        })?;
+        if !is_complete {
+            restore.import = Some(import);
+        } else if extent.is_tail || !lane.kv.cost().has_checkpoints() {
+            restore.reach(extent.end, sequence);
+            scheduler.advance_restore(id, extent.end);
         }
-        let now = self.now();
-        self.disk.restores_paused_until = now + pause(now - began, bytes);
-        Ok(true)
+        self.running.insert(id, restore);
+        let now = clock.now();
+        self.paused_until = now + pause(now - began, bytes);
+        Ok(())
     }
 }

@@ -5,27 +5,25 @@ use std::time::Duration;
 
 use mlx_rs::error::Exception;
 use pomona_common::ModelName;
-use pomona_sched::{KvSource, SavePlan};
+use pomona_sched::{KvSource, SavePlan, Scheduler};
 use pomona_store::blocks::{BlockStore, Chain, Room};
 
+use super::blocks::{Block, BlockPath};
+use super::disk::DiskCache;
 use super::pace::BATCH_BYTES;
 use super::supersede::SavedTurns;
-use super::{Block, BlockPath, POLL_INTERVAL};
 use crate::kv::{Export, Extent, KvSlabs};
-use crate::worker::{Disconnected, Worker};
+use crate::tuner::Tuner;
+use crate::worker::models::Models;
 
 /// Turns that wait to be saved; the oldest is dropped.
 const MAX_QUEUED_SAVES: usize = 64;
-/// Longest delay of a stop by pending saves.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest delay of an eviction that cannot wait in a queue: a few tails at an SSD's speed.
-const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest time that the KV of an unloaded model keeps its memory, while loads wait: 7 GB at an eighth of an SSD's speed.
 const RETIRED_LIFETIME: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
-pub(super) struct SaveQueue {
-    saves: VecDeque<Save>,
+pub(crate) struct Saves {
+    queue: VecDeque<Save>,
     turns: SavedTurns,
     /// Set when the device has failed: nothing of it may be saved when the engine stops.
     is_halted: bool,
@@ -47,6 +45,13 @@ struct Save {
     retired: Option<Vec<(Extent, KvSource)>>,
 }
 
+/// Result of a piece of a save.
+pub(crate) struct Copied {
+    pub(crate) bytes: usize,
+    /// Whether the store's queue is full.
+    pub(crate) is_blocked: bool,
+}
+
 enum Progress {
     /// With the number of bytes.
     Copied(usize),
@@ -57,88 +62,33 @@ enum Progress {
     Abandoned,
 }
 
-impl Worker {
-    /// Copies a piece of the oldest save. Returns the time until there is more to do.
-    pub(super) fn save_part(&mut self, has_steps: bool) -> Result<Duration, Disconnected> {
-        if self.disk.saves.is_halted {
-            return Err(Disconnected);
-        }
-        self.scheduler.release_due_saves(self.now());
-        self.queue_saves();
-        self.free_retired_kv();
-        if self.disk.saves.saves.is_empty() {
-            let may_admit = self.scheduler.note_saved();
-            return Ok(if may_admit { Duration::ZERO } else { Duration::MAX });
-        }
-        let is_awaited = self.scheduler.are_saves_awaited() || self.has_retired_kv();
-        if !is_awaited && !self.may_export(has_steps) {
-            return Ok(Duration::ZERO);
-        }
-        let began = self.settle_for_saves()?;
-        let mut saves = std::mem::take(&mut self.disk.saves.saves);
-        let mut copied = 0;
-        let progress = loop {
-            match saves
-                .front_mut()
-                .map_or(Ok(Progress::Abandoned), |save| self.advance_save(save))
-            {
-                Ok(Progress::Copied(bytes)) => copied += bytes,
-                Ok(progress) => break progress,
-                Err(error) => {
-                    tracing::warn!(error = %error.what(), "KV could not be copied for the disk cache");
-                    break Progress::Abandoned;
-                }
-            }
-            if !is_awaited || copied >= BATCH_BYTES {
-                break Progress::Copied(copied);
-            }
-        };
-        if matches!(progress, Progress::Complete | Progress::Abandoned)
-            && let Some(save) = saves.pop_front()
-        {
-            self.end_save(&save, matches!(progress, Progress::Complete));
-        }
-        self.disk.saves.saves = saves;
-        if copied > 0 {
-            self.progress += 1;
-            self.scheduler.note_save_progress(began);
-        }
-        if !is_awaited {
-            self.pause_exports(self.now() - began, copied);
-        } else if copied > 0 {
-            // The node may have gone, and a stop has to finish the saves all the same.
-            let _ = self.send_progress(began);
-        }
-        Ok(match progress {
-            Progress::Blocked => POLL_INTERVAL,
-            _ => Duration::ZERO,
-        })
+impl Saves {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
     }
 
-    fn settle_for_saves(&mut self) -> Result<Duration, Disconnected> {
-        let settled = self.settle_rows();
-        self.disk.saves.is_halted |= settled.is_err();
-        settled
+    pub(crate) fn halt(&mut self) {
+        self.is_halted = true;
     }
 
-    fn end_save(&mut self, save: &Save, is_complete: bool) {
-        if is_complete && let Some(store) = &self.disk.store {
-            let path = BlockPath::new(save.chain.clone(), &save.plan.tokens);
-            self.disk.saves.turns.delete_superseded(store, &save.plan, &path);
-        }
-        if !is_complete || save.defers_tails == Some(false) {
-            self.scheduler.cancel_deferred_save(&save.plan);
-        }
+    pub(crate) fn is_halted(&self) -> bool {
+        self.is_halted
     }
 
-    fn queue_saves(&mut self) {
+    pub(super) fn take_plans(
+        &mut self,
+        disk: &DiskCache,
+        models: &Models,
+        tuner: &Tuner,
+        scheduler: &mut Scheduler,
+    ) {
         // A block that was begun before a failure must not be completed from new rows.
-        let dropped = self.scheduler.take_dropped_models();
-        let has_rows = |save: &Save| save.retired.is_some() || !dropped.contains(&save.plan.model);
-        self.disk.saves.saves.retain(has_rows);
-        for plan in self.scheduler.take_saves() {
-            let Some(chain) = self.model_chain(&plan.model, plan.salt) else {
-                self.scheduler.cancel_deferred_save(&plan);
+        let dropped = scheduler.take_dropped_models();
+        self.queue
+            .retain(|save| save.retired.is_some() || !dropped.contains(&save.plan.model));
+        for plan in scheduler.take_saves() {
+            let Some(chain) = disk.model_chain(&plan.model, plan.salt, models, tuner) else {
+                scheduler.cancel_deferred_save(&plan);
                 continue;
             };
             let path = BlockPath::new(chain.clone(), &plan.tokens);
@@ -146,11 +96,10 @@ impl Worker {
             let mut blocks: Vec<Block> = path.blocks.iter().copied().chain(tails).collect();
             // The prompt is complete on disk before the answer, which the next turn may overwrite meanwhile.
             blocks.sort_by_key(|block| (block.extent.end, block.extent.is_tail));
-            let saves = &mut self.disk.saves.saves;
-            if saves.len() == MAX_QUEUED_SAVES {
-                saves.pop_front();
+            if self.queue.len() == MAX_QUEUED_SAVES {
+                self.queue.pop_front();
             }
-            saves.push_back(Save {
+            self.queue.push_back(Save {
                 plan,
                 chain,
                 blocks: blocks.into(),
@@ -159,54 +108,106 @@ impl Worker {
                 retired: None,
             });
         }
-        let scopes = &self.disk.scopes;
-        self.disk
-            .saves
-            .saves
-            .retain(|save| scopes.contains(&save.plan.salt));
+        self.queue.retain(|save| disk.allows(save.plan.salt));
     }
 
-    fn find_in_rows(&self, plan: &SavePlan, extent: Extent) -> Option<KvSource> {
-        let tokens = &plan.tokens[..extent.end as usize];
-        self.scheduler
-            .kv_source(&plan.model, plan.salt, tokens, extent.is_tail)
+    /// Copies a piece of the oldest save while no step is queued, or a whole batch if something waits for it.
+    pub(crate) fn copy(
+        &mut self,
+        is_awaited: bool,
+        disk: &DiskCache,
+        models: &Models,
+        scheduler: &mut Scheduler,
+    ) -> Copied {
+        let mut copied = Copied {
+            bytes: 0,
+            is_blocked: false,
+        };
+        let Some(mut save) = self.queue.pop_front() else {
+            return copied;
+        };
+        let progress = loop {
+            match self.advance(&mut save, disk, models, scheduler) {
+                Ok(Progress::Copied(bytes)) => copied.bytes += bytes,
+                Ok(progress) => break progress,
+                Err(error) => {
+                    tracing::warn!(error = %error.what(), "KV could not be copied for the disk cache");
+                    break Progress::Abandoned;
+                }
+            }
+            if !is_awaited || copied.bytes >= BATCH_BYTES {
+                break Progress::Copied(copied.bytes);
+            }
+        };
+        copied.is_blocked = matches!(progress, Progress::Blocked);
+        match progress {
+            Progress::Copied(_) | Progress::Blocked => self.queue.push_front(save),
+            Progress::Complete => self.complete(&save, disk, scheduler),
+            Progress::Abandoned => scheduler.cancel_deferred_save(&save.plan),
+        }
+        copied
+    }
+
+    fn complete(&mut self, save: &Save, disk: &DiskCache, scheduler: &mut Scheduler) {
+        if let Some(store) = disk.store() {
+            let path = BlockPath::new(save.chain.clone(), &save.plan.tokens);
+            self.turns.delete_superseded(store, &save.plan, &path);
+        }
+        if save.defers_tails == Some(false) {
+            scheduler.cancel_deferred_save(&save.plan);
+        }
     }
 
     /// Finds a block of a save in the model's rows, or in its retired KV.
-    fn find_block(&self, save: &Save, extent: Extent) -> Option<(&KvSlabs, KvSource)> {
+    fn find_block<'a>(
+        &'a self,
+        save: &Save,
+        extent: Extent,
+        models: &'a Models,
+        scheduler: &Scheduler,
+    ) -> Option<(&'a KvSlabs, KvSource)> {
         let model = &save.plan.model;
         let Some(sources) = &save.retired else {
-            return Some((&self.lanes.get(model)?.kv, self.find_in_rows(&save.plan, extent)?));
+            return Some((
+                &models.lane(model)?.kv,
+                find_in_rows(&save.plan, extent, scheduler)?,
+            ));
         };
         let (_, source) = sources.iter().find(|(other, _)| *other == extent)?;
-        Some((&self.disk.saves.retired.get(model)?.0, *source))
+        Some((&self.retired.get(model)?.0, *source))
     }
 
     /// Copies a piece of the first block that the store lacks, and hands the block over when it is complete.
-    fn advance_save(&self, save: &mut Save) -> Result<Progress, Exception> {
-        let Some(store) = &self.disk.store else {
+    fn advance(
+        &self,
+        save: &mut Save,
+        disk: &DiskCache,
+        models: &Models,
+        scheduler: &Scheduler,
+    ) -> Result<Progress, Exception> {
+        let Some(store) = disk.store() else {
             return Ok(Progress::Abandoned);
         };
         // The store's thread first has to notice a cache that was cleared since the turn.
         if save.defers_tails.is_none() && save.plan.is_final && !store.flush(Duration::ZERO) {
             return Ok(Progress::Blocked);
         }
-        if save.defers_tails.is_none() && !save.begin(store, &self.disk.saves.turns) {
+        if save.defers_tails.is_none() && !save.begin(store, &self.turns) {
             return Ok(Progress::Abandoned);
         }
         let Some(Block { id, extent }) = save.next_block(store) else {
             return Ok(Progress::Complete);
         };
-        let Some((kv, source)) = self.find_block(save, extent) else {
+        let Some((kv, source)) = self.find_block(save, extent, models, scheduler) else {
             // Without a tail's checkpoint, an older tail stays in use.
             if extent.is_tail {
                 save.skip_block();
                 return Ok(Progress::Copied(0));
             }
-            return Ok(match extent.end > save.plan.prompt_end {
-                true => Progress::Complete,
-                false => Progress::Abandoned,
-            });
+            if extent.end > save.plan.prompt_end {
+                return Ok(Progress::Complete);
+            }
+            return Ok(Progress::Abandoned);
         };
         let bytes = kv.payload_bytes(extent);
         match store.room(bytes) {
@@ -226,101 +227,68 @@ impl Worker {
         Ok(Progress::Copied(bytes - before))
     }
 
-    /// Takes the KV from the lane of a model that is about to be unloaded, if saves still need it.
-    pub(super) fn retire_kv(&mut self, model: &ModelName) -> Result<(), Disconnected> {
-        self.scheduler.release_saves(Some(model), self.now());
-        self.queue_saves();
-        let is_pending = |save: &Save| save.plan.model == *model && save.retired.is_none();
-        if !self.disk.saves.saves.iter().any(is_pending) {
-            return Ok(());
-        }
-        let now = self.settle_for_saves()?;
-        let mut saves = std::mem::take(&mut self.disk.saves.saves);
-        for save in saves.iter_mut().filter(|save| is_pending(save)) {
-            let find = |block: &Block| Some((block.extent, self.find_in_rows(&save.plan, block.extent)?));
-            save.retired = Some(save.blocks.iter().filter_map(find).collect());
-        }
-        self.disk.saves.saves = saves;
-        if let Some(lane) = self.lanes.get_mut(model) {
-            let kv = std::mem::replace(&mut lane.kv, lane.decoder.new_slabs());
-            self.disk
-                .saves
-                .retired
-                .insert(model.clone(), (kv, now + RETIRED_LIFETIME));
-        }
-        Ok(())
+    /// Whether a save still reads the rows of a model.
+    pub(crate) fn need_rows_of(&self, model: &ModelName) -> bool {
+        self.queue.iter().any(|save| save.reads_rows_of(model))
     }
 
-    fn free_retired_kv(&mut self) {
-        let now = self.now();
-        let SaveQueue { saves, retired, .. } = &mut self.disk.saves;
-        let count = retired.len();
-        let is_needed = |model: &ModelName| saves.iter().any(|save| save.plan.model == *model);
-        retired.retain(|model, (_, deadline)| now < *deadline && is_needed(model));
-        if retired.len() < count {
-            saves.retain(|save| save.retired.is_none() || retired.contains_key(&save.plan.model));
-            self.frees = true;
-            self.update_budget();
+    /// Takes the KV from the lane of a model that is about to be unloaded, while no step is queued.
+    pub(crate) fn retire_kv(
+        &mut self,
+        model: &ModelName,
+        now: Duration,
+        models: &mut Models,
+        scheduler: &Scheduler,
+    ) {
+        for save in self.queue.iter_mut().filter(|save| save.reads_rows_of(model)) {
+            let mut sources = Vec::new();
+            for block in &save.blocks {
+                if let Some(source) = find_in_rows(&save.plan, block.extent, scheduler) {
+                    sources.push((block.extent, source));
+                }
+            }
+            save.retired = Some(sources);
         }
+        if let Some(lane) = models.lane_mut(model) {
+            self.retired
+                .insert(model.clone(), (lane.take_kv(), now + RETIRED_LIFETIME));
+        }
+    }
+
+    /// Drops retired KV that is saved or too old. Returns whether there was any.
+    pub(crate) fn free_retired_kv(&mut self, now: Duration) -> bool {
+        let count = self.retired.len();
+        self.retired.retain(|model, (_, deadline)| {
+            now < *deadline && self.queue.iter().any(|save| save.plan.model == *model)
+        });
+        if self.retired.len() == count {
+            return false;
+        }
+        self.queue
+            .retain(|save| save.retired.is_none() || self.retired.contains_key(&save.plan.model));
+        true
     }
 
     /// Whether KV of an unloaded model is still being saved. Loads wait for its memory.
-    pub(in crate::worker) fn has_retired_kv(&self) -> bool {
-        !self.disk.saves.retired.is_empty()
+    pub(crate) fn has_retired_kv(&self) -> bool {
+        !self.retired.is_empty()
     }
 
-    pub(in crate::worker) fn retired_kv_bytes(&self) -> u64 {
-        let retired = self.disk.saves.retired.values();
-        retired.map(|(kv, _)| kv.allocated_bytes()).sum()
-    }
-
-    /// Whether any save, restore or serve is pending, a deferred tail and the store's queue included.
-    pub(in crate::worker) fn has_disk_work(&self) -> bool {
-        let disk = &self.disk;
-        self.scheduler.has_saves()
-            || !disk.saves.saves.is_empty()
-            || self.has_retired_kv()
-            || !disk.restores.is_empty()
-            || !disk.serves.is_empty()
-            || disk
-                .store
-                .as_ref()
-                .is_some_and(|store| !store.flush(Duration::ZERO))
-    }
-
-    /// Copies pending saves without pauses, for a bounded time.
-    fn copy_saves(&mut self, timeout: Duration) {
-        self.queue_saves();
-        let deadline = self.now() + timeout;
-        while !self.disk.saves.saves.is_empty() && self.now() < deadline {
-            let Ok(wait) = self.save_part(false) else {
-                return;
-            };
-            std::thread::sleep(wait.min(POLL_INTERVAL));
-        }
-    }
-
-    /// Saves the deferred tails that a new KV budget, in bytes, or memory pressure is about to evict.
-    pub(in crate::worker) fn save_before_eviction(&mut self, budget: u64, begins_pressure: bool) {
-        let now = self.now();
-        if self
-            .scheduler
-            .release_saves_before_eviction(budget, begins_pressure, now)
-        {
-            self.copy_saves(EVICTION_TIMEOUT);
-        }
-    }
-
-    pub(in crate::worker) fn save_before_stop(&mut self) {
-        self.scheduler.release_saves(None, self.now());
-        self.copy_saves(FLUSH_TIMEOUT);
-        if let Some(store) = &self.disk.store {
-            store.flush(FLUSH_TIMEOUT);
-        }
+    pub(crate) fn retired_kv_bytes(&self) -> u64 {
+        self.retired.values().map(|(kv, _)| kv.allocated_bytes()).sum()
     }
 }
 
+fn find_in_rows(plan: &SavePlan, extent: Extent, scheduler: &Scheduler) -> Option<KvSource> {
+    let tokens = &plan.tokens[..extent.end as usize];
+    scheduler.kv_source(&plan.model, plan.salt, tokens, extent.is_tail)
+}
+
 impl Save {
+    fn reads_rows_of(&self, model: &ModelName) -> bool {
+        self.plan.model == *model && self.retired.is_none()
+    }
+
     /// Drops the blocks that are not due. Returns false for deferred tails whose blocks are not stored, as after
     /// `pomona cache clear`.
     fn begin(&mut self, store: &BlockStore, turns: &SavedTurns) -> bool {

@@ -6,20 +6,26 @@ use std::time::Duration;
 use mlx_rs::error::Exception;
 use pomona_common::ModelName;
 use pomona_common::limits::{KV_TRANSFERS, KV_UPLOAD_QUEUE_BYTES};
-use pomona_sched::{KvSource, restore_target};
+use pomona_sched::{KvSource, Scheduler, restore_target};
 use pomona_store::blocks::BlockId;
 use pomona_store::transfer::{Offer, Request, Upload};
 
+use super::blocks::{BlockPath, extents, layout};
+use super::disk::DiskCache;
 use super::pace::BATCH_BYTES;
-use super::{BlockPath, POLL_INTERVAL, extents, layout};
 use crate::kv::{Export, Extent};
-use crate::worker::{Disconnected, Worker};
+use crate::tuner::Tuner;
+use crate::worker::models::Models;
 
 /// Time after which a target that neither asks nor reads is given up.
 const MAX_SILENCE: Duration = Duration::from_secs(30);
 
+/// The running transfers, which take turns.
+#[derive(Debug, Default)]
+pub(crate) struct Serves(VecDeque<Serve>);
+
 #[derive(Debug)]
-pub(super) struct Serve {
+pub(crate) struct Serve {
     upload: Upload,
     /// Model, weights and salt that the node has authorised.
     model: ModelName,
@@ -35,33 +41,14 @@ pub(super) struct Serve {
     export: Option<Export>,
 }
 
-impl Serve {
-    /// Whether steps are worth interrupting: the queue takes a whole batch.
-    fn has_room(&self) -> bool {
-        self.upload.queued_bytes() + BATCH_BYTES <= KV_UPLOAD_QUEUE_BYTES
+impl Serves {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
-    /// Whether the request is answered, and all that was queued is written.
-    pub(super) fn is_flushed(&self) -> bool {
-        self.tokens.is_some() && self.upload.queued_bytes() == 0
-    }
-
-    /// Stops using the rows of a model that is unloaded: other weights may get its name.
-    pub(super) fn forget_rows(&mut self, model: &ModelName) {
-        self.uses_rows &= self.model != *model;
-    }
-}
-
-impl Worker {
-    pub(in crate::worker) fn begin_serve(
-        &mut self,
-        socket: &str,
-        model: ModelName,
-        weights: String,
-        salt: u64,
-    ) {
+    pub(crate) fn begin(&mut self, socket: &str, model: ModelName, weights: String, salt: u64) {
         match Upload::connect(socket) {
-            Ok(upload) if self.disk.serves.len() < KV_TRANSFERS => self.disk.serves.push_back(Serve {
+            Ok(upload) if self.0.len() < KV_TRANSFERS => self.0.push_back(Serve {
                 upload,
                 model,
                 weights,
@@ -76,68 +63,106 @@ impl Worker {
         }
     }
 
-    /// Copies a batch for one target; they take turns. Returns the time until there is more to do.
-    pub(super) fn serve_part(&mut self, has_steps: bool) -> Result<Duration, Disconnected> {
-        if self.disk.serves.is_empty() {
-            return Ok(Duration::MAX);
-        }
-        let mut serves = std::mem::take(&mut self.disk.serves);
-        serves.retain_mut(|serve| self.poll_serve(serve));
-        let is_ready = |serve: &Serve| serve.has_room() && self.next_source(serve).is_some();
-        let ready = self
-            .may_export(has_steps)
-            .then(|| serves.iter().position(is_ready));
-        let ready = ready.flatten().and_then(|index| serves.remove(index));
-        self.disk.serves = serves;
-        let Some(mut serve) = ready else {
-            return Ok(POLL_INTERVAL);
-        };
-        let began = self.settle_rows()?;
-        match self.copy_batch(&mut serve) {
+    /// Advances all transfers as far as that needs no device, and drops those that have ended.
+    pub(crate) fn poll(&mut self, disk: &DiskCache, models: &Models, tuner: &Tuner, scheduler: &Scheduler) {
+        self.0
+            .retain_mut(|serve| serve.poll(disk, models, tuner, scheduler));
+    }
+
+    /// Takes out the first transfer that waits for a batch from rows.
+    pub(crate) fn take_ready(&mut self, scheduler: &Scheduler) -> Option<Serve> {
+        let index = self
+            .0
+            .iter()
+            .position(|serve| serve.has_room() && serve.next_source(scheduler).is_some())?;
+        self.0.remove(index)
+    }
+
+    /// Copies that batch while no step is queued, and puts the transfer last. Returns the bytes; `None` if it has failed.
+    pub(crate) fn copy_batch(
+        &mut self,
+        mut serve: Serve,
+        models: &Models,
+        scheduler: &Scheduler,
+    ) -> Option<usize> {
+        match serve.copy_batch(models, scheduler) {
             Ok(bytes) => {
-                self.pause_exports((self.now() - began) * self.backend.kv_send_cost, bytes);
-                self.disk.serves.push_back(serve);
+                self.0.push_back(serve);
+                Some(bytes)
             }
-            Err(error) => tracing::warn!(error = %error.what(), "KV could not be copied for another node"),
+            Err(error) => {
+                tracing::warn!(error = %error.what(), "KV could not be copied for another node");
+                None
+            }
         }
-        Ok(Duration::ZERO)
+    }
+
+    /// Stops using the rows of a model that is unloaded: other weights may get its name.
+    pub(super) fn forget_rows(&mut self, model: &ModelName) {
+        for serve in &mut self.0 {
+            serve.uses_rows &= serve.model != *model;
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn is_any_flushed(&self) -> bool {
+        self.0.iter().any(Serve::is_flushed)
+    }
+}
+
+impl Serve {
+    /// Whether steps are worth interrupting: the queue takes a whole batch.
+    fn has_room(&self) -> bool {
+        self.upload.queued_bytes() + BATCH_BYTES <= KV_UPLOAD_QUEUE_BYTES
+    }
+
+    /// Whether the request is answered, and all that was queued is written.
+    fn is_flushed(&self) -> bool {
+        self.tokens.is_some() && self.upload.queued_bytes() == 0
     }
 
     /// Does what needs no device: answers the request, and queues blocks from disk. Returns whether the transfer goes on.
-    fn poll_serve(&self, serve: &mut Serve) -> bool {
-        if let Some(request) = serve.upload.take_request() {
-            self.answer_request(serve, request);
+    fn poll(&mut self, disk: &DiskCache, models: &Models, tuner: &Tuner, scheduler: &Scheduler) -> bool {
+        if let Some(request) = self.upload.take_request() {
+            self.answer_request(request, disk, models, tuner, scheduler);
         }
-        while serve.has_room()
-            && self.next_source(serve).is_none()
-            && let Some((_, id)) = serve.blocks.pop_front()
+        while self.has_room()
+            && self.next_source(scheduler).is_none()
+            && let Some((_, id)) = self.blocks.pop_front()
         {
             // The rest of a block whose row was evicted halfway cannot come from disk.
-            match (&self.disk.store, id.filter(|_| serve.export.is_none())) {
-                (Some(store), Some(id)) => serve.upload.send_stored(store.read(id)),
-                _ => serve.blocks.clear(),
+            match (disk.store(), id.filter(|_| self.export.is_none())) {
+                (Some(store), Some(id)) => self.upload.send_stored(store.read(id)),
+                _ => self.blocks.clear(),
             }
         }
-        let is_done = serve.blocks.is_empty() && serve.is_flushed();
-        !is_done && !serve.upload.has_failed() && serve.upload.silence() < MAX_SILENCE
+        let is_done = self.blocks.is_empty() && self.is_flushed();
+        !is_done && !self.upload.has_failed() && self.upload.silence() < MAX_SILENCE
     }
 
     /// Offers the longest prefix in memory or on disk, and before it the checkpoints that the target wants.
-    fn answer_request(&self, serve: &mut Serve, request: Request) {
+    fn answer_request(
+        &mut self,
+        request: Request,
+        disk: &DiskCache,
+        models: &Models,
+        tuner: &Tuner,
+        scheduler: &Scheduler,
+    ) {
         let Request {
             cached, needs_tail, ..
         } = request;
-        let is_authorised = request.weights == serve.weights && request.salt == serve.salt;
+        let is_authorised = request.weights == self.weights && request.salt == self.salt;
         // The layout is part of the names, so the disk needs no loaded model.
         let path_of = |layout: &str| {
             let chain =
-                is_authorised.then(|| self.chain(&serve.model, &serve.weights, layout, serve.salt))??;
+                is_authorised.then(|| disk.chain(&self.model, &self.weights, layout, self.salt, tuner))??;
             Some(BlockPath::new(chain, &request.tokens))
         };
         let stored_end = |path: Option<&BlockPath<'_>>, limit: u32| {
-            path?.stored_end(self.disk.store.as_ref()?, cached..limit, needs_tail)
+            path?.stored_end(disk.store()?, cached..limit, needs_tail)
         };
-        let own = self.lanes.get(&serve.model).map(|lane| layout(&lane.kv));
+        let own = models.lane(&self.model).map(|lane| layout(&lane.kv));
         let other = request.other_layout.as_ref().filter(|other| match &own {
             Some(own) => own == *other,
             None => {
@@ -146,15 +171,15 @@ impl Worker {
             }
         });
         let chosen = other.unwrap_or(&request.layout);
-        serve.uses_rows = is_authorised
-            && self.disk.weights.get(&serve.model) == Some(&serve.weights)
+        self.uses_rows = is_authorised
+            && disk.weights(&self.model) == Some(self.weights.as_str())
             && own.as_ref() == Some(chosen);
         let path = path_of(chosen);
         let longest = |limit: u32| {
             let tokens = request.tokens.get(..limit as usize)?;
-            let in_rows = serve
+            let in_rows = self
                 .uses_rows
-                .then(|| self.scheduler.exportable(&serve.model, serve.salt, tokens));
+                .then(|| scheduler.exportable(&self.model, self.salt, tokens));
             restore_target(true, cached, 0, in_rows).max(stored_end(path.as_ref(), limit))
         };
         let mut ends = request.checkpoints.clone();
@@ -163,7 +188,7 @@ impl Worker {
         ends.sort_unstable();
         ends.dedup();
         if ends.is_empty() {
-            let uses_rows = serve.uses_rows;
+            let uses_rows = self.uses_rows;
             tracing::info!(
                 is_authorised,
                 uses_rows,
@@ -171,44 +196,42 @@ impl Worker {
             );
         }
         let named = |extent| (extent, path.as_ref().map(|path| path.id(extent)));
-        serve.blocks = extents(cached, &ends, needs_tail)
+        self.blocks = extents(cached, &ends, needs_tail)
             .into_iter()
             .map(named)
             .collect();
-        serve.upload.send_offer(Offer {
+        self.upload.send_offer(Offer {
             ends,
             has_other_layout: other.is_some(),
         });
-        serve.tokens = Some(request.tokens);
+        self.tokens = Some(request.tokens);
     }
 
     /// The next block, if memory has it.
-    fn next_source(&self, serve: &Serve) -> Option<(Extent, KvSource)> {
-        let (extent, _) = *serve.blocks.front().filter(|_| serve.uses_rows)?;
-        let tokens = &serve.tokens.as_ref()?[..extent.end as usize];
-        let source = self
-            .scheduler
-            .kv_source(&serve.model, serve.salt, tokens, extent.is_tail)?;
+    fn next_source(&self, scheduler: &Scheduler) -> Option<(Extent, KvSource)> {
+        let (extent, _) = *self.blocks.front().filter(|_| self.uses_rows)?;
+        let tokens = &self.tokens.as_ref()?[..extent.end as usize];
+        let source = scheduler.kv_source(&self.model, self.salt, tokens, extent.is_tail)?;
         Some((extent, source))
     }
 
     /// Queues pieces of the next blocks from memory. Returns their bytes.
-    fn copy_batch(&self, serve: &mut Serve) -> Result<usize, Exception> {
+    fn copy_batch(&mut self, models: &Models, scheduler: &Scheduler) -> Result<usize, Exception> {
         let mut copied = 0;
         while copied < BATCH_BYTES
-            && serve.upload.queued_bytes() < KV_UPLOAD_QUEUE_BYTES
-            && let Some((extent, source)) = self.next_source(serve)
-            && let Some(lane) = self.lanes.get(&serve.model)
+            && self.upload.queued_bytes() < KV_UPLOAD_QUEUE_BYTES
+            && let Some((extent, source)) = self.next_source(scheduler)
+            && let Some(lane) = models.lane(&self.model)
         {
-            let mut export = serve.export.take().unwrap_or_else(|| Export::new(0));
-            export.payload = serve.upload.buffer();
+            let mut export = self.export.take().unwrap_or_else(|| Export::new(0));
+            export.payload = self.upload.buffer();
             let is_last = lane.kv.export(extent, source, &mut export)?;
             copied += export.payload.len();
-            serve.upload.send(std::mem::take(&mut export.payload), is_last);
+            self.upload.send(std::mem::take(&mut export.payload), is_last);
             if is_last {
-                serve.blocks.pop_front();
+                self.blocks.pop_front();
             } else {
-                serve.export = Some(export);
+                self.export = Some(export);
             }
         }
         Ok(copied)

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use pomona_sched::SavePlan;
 use pomona_store::blocks::BlockStore;
 
-use super::{Block, BlockPath};
+use super::blocks::{Block, BlockPath};
 
 /// Conversations whose last turn is remembered. The store's own limits delete the blocks of others.
 const MAX_REMEMBERED_TURNS: usize = 256;

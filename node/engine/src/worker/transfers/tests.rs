@@ -10,15 +10,17 @@ use std::path::Path;
 use std::thread::{self, JoinHandle};
 
 use mlx_rs::Dtype;
-use pomona_common::protocol::engine::{EngineCommand, ModelOptions};
-use pomona_common::{Generation, Sampling};
-use pomona_sched::{KvOp, KvSlot, KvSource};
+use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand, ModelOptions};
+use pomona_common::{Hints, Request, Sampling};
+use pomona_sched::{BLOCK_TOKENS, KvOp, KvSlot, KvSource};
+use pomona_store::blocks::Chain;
 use tempfile::TempDir;
 
+use super::blocks::{full_extent, tail_extent};
 use super::*;
 use crate::decoder::mtp::fixture::with_head;
 use crate::kv::{Export, Import};
-use crate::worker::harness::{Answer, Engine, generation, with_long_context};
+use crate::worker::harness::{Answer, Engine, request, tiny_model, with_long_context};
 
 /// End of the last message. The window before it lies across the end of the rings.
 const END: u32 = 1285;
@@ -26,15 +28,42 @@ const QUESTION_END: u32 = 600;
 const MAX_POLLS: usize = 30_000;
 
 /// A turn whose last message ends three tokens before its prompt does.
-fn turn(end: u32, sampling: Sampling) -> Generation {
+fn turn(end: u32, sampling: Sampling) -> Request {
     let prompt: Vec<u32> = (0..end)
         .map(|nth| nth * nth % 1009 % 90)
         .chain([91, 92, 93])
         .collect();
-    Generation {
-        boundaries: vec![end],
-        ..generation(&prompt, sampling)
+    Request {
+        hints: with_boundaries(&[end]),
+        ..request(&prompt, sampling)
     }
+}
+
+fn with_boundaries(boundaries: &[u32]) -> Hints {
+    Hints {
+        boundaries: boundaries.to_vec(),
+        ..Hints::default()
+    }
+}
+
+/// Start of the names of the model's blocks on disk.
+fn chain(engine: &Engine) -> Chain {
+    let worker = &engine.worker;
+    worker
+        .transfers
+        .disk
+        .model_chain(&tiny_model(), 0, &worker.models, &worker.tuner)
+        .unwrap()
+}
+
+fn has_mtp_head(engine: &Engine) -> bool {
+    engine
+        .worker
+        .models
+        .lane(&tiny_model())
+        .unwrap()
+        .decoder
+        .has_mtp_head()
 }
 
 fn seeded() -> Sampling {
@@ -49,8 +78,8 @@ fn new_engine(model: &TempDir) -> Engine {
     Engine::new(model.path(), false, true)
 }
 
-fn uncached(model: &TempDir, generation: &Generation) -> Answer {
-    new_engine(model).run(vec![generation.clone()]).remove(0)
+fn uncached(model: &TempDir, request: &Request) -> Answer {
+    new_engine(model).run(vec![request.clone()]).remove(0)
 }
 
 fn with_disk(model: &TempDir, folder: &Path) -> Engine {
@@ -60,7 +89,7 @@ fn with_disk(model: &TempDir, folder: &Path) -> Engine {
 }
 
 fn add_disk(engine: &mut Engine, folder: &Path) {
-    engine.worker.set_disk_cache(DiskCacheSettings {
+    let settings = DiskCacheSettings {
         folder: folder.display().to_string(),
         secret: [7; 32],
         max_bytes: 1 << 30,
@@ -68,7 +97,11 @@ fn add_disk(engine: &mut Engine, folder: &Path) {
         max_age_s: 3600,
         daily_write_bytes: 1 << 30,
         scopes: [0].into(),
-    });
+    };
+    engine
+        .worker
+        .handle_command(EngineCommand::DiskCache(settings))
+        .unwrap();
 }
 
 /// What happens to the source's bytes, at an offset.
@@ -128,14 +161,9 @@ impl Link {
     }
 }
 
-/// Runs a generation at the target, and calls `source` while that restores.
-fn answer(
-    target: &mut Engine,
-    link: Option<&Link>,
-    generation: &Generation,
-    mut source: impl FnMut(),
-) -> Answer {
-    let sequence = target.start(generation.clone());
+/// Runs a request at the target, and calls `source` while that restores.
+fn answer(target: &mut Engine, link: Option<&Link>, request: &Request, mut source: impl FnMut()) -> Answer {
+    let sequence = target.start(request.clone());
     if let Some(link) = link {
         let socket = link.folder.path().join("target").display().to_string();
         target
@@ -147,7 +175,7 @@ fn answer(
     poll(|| {
         source();
         target.worker.transfer_kv(POLL_INTERVAL).unwrap();
-        target.worker.disk.restores.is_empty()
+        target.worker.transfers.restores.is_empty()
     });
     target.run(Vec::new()).remove(0)
 }
@@ -172,12 +200,12 @@ fn moved_answers_are_equal(tiny: &str, from_running: u32) {
     let model = with_long_context(tiny);
     for sampling in [Sampling::greedy(), seeded()] {
         let case = format!("{tiny}, temperature {}", sampling.temperature);
-        let first = Generation {
+        let first = Request {
             max_tokens: 64,
-            boundaries: vec![QUESTION_END, END],
+            hints: with_boundaries(&[QUESTION_END, END]),
             ..turn(END, sampling)
         };
-        let resumed = |resume: &[u32], max_tokens| Generation {
+        let resumed = |resume: &[u32], max_tokens| Request {
             resume: resume.to_vec(),
             max_tokens,
             ..first.clone()
@@ -185,7 +213,7 @@ fn moved_answers_are_equal(tiny: &str, from_running: u32) {
         let expected = uncached(&model, &resumed(&[], 80));
         let (mut source, mut steps) = (new_engine(&model), 0..30);
         let id = source.start(first.clone());
-        source.work_until(|worker| worker.sequences[&id].answer.len() >= 20);
+        source.work_until(|worker| worker.sequences[id].answer.len() >= 20);
         let link = Link::intact(&mut source);
         let moved = answer(
             &mut new_engine(&model),
@@ -198,7 +226,7 @@ fn moved_answers_are_equal(tiny: &str, from_running: u32) {
                 source.worker.transfer_kv(wait).unwrap();
             },
         );
-        assert!(source.worker.sequences.contains_key(&id), "{case}");
+        assert!(source.worker.sequences.contains(id), "{case}");
         assert_continues(&moved, &expected, &case);
         assert_eq!(
             (moved.cached, moved.reuse.peer_tokens),
@@ -253,19 +281,18 @@ fn with_head_and_long_context() -> TempDir {
 
 #[test]
 fn kv_moves_between_engines_with_and_without_an_mtp_head() {
-    let (model, generation) = (with_head_and_long_context(), turn(END, seeded()));
+    let (model, request) = (with_head_and_long_context(), turn(END, seeded()));
     for source_has_head in [false, true] {
         let folder = tempfile::tempdir().unwrap();
         let mut source = Engine::new(model.path(), source_has_head, true);
         add_disk(&mut source, folder.path());
-        let expected = source.run(vec![generation.clone()]).remove(0);
+        let expected = source.run(vec![request.clone()]).remove(0);
         for origin in ["rows", "disk"] {
             let case = format!("from {origin}, head at the source: {source_has_head}");
             let mut target = Engine::new(model.path(), !source_has_head, true);
-            let mut lanes = target.worker.lanes.values();
-            assert_eq!(lanes.any(|lane| lane.decoder.has_mtp_head()), !source_has_head);
+            assert_eq!(has_mtp_head(&target), !source_has_head);
             let link = Link::intact(&mut source);
-            let moved = answer(&mut target, Some(&link), &generation, serving(&mut source));
+            let moved = answer(&mut target, Some(&link), &request, serving(&mut source));
             moved.assert_equals(&expected, &case);
             assert_eq!(moved.reuse.peer_tokens, END, "{case}");
             source.worker.save_before_stop();
@@ -285,19 +312,13 @@ fn kv_in_8_bits_and_an_mtp_head_come_from_a_peer() {
             ..ModelOptions::default()
         };
         engine.load(model.path(), options).unwrap();
-        assert!(
-            engine
-                .worker
-                .lanes
-                .values()
-                .all(|lane| lane.decoder.has_mtp_head())
-        );
+        assert!(has_mtp_head(&engine));
         engine
     });
-    let generation = turn(END, seeded());
-    let expected = source.run(vec![generation.clone()]).remove(0);
+    let request = turn(END, seeded());
+    let expected = source.run(vec![request.clone()]).remove(0);
     let link = Link::intact(&mut source);
-    let moved = answer(&mut target, Some(&link), &generation, serving(&mut source));
+    let moved = answer(&mut target, Some(&link), &request, serving(&mut source));
     moved.assert_equals(&expected, "8 bits with a head");
     assert_eq!(moved.reuse.peer_tokens, END);
     let drafts = |answer: &Answer| (answer.reuse.drafted_tokens, answer.reuse.accepted_tokens);
@@ -324,18 +345,18 @@ fn an_unloaded_models_kv_is_saved_served_and_saved_again() {
         }
         (0..100).for_each(|_| source.worker.load_part().unwrap());
         assert!(
-            source.worker.lanes.is_empty(),
+            source.worker.models.lanes().next().is_none(),
             "{tiny}: a load did not wait for the save"
         );
         poll(|| {
             source.worker.transfer_kv(POLL_INTERVAL).unwrap();
-            !source.worker.has_retired_kv()
+            !source.worker.transfers.saves.has_retired_kv()
         });
         source.worker.save_before_stop();
 
-        let run_target = |generation: &Generation, link: Option<&Link>, source: &mut Engine| {
+        let run_target = |request: &Request, link: Option<&Link>, source: &mut Engine| {
             let mut target = with_disk(&model, target_folder.path());
-            let answer = answer(&mut target, link, generation, serving(source));
+            let answer = answer(&mut target, link, request, serving(source));
             target.worker.save_before_stop();
             answer
         };
@@ -348,7 +369,7 @@ fn an_unloaded_models_kv_is_saved_served_and_saved_again() {
             assert_eq!(reuse, (from_disk, LONG - from_disk), "{tiny}");
         }
         (0..100).for_each(|_| source.worker.load_part().unwrap());
-        assert_eq!(source.worker.lanes.len(), 1, "{tiny}");
+        assert_eq!(source.worker.models.lanes().count(), 1, "{tiny}");
     }
 }
 
@@ -356,8 +377,8 @@ fn an_unloaded_models_kv_is_saved_served_and_saved_again() {
 fn a_new_question_deletes_the_tool_loop_that_it_rewrites() {
     let (model, folder) = (with_long_context("plain"), tempfile::tempdir().unwrap());
     let mut engine = with_disk(&model, folder.path());
-    let mut files_after = |mut turn: Generation, boundaries: &[u32]| {
-        turn.boundaries = boundaries.to_vec();
+    let mut files_after = |mut turn: Request, boundaries: &[u32]| {
+        turn.hints.boundaries = boundaries.to_vec();
         engine.run(vec![turn]);
         engine.worker.save_before_stop();
         let scopes = std::fs::read_dir(folder.path()).unwrap();
@@ -380,10 +401,10 @@ fn a_new_question_deletes_the_tool_loop_that_it_rewrites() {
 #[test]
 fn a_broken_transfer_keeps_only_what_can_be_continued() {
     for (tiny, of_a_block) in [("plain", BLOCK_TOKENS), ("qwen3_5", 0)] {
-        let (model, generation) = (with_long_context(tiny), turn(END, seeded()));
+        let (model, request) = (with_long_context(tiny), turn(END, seeded()));
         let mut source = new_engine(&model);
-        let expected = source.run(vec![generation.clone()]).remove(0);
-        let lane = source.worker.lanes.values().next().unwrap();
+        let expected = source.run(vec![request.clone()]).remove(0);
+        let lane = source.worker.models.lane(&tiny_model()).unwrap();
         let block = lane.kv.payload_bytes(full_extent(0));
         for (fault, blocks) in [
             (Fault::Flip(6), 0),
@@ -398,7 +419,7 @@ fn a_broken_transfer_keeps_only_what_can_be_continued() {
             let answer = answer(
                 &mut new_engine(&model),
                 Some(&link),
-                &generation,
+                &request,
                 serving(&mut source),
             );
             answer.assert_equals(&expected, &case);
@@ -407,12 +428,12 @@ fn a_broken_transfer_keeps_only_what_can_be_continued() {
 
         // The source ends after its offer.
         let link = Link::intact(&mut source);
-        source.worker.disk.exports_paused_until = Duration::MAX;
+        source.worker.transfers.pace.paused_until = Duration::MAX;
         let mut source = Some(source);
-        let answer = answer(&mut new_engine(&model), Some(&link), &generation, || {
+        let answer = answer(&mut new_engine(&model), Some(&link), &request, || {
             source.take_if(|source| {
                 source.worker.transfer_kv(Duration::ZERO).unwrap();
-                source.worker.disk.serves.iter().any(Serve::is_flushed)
+                source.worker.transfers.serves.is_any_flushed()
             });
         });
         answer.assert_equals(&expected, tiny);
@@ -427,13 +448,13 @@ fn no_kv_is_sent_for_another_salt_weights_or_layout() {
     let expected = source.run(vec![first.clone()]).remove(0);
     let is_sent = |source: &mut Engine, authorised: (&str, u64), (weights, cache_salt): (&str, u64)| {
         let case = format!("{authorised:?}, asked for {weights:?}, {cache_salt}");
-        let mut generation = Generation {
+        let mut request = Request {
             cache_salt,
             ..first.clone()
         };
-        generation.digests.weights = weights.to_owned();
+        request.digests.weights = weights.to_owned();
         let link = Link::open(source, authorised, Fault::None);
-        let answer = answer(&mut new_engine(&model), Some(&link), &generation, serving(source));
+        let answer = answer(&mut new_engine(&model), Some(&link), &request, serving(source));
         answer.assert_equals(&expected, &case);
         let is_sent = link.copy.join().unwrap() > 100;
         assert_eq!(answer.cached > 0, is_sent, "{case}");
@@ -449,8 +470,12 @@ fn no_kv_is_sent_for_another_salt_weights_or_layout() {
             );
         }
     }
-    let mut source = Engine::without_model(false, true, None);
-    source.worker.backend.dtype = Dtype::Bfloat16;
+    let in_bf16 = Backend {
+        dtype: Dtype::Bfloat16,
+        pipelines: true,
+        ..Backend::detect()
+    };
+    let mut source = Engine::on(in_bf16, false);
     source.load(model.path(), ModelOptions::default()).unwrap();
     source.run(vec![first.clone()]);
     assert!(!is_sent(&mut source, own, own));
@@ -460,7 +485,13 @@ fn no_kv_is_sent_for_another_salt_weights_or_layout() {
 fn a_tail_is_imported_in_batches() {
     for tiny in ["qwen3_5", "gemma3"] {
         let engine = new_engine(&with_long_context(tiny));
-        let mut kv = engine.worker.lanes.values().next().unwrap().decoder.new_slabs();
+        let mut kv = engine
+            .worker
+            .models
+            .lane(&tiny_model())
+            .unwrap()
+            .decoder
+            .new_slabs();
         let (slot, extent) = (KvSlot::shared(2048, 0), tail_extent(END));
         let resize = KvOp::Resize {
             slab: slot.slab,

@@ -10,7 +10,7 @@ use pomona_common::protocol::engine::{EngineCommand, ModelOptions};
 use crate::backend::Backend;
 use crate::emulation::{Emulation, Fault};
 use crate::timeline::{self, simulated};
-use crate::worker::harness::{Engine, generation, letters, with_long_context};
+use crate::worker::harness::{Engine, letters, request, with_long_context};
 
 const FORCED: FastPath = FastPath::ForcedAttention;
 const JOINED: FastPath = FastPath::JoinedExperts;
@@ -68,9 +68,9 @@ fn finish(engine: &mut Engine, folder: &Path) -> TuningRecord {
 fn uses(engine: &Engine, variant: FastPath) -> bool {
     engine
         .worker
-        .lanes
-        .values()
-        .all(|lane| lane.decoder.backend.uses(variant))
+        .models
+        .lanes()
+        .all(|(_, lane)| lane.decoder.backend.uses(variant))
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn forced_attention_wins_by_its_larger_chunks() {
         scratch: 16 << 20,
     };
     let (worker, model) = (&mut engine.worker, "tiny".parse().unwrap());
-    let decoder = &mut worker.lanes.get_mut(&model).unwrap().decoder;
+    let decoder = &mut worker.models.lane_mut(&model).unwrap().decoder;
     assert!((0..500).any(|_| worker.tuner.advance(&model, FORCED, decoder, memory).unwrap()));
     let verdict = record(folder.path()).verdicts.remove(&FORCED);
     assert!(matches!(verdict, Some(Verdict::Faster { .. })), "{verdict:?}");
@@ -131,8 +131,7 @@ fn a_wrong_slow_or_refused_variant_is_not_chosen() {
 fn kv_of_a_wrong_variant_is_dropped() {
     let folder = tempfile::tempdir().unwrap();
     let mut engine = start("qwen3_moe_q4", folder.path(), 4, Some((JOINED, Fault::Wrong)));
-    let cached =
-        |engine: &mut Engine| engine.run(vec![generation(&letters(300), Sampling::greedy())])[0].cached;
+    let cached = |engine: &mut Engine| engine.run(vec![request(&letters(300), Sampling::greedy())])[0].cached;
     assert!(cached(&mut engine) == 0 && cached(&mut engine) > 0);
     finish(&mut engine, folder.path());
     assert_eq!(cached(&mut engine), 0);
@@ -152,12 +151,12 @@ fn an_engine_that_ends_in_a_trial_twice_has_crashed_there() {
 #[test]
 fn a_request_or_the_power_stops_the_tuner_and_it_resumes() {
     let folder = tempfile::tempdir().unwrap();
-    let request = || vec![generation(&letters(30), Sampling::greedy())];
+    let requests = || vec![request(&letters(30), Sampling::greedy())];
     let want =
-        Engine::like_metal(with_long_context("qwen3_moe_q4").path(), Emulation::default()).run(request());
+        Engine::like_metal(with_long_context("qwen3_moe_q4").path(), Emulation::default()).run(requests());
     let mut engine = start("qwen3_moe_q4", folder.path(), 4, None);
     idle_until(&mut engine, folder.path(), |record| record.running.is_some());
-    engine.start(request().remove(0));
+    engine.start(requests().remove(0));
     assert!(record(folder.path()).running.is_none() && !engine.worker.tuner.release());
     assert!(!idle(&mut engine));
     engine.run(Vec::new())[0].assert_equals(&want[0], "after a slice of a trial");

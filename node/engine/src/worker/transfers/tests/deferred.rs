@@ -4,14 +4,16 @@ use mlx_rs::error::Exception;
 use pomona_common::EngineKnobs;
 
 use super::*;
+use crate::worker::Worker;
+use crate::worker::transfers::blocks::BlockPath;
 
 const FIRST: u32 = 1100;
 /// Too near to [`FIRST`] for a tail of its own.
 const SECOND: u32 = 1200;
 const MINUTE: Duration = Duration::from_secs(60);
 
-fn call(end: u32) -> Generation {
-    Generation {
+fn call(end: u32) -> Request {
+    Request {
         max_tokens: 2,
         ..turn(end, Sampling::greedy())
     }
@@ -20,12 +22,12 @@ fn call(end: u32) -> Generation {
 /// Copies and writes all that is due. Returns the bytes that were written so far.
 fn settle(worker: &mut Worker) -> u64 {
     poll(|| worker.transfer_kv(MINUTE).unwrap() == MINUTE);
-    let store = worker.disk.store.as_ref().unwrap();
+    let store = worker.transfers.disk.store().unwrap();
     assert!(store.flush(MINUTE));
     store.counters().written_bytes
 }
 
-fn converse(engine: &mut Engine, turn: Generation) -> u64 {
+fn converse(engine: &mut Engine, turn: Request) -> u64 {
     engine.start(turn);
     engine.work_until(|worker| {
         settle(worker);
@@ -34,13 +36,24 @@ fn converse(engine: &mut Engine, turn: Generation) -> u64 {
     settle(&mut engine.worker)
 }
 
+fn has_disk_work(engine: &Engine) -> bool {
+    engine.worker.transfers.has_work(&engine.worker.scheduler)
+}
+
 fn pass_a_minute(engine: &mut Engine) {
-    engine.worker.started -= MINUTE;
+    engine.worker.clock.skip(MINUTE);
 }
 
 fn set_budget(engine: &mut Engine, tokens: u64) {
     let knobs = EngineKnobs {
-        kv_budget_bytes: engine.worker.lanes.values().next().unwrap().kv.cost().of(tokens),
+        kv_budget_bytes: engine
+            .worker
+            .models
+            .lane(&tiny_model())
+            .unwrap()
+            .kv
+            .cost()
+            .of(tokens),
         ..EngineKnobs::default()
     };
     engine.worker.handle_command(EngineCommand::Knobs(knobs)).unwrap();
@@ -57,9 +70,9 @@ fn restored_after(event: impl FnOnce(&mut Engine)) -> u32 {
     let (model, folder) = (with_long_context("qwen3_5"), tempfile::tempdir().unwrap());
     let mut engine = with_disk(&model, folder.path());
     converse(&mut engine, call(FIRST));
-    assert!(!engine.worker.has_disk_work());
+    assert!(!has_disk_work(&engine));
     converse(&mut engine, call(SECOND));
-    assert!(engine.worker.has_disk_work());
+    assert!(has_disk_work(&engine));
     event(&mut engine);
     settle(&mut engine.worker);
     drop(engine);
@@ -79,13 +92,13 @@ fn a_tool_loop_writes_at_most_twice_its_new_kv() {
         }
         pass_a_minute(&mut engine);
         let written = settle(&mut engine.worker) - before;
-        let cost = engine.worker.lanes.values().next().unwrap().kv.cost();
+        let cost = engine.worker.models.lane(&tiny_model()).unwrap().kv.cost();
         let new = u64::from(LAST - FIRST) * cost.token;
         assert!((new..=2 * new).contains(&written), "{tiny}: {written} for {new}");
 
-        let (chain, last) = (engine.worker.model_chain(&"tiny".parse().unwrap(), 0), call(LAST));
-        let path = BlockPath::new(chain.unwrap(), &last.prompt);
-        let store = engine.worker.disk.store.as_ref().unwrap();
+        let last = call(LAST);
+        let path = BlockPath::new(chain(&engine), &last.prompt);
+        let store = engine.worker.transfers.disk.store().unwrap();
         assert_eq!(path.stored_tails(store, path.blocks.len()), [LAST], "{tiny}");
         drop(engine);
         assert_eq!(restored(&model, folder.path(), LAST), LAST, "{tiny}");
@@ -102,7 +115,7 @@ fn an_idle_minute_writes_the_tail() {
     let idle = |engine: &mut Engine| {
         pass_a_minute(engine);
         settle(&mut engine.worker);
-        assert!(!engine.worker.has_disk_work());
+        assert!(!has_disk_work(engine));
     };
     assert_eq!(restored_after(idle), SECOND);
 }
@@ -116,7 +129,7 @@ fn a_cleared_cache_gets_no_waiting_tail() {
     pomona_store::blocks::clear(folder.path()).unwrap();
     pass_a_minute(&mut engine);
     assert_eq!(settle(&mut engine.worker), written);
-    assert!(!engine.worker.has_disk_work());
+    assert!(!has_disk_work(&engine));
 }
 
 #[test]
@@ -156,7 +169,7 @@ fn a_failed_model_writes_nothing_more() {
         let mut other = call(2100);
         other.prompt = [&[94][..], &other.prompt[1..]].concat().into();
         engine.run(vec![other]);
-        engine.worker.disk.exports_paused_until = Duration::MAX;
+        engine.worker.transfers.pace.paused_until = Duration::MAX;
         engine.worker.transfer_kv(Duration::ZERO).unwrap();
         let error = Exception::custom("a step failed");
         engine
@@ -164,7 +177,7 @@ fn a_failed_model_writes_nothing_more() {
             .fail_model(&"tiny".parse().unwrap(), &error)
             .unwrap();
         assert_eq!(settle(&mut engine.worker), before);
-        assert!(!engine.worker.has_disk_work());
+        assert!(!has_disk_work(engine));
         engine.worker.save_before_stop();
         assert_eq!(settle(&mut engine.worker), before);
     };

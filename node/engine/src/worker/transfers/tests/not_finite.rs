@@ -1,18 +1,18 @@
 //! Blocks with NaN, which pass the checksums of disk and link.
 
 use super::*;
+use crate::worker::transfers::blocks::{Block, BlockPath};
 
 const LONG: u32 = 2100;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Saves a turn, and puts a NaN at the end of each block but the first. Returns the turn's answer.
-fn save_with_nan(model: &TempDir, folder: &Path, turn: &Generation) -> Answer {
+fn save_with_nan(model: &TempDir, folder: &Path, turn: &Request) -> Answer {
     let mut engine = with_disk(model, folder);
     let expected = engine.run(vec![turn.clone()]).remove(0);
     engine.worker.save_before_stop();
-    let chain = engine.worker.model_chain(&turn.model, 0).unwrap();
-    let path = BlockPath::new(chain, &turn.prompt);
-    let store = engine.worker.disk.store.as_ref().unwrap();
+    let path = BlockPath::new(chain(&engine), &turn.prompt);
+    let store = engine.worker.transfers.disk.store().unwrap();
     assert!(store.flush(TIMEOUT));
     for Block { id, .. } in path.blocks[1..].iter().copied().chain([path.tail(LONG)]) {
         let mut payload = store.read(id).wait(TIMEOUT).unwrap().unwrap();
@@ -35,7 +35,7 @@ fn stored_nan_is_a_miss_and_is_written_anew() {
             restored.assert_equals(&expected, tiny);
             assert_eq!(restored.reuse.disk_tokens, from_disk, "{tiny}");
             engine.worker.save_before_stop();
-            let store = engine.worker.disk.store.as_ref().unwrap();
+            let store = engine.worker.transfers.disk.store().unwrap();
             assert!(store.flush(TIMEOUT));
             assert!(store.counters().missed_damaged > 0, "{tiny}");
         }

@@ -1,0 +1,136 @@
+//! Checks a new request against its model, and submits it to the scheduler.
+
+use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::{EncoderInput, Encoding, Failure, Request, Task};
+use pomona_sched::{Caching, LoopGuard, NewSequence, Scheduler, SequenceId};
+use pomona_store::EncoderConfig;
+
+use crate::encoded::Encoded;
+use crate::worker::events::Clock;
+use crate::worker::models::Models;
+use crate::worker::sequence::Sequence;
+use crate::worker::sequences::refused;
+
+/// Returns the sequence of a request that the scheduler has queued.
+pub(crate) fn accept(
+    id: SequenceId,
+    request: Request,
+    models: &Models,
+    scheduler: &mut Scheduler,
+    clock: Clock,
+) -> Result<Sequence, Failure> {
+    if request.task.text().is_some() {
+        let detail = "this engine accepts only token ids".to_owned();
+        return Err(Failure::Internal { detail });
+    }
+    let constraint = match models.lane(&request.model) {
+        Some(lane) => lane.constraint(&request, &request.resume)?,
+        None => None,
+    };
+    let Some(vocab) = models.vocab(&request.model) else {
+        return Err(Failure::ModelNotLoaded {
+            model: request.model.to_string(),
+            detail: "it is not loaded in this engine".into(),
+        });
+    };
+    let encoded = check_task(&request, models.encoder_config(&request.model))?;
+    check_tokens(&request, vocab)?;
+    let new = new_sequence(id, &request, encoded.is_some())?;
+    let now = clock.now();
+    scheduler.submit(new, now).map_err(refused)?;
+
+    let mut sequence = Sequence::new(request, now);
+    if sequence.request.hints.loop_guard && encoded.is_none() {
+        sequence.loop_guard = Some(LoopGuard::default());
+    }
+    sequence.constraint = constraint;
+    sequence.encoded = encoded;
+    Ok(sequence)
+}
+
+/// Checks that a request is of the kind that its model serves. Returns its inputs if the model makes vectors.
+fn check_task(request: &Request, encoder: Option<&EncoderConfig>) -> Result<Option<Encoded>, Failure> {
+    let model = &request.model;
+    match (&request.task, encoder) {
+        (Task::Encode(encoding), Some(config)) => check_inputs(request, encoding, config).map(Some),
+        (Task::Encode(_), None) => Err(unsupported(format!(
+            "{model} is a chat model: choose an embedding or reranking model"
+        ))),
+        // The canary of a model that generates no tokens computes one vector.
+        (Task::Canary, Some(config)) => {
+            let inputs = vec![EncoderInput::single(request.prompt.len() as u32)];
+            check_inputs(request, &Encoding { inputs }, config).map(Some)
+        }
+        (_, Some(_)) => Err(unsupported(format!(
+            "{model} is an embedding or reranking model and generates no text: choose a chat model"
+        ))),
+        (_, None) => Ok(None),
+    }
+}
+
+fn check_inputs(request: &Request, encoding: &Encoding, config: &EncoderConfig) -> Result<Encoded, Failure> {
+    encoding.check(request.prompt.len())?;
+    // Older endpoints send a pair without the prompt, and so without its suffix.
+    let lacks_suffix = encoding
+        .inputs
+        .iter()
+        .any(|input| input.first_segment == input.tokens);
+    if config.spec.asks_yes_no && lacks_suffix && request.task != Task::Canary {
+        let model = &request.model;
+        return Err(unsupported(format!(
+            "{model} needs Pomona 0.4.0 on the machine whose endpoint is called: update that machine"
+        )));
+    }
+    let tokens = encoding.longest();
+    let context = config.spec.max_tokens;
+    if tokens > context {
+        return Err(Failure::ContextExceeded { tokens, context });
+    }
+    Ok(Encoded::new(encoding))
+}
+
+fn check_tokens(request: &Request, vocab: u32) -> Result<(), Failure> {
+    if request.prompt.is_empty() {
+        return Err(invalid("prompt", "the prompt has no tokens"));
+    }
+    if request
+        .prompt
+        .iter()
+        .chain(&request.resume)
+        .any(|token| *token >= vocab)
+    {
+        return Err(invalid("prompt", "the prompt has a token beyond the vocabulary"));
+    }
+    Ok(())
+}
+
+fn new_sequence(id: SequenceId, request: &Request, makes_vectors: bool) -> Result<NewSequence, Failure> {
+    let mut tokens = request.prompt.to_vec();
+    // The scheduler counts vectors as an answer of one token.
+    let mut max_new = 1;
+    if !makes_vectors {
+        tokens.extend_from_slice(&request.resume);
+        max_new = request.max_tokens.saturating_sub(request.resume.len() as u32);
+    }
+    if max_new == 0 {
+        return Err(invalid("max_tokens", "nothing is left to generate"));
+    }
+    Ok(NewSequence {
+        id,
+        model: request.model.clone(),
+        class: request.class,
+        is_unmarked: request.has_default_class(),
+        tokens,
+        max_new,
+        begun: !request.resume.is_empty(),
+        caching: Caching::of(request),
+    })
+}
+
+fn invalid(parameter: &str, message: &str) -> Failure {
+    Failure::invalid(parameter, InvalidCode::InvalidValue, message)
+}
+
+fn unsupported(message: String) -> Failure {
+    Failure::invalid("model", InvalidCode::Unsupported, message)
+}
