@@ -1,6 +1,6 @@
 //! One loaded model with its memory.
 
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::{Failure, Request};
 use pomona_grammar::{Constraint, GrammarError, Vocabulary};
 use pomona_store::EncoderConfig;

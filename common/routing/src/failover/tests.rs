@@ -1,7 +1,5 @@
 use pomona_common::protocol::generation::TokenLogprob;
-use pomona_common::{
-    Class, ClassReason, EncoderInput, Encoding, Hints, ModelDigests, RequestId, Sampling, Task,
-};
+use pomona_common::{ClassReason, EncoderInput, Encoding, ModelDigests, RequestId, Task};
 use proptest::prelude::*;
 
 use super::*;
@@ -9,26 +7,15 @@ use super::*;
 fn request(max_tokens: u32) -> Result<Request, pomona_common::id::IdError> {
     Ok(Request {
         id: RequestId::from_bits(1),
-        choice: 0,
-        model: "m".parse()?,
         digests: ModelDigests {
             weights: "w".into(),
             tokenizer: "t".into(),
             template: "c".into(),
         },
-        class: Class::Interactive,
         class_reason: ClassReason::Default,
         prompt: [1, 2, 3].into(),
-        resume: Vec::new(),
         max_tokens,
-        stop_tokens: Vec::new(),
-        sampling: Sampling::greedy(),
-        cache_salt: 0,
-        pools: pomona_common::Pools::default(),
-        task: Task::Generate,
-        seek: pomona_common::Seek::Any,
-        grammar: None,
-        hints: Hints::default(),
+        ..Request::new("m".parse()?)
     })
 }
 

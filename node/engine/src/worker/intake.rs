@@ -1,6 +1,6 @@
 //! Checks a new request against its model, and submits it to the scheduler.
 
-use pomona_common::protocol::failure::InvalidCode;
+use pomona_common::failure::InvalidCode;
 use pomona_common::{EncoderInput, Encoding, Failure, Request, Task};
 use pomona_sched::{Caching, LoopGuard, NewSequence, Scheduler, SequenceId};
 use pomona_store::EncoderConfig;
