@@ -44,6 +44,9 @@ pub struct Request {
     /// Shared, because every attempt and every hop clones the request.
     #[serde(with = "packed")]
     pub prompt: Arc<[u32]>,
+    /// All images of the prompt in order, cached or not, so that any node can compute it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub images: Vec<PromptImage>,
     /// Tokens already emitted by another node: prefilled with the prompt, counted as answer.
     #[serde(with = "packed")]
     pub resume: Vec<u32>,
@@ -63,6 +66,21 @@ pub struct Request {
     pub seek: Seek,
     #[serde(default)]
     pub hints: Hints,
+}
+
+/// An image in a prompt.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PromptImage {
+    /// Index of its first token in the prompt.
+    pub start: u32,
+    /// Index after its last token. Some families put text tokens between its rows or tiles.
+    pub end: u32,
+    /// Pixels after resizing.
+    pub width: u32,
+    pub height: u32,
+    /// As the client sent it.
+    #[serde(with = "packed::bytes")]
+    pub file: Arc<[u8]>,
 }
 
 /// The work that a request asks for.
@@ -127,6 +145,7 @@ impl Request {
             class_reason: ClassReason::Header,
             task: Task::Generate,
             prompt: Arc::new([0]),
+            images: Vec::new(),
             resume: Vec::new(),
             max_tokens: 1,
             stop_tokens: Vec::new(),

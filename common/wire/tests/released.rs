@@ -5,6 +5,7 @@ use std::error::Error;
 use pomona_common::protocol::control::{OLDEST_PROTOCOL, PROTOCOL};
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::stream_request::StreamRequest;
+use pomona_common::request::PromptImage;
 use pomona_common::{
     Class, EncoderInput, Encoding, Failure, Hints, KeyId, MachineRole, ModelDigests, NodeId, Pools, Request,
     RequestId, Sampling, Seek, Task, TextPrompt, TextRequest, hex, limits,
@@ -135,6 +136,30 @@ fn a_release_gets_no_need_that_it_lacks() -> Outcome {
                 .map(pomona_wire::WireError::into_failure);
             assert_eq!(failure.is_none(), protocol >= since, "{protocol}: {message:?}");
             assert!(failure.as_ref().is_none_or(Failure::is_retryable));
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn images_travel_packed_and_only_to_current_programs() -> Outcome {
+    const FILE_BYTES: usize = 10_000;
+    let mut request = base()?;
+    request.images.push(PromptImage {
+        start: 1,
+        end: 2,
+        width: 32,
+        height: 32,
+        file: vec![0xff; FILE_BYTES].into(),
+    });
+    assert_eq!(received(request.clone(), PROTOCOL)?, request);
+    let start = released_start(request.clone());
+    let run = StreamRequest::Run(Box::new(request));
+    assert!(encode_for(&run, PROTOCOL)?.len() < FILE_BYTES + 1000);
+    for (protocol, ..) in GOLDENS {
+        for refused in [encode_for(&run, protocol), encode_for(&start, protocol)] {
+            let message = refused.err().ok_or("it was sent")?.to_string();
+            assert!(message.contains("too old for images"), "{message}");
         }
     }
     Ok(())

@@ -230,6 +230,7 @@ impl Start<'_> {
             class_reason,
             task,
             prompt: prompt.ids.clone(),
+            images: Vec::new(),
             resume: Vec::new(),
             max_tokens: self.max_tokens(prompt),
             stop_tokens: self.stop_tokens(),

@@ -8,7 +8,7 @@ use pomona_common::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::error::{WireError, unreadable};
+use crate::error::{WireError, too_old_for, unreadable};
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Generation {
@@ -101,7 +101,6 @@ impl Generation {
     ///
     /// # Errors
     /// The request has a need that no release knows.
-    #[expect(clippy::unnecessary_wraps, reason = "the first such need is refused here")]
     pub(super) fn of(request: &Request) -> Result<Self, WireError> {
         // Without `..` and `_`, so that a new field or task does not compile until it is decided here.
         let Request {
@@ -113,6 +112,7 @@ impl Generation {
             class_reason,
             task,
             prompt,
+            images,
             resume,
             max_tokens,
             stop_tokens,
@@ -123,6 +123,9 @@ impl Generation {
             seek: _,
             hints: _,
         } = request.clone();
+        if !images.is_empty() {
+            return Err(WireError::refused(too_old_for(&model, "images")));
+        }
         match task {
             Task::Generate | Task::Score | Task::Encode(_) | Task::Forward(_) => {}
             Task::WarmUp { .. } | Task::Canary => {}

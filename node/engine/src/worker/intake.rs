@@ -23,6 +23,9 @@ pub(crate) fn accept(
         let detail = "this engine accepts only token ids".to_owned();
         return Err(Failure::Internal { detail });
     }
+    if !request.images.is_empty() {
+        return Err(unsupported(format!("{} reads text only", request.model)));
+    }
     let constraint = match models.lane(&request.model) {
         Some(lane) => lane.constraint(&request, &request.resume)?,
         None => None,
