@@ -7,14 +7,13 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use mlx_rs::transforms::eval;
 use mlx_rs::{Array, Dtype};
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent, ModelOptions};
-use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{ClassReason, Failure, ModelName, Request, Reuse, Sampling};
+use pomona_common::{Request, Sampling};
 use pomona_sched::SequenceId;
 use serde_json::{Value, json};
 
 use crate::backend::Backend;
 use crate::emulation::Emulation;
-pub(super) use crate::fixtures::{Answer, request as generation, with_long_context};
+pub(super) use crate::fixtures::{Answer, model_name, request, with_long_context};
 use crate::timeline;
 use crate::worker::Worker;
 
@@ -72,9 +71,9 @@ impl Engine {
 
     /// Loads a model as `tiny`, or returns why that failed.
     pub(super) fn load(&mut self, folder: &Path, options: ModelOptions) -> Result<(), String> {
-        self.worker.loads.set_options(tiny_model(), options);
+        self.worker.loads.set_options(model_name(), options);
         self.worker
-            .load(tiny_model(), folder.display().to_string())
+            .load(model_name(), folder.display().to_string())
             .unwrap();
         while !self.worker.loads.are_done() {
             self.worker.load_part().unwrap();
@@ -117,70 +116,6 @@ impl Engine {
         }
         self.work_until(|worker| worker.sequences.is_empty());
         std::mem::take(&mut self.answers).into_values().collect()
-    }
-}
-
-impl Answer {
-    fn note(&mut self, event: GenerationEvent) {
-        match event {
-            GenerationEvent::Chunk(chunk) => {
-                assert_eq!(chunk.position as usize, self.tokens.len());
-                self.tokens.extend(chunk.tokens);
-                self.logprobs
-                    .extend(chunk.logprobs.iter().map(|token| token.logprob));
-            }
-            GenerationEvent::Reuse(reuse) => self.reuse = reuse,
-            GenerationEvent::Finished { accounting, .. } => self.cached = accounting.cached_tokens,
-            GenerationEvent::Failed(Failure::StepFailed { detail }) => self.failure = Some(detail),
-            GenerationEvent::Failed(failure) => panic!("{failure:?}"),
-            _ => {}
-        }
-    }
-
-    pub(super) fn assert_equals(&self, want: &Self, case: &str) {
-        assert_eq!((&self.tokens, &self.failure), (&want.tokens, &None), "{case}");
-        assert_eq!(self.logprobs.len(), want.logprobs.len(), "{case}");
-        let mut logprobs = self.logprobs.iter().zip(&want.logprobs);
-        assert!(
-            logprobs.all(|(a, b)| (a - b).abs() < 2e-3),
-            "{case}: {self:?}, {want:?}"
-        );
-    }
-
-    pub(super) fn has_right_and_wrong_drafts(&self) -> bool {
-        (1..self.reuse.drafted_tokens).contains(&self.reuse.accepted_tokens)
-    }
-}
-
-/// A tiny model with a context in which the rings of its windows wrap.
-pub(super) fn with_long_context(tiny: &str) -> tempfile::TempDir {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/tiny")
-        .join(tiny);
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::copy(
-        source.join("model.safetensors"),
-        folder.path().join("model.safetensors"),
-    )
-    .unwrap();
-    let config = std::fs::read(source.join("config.json")).unwrap();
-    let mut config: serde_json::Value = serde_json::from_slice(&config).unwrap();
-    config["max_position_embeddings"] = 8192.into();
-    std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
-    folder
-}
-
-pub(super) fn tiny_model() -> ModelName {
-    "tiny".parse().unwrap()
-}
-
-pub(super) fn request(prompt: &[u32], sampling: Sampling) -> Request {
-    Request {
-        prompt: prompt.into(),
-        max_tokens: 32,
-        class_reason: ClassReason::Default,
-        sampling,
-        ..Request::new(tiny_model())
     }
 }
 

@@ -10,7 +10,7 @@ use crate::emulation::Emulation;
 use crate::lane::Drafter;
 use crate::timeline::simulated;
 use crate::worker::Worker;
-use crate::worker::harness::{Answer, Engine, VOCAB, request, tiny_model, with_tokenizer};
+use crate::worker::harness::{Answer, Engine, VOCAB, model_name, request, with_tokenizer};
 
 fn options(draft: &Path) -> ModelOptions {
     ModelOptions {
@@ -31,7 +31,7 @@ fn plain(tiny: &str) -> Engine {
 }
 
 fn draft_model(worker: &mut Worker) -> Option<&mut DraftModel> {
-    match &mut worker.models.lane_mut(&tiny_model())?.drafter {
+    match &mut worker.models.lane_mut(&model_name())?.drafter {
         Some(Drafter::Model(model)) => Some(model),
         _ => None,
     }

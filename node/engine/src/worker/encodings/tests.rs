@@ -16,7 +16,7 @@ use pomona_sched::Tier;
 
 use crate::backend::Backend;
 use crate::worker::Worker;
-use crate::worker::harness::tiny_model;
+use crate::worker::harness::model_name;
 
 const MODELS: [&str; 9] = [
     "bert",
@@ -68,7 +68,7 @@ fn in_f32() -> Backend {
 fn plain() -> Request {
     Request {
         class_reason: ClassReason::Default,
-        ..Request::new(tiny_model())
+        ..Request::new(model_name())
     }
 }
 
@@ -247,7 +247,7 @@ fn lists_longer_than_a_pass_take_turns_in_their_tiers() {
     let repeated = engine.goldens.iter().cycle().take(84);
     engine.goldens = repeated.cloned().collect();
     let tokens: usize = engine.goldens.iter().map(|golden| golden.tokens.len()).sum();
-    let encoder = engine.worker.models.encoder(&tiny_model()).unwrap();
+    let encoder = engine.worker.models.encoder(&model_name()).unwrap();
     assert!(tokens > encoder.pass_tokens());
     engine.start_all(1, Class::Batch);
     engine.work(1);

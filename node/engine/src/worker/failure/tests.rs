@@ -12,12 +12,12 @@ use crate::timeline::simulated;
 use crate::worker::Worker;
 use crate::worker::failure::is_device_error;
 use crate::worker::harness::{
-    Answer, Engine, biased, letters, replace_first, request, tiny_model, with_long_context, with_number,
+    Answer, Engine, biased, letters, model_name, replace_first, request, with_long_context, with_number,
     with_tokenizer,
 };
 
 fn lane(worker: &mut Worker) -> &mut Lane {
-    worker.models.lane_mut(&tiny_model()).unwrap()
+    worker.models.lane_mut(&model_name()).unwrap()
 }
 
 fn plant(worker: &mut Worker, path: FastPath, fault: Fault) {

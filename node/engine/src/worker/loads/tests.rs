@@ -7,7 +7,7 @@ use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand, ModelOpt
 use pomona_common::{EngineKnobs, Hints, ModelName, Request};
 
 use crate::decoder::mtp::fixture::with_head;
-use crate::worker::harness::{Answer, Engine, biased, letters, request, tiny_model, with_long_context};
+use crate::worker::harness::{Answer, Engine, biased, letters, model_name, request, with_long_context};
 
 /// The window before this position lies across the end of the rings.
 const FIRST_END: u32 = 1285;
@@ -103,7 +103,7 @@ fn an_mtp_head_drafts_from_kv_in_8_bits() {
     let [plain, drafted] = [false, true].map(|speculates| {
         let mut engine = Engine::without_model(speculates, false, Some(3));
         engine.load(model.path(), options(Some(8))).unwrap();
-        let lane = engine.worker.models.lane(&tiny_model()).unwrap();
+        let lane = engine.worker.models.lane(&model_name()).unwrap();
         assert!(
             !speculates
                 || lane

@@ -6,7 +6,7 @@ use super::{has_head, head_fits};
 use crate::decoder::mtp::fixture::{counting, counting_with_errors, with_head};
 use crate::emulation::Emulation;
 use crate::timeline::{self, simulated};
-use crate::worker::harness::{Answer, Engine, biased, request, tiny_model};
+use crate::worker::harness::{Answer, Engine, biased, model_name, request};
 
 /// Tokens that the counting model does not emit, so that the n-gram lookup finds no match.
 fn prompt() -> Vec<u32> {
@@ -86,7 +86,7 @@ fn an_mtp_head_changes_no_answer() {
         let folder = with_head(tiny, |_| {});
         let run = |speculates: bool, pipelines: bool| {
             let mut engine = Engine::new(folder.path(), speculates, pipelines);
-            let lane = engine.worker.models.lane(&tiny_model()).unwrap();
+            let lane = engine.worker.models.lane(&model_name()).unwrap();
             assert_eq!(lane.decoder.has_mtp_head(), speculates, "{tiny}");
             let prompt = prompt();
             let sampled = |temperature: f32| Sampling {
@@ -119,7 +119,7 @@ fn an_mtp_head_is_left_out_where_it_would_halve_the_context() {
     let path = with_head("qwen3_5", |_| {});
     let folder = ModelFolder::open(path.path()).unwrap();
     let mut worker = Engine::new(path.path(), true, false).worker;
-    let model = tiny_model();
+    let model = model_name();
     let backend = worker.backend.clone();
     assert!(has_head(&model, &folder));
     let cost = crate::kv::KvSlabs::of(&folder.config, &backend).cost();

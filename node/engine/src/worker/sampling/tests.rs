@@ -4,7 +4,7 @@ use pomona_common::{Class, Request, Reuse, Sampling};
 
 use crate::worker::Worker;
 use crate::worker::harness::{
-    ALPHABET, Answer, Engine, VOCAB, biased, letters, request, tiny_model, with_long_context, with_tokenizer,
+    ALPHABET, Answer, Engine, VOCAB, biased, letters, model_name, request, with_long_context, with_tokenizer,
 };
 
 /// Models with attention, recurrent states and windows, and prompt lengths. The ring of gemma3 has 1,280 places.
@@ -136,7 +136,7 @@ fn an_answer_with_drafts_resumes_on_another_engine() {
 
 /// Whether two answers, both begun, rest in the middle of a step with drafts. Until then, slices have one layer.
 fn rests_in_verification(worker: &mut Worker) -> bool {
-    worker.steps.forget(&tiny_model());
+    worker.steps.forget(&model_name());
     let mut passes = worker
         .steps
         .passes()

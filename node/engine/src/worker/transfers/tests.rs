@@ -20,7 +20,7 @@ use super::blocks::{full_extent, tail_extent};
 use super::*;
 use crate::decoder::mtp::fixture::with_head;
 use crate::kv::{Export, Import};
-use crate::worker::harness::{Answer, Engine, request, tiny_model, with_long_context};
+use crate::worker::harness::{Answer, Engine, model_name, request, with_long_context};
 
 /// End of the last message. The window before it lies across the end of the rings.
 const END: u32 = 1285;
@@ -52,7 +52,7 @@ fn chain(engine: &Engine) -> Chain {
     worker
         .transfers
         .disk
-        .model_chain(&tiny_model(), 0, &worker.models, &worker.tuner)
+        .model_chain(&model_name(), 0, &worker.models, &worker.tuner)
         .unwrap()
 }
 
@@ -60,7 +60,7 @@ fn has_mtp_head(engine: &Engine) -> bool {
     engine
         .worker
         .models
-        .lane(&tiny_model())
+        .lane(&model_name())
         .unwrap()
         .decoder
         .has_mtp_head()
@@ -404,7 +404,7 @@ fn a_broken_transfer_keeps_only_what_can_be_continued() {
         let (model, request) = (with_long_context(tiny), turn(END, seeded()));
         let mut source = new_engine(&model);
         let expected = source.run(vec![request.clone()]).remove(0);
-        let lane = source.worker.models.lane(&tiny_model()).unwrap();
+        let lane = source.worker.models.lane(&model_name()).unwrap();
         let block = lane.kv.payload_bytes(full_extent(0));
         for (fault, blocks) in [
             (Fault::Flip(6), 0),
@@ -488,7 +488,7 @@ fn a_tail_is_imported_in_batches() {
         let mut kv = engine
             .worker
             .models
-            .lane(&tiny_model())
+            .lane(&model_name())
             .unwrap()
             .decoder
             .new_slabs();

@@ -49,7 +49,7 @@ fn set_budget(engine: &mut Engine, tokens: u64) {
         kv_budget_bytes: engine
             .worker
             .models
-            .lane(&tiny_model())
+            .lane(&model_name())
             .unwrap()
             .kv
             .cost()
@@ -92,7 +92,7 @@ fn a_tool_loop_writes_at_most_twice_its_new_kv() {
         }
         pass_a_minute(&mut engine);
         let written = settle(&mut engine.worker) - before;
-        let cost = engine.worker.models.lane(&tiny_model()).unwrap().kv.cost();
+        let cost = engine.worker.models.lane(&model_name()).unwrap().kv.cost();
         let new = u64::from(LAST - FIRST) * cost.token;
         assert!((new..=2 * new).contains(&written), "{tiny}: {written} for {new}");
 
