@@ -13,6 +13,7 @@ mod partials;
 mod retry;
 mod source;
 mod staging;
+mod tower;
 mod transfer;
 mod wheel;
 
@@ -240,6 +241,7 @@ impl Puller {
         let pooling = Some(PUBLISHED_POOLING_FILE.to_owned()).filter(|file| folder.join(file).exists());
         let mut files: Vec<String> = names.chain(pooling).filter(|name| wanted(name)).collect();
         files.extend(model.mtp_head_file.map(|_| mtp::FILE.to_owned()));
+        files.extend(tower::published(|path| folder.join(path).is_file()).map(str::to_owned));
         check_disk(
             &self.models,
             files.iter().map(|file| length(&folder.join(file))).sum(),
@@ -257,6 +259,7 @@ impl Puller {
 
     /// Checks that the engine could run a folder. Reads only the headers of its weights.
     fn check(&self, path: &Path) -> Result<ModelFolder, PullError> {
+        tower::remove_if_unusable(path)?;
         pomona_store::normalize(path)?;
         let folder = ModelFolder::open(path)?;
         folder.vet()?;
@@ -374,9 +377,12 @@ fn wanted(name: &str) -> bool {
 
 /// The name of a published file in a stored folder.
 fn stored_name(path: &str) -> &str {
-    match Path::new(path).ends_with(PUBLISHED_POOLING_FILE) {
-        true => POOLING_FILE,
-        false => path.rsplit('/').next().unwrap_or(path),
+    if Path::new(path).ends_with(PUBLISHED_POOLING_FILE) {
+        POOLING_FILE
+    } else if tower::is_published(path) {
+        tower::FILE
+    } else {
+        path.rsplit('/').next().unwrap_or(path)
     }
 }
 

@@ -12,7 +12,7 @@ use super::checksum::{self, Checksum};
 use super::download::{Downloads, RemoteFile, header};
 use super::gguf_choice::is_gguf;
 use super::source::{HubSource, is_path};
-use super::{PullError, Retries, gguf_choice, is_plain, is_safetensors, stored_name, wanted};
+use super::{PullError, Retries, gguf_choice, is_plain, is_safetensors, stored_name, tower, wanted};
 
 const PUBLIC_HUB: &str = "https://huggingface.co";
 pub(super) const JSON: &str = "application/json";
@@ -335,11 +335,13 @@ fn select<'a>(entries: &'a [Entry], source: &HubSource) -> Result<Vec<&'a Entry>
     let missing = ["config.json", "tokenizer.json"]
         .into_iter()
         .find(|name| !paths.contains(name));
+    let tower = tower::published(|path| paths.contains(&path));
+    let is_part = |entry: &&Entry| wanted(&entry.path) || tower == Some(entry.path.as_str());
     match (!has_safetensors).then_some("model*.safetensors").or(missing) {
         Some(name) => Err(format!(
             "it has no {name}: take the model in MLX's format, or as GGUF"
         )),
-        None => Ok(entries.iter().filter(|entry| wanted(&entry.path)).collect()),
+        None => Ok(entries.iter().filter(is_part).collect()),
     }
 }
 

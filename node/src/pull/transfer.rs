@@ -11,7 +11,7 @@ use super::checksum::Checksum;
 use super::download::length;
 use super::hub::{HubFile, Snapshot};
 use super::staging::{Staging, check_disk};
-use super::{Progress, PullError, Puller, io_error, is_safetensors};
+use super::{Progress, PullError, Puller, io_error, is_safetensors, tower};
 use crate::store::{self, ORIGIN};
 
 /// First read of a weight file, which holds the header of most.
@@ -109,6 +109,7 @@ impl Transfer<'_> {
             import::import_gguf(&self.path(first), &staging.path)?;
             staging.retain(|name| !is_listed(name))?;
         }
+        tower::remove_if_unusable(&staging.path)?;
         self.add_mtp_head(has_same_weights)?;
         let provenance = Provenance::of_repository(snapshot.repository.as_str(), name.as_str());
         normalize_encoder(&staging.path, &provenance)?;

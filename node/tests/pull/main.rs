@@ -5,6 +5,7 @@ mod encoders;
 mod mock;
 mod mtp_heads;
 mod ranges;
+mod towers;
 mod weights;
 mod wheels;
 
