@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::id::ModelName;
 use crate::limits;
 use crate::policy::cloud::CloudName;
 
@@ -86,6 +87,11 @@ pub enum Failure {
 /// Version of the protocol that brought [`Failure::StepFailed`].
 pub(crate) const STEP_FAILURES_SINCE: u16 = 22;
 
+/// Marks a [`Failure::ModelNotLoaded`] as a refusal of images. Every peer knows that variant, and asks other targets.
+const TOO_OLD_FOR_IMAGES: &str = "too old for images";
+/// Most machines that a refusal names.
+const MAX_NAMED_MACHINES: usize = 8;
+
 /// Stable codes of invalid requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum InvalidCode {
@@ -134,6 +140,34 @@ impl Failure {
     pub fn unknown_model(name: &str) -> Self {
         Failure::UnknownModel {
             model: name.chars().take(limits::MODEL_NAME_CHARS).collect(),
+        }
+    }
+
+    /// The refusal of images by programs that cannot see. `machines` is empty if their names are not known.
+    pub fn too_old_for_images(model: &ModelName, machines: &[String]) -> Self {
+        let mut names = machines[..machines.len().min(MAX_NAMED_MACHINES)].join(", ");
+        if machines.len() > MAX_NAMED_MACHINES {
+            names = format!("{names} and {} more", machines.len() - MAX_NAMED_MACHINES);
+        }
+        let detail = match machines {
+            [] => format!(
+                "its nodes or the coordinator are {TOO_OLD_FOR_IMAGES}: `pomona doctor` names the machines to update"
+            ),
+            _ => {
+                format!("Pomona or its engine on {names} is {TOO_OLD_FOR_IMAGES}: run `pomona update` there")
+            }
+        };
+        Failure::ModelNotLoaded {
+            model: model.to_string(),
+            detail,
+        }
+    }
+
+    /// What to update, if this is a [refusal of images](Self::too_old_for_images).
+    pub fn update_for_images(&self) -> Option<&str> {
+        match self {
+            Failure::ModelNotLoaded { detail, .. } if detail.contains(TOO_OLD_FOR_IMAGES) => Some(detail),
+            _ => None,
         }
     }
 
@@ -207,4 +241,32 @@ impl Failure {
 
 fn with_no_cloud(detail: &str, why: &str) -> String {
     format!("{detail}; cloud fallback also failed: {why}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_of_images_is_recognised_and_names_a_bounded_number_of_machines() {
+        let model: ModelName = "m".parse().unwrap();
+        let machines: Vec<String> = (1..=10).map(|number| format!("n{number}")).collect();
+        for (count, expected) in [
+            (0, "pomona doctor"),
+            (2, "on n1, n2 is"),
+            (10, "n8 and 2 more is"),
+        ] {
+            let refusal = Failure::too_old_for_images(&model, &machines[..count]).and_no_cloud("none is up");
+            assert!(
+                refusal.update_for_images().unwrap().contains(expected),
+                "{refusal}"
+            );
+            assert!(refusal.is_retryable());
+        }
+        let loading = Failure::ModelNotLoaded {
+            model: model.to_string(),
+            detail: "a node is loading it".to_owned(),
+        };
+        assert_eq!(loading.update_for_images(), None);
+    }
 }

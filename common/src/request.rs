@@ -177,6 +177,11 @@ impl Request {
         self.task.reads_cache() && self.prompt.len() + self.resume.len() >= limits::KV_TRANSFER_TOKENS
     }
 
+    /// Whether an image lies beyond a cached prefix. The tower's time is then part of the prefill's.
+    pub fn computes_images(&self, cached_tokens: u32) -> bool {
+        self.images.last().is_some_and(|image| image.end > cached_tokens)
+    }
+
     /// Checks the encoding of a peer's request, if it has one.
     ///
     /// # Errors

@@ -6,12 +6,14 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::{Response, StatusCode};
 use pomona_api::{
-    Access, Backend, ErrorReply, GenerationStream, IngressStats, Reported, SamplingCache, TextCache, UsageLog,
+    Access, Backend, ErrorReply, GenerationStream, IngressStats, Reported, SamplingCache, TextCache,
+    UsageLog, VisionCache,
 };
 use pomona_common::policy::spending::IngressId;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::batch_call::BatchCall;
-use pomona_common::protocol::control::TextBundle;
+use pomona_common::protocol::control::{TextBundle, VISION_SINCE};
+use pomona_common::vision::VisionSpec;
 use pomona_common::{
     Aliases, Class, Failure, LengthRefusals, ModelName, ModelRecord, NodeId, Request, SamplingDefaults,
     SamplingOverrides, Slo, TextRequest, Truncation,
@@ -25,6 +27,7 @@ use crate::clouds::Clouds;
 use crate::connected::Connected;
 use crate::dispatch::Dispatcher;
 use crate::job_waits::JobWaits;
+use crate::rented;
 use crate::router_slot::RouterSlot;
 use crate::sessions::Sessions;
 
@@ -40,6 +43,7 @@ pub(crate) struct CoordinatorBackend {
     pub(crate) dispatcher: Dispatcher,
     texts: TextCache,
     own_sampling: SamplingCache,
+    visions: VisionCache,
     ingress_stats: Arc<IngressStats>,
     access: Access,
     usage: UsageLog,
@@ -64,6 +68,7 @@ impl CoordinatorBackend {
             sessions,
             texts: TextCache::default(),
             own_sampling: SamplingCache::default(),
+            visions: VisionCache::default(),
             ingress_stats: Arc::default(),
             access,
             usage,
@@ -178,6 +183,36 @@ impl CoordinatorBackend {
             false => self.own_sampling.get(model, fetch).await,
         }
     }
+
+    /// How a model takes images: `Some(None)` if it is blind, `None` while no node that stores it can tell.
+    pub(crate) async fn known_vision(&self, model: &ModelRecord) -> Option<Option<VisionSpec>> {
+        if let Some(known) = self.visions.known(model) {
+            return Some(known);
+        }
+        let mut holders = self.holders(model);
+        holders.retain(|(connected, _)| connected.session.version() >= VISION_SINCE);
+        if holders.is_empty() {
+            // Not remembered as a failure: a node may connect in the next moment.
+            return None;
+        }
+        // No digest covers the answer, so the team's word counts first. A silent node would use up a list's patience.
+        let state = self.replica.known();
+        holders.sort_by_cached_key(|(connected, _)| {
+            let node = connected.session.peer().role.node();
+            let is_of_team = node.is_some_and(|node| rented::is_of_team(&state, node));
+            (!is_of_team, connected.report_age().is_late())
+        });
+        let fetch = async {
+            for (connected, name) in &holders {
+                let fetched = pomona_dispatch::fetch_vision(&connected.session, name).await;
+                if fetched.is_some() {
+                    return fetched;
+                }
+            }
+            None
+        };
+        self.visions.get(model, fetch).await
+    }
 }
 
 impl Backend for CoordinatorBackend {
@@ -226,6 +261,10 @@ impl Backend for CoordinatorBackend {
     async fn sampling_defaults(&self, model: &ModelRecord) -> SamplingDefaults {
         let own = self.own_sampling(model).await.unwrap_or_default();
         SamplingOverrides::of(self.replica.known().sampling.current(), &model.name).or(own)
+    }
+
+    async fn vision(&self, model: &ModelRecord) -> Option<VisionSpec> {
+        self.known_vision(model).await.flatten()
     }
 
     async fn generate(

@@ -13,6 +13,7 @@ use pomona_common::machine::plausible::{keep_plausible_capacity, keep_short};
 use pomona_common::machine::report::{ModelProgress, NodeReport};
 use pomona_common::model_versions::{ModelVersions, TestLoad};
 use pomona_common::policy::spending::Batch;
+use pomona_common::protocol::control::VISION_SINCE;
 use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{KnobSet, MachineRole, ModelDigests, ModelName, ModelRecord, Request, limits};
@@ -66,6 +67,8 @@ struct SoftState {
     speeds: Option<Speeds>,
     /// `None` for nodes before protocol 18.
     capacity: Option<Arc<NodeCapacity>>,
+    /// `None` before its first report, and for nodes before protocol 25.
+    engine_protocol: Option<u16>,
     /// Of the latest report.
     progress: Vec<ModelProgress>,
     /// Reported cause of the latest kill of its engine, by model.
@@ -224,6 +227,16 @@ impl Connected {
 
     pub(crate) fn capacity(&self) -> Option<Arc<NodeCapacity>> {
         self.soft().capacity.clone()
+    }
+
+    pub(crate) fn set_engine_protocol(&self, protocol: u16) {
+        self.soft().engine_protocol = Some(protocol);
+    }
+
+    /// Whether it or its engine is too old for images.
+    pub(crate) fn is_blind(&self) -> bool {
+        let engine = self.soft().engine_protocol;
+        self.session.version() < VISION_SINCE || engine.is_some_and(|protocol| protocol < VISION_SINCE)
     }
 
     pub(crate) fn set_progress(&self, mut progress: Vec<ModelProgress>) {

@@ -167,8 +167,11 @@ impl Dispatcher {
 
     fn not_loaded_for(&self, request: &Request) -> Failure {
         let state = self.replica.known();
-        let restriction = self.snapshot(&state, request).restriction(request);
-        restriction.unwrap_or_else(|| self.not_loaded(&request.model))
+        let cluster = self.snapshot(&state, request);
+        let refusal = cluster
+            .restriction(request)
+            .or_else(|| cluster.refusal_of_images(request));
+        refusal.unwrap_or_else(|| self.not_loaded(&request.model))
     }
 
     /// Unplaced models with the reasons. Cached, because refusals may be many.
@@ -204,6 +207,7 @@ impl Dispatcher {
                     in_flight: connected.in_flight.load(Ordering::Relaxed),
                     context: connected.capacity().and_then(|capacity| capacity.context(model)),
                     is_outdated: needs_version && connected.lacks_version(model, &request.digests),
+                    is_blind: !request.images.is_empty() && connected.is_blind(),
                 });
             }
         }

@@ -74,7 +74,9 @@ fn work_of(request: &StreamRequest) -> Option<(&ModelName, bool)> {
             Some((&request.model, request.cache_salt != 0 || text_has_key))
         }
         StreamRequest::Spill(text) => Some((&text.model, text.key.is_some())),
-        StreamRequest::FetchText(model) | StreamRequest::FetchSampling(model) => Some((model, false)),
+        StreamRequest::FetchText(model)
+        | StreamRequest::FetchSampling(model)
+        | StreamRequest::FetchVision(model) => Some((model, false)),
         // Their handlers check the node's role.
         StreamRequest::AdminQuery(_)
         | StreamRequest::Admin(_)

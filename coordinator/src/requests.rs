@@ -41,6 +41,7 @@ fn class_of(request: &StreamRequest) -> Class {
         StreamRequest::Spill(ask) => ask.class,
         StreamRequest::FetchText(_)
         | StreamRequest::FetchSampling(_)
+        | StreamRequest::FetchVision(_)
         | StreamRequest::AdminQuery(_)
         | StreamRequest::Admin(_)
         | StreamRequest::Batch(_)
@@ -90,7 +91,10 @@ impl Requests {
         }
         let is_fetch = matches!(
             request,
-            StreamRequest::FetchText(_) | StreamRequest::FetchSampling(_) | StreamRequest::AdminQuery(_)
+            StreamRequest::FetchText(_)
+                | StreamRequest::FetchSampling(_)
+                | StreamRequest::FetchVision(_)
+                | StreamRequest::AdminQuery(_)
         );
         let answer = self.answer(request, (send, receive));
         let outcome = match is_fetch {
@@ -173,6 +177,7 @@ impl Requests {
             | StreamRequest::ExpectKv(_) => Ok(()),
             StreamRequest::FetchText(model) => self.send_text(&model, send).await,
             StreamRequest::FetchSampling(model) => self.send_sampling(&model, send).await,
+            StreamRequest::FetchVision(model) => self.send_vision(&model, send).await,
         }
     }
 
@@ -231,6 +236,13 @@ impl Requests {
         }
     }
 
+    async fn send_vision(&self, model: &ModelName, send: FrameSender) -> Result<(), LinkError> {
+        match self.backend.known_vision(&self.record(model)?).await {
+            Some(vision) => pomona_dispatch::send_last(send, &vision).await,
+            None => Err(LinkError::Closed(format!("no node said whether `{model}` sees"))),
+        }
+    }
+
     /// Like [`check`](Self::check), for a model that takes text: the other fields must agree with the text request.
     fn check_adopted(&self, request: &Request) -> Result<(), Failure> {
         let agrees = |text: &TextRequest| {
@@ -238,6 +250,7 @@ impl Requests {
                 && (&text.model, &text.digests) == (&request.model, &request.digests)
                 && (text.class, text.max_tokens) == (request.class, request.max_tokens)
                 && request.prompt.is_empty()
+                && request.images.is_empty()
                 && request.resume.is_empty()
         };
         match request.task.text().filter(|text| agrees(text)) {

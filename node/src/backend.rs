@@ -7,10 +7,12 @@ use std::time::{Duration, UNIX_EPOCH};
 use axum::body::Body;
 use axum::http::Response;
 use pomona_api::{
-    Access, Backend, ErrorReply, GenerationStream, IngressStats, Reported, SamplingCache, TextCache, UsageLog,
+    Access, Backend, ErrorReply, GenerationStream, IngressStats, Reported, SamplingCache, TextCache,
+    UsageLog, VisionCache,
 };
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::batch_call::BatchCall;
+use pomona_common::vision::VisionSpec;
 use pomona_common::{
     Aliases, Class, Failure, ModelName, ModelRecord, NodeId, Request, SamplingDefaults, Slo, TextRequest,
 };
@@ -32,6 +34,7 @@ pub(crate) struct NodeBackend {
     reporter: Reporter,
     texts: TextCache,
     own_sampling: SamplingCache,
+    visions: VisionCache,
     ingress_stats: Arc<IngressStats>,
     access: Access,
     usage: UsageLog,
@@ -57,10 +60,17 @@ impl NodeBackend {
             reporter,
             texts: TextCache::default(),
             own_sampling: SamplingCache::default(),
+            visions: VisionCache::default(),
             ingress_stats,
             access,
             usage,
         }
+    }
+
+    /// Whether this node stores that very version of a model.
+    fn is_stored(&self, model: &ModelRecord) -> bool {
+        let is_same = |own: &ModelRecord| own.name == model.name && own.digests == model.digests;
+        self.store.models().borrow().iter().any(is_same)
     }
 }
 
@@ -108,11 +118,7 @@ impl Backend for NodeBackend {
 
     async fn text(&self, model: &ModelRecord) -> Result<Arc<ModelText>, Failure> {
         let (store, ingress, name) = (self.store.clone(), self.ingress.clone(), model.name.clone());
-        let here = store
-            .models()
-            .borrow()
-            .iter()
-            .any(|own| own.name == name && own.digests == model.digests);
+        let here = self.is_stored(model);
         let load = || async move {
             if !here {
                 return ingress.fetch_text(&name).await;
@@ -132,9 +138,7 @@ impl Backend for NodeBackend {
 
     async fn sampling_defaults(&self, model: &ModelRecord) -> SamplingDefaults {
         let load = async {
-            let is_same = |own: &ModelRecord| own.name == model.name && own.digests == model.digests;
-            let here = self.store.models().borrow().iter().any(is_same);
-            if !here {
+            if !self.is_stored(model) {
                 return self.ingress.fetch_sampling(&model.name).await;
             }
             let folder = self.store.path(&model.name);
@@ -143,6 +147,16 @@ impl Backend for NodeBackend {
         };
         let own = self.own_sampling.get(model, load).await.unwrap_or_default();
         self.ingress.sampling_overrides(&model.name).or(own)
+    }
+
+    async fn vision(&self, model: &ModelRecord) -> Option<VisionSpec> {
+        let load = async {
+            match self.is_stored(model) {
+                true => self.store.vision(&model.name).await,
+                false => self.ingress.fetch_vision(&model.name).await,
+            }
+        };
+        self.visions.get(model, load).await.flatten()
     }
 
     async fn generate(

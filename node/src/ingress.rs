@@ -1,6 +1,7 @@
 //! Answers requests to the node's own endpoint: from the local engine, or from any other node through a coordinator,
 //! with failover between them.
 
+mod fetches;
 mod kv_sources;
 mod models;
 mod refusals;
@@ -10,7 +11,6 @@ use std::time::Duration;
 
 use pomona_api::GenerationStream;
 use pomona_common::policy::timeouts::ProgressTimeouts;
-use pomona_common::protocol::control::TextBundle;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{
     Accounting, Aliases, AnswerSource, Class, Failure, Fallback, ModelName, NodeId, Request,
@@ -170,36 +170,6 @@ impl Ingress {
         self.instructions.borrow().shedding.shed_level
     }
 
-    /// Fetches the tokenizer and chat template of a model that is not in this store.
-    pub(crate) async fn fetch_text(&self, model: &ModelName) -> Result<TextBundle, Failure> {
-        for ask in self.attempts(Class::Interactive, LocalModel::Absent, &[]) {
-            let IngressTarget::Coordinator(number) = ask.target else {
-                continue;
-            };
-            let Some(session) = self.coordinators.session(number) else {
-                continue;
-            };
-            match pomona_dispatch::fetch_text(&session, model).await {
-                Ok(bundle) => return Ok(bundle),
-                Err(error) => tracing::warn!(coordinator = number, %error, "failed to fetch the tokenizer"),
-            }
-        }
-        Err(self.not_in_reach(model))
-    }
-
-    /// Fetches the sampling defaults of a model that is stored elsewhere.
-    pub(crate) async fn fetch_sampling(&self, model: &ModelName) -> Option<SamplingDefaults> {
-        for ask in self.attempts(Class::Interactive, LocalModel::Absent, &[]) {
-            if let IngressTarget::Coordinator(number) = ask.target
-                && let Some(session) = self.coordinators.session(number)
-                && let Some(defaults) = pomona_dispatch::fetch_sampling(&session, model).await
-            {
-                return Some(defaults);
-            }
-        }
-        None
-    }
-
     fn attempts(&self, class: Class, here: LocalModel, avoid: &[IngressTarget]) -> Vec<Attempt> {
         let state = (here, self.shed_level());
         attempts(
@@ -346,7 +316,12 @@ impl Ingress {
         request.hints.kv_source = self.kv_sources.best(&request, node);
         Some(match target {
             IngressTarget::Here => {
+                let model = request.model.clone();
                 let answer = self.generate_here(request).await;
+                let answer = answer.map_err(|failure| match failure.update_for_images() {
+                    Some(_) => Failure::too_old_for_images(&model, &["this machine".to_owned()]),
+                    None => failure,
+                });
                 answer.map(|answer| GrantedStream::here(self.id, answer.events, answer.stop_handle))
             }
             IngressTarget::Coordinator(number) => {

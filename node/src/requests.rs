@@ -79,6 +79,10 @@ impl Requests {
                     Ok(Err(_)) | Err(_) => Ok(()),
                 }
             }
+            StreamRequest::FetchVision(model) => match self.store.vision(&model).await {
+                Some(vision) => pomona_dispatch::send_last(send, &vision).await,
+                None => Ok(()),
+            },
             StreamRequest::FetchUsage(cursor) => {
                 match spawn_blocking(move || self.usage_after(&cursor)).await {
                     Ok(Ok(page)) => reply(send, &page).await,

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::model_versions::ModelVersions;
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::{KnobSet, ModelName, ModelRecord, NodeId, StoreKey};
@@ -251,7 +250,7 @@ impl SessionContext {
                     }
                     let reported = reports.borrow_and_update().clone();
                     self.send_versions(send, &mut sent_versions).await?;
-                    send_report(send, &reported, self.supervisor.capacity()).await?;
+                    send_report(send, &reported, &self.supervisor).await?;
                 }
             }
         }
@@ -428,10 +427,13 @@ fn learn_settings(instructed: &Instructed, epoch: &mut u64, message: Coordinator
 async fn send_report(
     send: &mut FrameSender,
     reported: &Reported,
-    capacity: NodeCapacity,
+    supervisor: &Supervisor,
 ) -> Result<(), LinkError> {
     // First, because the planner acts on a session's first report.
-    send.send(&NodeMessage::Capacity(Box::new(capacity))).await?;
+    send.send(&NodeMessage::Capacity(Box::new(supervisor.capacity())))
+        .await?;
+    send.send(&NodeMessage::EngineProtocol(supervisor.engine_protocol()))
+        .await?;
     let mut report = (*reported.report).clone();
     // The report may be from before a sleep, and coordinators go by its clock.
     report.wall_ms = pomona_clocks::wall_ms();

@@ -17,6 +17,7 @@ use pomona_common::id::NEXT_VERSION_SUFFIX;
 use pomona_common::model_versions::{ModelVersion, ModelVersions};
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::weights::Manifest;
+use pomona_common::vision::VisionSpec;
 use pomona_common::{ModelName, ModelRecord};
 use pomona_store::manifest::manifest_of;
 use pomona_store::{ModelFolder, StoreError};
@@ -219,6 +220,20 @@ impl Store {
     /// The folder is gone or damaged.
     pub fn text(&self, model: &ModelName) -> Result<TextBundle, StoreError> {
         ModelFolder::open(&self.path(model))?.text()
+    }
+
+    /// How a model takes images: `Some(None)` if it is blind, `None` if its files cannot be read now.
+    pub(crate) async fn vision(&self, model: &ModelName) -> Option<Option<VisionSpec>> {
+        let folder = self.path(model);
+        let read = tokio::task::spawn_blocking(move || pomona_store::vision_spec(&folder));
+        match read.await.ok()? {
+            Ok(vision) => Some(vision),
+            Err(StoreError::Io { .. }) => None,
+            Err(error @ StoreError::Invalid { .. }) => {
+                tracing::warn!(%model, %error, "the model's vision tower cannot be used");
+                Some(None)
+            }
+        }
     }
 }
 

@@ -40,6 +40,7 @@ use pomona_api::{StopHandle, stop_pair};
 use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::report::MachineReport;
 use pomona_common::policy::plan::NodeTarget;
+use pomona_common::protocol::control::PROTOCOL;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Accounting, Failure, ModelName, Request, Slo, limits};
 use pomona_node_decide::Strain;
@@ -195,6 +196,11 @@ impl Supervisor {
     /// Memory of the engine, as it last reported it.
     pub(crate) fn capacity(&self) -> NodeCapacity {
         self.view.borrow().capacity.clone()
+    }
+
+    /// The engine's version of the protocol. One that is yet to start is taken to be as new as this program.
+    pub(crate) fn engine_protocol(&self) -> u16 {
+        self.view.borrow().protocol.unwrap_or(PROTOCOL)
     }
 
     /// Usable context of a loaded model, in tokens.

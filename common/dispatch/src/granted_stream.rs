@@ -6,9 +6,10 @@ use pomona_api::StopHandle;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::stream_request::StreamRequest;
+use pomona_common::vision::VisionSpec;
 use pomona_common::{Failure, ModelName, NodeId, Request, SamplingDefaults};
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
-use pomona_wire::WireError;
+use pomona_wire::{Message, WireError};
 use tokio::sync::mpsc;
 
 /// An answer that a target has granted. Dropping it cancels the answer there.
@@ -85,8 +86,11 @@ impl GrantedStream {
 /// When to ask a busy machine again, in seconds.
 const BUSY_RETRY_AFTER_S: u32 = 2;
 
-/// Asks a peer for an answer, which it has to grant or refuse within `timeout`. `node` is the generating node unless
-/// the peer names another.
+/// Slowest link for which a peer gets time to pass a request's images on: 8 Mbit/s.
+const MIN_IMAGE_BYTES_PER_MS: usize = 1000;
+
+/// Asks a peer for an answer, which it has to grant or refuse within `timeout` plus the time to forward its images.
+/// `node` is the generating node unless the peer names another.
 ///
 /// # Errors
 /// The peer's refusal, or [`Failure::NodeLost`] when it is gone or silent.
@@ -96,8 +100,18 @@ pub async fn ask(
     request: Request,
     timeout: Duration,
 ) -> Result<GrantedStream, Failure> {
+    let timeout = timeout + forwarding_time(&request);
     let asked = request_grant(session, node, request, timeout, Failure::NodeLost);
     asked.await
+}
+
+/// A search for a better target gets none: a slow one is not better.
+fn forwarding_time(request: &Request) -> Duration {
+    if request.seek.is_optional() {
+        return Duration::ZERO;
+    }
+    let bytes: usize = request.images.iter().map(|image| image.file.len()).sum();
+    Duration::from_millis((bytes / MIN_IMAGE_BYTES_PER_MS) as u64)
 }
 
 /// As [`ask`], for a node: one that is connected but silent counts as busy, not as lost.
@@ -163,20 +177,30 @@ async fn request_grant(
     })
 }
 
-/// Sampling defaults are a few bytes, and a request waits for them.
-const FETCH_SAMPLING_TIMEOUT: Duration = Duration::from_secs(5);
+/// A model's settings are a few bytes, and a request waits for them.
+const FETCH_SETTINGS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Fetches a model's own sampling defaults; `None` if the peer is too old, lacks them or is gone.
 pub async fn fetch_sampling(session: &Session, model: &ModelName) -> Option<SamplingDefaults> {
-    let request = StreamRequest::FetchSampling(model.clone());
+    fetch_settings(session, StreamRequest::FetchSampling(model.clone())).await
+}
+
+/// Fetches how a model takes images: `Some(None)` if it is blind, `None` if the peer is too old, lacks it or is gone.
+pub async fn fetch_vision(session: &Session, model: &ModelName) -> Option<Option<VisionSpec>> {
+    let request = StreamRequest::FetchVision(model.clone());
+    let vision: Option<VisionSpec> = fetch_settings(session, request).await?;
+    vision.as_ref().is_none_or(VisionSpec::is_valid).then_some(vision)
+}
+
+async fn fetch_settings<M: Message>(session: &Session, request: StreamRequest) -> Option<M> {
     if session.version() < request.since() {
         return None;
     }
     let (mut send, mut receive) = session.open().await.ok()?;
     send.send(&request).await.ok()?;
-    let defaults = receive.expect(FETCH_SAMPLING_TIMEOUT).await.ok()?;
+    let settings = receive.expect(FETCH_SETTINGS_TIMEOUT).await.ok()?;
     send.finish();
-    Some(defaults)
+    Some(settings)
 }
 
 /// Tokenizers are megabytes, and a coordinator fetches them from a node.
@@ -192,4 +216,29 @@ pub async fn fetch_text(session: &Session, model: &ModelName) -> Result<TextBund
     let bundle = receive.expect(FETCH_TEXT_TIMEOUT).await?;
     send.finish();
     Ok(bundle)
+}
+
+#[cfg(test)]
+mod tests {
+    use pomona_common::Seek;
+    use pomona_common::request::PromptImage;
+
+    use super::*;
+
+    #[test]
+    fn only_a_request_without_a_target_gets_time_for_its_images() {
+        let mut request = Request::new("m".parse().unwrap());
+        assert_eq!(forwarding_time(&request), Duration::ZERO);
+        let image = PromptImage {
+            start: 0,
+            end: 8,
+            width: 64,
+            height: 128,
+            file: vec![0; 1_500_000].into(),
+        };
+        request.images = vec![image; 2];
+        assert_eq!(forwarding_time(&request), Duration::from_secs(3));
+        request.seek = Seek::Better;
+        assert_eq!(forwarding_time(&request), Duration::ZERO);
+    }
 }

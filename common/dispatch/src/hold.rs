@@ -141,9 +141,11 @@ impl Held<'_> {
 /// Returns the refusal that helps a client more: the sooner retry time, then the larger usable context.
 ///
 /// An exceeded context makes agents shorten their conversation, so it yields to the loss of a node that may hold the
-/// prompt.
+/// prompt. A refusal of images makes the endpoint drop them, so it yields to any refusal of a machine that sees.
 pub fn soonest_retry(before: Failure, now: Failure) -> Failure {
     let keeps_before = match (&before, &now) {
+        _ if before.update_for_images().is_some() => false,
+        _ if now.update_for_images().is_some() => true,
         (Failure::Overloaded { retry_after_s: a, .. }, Failure::Overloaded { retry_after_s: b, .. }) => a < b,
         (Failure::ContextExceeded { context: a, .. }, Failure::ContextExceeded { context: b, .. }) => a > b,
         (Failure::Overloaded { .. }, _)
@@ -327,6 +329,19 @@ mod tests {
         ] {
             assert_eq!(soonest_retry(preferred.clone(), other.clone()), preferred);
             assert_eq!(soonest_retry(other, preferred.clone()), preferred);
+        }
+    }
+
+    #[test]
+    fn a_refusal_of_images_yields_to_every_other_one() {
+        let too_old = Failure::too_old_for_images(&"m".parse().unwrap(), &[]);
+        let loading = Failure::ModelNotLoaded {
+            model: "m".into(),
+            detail: "a node is loading it".into(),
+        };
+        for other in [full(1), loading, Failure::NodeLost] {
+            assert_eq!(soonest_retry(too_old.clone(), other.clone()), other);
+            assert_eq!(soonest_retry(other.clone(), too_old.clone()), other);
         }
     }
 }

@@ -47,14 +47,18 @@ impl Prefills {
     }
 }
 
-/// Computed prompt tokens of an interactive request, if there are enough for a sample.
+/// Computed prompt tokens of an interactive request, if there are enough for a sample. A new image spoils it: only the
+/// node that got the image would look slow.
 pub fn long_prompt(request: &Request, accounting: &Accounting) -> Option<u32> {
     let uncached = accounting.prompt_tokens.saturating_sub(accounting.cached_tokens);
-    (request.class == Class::Interactive && uncached >= LONG_PROMPT_TOKENS).then_some(uncached)
+    let is_text = !request.computes_images(accounting.cached_tokens);
+    (request.class == Class::Interactive && is_text && uncached >= LONG_PROMPT_TOKENS).then_some(uncached)
 }
 
 #[cfg(test)]
 mod tests {
+    use pomona_common::request::PromptImage;
+
     use super::*;
 
     #[test]
@@ -86,5 +90,25 @@ mod tests {
             None
         );
         Ok(())
+    }
+
+    #[test]
+    fn a_prompt_is_a_sample_only_once_its_images_are_cached() {
+        let mut request = Request::new("m".parse().unwrap());
+        request.images.push(PromptImage {
+            start: 10,
+            end: 100,
+            width: 320,
+            height: 288,
+            file: [0].into(),
+        });
+        for (cached_tokens, expected) in [(99, None), (100, Some(1000))] {
+            let accounting = Accounting {
+                prompt_tokens: 1100,
+                cached_tokens,
+                ..Accounting::default()
+            };
+            assert_eq!(long_prompt(&request, &accounting), expected);
+        }
     }
 }

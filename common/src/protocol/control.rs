@@ -29,9 +29,9 @@ use crate::unit::Watts;
 /// Version of the protocol between nodes and coordinators. Version 14 added grammars, 15 aliases of models and admin
 /// commands on machines of nodes, 16 log-probabilities of prompts, 17 progress, usage records and trials of knobs,
 /// 18 usable contexts, prompt boundaries and progress of answers, 19 sampling defaults, 20 admin calls from nodes,
-/// 21 encodings and reuse, 22 the loop guard, failed steps and tuning, 23 versions and truncation of models. `since`
-/// gives the version of each message: older peers are not sent it.
-pub const PROTOCOL: u16 = 24;
+/// 21 encodings and reuse, 22 the loop guard, failed steps and tuning, 23 versions and truncation of models,
+/// 24 requests with named fields, 25 images. `since` gives the version of each message: older peers are not sent it.
+pub const PROTOCOL: u16 = 25;
 /// Protocol version of the first release. Older peers are refused.
 pub const OLDEST_PROTOCOL: u16 = 13;
 /// Version of the protocol that brought usable contexts, boundaries of prompts and progress of answers.
@@ -40,6 +40,8 @@ pub(crate) const CONTEXTS_SINCE: u16 = 18;
 pub(crate) const SAMPLING_SINCE: u16 = 19;
 /// Version of the protocol that brought the truncation of models.
 const TRUNCATION_SINCE: u16 = 23;
+/// Version of the protocol that brought images, for nodes, coordinators and engines alike.
+pub const VISION_SINCE: u16 = 25;
 
 /// Sent by the node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -98,6 +100,8 @@ pub enum NodeMessage {
     Versions(ModelName, Box<ModelVersions>),
     /// Refusals of long inputs that it knows, after each report while there are any.
     LengthRefusals(LengthRefusals),
+    /// Protocol version of its engine, which is a separate program; sent before each report.
+    EngineProtocol(u16),
 }
 
 impl NodeMessage {
@@ -108,6 +112,7 @@ impl NodeMessage {
             NodeMessage::Capacity(_) => Some(CONTEXTS_SINCE),
             NodeMessage::Versions(..) => Some(MODEL_VERSIONS_SINCE),
             NodeMessage::LengthRefusals(_) => Some(TRUNCATION_SINCE),
+            NodeMessage::EngineProtocol(_) => Some(VISION_SINCE),
             _ => None,
         }
     }

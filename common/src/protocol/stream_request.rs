@@ -4,7 +4,7 @@ use crate::id::ModelName;
 use crate::protocol::admin::AdminCall;
 use crate::protocol::batch_call::{BATCH_CALLS_SINCE, BatchCall};
 use crate::protocol::blobs::{BLOBS_SINCE, BlobRequest};
-use crate::protocol::control::{OLDEST_PROTOCOL, SAMPLING_SINCE};
+use crate::protocol::control::{OLDEST_PROTOCOL, SAMPLING_SINCE, VISION_SINCE};
 use crate::protocol::kv_permit::{KV_TRANSFERS_SINCE, KvPermit, KvRequest};
 use crate::protocol::store::{STORE_REQUESTS_SINCE, StoreRequest};
 use crate::protocol::trial::Trial;
@@ -41,6 +41,8 @@ pub enum StreamRequest {
     Batch(Box<BatchCall>),
     /// Store, send, list or delete blobs.
     Blob(Box<BlobRequest>),
+    /// Send how the model takes images: its [`VisionSpec`](crate::vision::VisionSpec) follows, or `None` if it is blind.
+    FetchVision(ModelName),
 }
 
 impl StreamRequest {
@@ -56,6 +58,7 @@ impl StreamRequest {
             StreamRequest::Batch(_) => BATCH_CALLS_SINCE,
             StreamRequest::PermitKv(_) | StreamRequest::ExpectKv(_) => KV_TRANSFERS_SINCE,
             StreamRequest::Blob(_) => BLOBS_SINCE,
+            StreamRequest::FetchVision(_) => VISION_SINCE,
         }
     }
 }

@@ -3,7 +3,7 @@
 use pomona_common::Request;
 use pomona_common::protocol::engine::EngineCommand;
 
-use crate::error::WireError;
+use crate::error::{WireError, check_images};
 use crate::legacy::{self, Release};
 use crate::named;
 use crate::positional::tagged;
@@ -38,7 +38,7 @@ pub(crate) fn encode(command: &EngineCommand, protocol: u16, frame: &mut Vec<u8>
     };
     let encoded = match Release::of(protocol) {
         Some(_) => legacy::encode_start(*sequence, request, frame),
-        None => encode_start(*sequence, request, frame),
+        None => check_images(request, protocol).and_then(|()| encode_start(*sequence, request, frame)),
     };
     encoded.map_err(|error| error.of_sequence(*sequence))
 }

@@ -1,6 +1,7 @@
 //! Errors of frames and stored values.
 
-use pomona_common::{Failure, ModelName};
+use pomona_common::protocol::control::VISION_SINCE;
+use pomona_common::{Failure, ModelName, Request};
 
 /// A frame that cannot be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -108,4 +109,15 @@ pub(crate) fn too_old_for(model: &ModelName, need: &str) -> Failure {
             "its nodes or the coordinator are too old for {need}: `pomona doctor` names the machines to update"
         ),
     }
+}
+
+/// Refuses images for a peer or engine that cannot see.
+pub(crate) fn check_images(request: &Request, protocol: u16) -> Result<(), WireError> {
+    if request.images.is_empty() || protocol >= VISION_SINCE {
+        return Ok(());
+    }
+    Err(WireError::refused(Failure::too_old_for_images(
+        &request.model,
+        &[],
+    )))
 }

@@ -2,7 +2,7 @@
 
 use pomona_common::protocol::stream_request::StreamRequest;
 
-use crate::error::WireError;
+use crate::error::{WireError, check_images};
 use crate::legacy::{self, Release};
 use crate::named;
 use crate::positional::tagged;
@@ -10,7 +10,7 @@ use crate::positional::tagged;
 const RUN: u8 = 18;
 const SPILL: u8 = 19;
 
-// The gaps are the tags of released requests.
+// The gaps are the two tags above, and those of released requests.
 tagged! {
     StreamRequest except StreamRequest::Run(_) | StreamRequest::Spill(_),
     1 => FetchText(model),
@@ -24,11 +24,13 @@ tagged! {
     15 => ExpectKv(permit),
     16 => Batch(call),
     17 => Blob(request),
+    20 => FetchVision(model),
 }
 
 pub(crate) fn encode(message: &StreamRequest, protocol: u16, frame: &mut Vec<u8>) -> Result<(), WireError> {
     match (message, Release::of(protocol)) {
         (StreamRequest::Run(request), None) => {
+            check_images(request, protocol)?;
             frame.push(RUN);
             named::encode(request, frame)
         }

@@ -11,6 +11,7 @@ use pomona_common::protocol::generation::{Accounting, Chunk, FinishReason};
 use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::protocol::weights::{Manifest, WeightsRequest};
+use pomona_common::vision::{VisionFamily, VisionSpec};
 use pomona_common::{
     Class, Failure, GenerationEvent, ModelDigests, NodeId, Request, RequestId, SamplingDefaults, TokenId,
     Vectors, limits,
@@ -94,6 +95,32 @@ fn golden_frames_of_protocol_18_still_decode() -> Result<(), Box<dyn std::error:
         hex::encode(encode(&capacity)?),
         "1000000001020e01010501010200030401016d08"
     );
+    Ok(())
+}
+
+#[test]
+fn golden_frames_of_protocol_25_still_decode() -> Result<(), Box<dyn std::error::Error>> {
+    let request = StreamRequest::FetchVision("m".parse()?);
+    let frame = encode(&request)?;
+    assert_eq!(
+        (hex::encode(&frame).as_str(), request.since()),
+        ("05000000030114016d", 25)
+    );
+    assert_eq!(decode_body::<StreamRequest>(&frame[4..])?, request);
+    let engine = NodeMessage::EngineProtocol(21);
+    assert_eq!(
+        (hex::encode(encode(&engine)?).as_str(), engine.since()),
+        ("0400000001021115", Some(25))
+    );
+    let spec = VisionSpec {
+        family: VisionFamily::Gemma3 { side: 56, tokens: 16 },
+        image_token: 7,
+    };
+    for (vision, golden) in [(None, "03000000100100"), (Some(spec), "0700000010010102381007")] {
+        let frame = encode(&vision)?;
+        assert_eq!(hex::encode(&frame), golden);
+        assert_eq!(decode_body::<Option<VisionSpec>>(&frame[4..])?, vision);
+    }
     Ok(())
 }
 

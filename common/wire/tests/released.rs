@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use pomona_common::protocol::control::{OLDEST_PROTOCOL, PROTOCOL};
+use pomona_common::protocol::control::{OLDEST_PROTOCOL, PROTOCOL, VISION_SINCE};
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::request::PromptImage;
@@ -156,11 +156,31 @@ fn images_travel_packed_and_only_to_current_programs() -> Outcome {
     let start = released_start(request.clone());
     let run = StreamRequest::Run(Box::new(request));
     assert!(encode_for(&run, PROTOCOL)?.len() < FILE_BYTES + 1000);
-    for (protocol, ..) in GOLDENS {
+    for protocol in OLDEST_PROTOCOL..VISION_SINCE {
         for refused in [encode_for(&run, protocol), encode_for(&start, protocol)] {
-            let message = refused.err().ok_or("it was sent")?.to_string();
-            assert!(message.contains("too old for images"), "{message}");
+            let failure = refused.err().ok_or("it was sent")?.into_failure();
+            assert!(failure.update_for_images().is_some(), "{protocol}: {failure}");
         }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_whole_body_of_images_fits_a_frame_as_one_file_or_as_many() -> Outcome {
+    for count in [1, 10_000] {
+        let file = vec![0xff; limits::CHAT_BODY_BYTES / count];
+        let image = PromptImage {
+            start: 100_000,
+            end: 100_008,
+            width: 4096,
+            height: 4096,
+            file: file.into(),
+        };
+        let mut request = base()?;
+        request.prompt = vec![u32::MAX; 262_144].into();
+        request.images = vec![image; count];
+        // Not `assert_eq`, which would print the files.
+        assert!(received(request.clone(), PROTOCOL)? == request, "{count}");
     }
     Ok(())
 }

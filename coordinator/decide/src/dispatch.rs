@@ -7,7 +7,7 @@
 //! | keep the acceptable ones, or add those that will have the model | [`Cluster::worth_asking`] |
 //! | order them | [`Search::tries`] |
 //! | name a source of KV for each | [`Search::request_for`] |
-//! | if none was asked, say why | [`Cluster::restriction`], [`not_loaded()`] |
+//! | if none was asked, say why | [`Cluster::restriction`], [`Cluster::refusal_of_images`], [`not_loaded()`] |
 
 mod candidates;
 mod cluster;

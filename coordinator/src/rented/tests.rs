@@ -69,12 +69,13 @@ fn text_request(model: &str) -> TextRequest {
     TextRequest::new(name(model), TextPrompt::Text("Hi".into()), 1)
 }
 
-fn work(model: &str) -> [StreamRequest; 4] {
+fn work(model: &str) -> [StreamRequest; 5] {
     [
         StreamRequest::Run(Box::new(Request::new(name(model)))),
         StreamRequest::Spill(Box::new(text_request(model))),
         StreamRequest::FetchText(name(model)),
         StreamRequest::FetchSampling(name(model)),
+        StreamRequest::FetchVision(name(model)),
     ]
 }
 

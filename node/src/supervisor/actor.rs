@@ -185,6 +185,7 @@ impl Actor {
         let refusal = self
             .models
             .refusal(&request.model)
+            .or_else(|| self.engine.process()?.refusal(&request))
             .or_else(|| ContextFit::of(&request, context).refusal())
             .or_else(|| self.settings.refusal(&request, &self.shared.machine))
             .or_else(|| self.sequences.refusal(request.class));

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use pomona_common::Failure;
 use pomona_common::machine::selftest::{DISABLE_VARIABLE, FastPath};
 use pomona_common::policy::timeouts::ProgressTimeouts;
-use pomona_common::protocol::control::PROTOCOL;
+use pomona_common::protocol::control::{PROTOCOL, VISION_SINCE};
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent, TUNING_SINCE};
 use pomona_common::protocol::generation::{GenerationEvent, REUSE_SINCE};
+use pomona_common::{Failure, Request};
 use pomona_wire::WireError;
 use tokio::io::{AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
@@ -127,6 +127,16 @@ impl EngineProcess {
         self.mlx_protocol.is_some()
     }
 
+    pub(super) fn protocol(&self) -> u16 {
+        self.mlx_protocol.unwrap_or(PROTOCOL)
+    }
+
+    /// Why it cannot take a request, if so. Known before the grant, so that the next target is asked at once.
+    pub(super) fn refusal(&self, request: &Request) -> Option<Failure> {
+        let is_blind = !request.images.is_empty() && self.protocol() < VISION_SINCE;
+        is_blind.then(|| Failure::too_old_for_images(&request.model, &[]))
+    }
+
     /// Whether it knows the commands of [`REUSE_SINCE`]. An older engine exits on them.
     pub(super) fn supports_reuse(&self) -> bool {
         self.mlx_protocol.is_some_and(|protocol| protocol >= REUSE_SINCE)
@@ -233,7 +243,7 @@ async fn read_events(pipe: ChildStdout, events: mpsc::Sender<EngineEvent>) {
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::Request;
+    use pomona_common::request::PromptImage;
     use pomona_wire::Message;
 
     use super::*;
@@ -261,5 +271,32 @@ mod tests {
             })
         ));
         assert_eq!(pipe, pomona_wire::encode(&EngineCommand::Report).unwrap());
+    }
+
+    #[tokio::test]
+    async fn an_old_engine_refuses_only_requests_with_images() {
+        let text = Request::new("m".parse().unwrap());
+        let mut with_image = text.clone();
+        with_image.images.push(PromptImage {
+            start: 0,
+            end: 8,
+            width: 64,
+            height: 128,
+            file: [0].into(),
+        });
+        for (protocol, is_blind) in [(0, true), (VISION_SINCE - 1, true), (VISION_SINCE, false)] {
+            let clearance = Clearance {
+                mlx_protocol: Some(protocol),
+                ..Clearance::default()
+            };
+            let program = EngineProgram::Mlx("cat".into());
+            let engine = EngineProcess::spawn(&program, ProgressTimeouts::default(), &clearance).unwrap();
+            assert_eq!(engine.refusal(&text), None);
+            let refusal = engine.refusal(&with_image);
+            assert_eq!(
+                refusal.as_ref().and_then(Failure::update_for_images).is_some(),
+                is_blind
+            );
+        }
     }
 }

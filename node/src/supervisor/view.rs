@@ -17,6 +17,8 @@ pub(super) type TestLoads = BTreeMap<ModelName, (ModelRecord, TestLoad)>;
 pub(crate) struct EngineView {
     /// Process id while it runs.
     pub(crate) pid: Option<u32>,
+    /// Its version of the protocol while it runs.
+    pub(super) protocol: Option<u16>,
     /// The process that does the work, where that is a server of another program.
     pub(crate) serves: Option<u32>,
     pub(crate) report: Option<Arc<EngineReport>>,

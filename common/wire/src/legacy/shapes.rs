@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use pomona_common::{
-    Class, ClassReason, Encoding, Hints, KeyId, ModelDigests, ModelName, NodeId, Pools, Request, RequestId,
-    Sampling, Seek, Task, TextPrompt, TextRequest,
+    Class, ClassReason, Encoding, Failure, Hints, KeyId, ModelDigests, ModelName, NodeId, Pools, Request,
+    RequestId, Sampling, Seek, Task, TextPrompt, TextRequest,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::error::{WireError, too_old_for, unreadable};
+use crate::error::{WireError, unreadable};
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Generation {
@@ -124,7 +124,7 @@ impl Generation {
             hints: _,
         } = request.clone();
         if !images.is_empty() {
-            return Err(WireError::refused(too_old_for(&model, "images")));
+            return Err(WireError::refused(Failure::too_old_for_images(&model, &[])));
         }
         match task {
             Task::Generate | Task::Score | Task::Encode(_) | Task::Forward(_) => {}

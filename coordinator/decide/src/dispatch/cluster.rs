@@ -31,6 +31,8 @@ pub struct NodeSnapshot {
     pub context: Option<u32>,
     /// Whether it lacks the version that the request [needs](ClusterState::needs_stored_version).
     pub is_outdated: bool,
+    /// Whether the request has images, and the node or its engine is too old for them.
+    pub is_blind: bool,
 }
 
 impl ClusterState {

@@ -36,6 +36,21 @@ impl Cluster<'_> {
             detail,
         })
     }
+
+    /// The refusal of a request whose permitted nodes are all blind. The endpoint then answers without the images.
+    pub fn refusal_of_images(&self, request: &Request) -> Option<Failure> {
+        let state = self.state;
+        let list = state.fallback(request.class);
+        let mut names = Vec::new();
+        for node in &self.nodes {
+            match state.rank(&list, (&request.model, &request.pools), node.id) {
+                None => {}
+                Some(_) if node.is_blind => names.push(state.node_name(node.id)),
+                Some(_) => return None,
+            }
+        }
+        (!names.is_empty()).then(|| Failure::too_old_for_images(&request.model, &names))
+    }
 }
 
 /// The refusal of any request for a model that no node has loaded. `unplaced` holds the planner's reasons.

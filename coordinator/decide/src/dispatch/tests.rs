@@ -94,6 +94,7 @@ impl Scene {
                 in_flight: 0,
                 context: None,
                 is_outdated: false,
+                is_blind: false,
             });
         }
         Self {
@@ -110,6 +111,15 @@ impl Scene {
         let mut scene = Self::new();
         for id in [LAPTOP, SPARE, RENTED] {
             scene.node(id).report = None;
+        }
+        scene
+    }
+
+    fn seeing_only_on_laptop() -> Self {
+        let mut scene = Self::new();
+        for (id, name) in [(RACK, "rack"), (SPARE, "spare"), (RENTED, "rented")] {
+            scene.node(id).is_blind = true;
+            scene.state.nodes.get_mut(&id).unwrap().name = name.to_owned();
         }
         scene
     }

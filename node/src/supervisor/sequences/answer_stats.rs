@@ -32,7 +32,8 @@ impl AnswerStats {
             self.measured += 1;
             self.slow += u64::from(is_slow);
         }
-        if accounting.completion_tokens > 0 {
+        // The gate would take a tower's time for a slow prefill.
+        if accounting.completion_tokens > 0 && !request.computes_images(accounting.cached_tokens) {
             let ttft_ms = accounting.queue_ms + accounting.prefill_ms;
             self.note_first_token(FirstToken {
                 model: request.model.clone(),
@@ -81,4 +82,35 @@ impl AnswerStats {
 /// Whether the speed of an answer says something of this node: that of a resumed one, or of an encoding, does not.
 fn is_judged(request: &Request) -> bool {
     request.class == Class::Interactive && request.resume.is_empty() && request.task.encoding().is_none()
+}
+
+#[cfg(test)]
+mod tests {
+    use pomona_common::SloSet;
+    use pomona_common::request::PromptImage;
+
+    use super::*;
+
+    #[test]
+    fn a_first_token_after_a_new_image_is_not_judged() {
+        let mut request = Request::new("m".parse().unwrap());
+        request.images.push(PromptImage {
+            start: 0,
+            end: 8,
+            width: 64,
+            height: 128,
+            file: [0].into(),
+        });
+        let (mut stats, slo) = (AnswerStats::default(), SloSet::in_force(None, Class::Interactive));
+        for (cached_tokens, judged) in [(0, 0), (8, 1)] {
+            let accounting = Accounting {
+                prompt_tokens: 20,
+                cached_tokens,
+                completion_tokens: 1,
+                ..Accounting::default()
+            };
+            stats.note_answer(&request, &accounting, &slo);
+            assert_eq!(stats.first_tokens.len(), judged);
+        }
+    }
 }

@@ -43,6 +43,7 @@ impl View<'_> {
                 context: None,
                 // Simulated models have one version.
                 is_outdated: false,
+                is_blind: false,
             });
         }
         Cluster {

@@ -1,0 +1,51 @@
+//! Fetches what the node's endpoint needs to know of models that are stored elsewhere.
+
+use pomona_common::protocol::control::TextBundle;
+use pomona_common::vision::VisionSpec;
+use pomona_common::{Class, Failure, ModelName, SamplingDefaults};
+use pomona_link::Session;
+use pomona_node_decide::{IngressTarget, LocalModel};
+
+use super::Ingress;
+
+impl Ingress {
+    /// Fetches the tokenizer and chat template.
+    pub(crate) async fn fetch_text(&self, model: &ModelName) -> Result<TextBundle, Failure> {
+        for (number, session) in self.nearest_coordinators() {
+            match pomona_dispatch::fetch_text(&session, model).await {
+                Ok(bundle) => return Ok(bundle),
+                Err(error) => tracing::warn!(coordinator = number, %error, "failed to fetch the tokenizer"),
+            }
+        }
+        Err(self.not_in_reach(model))
+    }
+
+    pub(crate) async fn fetch_sampling(&self, model: &ModelName) -> Option<SamplingDefaults> {
+        for (_, session) in self.nearest_coordinators() {
+            if let Some(defaults) = pomona_dispatch::fetch_sampling(&session, model).await {
+                return Some(defaults);
+            }
+        }
+        None
+    }
+
+    /// Returns `Some(None)` for a blind model, and `None` if no coordinator can tell.
+    pub(crate) async fn fetch_vision(&self, model: &ModelName) -> Option<Option<VisionSpec>> {
+        for (_, session) in self.nearest_coordinators() {
+            if let Some(vision) = pomona_dispatch::fetch_vision(&session, model).await {
+                return Some(vision);
+            }
+        }
+        None
+    }
+
+    /// The connected coordinators by number, nearest first.
+    fn nearest_coordinators(&self) -> Vec<(u64, Session)> {
+        let attempts = self.attempts(Class::Interactive, LocalModel::Absent, &[]);
+        let sessions = attempts.into_iter().filter_map(|attempt| match attempt.target {
+            IngressTarget::Coordinator(number) => Some((number, self.coordinators.session(number)?)),
+            IngressTarget::Here => None,
+        });
+        sessions.collect()
+    }
+}
