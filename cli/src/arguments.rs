@@ -351,6 +351,9 @@ pub(crate) struct Run {
 pub(crate) struct ChatOptions {
     /// Message; without one, the chat continues until /bye or the end of input.
     pub(crate) message: Vec<String>,
+    /// Attach a PNG, JPEG, WebP or GIF file to the first message; may be repeated.
+    #[arg(long = "image", value_name = "FILE")]
+    pub(crate) images: Vec<PathBuf>,
     /// Instructions for the model.
     #[arg(long)]
     pub(crate) system: Option<String>,

@@ -1,11 +1,13 @@
 //! A conversation in the terminal.
 
 mod answer;
+mod images;
 
 use std::io::{BufRead, IsTerminal, Write};
 
 use pomona_cluster_config::Config;
 use serde::Serialize;
+use serde_json::{Value, json};
 
 use crate::arguments::{Chat, ChatOptions, Run};
 use crate::client::admin;
@@ -23,27 +25,55 @@ struct ChatRequest {
     stream: bool,
     temperature: f32,
     max_tokens: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stream_options: Option<Value>,
 }
 
 #[derive(Clone, Serialize)]
 struct Message {
     role: &'static str,
-    content: String,
+    content: Value,
 }
 
 impl ChatRequest {
-    fn push(&mut self, role: &'static str, content: String) {
+    fn new(model: String, options: &ChatOptions) -> Self {
+        Self {
+            model,
+            messages: Vec::new(),
+            stream: true,
+            temperature: options.temperature,
+            max_tokens: options.max_tokens,
+            stream_options: None,
+        }
+    }
+
+    fn push(&mut self, role: &'static str, content: impl Into<Value>) {
+        let content = content.into();
         self.messages.push(Message { role, content });
+    }
+
+    /// Adds a user's message. Its images come first, as in the models' training.
+    fn ask(&mut self, text: String, image_urls: Vec<String>) {
+        if image_urls.is_empty() {
+            return self.push("user", text);
+        }
+        let image = |url: String| json!({ "type": "image_url", "image_url": { "url": url } });
+        let mut parts: Vec<Value> = image_urls.into_iter().map(image).collect();
+        parts.push(json!({ "type": "text", "text": text }));
+        self.push("user", parts);
+        // The usage counts the images that the model has not seen.
+        self.stream_options = Some(json!({ "include_usage": true }));
     }
 }
 
 pub(crate) fn chat(config: &Config, chat: &Chat) -> anyhow::Result<()> {
+    let image_urls = images::data_urls(&chat.options.images)?;
     let endpoint = Endpoint::new(config);
     let model = match &chat.model {
         Some(model) => model.clone(),
         None => usual_model(config, &endpoint)?,
     };
-    converse(config, &endpoint, model, &chat.options)
+    converse(config, &endpoint, model, &chat.options, image_urls)
 }
 
 /// The model of a command without `--model`.
@@ -53,12 +83,14 @@ pub(crate) fn usual_model(config: &Config, endpoint: &Endpoint) -> anyhow::Resul
 
 /// Pulls a model unless the cluster has it, and chats with it.
 pub(crate) fn run(config: &Config, run: &Run, progress: &Progress) -> anyhow::Result<()> {
+    // Before a download, which may take an hour.
+    let image_urls = images::data_urls(&run.options.images)?;
     let endpoint = Endpoint::new(config);
     let stored_as = store::default_name(&run.model).map(|name| name.to_string());
     for name in [run.model.clone()].into_iter().chain(stored_as) {
         if endpoint.has_model(&name)? {
             endpoint.check_chat(&name)?;
-            return converse(config, &endpoint, name, &run.options);
+            return converse(config, &endpoint, name, &run.options, image_urls);
         }
     }
     if !run.model.contains(['/', ':']) {
@@ -71,7 +103,7 @@ pub(crate) fn run(config: &Config, run: &Run, progress: &Progress) -> anyhow::Re
         || endpoint.has_model(name.as_str()),
     )?;
     endpoint.check_chat(name.as_str())?;
-    converse(config, &endpoint, name.to_string(), &run.options)
+    converse(config, &endpoint, name.to_string(), &run.options, image_urls)
 }
 
 /// A node's endpoint knows only its own loaded models, so without one the cluster is asked.
@@ -93,19 +125,14 @@ fn converse(
     endpoint: &Endpoint,
     model: String,
     options: &ChatOptions,
+    mut image_urls: Vec<String>,
 ) -> anyhow::Result<()> {
-    let mut request = ChatRequest {
-        model,
-        messages: Vec::new(),
-        stream: true,
-        temperature: options.temperature,
-        max_tokens: options.max_tokens,
-    };
+    let mut request = ChatRequest::new(model, options);
     if let Some(system) = &options.system {
         request.push("system", system.clone());
     }
     if !options.message.is_empty() {
-        request.push("user", options.message.join(" "));
+        request.ask(options.message.join(" "), image_urls);
         return answer::stream(config, endpoint, &request).map(drop);
     }
     let preamble = request.messages.len();
@@ -127,10 +154,40 @@ fn converse(
             "/clear" => request.messages.truncate(preamble),
             "/?" | "/help" => tables::inform(COMMANDS),
             _ => {
-                request.push("user", line);
+                request.ask(line, std::mem::take(&mut image_urls));
                 let text = answer::stream(config, endpoint, &request)?;
                 request.push("assistant", text);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        options: ChatOptions,
+    }
+
+    #[test]
+    fn images_precede_the_text_of_their_message() {
+        let Line { options } =
+            Line::parse_from(["chat", "--image", "a.png", "--image", "b.png", "What", "differs?"]);
+        assert_eq!((options.images.len(), options.message.len()), (2, 2));
+        let mut request = ChatRequest::new("m".into(), &options);
+        request.ask("Hi".into(), Vec::new());
+        assert_eq!(json!(request).get("stream_options"), None);
+        request.ask("What differs?".into(), vec!["data:a".into(), "data:b".into()]);
+        let body = json!(request);
+        assert_eq!(body["messages"][0]["content"], "Hi");
+        let parts = &body["messages"][1]["content"];
+        assert_eq!(parts[1]["image_url"]["url"], "data:b");
+        assert_eq!(parts[2]["text"], "What differs?");
+        assert_eq!(body["stream_options"]["include_usage"], true);
     }
 }

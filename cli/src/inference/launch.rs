@@ -48,6 +48,7 @@ pub(crate) fn run(config: &Config, options: &Launch, json: bool) -> anyhow::Resu
         address,
         model: model.id,
         context: model.context_window,
+        has_vision: model.vision == Some(true),
     };
     if let Some(warning) = context_warning(tool, &target.model, target.context) {
         tables::inform(&warning);
@@ -57,7 +58,8 @@ pub(crate) fn run(config: &Config, options: &Launch, json: bool) -> anyhow::Resu
     let Some(program) = program else {
         match json {
             true => tables::print_json(&json!({
-                "endpoint": target.root(), "model": target.model, "context": target.context, "command": invocation,
+                "endpoint": target.root(), "model": target.model, "context": target.context,
+                "vision": target.has_vision, "command": invocation,
             })),
             false => tables::say(&invocation.shell_line()),
         }

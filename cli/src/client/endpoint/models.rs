@@ -18,6 +18,8 @@ pub(crate) struct ModelEntry {
     pub(crate) context_window: u32,
     /// Absent for adopted models, and at older endpoints.
     pub(crate) task: Option<ModelTask>,
+    /// Whether it takes images; absent at older endpoints.
+    pub(crate) vision: Option<bool>,
 }
 
 #[derive(Deserialize)]

@@ -31,7 +31,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 enum Event {
     /// Empty for reasoning, which is not printed.
     Text(String),
-    End(anyhow::Result<()>),
+    End(anyhow::Result<Usage>),
     /// The reason for the silence, or why no answer can come.
     Checked(anyhow::Result<String>),
 }
@@ -40,7 +40,14 @@ enum Event {
 struct Chunk {
     #[serde(default)]
     choices: Vec<Choice>,
+    usage: Option<Usage>,
     error: Option<ApiError>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+struct Usage {
+    #[serde(default)]
+    unseen_images: u32,
 }
 
 #[derive(Deserialize)]
@@ -71,9 +78,24 @@ pub(super) fn stream(config: &Config, endpoint: &Endpoint, request: &ChatRequest
             drop(sender.send(Event::Checked(check_health(&config, &endpoint, &model))))
         });
     };
-    let text = follow(&events, check, tables::put);
+    let answer = follow(&events, check, tables::put);
     tables::say("");
-    text
+    let (text, usage) = answer?;
+    if let Some(warning) = unseen_warning(&request.model, &usage) {
+        tables::inform(&warning);
+    }
+    Ok(text)
+}
+
+fn unseen_warning(model: &str, usage: &Usage) -> Option<String> {
+    let images = match usage.unseen_images {
+        0 => return None,
+        1 => "1 image".to_owned(),
+        count => format!("{count} images"),
+    };
+    Some(format!(
+        "warning: the model answered without seeing {images}: `pomona model show {model}` says whether it sees"
+    ))
 }
 
 /// Collects the text. A failed check ends the answer only if nothing arrived while it ran.
@@ -81,7 +103,7 @@ fn follow(
     events: &Receiver<Event>,
     mut check: impl FnMut(),
     mut print: impl FnMut(&str) -> bool,
-) -> anyhow::Result<String> {
+) -> anyhow::Result<(String, Usage)> {
     let mut text = String::new();
     let (mut is_checking, mut is_silent, mut has_begun) = (false, false, false);
     let mut shown_reason = String::new();
@@ -91,10 +113,10 @@ fn follow(
                 (is_silent, has_begun) = (false, true);
                 text.push_str(&piece);
                 if !print(&piece) {
-                    return Ok(text);
+                    return Ok((text, Usage::default()));
                 }
             }
-            Ok(Event::End(outcome)) => return outcome.map(|()| text),
+            Ok(Event::End(outcome)) => return outcome.map(|usage| (text, usage)),
             Ok(Event::Checked(health)) => {
                 is_checking = false;
                 match health {
@@ -160,7 +182,8 @@ fn is_loading(node: &NodeStatus, model: &ModelName) -> bool {
     is_planned && is_sound && !node.has_loaded(model)
 }
 
-fn read(response: Response<Body>, events: &SyncSender<Event>) -> anyhow::Result<()> {
+fn read(response: Response<Body>, events: &SyncSender<Event>) -> anyhow::Result<Usage> {
+    let mut usage = None;
     for line in BufReader::new(response.into_body().into_reader()).lines() {
         let line = line.context("the response was interrupted: see `pomona logs`")?;
         let chunk: Chunk = match sse::data(&line) {
@@ -171,6 +194,7 @@ fn read(response: Response<Body>, events: &SyncSender<Event>) -> anyhow::Result<
         if let Some(error) = chunk.error {
             bail!("{error}");
         }
+        usage = chunk.usage.or(usage);
         for choice in chunk.choices {
             events
                 .send(Event::Text(choice.delta.content.unwrap_or_default()))
@@ -178,7 +202,7 @@ fn read(response: Response<Body>, events: &SyncSender<Event>) -> anyhow::Result<
                 .context("the chat ended")?;
         }
     }
-    Ok(())
+    Ok(usage.unwrap_or_default())
 }
 
 fn check_health(config: &Config, endpoint: &Endpoint, model: &str) -> anyhow::Result<String> {
@@ -216,11 +240,12 @@ mod tests {
             || script.by_ref().for_each(|event| sender.send(event).unwrap()),
             |_| true,
         )
+        .map(|(text, _)| text)
     }
 
     #[test]
     fn idle_stream_aborts_only_if_the_health_check_fails() {
-        let (text, end) = (|| Event::Text("hi".into()), || Event::End(Ok(())));
+        let (text, end) = (|| Event::Text("hi".into()), || Event::End(Ok(Usage::default())));
         let frozen = || Event::Checked(Err(anyhow!("frozen")));
         let prefills = Event::Checked(Ok("prefill".into()));
         assert_eq!(after_silence(vec![prefills, text(), end()]).unwrap(), "hi");
@@ -239,5 +264,19 @@ mod tests {
         };
         assert!(reason_for_waiting(&readiness, "a").contains("prefilled"));
         assert_eq!(reason_for_waiting(&readiness, "b"), readiness.failing[0]);
+    }
+
+    #[test]
+    fn unseen_images_get_a_warning() {
+        let warning = |usage: &str| {
+            let text = r#"{"choices":[{"delta":{"content":"hi"}}],"usage":null}"#;
+            let stream =
+                format!("data: {text}\n\ndata: {{\"choices\":[],\"usage\":{usage}}}\n\ndata: [DONE]\n\n");
+            let (sender, _events) = sync_channel(EVENT_QUEUE_CAPACITY);
+            let usage = read(Response::new(Body::builder().data(stream)), &sender).unwrap();
+            unseen_warning("m", &usage)
+        };
+        assert_eq!(warning(r#"{"prompt_tokens":9}"#), None);
+        assert!(warning(r#"{"unseen_images":2}"#).unwrap().contains("2 images"));
     }
 }

@@ -90,6 +90,7 @@ mod tests {
             id: id.into(),
             context_window,
             task,
+            vision: None,
         }
     }
 

@@ -44,6 +44,7 @@ pub(super) struct Target {
     pub(super) model: String,
     /// Tokens of prompt and answer together.
     pub(super) context: u32,
+    pub(super) has_vision: bool,
 }
 
 /// A command line. It holds no key, so it may be printed.
@@ -200,11 +201,17 @@ fn opencode_settings(target: &Target, own: Option<&str>) -> anyhow::Result<Strin
     let mut settings: Map<String, Value> = serde_json::from_str(own)
         .with_context(|| format!("{OPENCODE_SETTINGS} is not a JSON object: correct or unset it"))?;
     let limit = json!({ "context": target.context, "output": target.output_tokens() });
+    let mut model = json!({ "limit": limit });
+    // Otherwise it replaces images with an error text. The other tools send them to any model.
+    if target.has_vision {
+        model["attachment"] = json!(true);
+        model["modalities"] = json!({ "input": ["text", "image"], "output": ["text"] });
+    }
     let provider = json!({
         "npm": "@ai-sdk/openai-compatible",
         "name": "Pomona",
         "options": { "baseURL": format!("{}/v1", target.root()), "apiKey": format!("{{env:{API_KEY_VARIABLE}}}") },
-        "models": { (target.model.as_str()): { "limit": limit } },
+        "models": { (target.model.as_str()): model },
     });
     settings.insert("provider".into(), json!({ "pomona": provider }));
     for field in ["model", "small_model"] {
@@ -243,13 +250,17 @@ fn quoted(word: &str) -> String {
 mod tests {
     use super::*;
 
-    fn invocation(tool: Tool, shell: &[(&str, &str)]) -> anyhow::Result<Invocation> {
-        let target = Target {
+    fn target() -> Target {
+        Target {
             address: "127.0.0.1:7710".parse().unwrap(),
             model: "org/coder".into(),
             context: 40_000,
-        };
-        tool.invocation(&target, &|name| {
+            has_vision: false,
+        }
+    }
+
+    fn invocation(tool: Tool, shell: &[(&str, &str)]) -> anyhow::Result<Invocation> {
+        tool.invocation(&target(), &|name| {
             let found = shell.iter().find(|(own, _)| *own == name);
             found.map(|(_, value)| (*value).to_owned())
         })
@@ -287,5 +298,22 @@ mod tests {
         let variables = invocation(Tool::Codex, &shell).unwrap().variables;
         assert_eq!(variables["no_proxy"], "a.example,127.0.0.1");
         assert!(invocation(Tool::Codex, &[]).unwrap().variables.is_empty());
+    }
+
+    #[test]
+    fn opencode_is_offered_images_only_for_a_model_that_sees() {
+        for (has_vision, inputs) in [(true, json!(["text", "image"])), (false, Value::Null)] {
+            let made = opencode_settings(
+                &Target {
+                    has_vision,
+                    ..target()
+                },
+                None,
+            )
+            .unwrap();
+            let settings: Value = serde_json::from_str(&made).unwrap();
+            let model = &settings["provider"]["pomona"]["models"]["org/coder"];
+            assert_eq!(model["modalities"]["input"], inputs);
+        }
     }
 }

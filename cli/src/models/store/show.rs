@@ -1,5 +1,7 @@
 //! `model show`: one model's facts, from the cluster or else from this machine's store.
 
+use std::path::Path;
+
 use anyhow::Context;
 use pomona_admin::models as api;
 use pomona_admin::unknown_name;
@@ -9,6 +11,7 @@ use serde::Serialize;
 
 use super::{default_name, folder};
 use crate::client::admin;
+use crate::client::endpoint::Endpoint;
 use crate::terminal::{format, tables};
 
 #[derive(Serialize)]
@@ -16,6 +19,8 @@ struct ModelFacts {
     #[serde(flatten)]
     record: ModelRecord,
     task: Option<ModelTask>,
+    /// `None` for adopted models, and if neither this store nor the endpoint tells.
+    vision: Option<bool>,
     usable_context: Option<u32>,
     /// `None` if no coordinator tells.
     stored_on: Option<Vec<String>>,
@@ -42,6 +47,10 @@ pub(crate) fn show(config: &Config, name: &str, json: bool) -> anyhow::Result<()
     let facts = ModelFacts {
         record: record.clone(),
         task: record.known_task(),
+        vision: sees(&folder(config), record, || {
+            let entry = Endpoint::new(config).model_entry(record.name.as_str());
+            entry.ok()??.vision
+        }),
         usable_context: status
             .model(record.name.as_str())
             .and_then(|model| model.usable_context),
@@ -55,10 +64,12 @@ pub(crate) fn show(config: &Config, name: &str, json: bool) -> anyhow::Result<()
         return Ok(());
     }
     let joined = |nodes: &Vec<String>| (!nodes.is_empty()).then(|| nodes.join(", "));
+    let yes_or_no = |is_true: bool| if is_true { "yes" } else { "no" };
     let tokens = |count: u32| format!("{count} tokens");
     for (label, value) in [
         ("model", record.name.to_string()),
         ("task", format::or_dash(facts.task)),
+        ("sees images", format::or_dash(facts.vision.map(yes_or_no))),
         ("size", format::gib(record.weight_bytes as f64)),
         ("trained context", tokens(record.context)),
         (
@@ -76,4 +87,41 @@ pub(crate) fn show(config: &Config, name: &str, json: bool) -> anyhow::Result<()
         tables::say(&format!("{label:17}{value}"));
     }
     Ok(())
+}
+
+/// Whether a model takes images, by its files if `store` has that version.
+fn sees(store: &Path, record: &ModelRecord, ask_endpoint: impl FnOnce() -> Option<bool>) -> Option<bool> {
+    if record.digests.is_adopted() {
+        return None;
+    }
+    let folder = store.join(record.name.as_folder());
+    match pomona_node::store::recorded(&folder, &record.name) {
+        Some(own) if own.record.digests == record.digests => {
+            Some(matches!(pomona_store::vision_spec(&folder), Ok(Some(_))))
+        }
+        _ => ask_endpoint(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pomona_node::pull::{Puller, Served};
+
+    use super::*;
+
+    #[test]
+    fn the_endpoint_is_asked_only_about_versions_that_are_not_stored_here() {
+        let store = tempfile::tempdir().unwrap();
+        let puller = Puller {
+            models: store.path().to_owned(),
+            engine: None,
+            served: Served::default(),
+        };
+        let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/engine/tests/vision/gemma3_mlx");
+        let stored = puller.copy_folder(&"o/m".parse().unwrap(), &fixture, &mut |_| {});
+        let mut record = stored.unwrap();
+        assert_eq!(sees(store.path(), &record, || None), Some(true));
+        record.digests.tokenizer = "another".into();
+        assert_eq!(sees(store.path(), &record, || Some(false)), Some(false));
+    }
 }
