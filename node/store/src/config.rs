@@ -1,8 +1,10 @@
 //! `config.json`, validated: what the engine follows.
 
+mod images;
 mod parse;
 mod per_layer;
 
+pub use self::images::BidirectionalLayers;
 pub(crate) use self::parse::text_section;
 pub use crate::layer_kind::{DeltaConfig, LayerKind, SlidingWindow};
 pub use crate::layers::{Activation, ExpertsConfig, Gemma4, KeysAndValues, Routing};
@@ -35,6 +37,11 @@ pub struct DecoderConfig {
     pub rope_traditional: bool,
     /// Scaling of the rotary frequencies.
     pub rope_scaling: RopeScaling,
+    /// Frequencies that follow an image's time, rows and columns (M-RoPE). They take these axes in turn.
+    pub mrope_sections: Option<[u32; 3]>,
+    pub bidirectional_images: BidirectionalLayers,
+    /// The token whose embeddings are looked up for those of images.
+    pub pad_token_id: u32,
     /// Whether the head shares the embedding's weights; the tensors decide where the file does not say.
     pub tie_word_embeddings: Option<bool>,
     /// Whether queries and keys are normalised.

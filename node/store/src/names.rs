@@ -1,7 +1,7 @@
 //! Names of tensors.
 
 /// Vision and audio parts, and heads for multi-token prediction: answers need none of them.
-const NON_TEXT_PARTS: [&str; 9] = [
+const NON_TEXT_PARTS: [&str; 10] = [
     "vision_tower",
     "vision_model",
     "vision_embedder",
@@ -9,6 +9,7 @@ const NON_TEXT_PARTS: [&str; 9] = [
     "embed_audio",
     "visual",
     "multi_modal_projector",
+    "connector",
     "audio_tower",
     "mtp",
 ];
@@ -56,7 +57,8 @@ pub fn of_text(name: &str) -> Option<String> {
     if starts_with(UNUSED_OF_BERT) {
         return None;
     }
-    let mut name = match name.strip_prefix("model.language_model.") {
+    let decoders = ["model.language_model.", "model.text_model."];
+    let mut name = match decoders.iter().find_map(|decoder| name.strip_prefix(decoder)) {
         Some(rest) => format!("model.{rest}"),
         None if starts_with(OF_BARE_DECODER) => format!("model.{name}"),
         None => name.to_owned(),
@@ -123,6 +125,10 @@ mod tests {
             ("bert.embeddings.position_ids", None),
             ("vision_tower.blocks.0.weight", None),
             ("model.visual.blocks.0.weight", None),
+            ("model.text_model.norm.weight", Some("model.norm.weight")),
+            ("language_model.norm.weight", Some("model.norm.weight")),
+            ("model.connector.modality_projection.proj.weight", None),
+            ("connector.modality_projection.proj.weight", None),
         ] {
             assert_eq!(of_text(name).as_deref(), expected, "{name}");
         }

@@ -244,4 +244,13 @@ mod tests {
         assert!(tensors > 500, "{tensors}");
         Ok(())
     }
+
+    #[test]
+    fn vision_models_pass_in_both_layouts() -> Result<(), Box<dyn std::error::Error>> {
+        let models = Path::new(env!("CARGO_MANIFEST_DIR")).join("../engine/tests/vision");
+        for name in ["qwen3_vl", "qwen3_vl_mlx", "qwen3_vl_moe", "smolvlm"] {
+            ModelFolder::open(&models.join(name))?.vet()?;
+        }
+        Ok(())
+    }
 }

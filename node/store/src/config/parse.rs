@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{DecoderConfig, RopeScaling};
+use super::{BidirectionalLayers, DecoderConfig, RopeScaling, images};
 use crate::SUPPORTED_MODELS_HINT;
 use crate::layer_kind::LayerKind;
 use crate::layers::{self, Activation, ExpertsConfig, Raw};
@@ -36,6 +36,7 @@ pub(super) fn config(json: &[u8]) -> Result<DecoderConfig, String> {
     let model_type = canonical_model_type(&json["model_type"])?;
     let raw = Raw::deserialize(&json).map_err(|error| error.to_string())?;
     let resolver = Resolver {
+        json: &json,
         raw: &raw,
         model_type,
     };
@@ -60,6 +61,9 @@ fn canonical_model_type(named: &Value) -> Result<&str, String> {
         // Text-only files may keep the type of the multimodal model.
         Some("qwen3_5") => "qwen3_5_text",
         Some("qwen3_5_moe") => "qwen3_5_moe_text",
+        Some("qwen3_vl" | "qwen3_vl_text") => "qwen3",
+        Some("qwen3_vl_moe" | "qwen3_vl_moe_text") => "qwen3_moe",
+        Some("idefics3" | "smolvlm") => "llama",
         Some("minimax_m2") => "minimax",
         Some("gemma4" | "gemma4_unified" | "gemma4_unified_text") => "gemma4_text",
         Some(model_type) => model_type,
@@ -74,6 +78,8 @@ fn canonical_model_type(named: &Value) -> Result<&str, String> {
 
 /// Applies the rules of a model family to the raw fields.
 struct Resolver<'a> {
+    /// The part for text, with the type that the file names.
+    json: &'a Value,
     raw: &'a Raw,
     /// Always one of [`SUPPORTED_MODEL_TYPES`].
     model_type: &'a str,
@@ -107,6 +113,9 @@ impl Resolver<'_> {
             rope_theta: self.rope_theta(),
             rope_traditional: raw.rope_traditional && !self.is_qwen(),
             rope_scaling,
+            mrope_sections: images::mrope_sections(self.json, self.rope()),
+            bidirectional_images: BidirectionalLayers::of(self.json, model_type),
+            pad_token_id: images::pad_token_id(self.json, raw.vocab_size),
             tie_word_embeddings: raw.tie_word_embeddings.filter(|_| !self.is_gemma()),
             qk_norm: self.qk_norm(),
             qk_norm_of_all: model_type == "minimax",
@@ -297,6 +306,10 @@ impl Resolver<'_> {
 /// Text part of a configuration: multimodal models have a section for it, and files leave out the defaults of
 /// transformers.
 fn text_config(mut config: Value) -> Value {
+    let outer_type = config["model_type"].as_str().unwrap_or_default();
+    let is_smolvlm = matches!(outer_type, "idefics3" | "smolvlm");
+    // Their sections may contradict each other about the head, so its tensor decides.
+    let ignores_tying = is_smolvlm || outer_type.starts_with("qwen3_vl");
     if let Some(Value::Object(mut text)) = config.get_mut("text_config").map(Value::take)
         && let Value::Object(all) = config
     {
@@ -307,11 +320,17 @@ fn text_config(mut config: Value) -> Value {
                 _ => _ = text.entry(key).or_insert(value),
             }
         }
+        if ignores_tying {
+            text.remove("tie_word_embeddings");
+        }
         config = Value::Object(text);
     }
     let defaults = match config["model_type"].as_str() {
         Some("gemma3_text") => gemma3_defaults(),
         Some("gemma4_text") => gemma4_defaults(),
+        Some("qwen3_vl" | "qwen3_vl_text") => json!({ "rope_theta": 5e5, "head_dim": 128 }),
+        Some("qwen3_vl_moe" | "qwen3_vl_moe_text") => json!({ "rope_theta": 5e5, "norm_topk_prob": true }),
+        _ if is_smolvlm => llama_defaults(),
         _ => Value::Null,
     };
     if let (Value::Object(config), Value::Object(defaults)) = (&mut config, defaults) {
@@ -320,6 +339,13 @@ fn text_config(mut config: Value) -> Value {
         }
     }
     config
+}
+
+fn llama_defaults() -> Value {
+    json!({
+        "hidden_size": 4096, "intermediate_size": 11_008, "num_hidden_layers": 32, "num_attention_heads": 32,
+        "vocab_size": 32_000, "rms_norm_eps": 1e-6,
+    })
 }
 
 fn gemma4_defaults() -> Value {
