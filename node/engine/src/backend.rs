@@ -55,7 +55,8 @@ pub struct Backend {
     pub has_kernels: bool,
     /// Whether keys and values of full-attention layers are stored in 8 bits; an option of a model.
     pub quantizes_kv: bool,
-    /// Attention dequantises as many key heads at once as fit into this, and at least one.
+    /// Attention dequantises as many key heads at once as fit into this, and at least one. It also bounds the scores of a
+    /// chunk that cannot be split.
     pub max_dequantized_bytes: u64,
     /// Fast paths that are switched off, whatever the fields above offer; see [`Backend::uses`].
     pub disabled: BTreeSet<FastPath>,
@@ -316,9 +317,8 @@ impl Backend {
         let cost = PrefillCost {
             context_bytes: dequantized.max().unwrap_or(0),
             token_bytes: (dense + routed) * number + mixers.max().unwrap_or(0),
-            // Scores and their softmax for each head, and the mask.
             pair_bytes: if has_score_matrix {
-                (2 * heads + 2) * number
+                self.pair_bytes(heads)
             } else {
                 0
             },
@@ -376,6 +376,11 @@ impl Backend {
             Dtype::Float32 => 4,
             _ => 2,
         }
+    }
+
+    /// Temporary bytes for one query and one key without a fused kernel: each head's score and softmax, and the mask.
+    pub(crate) fn pair_bytes(&self, heads: u64) -> u64 {
+        (2 * heads + 2) * self.kv_number_bytes()
     }
 
     /// Temporary bytes for dequantising one key and one value of this width. GPUs first copy the packed numbers.

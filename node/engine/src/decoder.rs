@@ -1,5 +1,6 @@
 //! Decoders out of the shared blocks, by the configuration of a model.
 
+pub mod images;
 pub(crate) mod mtp;
 
 use std::ops::Range;
@@ -8,6 +9,7 @@ use mlx_rs::error::Exception;
 use mlx_rs::fast::rms_norm;
 use mlx_rs::ops::tanh;
 use mlx_rs::{Array, Dtype};
+use pomona_common::vision::is_image_id;
 use pomona_sched::KvSlot;
 use pomona_store::DecoderConfig;
 
@@ -134,11 +136,21 @@ impl Decoder {
         KvSlabs::of(&self.config, &self.backend)
     }
 
-    /// Starts a pass over `feeds`, which are ordered by slab and row.
+    /// Starts a pass over `feeds` of sequences without images, which are ordered by slab and row.
     ///
     /// # Errors
-    /// MLX fails.
+    /// A feed has an image id, or MLX fails.
     pub fn begin(&self, feeds: Vec<Feed>) -> Result<Pass, Exception> {
+        let (spans, tokens) = self.padded(&feeds);
+        if tokens.iter().copied().any(is_image_id) {
+            return Err(Exception::custom("an image without its features"));
+        }
+        let tokens = Array::from_slice(&tokens, &[tokens.len() as i32]);
+        self.begin_with(spans, &tokens)
+    }
+
+    /// The spans of `feeds`, and all their tokens with padding.
+    fn padded(&self, feeds: &[Feed]) -> (Vec<Span>, Vec<u32>) {
         let spans: Vec<Span> = feeds
             .iter()
             .map(|feed| feed.span(self.backend.prompt_padding))
@@ -148,21 +160,30 @@ impl Decoder {
             tokens.extend_from_slice(&feed.tokens);
             tokens.resize(tokens.len() + (span.padded_len - span.len) as usize, 0);
         }
-        let tokens = Array::from_slice(&tokens, &[tokens.len() as i32]);
-        self.begin_with(spans, &tokens)
+        (spans, tokens)
     }
 
     /// As [`Decoder::begin`], with tokens that the device may still be computing: `[tokens]`, in the order of the spans.
     pub(crate) fn begin_with(&self, spans: Vec<Span>, tokens: &Array) -> Result<Pass, Exception> {
-        let mut x = self.embedding.lookup(tokens)?;
-        if self.config.is_gemma {
-            let mut scale = Array::from_f32((self.config.hidden_size as f32).sqrt());
-            if self.config.gemma4.is_none() {
-                // Rounded as the third version was trained.
-                scale = scale.as_dtype(Dtype::Bfloat16)?;
-            }
-            x = x.multiply(scale.as_dtype(x.dtype())?)?;
+        self.begin_from(spans, tokens, self.embed(tokens)?)
+    }
+
+    /// The inputs of the first layer for these tokens.
+    fn embed(&self, tokens: &Array) -> Result<Array, Exception> {
+        let x = self.embedding.lookup(tokens)?;
+        if !self.config.is_gemma {
+            return Ok(x);
         }
+        let mut scale = Array::from_f32((self.config.hidden_size as f32).sqrt());
+        if self.config.gemma4.is_none() {
+            // Rounded as the third version was trained.
+            scale = scale.as_dtype(Dtype::Bfloat16)?;
+        }
+        x.multiply(scale.as_dtype(x.dtype())?)
+    }
+
+    /// Starts a pass from `x`, the inputs of the first layer.
+    fn begin_from(&self, spans: Vec<Span>, tokens: &Array, x: Array) -> Result<Pass, Exception> {
         let own = self.per_layer_embeddings.as_ref();
         let own = own
             .map(|own| self.inputs_of_layers(own, tokens, &x))
@@ -184,12 +205,14 @@ impl Decoder {
         slot: KvSlot,
         stored: Range<u32>,
         position: u32,
+        rope_lag: u32,
         token: &Array,
     ) -> Result<Pass, Exception> {
         let span = Span {
             slot,
             start: stored.end - 1,
             origin: stored.start,
+            rope_lag: 0,
             len: 1,
             padded_len: 1,
             wants_logits: true,
@@ -198,7 +221,7 @@ impl Decoder {
         let rotations = self
             .ropes
             .iter()
-            .map(|rope| rope.rotation(&[position], &self.backend));
+            .map(|rope| rope.rotation(&[position - rope_lag], &self.backend));
         pass.rotations = rotations.collect::<Result<_, _>>()?;
         pass.narrow_windows(position + 1 - stored.end, &self.backend)?;
         Ok(pass)
@@ -244,6 +267,9 @@ impl Decoder {
             pass.x = self
                 .backend
                 .with_planted_fault(self.apply_layer(layer, pass, &mut states)?)?;
+            if let Some(features) = pass.deepstack.get(i) {
+                pass.x = pass.x.add(features)?;
+            }
             pass.last_stored = match layer.mixer {
                 Mixer::Attention(_) => states.stored.or(pass.last_stored.take()),
                 Mixer::Delta(_) | Mixer::Conv(_) => Some(pass.x.clone()),

@@ -1,7 +1,7 @@
 //! A small model that drafts tokens for a large one.
 //!
 //! It reads only the first and the latest tokens of a text, so that its memory and each pause are bounded whatever the
-//! context. Its rows hold known tokens only: keys, values and states of drafts stay outside.
+//! context. Its rows hold known tokens only: keys, values and states of drafts stay outside. It skips images.
 
 mod loading;
 #[cfg(test)]
@@ -9,6 +9,7 @@ mod tests;
 
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
+use pomona_common::vision::is_image_id;
 use pomona_sched::{KvOp, KvSlot, MAX_DRAFTER_SEQUENCES, RowCost, SequenceId, SlabId};
 
 use crate::decoder::Decoder;
@@ -41,19 +42,16 @@ impl Text<'_> {
         (self.prompt.len() + self.answer.len()) as u32
     }
 
-    fn token(self, position: u32) -> u32 {
-        let of_answer = || self.answer[position as usize - self.prompt.len()];
-        self.prompt
-            .get(position as usize)
-            .copied()
-            .unwrap_or_else(of_answer)
+    fn without_images(self) -> impl DoubleEndedIterator<Item = u32> {
+        let all = self.prompt.iter().chain(self.answer).copied();
+        all.filter(|token| !is_image_id(*token))
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Row {
     id: SequenceId,
-    /// Tokens of the text that are left out after the first ones.
+    /// Tokens of the text that are left out: those of images, and some after the first ones.
     skipped: u32,
     /// Tokens that it holds.
     len: u32,
@@ -140,7 +138,7 @@ impl DraftModel {
         }
         let (decoder, mut overlay) = (&self.decoder, Some(Overlay::new()));
         for nth in 0..depth - 1 {
-            let mut pass = decoder.begin_draft(slot, 0..known, known + nth, &drafts[nth as usize])?;
+            let mut pass = decoder.begin_draft(slot, 0..known, known + nth, 0, &drafts[nth as usize])?;
             pass.overlay = overlay;
             decoder.advance(&mut pass, &mut self.kv, decoder.layer_count())?;
             drafts.push(sample(&decoder.logits(&pass)?.ok_or_else(missing)?, &drafts)?);
@@ -161,28 +159,25 @@ impl DraftModel {
         }
         self.kv.apply(resize(text.id, 0))?;
         self.kv.apply(resize(text.id, 1))?;
+        let kept = text.without_images().take(MAX_CATCH_UP_TOKENS as usize).count();
         Ok(Row {
             id: text.id,
-            skipped: text.len().saturating_sub(MAX_CATCH_UP_TOKENS),
+            skipped: text.len() - kept as u32,
             len: 0,
         })
     }
 
     /// The next `count` tokens of a row.
     fn unread(&self, row: Row, text: Text<'_>, count: u32) -> Vec<u32> {
-        let in_text = |place: u32| {
-            if place < SINK_TOKENS {
-                place
-            } else {
-                place + row.skipped
-            }
-        };
+        let first = text.without_images().take(SINK_TOKENS as usize);
+        let mut tokens: Vec<u32> = first.skip(row.len as usize).collect();
+        let latest = (row.backlog(text) as usize).saturating_sub(tokens.len());
+        let latest: Vec<u32> = text.without_images().rev().take(latest).collect();
+        tokens.extend(latest.into_iter().rev());
         // The large model may have a few more tokens.
         let last_token = self.decoder.config.vocab_size - 1;
-        let places = row.len..row.len + count;
-        places
-            .map(|place| text.token(in_text(place)).min(last_token))
-            .collect()
+        let next = tokens.into_iter().take(count as usize);
+        next.map(|token| token.min(last_token)).collect()
     }
 
     /// Starts a pass on the device.

@@ -421,12 +421,12 @@ impl Source {
     }
 }
 
-fn open_file(path: &Path) -> Result<HashMap<String, Array>, LoadError> {
+pub(crate) fn open_file(path: &Path) -> Result<HashMap<String, Array>, LoadError> {
     Array::load_safetensors(path).map_err(|_| LoadError::File(path.display().to_string()))
 }
 
 /// Only a CPU dequantises groups of any size.
-fn check_group_size(name: &str, packing: Packing, backend: &Backend) -> Result<(), LoadError> {
+pub(crate) fn check_group_size(name: &str, packing: Packing, backend: &Backend) -> Result<(), LoadError> {
     let has_kernels = packing.mode != Mode::Affine || matches!(packing.group_size, 32 | 64 | 128);
     match has_kernels || !backend.keep_quantized {
         true => Ok(()),

@@ -44,6 +44,7 @@ fn stored_arrays(config: &DecoderConfig, starts: &[u32], len: u32, quantizes_kv:
         slot: KvSlot::shared(capacity, row),
         start: *start,
         origin: 0,
+        rope_lag: 0,
         len,
         padded_len: len,
         wants_logits: true,

@@ -1,5 +1,7 @@
 //! The attention of one layer.
 
+mod images;
+
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use mlx_rs::fast::rms_norm;
@@ -18,6 +20,7 @@ use crate::ops;
 use crate::pass::{Group, Pass};
 use crate::state_write::Overlay;
 use crate::states::States;
+use images::WindowCopies;
 
 #[derive(Debug)]
 pub(crate) struct SelfAttention {
@@ -85,12 +88,13 @@ impl SelfAttention {
                 self.attend_draft(&queries, &drafted, &pass.groups[0], states.kv, backend)?
             }
             None => {
+                let copies = self.copy_windows(&qkv, pass, states.kv)?;
                 // All writes come first: a write after a read of the same slab would copy it.
                 if self.values != Values::Shared {
                     self.store(&qkv, pass, states.kv)?;
                     states.stored = Some(qkv);
                 }
-                self.attend(&queries, pass, states.kv, backend)?
+                self.attend(&queries, pass, copies, states.kv, backend)?
             }
         };
         if let Some(gate) = &self.gate {
@@ -103,12 +107,18 @@ impl SelfAttention {
         &self,
         queries: &Array,
         pass: &Pass,
+        mut copies: WindowCopies,
         kv: &mut KvSlabs,
         backend: &Backend,
     ) -> Result<Array, Exception> {
         let mut attended = Vec::with_capacity(pass.groups.len());
         for group in &pass.groups {
             let queries = heads_of(queries, group, 0, self.heads)?;
+            if !pass.blocks_of(group).is_empty() {
+                let copy = copies.remove(&group.feed);
+                attended.push(self.attend_with_blocks(&queries, (pass, group), copy, kv, backend)?);
+                continue;
+            }
             attended.push(match self.read(group, kv)? {
                 Stored::Dense(stored) => attend(&self.input(group, &queries, &stored), self.scale, backend)?,
                 Stored::Packed(stored) => {

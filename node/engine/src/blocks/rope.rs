@@ -153,16 +153,38 @@ impl Rope {
                 &[positions.len() as i32],
             )));
         }
-        let mut cos = Vec::with_capacity(positions.len() * self.inverse_frequencies.len());
+        self.angles(positions.len(), |token, _| positions[token])
+    }
+
+    /// The rotation of tokens with positions in time, rows and columns (M-RoPE). Frequencies take the three axes in turn,
+    /// until rows and columns have their `sections`.
+    pub(crate) fn mrope_rotation(
+        &self,
+        positions: &[[u32; 3]],
+        sections: [u32; 3],
+    ) -> Result<Rotation, Exception> {
+        let axis = |nth: usize| {
+            if nth / 3 < sections[nth % 3] as usize {
+                nth % 3
+            } else {
+                0
+            }
+        };
+        self.angles(positions.len(), |token, nth| positions[token][axis(nth)])
+    }
+
+    /// `position` takes the indexes of a token and of a frequency.
+    fn angles(&self, tokens: usize, position: impl Fn(usize, usize) -> u32) -> Result<Rotation, Exception> {
+        let mut cos = Vec::with_capacity(tokens * self.inverse_frequencies.len());
         let mut sin = Vec::with_capacity(cos.capacity());
-        for position in positions {
-            for frequency in &self.inverse_frequencies {
-                let angle = *position as f32 * self.position_scale * frequency;
+        for token in 0..tokens {
+            for (nth, frequency) in self.inverse_frequencies.iter().enumerate() {
+                let angle = position(token, nth) as f32 * self.position_scale * frequency;
                 cos.push(angle.cos());
                 sin.push(angle.sin());
             }
         }
-        let shape = [positions.len() as i32, 1, self.inverse_frequencies.len() as i32];
+        let shape = [tokens as i32, 1, self.inverse_frequencies.len() as i32];
         let array = |values: &[f32]| Array::from_slice(values, &shape).as_dtype(self.dtype);
         Ok(Rotation::Angles(array(&cos)?, array(&sin)?))
     }

@@ -13,6 +13,7 @@ use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use mlx_rs::fast::rms_norm;
 use mlx_rs::ops::concatenate;
+use pomona_common::vision::is_image_id;
 
 use super::{Decoder, Layer};
 use crate::backend::Backend;
@@ -102,10 +103,11 @@ impl Decoder {
     }
 
     /// Drafts `depth` tokens after the one token of `feed`, whose row has all before it and stays unchanged. `sample`
-    /// picks a token `[1]` from logits `[1, vocab]` and the earlier drafts.
+    /// picks a token `[1]` from logits `[1, vocab]` and the earlier drafts. There are none after an image id.
     pub(crate) fn draft(
         &self,
         feed: &Feed,
+        rope_lag: u32,
         depth: u32,
         kv: &mut KvSlabs,
         mut sample: impl FnMut(&Array, &[Array]) -> Result<Array, Exception>,
@@ -115,6 +117,9 @@ impl Decoder {
                 "a draft needs an MTP head, and one token after a prompt",
             ));
         };
+        if is_image_id(*last) {
+            return Ok(Vec::new());
+        }
         let (eps, last) = (self.config.rms_norm_eps, Array::from_slice(&[*last], &[1]));
         // The first token has no hidden state before it, so the head was trained without it.
         let stored = u32::from(feed.start > 1)..feed.start;
@@ -124,7 +129,7 @@ impl Decoder {
         let (mut drafts, mut predicted) = (Vec::new(), None);
         for position in feed.start..feed.start + depth {
             let token = drafts.last().unwrap_or(&last);
-            let mut pass = self.begin_draft(feed.slot, stored.clone(), position, token)?;
+            let mut pass = self.begin_draft(feed.slot, stored.clone(), position, rope_lag, token)?;
             let hidden = match predicted.take() {
                 Some(hidden) => hidden,
                 None => states.read(&pass.groups[0], 0)?.reshape(pass.x.shape())?,

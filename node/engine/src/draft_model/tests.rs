@@ -1,4 +1,5 @@
 use mlx_rs::Dtype;
+use pomona_common::vision::IMAGE_ID_BIT;
 use pomona_store::ModelFolder;
 
 use super::*;
@@ -54,6 +55,29 @@ fn rejected_drafts_leave_no_trace() {
             let followed = first_logits(&mut model, 0, &tokens[..len]);
             let fresh = first_logits(&mut model, len as u64, &tokens[..len]);
             assert_close(&followed, &fresh, &format!("{tiny} at {len}"));
+        }
+    }
+}
+
+#[test]
+fn images_are_skipped() {
+    let mut model = load("qwen3_5");
+    let image: Vec<u32> = (0..300).map(|nth| IMAGE_ID_BIT | nth).collect();
+    for (id, len) in [(0, 40), (2, 600)] {
+        let tokens = text(len);
+        let (early, late) = (2, tokens.len() - 10);
+        let with_images = [
+            &tokens[..early],
+            &image[..],
+            &tokens[early..late],
+            &image[..],
+            &tokens[late..],
+        ]
+        .concat();
+        for unknown in [3, 0] {
+            let got = first_logits(&mut model, id, &with_images[..with_images.len() - unknown]);
+            let want = first_logits(&mut model, id + 1, &tokens[..tokens.len() - unknown]);
+            assert_close(&got, &want, &format!("{len} less {unknown}"));
         }
     }
 }

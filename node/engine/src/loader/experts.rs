@@ -39,6 +39,7 @@ impl Source {
     }
 
     pub(super) fn experts(&mut self, path: &str, config: &ExpertsConfig) -> Result<Experts, LoadError> {
+        self.transpose_experts(path, config)?;
         self.split_gate_and_up(path)?;
         let (hidden, width) = (self.config.hidden_size, config.width);
         let is_there = |name: &&str| self.tensors.contains_key(&format!("{path}.{name}.weight"));
@@ -122,6 +123,31 @@ impl Source {
             None => None,
         };
         Ok(Linear { weight, bias })
+    }
+
+    /// Qwen3-VL's makers save each expert as `[input, output]`. No sizes make both shapes fit either order.
+    fn transpose_experts(&mut self, path: &str, config: &ExpertsConfig) -> Result<(), Exception> {
+        let [count, hidden, width] =
+            [config.count, self.config.hidden_size, config.width].map(|size| size as i32);
+        let transposed = [
+            (format!("{path}.experts.gate_up_proj"), [count, hidden, 2 * width]),
+            (format!("{path}.experts.down_proj"), [count, width, hidden]),
+        ];
+        let is_there = |(name, shape): &(String, [i32; 3])| {
+            self.tensors
+                .get(name)
+                .is_some_and(|tensor| tensor.shape() == shape)
+        };
+        // Those of gpt-oss have gate and up in turns.
+        if config.have_biases || !transposed.iter().all(is_there) {
+            return Ok(());
+        }
+        for (name, _) in &transposed {
+            if let Some(tensor) = self.tensors.get_mut(name) {
+                *tensor = tensor.swap_axes(1, 2)?;
+            }
+        }
+        Ok(())
     }
 
     /// Others than MLX save both first products as one. Gives them the form of MLX: gpt-oss has their rows in turns, and

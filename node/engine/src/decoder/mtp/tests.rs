@@ -78,7 +78,7 @@ fn drafted_logits(decoder: &Decoder, kv: &mut KvSlabs, row: u32) -> Vec<f32> {
         Ok(token(TOKENS.get(FED + 1 + drafts.len()).copied().unwrap_or(0)))
     };
     decoder
-        .draft(&feed(row, FED, &TOKENS[FED..=FED]), 3, kv, sample)
+        .draft(&feed(row, FED, &TOKENS[FED..=FED]), 0, 3, kv, sample)
         .unwrap();
     all
 }
@@ -145,7 +145,7 @@ fn mtp_drafts_depend_on_the_tokens_of_a_row_only() {
         pass.commit(&mut kv).unwrap();
         // A step beside another row, after drafts of the head.
         decoder
-            .draft(&feed(1, 3, &[7]), 4, &mut kv, |_, _| Ok(token(7)))
+            .draft(&feed(1, 3, &[7]), 0, 4, &mut kv, |_, _| Ok(token(7)))
             .unwrap();
         decoder
             .step(vec![feed(0, 0, &[1]), feed(1, 3, &TOKENS[3..4])], &mut kv)
