@@ -22,6 +22,7 @@ pub mod sse;
 mod store_key;
 mod turnover;
 pub mod unit;
+pub mod vision;
 
 pub use batch::{BatchDialect, BatchEndpoint, BatchOwner};
 pub use blob::{BlobDigest, BlobRef, Holder, InvalidDigest};

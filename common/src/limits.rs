@@ -10,6 +10,12 @@ pub const BODIES_MEMORY_BYTES: usize = 1024 * 1024 * 1024;
 pub const BODY_MEMORY_WAIT: Duration = Duration::from_secs(60);
 /// Text of one prompt, without images: eight bytes for each of a million tokens.
 pub const PROMPT_TEXT_BYTES: usize = 8 * 1024 * 1024;
+/// Pixels of one image, by its header: more than a phone's 48 megapixels. Decoded, they take 192 to 512 MB.
+pub const IMAGE_PIXELS: u64 = 64_000_000;
+/// An image's longer side over its shorter one, as in Qwen's processor. Thinner ones fill less than a row of tokens.
+pub const IMAGE_ASPECT_RATIO: u32 = 200;
+/// Tokens of one image under any model's settings: four times Qwen's high detail.
+pub const IMAGE_TOKENS: u32 = 16_384;
 /// Schema of an answer; each machine that takes part compiles it.
 pub const SCHEMA_BYTES: usize = 2 * 1024 * 1024;
 /// Bytes of an oversized body that are read and dropped, so that the client sees the refusal.
