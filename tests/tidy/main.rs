@@ -122,6 +122,7 @@ fn pure_crates_link_no_runtime_socket_mlx_or_randomness() {
         "pomona-keys",
         "pomona-routing",
         "pomona-batch",
+        "pomona-image",
     ] {
         let linked = transitive(name);
         for banned in [
@@ -138,6 +139,7 @@ fn pure_crates_link_no_runtime_socket_mlx_or_randomness() {
         "pomona-keys",
         "pomona-routing",
         "pomona-batch",
+        "pomona-image",
     ] {
         let linked = transitive(name);
         for banned in ["rand", "getrandom", "fastrand"] {
@@ -162,6 +164,8 @@ fn each_heavy_library_lives_in_one_crate() {
         ("mlx-rs", vec!["pomona-engine"]),
         ("mlx-sys", vec!["pomona-engine"]),
         ("tokenizers", vec!["pomona-text"]),
+        ("image", vec!["pomona-image"]),
+        ("fast_image_resize", vec!["pomona-image"]),
         ("minijinja", vec!["pomona-text"]),
         (
             "axum",
@@ -205,6 +209,7 @@ fn crate_dependencies_follow_the_layering() {
         "pomona-sched",
         "pomona-cluster-config",
         "pomona-batch",
+        "pomona-image",
     ] {
         let ours: Vec<&String> = direct[name]
             .iter()
