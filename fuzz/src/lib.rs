@@ -14,6 +14,7 @@
 
 mod batch;
 mod calls;
+mod image;
 mod kv_block;
 mod kv_transfer;
 mod named_request;
@@ -32,6 +33,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("command", targets::command),
     ("join_token", targets::join_token),
     ("request", targets::request),
+    ("image", image::read),
     ("template", targets::template),
     ("calls", calls::answer),
     ("model_config", targets::model_config),

@@ -62,6 +62,7 @@ pub fn of(target: &str) -> Vec<(String, Vec<u8>)> {
             "{%- macro x(a) -%}{{ a * 3 }}{%- endmacro -%}{{ x(bos_token) }}{{ raise_exception('no') }}",
             "{% for i in range(1000000) %}{% for j in range(1000000) %}{{ i }}{% endfor %}{% endfor %}",
         ]),
+        "image" => named(crate::image::seeds()),
         "calls" => texts(&crate::calls::SEEDS),
         "model_config" => texts(&[
             r#"{"model_type":"llama","hidden_size":64,"num_hidden_layers":2,"intermediate_size":128,"num_attention_heads":4,"num_key_value_heads":2,"rms_norm_eps":1e-5,"vocab_size":100,"rope_theta":10000.0,"max_position_embeddings":2048,"quantization":{"group_size":64,"bits":4}}"#,

@@ -26,7 +26,7 @@ pub(crate) fn frame(data: &[u8]) {
     let Some((kind, bytes)) = data.split_first() else {
         return;
     };
-    match kind % 15 {
+    match kind % 16 {
         0 => read::<NodeMessage>(bytes),
         1 => read::<CoordinatorMessage>(bytes),
         2 => read::<StreamRequest>(bytes),
@@ -41,7 +41,8 @@ pub(crate) fn frame(data: &[u8]) {
         11 => read::<RenewRequest>(bytes),
         12 => read::<RenewAnswer>(bytes),
         13 => read::<pomona_common::SamplingDefaults>(bytes),
-        _ => read::<pomona_common::protocol::admin::AdminFrame>(bytes),
+        14 => read::<pomona_common::protocol::admin::AdminFrame>(bytes),
+        _ => read::<Option<pomona_common::vision::VisionSpec>>(bytes),
     }
 }
 

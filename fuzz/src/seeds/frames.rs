@@ -17,6 +17,7 @@ use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::protocol::trial::{Trial, TrialStage};
 use pomona_common::protocol::weights::{Manifest, ManifestFile, WeightsRequest};
+use pomona_common::vision::{VisionFamily, VisionSpec};
 use pomona_common::{
     Class, EncoderInput, Encoding, Energy, Failure, GenerationEvent, KeyId, MachineRole, NodeId, Pools,
     Request, Reuse, Seek, Shedding, Task, TokenId, Vectors, Watts,
@@ -44,6 +45,7 @@ pub(super) fn all() -> Vec<Vec<u8>> {
         blob_messages(),
         guard_and_tuning_messages(),
         super::upkeep::frames(),
+        vision_messages(),
     ]
     .concat()
 }
@@ -433,6 +435,17 @@ fn batch_call_messages() -> Vec<Vec<u8>> {
     vec![
         framed(2, &StreamRequest::Batch(Box::new(call))),
         framed(14, &AdminFrame::HeadWith { status: 200, headers }),
+    ]
+}
+
+fn vision_messages() -> Vec<Vec<u8>> {
+    let spec = VisionSpec {
+        family: VisionFamily::Qwen { cell: 32 },
+        image_token: 7,
+    };
+    vec![
+        framed(2, &StreamRequest::FetchVision(model().name)),
+        framed(15, &Some(spec)),
     ]
 }
 
