@@ -6,6 +6,8 @@
 
 mod as_text;
 mod effort;
+mod images;
+mod parts;
 mod rules;
 mod schemas;
 mod turns;
@@ -15,7 +17,10 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use crate::conversation::Message;
+use crate::image_tags;
 use crate::jinja::{Jinja, TemplateError};
+use images::ImageRules;
+use parts::Turn;
 use rules::Rules;
 
 /// Instructions for any conversation; a loop without end stops in well under a second.
@@ -32,6 +37,9 @@ const PROBE_FUEL: u64 = 200_000;
 pub(crate) struct Adapter {
     jinja: Jinja,
     rules: Rules,
+    images: ImageRules,
+    /// Whether the template shows text only from lists of parts, as some of SmolVLM's do.
+    needs_parts: bool,
     /// Whether the template writes tool definitions itself.
     knows_tools: bool,
     /// Whether it has gpt-oss's format.
@@ -55,7 +63,7 @@ pub(crate) struct Input<'a> {
 struct Context<'a> {
     #[serde(flatten)]
     variables: &'a Map<String, Value>,
-    messages: &'a [Message],
+    messages: &'a [Turn<'a>],
     #[serde(skip_serializing_if = "Option::is_none")]
     tools: Option<Option<&'a [Value]>>,
     add_generation_prompt: bool,
@@ -72,24 +80,38 @@ impl Adapter {
         let mut adapter = Self {
             jinja: Jinja::new(&bundle.chat_template)?,
             rules: Rules::default(),
+            images: ImageRules::default(),
+            needs_parts: false,
             knows_tools,
             has_channels,
             takes_none: true,
             bos_token: bundle.bos_token.clone(),
             eos_token: bundle.eos_token.clone(),
         };
-        let variables = Map::new();
-        adapter.takes_none = adapter.takes(&[], &variables, PROBE_FUEL);
-        adapter.rules = Rules::find(knows_tools, |messages, tools| {
-            let input = Input {
-                messages,
-                tools,
-                variables: &variables,
-                add_generation_prompt: true,
-            };
-            adapter.render_as_is(input, PROBE_FUEL).ok()
-        });
+        adapter.takes_none = adapter.takes(&[], &Map::new(), PROBE_FUEL);
+        if !adapter.shows_question() {
+            adapter.needs_parts = true;
+            adapter.needs_parts = adapter.shows_question();
+        }
+        adapter.rules = Rules::find(knows_tools, |messages, tools| adapter.probe(messages, tools));
+        adapter.images = ImageRules::find(&adapter.rules, |messages, tools| adapter.probe(messages, tools));
         Ok(adapter)
+    }
+
+    /// Renders a few short messages, with all their images as parts.
+    fn probe(&self, messages: &[Message], tools: &[Value]) -> Option<String> {
+        let input = Input {
+            messages,
+            tools,
+            variables: &Map::new(),
+            add_generation_prompt: true,
+        };
+        self.render_turns(input, |_| true, PROBE_FUEL).ok()
+    }
+
+    fn shows_question(&self) -> bool {
+        let prompt = self.probe(&rules::conversation("u"), &[]);
+        prompt.is_some_and(|prompt| prompt.contains(&rules::marker(0)))
     }
 
     /// Adapts and renders. An error is the template's first one.
@@ -103,7 +125,7 @@ impl Adapter {
         if self.has_channels {
             messages.iter_mut().for_each(turns::for_channels);
         }
-        let messages = turns::adapt(messages, &self.rules);
+        let messages = turns::adapt(self.images.move_to_user_turns(messages), &self.rules);
         let render = |messages: &[Message], tools: &[Value]| {
             let input = Input {
                 messages,
@@ -138,9 +160,43 @@ impl Adapter {
     }
 
     fn render_as_is(&self, input: Input<'_>, fuel: u64) -> Result<String, TemplateError> {
+        match self.render_image_parts(input, fuel) {
+            Some(text) => Ok(text),
+            // Tags in the text pass through any template, and show exactly which images it drops.
+            None => self.render_turns(input, |_| false, fuel),
+        }
+    }
+
+    /// `None` if no image is a part, or the template does not write one mark for each.
+    fn render_image_parts(&self, input: Input<'_>, fuel: u64) -> Option<String> {
+        let mark = self.images.mark?;
+        let takes_parts = |turn: &Message| self.images.takes_parts(turn);
+        let turns = input.messages.iter().filter(|turn| takes_parts(turn));
+        let indexes: Vec<usize> = turns
+            .flat_map(|turn| image_tags::indexes(&turn.content))
+            .collect();
+        if indexes.is_empty() {
+            return None;
+        }
+        let prompt = self.render_turns(input, takes_parts, fuel).ok()?;
+        parts::with_tags(&prompt, mark, &indexes)
+    }
+
+    /// `takes_parts` selects the messages whose images become parts.
+    fn render_turns(
+        &self,
+        input: Input<'_>,
+        takes_parts: impl Fn(&Message) -> bool,
+        fuel: u64,
+    ) -> Result<String, TemplateError> {
+        let turns = input.messages.iter().map(|message| match takes_parts(message) {
+            true => Turn::of_images(message, self.needs_parts),
+            false => Turn::of_text(message, self.needs_parts),
+        });
+        let turns: Vec<Turn<'_>> = turns.collect();
         let context = Context {
             variables: input.variables,
-            messages: input.messages,
+            messages: &turns,
             tools: match input.tools {
                 [] => self.takes_none.then_some(None),
                 tools => Some(Some(tools)),

@@ -3,7 +3,7 @@
 //! Only the template knows where a message ends. So shorter or altered conversations (probes) are rendered and compared
 //! with the prompt's text. The prompt alone is tokenised, once, with byte offsets.
 
-use crate::conversation::{Conversation, Message, TOKEN_SEPARATOR};
+use crate::conversation::{Conversation, Message, PlacedImage, TOKEN_SEPARATOR};
 use crate::template::Template;
 use crate::{ModelText, TextError};
 
@@ -15,12 +15,14 @@ const MIN_PREFIX_TOKENS: usize = 64;
 const PROBE_TEXT: &str = "\u{fdd1}";
 
 /// A chat prompt as token ids.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EncodedChat {
     pub ids: Vec<u32>,
     /// Strictly ascending token counts, below the prompt's: the ends of system prompt and tools, of the last user
     /// message, and of the last message.
     pub boundaries: Vec<u32>,
+    /// In the prompt's order, each at most once. An image that the template dropped is missing.
+    pub images: Vec<PlacedImage>,
 }
 
 impl ModelText {
@@ -34,23 +36,37 @@ impl ModelText {
         } else {
             self.encode_with_ends(text)?
         };
-        let boundaries = match &self.template {
+        let messages = || self.as_plain_messages(conversation.split_continued().0);
+        Ok(EncodedChat {
+            ids,
+            boundaries: self.boundaries(conversation, messages, text, &ends),
+            images: Vec::new(),
+        })
+    }
+
+    /// `messages` gives those that the template got for `text`, and `ends` has the byte offset of each token's end.
+    pub(crate) fn boundaries(
+        &self,
+        conversation: &Conversation<'_>,
+        messages: impl FnOnce() -> Vec<Message>,
+        text: &str,
+        ends: &[usize],
+    ) -> Vec<u32> {
+        match &self.template {
             Ok(template) if ends.len() >= MIN_PROMPT_TOKENS => {
                 let probes = Probes {
                     template,
                     conversation,
                     text,
                 };
-                let messages = self.as_plain_messages(conversation.split_continued().0);
-                token_counts(probes.offsets(&messages), &ends)
+                token_counts(probes.offsets(&messages()), ends)
             }
             _ => Vec::new(),
-        };
-        Ok(EncodedChat { ids, boundaries })
+        }
     }
 
     /// As [`ModelText::encode`], with the byte offset of each token's end.
-    fn encode_with_ends(&self, text: &str) -> Result<(Vec<u32>, Vec<usize>), TextError> {
+    pub(crate) fn encode_with_ends(&self, text: &str) -> Result<(Vec<u32>, Vec<usize>), TextError> {
         let (mut ids, mut ends, mut start) = (Vec::new(), Vec::new(), 0);
         for part in text.split(TOKEN_SEPARATOR) {
             let encoding = self.tokenizer.encode(part, false);
@@ -172,7 +188,7 @@ mod tests {
             grammar: None,
         };
         let text = model.render_chat(&conversation).unwrap().text;
-        let EncodedChat { ids, boundaries } = model.encode_chat(&conversation, &text).unwrap();
+        let EncodedChat { ids, boundaries, .. } = model.encode_chat(&conversation, &text).unwrap();
         assert_eq!(ids, model.encode(&text).unwrap());
         let after = |boundary: &u32| model.text_of(&ids[*boundary as usize..]);
         boundaries.iter().map(after).collect()

@@ -1,5 +1,6 @@
 //! Conversations, as chat templates read them.
 
+use pomona_common::vision::Detail;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -29,7 +30,7 @@ pub struct Message {
     /// Name of the tool that answers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Images among its text, in order. Templates do not see them.
+    /// Images among its text, in order. Only [`crate::ModelText::render_chat_with_images`] reads them.
     #[serde(skip)]
     pub images: Vec<Image>,
 }
@@ -41,6 +42,18 @@ pub struct Image {
     pub at: usize,
     /// Its address; most often a `data:` URL.
     pub url: String,
+    pub detail: Detail,
+}
+
+/// An image's place in a tokenised prompt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PlacedImage {
+    /// Its position among all images of the conversation's messages.
+    pub index: usize,
+    /// Position of its first image id.
+    pub start: u32,
+    /// Position after its last image id. Text tokens may lie between its rows or tiles.
+    pub end: u32,
 }
 
 /// A call in a conversation.

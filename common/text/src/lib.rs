@@ -12,6 +12,8 @@ mod channels;
 mod conversation;
 mod encoder;
 mod fim;
+mod image_tags;
+mod images;
 mod input_limits;
 mod jinja;
 mod openai_ids;
@@ -32,9 +34,12 @@ use tokenizers::Tokenizer;
 pub use answer::AnswerText;
 pub use boundaries::EncodedChat;
 pub use calls::{Call, Part};
-pub use conversation::{AnswerStart, Conversation, Image, Message, Rendered, RequiredTool, ToolCall};
+pub use conversation::{
+    AnswerStart, Conversation, Image, Message, PlacedImage, Rendered, RequiredTool, ToolCall,
+};
 pub use encoder::{InputError, InputTokens};
 pub use fim::{ContextFile, EditorContext, EncodedFill, Fill, has_fill_marks};
+pub use images::ImageTokens;
 pub use jinja::TemplateError;
 pub use openai_ids::SpecialTokens;
 pub use parser::AnswerParser;
@@ -43,12 +48,15 @@ pub use stops::StopStrings;
 use conversation::TOKEN_SEPARATOR;
 use template::Template;
 
-/// A bundle that cannot be used.
+/// A bundle or a prompt that cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TextError {
     /// `tokenizer.json` is not a tokenizer.
     #[error("tokenizer.json cannot be used: {0}")]
     Tokenizer(String),
+    /// The caller's tokens are not those of the conversation's images.
+    #[error("the tokens of the images do not match their number or sizes")]
+    ImageTokens,
 }
 
 /// The text side of one model.
@@ -115,15 +123,26 @@ impl ModelText {
     }
 
     fn as_plain_messages(&self, messages: &[Message]) -> Vec<Message> {
-        let mut messages = messages.to_vec();
-        for message in &mut messages {
-            message.content = self.as_plain_text(&message.content);
-            message.reasoning_content = self.as_plain_text(&message.reasoning_content);
-            for call in &mut message.tool_calls {
-                self.make_plain(&mut call.function.arguments);
-            }
+        let plain = |message: &Message| self.as_plain_message(message, self.as_plain_text(&message.content));
+        messages.iter().map(plain).collect()
+    }
+
+    /// Leaves out the images, whose addresses have megabytes. `content` is plain already.
+    fn as_plain_message(&self, message: &Message, content: String) -> Message {
+        let mut tool_calls = message.tool_calls.clone();
+        for call in &mut tool_calls {
+            self.make_plain(&mut call.function.arguments);
         }
-        messages
+        Message {
+            role: message.role.clone(),
+            content,
+            reasoning_content: self.as_plain_text(&message.reasoning_content),
+            thinking: message.thinking.clone(),
+            tool_calls,
+            tool_call_id: message.tool_call_id.clone(),
+            name: message.name.clone(),
+            images: Vec::new(),
+        }
     }
 
     fn make_plain(&self, value: &mut Value) {

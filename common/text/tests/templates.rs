@@ -189,7 +189,7 @@ fn later_prompts_share_the_boundaries_of_real_templates() {
         ("google-gemma-4-31B-it", "<|turn>model", ">"),
     ] {
         let model = with_template(fs::read_to_string(folder.join(format!("{name}.jinja"))).unwrap());
-        let EncodedChat { ids, boundaries } = encode(&model, &tool_loop);
+        let EncodedChat { ids, boundaries, .. } = encode(&model, &tool_loop);
         assert_eq!(boundaries.len(), 3, "{name}: {boundaries:?}");
         let after = |nth: usize| model.text_of(&ids[boundaries[nth] as usize..]);
         assert!(

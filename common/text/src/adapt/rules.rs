@@ -86,12 +86,12 @@ impl Rules {
 const SECOND_CALL: usize = 9;
 
 /// Digits pass unchanged through filters of case and of JSON.
-fn marker(position: usize) -> String {
+pub(super) fn marker(position: usize) -> String {
     format!("7350{position}")
 }
 
 /// One message for each letter: system, user, assistant, empty assistant, call, parallel calls, result.
-fn conversation(turns: &str) -> Vec<Message> {
+pub(super) fn conversation(turns: &str) -> Vec<Message> {
     let id = |nth: usize| format!("call0000{nth}");
     let call = |nth: usize, position: usize| ToolCall {
         id: id(nth),
@@ -121,7 +121,7 @@ fn conversation(turns: &str) -> Vec<Message> {
     turns.char_indices().map(message).collect()
 }
 
-fn tool() -> Value {
+pub(super) fn tool() -> Value {
     let path = json!({ "type": "string", "description": "A path." });
     let parameters = json!({ "type": "object", "properties": { "path": path }, "required": ["path"] });
     json!({ "type": "function", "function": { "name": "read", "description": "Reads.", "parameters": parameters } })
