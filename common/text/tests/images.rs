@@ -60,7 +60,7 @@ fn spec(name: &str) -> VisionSpec {
     };
     let smolvlm = VisionFamily::SmolVlm {
         tile_side: 96,
-        tile_tokens: 9,
+        tile_tokens: 16,
     };
     let families = [
         ("qwen", VisionFamily::Qwen { cell: 32 }),
