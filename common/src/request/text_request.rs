@@ -104,7 +104,7 @@ impl TextRequest {
             }
             TextPrompt::Text(text) => text.len(),
         };
-        let bytes = bytes.max(self.body.as_ref().map_or(0, |body| body.len()));
+        let bytes = bytes.max(self.body.as_deref().map_or(0, most_body_tokens));
         let most = (bytes + TEMPLATE_OVERHEAD_TOKENS) as u64;
         most.max(self.prompt_tokens.into())
     }
@@ -129,6 +129,19 @@ impl TextRequest {
     }
 }
 
+/// One token for each byte of a body, but no more for an image's file than any server makes of it.
+fn most_body_tokens(body: &str) -> usize {
+    /// Its quotes would be escaped within a text.
+    const IMAGE_PART: &str = r#""image_url":{"url":"data:"#;
+    /// Four times the 16,384 that Qwen's processor gives the largest image.
+    const MAX_IMAGE_TOKENS: usize = 64 * 1024;
+    let files = body.split(IMAGE_PART).skip(1).filter_map(|rest| rest.find('"'));
+    body.len()
+        - files
+            .map(|bytes| bytes.saturating_sub(MAX_IMAGE_TOKENS))
+            .sum::<usize>()
+}
+
 /// Tokens that a server says a request took.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
@@ -142,5 +155,19 @@ impl Usage {
     /// Of prompt and answer.
     pub fn sum(&self) -> u64 {
         self.prompt.saturating_add(self.answer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_image_is_not_counted_as_text() {
+        let data = "A".repeat(4_000_000);
+        let image = format!(r#"{{"image_url":{{"url":"data:image/png;base64,{data}"}}}}"#);
+        assert!((2 * 65_536..2 * 66_000).contains(&most_body_tokens(&image.repeat(2))));
+        let quoted = image.replace('"', "\\\"");
+        assert_eq!(most_body_tokens(&quoted), quoted.len());
     }
 }
