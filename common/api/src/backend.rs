@@ -1,11 +1,12 @@
 //! The [`Backend`] trait, which node and coordinator implement. Beside it are the parts that their implementations
-//! share, and the look-ups of a model's name and context.
+//! share, and the look-ups of a model's name, context and vision.
 
 pub(crate) mod context_limit;
+pub(crate) mod model_cache;
 pub(crate) mod naming;
-pub(crate) mod sampling_cache;
 pub(crate) mod stop_handle;
 pub(crate) mod text_cache;
+pub(crate) mod vision_lookup;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use axum::http::Response;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::vision::VisionSpec;
 use pomona_common::{
     Aliases, AnswerSource, Class, Failure, ModelName, ModelRecord, Request, SamplingDefaults, Slo,
     TextRequest,
@@ -73,6 +75,11 @@ pub trait Backend: Send + Sync + 'static {
     /// Values for the sampling fields that a request omits: the operators', else the model's own.
     fn sampling_defaults(&self, _model: &ModelRecord) -> impl Future<Output = SamplingDefaults> + Send {
         std::future::ready(SamplingDefaults::default())
+    }
+
+    /// A model's vision settings; `None` if it reads text only, or no machine sends them. Text requests do not ask.
+    fn vision(&self, _model: &ModelRecord) -> impl Future<Output = Option<VisionSpec>> + Send {
+        std::future::ready(None)
     }
 
     /// Whether an encoder cuts long inputs where a request does not decide.

@@ -2,7 +2,7 @@
 //!
 //! 1. `posted` reads its body, and `labels` name it in the log.
 //! 2. `admission` finds its model and class, and checks them against its key.
-//! 3. `resolve` tokenises its prompts.
+//! 3. `resolve` tokenises its prompts, once `image_files` has validated their images.
 //! 4. `start` reserves its tokens, and hands the backend one [`Request`](pomona_common::Request) for each answer.
 //!    `as_text` writes the same for other servers. From here on it is `running`.
 //! 5. `answers` turns the backend's events into deltas, which `respond` sends in the protocol's format.
@@ -11,6 +11,7 @@ pub(crate) mod admission;
 pub(crate) mod answers;
 mod as_text;
 pub(crate) mod fill;
+mod image_files;
 pub(crate) mod labels;
 pub(crate) mod model_task;
 mod next_turn;

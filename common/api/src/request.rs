@@ -1,13 +1,14 @@
 //! A client's request, whatever protocol it came in.
 //!
 //! A `body` is read within limits of `size` and memory, and parsed on one of the `lanes`. The protocols read its
-//! `fields` into a `completion` request, which has a `conversation`, `tools` and a format of `output`.
+//! `fields` into a `completion` request, which has a `conversation` with `images`, `tools` and a format of `output`.
 
 mod attribution;
 pub(crate) mod body;
 pub(crate) mod completion;
 pub(crate) mod conversation;
 pub mod fields;
+pub(crate) mod images;
 pub(crate) mod lanes;
 pub(crate) mod line_limits;
 pub(crate) mod output;

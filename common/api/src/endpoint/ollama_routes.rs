@@ -69,8 +69,8 @@ pub(crate) fn routes<B: Backend>() -> Router<Arc<B>> {
     let version = || async { json_response(StatusCode::OK, &json!({ "version": VERSION })) };
     let router = Router::new()
         .route("/api/version", get(version))
-        .route("/api/tags", listing(models::tags::<B>))
-        .route("/api/ps", listing(models::loaded::<B>))
+        .route("/api/tags", get(tags::<B>))
+        .route("/api/ps", get(loaded::<B>))
         .route("/api/show", post_route(Dialect::Ollama, show::<B>))
         .route("/api/pull", post_route(Dialect::Ollama, pull::<B>))
         .route("/api/chat", running::<B>(Route::Chat))
@@ -84,12 +84,19 @@ pub(crate) fn routes<B: Backend>() -> Router<Arc<B>> {
         })
 }
 
-fn listing<B: Backend>(list: fn(&B, &Caller) -> Value) -> MethodRouter<Arc<B>> {
-    get(
-        move |State(backend): State<Arc<B>>, Extension(caller): Extension<Caller>| async move {
-            json_response(StatusCode::OK, &list(&backend, &caller))
-        },
-    )
+async fn tags<B: Backend>(
+    State(backend): State<Arc<B>>,
+    Extension(caller): Extension<Caller>,
+) -> Response<Body> {
+    let list = models::tags(&*backend, &caller).await;
+    json_response(StatusCode::OK, &list)
+}
+
+async fn loaded<B: Backend>(
+    State(backend): State<Arc<B>>,
+    Extension(caller): Extension<Caller>,
+) -> Response<Body> {
+    json_response(StatusCode::OK, &models::loaded(&*backend, &caller))
 }
 
 fn running<B: Backend>(route: Route) -> MethodRouter<Arc<B>> {

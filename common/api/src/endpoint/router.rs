@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, head
 use axum::middleware::{self, Next};
 use axum::response::IntoResponse;
 use axum::routing::{MethodRouter, get};
-use pomona_common::{Class, limits};
+use pomona_common::{Class, ModelRecord, limits};
 use serde_json::{Value, json};
 use tower_http::cors::{AllowHeaders, Any, CorsLayer};
 
@@ -17,6 +17,7 @@ use crate::access::Caller;
 use crate::backend::Backend;
 use crate::backend::context_limit::usable_context;
 use crate::backend::naming::{find_model, listed};
+use crate::backend::vision_lookup::{each_sees, sees};
 use crate::batch;
 use crate::batch::routes::base_url;
 use crate::endpoint::{ollama_routes, page};
@@ -249,12 +250,13 @@ async fn models<B: Backend>(
     State(backend): State<Arc<B>>,
     Extension(caller): Extension<Caller>,
 ) -> Response<Body> {
-    let models = listed(backend.models(), &backend.aliases());
-    let allowed = models
+    let mut models = listed(backend.models(), &backend.aliases());
+    models.retain(|(_, model)| caller.may_ask(&model.name).is_ok());
+    let visions = each_sees(&*backend, &models).await;
+    let data: Vec<Value> = models
         .iter()
-        .filter(|(_, model)| caller.may_ask(&model.name).is_ok());
-    let data: Vec<Value> = allowed
-        .map(|(id, model)| model_json(&*backend, id, model))
+        .zip(visions)
+        .map(|((id, model), vision)| model_json(&*backend, id, model, vision))
         .collect();
     json_response(StatusCode::OK, &json!({ "object": "list", "data": data }))
 }
@@ -266,14 +268,17 @@ async fn model<B: Backend>(
 ) -> Response<Body> {
     match find_model(&*backend, &id) {
         Ok((record, _)) => match caller.may_ask(&record.name) {
-            Ok(()) => json_response(StatusCode::OK, &model_json(&*backend, &id, &record)),
+            Ok(()) => {
+                let vision = sees(&*backend, &record).await;
+                json_response(StatusCode::OK, &model_json(&*backend, &id, &record, vision))
+            }
             Err(denied) => ErrorReply::from(&denied).respond(Dialect::OpenAi),
         },
         Err(failure) => ErrorReply::from(&failure).respond(Dialect::OpenAi),
     }
 }
 
-pub(crate) fn model_json<B: Backend>(backend: &B, id: &str, record: &pomona_common::ModelRecord) -> Value {
+pub(crate) fn model_json<B: Backend>(backend: &B, id: &str, record: &ModelRecord, vision: bool) -> Value {
     json!({
         "id": id,
         "object": "model",
@@ -282,6 +287,7 @@ pub(crate) fn model_json<B: Backend>(backend: &B, id: &str, record: &pomona_comm
         "context_window": usable_context(backend, record),
         "trained_context_window": record.context,
         "task": record.known_task(),
+        "vision": vision,
     })
 }
 

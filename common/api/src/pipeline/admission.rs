@@ -16,11 +16,12 @@ use crate::backend::Backend;
 use crate::backend::naming::find_model;
 use crate::http::error::Refusal;
 use crate::pipeline::fill;
-use crate::pipeline::resolve::resolve;
+use crate::pipeline::resolve::{Resolved, resolve};
 use crate::pipeline::running::{Resuming, Running};
 use crate::pipeline::start::Start;
 use crate::request::body::Lease;
 use crate::request::completion::{CompletionRequest, Endpoint};
+use crate::request::images;
 use crate::telemetry::reported::Reported;
 use crate::telemetry::usage::Tally;
 
@@ -53,7 +54,7 @@ pub(crate) async fn begin<B: Backend>(
     classified: &mut Option<(Class, ClassReason)>,
 ) -> Result<Running, Refusal> {
     let began = Instant::now();
-    let request = fill::with_model(&**backend, caller, request).await?;
+    let mut request = fill::with_model(&**backend, caller, request).await?;
     let (model, (class, class_reason)) =
         authorize(&**backend, (endpoint, &request), caller, headers, classified)?;
     let pools = crate::access::pools::narrowed(caller.reach(), headers)?;
@@ -71,24 +72,33 @@ pub(crate) async fn begin<B: Backend>(
     ingress_stats.count(class, class_reason);
     tracing::debug!(reason = class_reason.as_str(), "request admitted");
     let lane = (class, body_bytes + request.stored_bytes);
-    let resolved = resolve(&**backend, request, &model, lane).await;
-    let (request, resolved) = resolved.inspect_err(note_refusal)?;
-    lease.shrink_to(&request);
-    let mut start = Start {
-        sampling: sampling_for(&**backend, &request, &model).await,
-        id,
-        request: &request,
-        resolved: &resolved,
-        model: &model,
-        class: (class, class_reason),
-        caller,
-        pools,
-        is_spilled: headers.contains_key(SPILLED_HEADER),
-        longest: u32::MAX,
+    let (streams, first_work, asked, unseen_images, resolved) = loop {
+        let resolved = resolve(&**backend, request, &model, lane, caller.cache_salt()).await;
+        let (prepared, resolved) = resolved.inspect_err(note_refusal)?;
+        request = prepared;
+        lease.shrink_to(&request);
+        let mut start = Start {
+            sampling: sampling_for(&**backend, &request, &model).await,
+            id,
+            request: &request,
+            resolved: &resolved,
+            model: &model,
+            class: (class, class_reason),
+            caller,
+            pools: pools.clone(),
+            is_spilled: headers.contains_key(SPILLED_HEADER),
+            longest: u32::MAX,
+        };
+        match start.generate(&**backend, reservation.as_ref()).await {
+            Ok((streams, first_work)) => {
+                let asked = start.info(&streams, began, backend.slo(class));
+                let unseen_images = start.unseen_images(&streams);
+                break (streams, first_work, asked, unseen_images, resolved);
+            }
+            // The request has only notes by now, so a second round is the last.
+            Err(refusal) => check_retry_with_notes(refusal, &resolved).inspect_err(note_refusal)?,
+        }
     };
-    let streams = start.generate(&**backend, reservation.as_ref()).await;
-    let (streams, first_work) = streams.inspect_err(note_refusal)?;
-    let asked = start.info(&streams, began, backend.slo(class));
     Ok(Running {
         waits: backend.slo(class).queue_bound().wait,
         timeouts: backend.timeouts(),
@@ -98,6 +108,7 @@ pub(crate) async fn begin<B: Backend>(
         id,
         request,
         prompts: resolved.prompts,
+        unseen_images,
         began,
         ingress_stats: ingress_stats.clone(),
         created_s: pomona_clocks::wall_s(),
@@ -110,6 +121,23 @@ pub(crate) async fn begin<B: Backend>(
         resume: resumer(backend.clone()),
         tally: Tally::new(asked, reservation, ingress_stats.clone(), backend.usage().clone()),
     })
+}
+
+/// Passes if a request was refused for its images by machines that are too old, and notes may replace them.
+fn check_retry_with_notes(refusal: Refusal, resolved: &Resolved) -> Result<(), Refusal> {
+    let update = match &refusal {
+        Refusal::Failed(failure) if resolved.images() > 0 => failure.update_for_images(),
+        _ => None,
+    };
+    let Some(update) = update else {
+        return Err(refusal);
+    };
+    if resolved.prompts.iter().any(|prompt| prompt.has_new_image) {
+        let text = format!("this model reads text only for now, and the last message has an image; {update}");
+        return Err(images::unsupported(&text).into());
+    }
+    tracing::debug!(update, "images become notes");
+    Ok(())
 }
 
 /// Whether a refusal misses the SLO. A request that rules machines out is promised none, and a batch line runs again.

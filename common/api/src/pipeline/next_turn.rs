@@ -1,39 +1,61 @@
 //! Renders a turn that continues a conversation of which only the token ids are known.
 
-use pomona_text::{Conversation, Message, ModelText, Rendered, TemplateError};
+use pomona_text::{Conversation, Message, Rendered, TemplateError};
+
+use crate::request::conversation::Content;
 
 /// Stands for the last answer: a noncharacter, which no template has.
 const ANSWER: &str = "\u{fdd1}";
 
+/// A model's chat template, with or without images.
+type Template<'a> = &'a dyn Fn(&Conversation<'_>) -> Result<Rendered, TemplateError>;
+
 /// The text between the last answer's final token and the next answer. Unlike a new conversation, it closes the
 /// assistant's turn, and repeats neither the template's header nor its default system prompt.
-pub(crate) fn render(text: &ModelText, turn: &Conversation<'_>) -> Result<Rendered, TemplateError> {
+pub(crate) fn render(template: Template<'_>, turn: &Conversation<'_>) -> Result<Rendered, TemplateError> {
     let has_all = |rendered: &Rendered| {
         let mut systems = turn.messages.iter().filter(|message| message.role == "system");
         systems.all(|system| rendered.text.contains(system.content.trim()))
     };
-    if let Some(rendered) = after_answer(text, turn).filter(has_all) {
+    if let Some(rendered) = after_answer(template, turn).filter(has_all) {
         return Ok(rendered);
     }
     // Some templates put every system prompt at the front.
-    let texts = Vec::from_iter(turn.messages.iter().map(|message| message.content.as_str()));
-    let messages = [Message::new("user", texts.join("\n\n"))];
+    let messages = [join(turn.messages)];
     let joined = Conversation {
         messages: &messages,
         ..*turn
     };
-    after_answer(text, &joined).map_or_else(|| text.render_chat(turn), Ok)
+    after_answer(template, &joined).map_or_else(|| template(turn), Ok)
+}
+
+/// One user message with the texts and images of all.
+fn join(messages: &[Message]) -> Message {
+    let mut content = Content::default();
+    for (nth, message) in messages.iter().enumerate() {
+        if nth > 0 {
+            content.text.push_str("\n\n");
+        }
+        content.append(Content {
+            text: message.content.clone(),
+            images: message.images.clone(),
+        });
+    }
+    Message {
+        images: content.images,
+        ..Message::new("user", content.text)
+    }
 }
 
 /// `None` if the template refuses earlier turns, or leaves them out.
-fn after_answer(text: &ModelText, turn: &Conversation<'_>) -> Option<Rendered> {
+fn after_answer(template: Template<'_>, turn: &Conversation<'_>) -> Option<Rendered> {
     let mut messages = vec![Message::new("user", "Hi"), Message::new("assistant", ANSWER)];
     messages.extend_from_slice(turn.messages);
     let whole = Conversation {
         messages: &messages,
         ..*turn
     };
-    let mut rendered = text.render_chat(&whole).ok()?;
+    let mut rendered = template(&whole).ok()?;
     let end = rendered.text.find(ANSWER)? + ANSWER.len();
     rendered.text.replace_range(..end, "");
     Some(rendered)
@@ -42,6 +64,7 @@ fn after_answer(text: &ModelText, turn: &Conversation<'_>) -> Option<Rendered> {
 #[cfg(test)]
 mod tests {
     use pomona_common::protocol::control::TextBundle;
+    use pomona_text::ModelText;
     use serde_json::Map;
 
     use super::*;
@@ -64,7 +87,8 @@ mod tests {
             variables: &Map::new(),
             grammar: None,
         };
-        render(&ModelText::new(bundle).unwrap(), &turn).unwrap().text
+        let text = ModelText::new(bundle).unwrap();
+        render(&|turn| text.render_chat(turn), &turn).unwrap().text
     }
 
     #[test]

@@ -2,10 +2,13 @@
 
 use pomona_common::failure::InvalidCode;
 use pomona_common::{Failure, ModelRecord, limits};
-use pomona_text::ModelText;
+use pomona_text::{Message, ModelText, ToolCall};
 
 use crate::http::error::Refusal;
+use crate::request::completion::{CompletionRequest, Prompt};
 
+/// Rough bytes per token where no tokenizer is available: English in current ones.
+pub(super) const TOKEN_BYTES: usize = 4;
 /// Longest text that is tokenised without a look at its beginning.
 const UNSAMPLED_BYTES: usize = 1024 * 1024;
 const PIECE_BYTES: usize = 64 * 1024;
@@ -46,6 +49,15 @@ impl PromptSize {
         self.verdict(is_beyond.then_some(tokens as usize), bytes)
     }
 
+    /// Checks the tokens of a request's images before they are decoded.
+    pub(crate) fn check_images(self, image_tokens: u32, request: &CompletionRequest) -> Result<(), Refusal> {
+        let with_text = || {
+            let of_text = |prompt: &Prompt| estimate(prompt, &request.tools.definitions) as usize;
+            image_tokens as usize + request.prompts.iter().map(of_text).sum::<usize>()
+        };
+        self.verdict((image_tokens >= self.trained_context).then(with_text), 0)
+    }
+
     fn verdict(self, tokens_beyond: Option<usize>, bytes: usize) -> Result<(), Refusal> {
         if let Some(tokens) = tokens_beyond {
             return Err(Refusal::TooLong {
@@ -61,6 +73,28 @@ impl PromptSize {
         }
         Ok(())
     }
+}
+
+/// Counts tools and calls too: they are most of an agent's prompt, whose size sets the time for its prefill.
+pub(super) fn estimate(prompt: &Prompt, tools: &[serde_json::Value]) -> u32 {
+    let of_call = |call: &ToolCall| call.function.arguments.to_string().len();
+    let of_message = |message: &Message| {
+        let calls: usize = message.tool_calls.iter().map(of_call).sum();
+        message.content.len() + calls + TOKEN_BYTES
+    };
+    let bytes = match prompt {
+        Prompt::Chat(messages) => {
+            let tools = tools.iter().map(|tool| tool.to_string().len());
+            messages.iter().map(of_message).chain(tools).sum()
+        }
+        Prompt::Text(text) => text.len(),
+        Prompt::Fill(fill) => fill.bytes(),
+        Prompt::Tokens(ids) => ids.len() * TOKEN_BYTES,
+        Prompt::Input(input) => input.to_string().len(),
+    };
+    u32::try_from(bytes.div_ceil(TOKEN_BYTES))
+        .unwrap_or(u32::MAX)
+        .max(1)
 }
 
 /// Estimates the tokens of a prompt from its beginning, if that alone exceeds the context.

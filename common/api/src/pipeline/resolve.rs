@@ -3,22 +3,21 @@
 use std::sync::Arc;
 
 use pomona_common::failure::InvalidCode;
+use pomona_common::request::PromptImage;
 use pomona_common::{Class, Failure, ModelRecord, ModelTask};
-use pomona_text::{AnswerStart, Conversation, EncodedChat, Message, ModelText, Rendered, ToolCall};
+use pomona_text::{AnswerStart, Conversation, EncodedChat, Message, ModelText, Rendered};
 
 use crate::backend::Backend;
 use crate::backend::context_limit::usable_context;
 use crate::http::error::Refusal;
+use crate::pipeline::image_files::{self, ImageFiles};
 use crate::pipeline::model_task::{require_task, task_mismatch};
 use crate::pipeline::next_turn;
-use crate::pipeline::prompt_size::PromptSize;
+use crate::pipeline::prompt_size::{PromptSize, TOKEN_BYTES, estimate};
 use crate::request::completion::{CompletionRequest, Prompt};
-use crate::request::conversation::without_images;
+use crate::request::images;
 use crate::request::lanes::LANES;
 use crate::request::output;
-
-/// Rough bytes per token where no tokenizer is available: English in current ones.
-const TOKEN_BYTES: usize = 4;
 
 /// The prompts of a request as they travel.
 pub(crate) struct Resolved {
@@ -27,10 +26,22 @@ pub(crate) struct Resolved {
     pub(crate) prompts: Vec<ResolvedPrompt>,
 }
 
+impl Resolved {
+    /// Number of images that the cluster's engines get.
+    pub(crate) fn images(&self) -> u32 {
+        self.prompts.iter().map(|prompt| prompt.images.len() as u32).sum()
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct ResolvedPrompt {
     /// Token ids; none of a model that takes text.
     pub(crate) ids: Arc<[u32]>,
+    pub(crate) images: Vec<PromptImage>,
+    /// Whether a user has just sent one of them, so that a note would not do.
+    pub(crate) has_new_image: bool,
+    /// The ids with notes in the places of images, where the client gets them back.
+    pub(crate) ids_with_notes: Option<Arc<[u32]>>,
     /// Number of tokens, or an estimate.
     pub(crate) tokens: u32,
     /// Hints for the prefix cache, see [`pomona_common::Hints::boundaries`].
@@ -44,103 +55,146 @@ pub(crate) struct ResolvedPrompt {
     pub(crate) grammar: Option<Arc<str>>,
 }
 
+/// A model that the cluster's engines run.
+#[derive(Clone, Copy)]
+struct Target<'a> {
+    text: &'a ModelText,
+    model: &'a ModelRecord,
+    usable_context: u32,
+}
+
 /// Resolves a request; prompts for another program's server stay text. `lane` is its class and the size of its body.
+///
+/// For the cluster's engines, images move to the resolved prompt. The request keeps notes in their places, which are
+/// what a cloud gets.
 pub(crate) async fn resolve<B: Backend>(
     backend: &B,
-    mut request: CompletionRequest,
+    request: CompletionRequest,
     model: &ModelRecord,
     lane: (Class, usize),
+    cache_salt: u64,
 ) -> Result<(CompletionRequest, Resolved), Refusal> {
     if model.digests.is_adopted() {
-        let estimated = |prompt: &Prompt| {
-            let tokens = estimate(prompt, &request.tools.definitions);
-            let size = PromptSize::new(model, usable_context(backend, model), prompt.field());
-            size.check_estimate(tokens, tokens as usize * TOKEN_BYTES)?;
-            Ok(ResolvedPrompt {
-                tokens,
-                ..ResolvedPrompt::default()
-            })
-        };
-        let prompts = request
-            .prompts
-            .iter()
-            .map(estimated)
-            .collect::<Result<_, Refusal>>()?;
-        return Ok((request, Resolved { text: None, prompts }));
+        return for_adopted(request, model, usable_context(backend, model));
     }
     require_task(model, ModelTask::Chat)?;
     let text = backend.text(model).await?;
-    let usable = usable_context(backend, model);
+    let usable_context = usable_context(backend, model);
+    let has_images = images::all(request.messages()).next().is_some();
+    let spec = match has_images {
+        true => backend.vision(model).await,
+        false => None,
+    };
+    let (mut request, files) = match spec {
+        Some(spec) => {
+            let size = PromptSize::new(model, usable_context, "messages");
+            Box::pin(image_files::load(request, spec, size, lane, cache_salt)).await?
+        }
+        None => (request, None),
+    };
     let (reader, model) = (text.clone(), model.clone());
     // Megabytes of text take a second: not on the threads that keep sessions alive.
     let resolve = move || -> Result<_, Refusal> {
-        for prompt in &mut request.prompts {
-            if let Prompt::Chat(messages) = prompt {
-                without_images(messages)?;
-            }
-        }
-        let prompts = request.prompts.iter();
-        let prompts = prompts.map(|prompt| resolve_one(&reader, &request, prompt, &model, usable));
-        let prompts = prompts.collect::<Result<Vec<_>, Refusal>>()?;
+        let target = Target {
+            text: &reader,
+            model: &model,
+            usable_context,
+        };
+        let prompts = match files {
+            Some(files) => with_images(target, &mut request, &files)?,
+            None => with_notes(target, &mut request)?,
+        };
+        let images = prompts.iter().flat_map(|prompt| &prompt.images);
+        request.image_bytes = images.map(|image| image.file.len()).sum();
         Ok((request, prompts))
     };
     let (request, prompts) = LANES.run(lane, resolve).await??;
-    Ok((
-        request,
-        Resolved {
-            text: Some(text),
-            prompts,
-        },
-    ))
+    let text = Some(text);
+    Ok((request, Resolved { text, prompts }))
 }
 
-/// Counts tools and calls too: they are most of an agent's prompt, whose size sets the time for its prefill.
-fn estimate(prompt: &Prompt, tools: &[serde_json::Value]) -> u32 {
-    let of_call = |call: &ToolCall| call.function.arguments.to_string().len();
-    let of_message = |message: &Message| {
-        let calls: usize = message.tool_calls.iter().map(of_call).sum();
-        message.content.len() + calls + TOKEN_BYTES
-    };
-    let bytes = match prompt {
-        Prompt::Chat(messages) => {
-            let tools = tools.iter().map(|tool| tool.to_string().len());
-            messages.iter().map(of_message).chain(tools).sum()
-        }
-        Prompt::Text(text) => text.len(),
-        Prompt::Fill(fill) => fill.bytes(),
-        Prompt::Tokens(ids) => ids.len() * TOKEN_BYTES,
-        Prompt::Input(input) => input.to_string().len(),
-    };
-    u32::try_from(bytes.div_ceil(TOKEN_BYTES))
-        .unwrap_or(u32::MAX)
-        .max(1)
+fn for_adopted(
+    mut request: CompletionRequest,
+    model: &ModelRecord,
+    usable_context: u32,
+) -> Result<(CompletionRequest, Resolved), Refusal> {
+    request.image_notes = images::replace_uploaded(request.messages_mut());
+    let mut prompts = Vec::new();
+    for prompt in &request.prompts {
+        let tokens = estimate(prompt, &request.tools.definitions);
+        let size = PromptSize::new(model, usable_context, prompt.field());
+        size.check_estimate(tokens, tokens as usize * TOKEN_BYTES)?;
+        prompts.push(ResolvedPrompt {
+            tokens,
+            ..ResolvedPrompt::default()
+        });
+    }
+    Ok((request, Resolved { text: None, prompts }))
+}
+
+/// Resolves all prompts as for a model that reads text only.
+fn with_notes(target: Target<'_>, request: &mut CompletionRequest) -> Result<Vec<ResolvedPrompt>, Refusal> {
+    images::check_for_text_model(request.messages())?;
+    let notes = images::replace_all(request.messages_mut());
+    request.image_notes += notes;
+    let request = &*request;
+    let prompts = request.prompts.iter();
+    prompts
+        .map(|prompt| resolve_one(target, request, prompt, None))
+        .collect()
+}
+
+/// Resolves the one prompt of a chat whose images are `files`.
+fn with_images(
+    target: Target<'_>,
+    request: &mut CompletionRequest,
+    files: &ImageFiles,
+) -> Result<Vec<ResolvedPrompt>, Refusal> {
+    let mut resolved = resolve_one(target, request, &request.prompts[0], Some(files))?;
+    // The template leaves out their messages.
+    if resolved.images.is_empty() {
+        return with_notes(target, request);
+    }
+    resolved.has_new_image = !images::just_sent(request.messages()).is_empty();
+    let notes = images::replace_all(request.messages_mut());
+    request.image_notes += notes;
+    if request.returns_context {
+        resolved.ids_with_notes = Some(resolve_one(target, request, &request.prompts[0], None)?.ids);
+    }
+    Ok(vec![resolved])
 }
 
 /// The prompt as token ids, with room for at least one more.
 fn resolve_one(
-    text: &ModelText,
+    Target {
+        text,
+        model,
+        usable_context,
+    }: Target<'_>,
     request: &CompletionRequest,
     prompt: &Prompt,
-    model: &ModelRecord,
-    usable_context: u32,
+    files: Option<&ImageFiles>,
 ) -> Result<ResolvedPrompt, Refusal> {
     let parameter = prompt.field();
     let invalid = |message: String| Failure::invalid(parameter, InvalidCode::InvalidValue, message);
     let encode_error = |error: pomona_text::TextError| invalid(error.to_string());
-    let (mut echo, mut start, mut boundaries) = (String::new(), AnswerStart::default(), Vec::new());
+    let mut resolved = ResolvedPrompt::default();
     let mut grammar = request.output.as_ref().map(|output| output.grammar.clone());
     let size = PromptSize::new(model, usable_context, parameter);
-    let mut is_truncated = false;
     let ids = match prompt {
         Prompt::Chat(messages) => {
-            let (rendered, encoded) = encode_chat(text, request, messages, size)?;
-            (start, grammar, boundaries) = (rendered.start, rendered.grammar, encoded.boundaries);
+            let (rendered, encoded) = encode_chat(text, request, messages, size, files)?;
+            (resolved.start, grammar) = (rendered.start, rendered.grammar);
+            resolved.boundaries = encoded.boundaries;
+            if let Some(files) = files {
+                resolved.images = files.at(&encoded.images, request.context.len() as u32);
+            }
             encoded.ids
         }
         Prompt::Text(plain) => {
             size.check(text, plain)?;
             if request.echo {
-                echo.clone_from(plain);
+                resolved.echo.clone_from(plain);
             }
             // A context has the tokens that begin a text.
             match request.context.is_empty() {
@@ -150,7 +204,7 @@ fn resolve_one(
         }
         Prompt::Fill(fill) => {
             let encoded = crate::pipeline::fill::encode(text, fill, model, usable_context)?;
-            is_truncated = encoded.is_truncated;
+            resolved.is_truncated = encoded.is_truncated;
             encoded.ids
         }
         Prompt::Tokens(ids) => {
@@ -160,7 +214,7 @@ fn resolve_one(
                 return Err(invalid(message).into());
             }
             if request.echo {
-                echo = text.text_of(ids);
+                resolved.echo = text.text_of(ids);
             }
             ids.clone()
         }
@@ -183,11 +237,8 @@ fn resolve_one(
     Ok(ResolvedPrompt {
         tokens,
         ids: ids.into(),
-        boundaries,
-        echo,
-        is_truncated,
-        start,
         grammar: grammar.map(Arc::from),
+        ..resolved
     })
 }
 
@@ -212,6 +263,7 @@ fn encode_chat(
     request: &CompletionRequest,
     messages: &[Message],
     size: PromptSize,
+    files: Option<&ImageFiles>,
 ) -> Result<(Rendered, EncodedChat), Refusal> {
     let invalid = |message: String| Failure::invalid("messages", InvalidCode::InvalidValue, message);
     let required = request.tools.required.as_ref();
@@ -229,17 +281,25 @@ fn encode_chat(
         grammar: request.output.as_ref().map(|output| output.grammar.as_str()),
     };
     let is_whole = request.context.is_empty();
+    let render = |conversation: &Conversation<'_>| match files {
+        Some(files) => text.render_chat_with_images(conversation),
+        None => text.render_chat(conversation),
+    };
     let rendered = match is_whole {
-        true => text.render_chat(&conversation),
-        false => next_turn::render(text, &conversation),
+        true => render(&conversation),
+        false => next_turn::render(&render, &conversation),
     };
     let rendered = rendered.map_err(|error| invalid(error.to_string()))?;
     size.check(text, &rendered.text)?;
-    let encoded = match is_whole {
-        true => text.encode_chat(&conversation, &rendered.text),
-        false => text.encode(&rendered.text).map(|ids| EncodedChat {
+    let encoded = match (is_whole, files) {
+        (true, Some(files)) => {
+            text.encode_chat_with_images(&conversation, &rendered.text, &files.spec, &files.tokens())
+        }
+        (true, None) => text.encode_chat(&conversation, &rendered.text),
+        (false, Some(files)) => text.encode_with_images(&rendered.text, &files.spec, &files.tokens()),
+        (false, None) => text.encode(&rendered.text).map(|ids| EncodedChat {
             ids,
-            boundaries: Vec::new(),
+            ..EncodedChat::default()
         }),
     };
     Ok((rendered, encoded.map_err(|error| invalid(error.to_string()))?))

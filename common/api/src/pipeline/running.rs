@@ -8,6 +8,7 @@ use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::stall::StallDetector;
 use pomona_common::{Accounting, AnswerSource, Class, Failure, ModelRecord, Request, RequestId};
 use pomona_text::{AnswerParser, ModelText};
+use serde_json::Value;
 
 use crate::backend::GenerationStream;
 use crate::pipeline::resolve::ResolvedPrompt;
@@ -25,6 +26,8 @@ pub(crate) struct Running {
     pub(crate) id: RequestId,
     pub(crate) request: CompletionRequest,
     pub(crate) prompts: Vec<ResolvedPrompt>,
+    /// Images of the request that the model does not get.
+    pub(crate) unseen_images: u32,
     /// When the request was read.
     pub(crate) began: Instant,
     pub(crate) ingress_stats: Arc<IngressStats>,
@@ -70,6 +73,11 @@ impl Running {
 
     pub(crate) fn prompt_tokens(&self) -> u32 {
         self.prompts.iter().map(|prompt| prompt.tokens).sum()
+    }
+
+    /// Adds the number of unseen images to an object of usage, if there are any.
+    pub(crate) fn with_unseen_images(&self, usage: Value) -> Value {
+        with_unseen_images(usage, self.unseen_images)
     }
 
     /// The prompt of one of the answers.
@@ -152,4 +160,11 @@ impl Running {
             ..reported.unwrap_or_else(known)
         }
     }
+}
+
+pub(crate) fn with_unseen_images(mut usage: Value, count: u32) -> Value {
+    if count > 0 {
+        usage["unseen_images"] = count.into();
+    }
+    usage
 }

@@ -71,6 +71,10 @@ impl Start<'_> {
                     Ok(_) if self.is_spilled => Err("the request already spilled over from another cluster"),
                     // A cloud would bill every attempt of a line that runs again.
                     Ok(_) if self.caller.is_line() => Err("lines of a batch job stay in the cluster"),
+                    // The text has notes in the places of images.
+                    Ok(_) if prompt.has_new_image => {
+                        Err("the last message has an image, which stays in the cluster")
+                    }
                     Ok(text) => Ok(text),
                     Err(why) => Err(*why),
                 };
@@ -92,6 +96,14 @@ impl Start<'_> {
             }
         }
         Ok((streams, first))
+    }
+
+    /// Images of the request that some of its answers are made without.
+    pub(super) fn unseen_images(&self, streams: &[GenerationStream]) -> u32 {
+        match streams.iter().all(|stream| stream.source.node().is_some()) {
+            true => self.request.image_notes - self.resolved.images(),
+            false => self.request.image_notes,
+        }
     }
 
     pub(super) fn info(&self, streams: &[GenerationStream], began: Instant, slo: Slo) -> RequestInfo {
@@ -230,7 +242,7 @@ impl Start<'_> {
             class_reason,
             task,
             prompt: prompt.ids.clone(),
-            images: Vec::new(),
+            images: prompt.images.clone(),
             resume: Vec::new(),
             max_tokens: self.max_tokens(prompt),
             stop_tokens: self.stop_tokens(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::{HeaderMap, Response, StatusCode};
 use pomona_common::{Class, Failure, RequestId};
-use serde_json::json;
+use serde_json::{Value, json};
 use tracing::Instrument;
 
 use crate::access::Caller;
@@ -18,6 +18,7 @@ use crate::pipeline::labels::Labels;
 use crate::pipeline::random::random;
 use crate::pipeline::resolve::resolve;
 use crate::pipeline::respond::{Format, respond};
+use crate::pipeline::running::with_unseen_images;
 use crate::protocols::adopted_embeddings::{self, EmbeddingsFormat};
 use crate::protocols::chat::{ChatFormat, parse_chat, parse_text};
 use crate::protocols::messages::{self, MessagesFormat};
@@ -124,12 +125,14 @@ pub(crate) async fn count_tokens<B: Backend>(
         caller.may_ask(&model.name)?;
         let _ticket = backend.access().begin(caller, &model.name)?;
         let _permit = backend.ingress_stats().permit(Class::Background)?;
-        let (_, resolved) = resolve(&**backend, request, &model, lane).await?;
-        Ok(resolved.prompts.iter().map(|prompt| prompt.tokens).sum())
+        let (request, resolved) = resolve(&**backend, request, &model, lane, caller.cache_salt()).await?;
+        let tokens: u32 = resolved.prompts.iter().map(|prompt| prompt.tokens).sum();
+        let unseen = request.image_notes - resolved.images();
+        Ok(with_unseen_images(json!({ "input_tokens": tokens }), unseen))
     };
-    let counted: Result<u32, Refusal> = count.await;
+    let counted: Result<Value, Refusal> = count.await;
     match counted {
-        Ok(tokens) => error::json_response(StatusCode::OK, &json!({ "input_tokens": tokens })),
+        Ok(body) => error::json_response(StatusCode::OK, &body),
         Err(Refusal::TooLong { tokens, .. }) => {
             error::json_response(StatusCode::OK, &json!({ "input_tokens": tokens }))
         }

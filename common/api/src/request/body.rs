@@ -29,6 +29,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Longest time for dropping the rest of a refused body.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Clients send all images of a conversation again in every turn, and little else gets that large.
+pub(crate) const TOO_LARGE_REMEDY: &str =
+    "if the conversation has images, scale them down, leave out earlier ones, or begin a new conversation";
+
 /// A complete, plain body.
 #[derive(Debug)]
 pub(crate) struct RequestBody {
@@ -222,7 +226,7 @@ async fn drain(stream: &mut BodyDataStream) {
 
 fn too_large(length: &str) -> Failure {
     let message = format!(
-        "the body has {length} bytes, and the limit is {}",
+        "the body has {length} bytes, and the limit is {}: {TOO_LARGE_REMEDY}",
         limits::CHAT_BODY_BYTES
     );
     Failure::invalid("", InvalidCode::BodyTooLarge, message)

@@ -43,6 +43,10 @@ pub(crate) struct CompletionRequest {
     pub(crate) returns_context: bool,
     /// Bytes of the conversation that came from stored responses, and not in the body.
     pub(crate) stored_bytes: usize,
+    /// Images that notes have replaced in its messages. Once it is resolved for the cluster's engines, that is all.
+    pub(crate) image_notes: u32,
+    /// Bytes of the image files that its resolved prompt holds.
+    pub(crate) image_bytes: usize,
     /// What the format of its answer holds of the body.
     pub(crate) format_size: Size,
     pub(crate) tools: Tools,
@@ -83,6 +87,8 @@ impl CompletionRequest {
             context: Vec::new(),
             returns_context: false,
             stored_bytes: 0,
+            image_notes: 0,
+            image_bytes: 0,
             format_size: Size::default(),
             tools: Tools::default(),
             output: None,
@@ -102,6 +108,21 @@ impl CompletionRequest {
             include_usage: false,
             echo: false,
             service_tier: None,
+        }
+    }
+
+    /// Empty unless it is a chat.
+    pub(crate) fn messages(&self) -> &[Message] {
+        match self.prompts.first() {
+            Some(Prompt::Chat(messages)) => messages.as_slice(),
+            _ => &[],
+        }
+    }
+
+    pub(crate) fn messages_mut(&mut self) -> &mut [Message] {
+        match self.prompts.first_mut() {
+            Some(Prompt::Chat(messages)) => messages.as_mut_slice(),
+            _ => &mut [],
         }
     }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use pomona_common::failure::InvalidCode;
 use pomona_common::hex;
+use pomona_common::vision::Detail;
 use pomona_common::{Failure, limits};
 use pomona_text::{Call, Image, Message, ToolCall};
 use serde_json::{Value, json};
@@ -13,7 +14,6 @@ use crate::request::attribution;
 use crate::request::fields::{self, out_of_range, shown, too_many};
 
 const ID_CHARS: usize = 9;
-const IMAGE_NOTE: &str = "[An image, which this model cannot read]";
 
 /// Text and images of a message.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -37,9 +37,16 @@ impl Content {
         }
     }
 
-    pub(crate) fn push_image(&mut self, url: String) {
+    pub(crate) fn push_image(&mut self, url: String, detail: Detail) {
         let at = self.text.len();
-        self.images.push(Image { at, url });
+        self.images.push(Image { at, url, detail });
+    }
+
+    pub(crate) fn append(&mut self, mut more: Self) {
+        let offset = self.text.len();
+        more.images.iter_mut().for_each(|image| image.at += offset);
+        self.text.push_str(&more.text);
+        self.images.append(&mut more.images);
     }
 
     /// Stands in for an attachment that no model here reads. `what` has its article.
@@ -240,29 +247,6 @@ pub(crate) fn short_id(id: &str) -> String {
     hash
 }
 
-/// Prepares the conversation for a text-only model. An image that a user just sent is refused; earlier ones and those of
-/// tools are replaced by a note, so that an agent can continue.
-pub(crate) fn without_images(messages: &mut [Message]) -> Result<(), Failure> {
-    // Results in chats have text only, so agents send a tool's images in a user message after it.
-    if let [before @ .., last] = &*messages
-        && last.role == "user"
-        && !last.images.is_empty()
-        && before.last().is_none_or(|message| message.role != "tool")
-    {
-        let text = "this model reads text only, and the last message has an image";
-        return Err(Failure::invalid("messages", InvalidCode::Unsupported, text));
-    }
-    for message in messages.iter_mut().filter(|message| !message.images.is_empty()) {
-        let (mut text, mut from) = (String::new(), 0);
-        for image in std::mem::take(&mut message.images) {
-            text.extend([&message.content[from..image.at], IMAGE_NOTE]);
-            from = image.at;
-        }
-        message.content = text + &message.content[from..];
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod history_tests;
 
@@ -293,15 +277,13 @@ mod tests {
     #[test]
     fn conversation_with_an_image_is_accepted() -> Result<(), Failure> {
         let mut content = Content::from(String::from("See "));
-        content.push_image("data:image/png;base64,AA==".into());
+        content.push_image("data:image/png;base64,AA==".into(), Detail::Auto);
         content.text.push_str(" here");
         content.insert("é ");
         let mut builder = Builder::default();
         builder.push("user", content);
         let mut messages = builder.finish("messages")?;
-        assert!(without_images(&mut messages.clone()).is_err(), "it was just sent");
-        messages.push(Message::new("user", "Go on."));
-        without_images(&mut messages)?;
+        assert_eq!(crate::request::images::replace_all(&mut messages), 1);
         assert!(
             messages[0].content.starts_with("é See [An image"),
             "{}",

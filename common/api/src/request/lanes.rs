@@ -17,10 +17,13 @@ const URGENT_THREADS: usize = 2;
 const BATCH_THREADS: usize = 1;
 /// Threads that parse ordinary bodies, and as many for large ones. The class is not known before.
 const PARSER_THREADS: usize = 1;
+/// Threads that decode images for batch, and as many for the other classes. A short file may take 512 MB and a second.
+const DECODER_THREADS: usize = 1;
 const RETRY_AFTER_S: u32 = 5;
 
 /// Blocking threads that all lanes take at most. A runtime needs them besides those for its other work.
-pub const TOKENIZER_THREADS: usize = SIZES * (URGENT_THREADS + BATCH_THREADS) + 2 * PARSER_THREADS;
+pub const TOKENIZER_THREADS: usize =
+    SIZES * (URGENT_THREADS + BATCH_THREADS) + 2 * (PARSER_THREADS + DECODER_THREADS);
 
 /// Shared by all endpoints of a process, as its threads are.
 pub(crate) static LANES: Lanes = Lanes::new();
@@ -31,6 +34,7 @@ pub(crate) struct Lanes {
     urgent: [Semaphore; SIZES],
     batch: [Semaphore; SIZES],
     parsers: [Semaphore; 2],
+    decoders: [Semaphore; 2],
 }
 
 impl Lanes {
@@ -39,6 +43,7 @@ impl Lanes {
             urgent: [const { Semaphore::const_new(URGENT_THREADS) }; SIZES],
             batch: [const { Semaphore::const_new(BATCH_THREADS) }; SIZES],
             parsers: [const { Semaphore::const_new(PARSER_THREADS) }; 2],
+            decoders: [const { Semaphore::const_new(DECODER_THREADS) }; 2],
         }
     }
 
@@ -64,6 +69,16 @@ impl Lanes {
     ) -> Result<T, Failure> {
         let lane = &self.parsers[usize::from(body_bytes > ORDINARY.bytes)];
         Self::run_in(lane, limits::MAX_WAIT, work).await
+    }
+
+    /// The same for decoding one image.
+    pub(crate) async fn decode<T: Send + 'static>(
+        &'static self,
+        class: Class,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        let lane = &self.decoders[usize::from(class == Class::Batch)];
+        Self::run_in(lane, class.max_wait(), work).await
     }
 
     async fn run_in<T: Send + 'static>(

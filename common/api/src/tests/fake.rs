@@ -8,6 +8,7 @@ use futures_util::StreamExt;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::control::TextBundle;
+use pomona_common::vision::VisionSpec;
 use pomona_common::{
     Aliases, AnswerSource, Class, Failure, GenerationEvent, ModelDigests, ModelName, ModelRecord, NodeId,
     Request, Slo, TextRequest,
@@ -39,6 +40,15 @@ pub(super) trait Fake: Send + Sync + 'static {
     }
 
     fn text_bundle(&self, model: &ModelRecord) -> TextBundle;
+
+    fn vision_spec(&self, _model: &ModelRecord) -> Option<VisionSpec> {
+        None
+    }
+
+    /// `text` is the request for a cloud, if one may answer.
+    fn source(&self, _text: Option<&TextRequest>) -> AnswerSource {
+        AnswerSource::Node(NodeId::from_bits(1))
+    }
 
     fn start(&self, request: Request, may_spill: bool) -> Result<Events, Failure>;
 }
@@ -132,13 +142,17 @@ impl<T: Fake> Backend for T {
         Ok(Arc::new(ModelText::new(self.text_bundle(model)).unwrap()))
     }
 
+    async fn vision(&self, model: &ModelRecord) -> Option<VisionSpec> {
+        self.vision_spec(model)
+    }
+
     async fn generate(
         &self,
         request: Request,
         text: Result<&TextRequest, &'static str>,
     ) -> Result<GenerationStream, Failure> {
         Ok(GenerationStream {
-            source: AnswerSource::Node(NodeId::from_bits(1)),
+            source: self.source(text.ok()),
             events: self.start(request, text.is_ok())?,
             stop_handle: stop_pair().0,
         })

@@ -336,7 +336,7 @@ async fn fields_that_cannot_be_honoured_are_refused_by_name() {
         ("template", json!("Q: {{ .Prompt }}"), "`template`"),
         ("format", json!("xml"), "`format`"),
         ("think", json!(1), "`think`"),
-        ("images", json!(["text"]), "`images`"),
+        ("images", json!([5]), "`images`"),
         ("images", json!(["iVBORw=="]), "reads text only"),
         ("suffix", json!("b"), "cannot fill in the middle"),
         ("model", json!(""), "`model` is missing"),

@@ -218,13 +218,13 @@ fn finish_reason(ending: &Ending) -> &'static str {
 /// `usage` over all answers; each prompt is counted once.
 fn usage(answers: &Answers) -> Value {
     let total = total(answers.running.request.choices, &answers.accountings());
-    json!({
+    answers.running.with_unseen_images(json!({
         "prompt_tokens": total.prompt,
         "completion_tokens": total.answer,
         "total_tokens": total.prompt + total.answer,
         "prompt_tokens_details": { "cached_tokens": total.cached },
         "completion_tokens_details": { "reasoning_tokens": answers.reasoning_tokens() },
-    })
+    }))
 }
 
 /// What the answers cost, one entry each, once all are complete.

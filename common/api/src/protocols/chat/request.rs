@@ -15,6 +15,7 @@ use crate::request::fields::{
     asks, boolean, integer, list, missing, object, out_of_range, refuse, shown, text, unknown_type,
     unsupported, wrong_type,
 };
+use crate::request::images;
 use crate::request::output::output;
 use crate::request::tools::{ToolChoice, Tools};
 
@@ -220,7 +221,7 @@ fn parts_of(at: &str, parts: &[Value]) -> Result<Content, Failure> {
             Some("image_url") => {
                 let url = part["image_url"]["url"].as_str().or(part["image_url"].as_str());
                 let url = url.ok_or_else(|| wrong_type(at, "images with an `image_url.url`"))?;
-                content.push_image(url.to_owned());
+                content.push_image(url.to_owned(), images::detail(&part["image_url"]["detail"]));
             }
             Some("file") => content.push_note("A document", &part["file"]["filename"]),
             Some("input_audio" | "audio_url" | "video_url") => content.push_note("A recording", &Value::Null),

@@ -48,12 +48,12 @@ impl Format for MessagesFormat {
 
     fn begin(&mut self, running: &Running) -> String {
         let mut message = message(running);
-        message["usage"] = json!({
+        message["usage"] = running.with_unseen_images(json!({
             "input_tokens": running.prompt_tokens(),
             "cache_creation_input_tokens": 0,
             "cache_read_input_tokens": 0,
             "output_tokens": 0,
-        });
+        }));
         event("message_start", json!({ "message": message }))
     }
 
@@ -193,10 +193,10 @@ fn stop_reason(ending: &Ending) -> (&'static str, Value) {
 /// Tokens from the cache are counted apart.
 fn usage(answers: &Answers) -> Value {
     let total = total(1, &answers.accountings());
-    json!({
+    answers.running.with_unseen_images(json!({
         "input_tokens": total.prompt.saturating_sub(total.cached),
         "cache_creation_input_tokens": 0,
         "cache_read_input_tokens": total.cached,
         "output_tokens": total.answer,
-    })
+    }))
 }

@@ -1,6 +1,7 @@
 //! Bodies of Anthropic's messages.
 
 use pomona_common::failure::InvalidCode;
+use pomona_common::vision::Detail;
 use pomona_common::{Failure, limits};
 use pomona_text::Message;
 use serde_json::{Map, Value, json};
@@ -12,6 +13,7 @@ use crate::request::conversation::{Builder, Content};
 use crate::request::fields::{
     boolean, integer, list, missing, object, out_of_range, refuse, shown, text, unknown_type, wrong_type,
 };
+use crate::request::images::UPLOADED;
 use crate::request::output::of_format;
 use crate::request::tools::{ToolChoice, Tools, function};
 
@@ -71,7 +73,7 @@ fn thinking_budget(thinking: Option<&Value>) -> Result<Option<u32>, Failure> {
 fn messages(fields: &Map<String, Value>) -> Result<Vec<Message>, Failure> {
     let mut builder = Builder::default();
     let system = content("system", fields.get("system").unwrap_or(&Value::Null))?;
-    if !system.text.is_empty() {
+    if system != Content::default() {
         builder.push("system", system);
     }
     if !fields.contains_key("messages") {
@@ -168,7 +170,9 @@ fn content(at: &str, value: &Value) -> Result<Content, Failure> {
                     .text
                     .push_str(text.ok_or_else(|| wrong_type(at, "text blocks with a string `text`"))?);
             }
-            Some("image") if source["type"] == "file" => content.push_note("An image", &Value::Null),
+            Some("image") if source["type"] == "file" => {
+                content.push_image(UPLOADED.to_owned(), Detail::Auto)
+            }
             Some("image") => {
                 let url = match (
                     source["url"].as_str(),
@@ -179,22 +183,20 @@ fn content(at: &str, value: &Value) -> Result<Content, Failure> {
                     (None, Some(kind), Some(data)) => format!("data:{kind};base64,{data}"),
                     _ => return Err(wrong_type(at, "images with a `source` of base64 or a URL")),
                 };
-                content.push_image(url);
+                content.push_image(url, Detail::Auto);
             }
             Some("document") if source["type"] == "text" => {
                 content.text.push_str(source["data"].as_str().unwrap_or_default());
             }
             Some("document") if source["type"] == "content" => {
-                content
-                    .text
-                    .push_str(&self::content(at, &source["content"])?.text);
+                content.append(self::content(at, &source["content"])?);
             }
             Some("document" | "container_upload") => content.push_note("A document", &block["title"]),
             Some("search_result") => {
                 for line in [&block["title"], source].into_iter().filter_map(Value::as_str) {
                     content.text.extend([line, "\n"]);
                 }
-                content.text.push_str(&self::content(at, &block["content"])?.text);
+                content.append(self::content(at, &block["content"])?);
             }
             // Names a tool whose definition is in `tools` anyhow.
             Some("tool_reference") => {

@@ -184,5 +184,5 @@ fn finish(mut body: Value, answers: &Answers, text: &str, ending: &Ending) -> Va
         body["eval_count"] = accounting.completion_tokens.into();
         body["eval_duration"] = nanoseconds(accounting.decode_ms);
     }
-    body
+    answers.running.with_unseen_images(body)
 }

@@ -1,7 +1,7 @@
 //! The `context` of `/api/generate`: a conversation as a list of numbers, which the client sends back.
 //!
 //! As in Ollama, it is the token ids of prompt and answer. An adopted server's tokenizer is unknown here, so its
-//! conversations are messages as JSON, packed into numbers beyond any vocabulary.
+//! conversations are messages as JSON, packed into numbers beyond any vocabulary. Neither form holds images.
 
 use pomona_common::{Failure, limits};
 use pomona_text::{Message, ModelText};
@@ -58,7 +58,9 @@ pub(super) fn after(answers: &Answers, answer: &str, ending: &Ending) -> Option<
         return pack(messages, answer);
     };
     let ids = answer_ids(text, answers.token_ids(0), answer, ending)?;
-    Some([&running.prompt(0).ids[..], &ids[..]].concat())
+    let prompt = running.prompt(0);
+    let prompt = prompt.ids_with_notes.as_ref().unwrap_or(&prompt.ids);
+    Some([&prompt[..], &ids[..]].concat())
 }
 
 /// An answer's tokens with its reasoning, but without what ended it: the next turn's template closes it.

@@ -11,6 +11,7 @@ use crate::access::Caller;
 use crate::backend::Backend;
 use crate::backend::context_limit::usable_context;
 use crate::backend::naming::{DEFAULT_TAG, listed};
+use crate::backend::vision_lookup::{each_sees, sees};
 use crate::request::fields::{boolean, object, text};
 
 /// The catalogue has no architectures, but clients need one to find `ARCHITECTURE.context_length`.
@@ -18,12 +19,19 @@ const ARCHITECTURE: &str = "pomona";
 /// Loaded models do not expire. Ollama's CLI shows a time beyond 20 years as `Forever`.
 const FOREVER_S: u64 = 100 * 365 * 24 * 3600;
 
-/// The models that the caller may ask for, also under their aliases.
-pub(crate) fn tags<B: Backend>(backend: &B, caller: &Caller) -> Value {
+/// The models that the caller may ask for, also under their aliases. Capabilities that only a tokenizer tells are left
+/// to `/api/show`.
+pub(crate) async fn tags<B: Backend>(backend: &B, caller: &Caller) -> Value {
     let mut models = listed(backend.models(), &backend.aliases());
     models.retain(|(_, record)| caller.may_ask(&record.name).is_ok());
-    let models: Value = models.iter().map(|(name, record)| entry(name, record)).collect();
-    json!({ "models": models })
+    let visions = each_sees(backend, &models).await;
+    let mut entries = Vec::new();
+    for ((name, record), vision) in models.iter().zip(visions) {
+        let mut entry = entry(name, record);
+        entry["capabilities"] = capabilities(record.task(), None, vision).into();
+        entries.push(entry);
+    }
+    json!({ "models": entries })
 }
 
 /// Those that some node has loaded.
@@ -66,7 +74,8 @@ pub(crate) async fn show<B: Backend>(backend: &B, record: &ModelRecord) -> Value
         true => backend.text(record).await.ok(),
         false => None,
     };
-    let capabilities = capabilities(record.task(), text.as_deref());
+    let vision = sees(backend, record).await;
+    let capabilities = capabilities(record.task(), text.as_deref(), vision);
     // Continue looks for `.Suffix` here before it sends one.
     let template = match capabilities.contains(&"insert") {
         true => "{{ .Prompt }}{{ .Suffix }}",
@@ -106,10 +115,11 @@ fn parameters(defaults: &SamplingDefaults) -> Vec<String> {
     lines
 }
 
-fn capabilities(task: ModelTask, text: Option<&ModelText>) -> Vec<&'static str> {
+fn capabilities(task: ModelTask, text: Option<&ModelText>, vision: bool) -> Vec<&'static str> {
     let known = [
         ("completion", task.is_chat()),
         ("tools", task.is_chat() && text.is_none_or(ModelText::can_chat)),
+        ("vision", vision),
         ("insert", text.is_some_and(ModelText::can_fill)),
         ("thinking", text.is_some_and(ModelText::can_reason)),
         ("embedding", task == ModelTask::Embedding),
@@ -203,8 +213,11 @@ mod tests {
 
     #[test]
     fn encoders_offer_no_completion() {
-        assert_eq!(capabilities(ModelTask::Chat, None), ["completion", "tools"]);
-        assert_eq!(capabilities(ModelTask::Embedding, None), ["embedding"]);
-        assert!(capabilities(ModelTask::Rerank, None).is_empty());
+        assert_eq!(
+            capabilities(ModelTask::Chat, None, false),
+            ["completion", "tools"]
+        );
+        assert_eq!(capabilities(ModelTask::Embedding, None, false), ["embedding"]);
+        assert!(capabilities(ModelTask::Rerank, None, false).is_empty());
     }
 }

@@ -1,5 +1,6 @@
 //! Bodies of `/api/chat` and `/api/generate`.
 
+use pomona_common::vision::Detail;
 use pomona_common::{Failure, limits};
 use pomona_text::{Fill, Message};
 use serde_json::{Map, Value, json};
@@ -169,8 +170,9 @@ fn content(fields: &Fields, text: String) -> Result<Content, Failure> {
     for image in list(fields, "images", usize::MAX)? {
         let data = image.as_str().ok_or_else(expected)?;
         let known = IMAGE_TYPES.iter().find(|(start, _)| data.starts_with(start));
-        let (_, kind) = known.ok_or_else(expected)?;
-        content.push_image(format!("data:image/{kind};base64,{data}"));
+        // Another format is refused later, or becomes a note.
+        let kind = known.map_or("unknown", |(_, kind)| *kind);
+        content.push_image(format!("data:image/{kind};base64,{data}"), Detail::Auto);
     }
     content.text = text;
     Ok(content)

@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::access::response_store::{CallerStore, Name};
+use crate::request::body::TOO_LARGE_REMEDY;
 use crate::request::fields::{boolean, missing, shown, text, wrong_type};
 use crate::request::size::Size;
 
@@ -101,7 +102,9 @@ impl Resolver<'_> {
             (self.values, limits::JSON_VALUES, "JSON values"),
         ] {
             if count > most {
-                let text = format!("the stored items have {count} {what} or more, and the limit is {most}");
+                let text = format!(
+                    "the stored items have {count} {what} or more, and the limit is {most}: {TOO_LARGE_REMEDY}"
+                );
                 return Err(Failure::invalid(at, InvalidCode::BodyTooLarge, text));
             }
         }

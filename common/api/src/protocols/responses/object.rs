@@ -111,13 +111,13 @@ pub(super) fn finished(answers: &Answers, repeated: &Value, output: &[Value], en
         response["completed_at"] = pomona_clocks::wall_s().into();
     }
     let total = total(1, &answers.accountings());
-    response["usage"] = json!({
+    response["usage"] = answers.running.with_unseen_images(json!({
         "input_tokens": total.prompt,
         "input_tokens_details": { "cached_tokens": total.cached },
         "output_tokens": total.answer,
         "output_tokens_details": { "reasoning_tokens": answers.reasoning_tokens() },
         "total_tokens": total.prompt + total.answer,
-    });
+    }));
     response
 }
 

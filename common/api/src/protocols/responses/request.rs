@@ -16,6 +16,7 @@ use crate::request::conversation::{Builder, Content, arguments};
 use crate::request::fields::{
     boolean, missing, object, refuse, shown, text, unknown_type, unsupported, wrong_type,
 };
+use crate::request::images;
 use crate::request::output::of_format;
 
 /// Fields that need more state than recent responses.
@@ -171,11 +172,11 @@ fn content(at: &str, value: &Value) -> Result<Content, Failure> {
             }
             Some("input_file") => content.push_note("A document", &part["filename"]),
             Some("input_audio" | "input_video") => content.push_note("A recording", &Value::Null),
-            Some("input_image") if part["file_id"].is_string() => content.push_note("An image", &Value::Null),
             Some("input_image") => {
-                let url = part["image_url"].as_str();
+                let url = part["file_id"].is_string().then_some(images::UPLOADED);
+                let url = url.or(part["image_url"].as_str());
                 let url = url.ok_or_else(|| wrong_type(at, "images with an `image_url`"))?;
-                content.push_image(url.to_owned());
+                content.push_image(url.to_owned(), images::detail(&part["detail"]));
             }
             kind => return Err(unknown_type(at, "parts", kind)),
         }

@@ -30,6 +30,8 @@ const OVERDRAFTS: usize = ORDINARY.bytes + 2 * LARGEST.bytes;
 const TOTAL: usize = ARRIVING[0] + ARRIVING[1] + OVERDRAFTS + PARSED[0] + PARSED[1];
 // The rest is for the allocator.
 const _: () = assert!(TOTAL <= limits::BODIES_MEMORY_BYTES / 8 * 7);
+/// Copies of an image's file while its request runs: its own, and a frame each for its target and for a warm-up.
+const IMAGE_COPIES: usize = 3;
 const RETRY_AFTER_S: u32 = 5;
 
 /// Shared by all endpoints of a process, as its memory is.
@@ -169,7 +171,14 @@ impl Lease {
             return;
         };
         let size = Size::of_request(request);
-        let kept = if size.exceeds(ORDINARY) { size.memory() } else { 0 };
+        let with_images = Size {
+            bytes: size.bytes + request.image_bytes,
+            ..size
+        };
+        let kept = match with_images.exceeds(ORDINARY) {
+            true => size.memory() + IMAGE_COPIES * request.image_bytes,
+            false => 0,
+        };
         drop(permit.split(permit.num_permits().saturating_sub(kept)));
     }
 }

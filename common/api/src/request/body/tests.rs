@@ -75,7 +75,8 @@ async fn body_one_byte_over_the_limit_is_rejected() {
     let unannounced = read(budget(), chunked(40, Duration::ZERO, true)).await;
     let message = unannounced.unwrap_err().to_string();
     assert!(
-        message.contains("at least 34603008 bytes, and the limit is 33554432"),
+        message
+            .contains("at least 34603008 bytes, and the limit is 33554432: if the conversation has images"),
         "{message}"
     );
 }
@@ -135,6 +136,11 @@ async fn memory_lease_is_held_while_the_request_is_large() -> Result<(), Failure
         Err(Failure::Overloaded { .. })
     ));
     budget.lease(Size { values: 1, ..largest }).await?;
+    lease.shrink_to(&CompletionRequest {
+        image_bytes: 3 * MIB,
+        ..request(100)
+    });
+    assert!(budget.lease(largest).await.is_err(), "files of images count");
     lease.shrink_to(&request(MIB));
     budget.lease(largest).await.map(drop)
 }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use pomona_text::Message;
 use serde_json::{Value, json};
 
-use super::without_images;
 use crate::access::response_store::CallerStore;
 use crate::request::completion::{CompletionRequest, Prompt};
+use crate::request::images;
 
 fn messages_of(mut request: CompletionRequest) -> Vec<Message> {
     match request.prompts.remove(0) {
@@ -188,6 +188,7 @@ fn tool_image_in_next_user_message_becomes_a_placeholder() {
         { "role": "tool", "tool_call_id": "c", "content": "" },
         { "role": "user", "content": [image] },
     ]));
-    without_images(&mut history).unwrap();
-    assert_eq!(history[2].content, super::IMAGE_NOTE);
+    images::check_for_text_model(&history).unwrap();
+    images::replace_all(&mut history);
+    assert_eq!(history[2].content, images::NOTE);
 }

@@ -1,4 +1,4 @@
-//! Models' own sampling defaults, loaded once on first use.
+//! Small settings from models' files, loaded once on first use.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -6,44 +6,47 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use pomona_common::vision::VisionSpec;
 use pomona_common::{ModelDigests, ModelName, ModelRecord, SamplingDefaults};
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-/// Time after a failed load during which requests do not wait for another: older nodes cannot send defaults at all.
+/// Time after a failed load during which requests do not wait for another: older nodes cannot send settings at all.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Bounds the cache where models come and go.
 const MAX_MODELS: usize = 1024;
 
-/// The defaults, or the time at which their load failed.
-type Cell = Arc<OnceCell<Result<SamplingDefaults, Instant>>>;
-/// No digest covers the defaults, so a model that is pulled again is told apart by its time.
+/// Models' own sampling defaults.
+pub type SamplingCache = ModelCache<SamplingDefaults>;
+/// Models' vision settings; `None` for a model that reads text only.
+pub type VisionCache = ModelCache<Option<VisionSpec>>;
+
+/// The value, or the time at which its load failed.
+type Cell<T> = Arc<OnceCell<Result<T, Instant>>>;
+/// No digest covers every file, so a model that is pulled again is told apart by its time.
 type Key = (ModelName, u64, ModelDigests);
 
 /// See the module's documentation.
 #[derive(Debug, Default)]
-pub struct SamplingCache {
-    cells: Mutex<BTreeMap<Key, Cell>>,
+pub struct ModelCache<T> {
+    cells: Mutex<BTreeMap<Key, Cell<T>>>,
 }
 
-impl SamplingCache {
-    /// Returns a model's defaults, from `load` if they are not known. Requests for the same model wait for one load.
-    pub async fn get(
-        &self,
-        model: &ModelRecord,
-        load: impl Future<Output = Option<SamplingDefaults>>,
-    ) -> Option<SamplingDefaults> {
+impl<T: Clone> ModelCache<T> {
+    /// Returns a model's value, from `load` if it is not known; `None` if that fails. Requests for the same model wait
+    /// for one load.
+    pub async fn get(&self, model: &ModelRecord, load: impl Future<Output = Option<T>>) -> Option<T> {
         let cell = self.cell(model);
         let loaded = cell.get_or_init(|| async { load.await.ok_or_else(Instant::now) });
         loaded.await.clone().ok()
     }
 
-    /// Returns a model's defaults if they were loaded.
-    pub fn known(&self, model: &ModelRecord) -> Option<SamplingDefaults> {
+    /// Returns a model's value if it was loaded.
+    pub fn known(&self, model: &ModelRecord) -> Option<T> {
         self.cell(model).get()?.clone().ok()
     }
 
-    fn cell(&self, model: &ModelRecord) -> Cell {
+    fn cell(&self, model: &ModelRecord) -> Cell<T> {
         let mut cells = self.cells.lock();
         if cells.len() > MAX_MODELS {
             cells.clear();
