@@ -30,6 +30,7 @@ pub mod text;
 mod tokenizer_gguf;
 pub mod transfer;
 mod vet;
+pub mod vision;
 
 pub use config::{DecoderConfig, LayerKind, RopeScaling};
 pub use encoder::{BertConfig, EncoderConfig, Pooling};
@@ -42,6 +43,7 @@ pub use normalize::{
 pub use provenance::Provenance;
 pub use quantization::{Packing, Quantization};
 pub use text::text_bundle;
+pub use vision::{VisionFolder, vision_spec};
 
 /// What to do about a model that the engine cannot follow.
 const SUPPORTED_MODELS_HINT: &str = "docs/models.md lists the supported models";
