@@ -5,7 +5,7 @@
 
 pub(crate) mod device;
 pub(crate) mod host;
-mod kernels;
+pub(crate) mod kernels;
 pub(crate) mod layer;
 
 use mlx_rs::error::Exception;

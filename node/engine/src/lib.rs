@@ -100,4 +100,5 @@ mod states;
 pub mod stats;
 mod timeline;
 mod tuner;
+pub mod vision;
 pub mod worker;

@@ -1,4 +1,4 @@
-//! Numerical routines of encoders on a CPU: BLAS products, and loops that the compiler vectorises.
+//! Numerical routines of encoders and vision towers on a CPU: BLAS products, and loops that the compiler vectorises.
 #![expect(unsafe_code, reason = "calls into BLAS, and selects AVX2 at run time")]
 
 use std::ffi::c_int;
@@ -32,16 +32,16 @@ unsafe extern "C" {
 
 /// A row-major matrix, or some columns of one.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Matrix<'a> {
-    pub(super) numbers: &'a [f32],
-    pub(super) rows: usize,
-    pub(super) columns: usize,
+pub(crate) struct Matrix<'a> {
+    pub(crate) numbers: &'a [f32],
+    pub(crate) rows: usize,
+    pub(crate) columns: usize,
     /// Distance between the starts of two rows.
-    pub(super) stride: usize,
+    pub(crate) stride: usize,
 }
 
 impl<'a> Matrix<'a> {
-    pub(super) fn dense(numbers: &'a [f32], columns: usize) -> Self {
+    pub(crate) fn dense(numbers: &'a [f32], columns: usize) -> Self {
         Self {
             numbers,
             rows: numbers.len() / columns,
@@ -60,13 +60,13 @@ impl<'a> Matrix<'a> {
 
 /// The second factor of a product.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Factor<'a> {
+pub(crate) enum Factor<'a> {
     Plain(Matrix<'a>),
     Transposed(Matrix<'a>),
 }
 
 /// `out += scale · a · b`; the rows of `out` are `stride` apart.
-pub(super) fn add_product(out: &mut [f32], stride: usize, scale: f32, a: Matrix<'_>, b: Factor<'_>) {
+pub(crate) fn add_product(out: &mut [f32], stride: usize, scale: f32, a: Matrix<'_>, b: Factor<'_>) {
     let (b, transpose, inner, columns) = match b {
         Factor::Plain(b) => (b, NO_TRANSPOSE, b.rows, b.columns),
         Factor::Transposed(b) => (b, TRANSPOSE, b.columns, b.rows),
@@ -104,7 +104,7 @@ pub(super) fn add_product(out: &mut [f32], stride: usize, scale: f32, a: Matrix<
 
 /// An operation in place.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Kernel<'a> {
+pub(crate) enum Kernel<'a> {
     /// GELU with the error function.
     Gelu,
     /// GELU's tanh approximation.
@@ -116,7 +116,7 @@ pub(super) enum Kernel<'a> {
 }
 
 impl Kernel<'_> {
-    pub(super) fn apply(self, numbers: &mut [f32]) {
+    pub(crate) fn apply(self, numbers: &mut [f32]) {
         #[cfg(target_arch = "x86_64")]
         if is_x86_feature_detected!("avx2") {
             // SAFETY: the processor has AVX2.

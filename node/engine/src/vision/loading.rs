@@ -1,0 +1,266 @@
+//! Weights of a checked folder into a tower.
+
+use std::collections::HashMap;
+use std::mem::take;
+
+use mlx_rs::transforms::eval;
+use mlx_rs::{Array, Dtype};
+use pomona_store::quantization::Mode;
+use pomona_store::vision::{LayerConfig, Matrix, Step, Storage, Vector, tensor_name};
+use pomona_store::{Packing, VisionFolder};
+
+use super::cost::TowerCost;
+use super::layer::Layer;
+use super::operations::Operation;
+use super::{Tower, tower_backend};
+use crate::backend::Backend;
+use crate::blocks::linear::Weight;
+use crate::blocks::quantized::Quantized;
+use crate::blocks::{Embedding, Linear};
+use crate::loader::{LoadError, check_group_size, open_file};
+
+/// A tower that is being loaded part by part, so that others can run in between.
+#[derive(Debug)]
+pub struct TowerLoading {
+    folder: VisionFolder,
+    backend: Backend,
+    feature_dtype: Dtype,
+    /// Tensors of the parts that are still to come. MLX reads them when they are evaluated.
+    tensors: HashMap<String, Array>,
+    embedder: Option<Vec<Operation>>,
+    layers: Vec<Layer>,
+    bytes: u64,
+}
+
+impl TowerLoading {
+    /// Opens the tower's files for a decoder on this back end; nothing is read yet but their headers.
+    ///
+    /// # Errors
+    /// A file cannot be mapped.
+    pub fn open(folder: &VisionFolder, backend: &Backend) -> Result<Self, LoadError> {
+        let mut tensors = HashMap::new();
+        for file in &folder.files {
+            let all = open_file(file)?.into_iter();
+            tensors.extend(all.filter_map(|(name, tensor)| Some((tensor_name(&name)?, tensor))));
+        }
+        Ok(Self {
+            folder: folder.clone(),
+            backend: tower_backend(backend),
+            feature_dtype: backend.dtype,
+            tensors,
+            embedder: None,
+            layers: Vec::new(),
+            bytes: 0,
+        })
+    }
+
+    /// Bytes that the parts so far take in memory.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Loads the next part: the embedder, a layer or the projector. Gives the tower when that was the last.
+    ///
+    /// # Errors
+    /// A tensor is gone, or has no kernels on this back end.
+    pub fn advance(&mut self) -> Result<Option<Tower>, LoadError> {
+        let config = &self.folder.tower;
+        let mut part = Part {
+            folder: &self.folder,
+            backend: &self.backend,
+            tensors: &mut self.tensors,
+            stored: HashMap::new(),
+            arrays: Vec::new(),
+        };
+        if self.embedder.is_none() {
+            self.embedder = Some(part.operations(&config.embedder)?);
+            self.bytes += part.finish()?;
+            return Ok(None);
+        }
+        if let Some(layer) = config.layers.get(self.layers.len()) {
+            self.layers.push(part.layer(layer)?);
+            self.bytes += part.finish()?;
+            return Ok(None);
+        }
+        let projector = part.operations(&config.projector)?;
+        self.bytes += part.finish()?;
+        Ok(Some(Tower {
+            spec: self.folder.spec.clone(),
+            patching: config.patching,
+            rotary: config.rotary,
+            embedder: self.embedder.take().unwrap_or_default(),
+            layers: take(&mut self.layers),
+            projector,
+            backend: self.backend.clone(),
+            feature_dtype: self.feature_dtype,
+            cost: TowerCost::of(&self.folder, &self.backend),
+            bytes: self.bytes,
+        }))
+    }
+}
+
+/// Weights that are evaluated together, after which their stored forms are freed.
+struct Part<'a> {
+    folder: &'a VisionFolder,
+    backend: &'a Backend,
+    tensors: &'a mut HashMap<String, Array>,
+    /// The tensors that it has taken. Several steps may read one.
+    stored: HashMap<String, Array>,
+    arrays: Vec<Array>,
+}
+
+impl Part<'_> {
+    /// Gives its bytes.
+    fn finish(self) -> Result<u64, LoadError> {
+        eval(&self.arrays)?;
+        Ok(self.arrays.iter().map(|array| array.nbytes() as u64).sum())
+    }
+
+    fn layer(&mut self, config: &LayerConfig) -> Result<Layer, LoadError> {
+        let [queries, keys, values] = &config.qkv;
+        let deepstack = config.deepstack.as_deref();
+        Ok(Layer {
+            attention: config.attention,
+            norm: self.operation(&config.norm)?,
+            qkv: [
+                self.operations(queries)?,
+                self.operations(keys)?,
+                self.operations(values)?,
+            ],
+            output: self.operations(&config.output)?,
+            mlp: self.operations(&config.mlp)?,
+            deepstack: deepstack.map(|steps| self.operations(steps)).transpose()?,
+        })
+    }
+
+    fn operations(&mut self, steps: &[Step]) -> Result<Vec<Operation>, LoadError> {
+        steps.iter().map(|step| self.operation(step)).collect()
+    }
+
+    fn operation(&mut self, step: &Step) -> Result<Operation, LoadError> {
+        Ok(match step {
+            Step::Linear { weight, bias } => Operation::Linear(self.linear(weight, bias.as_ref())?),
+            Step::Clip { min, max } => Operation::Clip {
+                min: self.vector(min)?,
+                max: self.vector(max)?,
+            },
+            Step::LayerNorm { weight, bias, eps } => Operation::LayerNorm {
+                weight: self.vector(weight)?,
+                bias: self.vector(bias)?,
+                eps: *eps,
+            },
+            Step::RmsNorm {
+                width,
+                weight,
+                lacks_one,
+                eps,
+            } => Operation::RmsNorm {
+                width: *width as i32,
+                weight: match weight {
+                    Some(weight) if *lacks_one => Some(self.plus_one(weight)?),
+                    Some(weight) => Some(self.vector(weight)?),
+                    None => None,
+                },
+                eps: *eps,
+            },
+            Step::Activate(activation) => Operation::Activate(*activation),
+            Step::Gated([gate, up]) => Operation::Gated([self.operations(gate)?, self.operations(up)?]),
+            Step::AddPositions { table, positions } => Operation::AddPositions {
+                table: Embedding {
+                    weight: self.linear(table, None)?.weight,
+                    dtype: Dtype::Float32,
+                },
+                positions: *positions,
+            },
+            Step::JoinCell {
+                patches,
+                is_by_channel,
+            } => Operation::JoinCell {
+                patches: *patches as i32,
+                is_by_channel: *is_by_channel,
+            },
+            Step::PoolCell { patches, factor } => Operation::PoolCell {
+                patches: *patches as i32,
+                factor: *factor,
+            },
+            Step::Standardize { bias, scale } => Operation::Standardize {
+                bias: self.vector(bias)?,
+                scale: self.vector(scale)?,
+            },
+        })
+    }
+
+    fn vector(&mut self, vector: &Vector) -> Result<Array, LoadError> {
+        let array = self.tensor(&vector.name)?.as_dtype(self.backend.dtype)?;
+        self.arrays.push(array.clone());
+        Ok(array)
+    }
+
+    fn plus_one(&mut self, vector: &Vector) -> Result<Array, LoadError> {
+        let sum = self.tensor(&vector.name)?.add(Array::from_f32(1.0))?;
+        let array = sum.as_dtype(self.backend.dtype)?;
+        self.arrays.push(array.clone());
+        Ok(array)
+    }
+
+    fn linear(&mut self, matrix: &Matrix, bias: Option<&Vector>) -> Result<Linear, LoadError> {
+        let mut weight = match self.folder.inventory.packings.get(&matrix.name).copied() {
+            Some(packing) => self.quantized(matrix, packing)?,
+            None => self.dense(matrix)?,
+        };
+        let mut bias = match bias {
+            Some(bias) => Some(self.tensor(&bias.name)?.as_dtype(self.backend.dtype)?),
+            None => None,
+        };
+        if let Storage::Third(nth) = matrix.storage {
+            let rows = Array::from_iter(nth * matrix.rows..(nth + 1) * matrix.rows, &[matrix.rows as i32]);
+            weight = weight.take_rows(&rows)?;
+            bias = bias.map(|bias| bias.take_axis(&rows, 0)).transpose()?;
+        }
+        let linear = Linear { weight, bias };
+        self.arrays.extend(linear.arrays().into_iter().cloned());
+        Ok(linear)
+    }
+
+    fn dense(&mut self, matrix: &Matrix) -> Result<Weight, LoadError> {
+        let stored = self.tensor(&matrix.name)?;
+        let (rows, columns) = (matrix.rows as i32, matrix.columns as i32);
+        let weight = match matrix.storage {
+            Storage::Plain | Storage::Third(_) => stored,
+            Storage::Transposed => stored.swap_axes(0, 1)?.contiguous()?,
+            Storage::Split(_) => stored.reshape(&[rows, columns])?,
+            Storage::Convolution { .. } => {
+                let channels_last = match stored.dim(-1) {
+                    3 => stored,
+                    _ => stored.reshape(&[rows, 3, -1])?.swap_axes(1, 2)?,
+                };
+                // All frames of an image are equal, so their weights add up.
+                let frames = channels_last.reshape(&[rows, -1, columns])?;
+                frames.as_dtype(Dtype::Float32)?.sum_axis(1, false)?
+            }
+        };
+        Ok(Weight::Dense(
+            self.backend.widen(&weight.as_dtype(self.backend.dtype)?)?,
+        ))
+    }
+
+    fn quantized(&mut self, matrix: &Matrix, packing: Packing) -> Result<Weight, LoadError> {
+        check_group_size(&matrix.name, packing, self.backend)?;
+        let quantized = Quantized {
+            weight: self.tensor(&matrix.name)?,
+            scales: self.tensor(&matrix.sibling("scales"))?,
+            biases: match packing.mode {
+                Mode::Affine => Some(self.tensor(&matrix.sibling("biases"))?),
+                Mode::Mxfp4 | Mode::Mxfp8 | Mode::Nvfp4 => None,
+            },
+            packing,
+        };
+        Ok(Weight::of_quantized(quantized, self.backend)?)
+    }
+
+    fn tensor(&mut self, name: &str) -> Result<Array, LoadError> {
+        self.stored.extend(self.tensors.remove_entry(name));
+        let tensor = self.stored.get(name).cloned();
+        tensor.ok_or_else(|| LoadError::Missing(name.to_owned()))
+    }
+}
