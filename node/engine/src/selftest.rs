@@ -13,6 +13,7 @@ mod products;
 mod sampling;
 #[cfg(test)]
 mod tests;
+mod vision;
 mod weights;
 
 use std::time::Instant;
@@ -137,6 +138,7 @@ fn cases(backend: &Backend, largest: Size) -> impl Iterator<Item = Case> + use<>
         attention::quantized_cases(),
         delta::cases(backend),
         encoder::cases(),
+        vision::cases(),
         sampling::cases(backend),
     ];
     tables

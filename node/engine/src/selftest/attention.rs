@@ -292,6 +292,7 @@ impl Inputs {
             slot: KvSlot::shared(self.capacity as u32, row),
             start: *start as u32,
             origin: 0,
+            rope_lag: 0,
             len: len as u32,
             padded_len: len as u32,
             wants_logits: true,
