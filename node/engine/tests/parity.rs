@@ -22,7 +22,7 @@ use pomona_sched::{KvOp, KvSlot, SlabId};
 use pomona_store::{LayerKind, ModelFolder};
 
 use fixtures::tiny_path;
-use precision::{Precision, backend_in, dtypes, golden, logits_by_chunk};
+use precision::{Precision, backend_in, dtypes, golden, largest_difference, logits_by_chunk};
 
 const CAPACITY: u32 = 256;
 
@@ -141,13 +141,6 @@ impl Tiny {
             self.backend.name
         );
     }
-}
-
-fn largest_difference(a: &[f32], b: &[f32]) -> f32 {
-    assert_eq!(a.len(), b.len());
-    let differences = a.iter().zip(b).map(|(a, b)| (a - b).abs());
-    // In this order NaN is the largest.
-    differences.max_by(f32::total_cmp).unwrap()
 }
 
 /// Narrower heads never reach the fused attention kernels of GPUs.

@@ -14,7 +14,7 @@ use pomona_store::ModelFolder;
 use crate::fixtures::tiny_path;
 
 /// Largest difference of any logit in f32.
-const F32_TOLERANCE: f32 = 1e-3;
+pub(crate) const F32_TOLERANCE: f32 = 1e-3;
 /// Other kernels round elsewhere than mlx-lm, and two results may be off in opposite directions.
 const ERROR_FACTOR: f32 = 2.0;
 /// Larger, since the median of few positions scatters.
@@ -39,6 +39,13 @@ pub(crate) fn backend_in(dtype: Dtype) -> Backend {
 
 pub(crate) fn golden(tiny: &str) -> serde_json::Value {
     serde_json::from_slice(&std::fs::read(tiny_path(tiny).join("golden.json")).unwrap()).unwrap()
+}
+
+pub(crate) fn largest_difference(a: &[f32], b: &[f32]) -> f32 {
+    assert_eq!(a.len(), b.len());
+    let differences = a.iter().zip(b).map(|(a, b)| (a - b).abs());
+    // In this order NaN is the largest.
+    differences.max_by(f32::total_cmp).unwrap()
 }
 
 /// The bounds for one tiny model that computes in one type.
