@@ -2,6 +2,7 @@
 
 use pomona_common::{ModelName, Request, Task};
 
+use crate::image_span::ImageSpan;
 use crate::kv_cache::Prompt;
 
 /// How a sequence uses the prefix cache. The default is that of a plain answer.
@@ -11,6 +12,8 @@ pub struct Caching {
     pub salt: u64,
     /// See [`pomona_common::Hints::boundaries`].
     pub boundaries: Vec<u32>,
+    /// The images of the prompt, in order.
+    pub images: Vec<ImageSpan>,
     /// Whether every position of the prompt is computed, even if it is cached.
     pub computes_whole_prompt: bool,
     pub follow_up: FollowUp,
@@ -37,9 +40,11 @@ impl Caching {
             // The KV of an encoding depends on where its inputs begin, so it fits no other prompt.
             Task::Encode(_) | Task::Forward(_) | Task::Canary => FollowUp::Never,
         };
+        let span = |image| ImageSpan::of(image, &request.prompt);
         Self {
             salt: request.cache_salt,
             boundaries: request.hints.boundaries.clone(),
+            images: request.images.iter().map(span).collect(),
             computes_whole_prompt: !request.task.reads_cache(),
             follow_up,
         }
@@ -55,6 +60,7 @@ impl Caching {
             salt: self.salt,
             tokens,
             boundaries: &self.boundaries,
+            images: &self.images,
             reads_cache: !self.computes_whole_prompt,
         }
     }

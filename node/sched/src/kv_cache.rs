@@ -42,6 +42,8 @@ pub(crate) struct RowSize {
     capacity: u32,
     bytes: u64,
     pub(crate) is_own: bool,
+    /// Bytes that the vision tower needs beside it.
+    pub(crate) reserve: u64,
 }
 
 /// Bytes of some running rows.
@@ -49,6 +51,8 @@ pub(crate) struct RowSize {
 pub(crate) struct Usage {
     all: u64,
     own: u64,
+    /// The largest reserve that one of them needs.
+    reserve: u64,
 }
 
 impl FromIterator<RowSize> for Usage {
@@ -56,6 +60,7 @@ impl FromIterator<RowSize> for Usage {
         sizes.into_iter().fold(Self::default(), |sum, size| Self {
             all: sum.all + size.bytes,
             own: sum.own + if size.is_own { size.bytes } else { 0 },
+            reserve: sum.reserve.max(size.reserve),
         })
     }
 }
@@ -72,7 +77,11 @@ struct Model {
 /// Invariant: nothing is allocated beyond the budget. Times are since an origin of the caller's choice, monotonic.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct KvCache {
+    /// Bytes for rows and checkpoints: the total without the reserve.
     budget: u64,
+    total: u64,
+    /// Bytes that are lent to the vision tower.
+    reserve: u64,
     pool: KvPool,
     models: BTreeMap<ModelName, Model>,
     rows: BTreeMap<RowId, Row>,
@@ -104,15 +113,25 @@ fn long_limit(budget: u64) -> u64 {
 impl KvCache {
     /// Changes the budget. Running rows stay; nothing new fits until they are under it.
     pub(crate) fn set_budget(&mut self, budget: u64, now: Duration) {
-        self.budget = budget;
+        self.total = budget;
         for model in self.models.values_mut() {
             model.longest = usable_context(model.cost, budget);
         }
+        self.set_reserve(self.reserve, now);
+    }
+
+    pub(crate) fn reserve(&self) -> u64 {
+        self.reserve
+    }
+
+    pub(crate) fn set_reserve(&mut self, bytes: u64, now: Duration) {
+        self.reserve = bytes;
+        self.budget = self.total.saturating_sub(bytes);
         self.reclaim(0, Reclaim::All { source: None }, now);
     }
 
     pub(crate) fn add_model(&mut self, model: ModelName, cost: RowCost) {
-        let (longest, history) = (usable_context(cost, self.budget), VecDeque::new());
+        let (longest, history) = (usable_context(cost, self.total), VecDeque::new());
         self.models.insert(
             model,
             Model {
@@ -140,6 +159,12 @@ impl KvCache {
     /// Tokens in the longest row of a model that the budget holds.
     pub(crate) fn longest(&self, model: &ModelName) -> u32 {
         self.models.get(model).map_or(0, |model| model.longest)
+    }
+
+    /// Tokens in the longest row of a model that surely fits beside a reserve, however it is rounded.
+    pub(crate) fn longest_beside(&self, model: &ModelName, reserve: u64) -> u32 {
+        let longest = usable_context(self.cost(model), self.total.saturating_sub(reserve));
+        longest / LONG_CAPACITY_STEP * LONG_CAPACITY_STEP
     }
 
     /// Bytes of all slabs and checkpoints.
@@ -170,6 +195,7 @@ impl KvCache {
             capacity,
             bytes: cost.of(capacity.into()),
             is_own,
+            reserve: 0,
         };
         if tokens > MAX_SHARED_CAPACITY {
             let longest = self.longest(model).max(tokens);
@@ -185,7 +211,13 @@ impl KvCache {
 
     /// Whether rows of these sizes can run together, after everything cached is evicted.
     pub(crate) fn holds(&self, usage: Usage) -> bool {
-        usage.all <= self.budget && usage.own <= long_limit(self.budget)
+        self.holds_beside(usage, self.reserve)
+    }
+
+    /// The same with another reserve.
+    pub(crate) fn holds_beside(&self, usage: Usage, reserve: u64) -> bool {
+        let budget = self.total.saturating_sub(reserve.max(usage.reserve));
+        usage.all <= budget && usage.own <= long_limit(budget)
     }
 
     /// Bytes of the rows of running sequences.

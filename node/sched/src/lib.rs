@@ -37,6 +37,12 @@
 //! expects ([`Scheduler::add_drafts`]). It is sliced like any other of its tier, and no wider than a short prompt. The
 //! drafter's own time comes before the first slice.
 //!
+//! **Images.** A prompt is read up to its first image without features. The vision tower takes turns of one slice
+//! ([`Decision::Encode`]) in the class of the sequence that waits for it, alternating with the steps of that tier; for
+//! interactive sequences it counts as a long prompt. Its memory is lent from the KV budget ([`Scheduler::set_reserve`]).
+//! No step, checkpoint or reused prefix ends within an image's first ids, or in an image whose tokens see each other
+//! ([`ImageSpan`]). Such an image is one step, even if that exceeds a chunk.
+//!
 //! **The KV cache** (`kv_cache.rs`) holds running and cached rows under one budget. It decides every allocation, copy
 //! and checkpoint, which the engine carries out as [`KvOp`]s.
 //!
@@ -50,6 +56,7 @@ mod caching;
 mod chunk;
 mod draft_depth;
 mod fetch;
+mod image_span;
 mod kv_cache;
 mod kv_pool;
 mod lookup;
@@ -67,11 +74,12 @@ pub use caching::{Caching, FollowUp};
 pub use chunk::PrefillCost;
 pub use draft_depth::{DraftDepth, Drafting, MAX_DRAFTER_SEQUENCES};
 pub use fetch::{FetchProgress, MIN_FETCHED_TOKENS};
+pub use image_span::ImageSpan;
 pub use kv_cache::{BLOCK_TOKENS, KvSource, SavePlan, budget_for_context, restore_target, usable_context};
 pub use kv_pool::{CheckpointId, KvOp, KvSlot, SlabId};
 pub use repetition::LoopGuard;
 pub use row_cost::{RowCost, WindowCost};
-pub use scheduler::{Admission, Decision, Refusal, Scheduler, SequenceCounts};
+pub use scheduler::{Admission, Decision, PendingImages, Refusal, Scheduler, SequenceCounts};
 pub use sequence::{NewSequence, SequenceId};
 pub use steadiness::Steadiness;
 pub use step::{RowWork, Step};

@@ -1,5 +1,7 @@
 //! Drafts by n-gram lookup: where the last tokens of a text occurred before, what followed there may follow again.
 
+use pomona_common::vision::is_image_id;
+
 /// Lengths of the n-grams that are indexed. The longer ones tell apart the many places of a common phrase.
 const ORDERS: [usize; 3] = [3, 6, 12];
 /// A match of this length counts as any longer one.
@@ -119,11 +121,12 @@ impl Lookup {
         Some(sum)
     }
 
-    /// The `depth` tokens that may follow the indexed text; none without a match.
+    /// The `depth` tokens that may follow the indexed text, up to an image; none without a match.
     pub(crate) fn draft(&self, tokens: &[u32], depth: u32) -> Vec<u32> {
         // A match that reaches the end of the text is a repetition.
         let following = self.current.map_or(&[][..], |found| &tokens[found.next..]);
-        following.iter().copied().cycle().take(depth as usize).collect()
+        let drafts = following.iter().copied().cycle().take(depth as usize);
+        drafts.take_while(|token| !is_image_id(*token)).collect()
     }
 }
 
@@ -133,6 +136,12 @@ mod tests {
 
     fn draft(tokens: &[u32], depth: u32) -> Vec<u32> {
         Lookup::new(tokens, 1000).draft(tokens, depth)
+    }
+
+    #[test]
+    fn drafts_end_before_an_image() {
+        let image = pomona_common::vision::IMAGE_ID_BIT | 9;
+        assert_eq!(draft(&[1, 2, 3, 4, image, 5, 1, 2, 3], 4), [4]);
     }
 
     #[test]

@@ -125,7 +125,7 @@ mod tests {
                         scheduler.complete(&step, |_| 0);
                     }
                     Decision::WaitUntil(at, _) => now = at,
-                    Decision::Idle => prop_assert!(false, "there is work"),
+                    Decision::Idle | Decision::Encode(_) => prop_assert!(false, "there is work"),
                 }
             }
             prop_assert!(most >= (10 * percent).div_ceil(100), "{most}");

@@ -4,6 +4,7 @@ mod admission;
 mod chunking;
 mod compose;
 mod disk;
+mod images;
 mod kv;
 mod speculation;
 mod turns;
@@ -16,6 +17,7 @@ use pomona_common::machine::capacity::MemoryBudget;
 use pomona_common::{Class, EngineKnobs, ModelName, PerClass, Slo, SloSet, Turnover};
 
 pub use self::admission::Admission;
+pub use self::images::PendingImages;
 use self::turns::Turns;
 use crate::chunk::ChunkSizes;
 use crate::draft_depth::DepthChooser;
@@ -56,6 +58,8 @@ pub enum Decision {
     Begin(Step),
     /// Continue an interrupted step with the rows that are left, in their old order, at their current places.
     Resume(Step),
+    /// Give the vision tower one slice for this sequence.
+    Encode(SequenceId),
 }
 
 /// Numbers of queued and of admitted sequences.
@@ -98,6 +102,8 @@ pub struct Scheduler {
     is_short: bool,
     /// Interrupted steps, at most one a tier; steps of the most urgent one are never interrupted.
     pub(crate) parked: BTreeMap<Tier, Step>,
+    /// The sequence for which the vision tower has work.
+    pub(crate) encoding: Option<SequenceId>,
     pub(crate) stats: PerClass<ClassStats>,
 }
 
@@ -136,6 +142,7 @@ impl Scheduler {
             depths: BTreeMap::new(),
             is_short: false,
             parked: BTreeMap::new(),
+            encoding: None,
             stats: Default::default(),
         }
     }
@@ -268,6 +275,8 @@ impl Scheduler {
             admitted: 0,
             passed: 0,
             cuts: Vec::new(),
+            ready_images: 0,
+            reserve: 0,
             lookup: None,
         };
         self.sequences.insert(new.id, sequence);

@@ -5,6 +5,7 @@ use std::time::Duration;
 use pomona_common::{Class, ModelName};
 
 use crate::caching::Caching;
+use crate::image_span::split_by;
 use crate::kv_cache::Cut;
 use crate::kv_pool::RowId;
 use crate::lookup::Lookup;
@@ -43,7 +44,7 @@ const HEAD_START_MIN_TOKENS: u32 = 256;
 pub(crate) const RESUMED_QUEUE_KEY: Duration = Duration::ZERO;
 const MIN_ARRIVAL_QUEUE_KEY: Duration = Duration::from_nanos(1);
 /// Tokens of an answer for which a row is reserved. An answer that fills its row gets a larger one.
-const RESERVE_AHEAD_TOKENS: u32 = 1024;
+pub(crate) const RESERVE_AHEAD_TOKENS: u32 = 1024;
 
 impl NewSequence {
     /// Queue key of a sequence that arrives `now`: the lowest one of a class goes first. `wait` is the longest queue
@@ -109,6 +110,10 @@ pub(crate) struct Sequence {
     pub(crate) passed: u32,
     /// Positions at which a step has to end.
     pub(crate) cuts: Vec<Cut>,
+    /// Index of its first image that lacks features.
+    pub(crate) ready_images: usize,
+    /// Bytes that the vision tower needs beside its next row.
+    pub(crate) reserve: u64,
     /// Index of its tokens, from the first step that may have drafts.
     pub(crate) lookup: Option<Lookup>,
 }
@@ -150,6 +155,30 @@ impl Sequence {
     pub(crate) fn readable(&self, done: u32) -> u32 {
         let cuts = self.cuts.iter().map(|cut| cut.position);
         cuts.filter(|cut| *cut > done).fold(self.known(), u32::min) - done
+    }
+
+    /// Known tokens after the first `done` that precede an image without features.
+    pub(crate) fn ready_tokens(&self, done: u32) -> u32 {
+        let mut missing = self.caching.images.iter().skip(self.ready_images);
+        let awaited = missing.find(|image| image.end > done);
+        awaited
+            .map_or(self.known(), |image| image.start)
+            .saturating_sub(done)
+    }
+
+    /// Whether its prefill waits for a restore or for the features of an image.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.is_restoring || self.prefilled().is_some_and(|done| self.ready_tokens(done) == 0)
+    }
+
+    /// Length of a step that has room for `len` tokens after `done`. It ends before an image that it would split, unless
+    /// it begins with that image.
+    pub(crate) fn step_len(&self, done: u32, len: u32) -> u32 {
+        match split_by(&self.caching.images, done + len) {
+            None => len,
+            Some(image) if image.start > done => image.start - done,
+            Some(image) => image.unsplit_end - done,
+        }
     }
 
     pub(crate) fn is_running(&self) -> bool {

@@ -48,6 +48,15 @@ impl Tier {
         }
     }
 
+    /// The tier in which the vision tower works for a class.
+    pub(crate) const fn of_tower(class: Class) -> Self {
+        match class {
+            Class::Interactive => Self::LongPrompts,
+            Class::Background => Self::Background,
+            Class::Batch => Self::Batch,
+        }
+    }
+
     pub(crate) const fn class(self) -> Class {
         match self {
             Self::Interactive | Self::Unmarked | Self::LongPrompts => Class::Interactive,

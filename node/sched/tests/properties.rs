@@ -285,6 +285,7 @@ impl World {
                 );
                 return false;
             }
+            Decision::Encode(_) => unreachable!("no prompt has images"),
             Decision::WaitUntil(until, _) => {
                 assert!(until > self.now);
                 self.now = until;
@@ -416,7 +417,7 @@ proptest! {
             match scheduler.compose(now) {
                 Decision::Begin(step) | Decision::Resume(step) if i % slices == 0 => scheduler.complete(&step, |_| 0),
                 Decision::Begin(step) | Decision::Resume(step) => scheduler.interrupt(step),
-                Decision::Idle | Decision::WaitUntil(..) => {}
+                Decision::Idle | Decision::WaitUntil(..) | Decision::Encode(_) => {}
             }
             now += Duration::from_millis(50);
         }

@@ -429,6 +429,7 @@ impl Engine {
                     let (left, whole) = parked.unwrap_or((takes, takes));
                     self.begin(step, left, whole, watts);
                 }
+                Decision::Encode(_) => unreachable!("simulated prompts have no images"),
             }
         }
         self.flush_chunks(&mut out);

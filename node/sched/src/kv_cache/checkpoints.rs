@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use super::eviction::Reclaim;
 use super::row::{Checkpoint, Rank, Row};
-use super::{KvCache, MIN_STATE_TOKENS};
+use super::{KvCache, MIN_STATE_TOKENS, Prompt};
+use crate::image_span::end_before;
 use crate::kv_pool::RowId;
 
 const MAX_CHECKPOINTS_PER_ROW: usize = 8;
@@ -71,7 +72,9 @@ impl KvCache {
         &self,
         id: RowId,
         (prompt, longest): (u32, u32),
-        boundaries: &[u32],
+        Prompt {
+            boundaries, images, ..
+        }: Prompt<'_>,
         branch: u32,
     ) -> Vec<Cut> {
         let row = &self.rows[&id];
@@ -84,7 +87,12 @@ impl KvCache {
         } else {
             boundaries
         };
-        let cut = |rank| move |position| Cut { position, rank };
+        let cut = |rank| {
+            move |position| Cut {
+                position: end_before(images, position),
+                rank,
+            }
+        };
         let periodic = (CHECKPOINT_INTERVAL..prompt.saturating_sub(CHECKPOINT_INTERVAL / 4))
             .step_by(CHECKPOINT_INTERVAL as usize);
         let wanted = boundaries.iter().copied().map(cut(Rank::Boundary));

@@ -10,6 +10,7 @@ use pomona_common::ModelName;
 use super::checkpoints::{GENERATION_PROMPT_TOKENS, serves};
 use super::row::{Rank, Row, common_prefix};
 use super::{KvCache, MAX_SHARED_CAPACITY, MIN_STATE_TOKENS, Prompt, RowSize};
+use crate::image_span::end_before;
 use crate::kv_pool::{CheckpointId, KvSlot, RowId};
 use crate::row_cost::RowCost;
 
@@ -134,7 +135,10 @@ impl KvCache {
             return None;
         }
         let rows = self.sharing(turn.model, turn.salt, turn.tokens);
-        let reusable = |limit: u32| Some(longest_reusable(&rows, limit)).filter(|end| *end >= BLOCK_TOKENS);
+        let reusable = |limit: u32| {
+            let end = longest_reusable(&rows, end_before(turn.images, limit));
+            (end >= BLOCK_TOKENS && end == end_before(turn.images, end)).then_some(end)
+        };
         let guessed = prompt_len.saturating_sub(GENERATION_PROMPT_TOKENS);
         let prompt_end = reusable(turn.boundaries.last().copied().unwrap_or(guessed))?;
         let system_end = turn.boundaries.first().copied();
@@ -227,7 +231,7 @@ impl KvCache {
 
     /// A copy under a new budget, and under memory pressure if that begins; `None` if neither can evict anything.
     pub(crate) fn shrunk(&self, budget: u64, begins_pressure: bool, now: Duration) -> Option<Self> {
-        (begins_pressure || budget < self.allocated()).then(|| {
+        (begins_pressure || budget < self.allocated() + self.reserve).then(|| {
             let mut shrunk = self.clone();
             shrunk.set_budget(budget, now);
             shrunk.set_pressure(begins_pressure || self.is_under_pressure, now);

@@ -7,6 +7,7 @@ use pomona_common::ModelName;
 use super::eviction::Reclaim;
 use super::row::{Row, common_prefix};
 use super::{KvCache, LONG_CAPACITY_STEP, MAX_SHARED_CAPACITY, MIN_PREFIX_TOKENS, RowSize, has_spare_rows};
+use crate::image_span::{ImageSpan, end_before};
 use crate::kv_pool::{KvOp, KvSlot, RowId, SlabId};
 
 /// Recent prompts that new ones are compared with.
@@ -24,6 +25,7 @@ pub(crate) struct Prompt<'a> {
     pub(crate) tokens: &'a [u32],
     /// Ascending lengths of prefixes that later prompts are expected to share.
     pub(crate) boundaries: &'a [u32],
+    pub(crate) images: &'a [ImageSpan],
     /// Whether a cached prefix may take the place of computing it.
     pub(crate) reads_cache: bool,
 }
@@ -78,7 +80,7 @@ impl KvCache {
             Hit {
                 row: *id,
                 common,
-                reusable: row.reusable(common),
+                reusable: row.reusable(end_before(prompt.images, common)),
                 is_next_turn: row.is_continued_by(common),
             }
         })
@@ -181,8 +183,9 @@ impl KvCache {
         self.rows.entry(hit.row).and_modify(|row| row.is_running = true);
         let had = self.size_of(hit.row);
         // Admission has counted `size`, so a row that is somewhat larger is copied only if its memory is missed.
-        let is_spare =
-            had.capacity <= size.capacity + LONG_CAPACITY_STEP && 2 * self.running_bytes() <= self.budget;
+        let is_spare = had.capacity <= size.capacity + LONG_CAPACITY_STEP
+            && 2 * self.running_bytes() <= self.budget
+            && size.reserve == 0;
         if had.capacity < size.capacity || !is_spare {
             let growth = size.bytes.saturating_sub(had.bytes);
             self.reclaim(growth, Reclaim::All { source: None }, now);

@@ -67,6 +67,7 @@ impl Row {
             capacity: self.slot.capacity,
             bytes: self.cost.of(self.slot.capacity.into()),
             is_own: matches!(self.slot.slab, SlabId::Own(_)),
+            reserve: 0,
         }
     }
 

@@ -70,7 +70,13 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
                 false => Err(Shortage::Memory),
             };
             match room {
-                Ok(()) => admitted.extend(enter(scheduler, id, size, blocked, now)),
+                Ok(()) => {
+                    admitted.extend(enter(scheduler, id, size, blocked, now));
+                    if size.reserve > 0 {
+                        // The engine takes the reserve before others can.
+                        return admitted;
+                    }
+                }
                 Err(Shortage::Slot) => return admitted,
                 Err(Shortage::Memory) => {
                     wait_for_memory(scheduler, id, size, now);
@@ -141,15 +147,17 @@ fn waits_for_prefix(scheduler: &Scheduler, id: SequenceId) -> bool {
 }
 
 /// Size of the row that a waiting sequence needs; `None` if it exceeds the usable context.
-fn row_size(scheduler: &Scheduler, id: SequenceId) -> Option<RowSize> {
+pub(super) fn row_size(scheduler: &Scheduler, id: SequenceId) -> Option<RowSize> {
     let sequence = &scheduler.sequences[&id];
     let context = scheduler.usable_context(&sequence.model)?;
     let tokens = sequence.need().min(context);
-    (sequence.known() < context).then(|| scheduler.cache.size_for(&sequence.model, tokens))
+    let mut size = scheduler.cache.size_for(&sequence.model, tokens);
+    size.reserve = sequence.reserve;
+    (sequence.known() < context).then_some(size)
 }
 
 /// Sizes of the rows of running sequences that meet a condition.
-fn running_sizes(
+pub(super) fn running_sizes(
     scheduler: &Scheduler,
     counts: impl Fn(SequenceId, &Sequence) -> bool,
 ) -> impl Iterator<Item = RowSize> {
@@ -164,6 +172,18 @@ fn fits_beside(scheduler: &Scheduler, head: SequenceId, size: RowSize) -> bool {
     let overtaking = overtaking.filter(|other| size.is_own || !other.is_own);
     let sizes = overtaking.chain(row_size(scheduler, head)).chain([size]);
     scheduler.cache.holds(sizes.collect())
+}
+
+/// Whether a waiting sequence would get its row if the vision tower gave its memory back.
+pub(super) fn waits_for_reserve(scheduler: &Scheduler, id: SequenceId) -> bool {
+    let sequence = &scheduler.sequences[&id];
+    let Some(size) = sequence.is_blocked.then(|| row_size(scheduler, id)).flatten() else {
+        return false;
+    };
+    let victims = preemption_order(scheduler, sequence.class);
+    let staying = running_sizes(scheduler, |id, _| !victims.contains(&id));
+    let usage = staying.chain([size]).collect();
+    !scheduler.cache.holds(usage) && scheduler.cache.holds_beside(usage, 0)
 }
 
 fn wait_for_memory(scheduler: &mut Scheduler, id: SequenceId, size: RowSize, now: Duration) {
@@ -298,13 +318,15 @@ fn enter(
     }
     let lengths = (sequence.known(), sequence.known() + sequence.left);
     sequence.cuts = match sequence.keeps_row || size.is_own {
-        true => cache.plan_cuts(row, lengths, prompt.boundaries, branch),
+        true => cache.plan_cuts(row, lengths, prompt, branch),
         false => Vec::new(),
     };
     scheduler.admissions += 1;
     sequence.admitted = scheduler.admissions;
     sequence.row = Some(row);
     sequence.is_blocked = false;
+    sequence.ready_images = 0;
+    sequence.reserve = 0;
     sequence.overtook = blocked.or(sequence.overtook);
     sequence.phase = Phase::Prefill { done: cached };
     Some(Admission { id, cached })

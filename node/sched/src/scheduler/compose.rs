@@ -18,6 +18,7 @@ pub(crate) fn compose(scheduler: &mut Scheduler, now: Duration) -> Decision {
     let turn = turns::next(scheduler, now);
     if let Some(
         Turn::Resume(Tier::Batch)
+        | Turn::Encode(Tier::Batch, _)
         | Turn::Begin {
             tier: Tier::Batch, ..
         },
@@ -30,6 +31,7 @@ pub(crate) fn compose(scheduler: &mut Scheduler, now: Duration) -> Decision {
             Some(step) => Decision::Resume(step),
             None => Decision::Idle,
         },
+        Some(Turn::Encode(_, id)) => Decision::Encode(id),
         Some(Turn::Begin { tier, model, rides }) => Decision::Begin(begin(scheduler, tier, model, rides)),
         None => {
             let windows = Class::ALL
@@ -56,7 +58,7 @@ fn begin(scheduler: &Scheduler, tier: Tier, model: ModelName, rides: [bool; Tier
             let done = s.prefilled()?;
             let prompt = Prompt {
                 id: *id,
-                left: s.readable(done),
+                left: s.readable(done).min(s.ready_tokens(done)),
                 chunk: scheduler.chunk(s),
             };
             Some(((s.known() - done).saturating_sub(s.passed), prompt))
@@ -72,7 +74,7 @@ fn begin(scheduler: &Scheduler, tier: Tier, model: ModelName, rides: [bool; Tier
     let mut paused = Vec::new();
     for (id, sequence) in running {
         let span = match sequence.prefilled() {
-            Some(done) => chunks.get(&id).map(|len| (done, *len)),
+            Some(done) => chunks.get(&id).map(|len| (done, sequence.step_len(done, *len))),
             None => takes_part(id, sequence).then_some((sequence.known() - 1, 1)),
         };
         let work =

@@ -145,8 +145,8 @@ impl Scheduler {
     pub fn restorable(&self, id: SequenceId) -> Option<&[u32]> {
         let sequence = self.sequences.get(&id)?;
         let reads_cache = !sequence.caching.computes_whole_prompt && !sequence.caching.is_one_off();
-        let (_, tokens) = sequence.tokens.split_last()?;
-        reads_cache.then_some(tokens)
+        let end = self.resumable(id, sequence.known().checked_sub(1)?);
+        reads_cache.then_some(&sequence.tokens[..end as usize])
     }
 
     /// Positions at which the prefill of a sequence would take checkpoints for later turns.
@@ -190,7 +190,8 @@ impl Scheduler {
         }
     }
 
-    /// Records that the row of a restoring sequence can be continued from `position`.
+    /// Records that the row of a restoring sequence can be continued from `position`, which is
+    /// [resumable](Self::resumable).
     pub fn advance_restore(&mut self, id: SequenceId, position: u32) {
         let Some(sequence) = self.sequences.get_mut(&id).filter(|one| one.is_restoring) else {
             return;

@@ -25,10 +25,14 @@ impl Scheduler {
         self.update_pressure();
     }
 
-    pub(super) fn update_pressure(&mut self) {
+    /// Whether the system needs memory back.
+    pub fn is_under_pressure(&self) -> bool {
         // Batch loses all its slots when its memory is needed.
-        let is_under_pressure = self.is_short || self.knobs.batch.max_slots == 0;
-        self.cache.set_pressure(is_under_pressure, self.now);
+        self.is_short || self.knobs.batch.max_slots == 0
+    }
+
+    pub(super) fn update_pressure(&mut self) {
+        self.cache.set_pressure(self.is_under_pressure(), self.now);
     }
 
     /// Ends the waiting sequences that no longer fit since the KV budget has shrunk, and returns them with the reason.

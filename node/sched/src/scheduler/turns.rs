@@ -2,7 +2,8 @@
 //!
 //! The most urgent tier with work runs. Each less urgent one earns its share of every such step and takes a turn once
 //! it has earned a whole one; a turn is a step, or one slice of a step that was interrupted. A tier that only decodes,
-//! on the model that runs, needs no step of its own: its rows ride along.
+//! on the model that runs, needs no step of its own: its rows ride along. Within a tier, slices of the vision
+//! tower alternate with steps.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use pomona_common::{Class, EngineKnobs, ModelName};
 
 use crate::scheduler::Scheduler;
-use crate::sequence::{Phase, Sequence};
+use crate::sequence::{Phase, Sequence, SequenceId};
 use crate::tier::Tier;
 
 /// Number of times in a row that steps for first tokens may overtake a tier or model that is due.
@@ -32,12 +33,16 @@ pub(crate) struct Turns {
     /// The step in which each model last ran for a tier.
     last_run: BTreeMap<(Tier, ModelName), u64>,
     steps: u64,
+    /// Whether the vision tower had the last turn of its tier.
+    has_encoded: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Turn {
     /// The interrupted step of this tier goes on.
     Resume(Tier),
+    /// A slice of the vision tower for this sequence.
+    Encode(Tier, SequenceId),
     /// A new step of this tier and model; `rides` says which less urgent tiers' decoding rows
     /// take part.
     Begin {
@@ -55,6 +60,8 @@ struct Claim {
     /// Whether all of it is decoding.
     decodes_only: bool,
     parked: bool,
+    /// The sequence for which the vision tower has work.
+    encoding: Option<SequenceId>,
 }
 
 impl Claim {
@@ -63,13 +70,18 @@ impl Claim {
             return Self::default();
         }
         let parked = scheduler.parked.contains_key(&tier);
+        let encoding = scheduler.encoding.filter(|id| {
+            let sequence = scheduler.sequences.get(id);
+            sequence.is_some_and(|one| one.is_running() && Tier::of_tower(one.class) == tier)
+        });
         let mut claim = Self {
             models: Vec::new(),
-            decodes_only: !parked,
+            decodes_only: !parked && encoding.is_none(),
             parked,
+            encoding,
         };
         for (id, sequence) in scheduler.running() {
-            if scheduler.tier(sequence) != tier || sequence.is_restoring || scheduler.is_parked(*id) {
+            if scheduler.tier(sequence) != tier || sequence.is_stalled() || scheduler.is_parked(*id) {
                 continue;
             }
             let prefills = matches!(sequence.phase, Phase::Prefill { .. });
@@ -87,6 +99,10 @@ impl Claim {
     }
 
     fn exists(&self) -> bool {
+        self.has_steps() || self.encoding.is_some()
+    }
+
+    fn has_steps(&self) -> bool {
         self.parked || !self.models.is_empty()
     }
 
@@ -126,8 +142,9 @@ pub(crate) fn next(scheduler: &mut Scheduler, now: Duration) -> Option<Turn> {
             .into_iter()
             .filter(|other| *other > top && claim(*other).exists())
     };
+    let encoding = turns.encoding(claim(tier));
     // A user waits: others earn credit by each interactive step, not by each slice.
-    let is_slice = top.class() == Class::Interactive && claim(top).parked;
+    let is_slice = top.class() == Class::Interactive && (claim(top).parked || encoding.is_some());
     if tier == top && !is_slice {
         for other in others() {
             // Turns do not accumulate: a tier that was overtaken gets one, not several in a row.
@@ -136,6 +153,9 @@ pub(crate) fn next(scheduler: &mut Scheduler, now: Duration) -> Option<Turn> {
                 *credit += share(&scheduler.knobs, other);
             }
         }
+    }
+    if let Some(id) = encoding {
+        return Some(Turn::Encode(tier, id));
     }
     if claim(tier).parked {
         return Some(Turn::Resume(tier));
@@ -175,6 +195,13 @@ impl Turns {
         }
     }
 
+    /// The sequence whose image gets this turn of a tier, if any.
+    fn encoding(&mut self, claim: &Claim) -> Option<SequenceId> {
+        let id = claim.encoding?;
+        self.has_encoded = !(self.has_encoded && claim.has_steps());
+        self.has_encoded.then_some(id)
+    }
+
     /// Selects the model that has waited longest; one that owes a first token overtakes it, but only a few times in a
     /// row.
     fn model(&mut self, tier: Tier, claim: &Claim, first_token: bool) -> Option<ModelName> {
@@ -207,6 +234,6 @@ pub(crate) fn takes_part(sequence: &Sequence, own: Tier, tier: Tier, rides: [boo
     match sequence.phase {
         Phase::Waiting => false,
         Phase::Decode => own == tier || rides[own.index()],
-        Phase::Prefill { .. } => own == tier && !sequence.is_restoring,
+        Phase::Prefill { .. } => own == tier && !sequence.is_stalled(),
     }
 }

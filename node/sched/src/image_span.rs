@@ -1,0 +1,41 @@
+//! The places of images in a prompt, and the positions at which its KV may end.
+
+use pomona_common::request::PromptImage;
+use pomona_common::vision::{MIN_IMAGE_TOKENS, is_image_id};
+
+/// The tokens of one image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ImageSpan {
+    pub start: u32,
+    pub end: u32,
+    /// No step, checkpoint or reused prefix ends between `start` and this position. It is `end` if the image's tokens
+    /// see each other.
+    pub unsplit_end: u32,
+}
+
+impl ImageSpan {
+    /// Keeps the first ids together: fewer have too few bits to tell two images apart.
+    pub(crate) fn of(image: &PromptImage, prompt: &[u32]) -> Self {
+        let is_id = |at: &u32| prompt.get(*at as usize).is_some_and(|token| is_image_id(*token));
+        let mut ids = (image.start..image.end.min(prompt.len() as u32)).filter(is_id);
+        let last_needed = ids.nth(MIN_IMAGE_TOKENS as usize - 1);
+        Self {
+            start: image.start,
+            end: image.end,
+            unsplit_end: last_needed.map_or(image.end, |at| at + 1),
+        }
+    }
+}
+
+/// The image that forbids an end at `position`, of these ascending ones.
+pub(crate) fn split_by(images: &[ImageSpan], position: u32) -> Option<&ImageSpan> {
+    let begun = images.partition_point(|image| image.start < position);
+    images[..begun]
+        .last()
+        .filter(|image| position < image.unsplit_end)
+}
+
+/// The last position up to `position` at which KV may end.
+pub(crate) fn end_before(images: &[ImageSpan], position: u32) -> u32 {
+    split_by(images, position).map_or(position, |image| image.start)
+}

@@ -1,0 +1,114 @@
+//! The scheduler's interface to the vision tower: the images that prompts wait for, its turns and its memory.
+
+#[cfg(test)]
+mod tests;
+
+use std::ops::Range;
+
+use pomona_common::Class;
+
+use super::{Refusal, Scheduler, admission};
+use crate::image_span::end_before;
+use crate::kv_cache::Usage;
+use crate::sequence::{RESERVE_AHEAD_TOKENS, SequenceId};
+
+/// The images of a running sequence whose KV its row lacks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PendingImages {
+    pub id: SequenceId,
+    pub class: Class,
+    /// Tokens in its row.
+    pub prefilled: u32,
+    /// Indexes into the images of its prompt.
+    pub images: Range<usize>,
+}
+
+impl Scheduler {
+    /// The sequences that have images to prefill, in classes that are not paused. One that is being restored may need none of them.
+    pub fn pending_images(&self) -> Vec<PendingImages> {
+        let mut pending = Vec::new();
+        for (id, sequence) in self.running().filter(|(_, one)| !one.is_restoring) {
+            let Some(prefilled) = sequence.prefilled() else {
+                continue;
+            };
+            let all = &sequence.caching.images;
+            let images = all.partition_point(|image| image.end <= prefilled)..all.len();
+            if !images.is_empty() && !self.knobs.class(sequence.class).is_paused() {
+                pending.push(PendingImages {
+                    id: *id,
+                    class: sequence.class,
+                    prefilled,
+                    images,
+                });
+            }
+        }
+        pending
+    }
+
+    /// Lets a sequence prefill up to the image with this index, the first whose features are missing.
+    pub fn set_ready_images(&mut self, id: SequenceId, first_missing: usize) {
+        if let Some(sequence) = self.sequences.get_mut(&id) {
+            sequence.ready_images = first_missing;
+        }
+    }
+
+    /// Names the sequence for which the tower can work now. It gets [turns](super::Decision::Encode) of its class.
+    pub fn set_encoding(&mut self, id: Option<SequenceId>) {
+        self.encoding = id;
+    }
+
+    /// The last position up to `position` from which a sequence can be continued.
+    pub fn resumable(&self, id: SequenceId, position: u32) -> u32 {
+        let sequence = self.sequences.get(&id);
+        sequence.map_or(position, |one| end_before(&one.caching.images, position))
+    }
+
+    /// Bytes of the KV budget that are lent to the tower, its scratch and its features.
+    pub fn reserve(&self) -> u64 {
+        self.cache.reserve()
+    }
+
+    /// Changes the reserve, and evicts cached rows for it. Usable contexts stay.
+    pub fn set_reserve(&mut self, bytes: u64) {
+        self.cache.set_reserve(bytes, self.now);
+    }
+
+    /// Whether a reserve of this size fits beside the running rows.
+    pub fn can_reserve(&self, bytes: u64) -> bool {
+        let usage: Usage = admission::running_sizes(self, |_, _| true).collect();
+        self.cache.holds_beside(usage, bytes)
+    }
+
+    /// Returns a sequence to the queue until its row fits beside a reserve of this size. Sequences that waited in their
+    /// rows could wait for each other.
+    ///
+    /// # Errors
+    /// The two never fit together. The sequence has ended.
+    pub fn wait_for_reserve(&mut self, id: SequenceId, bytes: u64) -> Result<(), Refusal> {
+        let Some(sequence) = self.sequences.get_mut(&id) else {
+            return Ok(());
+        };
+        sequence.reserve = bytes;
+        let (model, tokens) = (sequence.model.clone(), sequence.known());
+        let size = admission::row_size(self, id);
+        if size.is_some_and(|size| self.cache.holds_beside([size].into_iter().collect(), 0)) {
+            admission::readmit(self, id, true);
+            return Ok(());
+        }
+        self.end(id);
+        let longest = self.cache.longest_beside(&model, bytes);
+        let context = longest.saturating_sub(RESERVE_AHEAD_TOKENS).min(tokens);
+        Err(Refusal::ContextExceeded { tokens, context })
+    }
+
+    /// The most urgent class with a sequence that only the reserve keeps out.
+    pub fn class_waiting_for_reserve(&self) -> Option<Class> {
+        if self.reserve() == 0 {
+            return None;
+        }
+        Class::ALL.into_iter().find(|class| {
+            let mut waiting = self.waiting[*class].iter();
+            waiting.any(|(_, id)| admission::waits_for_reserve(self, *id))
+        })
+    }
+}
