@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
+use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{ClassReason, Failure, FinishReason, ModelName, Request, Reuse, Sampling};
 
@@ -44,6 +45,19 @@ pub(crate) fn request(prompt: &[u32], sampling: Sampling) -> Request {
         sampling,
         ..Request::new(model_name())
     }
+}
+
+/// The command that gives these salts a disk cache in `folder`, without limits that a test reaches.
+pub(crate) fn disk_cache(folder: &Path, scopes: &[u64]) -> EngineCommand {
+    EngineCommand::DiskCache(DiskCacheSettings {
+        folder: folder.display().to_string(),
+        secret: [7; 32],
+        max_bytes: 1 << 30,
+        min_free_bytes: 0,
+        max_age_s: 3600,
+        daily_write_bytes: 1 << 30,
+        scopes: scopes.iter().copied().collect(),
+    })
 }
 
 /// The sum of a sequence's events.

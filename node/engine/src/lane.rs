@@ -3,7 +3,7 @@
 use pomona_common::failure::InvalidCode;
 use pomona_common::{Failure, Request};
 use pomona_grammar::{Constraint, GrammarError, Vocabulary};
-use pomona_store::EncoderConfig;
+use pomona_store::{EncoderConfig, VisionFolder};
 
 use crate::decoder::Decoder;
 use crate::draft_model::DraftModel;
@@ -23,6 +23,8 @@ pub(crate) struct Lane {
     pub(crate) vocabulary: Result<Vocabulary, GrammarError>,
     /// Set for a decoder that makes vectors instead of text.
     pub(crate) embeds: Option<EncoderConfig>,
+    /// Set for a model that sees. The worker loads its tower at the first image.
+    pub(crate) vision: Option<VisionFolder>,
     pub(crate) drafter: Option<Drafter>,
     pub(crate) recovery: Recovery,
 }

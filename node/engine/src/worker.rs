@@ -7,9 +7,10 @@
 //! |---|---|
 //! | `events` | the channel to the node, and the clock |
 //! | `models` | loaded models with their KV, and their fast paths |
-//! | `sequences`, `intake` | requests from their start to their end |
+//! | `sequences`, `intake`, `images` | requests from their start to their end |
 //! | `answers` | tokens, results and counters |
 //! | `steps` | passes, slices and the queued step; they use `drafts`, `sampling`, `scores` and `encodings` |
+//! | `vision` | the vision tower, and the features of images |
 //! | `failure` | the remedy for a failed step |
 //! | `loads`, `budget` | pending loads, and the memory that weights leave |
 //! | `transfers` | KV on disk and between nodes |
@@ -25,6 +26,7 @@ mod events;
 mod failure;
 #[cfg(test)]
 mod harness;
+mod images;
 mod input;
 mod intake;
 mod loads;
@@ -40,6 +42,7 @@ mod steps;
 mod transfers;
 mod tuning;
 mod upkeep;
+mod vision;
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError};
@@ -58,6 +61,7 @@ use answers::Answers;
 use budget::{Budget, Buffers};
 use events::{Clock, Disconnected, Events};
 use failure::{FailedStep, StepError, is_device_error};
+pub use images::VerifiedRequest;
 pub use input::{Input, read_commands};
 use loads::Loads;
 use models::Models;
@@ -65,6 +69,7 @@ use running::{Finished, Outcome};
 use sequences::Sequences;
 use steps::Steps;
 use transfers::KvTransfers;
+use vision::Vision;
 
 /// Longest sleep without work, after which expiries are checked again.
 const MAX_IDLE_SLEEP: Duration = Duration::from_secs(1);
@@ -78,6 +83,7 @@ pub struct Worker {
     sequences: Sequences,
     answers: Answers,
     steps: Steps,
+    vision: Vision,
     loads: Loads,
     budget: Budget,
     buffers: Buffers,
@@ -85,7 +91,7 @@ pub struct Worker {
     tuner: Tuner,
     /// Whether the node knows [`Failure::StepFailed`]. Such nodes begin with `TuningFolder`.
     reports_failed_steps: bool,
-    /// Slices of steps, parts of loads and pieces of KV that were done.
+    /// Slices of steps and images, parts of loads and pieces of KV that were done.
     progress: u64,
 }
 
@@ -107,6 +113,7 @@ impl Worker {
             models: Models::default(),
             sequences: Sequences::default(),
             steps: Steps::new(backend.clone()),
+            vision: Vision::default(),
             loads: Loads::new(backend.clone()),
             budget: Budget::new(&backend),
             buffers: Buffers::default(),
@@ -171,6 +178,7 @@ impl Worker {
     fn handle_input(&mut self, input: Input) -> Result<(), Disconnected> {
         match input {
             Input::Command(command) => self.handle_command(command),
+            Input::Start { sequence, request } => self.accept(sequence, request),
             Input::Refused { sequence, failure } => self.events.send_failure(sequence, *failure),
         }
     }
@@ -227,6 +235,10 @@ impl Worker {
     }
 
     fn start(&mut self, id: SequenceId, request: Request) -> Result<(), Disconnected> {
+        self.handle_input(Input::start(id, Box::new(request)))
+    }
+
+    fn accept(&mut self, id: SequenceId, request: VerifiedRequest) -> Result<(), Disconnected> {
         let sequence = match intake::accept(id, request, &self.models, &mut self.scheduler, self.clock) {
             Ok(sequence) => sequence,
             Err(failure) => return self.events.send_failure(id, failure),
@@ -235,6 +247,9 @@ impl Worker {
             self.tuner.pace.note_request(self.clock.now());
             self.release_tuner();
         }
+        self.vision
+            .features
+            .touch(&sequence.images.keys, sequence.arrived);
         self.sequences.insert(id, sequence);
         self.events.send_for(id, GenerationEvent::Granted)?;
         // Its previous node may have been lost between the last token and the end.
@@ -254,18 +269,20 @@ impl Worker {
         let now = self.clock.now();
         self.sequences.expire(now, &mut self.scheduler, &self.events)?;
         self.admit(now)?;
+        let max_sleep = self.plan_images(now)?.min(MAX_IDLE_SLEEP);
         self.steps.drop_ended_passes(&self.scheduler);
         self.update_retries();
         self.buffers.free_unused();
         let (step, outcome) = match self.scheduler.compose(now) {
             Decision::Idle => {
                 self.steps.rest();
-                return Ok(MAX_IDLE_SLEEP);
+                return Ok(max_sleep);
             }
             Decision::WaitUntil(at, _) => {
                 self.steps.rest();
-                return Ok(at.saturating_sub(now).min(MAX_IDLE_SLEEP));
+                return Ok(at.saturating_sub(now).min(max_sleep));
             }
+            Decision::Encode(id) => return self.encode_image(id).map(|()| Duration::ZERO),
             Decision::Begin(mut step) => {
                 let outcome = self.begin_step(&mut step);
                 (step, outcome)
@@ -333,8 +350,13 @@ impl Worker {
             drafts::drop_drafter(&step.model, error, &mut self.models, &mut self.scheduler)?;
             self.buffers.note_unused();
         }
-        self.steps
-            .begin(step, &mut self.models, &mut self.sequences, &mut self.scheduler)
+        self.steps.begin(
+            step,
+            &self.vision.features,
+            &mut self.models,
+            &mut self.sequences,
+            &mut self.scheduler,
+        )
     }
 
     fn finish_step(
@@ -462,6 +484,8 @@ impl Worker {
     fn drop_kv(&mut self, model: &ModelName) {
         self.steps.drop_queued(model);
         self.scheduler.drop_kv(model);
+        // Its tower and features come from the same fast paths.
+        self.vision.forget(model);
         self.steps.drop_ended_passes(&self.scheduler);
         self.buffers.note_unused();
         if let Some(lane) = self.models.lane_mut(model) {

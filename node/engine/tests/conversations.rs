@@ -12,13 +12,13 @@ mod precision;
 use std::path::{Path, PathBuf};
 
 use mlx_rs::Dtype;
-use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand, EngineEvent};
+use pomona_common::protocol::engine::EngineEvent;
 use pomona_common::{EngineKnobs, Hints, Request, Sampling};
 use pomona_engine::kv::KvSlabs;
 use pomona_sched::BLOCK_TOKENS;
 use pomona_store::ModelFolder;
 
-use fixtures::{Answer, tiny_path};
+use fixtures::{Answer, disk_cache, tiny_path};
 use harness::Engine;
 use precision::{Precision, dtypes};
 
@@ -174,16 +174,7 @@ fn with_sliding_windows() {
 /// Runs requests in a new engine on a cache folder that the salts 1 and 2 may use.
 fn run_after_restart(tiny: &str, folder: &Path, requests: &[Request]) -> Vec<Answer> {
     let mut engine = Engine::start_on(tiny, EngineKnobs::default(), Dtype::Float32, true);
-    let settings = DiskCacheSettings {
-        folder: folder.display().to_string(),
-        secret: [7; 32],
-        max_bytes: 1 << 30,
-        min_free_bytes: 0,
-        max_age_s: 3600,
-        daily_write_bytes: 1 << 30,
-        scopes: [1, 2].into(),
-    };
-    engine.send(EngineCommand::DiskCache(settings));
+    engine.send(disk_cache(folder, &[1, 2]));
     run(&mut engine, 0, requests, None)
 }
 

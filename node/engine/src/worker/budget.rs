@@ -71,7 +71,7 @@ impl Budget {
         EngineCapacity {
             budget: self.beside(weights),
             gpu_limit: self.gpu.map(|gpu| gpu.bytes),
-            cached: scheduler.kv_allocated() - scheduler.kv_running(),
+            cached: scheduler.kv_allocated() - scheduler.kv_running() + scheduler.reserve(),
             peak: mlx_rs::memory::peak_memory().unwrap_or(0) as u64,
             contexts,
         }

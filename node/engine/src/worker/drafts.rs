@@ -48,7 +48,8 @@ pub(crate) fn add(
                     tokens: sequence.known_tokens(row.start, 1),
                     wants_logits: true,
                 };
-                lane.decoder.draft(&feed, depth, &mut lane.kv, sample)?
+                let rope_lag = sequence.images.layout.rope_lag(row.start);
+                lane.decoder.draft(&feed, rope_lag, depth, &mut lane.kv, sample)?
             }
             Some(Drafter::Model(model)) => {
                 let text = Text {

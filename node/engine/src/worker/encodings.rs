@@ -110,6 +110,7 @@ pub(crate) fn begin_embedding(step: &Step, lane: &Lane, sequences: &Sequences) -
                 slot: row.kv_slot,
                 start,
                 origin: place.start,
+                rope_lag: 0,
                 len,
                 padded_len: len,
                 wants_logits: false,

@@ -1,5 +1,7 @@
 //! A worker with a tiny model, which a test takes through its steps.
 
+pub(super) mod images;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, sync_channel};
@@ -7,13 +9,13 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use mlx_rs::transforms::eval;
 use mlx_rs::{Array, Dtype};
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent, ModelOptions};
-use pomona_common::{Request, Sampling};
+use pomona_common::{Failure, GenerationEvent, Request, Sampling};
 use pomona_sched::SequenceId;
 use serde_json::{Value, json};
 
 use crate::backend::Backend;
 use crate::emulation::Emulation;
-pub(super) use crate::fixtures::{Answer, model_name, request, with_long_context};
+pub(super) use crate::fixtures::{Answer, disk_cache, model_name, request, with_long_context};
 use crate::timeline;
 use crate::worker::Worker;
 
@@ -90,6 +92,17 @@ impl Engine {
         self.answers.entry(id).or_default().tokens = request.resume.clone();
         self.worker.start(id, request).unwrap();
         id
+    }
+
+    /// Drops the events up to the first failure, and returns that.
+    pub(super) fn take_failure(&self) -> Option<Failure> {
+        self.events.try_iter().find_map(|event| match event {
+            EngineEvent::Sequence {
+                event: GenerationEvent::Failed(failure),
+                ..
+            } => Some(failure),
+            _ => None,
+        })
     }
 
     /// Runs steps and slices until `is_done`, which gets the worker before each.

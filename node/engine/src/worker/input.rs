@@ -1,16 +1,22 @@
-//! Reads the node's commands for the worker.
+//! Reads the node's commands for the worker. Files of images are hashed here, so that steps go on meanwhile.
 
 use std::io::Read;
 use std::sync::mpsc::SyncSender;
 
-use pomona_common::Failure;
 use pomona_common::protocol::engine::EngineCommand;
+use pomona_common::{Failure, Request};
 use pomona_wire::WireError;
+
+use crate::worker::images::VerifiedRequest;
 
 /// One frame of the node.
 #[derive(Debug)]
 pub enum Input {
     Command(EngineCommand),
+    Start {
+        sequence: u64,
+        request: VerifiedRequest,
+    },
     /// A `Start` whose request this engine cannot use. The worker fails it: a reader with a sender of events would keep
     /// the process alive after the worker has ended.
     Refused {
@@ -19,9 +25,24 @@ pub enum Input {
     },
 }
 
+impl Input {
+    pub(super) fn start(sequence: u64, request: Box<Request>) -> Self {
+        match VerifiedRequest::new(request) {
+            Ok(request) => Self::Start { sequence, request },
+            Err(failure) => Self::Refused {
+                sequence,
+                failure: Box::new(failure),
+            },
+        }
+    }
+}
+
 impl From<EngineCommand> for Input {
     fn from(command: EngineCommand) -> Self {
-        Self::Command(command)
+        match command {
+            EngineCommand::Start { sequence, request } => Self::start(sequence, request),
+            other => Self::Command(other),
+        }
     }
 }
 
@@ -34,7 +55,7 @@ pub fn read_commands(mut pipe: impl Read, inputs: &SyncSender<Input>) {
 fn forward(frames: impl IntoIterator<Item = Result<EngineCommand, WireError>>, inputs: &SyncSender<Input>) {
     for frame in frames {
         let input = match frame {
-            Ok(command) => Input::Command(command),
+            Ok(command) => Input::from(command),
             Err(WireError::Refused {
                 sequence: Some(sequence),
                 failure,

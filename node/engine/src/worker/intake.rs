@@ -1,12 +1,14 @@
 //! Checks a new request against its model, and submits it to the scheduler.
 
 use pomona_common::failure::InvalidCode;
+use pomona_common::vision::is_image_id;
 use pomona_common::{EncoderInput, Encoding, Failure, Request, Task};
 use pomona_sched::{Caching, LoopGuard, NewSequence, Scheduler, SequenceId};
 use pomona_store::EncoderConfig;
 
 use crate::encoded::Encoded;
 use crate::worker::events::Clock;
+use crate::worker::images::{SequenceImages, VerifiedRequest};
 use crate::worker::models::Models;
 use crate::worker::sequence::Sequence;
 use crate::worker::sequences::refused;
@@ -14,17 +16,15 @@ use crate::worker::sequences::refused;
 /// Returns the sequence of a request that the scheduler has queued.
 pub(crate) fn accept(
     id: SequenceId,
-    request: Request,
+    request: VerifiedRequest,
     models: &Models,
     scheduler: &mut Scheduler,
     clock: Clock,
 ) -> Result<Sequence, Failure> {
+    let request = request.into_request();
     if request.task.text().is_some() {
         let detail = "this engine accepts only token ids".to_owned();
         return Err(Failure::Internal { detail });
-    }
-    if !request.images.is_empty() {
-        return Err(unsupported(format!("{} reads text only", request.model)));
     }
     let constraint = match models.lane(&request.model) {
         Some(lane) => lane.constraint(&request, &request.resume)?,
@@ -37,8 +37,10 @@ pub(crate) fn accept(
         });
     };
     let encoded = check_task(&request, models.encoder_config(&request.model))?;
+    let images = SequenceImages::of(&request, models.lane(&request.model))?;
     check_tokens(&request, vocab)?;
-    let new = new_sequence(id, &request, encoded.is_some())?;
+    let mut new = new_sequence(id, &request, encoded.is_some())?;
+    images.keep_whole(&mut new.caching.images);
     let now = clock.now();
     scheduler.submit(new, now).map_err(refused)?;
 
@@ -48,6 +50,7 @@ pub(crate) fn accept(
     }
     sequence.constraint = constraint;
     sequence.encoded = encoded;
+    sequence.images = images;
     Ok(sequence)
 }
 
@@ -96,12 +99,10 @@ fn check_tokens(request: &Request, vocab: u32) -> Result<(), Failure> {
     if request.prompt.is_empty() {
         return Err(invalid("prompt", "the prompt has no tokens"));
     }
-    if request
-        .prompt
-        .iter()
-        .chain(&request.resume)
-        .any(|token| *token >= vocab)
-    {
+    // The layout of a request with images has checked all its image ids.
+    let is_text = |token: &&u32| request.images.is_empty() || !is_image_id(**token);
+    let mut text = request.prompt.iter().filter(is_text).chain(&request.resume);
+    if text.any(|token| *token >= vocab) {
         return Err(invalid("prompt", "the prompt has a token beyond the vocabulary"));
     }
     Ok(())

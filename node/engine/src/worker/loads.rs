@@ -12,7 +12,7 @@ use pomona_common::protocol::engine::ModelOptions;
 use pomona_common::{Class, ModelName};
 use pomona_grammar::{GrammarError, Vocabulary};
 use pomona_sched::{RowCost, Scheduler};
-use pomona_store::{EncoderConfig, ModelFolder};
+use pomona_store::{EncoderConfig, ModelFolder, VisionFolder};
 
 use crate::backend::Backend;
 use crate::decoder::Decoder;
@@ -43,6 +43,7 @@ pub(crate) struct Load {
     folder: String,
     begun: Option<ModelLoading>,
     vocabulary: Option<Result<Vocabulary, GrammarError>>,
+    vision: Option<VisionFolder>,
     /// Its draft model, which is loaded first.
     draft: Option<DraftLoading>,
 }
@@ -158,6 +159,7 @@ impl Loads {
                 folder,
                 begun: None,
                 vocabulary: None,
+                vision: None,
                 draft: None,
             });
         }
@@ -248,6 +250,10 @@ impl Load {
             let tokenizer = std::fs::read(Path::new(&self.folder).join("tokenizer.json"));
             let tokenizer = tokenizer.map_err(|error| GrammarError::Tokenizer(error.to_string()));
             self.vocabulary = Some(tokenizer.and_then(|tokenizer| Vocabulary::new(&tokenizer)));
+            self.vision = VisionFolder::open(Path::new(&self.folder)).unwrap_or_else(|error| {
+                tracing::warn!(model = %self.model, %error, "the model runs without its vision tower");
+                None
+            });
         }
         self.begun = Some(ModelLoading::open(
             &plan.folder,
@@ -298,6 +304,7 @@ impl Load {
             },
             vocab: decoder.config.vocab_size,
             vocabulary,
+            vision: self.vision.take(),
             decoder,
             embeds,
         }

@@ -7,6 +7,7 @@ use pomona_grammar::Constraint;
 use pomona_sched::LoopGuard;
 
 use crate::encoded::Encoded;
+use crate::worker::images::SequenceImages;
 use crate::worker::phases::{Phase, Phases};
 
 /// What the engine knows of a sequence beyond the scheduler's counts. Times are since the
@@ -36,6 +37,7 @@ pub(crate) struct Sequence {
     pub(crate) failure: Option<Failure>,
     /// Set if its model makes vectors.
     pub(crate) encoded: Option<Encoded>,
+    pub(crate) images: SequenceImages,
     pub(crate) phases: Phases,
 }
 
@@ -59,6 +61,7 @@ impl Sequence {
             scored: 1,
             failure: None,
             encoded: None,
+            images: SequenceImages::default(),
         }
     }
 

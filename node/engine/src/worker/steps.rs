@@ -1,5 +1,6 @@
 //! Runs the scheduler's steps on the device, whole or in slices.
 
+mod feeds;
 mod lookahead;
 mod times;
 
@@ -15,13 +16,13 @@ use crate::backend::Backend;
 use crate::finite::FiniteCheck;
 use crate::lane::Lane;
 use crate::pace::LayerTimings;
-use crate::pass::Feed;
 use crate::sampler::device;
 use crate::timeline;
 use crate::worker::failure::{FailedStep, StepError};
 use crate::worker::models::Models;
 use crate::worker::running::{EncoderStep, Finished, Outcome, Output, Outputs, Running, not_loaded};
 use crate::worker::sequences::Sequences;
+use crate::worker::vision::FeatureCache;
 use crate::worker::{encodings, sampling, scores};
 use lookahead::{QueuedStep, select};
 use times::StepTimes;
@@ -66,6 +67,7 @@ impl Steps {
     pub(crate) fn begin(
         &mut self,
         step: &Step,
+        features: &FeatureCache,
         models: &mut Models,
         sequences: &mut Sequences,
         scheduler: &mut Scheduler,
@@ -76,7 +78,7 @@ impl Steps {
             let lane = models.lane(&step.model).ok_or_else(not_loaded)?;
             match lane.embeds {
                 Some(_) => encodings::begin_embedding(step, lane, sequences)?,
-                None => begin_decoder(step, lane, sequences)?,
+                None => feeds::begin_decoder(step, lane, sequences, features)?,
             }
         };
         self.slice(step, running, models, sequences, scheduler)
@@ -417,33 +419,6 @@ impl Steps {
 
 fn row_of(step: &Step, id: SequenceId) -> Option<&RowWork> {
     step.rows.iter().find(|row| row.id == id)
-}
-
-/// Starts a pass over the rows whose next token no queued step has computed.
-fn begin_decoder(step: &Step, lane: &Lane, sequences: &Sequences) -> Result<Running, Exception> {
-    let mut running = Running::default();
-    let mut feeds = Vec::new();
-    for row in &step.rows {
-        let sequence = &sequences[row.id];
-        if sequence.next_token.is_some() {
-            continue;
-        }
-        let mut tokens = sequence.known_tokens(row.start, row.len);
-        tokens.extend_from_slice(&row.drafts);
-        running.ids.push(row.id);
-        feeds.push(Feed {
-            slot: row.kv_slot,
-            start: row.start,
-            tokens,
-            wants_logits: row.emits,
-        });
-    }
-    if !feeds.is_empty() {
-        let mut pass = lane.decoder.begin(feeds)?;
-        pass.has_drafts = step.drafted() > 0;
-        running.pass = Some(pass);
-    }
-    Ok(running)
 }
 
 /// Writes the states of a pass with drafts, as they are after the accepted ones.

@@ -36,7 +36,9 @@ impl PendingTrial {
     ) -> Option<Self> {
         let memory = Memory {
             kv_budget: budget.kv,
-            free_kv: budget.kv.saturating_sub(scheduler.kv_allocated()),
+            free_kv: budget
+                .kv
+                .saturating_sub(scheduler.kv_allocated() + scheduler.reserve()),
             scratch: budget.scratch,
         };
         models.lanes().find_map(|(model, lane)| {

@@ -1,5 +1,7 @@
 //! Orders the worker's parts between two steps: loads, the memory budget, transfers of KV and tuning.
 
+mod images;
+
 use std::time::Duration;
 
 use pomona_common::machine::capacity::MemoryBudget;
@@ -109,6 +111,8 @@ impl Worker {
         };
         self.close_lane(&model, &failure)?;
         self.models.remove(&model);
+        self.vision.forget(&model);
+        self.update_reserve();
         self.update_budget();
         self.steps.forget(&model);
         self.wire_weights()?;

@@ -3,11 +3,13 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand, ModelOptions};
+use pomona_common::protocol::engine::ModelOptions;
 use pomona_common::{EngineKnobs, Hints, ModelName, Request};
 
 use crate::decoder::mtp::fixture::with_head;
-use crate::worker::harness::{Answer, Engine, biased, letters, model_name, request, with_long_context};
+use crate::worker::harness::{
+    Answer, Engine, biased, disk_cache, letters, model_name, request, with_long_context,
+};
 
 /// The window before this position lies across the end of the rings.
 const FIRST_END: u32 = 1285;
@@ -26,19 +28,7 @@ fn options(kv_bits: Option<u8>) -> ModelOptions {
 fn converse(model: &Path, cache: &Path, kv_bits: Option<u8>, speculates: bool, ends: &[u32]) -> Answer {
     let mut engine = Engine::without_model(speculates, false, Some(7));
     engine.load(model, options(kv_bits)).unwrap();
-    let settings = DiskCacheSettings {
-        folder: cache.display().to_string(),
-        secret: [7; 32],
-        max_bytes: 1 << 30,
-        min_free_bytes: 0,
-        max_age_s: 3600,
-        daily_write_bytes: 1 << 30,
-        scopes: [1].into(),
-    };
-    engine
-        .worker
-        .handle_command(EngineCommand::DiskCache(settings))
-        .unwrap();
+    engine.worker.handle_command(disk_cache(cache, &[1])).unwrap();
     for end in ends {
         engine.start(Request {
             hints: Hints {

@@ -61,6 +61,7 @@ impl QueuedStep {
             slot: row.kv_slot,
             start: row.start + 1,
             origin: 0,
+            rope_lag: sequences[row.id].images.layout.rope_lag(row.start + 1),
             len: 1,
             padded_len: 1,
             wants_logits: true,

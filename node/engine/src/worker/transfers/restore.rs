@@ -381,6 +381,13 @@ impl Restores {
             return Ok(());
         };
         let extent = import.extent;
+        let has_checkpoints = lane.kv.cost().has_checkpoints();
+        let end = scheduler.resumable(id, extent.end);
+        if extent.is_tail && has_checkpoints && end < extent.end {
+            // These states lie within an image, and would replace those that the row can be continued from.
+            self.running.insert(id, restore);
+            return Ok(());
+        }
         let bytes = lane.kv.payload_bytes(extent).min(BATCH_BYTES);
         if extent.is_tail {
             scheduler.begin_tail(id);
@@ -391,9 +398,9 @@ impl Restores {
         })?;
         if !is_complete {
             restore.import = Some(import);
-        } else if extent.is_tail || !lane.kv.cost().has_checkpoints() {
-            restore.reach(extent.end, sequence);
-            scheduler.advance_restore(id, extent.end);
+        } else if extent.is_tail || !has_checkpoints {
+            restore.reach(end, sequence);
+            scheduler.advance_restore(id, end);
         }
         self.running.insert(id, restore);
         let now = clock.now();

@@ -1,6 +1,7 @@
 //! Two workers, joined by a copy of their sockets. KV from the other one changes no answer.
 
 mod deferred;
+mod images;
 mod not_finite;
 
 use std::io::{Read, Write};
@@ -10,7 +11,7 @@ use std::path::Path;
 use std::thread::{self, JoinHandle};
 
 use mlx_rs::Dtype;
-use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand, ModelOptions};
+use pomona_common::protocol::engine::{EngineCommand, ModelOptions};
 use pomona_common::{Hints, Request, Sampling};
 use pomona_sched::{BLOCK_TOKENS, KvOp, KvSlot, KvSource};
 use pomona_store::blocks::Chain;
@@ -20,7 +21,7 @@ use super::blocks::{full_extent, tail_extent};
 use super::*;
 use crate::decoder::mtp::fixture::with_head;
 use crate::kv::{Export, Import};
-use crate::worker::harness::{Answer, Engine, model_name, request, with_long_context};
+use crate::worker::harness::{Answer, Engine, disk_cache, model_name, request, with_long_context};
 
 /// End of the last message. The window before it lies across the end of the rings.
 const END: u32 = 1285;
@@ -89,19 +90,7 @@ fn with_disk(model: &TempDir, folder: &Path) -> Engine {
 }
 
 fn add_disk(engine: &mut Engine, folder: &Path) {
-    let settings = DiskCacheSettings {
-        folder: folder.display().to_string(),
-        secret: [7; 32],
-        max_bytes: 1 << 30,
-        min_free_bytes: 0,
-        max_age_s: 3600,
-        daily_write_bytes: 1 << 30,
-        scopes: [0].into(),
-    };
-    engine
-        .worker
-        .handle_command(EngineCommand::DiskCache(settings))
-        .unwrap();
+    engine.worker.handle_command(disk_cache(folder, &[0])).unwrap();
 }
 
 /// What happens to the source's bytes, at an offset.

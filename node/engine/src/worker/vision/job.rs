@@ -1,0 +1,132 @@
+//! One image on its way from its file to its features, and the tower that it needs.
+
+use std::sync::mpsc::TryRecvError;
+use std::time::Duration;
+
+use pomona_common::request::PromptImage;
+use pomona_common::{Class, Failure, ModelName};
+use pomona_image::Pixels;
+use pomona_sched::SequenceId;
+use pomona_store::VisionFolder;
+
+use super::readers::{Readers, Reading};
+use crate::backend::Backend;
+use crate::vision::{Encoding, Features, Tower, TowerLoading};
+use crate::worker::images::{ImageKey, invalid_image};
+
+pub(super) struct Job {
+    pub(super) key: ImageKey,
+    /// The most urgent sequence that waits for it, with its class and its index of the image.
+    pub(super) owner: Owner,
+    /// Peak memory of its encoding.
+    pub(super) scratch_bytes: u64,
+    stage: Stage,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Owner {
+    pub(super) id: SequenceId,
+    pub(super) class: Class,
+    pub(super) index: usize,
+}
+
+enum Stage {
+    Unread,
+    Reading(Reading),
+    Read(Vec<Pixels>),
+    Encoding(Box<Encoding>),
+}
+
+/// A tower that has its memory, loaded or not.
+pub(super) struct ResidentTower {
+    pub(super) model: ModelName,
+    pub(super) bytes: u64,
+    pub(super) used: Duration,
+    loading: Option<TowerLoading>,
+    loaded: Option<Tower>,
+}
+
+impl ResidentTower {
+    pub(super) fn new(model: ModelName, bytes: u64, now: Duration) -> Self {
+        Self {
+            model,
+            bytes,
+            used: now,
+            loading: None,
+            loaded: None,
+        }
+    }
+
+    pub(super) fn loaded(&self) -> Option<&Tower> {
+        self.loaded.as_ref()
+    }
+
+    /// Opens its files, or reads the next part.
+    pub(super) fn load_part(&mut self, folder: &VisionFolder, backend: &Backend) -> anyhow::Result<()> {
+        let Some(mut loading) = self.loading.take() else {
+            self.loading = Some(TowerLoading::open(folder, backend)?);
+            return Ok(());
+        };
+        match loading.advance()? {
+            Some(tower) => self.loaded = Some(tower),
+            None => self.loading = Some(loading),
+        }
+        Ok(())
+    }
+}
+
+impl Job {
+    pub(super) fn new(key: ImageKey, owner: Owner, scratch_bytes: u64) -> Self {
+        Self {
+            key,
+            owner,
+            scratch_bytes,
+            stage: Stage::Unread,
+        }
+    }
+
+    pub(super) fn has_pixels(&self) -> bool {
+        matches!(self.stage, Stage::Read(_) | Stage::Encoding(_))
+    }
+
+    /// Starts reading the file, or looks for the result.
+    pub(super) fn poll(
+        &mut self,
+        image: &PromptImage,
+        folder: &VisionFolder,
+        readers: &mut Readers,
+    ) -> Result<(), Failure> {
+        let number = self.owner.index + 1;
+        let unread = |reason: String| Failure::StepFailed {
+            detail: format!("image {number} could not be read: {reason}"),
+        };
+        match &self.stage {
+            Stage::Unread => {
+                let reading = readers.start(image, &folder.spec);
+                let reading = reading.map_err(|error| unread(error.to_string()))?;
+                self.stage = reading.map_or(Stage::Unread, Stage::Reading);
+            }
+            Stage::Reading(reading) => match reading.try_recv() {
+                Ok(Ok(pixels)) => self.stage = Stage::Read(pixels),
+                Ok(Err(error)) => return Err(invalid_image(number, &error.to_string())),
+                Err(TryRecvError::Empty) => {}
+                Err(TryRecvError::Disconnected) => return Err(unread("its decoder crashed".to_owned())),
+            },
+            Stage::Read(_) | Stage::Encoding(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Computes the next part once it has its pixels, and returns the features after the last.
+    pub(super) fn advance(&mut self, tower: &Tower) -> anyhow::Result<Option<Features>> {
+        match &mut self.stage {
+            Stage::Unread | Stage::Reading(_) => {}
+            Stage::Read(pixels) => {
+                let encoding = tower.begin(std::mem::take(pixels))?;
+                self.stage = Stage::Encoding(Box::new(encoding));
+            }
+            Stage::Encoding(encoding) => return Ok(tower.advance(encoding)?),
+        }
+        Ok(None)
+    }
+}
