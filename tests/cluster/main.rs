@@ -21,6 +21,7 @@ mod leader_kills;
 mod mdns_flood;
 mod memory;
 mod mixed;
+mod mixed_images;
 mod node_loss;
 mod nodes_apart;
 mod offload;

@@ -40,6 +40,8 @@ mod first_model;
 mod frozen;
 mod gates;
 mod golden;
+mod image_clients;
+mod images;
 mod install;
 mod join;
 mod journeys;

@@ -20,6 +20,7 @@ pub mod batches;
 pub mod encoder_folder;
 pub mod file_server;
 mod host;
+pub mod images;
 pub mod lan;
 pub mod linear;
 mod machine;
