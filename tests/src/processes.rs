@@ -13,8 +13,7 @@ fn ps(arguments: &[&str]) -> String {
 
 /// The running engines that a process has started.
 pub(crate) fn engines(parent: u32) -> Vec<u32> {
-    let listing = ps(&["-A", "-ww", "-o", "pid=", "-o", "ppid=", "-o", "args="]);
-    engines_in(&listing, parent)
+    resources::engines(parent).expect("ps")
 }
 
 /// Waits until a process has started its engine.
@@ -25,19 +24,6 @@ pub(crate) fn engine(parent: u32) -> u32 {
         found.is_some()
     });
     found.expect("an engine")
-}
-
-/// A node has other children too: the engine's one-shot commands, and on a Mac `pmset` or `caffeinate`.
-fn engines_in(listing: &str, parent: u32) -> Vec<u32> {
-    let engine = |line: &str| {
-        let mut words = line.split_whitespace();
-        let mut number = || words.next()?.parse::<u32>().ok();
-        let (pid, its_parent) = (number()?, number()?);
-        let is_engine = line.trim_end().ends_with("-engine")
-            || words.any(|word| matches!(word, "echo-engine" | "adopted-engine"));
-        (its_parent == parent && is_engine).then_some(pid)
-    };
-    listing.lines().filter_map(engine).collect()
 }
 
 /// `kill` returns at once, and on a busy machine the threads of its target answer requests for a while longer.
@@ -65,18 +51,6 @@ pub(crate) fn pin(pid: u32, core: usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_serving_engines_of_the_parent_are_found() {
-        let listing = "  11    10 /usr/bin/pmset -g batt
-              12    10 /a home/libexec/pomona-engine info
-              13    10 /usr/bin/caffeinate -s -w 10
-              14    10 [pomona-engine] <defunct>
-              15    10 /a home/libexec/pomona-engine
-              16   100 /a home/libexec/pomona-engine
-              17    10 /a home/bin/pomona echo-engine --step-ms 20";
-        assert_eq!(engines_in(listing, 10), [15, 17]);
-    }
 
     #[test]
     fn system_ps_reports_children_and_memory() {

@@ -3,12 +3,14 @@
 
 pub(crate) mod agent;
 mod before;
-pub(crate) mod embeddings;
+mod embeddings;
 mod engine;
 mod families;
 mod gateway;
+mod gauges;
 mod gpu;
 mod idle;
+mod images;
 mod kv_bits;
 mod machines;
 mod prompts;
@@ -58,6 +60,9 @@ pub(crate) enum Kind {
     KvBits,
     /// Embeddings of 2,000 chunks against Ollama, and on two nodes against one.
     Embeddings,
+    /// An editor's TTFT beside a Retina screenshot, the next turn's cache hits and the engine's memory, on the real SmolVLM. With
+    /// POMONA_BENCH_BEFORE, also a text model's memory against that build.
+    Images,
     /// 4-bit models at real size against mlx-lm on an NVIDIA GPU. Without one, packs a folder that measures on another machine, without
     /// network and Rust.
     Gpu,
@@ -94,30 +99,12 @@ const LONG_ROUNDS: usize = 3;
 pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions) -> anyhow::Result<()> {
     let rounds = match (rounds, kind) {
         (Some(rounds), _) => rounds.get(),
-        (None, Kind::Gpu | Kind::Agent | Kind::Speculation | Kind::Cache | Kind::KvBits) => LONG_ROUNDS,
+        (None, Kind::Gpu | Kind::Agent | Kind::Speculation | Kind::Cache | Kind::KvBits | Kind::Images) => {
+            LONG_ROUNDS
+        }
         (None, _) => ROUNDS,
     };
-    match kind {
-        Kind::Engine
-        | Kind::Agent
-        | Kind::Families
-        | Kind::Prompts
-        | Kind::Structured
-        | Kind::Typing
-        | Kind::Speculation
-        | Kind::Cache
-        | Kind::KvBits
-        | Kind::Embeddings => {
-            mlx::ensure()?;
-            up::build()?;
-        }
-        // Without MLX.
-        Kind::Gateway | Kind::Before | Kind::Idle | Kind::Viewer => run(
-            "build",
-            cargo().args(["build", "--release", "--locked", "-p", "pomona"]),
-        )?,
-        _ => {}
-    }
+    build_for(kind)?;
     let programs = crate::target().join("release");
     let (name, measured) = match kind {
         Kind::Gpu => return gpu::gpu(gpu, rounds),
@@ -133,6 +120,7 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
         Kind::Cache => ("cache", agent::cache::cache(&programs, rounds)),
         Kind::KvBits => ("kv-bits", kv_bits::kv_bits(&programs, rounds)),
         Kind::Embeddings => ("embeddings", embeddings::embeddings(&programs, rounds)),
+        Kind::Images => ("images", images::images(&programs, rounds)),
         Kind::Gateway => ("gateway", gateway::gateway(&programs)),
         Kind::Viewer => (
             "viewer",
@@ -159,6 +147,32 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
     figures::keep(name, notes, &result, &raw)?;
     println!("{}", json!({ "figures": result, "ran": [name], "skipped": [] }));
     figures::verdict(&result)
+}
+
+/// Builds the programs that a benchmark starts.
+fn build_for(kind: Kind) -> anyhow::Result<()> {
+    match kind {
+        Kind::Engine
+        | Kind::Agent
+        | Kind::Families
+        | Kind::Prompts
+        | Kind::Structured
+        | Kind::Typing
+        | Kind::Speculation
+        | Kind::Cache
+        | Kind::KvBits
+        | Kind::Embeddings
+        | Kind::Images => {
+            mlx::ensure()?;
+            up::build().map(drop)
+        }
+        // Without MLX.
+        Kind::Gateway | Kind::Before | Kind::Idle | Kind::Viewer => run(
+            "build",
+            cargo().args(["build", "--release", "--locked", "-p", "pomona"]),
+        ),
+        _ => Ok(()),
+    }
 }
 
 /// A benchmark of one crate; its last line is a JSON object.

@@ -15,6 +15,7 @@ mod dist;
 mod figures;
 mod fuzz;
 mod git_install;
+mod hub;
 mod idle;
 mod lint;
 mod load;

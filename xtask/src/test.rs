@@ -15,7 +15,8 @@ pub(crate) use self::sequence::Options as SequenceOptions;
 use crate::commands::{CI, RELEASE, cargo_test, run};
 use crate::report::Report;
 use crate::{
-    bench, dist, git_install, idle, mlx, model, node, page, prometheus, python, released, servers, up, verify,
+    bench, dist, git_install, hub, idle, mlx, model, node, page, prometheus, python, released, servers, up,
+    verify,
 };
 
 /// Longer tests than those of every submission.
@@ -289,7 +290,8 @@ fn clients(built: &Built) -> anyhow::Result<Command> {
         .envs(variables)
         .env("POMONA_TEST_AGENTS", node::install("tests/clients/package.json")?)
         .env("POMONA_TEST_SDKS", python::install("sdks")?)
-        .env("POMONA_TEST_EMBEDDER", bench::embeddings::servers::download()?)
+        .env("POMONA_TEST_EMBEDDER", hub::EMBEDDER.download()?)
+        .env("POMONA_TEST_VISION_MODEL", hub::SMOLVLM.download()?)
         .env("POMONA_TEST_OLLAMA", servers::ollama()?)
         .env("POMONA_TEST_AIDER", python::install("aider")?);
     Ok(command)

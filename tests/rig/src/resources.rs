@@ -1,4 +1,4 @@
-//! The cores and the memory of running processes.
+//! The cores, the memory and the engines of running processes.
 
 use std::fs;
 use std::process::Command;
@@ -88,4 +88,45 @@ fn status_kib(pid: u32, field: &str) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let (_, rest) = status.split_once(field)?;
     rest.split_whitespace().next()?.parse().ok()
+}
+
+/// The running engines that a process has started, by the options of `ps` that Linux and macOS share.
+///
+/// # Errors
+/// `ps` is missing.
+pub fn engines(parent: u32) -> anyhow::Result<Vec<u32>> {
+    let mut ps = Command::new("ps");
+    ps.args(["-A", "-ww", "-o", "pid=", "-o", "ppid=", "-o", "args="]);
+    let listed = ps.output().context("cannot start ps")?;
+    Ok(engines_in(&String::from_utf8_lossy(&listed.stdout), parent))
+}
+
+/// A node has other children too: the engine's one-shot commands, and on a Mac `pmset` or `caffeinate`.
+fn engines_in(listing: &str, parent: u32) -> Vec<u32> {
+    let engine = |line: &str| {
+        let mut words = line.split_whitespace();
+        let mut number = || words.next()?.parse::<u32>().ok();
+        let (pid, its_parent) = (number()?, number()?);
+        let is_engine = line.trim_end().ends_with("-engine")
+            || words.any(|word| matches!(word, "echo-engine" | "adopted-engine"));
+        (its_parent == parent && is_engine).then_some(pid)
+    };
+    listing.lines().filter_map(engine).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_serving_engines_of_the_parent_are_found() {
+        let listing = "  11    10 /usr/bin/pmset -g batt
+              12    10 /a home/libexec/pomona-engine info
+              13    10 /usr/bin/caffeinate -s -w 10
+              14    10 [pomona-engine] <defunct>
+              15    10 /a home/libexec/pomona-engine
+              16   100 /a home/libexec/pomona-engine
+              17    10 /a home/bin/pomona echo-engine --step-ms 20";
+        assert_eq!(engines_in(listing, 10), [15, 17]);
+    }
 }

@@ -21,11 +21,16 @@ const GATEWAY_FIGURES: [&str; 5] = [
     "coordinator_us_per_request",
 ];
 
+/// The programs of the other build.
+pub(super) fn folder() -> Option<PathBuf> {
+    std::env::var_os("POMONA_BENCH_BEFORE").map(PathBuf::from)
+}
+
 /// Prints each figure's samples on both sides, and the ratio of their medians.
 pub(super) fn compare(programs: &Path, rounds: usize) -> anyhow::Result<()> {
-    let before = std::env::var_os("POMONA_BENCH_BEFORE")
-        .context("set POMONA_BENCH_BEFORE to the folder of another release build of `pomona`")?;
-    let sides = [PathBuf::from(before), programs.to_owned()];
+    let before =
+        folder().context("set POMONA_BENCH_BEFORE to the folder of another release build of `pomona`")?;
+    let sides = [before, programs.to_owned()];
     let mut samples: BTreeMap<&str, [Vec<f64>; 2]> = BTreeMap::new();
     for round in 0..rounds {
         for side in [round % 2, (round + 1) % 2] {

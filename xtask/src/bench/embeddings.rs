@@ -1,6 +1,6 @@
 //! Indexing a code base with all-MiniLM-L6-v2: against Ollama on the same weights, and on two nodes against one.
 
-pub(crate) mod servers;
+mod servers;
 
 use std::path::Path;
 use std::time::Instant;
@@ -13,6 +13,7 @@ use self::servers::{MODEL, Server};
 use super::results::{Bound, Results};
 use super::rounds::Samples;
 use super::{source, work_folder};
+use crate::hub;
 
 const CHUNKS: usize = 2000;
 /// Inputs of a request; Continue sends up to 128.
@@ -33,7 +34,7 @@ struct Side {
 /// Each round embeds its own share of the chunks, on each side in turn.
 pub(super) fn embeddings(programs: &Path, rounds: usize) -> anyhow::Result<(Value, Value)> {
     let work = work_folder("embeddings")?;
-    let weights = servers::download()?;
+    let weights = hub::EMBEDDER.download()?;
     let started = [
         ("Pomona", servers::alone(programs, &work, &weights)?),
         ("Ollama", servers::ollama(&work, &weights)?),

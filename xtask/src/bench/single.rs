@@ -6,9 +6,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use pomona_rig::{Ports, Process};
+use pomona_rig::{Ports, Process, resources};
 use serde_json::Value;
 
+use super::gauges::Memory;
 use super::machines::default_pomona;
 use crate::commands::output;
 use crate::model;
@@ -87,6 +88,17 @@ impl Single {
     /// The URL of its node's `/v1`.
     pub(super) fn base(&self) -> String {
         self.ports.node_url("/v1")
+    }
+
+    /// The process ids of its node and of its engine.
+    pub(super) fn pids(&self) -> anyhow::Result<[u32; 2]> {
+        let node = self.process.as_ref().context("it is stopped")?.id();
+        let engine = resources::engines(node)?.first().copied();
+        Ok([node, engine.context("no engine runs")?])
+    }
+
+    pub(super) fn memory(&self) -> anyhow::Result<Memory> {
+        Memory::read(self.ports.coordinator, &[MODEL])
     }
 
     /// The size of its disk cache, by `pomona cache`.

@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use super::client::{Endpoint, Usage};
 use super::scale::{Kind, Request, SCALE, ScaleModel, ScaleModels};
-use super::servers::{self, Memory, Pomona};
+use super::servers::{self, Pomona};
+use crate::bench::gauges::Memory;
 use crate::bench::results::{Bound, Group};
 
 const MAX_PREFILLED_OVER_DIFFERING: f64 = 1.1;

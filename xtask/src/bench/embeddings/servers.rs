@@ -1,8 +1,7 @@
-//! The model's files, and the servers that embed with them.
+//! The servers that embed.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
@@ -11,60 +10,17 @@ use pomona_rig::{Ports, Process, READY_TIMEOUT, free_port, http, servers};
 use serde_json::{Map, Value};
 
 use crate::bench::machines::{default_cluster, default_pomona, join_rack};
-use crate::commands::{output, run, sha256};
-use crate::model;
+use crate::commands::output;
+use crate::{hub, model};
 
 pub(super) const MODEL: &str = "all-minilm-l6-v2";
-const SOURCE: &str = "https://huggingface.co/sentence-transformers/all-MiniLM-L6-v2/resolve/main";
-const WEIGHTS: &str = "model.safetensors";
-const WEIGHTS_SHA256: &str = "53aa51172d142c89d9012cce15ae4d6cc0ca6895895114379cacb4fab128d9db";
 const POOLING: &str = "1_Pooling/config.json";
-const FILES: [&str; 7] = [
-    WEIGHTS,
-    "config.json",
-    "modules.json",
-    "sentence_bert_config.json",
-    "special_tokens_map.json",
-    "tokenizer.json",
-    "tokenizer_config.json",
-];
 const LOAD_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct Server {
     pub(super) base: String,
     _processes: Vec<Process>,
-}
-
-/// Downloads the model from the hub once, and returns its folder.
-pub(crate) fn download() -> anyhow::Result<PathBuf> {
-    let folder = crate::target().join("bench").join(MODEL);
-    let partial = folder.with_extension("partial");
-    if !folder.exists() {
-        for file in FILES.into_iter().chain([POOLING]) {
-            let mut curl = Command::new("curl");
-            curl.args([
-                "--fail",
-                "--silent",
-                "--show-error",
-                "--location",
-                "--create-dirs",
-            ]);
-            curl.args(["--max-time", "600", "--output"])
-                .arg(partial.join(file));
-            run(
-                &format!("download of {file}"),
-                curl.arg(format!("{SOURCE}/{file}")),
-            )?;
-        }
-        let digest = sha256(&fs::read(partial.join(WEIGHTS))?);
-        ensure!(
-            digest == WEIGHTS_SHA256,
-            "{WEIGHTS} has SHA-256 {digest}, expected {WEIGHTS_SHA256}"
-        );
-        fs::rename(partial, &folder)?;
-    }
-    Ok(folder)
 }
 
 /// `pomona up` on all cores.
@@ -159,7 +115,7 @@ pub(super) fn ollama(work: &Path, weights: &Path) -> anyhow::Result<Server> {
 /// Ollama's import reads no subfolders, so the pooling settings move into `config.json`.
 fn write_for_ollama(weights: &Path, folder: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(folder)?;
-    for file in FILES {
+    for file in hub::EMBEDDER.files.iter().filter(|file| **file != POOLING) {
         fs::copy(weights.join(file), folder.join(file))?;
     }
     let read = |file: &str| -> anyhow::Result<Map<String, Value>> {

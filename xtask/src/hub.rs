@@ -1,0 +1,86 @@
+//! Real models of the Hugging Face hub for tests and benchmarks, with weights that are pinned by hash.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::ensure;
+
+use crate::commands::{run, sha256};
+
+const WEIGHTS: &str = "model.safetensors";
+
+pub(crate) struct HubModel {
+    repository: &'static str,
+    folder: &'static str,
+    weights_sha256: &'static str,
+    pub(crate) files: &'static [&'static str],
+}
+
+pub(crate) const EMBEDDER: HubModel = HubModel {
+    repository: "sentence-transformers/all-MiniLM-L6-v2",
+    folder: "all-minilm-l6-v2",
+    weights_sha256: "53aa51172d142c89d9012cce15ae4d6cc0ca6895895114379cacb4fab128d9db",
+    files: &[
+        WEIGHTS,
+        "1_Pooling/config.json",
+        "config.json",
+        "modules.json",
+        "sentence_bert_config.json",
+        "special_tokens_map.json",
+        "tokenizer.json",
+        "tokenizer_config.json",
+    ],
+};
+
+pub(crate) const SMOLVLM: HubModel = HubModel {
+    repository: "HuggingFaceTB/SmolVLM-256M-Instruct",
+    folder: "smolvlm-256m-instruct",
+    weights_sha256: "74dea5904032e5ae99a2e0eef5179e6ac0f1dedc3ab0c7c2a5d4d387c843203e",
+    files: &[
+        WEIGHTS,
+        "chat_template.json",
+        "config.json",
+        "generation_config.json",
+        "special_tokens_map.json",
+        "tokenizer.json",
+        "tokenizer_config.json",
+    ],
+};
+
+impl HubModel {
+    /// Downloads the model once, and returns its folder.
+    pub(crate) fn download(&self) -> anyhow::Result<PathBuf> {
+        let folder = crate::target().join("bench").join(self.folder);
+        if folder.exists() {
+            return Ok(folder);
+        }
+        let partial = folder.with_extension("partial");
+        for file in self.files {
+            let mut curl = Command::new("curl");
+            curl.args([
+                "--fail",
+                "--silent",
+                "--show-error",
+                "--location",
+                "--create-dirs",
+            ])
+            .args(["--max-time", "600", "--output"])
+            .arg(partial.join(file))
+            .arg(format!(
+                "https://huggingface.co/{}/resolve/main/{file}",
+                self.repository
+            ));
+            run(&format!("download of {file}"), &mut curl)?;
+        }
+        let digest = sha256(&fs::read(partial.join(WEIGHTS))?);
+        ensure!(
+            digest == self.weights_sha256,
+            "{WEIGHTS} of {} has SHA-256 {digest}, expected {}",
+            self.repository,
+            self.weights_sha256
+        );
+        fs::rename(partial, &folder)?;
+        Ok(folder)
+    }
+}
