@@ -10,6 +10,10 @@ use crate::machine::report::EngineBuild;
 
 /// Variable of the engine with the [`FastPath`]s to switch off, separated by commas.
 pub const DISABLE_VARIABLE: &str = "POMONA_ENGINE_DISABLE";
+/// Variable of the engine with the variants to use without a trial, on any chip.
+pub const FORCE_VARIABLE: &str = "POMONA_ENGINE_FORCE";
+/// Variable of the engine with the variants that get a trial also on chips where they are off by default.
+pub const TRY_VARIABLE: &str = "POMONA_ENGINE_TRY";
 
 /// A way to compute that has a slower fallback with the same results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -32,10 +36,20 @@ pub enum FastPath {
     F16Products,
     /// The fused attention kernel for steps of 2 to 8 tokens, which needs more threads than some chips allow.
     DraftAttention,
+    /// Attention of steps with drafts in plain operations, with the queries of a KV head as one matrix.
+    FoldedAttention,
+    /// Weights that are dequantised once for a large prefill chunk.
+    DequantizedPrefill,
+    /// Our own attention kernel for steps of 2 to 16 tokens. It goes before `FoldedAttention` where it covers a step.
+    AttentionKernel,
+    /// Our own kernel for quantised products of 5 to 16 rows.
+    ProductKernel,
+    /// Drafts of an MTP head from a part of the vocabulary.
+    LeanDrafts,
 }
 
 impl FastPath {
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 16] = [
         Self::FusedAttention,
         Self::FusedRope,
         Self::CompiledActivations,
@@ -47,14 +61,31 @@ impl FastPath {
         Self::JoinedExperts,
         Self::F16Products,
         Self::DraftAttention,
+        Self::FoldedAttention,
+        Self::DequantizedPrefill,
+        Self::AttentionKernel,
+        Self::ProductKernel,
+        Self::LeanDrafts,
     ];
 
     /// The paths that the engine's tuner measures, the likeliest cause of a NaN first.
-    pub const VARIANTS: [Self; 4] = [
+    pub const VARIANTS: [Self; 8] = [
+        Self::AttentionKernel,
+        Self::ProductKernel,
+        Self::FoldedAttention,
         Self::F16Products,
+        Self::DequantizedPrefill,
         Self::DeltaKernel,
         Self::ForcedAttention,
         Self::JoinedExperts,
+    ];
+
+    /// The variants that are off on every chip until they have won a trial, and are watched for stalls from then on.
+    pub const ON_PROBATION: [Self; 4] = [
+        Self::AttentionKernel,
+        Self::ProductKernel,
+        Self::FoldedAttention,
+        Self::DequantizedPrefill,
     ];
 
     pub fn name(self) -> &'static str {
@@ -70,6 +101,11 @@ impl FastPath {
             Self::JoinedExperts => "joined-experts",
             Self::F16Products => "f16-products",
             Self::DraftAttention => "draft-attention",
+            Self::FoldedAttention => "folded-attention",
+            Self::DequantizedPrefill => "dequantized-prefill",
+            Self::AttentionKernel => "attention-kernel",
+            Self::ProductKernel => "product-kernel",
+            Self::LeanDrafts => "lean-drafts",
         }
     }
 
@@ -85,6 +121,24 @@ impl FastPath {
     pub fn parse_list(text: &str) -> Result<BTreeSet<Self>, String> {
         let names = text.split(',').map(str::trim).filter(|name| !name.is_empty());
         names.map(str::parse).collect()
+    }
+
+    /// Like [`FastPath::parse_list`], for [`FORCE_VARIABLE`] and [`TRY_VARIABLE`].
+    ///
+    /// # Errors
+    /// A name is not that of a variant.
+    pub fn parse_variants(text: &str) -> Result<BTreeSet<Self>, String> {
+        let variant = |name: &str| {
+            let known = Self::VARIANTS.into_iter().find(|path| path.name() == name);
+            known.ok_or_else(|| {
+                format!(
+                    "unknown variant `{name}`: choose from {}",
+                    Self::list(Self::VARIANTS)
+                )
+            })
+        };
+        let names = text.split(',').map(str::trim).filter(|name| !name.is_empty());
+        names.map(variant).collect()
     }
 }
 

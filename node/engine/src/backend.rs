@@ -62,6 +62,10 @@ pub struct Backend {
     pub disabled: BTreeSet<FastPath>,
     /// Fast paths that one model leaves unused: variants that have not won, and suspects of a failed step.
     pub unused: BTreeSet<FastPath>,
+    /// Variants that a setting has switched on without a trial; see [`Backend::forcing`].
+    pub forced: BTreeSet<FastPath>,
+    /// Variants that this chip does not get unless a setting asks for them.
+    pub withheld: BTreeSet<FastPath>,
     /// Whether the chip computes bf16 in software, as M1 and M2 do.
     pub lacks_bf16: bool,
     /// Set when Metal's rules run on a CPU.
@@ -83,6 +87,8 @@ const FORCED_HEADS: [u32; 2] = [192, 256];
 /// First generation of Apple's chips with bf16 in hardware, and first whose fused attention is faster for wide heads.
 const BF16_GENERATION: u32 = 3;
 const FORCED_GENERATION: u32 = 5;
+/// First generation with tensor units. Kernels like ours won their trials there, and then stalled answers (mlx-dspark).
+const TENSOR_GENERATION: u32 = 5;
 /// Tokens from which a product in f16 saves more than converting its scales costs.
 const MIN_F16_TOKENS: usize = 64;
 /// Most tokens of a row that Metal's decode attention takes, and most queries for one key head. Its kernel for prompts
@@ -122,7 +128,8 @@ impl Backend {
 
     /// The rules of one generation of them, with the variants that it uses until they are measured.
     pub(crate) fn metal_on(generation: Option<u32>) -> Self {
-        let mut unused = BTreeSet::from([FastPath::F16Products]);
+        let mut unused = BTreeSet::from(FastPath::ON_PROBATION);
+        unused.insert(FastPath::F16Products);
         if generation.is_none_or(|generation| generation < FORCED_GENERATION) {
             unused.insert(FastPath::ForcedAttention);
         }
@@ -132,6 +139,11 @@ impl Backend {
             max_sorted_choices: i16::MAX.into(),
             lacks_bf16: generation.is_some_and(|generation| generation < BF16_GENERATION),
             unused,
+            // A chip whose name is unknown is probably a newer one.
+            withheld: match generation.is_none_or(|generation| generation >= TENSOR_GENERATION) {
+                true => [FastPath::AttentionKernel, FastPath::ProductKernel].into(),
+                false => BTreeSet::new(),
+            },
             ..Self::gpu("metal")
         }
     }
@@ -166,7 +178,9 @@ impl Backend {
             quantizes_kv: false,
             max_dequantized_bytes: u64::MAX,
             disabled: BTreeSet::new(),
-            unused: BTreeSet::new(),
+            unused: FastPath::ON_PROBATION.into(),
+            forced: BTreeSet::new(),
+            withheld: BTreeSet::new(),
             lacks_bf16: false,
             emulation: None,
         }
@@ -176,6 +190,27 @@ impl Backend {
     #[must_use]
     pub fn without(mut self, paths: impl IntoIterator<Item = FastPath>) -> Self {
         self.disabled.extend(paths);
+        self
+    }
+
+    /// The same with these variants in use from the start, unless they are switched off or found faulty. Those in plain
+    /// operations then run on any back end.
+    #[must_use]
+    pub fn forcing(mut self, variants: impl IntoIterator<Item = FastPath>) -> Self {
+        for variant in variants {
+            self.unused.remove(&variant);
+            self.withheld.remove(&variant);
+            self.forced.insert(variant);
+        }
+        self
+    }
+
+    /// The same with a trial for these variants, although the chip does not get them by default.
+    #[must_use]
+    pub fn trying(mut self, variants: impl IntoIterator<Item = FastPath>) -> Self {
+        for variant in variants {
+            self.withheld.remove(&variant);
+        }
         self
     }
 
@@ -190,9 +225,13 @@ impl Backend {
             // CUDA's quantised products refuse views, and a CPU's copy them.
             FastPath::QuantizedAttention => self.name == "metal",
             FastPath::F16Products => self.lacks_bf16 && self.dtype == Dtype::Bfloat16,
-            FastPath::SortedExperts | FastPath::DeviceSampling => true,
+            FastPath::FoldedAttention | FastPath::DequantizedPrefill => {
+                self.name == "metal" || self.forced.contains(&path)
+            }
+            FastPath::AttentionKernel | FastPath::ProductKernel => self.name == "metal" && self.has_kernels,
+            FastPath::SortedExperts | FastPath::DeviceSampling | FastPath::LeanDrafts => true,
         };
-        has_path && !self.disabled.contains(&path)
+        has_path && !self.disabled.contains(&path) && !self.withheld.contains(&path)
     }
 
     /// Whether it computes with this fast path.
