@@ -3,6 +3,7 @@
 mod cases;
 mod folder;
 mod sides;
+mod steps;
 mod summary;
 
 use std::fs;
@@ -14,7 +15,7 @@ use anyhow::{Context, anyhow};
 use clap::builder::PossibleValuesParser;
 use serde_json::{Value, json};
 
-use self::cases::{Side, Workload};
+use self::cases::{Part, Side, Workload};
 use self::folder::Folder;
 use self::sides::Session;
 use super::rounds::Samples;
@@ -29,6 +30,9 @@ const DRY_RUN_CONTEXTS: [usize; 2] = [300, 600];
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Options of `bench gpu`")]
 pub(crate) struct Options {
+    /// Parts to run. The results of `steps` go to gpu-steps.json, beside those of the comparison.
+    #[arg(long, value_delimiter = ',', default_values = ["comparison", "steps"])]
+    parts: Vec<Part>,
     /// Model shapes to measure.
     #[arg(long, value_delimiter = ',', default_values = MODELS, value_parser = PossibleValuesParser::new(MODELS))]
     models: Vec<String>,
@@ -55,6 +59,18 @@ pub(crate) struct Options {
     dry_run: Option<PathBuf>,
 }
 
+impl Options {
+    fn contexts(&self) -> Vec<usize> {
+        let mut contexts = match (self.contexts.as_slice(), &self.dry_run) {
+            ([], None) => CONTEXTS.to_vec(),
+            ([], Some(_)) => DRY_RUN_CONTEXTS.to_vec(),
+            (chosen, _) => chosen.to_vec(),
+        };
+        contexts.sort_unstable();
+        contexts
+    }
+}
+
 /// Packs the folder, or measures where it is.
 pub(super) fn gpu(options: &Options, rounds: usize) -> anyhow::Result<()> {
     if let Some(programs) = &options.dry_run {
@@ -67,7 +83,7 @@ pub(super) fn gpu(options: &Options, rounds: usize) -> anyhow::Result<()> {
     if figures::gpu().is_none() {
         println!(
             "There is no NVIDIA GPU here. Copy {} to a machine that has one, with CUDA 13 and Python {} with \
-             transformers. Run `./xtask bench gpu` in it there, bring its gpu.json to docs/benchmarks, and run \
+             transformers. Run `./xtask bench gpu` in it there, bring its gpu*.json to docs/benchmarks, and run \
              `cargo xtask bench page`.",
             packed.display(),
             folder::PYTHON
@@ -76,10 +92,12 @@ pub(super) fn gpu(options: &Options, rounds: usize) -> anyhow::Result<()> {
     }
     let mut xtask = Command::new(packed.join("xtask"));
     let verdict = run("bench gpu", xtask.args(std::env::args_os().skip(1)));
-    let results = packed.join("gpu.json");
-    if options.out.is_none() && results.exists() {
-        fs::copy(results, crate::root().join("docs/benchmarks/gpu.json"))?;
-        figures::write_page()?;
+    for (part, file) in [(Part::Comparison, "gpu.json"), (Part::Steps, steps::FILE)] {
+        let results = packed.join(file);
+        if options.parts.contains(&part) && options.out.is_none() && results.exists() {
+            fs::copy(results, crate::root().join("docs/benchmarks").join(file))?;
+            figures::write_page()?;
+        }
     }
     verdict
 }
@@ -97,6 +115,37 @@ struct Run<'a> {
 
 fn measure(folder: &Folder, options: &Options, rounds: usize) -> anyhow::Result<()> {
     let out = options.out.clone().unwrap_or_else(|| folder.results());
+    let mut verdict = Ok(());
+    for part in &options.parts {
+        let results = match part {
+            Part::Comparison => compare(folder, options, rounds, out.clone())?,
+            Part::Steps => time_steps(folder, options, rounds, &out.with_file_name(steps::FILE))?,
+        };
+        println!("{}", figures::table(&results));
+        verdict = verdict.and(figures::verdict(&results));
+    }
+    verdict
+}
+
+fn time_steps(folder: &Folder, options: &Options, rounds: usize, out: &Path) -> anyhow::Result<Value> {
+    let mut raw = resume(out)?;
+    let conditions = json!({ "rounds": rounds, "commit": figures::commit() });
+    folder.prepare(&Vec::from_iter(options.models.iter().map(String::as_str)))?;
+    for model in &options.models {
+        for context in options.contexts() {
+            let name = Workload::Context(context).name();
+            if options.again || raw[model][&name]["conditions"] != conditions {
+                println!("{model}: steps at {context} tokens");
+                let rows = steps::measure(folder, model, context, rounds);
+                raw[model][&name] = json!({ "conditions": conditions, "rows": rows });
+                steps::write(out, &raw)?;
+            }
+        }
+    }
+    Ok(steps::figures(&raw))
+}
+
+fn compare(folder: &Folder, options: &Options, rounds: usize, out: PathBuf) -> anyhow::Result<Value> {
     let mut run = Run {
         folder,
         options,
@@ -120,9 +169,7 @@ fn measure(folder: &Folder, options: &Options, rounds: usize) -> anyhow::Result<
             run.measure_side(model, *side)?;
         }
     }
-    let results = summary::figures(&run.raw);
-    println!("{}", figures::table(&results));
-    figures::verdict(&results)
+    Ok(summary::figures(&run.raw))
 }
 
 fn resume(out: &Path) -> anyhow::Result<Value> {
@@ -155,19 +202,13 @@ impl Run<'_> {
 
     fn pending(&self, model: &str, side: Side) -> Vec<Workload> {
         let options = self.options;
-        let mut contexts = match (options.contexts.as_slice(), &options.dry_run) {
-            ([], None) => CONTEXTS.to_vec(),
-            ([], Some(_)) => DRY_RUN_CONTEXTS.to_vec(),
-            (chosen, _) => chosen.to_vec(),
-        };
-        contexts.sort_unstable();
         let first = match side {
             Side::Loop => options.sides.contains(&Side::Pomona).then_some(Workload::Logits),
             _ => (options.streams > 0).then_some(Workload::Streams(options.streams)),
         };
         let workloads = first
             .into_iter()
-            .chain(contexts.into_iter().map(Workload::Context));
+            .chain(options.contexts().into_iter().map(Workload::Context));
         workloads
             .filter(|workload| {
                 let stored = &self.raw[model][side.name()][workload.name()];

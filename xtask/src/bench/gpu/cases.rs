@@ -1,6 +1,14 @@
-//! What is compared: the three sides, and the workloads.
+//! What is measured: the parts, the three sides, and the workloads.
 
 use clap::ValueEnum;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Part {
+    /// Pomona against mlx-lm.
+    Comparison,
+    /// The time of a step by its number of drafts.
+    Steps,
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Side {

@@ -23,7 +23,7 @@ pub(super) const METHOD: &[&str] = &[
      is a failure.",
 ];
 
-fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+pub(super) fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
     object.as_object().into_iter().flatten()
 }
 
