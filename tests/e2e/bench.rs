@@ -6,6 +6,7 @@ use pomona_tests::{Cluster, MODEL, Machine, SOON, eventually, free_port, get_fro
 use serde_json::{Value, json};
 
 const WATTS: f64 = 20.0;
+const TOO_FAST: &str = "too few pieces to be timed";
 
 /// A machine with the model, whose sensors report this much available memory.
 fn machine(available_bytes: u64) -> Machine {
@@ -42,10 +43,22 @@ fn check_round(row: &Value) {
         );
         return;
     }
+    let is_rewrite = row["phase"] == "rewrite";
+    // One step with drafts may write most of so short a copy.
+    if is_rewrite
+        && row["side"] == "drafts"
+        && row["reason"].as_str().is_some_and(|why| why.ends_with(TOO_FAST))
+    {
+        return;
+    }
     assert_eq!(row["result"], "measured", "{row}");
     let number = |field: &str| row[field].as_f64().unwrap();
-    assert!((120.0..=136.0).contains(&number("prompt_tokens")), "{row}");
-    assert!(number("cached_tokens") < 32.0, "{row}");
+    if is_rewrite {
+        assert!(number("prompt_tokens") > 136.0, "{row}");
+    } else {
+        assert!((120.0..=136.0).contains(&number("prompt_tokens")), "{row}");
+        assert!(number("cached_tokens") < 32.0, "{row}");
+    }
     assert_eq!(row["answer_tokens"], 12, "{row}");
     if row["side"] == "no_drafts" {
         assert_eq!(row["drafted_tokens"], 0, "{row}");
@@ -70,14 +83,17 @@ fn real_engine_is_measured_in_turn_with_another_server() {
 
     let rounds = report["rounds"].as_array().unwrap();
     rounds.iter().for_each(check_round);
-    let turns = Vec::from_iter(rounds.chunks(4).map(|turn| turn[0]["side"].as_str().unwrap()));
+    let turns = Vec::from_iter(rounds.chunks(6).map(|turn| turn[0]["side"].as_str().unwrap()));
     assert_eq!(
         turns,
         ["no_drafts", "drafts", "other", "other", "drafts", "no_drafts"]
     );
     for summary in report["summary"].as_array().unwrap() {
-        let has_ratio = summary["context"] == 128 && summary["side"] != "other";
+        let has_ratio = summary["context"] == 128 && summary["side"] != "other" && summary["rounds"] != 0;
         assert_eq!(summary["ratio"].is_number(), has_ratio, "{summary}");
+        if summary["context"] == 128 && summary["phase"] == "rewrite" && summary["side"] == "no_drafts" {
+            assert_eq!(summary["tokens_per_step"], 1.0, "{summary}");
+        }
     }
 
     for private in [machine.state.path().to_str().unwrap(), "127.0.0.1"] {
@@ -103,14 +119,17 @@ fn real_engine_alone_gives_a_table_with_concurrent_streams() {
         "prefill of 128",
         "decode at 128, 1 stream",
         "decode at 128, 2 streams",
+        "rewrite at 128",
     ] {
         // On a busy machine one stream may be over before the other has begun.
-        let is_settled = |line: &&str| line.trim_end().ends_with(" 1") || line.ends_with("at once");
+        let is_settled = |line: &&str| {
+            line.trim_end().ends_with(" 1") || line.ends_with("at once") || line.ends_with(TOO_FAST)
+        };
         let lines = out.lines().filter(|line| line.contains(workload));
         assert_eq!(lines.filter(is_settled).count(), 2, "{out}");
     }
     assert!(
-        out.contains("Variants") && out.contains("Power is scripted"),
+        out.contains("TOK/STEP") && out.contains("Variants") && out.contains("Power is scripted"),
         "{out}"
     );
 }
@@ -151,4 +170,31 @@ fn a_second_copy_that_does_not_fit_beside_the_node_is_refused() {
     });
     let error = refusal(&machine, "--contexts 128");
     assert!(error.contains("`pomona down`"), "{error}");
+}
+
+#[test]
+fn each_variant_gets_a_trial_that_changes_no_record() {
+    let mut machine = crate::metal_paths::machine("metal-on-cpu", |_| {});
+    // Their trials have long contexts.
+    machine.set("POMONA_ENGINE_DISABLE", "folded-attention,forced-attention");
+    machine.set("POMONA_KV_BUDGET_MIB", "256");
+    let (ok, out, errors) = bench(
+        &machine,
+        "--json --contexts 256 --tokens 8 --streams 1 --rounds 1",
+    );
+    assert!(ok, "{out}{errors}");
+    let report: Value = serde_json::from_str(&out).unwrap();
+    let (pending, trials) = (
+        &report["variants"]["pending"],
+        report["trials"].as_array().unwrap(),
+    );
+    assert!(
+        pending.as_array().unwrap().contains(&json!("joined-experts")),
+        "{out}"
+    );
+    for variant in pending.as_array().unwrap() {
+        let is_timed = |trial: &Value| trial["variant"] == *variant && trial["verdict"]["speed"].is_number();
+        assert!(trials.iter().any(is_timed), "{variant}: {out}");
+    }
+    assert!(!machine.path("tuning").exists());
 }

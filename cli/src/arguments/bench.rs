@@ -28,4 +28,7 @@ pub(crate) struct Bench {
     /// Number of rounds; by default 3, or 1 if the first takes over five minutes.
     #[arg(long, value_parser = value_parser!(u32).range(1..=100))]
     pub(crate) rounds: Option<u32>,
+    /// Leave out the trials of the engine's variants, which follow the rounds.
+    #[arg(long)]
+    pub(crate) no_variants: bool,
 }

@@ -13,6 +13,7 @@ mod rates;
 mod report;
 mod results;
 mod rounds;
+mod variants;
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Receiver, sync_channel};
@@ -38,6 +39,7 @@ use plan::Plan;
 use private_node::NodeLauncher;
 use report::Report;
 use rounds::{Event, Runner};
+use variants::Trials;
 
 const EVENT_QUEUE_CAPACITY: usize = 16;
 
@@ -53,8 +55,8 @@ pub(crate) fn run(shell: &Config, options: &Bench, json: bool) -> anyhow::Result
     let program = pomona_node::engine_path(&config).ok_or(NodeError::NoEngine)?;
     let engine = runtime::current_thread()?.block_on(engine_check::info(&program))?;
     let kv_bits = config.models.get(&model.name).and_then(|model| model.kv_bits);
-    let folder = ModelFolder::open(&store.join(model.name.as_folder()))?;
-    let footprint = Footprint::new(&folder, &engine, kv_bits);
+    let folder = store.join(model.name.as_folder());
+    let footprint = Footprint::new(&ModelFolder::open(&folder)?, &engine, kv_bits);
     let mut probe = Probe::new(config.probe_power, config.probe_script.clone());
     let machine = probe.sample(None);
     let memory = pomona_probe::usable_memory().context("the size of this machine's memory is unavailable")?;
@@ -81,9 +83,7 @@ pub(crate) fn run(shell: &Config, options: &Bench, json: bool) -> anyhow::Result
         &plan,
         other.as_ref(),
     );
-    let temporary = tempfile::Builder::new().prefix("pomona-bench-").tempdir();
-    let temporary =
-        temporary.context("cannot make a temporary folder: set TMPDIR to one that you can write to")?;
+    let temporary = temporary_folder()?;
     let launcher = NodeLauncher::new(config, model.name, temporary.path())?;
     let meter = Meter::start(probe);
     let (sender, events) = sync_channel(EVENT_QUEUE_CAPACITY);
@@ -91,6 +91,8 @@ pub(crate) fn run(shell: &Config, options: &Bench, json: bool) -> anyhow::Result
     runtime::on_interrupt(move || {
         drop(to_main.send(Event::End(Err(anyhow!("the benchmark was interrupted")))));
     })?;
+    let trials = Trials::new(&program, &folder, plan.kv_budget_bytes, kv_bits);
+    let trials = (!options.no_variants).then_some(trials);
     let runner = Runner {
         plan,
         other,
@@ -98,7 +100,7 @@ pub(crate) fn run(shell: &Config, options: &Bench, json: bool) -> anyhow::Result
         events: sender,
     };
     // Not joined: after Ctrl-C it may wait for a long prefill, and its engine ends with this process.
-    std::thread::spawn(move || runner.run(launcher));
+    std::thread::spawn(move || runner.run(launcher, trials));
     let outcome = collect(&events, &mut report);
     match json {
         true => tables::print_json(&report.to_json(&meter.conditions(), outcome.as_ref().err())),
@@ -111,11 +113,17 @@ pub(crate) fn run(shell: &Config, options: &Bench, json: bool) -> anyhow::Result
     }
 }
 
+fn temporary_folder() -> anyhow::Result<tempfile::TempDir> {
+    let folder = tempfile::Builder::new().prefix("pomona-bench-").tempdir();
+    folder.context("cannot make a temporary folder: set TMPDIR to one that you can write to")
+}
+
 fn collect(events: &Receiver<Event>, report: &mut Report) -> anyhow::Result<()> {
     loop {
         match events.recv()? {
             Event::Row(row) => report.rows.push(row),
             Event::Variants(variants) => report.variants = variants,
+            Event::Trial(trial) => report.trials.push(trial),
             Event::End(outcome) => return outcome,
         }
     }

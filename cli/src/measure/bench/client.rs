@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use ureq::http::Response;
 use ureq::{Body, RequestBuilder};
 
-use super::prompt::Prompt;
+use super::prompt::{Prompt, Task};
 
 /// Time limit of requests that a server answers from memory.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(6);
@@ -28,8 +28,8 @@ pub(super) struct Server {
     agent: ureq::Agent,
     base: String,
     key: Option<String>,
-    /// Whether requests carry `ignore_eos`, which strict servers refuse.
-    ignores_eos: bool,
+    /// Whether requests carry fields beyond OpenAI's, which strict servers refuse.
+    takes_extensions: bool,
     pub(super) model: String,
     pub(super) is_on_this_machine: bool,
 }
@@ -56,7 +56,7 @@ impl Server {
             agent: agent.build().into(),
             base,
             key: None,
-            ignores_eos: true,
+            takes_extensions: true,
             model: model.to_owned(),
             is_on_this_machine: true,
         }
@@ -79,13 +79,20 @@ impl Server {
             ..Self::new(address.to_string(), model)
         };
         server.check_model()?;
-        let ask = |server: &Self| server.ask(&Prompt::new(0, 0), 0, 1, (Instant::now(), LOAD_TIMEOUT));
+        let ask = |server: &Self| {
+            server.ask(
+                &Prompt::new(0, 0),
+                Task::Review(0),
+                1,
+                (Instant::now(), LOAD_TIMEOUT),
+            )
+        };
         let mut answer = ask(&server);
         if answer
             .as_ref()
             .is_err_and(|error| format!("{error:#}").contains("ignore_eos"))
         {
-            server.ignores_eos = false;
+            server.takes_extensions = false;
             answer = ask(&server);
         }
         answer.with_context(|| format!("{address} cannot be measured with {model}"))?;
@@ -116,7 +123,7 @@ impl Server {
 
     /// Counts a prompt's tokens without running the model; only for Pomona.
     pub(super) fn count_tokens(&self, prompt: &Prompt) -> anyhow::Result<u32> {
-        let messages = json!([{ "role": "user", "content": Prompt::task(0) }]);
+        let messages = json!([{ "role": "user", "content": Task::Review(0).text(0) }]);
         let body = json!({ "model": self.model, "system": prompt.system(), "messages": messages });
         let mut response = self.post("messages/count_tokens", &body, LOAD_TIMEOUT)?;
         let count: Value = response.body_mut().read_json()?;
@@ -126,20 +133,24 @@ impl Server {
         Ok(u32::try_from(count)?)
     }
 
-    /// Streams a greedy answer to the task of this `stream`.
+    /// Streams a greedy answer.
     pub(super) fn ask(
         &self,
         prompt: &Prompt,
-        stream: u32,
+        task: Task,
         tokens: u32,
         (epoch, timeout): (Instant, Duration),
     ) -> anyhow::Result<Answer> {
         let mut body = json!({
-            "model": self.model, "messages": prompt.messages(stream), "temperature": 0, "max_tokens": tokens,
-            "stream": true, "stream_options": { "include_usage": true },
+            "model": self.model, "messages": prompt.messages(&task.text(tokens)), "temperature": 0,
+            "max_tokens": tokens, "stream": true, "stream_options": { "include_usage": true },
         });
-        if self.ignores_eos {
+        if self.takes_extensions {
             body["ignore_eos"] = true.into();
+            if task == Task::Rewrite {
+                // Thoughts would fill the answer before the file begins.
+                body["chat_template_kwargs"] = json!({ "enable_thinking": false });
+            }
         }
         let now_s = || epoch.elapsed().as_secs_f64();
         let sent_s = now_s();

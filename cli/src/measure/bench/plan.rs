@@ -7,6 +7,7 @@ use anyhow::bail;
 use serde::Serialize;
 
 use super::footprint::Footprint;
+use super::prompt::MAX_REWRITE_TOKENS;
 use super::results::Side;
 
 const DEFAULT_ROUNDS: u32 = 3;
@@ -17,6 +18,8 @@ const BASE_TIMEOUT: Duration = Duration::from_secs(300);
 const MIN_PREFILL_TOK_S: u32 = 5;
 /// Rough time of several streams, as a multiple of one's.
 const STREAMS_COST: f64 = 3.0;
+/// Tokens of the file to rewrite, as a multiple of the answer's.
+const FILE_TOKENS_FACTOR: u32 = 2;
 
 #[derive(Serialize)]
 pub(super) struct Plan {
@@ -44,16 +47,28 @@ impl Plan {
         }
     }
 
+    pub(super) fn rewrite_tokens(&self) -> u32 {
+        self.tokens.min(MAX_REWRITE_TOKENS)
+    }
+
+    /// The context with the file to rewrite.
+    pub(super) fn rewrite_context(&self, context: u32) -> u32 {
+        context + FILE_TOKENS_FACTOR * self.rewrite_tokens()
+    }
+
     fn kv_bytes(&self, context: u32, streams: u32) -> u64 {
         u64::from(streams) * self.footprint.kv_bytes(u64::from(context + self.tokens))
     }
 
     /// Weights, and the KV of the largest workload that runs. Fails if none does.
     pub(super) fn needed_bytes(&self) -> anyhow::Result<u64> {
-        let workloads = self
-            .contexts
-            .iter()
-            .flat_map(|context| [(*context, 1), (*context, self.streams)]);
+        let workloads = self.contexts.iter().flat_map(|context| {
+            [
+                (*context, 1),
+                (self.rewrite_context(*context), 1),
+                (*context, self.streams),
+            ]
+        });
         let possible = workloads.filter(|(context, streams)| self.obstacle(*context, *streams).is_none());
         let Some(kv) = possible
             .map(|(context, streams)| self.kv_bytes(context, streams))
@@ -93,7 +108,8 @@ impl Plan {
         let seconds = |context: &u32| {
             let has_streams = self.streams > 1 && self.obstacle(*context, self.streams).is_none();
             let answers = if has_streams { 1.0 + STREAMS_COST } else { 1.0 };
-            f64::from(*context) / prefill_tok_s + answers * f64::from(self.tokens) / decode_tok_s
+            let written = answers * f64::from(self.tokens) + f64::from(self.rewrite_tokens());
+            f64::from(self.rewrite_context(*context)) / prefill_tok_s + written / decode_tok_s
         };
         possible.map(seconds).sum()
     }
@@ -138,7 +154,7 @@ mod tests {
         assert!(three.obstacle(2000, 8).unwrap().contains("memory"));
         assert!(three.obstacle(4000, 1).unwrap().contains("context"));
         assert_eq!(three.needed_bytes().unwrap(), 9000 + 512 * 8000);
-        assert_eq!(three.turn_s(100.0, 10.0), 9.0 + 40.0 + 20.0 + 10.0);
+        assert_eq!(three.turn_s(100.0, 10.0), 11.0 + 50.0 + 22.0 + 20.0);
         assert!(plan(&[4000]).needed_bytes().is_err());
     }
 

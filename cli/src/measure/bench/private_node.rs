@@ -1,5 +1,6 @@
 //! A node of this process that belongs to no cluster, and serves one of the user's models on loopback.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::fs::symlink;
@@ -9,8 +10,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use pomona_cluster_config::{Config, TlsConfig};
 use pomona_common::ModelName;
+use pomona_common::machine::selftest::FastPath;
 use pomona_common::machine::tuning::{self, TuningRecord};
 use pomona_node::Node;
+use pomona_node::engine_check::{Outcome, Record};
 use tokio::runtime::{Builder, Runtime};
 
 use super::client::{LOAD_TIMEOUT, Server};
@@ -36,7 +39,7 @@ pub(super) struct NodeLauncher {
 
 /// Dropping it ends its engine.
 pub(super) struct PrivateNode<'a> {
-    launcher: &'a NodeLauncher,
+    pub(super) launcher: &'a NodeLauncher,
     node: Option<Node>,
     config: Config,
     pub(super) server: Server,
@@ -71,6 +74,20 @@ impl NodeLauncher {
         };
         node.wait_for_model().context("the model was not loaded")?;
         Ok(node)
+    }
+
+    /// The model's tuning record on the last node, if its engine keeps one.
+    pub(super) fn variants(&self) -> Option<TuningRecord> {
+        let mut records = pomona_node::tuning::records(&self.previous).into_iter();
+        records.find(|record| record.models.contains(self.model.as_str()))
+    }
+
+    /// The fast paths that failed the self-test of the last node's engine.
+    pub(super) fn switched_off(&self) -> BTreeSet<FastPath> {
+        match Record::read(&self.previous.join("node")).map(|record| record.outcome) {
+            Some(Outcome::Tested { switched_off, .. }) => switched_off,
+            _ => BTreeSet::new(),
+        }
     }
 
     /// Fills a new state folder, and returns the user's settings of the engine with that folder.
@@ -119,12 +136,6 @@ impl NodeLauncher {
 }
 
 impl PrivateNode<'_> {
-    /// The model's tuning record, if its engine keeps one.
-    pub(super) fn variants(&self) -> Option<TuningRecord> {
-        let mut records = pomona_node::tuning::records(&self.config.state).into_iter();
-        records.find(|record| record.models.contains(self.launcher.model.as_str()))
-    }
-
     fn wait_for_model(&self) -> anyhow::Result<()> {
         let (endpoint, model) = (Endpoint::without_key(&self.config), self.launcher.model.as_str());
         let (began, of_model) = (Instant::now(), format!("{model}: "));

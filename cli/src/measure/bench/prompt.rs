@@ -29,10 +29,67 @@ const CODE: [&str; 4] = [
     "def test_@v_keeps_the_@f():\n    @n = make_@n(@f=@d)\n    @m = @v(@n, strict=True)\n    \
      assert @m.@f == @d\n    assert not @m.errors",
 ];
+/// The file to rewrite. Unlike the generated ones it repeats no line, as most files do not.
+const FILE: &str = r#"def summarize(rows: list[dict], cutoff: date, currency: str = "EUR") -> Summary:
+    if not rows:
+        raise ValueError(f"nothing to summarize before {cutoff:%Y-%m-%d}")
+    due = [row for row in rows if date.fromisoformat(row["due"]) <= cutoff]
+    by_customer: dict[str, Decimal] = defaultdict(Decimal)
+    for entry in due:
+        rate = exchange_rate(entry.get("currency", currency), currency, on=cutoff)
+        amount = (Decimal(entry["cents"]) / 100 * rate).quantize(Decimal("0.01"))
+        by_customer[entry["customer"].strip().lower()] += amount
+    share = len(due) / len(rows)
+    if share > 0.5:
+        logging.warning("%.0f%% of all invoices are overdue", 100 * share)
+    largest = sorted(by_customer.items(), key=lambda pair: pair[1], reverse=True)[:10]
+    lines = [f"{name.title():<30} {value:>12,.2f} {currency}" for name, value in largest]
+    oldest = min((item["due"] for item in due), default=None)
+    regions = Counter(record.get("region", "unknown") for record in rows)
+    with open(REPORTS / f"overdue-{cutoff.isoformat()}.txt", "w", encoding="utf-8") as out:
+        out.write("\n".join(lines) + "\n")
+    return Summary(total=sum(by_customer.values()), oldest=oldest, regions=dict(regions))
+"#;
+/// Longest answer that ends within [`FILE`].
+pub(super) const MAX_REWRITE_TOKENS: u32 = 256;
+/// Bytes of the file for each token of the answer; code has three to four.
+const FILE_BYTES_PER_TOKEN: usize = 5;
 /// Counts after which a length is close enough for any tokenizer.
 const FITTING_STEPS: usize = 5;
 /// Bounds the text for a tokenizer that drops most of it.
 const MAX_BYTES_PER_TOKEN: usize = 8;
+
+/// The user's message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Task {
+    /// New text. Each stream has its own number, so that their answers differ.
+    Review(u32),
+    /// A copy of a file with one change.
+    Rewrite,
+}
+
+impl Task {
+    /// The message for an answer of so many tokens.
+    pub(super) fn text(self, tokens: u32) -> String {
+        match self {
+            Self::Review(stream) => {
+                let noun = NOUNS[stream as usize % NOUNS.len()];
+                format!(
+                    "Task {stream}: review the {noun} code at length, then rewrite it with type hints and tests."
+                )
+            }
+            Self::Rewrite => {
+                let mut file = String::new();
+                for line in FILE.split_inclusive('\n') {
+                    if file.len() < tokens as usize * FILE_BYTES_PER_TOKEN {
+                        file.push_str(line);
+                    }
+                }
+                format!("Rename `rows` to `invoices`. Answer only with the whole file.\n```python\n{file}```")
+            }
+        }
+    }
+}
 
 /// A system prompt that its streams share.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,14 +126,8 @@ impl Prompt {
         &self.0
     }
 
-    /// The task of one stream; each has its own, so that their answers differ.
-    pub(super) fn task(stream: u32) -> String {
-        let noun = NOUNS[stream as usize % NOUNS.len()];
-        format!("Task {stream}: review the {noun} code at length, then rewrite it with type hints and tests.")
-    }
-
-    pub(super) fn messages(&self, stream: u32) -> Value {
-        json!([{ "role": "system", "content": self.0 }, { "role": "user", "content": Self::task(stream) }])
+    pub(super) fn messages(&self, task: &str) -> Value {
+        json!([{ "role": "system", "content": self.0 }, { "role": "user", "content": task }])
     }
 }
 
@@ -107,6 +158,14 @@ mod tests {
         assert_ne!(one.0, other.0);
         assert_eq!((one.1, one.1.len()), (other.1, 5000));
         assert!(!one.1.contains('@'), "{}", one.1);
+    }
+
+    #[test]
+    fn the_file_to_rewrite_outlasts_the_answer_and_has_whole_lines() {
+        assert!(FILE.len() >= 4 * MAX_REWRITE_TOKENS as usize);
+        assert!(Task::Rewrite.text(MAX_REWRITE_TOKENS).contains(FILE));
+        let short = Task::Rewrite.text(8);
+        assert!(short.ends_with("-> Summary:\n```"), "{short}");
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use pomona_common::ModelRecord;
 use pomona_common::machine::report::{MachineReport, Thermal};
 use pomona_common::machine::selftest::FastPath;
-use pomona_common::machine::tuning::TuningRecord;
+use pomona_common::machine::tuning::{Measurement, TuningRecord};
 use pomona_node::engine_check::EngineInfo;
 use serde_json::{Value, json};
 
@@ -13,15 +13,17 @@ use super::client::Server;
 use super::meter::Conditions;
 use super::plan::Plan;
 use super::results::{self, Outcome, Row, Summary};
+use super::variants;
 use crate::terminal::{format, tables};
 
-const HEADER: [&str; 8] = [
+const HEADER: [&str; 9] = [
     "WORKLOAD",
     "SIDE",
     "TOK/S",
     "RATIO",
     "BANDWIDTH",
     "FROM DRAFTS",
+    "TOK/STEP",
     "J/TOKEN",
     "ROUNDS",
 ];
@@ -32,6 +34,7 @@ pub(super) struct Report {
     setup: Value,
     pub(super) rows: Vec<Row>,
     pub(super) variants: Option<TuningRecord>,
+    pub(super) trials: Vec<Measurement>,
 }
 
 impl Report {
@@ -64,6 +67,7 @@ impl Report {
             }),
             rows: Vec::new(),
             variants: None,
+            trials: Vec::new(),
         }
     }
 
@@ -82,6 +86,7 @@ impl Report {
         let mut report = self.setup.clone();
         report["conditions"] = json!(conditions);
         report["variants"] = json!(variants);
+        report["trials"] = json!(self.trials);
         report["summary"] = json!(results::summarize(&self.rows));
         report["rounds"] = json!(self.rows);
         report["error"] = json!(error.map(ToString::to_string));
@@ -97,6 +102,9 @@ impl Report {
             &HEADER,
             results::summarize(&self.rows).iter().map(cells).collect(),
         );
+        if let Some(record) = &self.variants {
+            tables::table(&variants::HEADER, variants::rows(record, &self.trials));
+        }
         let without_figures = self.rows.iter().filter_map(|row| match &row.outcome {
             Outcome::Measured(_) => None,
             Outcome::Unavailable { reason } | Outcome::Failed { reason } => {
@@ -124,6 +132,7 @@ fn cells(summary: &Summary) -> Vec<String> {
         number(summary.ratio, 2),
         percent(summary.bandwidth_share),
         percent(summary.draft_share),
+        number(summary.tokens_per_step, 1),
         number(summary.joules_per_token, 3),
         summary.rounds.to_string(),
     ]

@@ -22,6 +22,8 @@ pub(super) enum Side {
 pub(super) enum Phase {
     Prefill,
     Decode,
+    /// Decoding an answer that copies a file of its prompt.
+    Rewrite,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -81,8 +83,18 @@ pub(super) struct Summary {
     pub(super) bandwidth_share: Option<f64>,
     /// Share of the answers' tokens that came from drafts.
     pub(super) draft_share: Option<f64>,
+    /// Tokens that a stream gets from one step of the model.
+    pub(super) tokens_per_step: Option<f64>,
     /// Speed over the other server's in the same round.
     pub(super) ratio: Option<f64>,
+}
+
+impl Figures {
+    /// Each step gives one token beyond its accepted drafts.
+    fn tokens_per_step(&self) -> Option<f64> {
+        let steps = self.answer_tokens.checked_sub(self.accepted_tokens?)?;
+        (steps > 0).then(|| self.answer_tokens as f64 / steps as f64)
+    }
 }
 
 impl Row {
@@ -107,7 +119,7 @@ pub(super) fn summarize(rows: &[Row]) -> Vec<Summary> {
         let ratios = own
             .iter()
             .filter_map(|(round, own)| Some(own.tok_s / other.get(round)?.tok_s));
-        let has_drafts = side == Side::Drafts && workload.phase == Phase::Decode;
+        let writes = workload.phase != Phase::Prefill;
         Summary {
             side,
             workload,
@@ -116,7 +128,8 @@ pub(super) fn summarize(rows: &[Row]) -> Vec<Summary> {
             joules_per_token: of(|one| one.joules_per_token),
             bandwidth_share: of(|one| one.bandwidth_share),
             draft_share: of(|one| Some(one.accepted_tokens? as f64 / one.answer_tokens as f64))
-                .filter(|_| has_drafts),
+                .filter(|_| writes && side == Side::Drafts),
+            tokens_per_step: of(Figures::tokens_per_step).filter(|_| writes),
             ratio: median(ratios).filter(|_| side != Side::Other),
         }
     };
@@ -143,6 +156,7 @@ impl fmt::Display for Workload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.phase {
             Phase::Prefill => write!(f, "prefill of {}", self.context),
+            Phase::Rewrite => write!(f, "rewrite at {}", self.context),
             Phase::Decode => write!(
                 f,
                 "decode at {}, {}",
@@ -167,6 +181,33 @@ impl fmt::Display for Row {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tokens_a_step_need_a_count_of_accepted_drafts() {
+        let per_step = |phase, accepted_tokens| {
+            let row = Row {
+                round: 1,
+                side: Side::Drafts,
+                workload: Workload {
+                    context: 1000,
+                    phase,
+                    streams: 1,
+                },
+                outcome: Outcome::Measured(Figures {
+                    answer_tokens: 256,
+                    accepted_tokens,
+                    ..Figures::default()
+                }),
+            };
+            summarize(&[row])[0].tokens_per_step
+        };
+        assert_eq!(per_step(Phase::Rewrite, Some(240)), Some(16.0));
+        assert_eq!(per_step(Phase::Decode, Some(0)), Some(1.0));
+        assert_eq!(per_step(Phase::Prefill, Some(240)), None);
+        for accepted in [None, Some(256), Some(300)] {
+            assert_eq!(per_step(Phase::Rewrite, accepted), None);
+        }
+    }
 
     #[test]
     fn ratios_pair_rounds_and_failed_rounds_count_nowhere() {

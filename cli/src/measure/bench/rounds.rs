@@ -6,25 +6,28 @@ use std::sync::mpsc::SyncSender;
 use std::time::Instant;
 
 use anyhow::{Context, anyhow};
-use pomona_common::machine::tuning::TuningRecord;
+use pomona_common::machine::tuning::{Measurement, TuningRecord};
 
 use super::client::{Answer, Server};
 use super::meter::Meter;
 use super::plan::{self, Plan};
 use super::private_node::NodeLauncher;
-use super::prompt::{self, Prompt};
+use super::prompt::{self, Prompt, Task};
 use super::rates::{self, Interval};
 use super::results::{Figures, Outcome, Phase, Row, Side, Workload};
+use super::variants::Trials;
 use crate::terminal::{format, tables};
 
 /// Longest prompt, in bytes, and answer, in tokens, of the request that compiles a side's kernels.
 const WARM_UP: (usize, u32) = (1500, 32);
 /// Streams are not started at a server that would prefill them for longer.
 const MAX_STREAMS_PREFILL_S: f64 = 120.0;
+const NOT_CACHED: &str = "its prompt gave no figure with one stream";
 
 pub(super) enum Event {
     Row(Row),
     Variants(Option<TuningRecord>),
+    Trial(Measurement),
     End(anyhow::Result<()>),
 }
 
@@ -45,8 +48,11 @@ struct Turn<'a> {
 
 impl Runner {
     /// Ends with [`Event::End`], also after a panic.
-    pub(super) fn run(self, mut launcher: NodeLauncher) {
-        let outcome = catch_unwind(AssertUnwindSafe(|| self.rounds(&mut launcher)));
+    pub(super) fn run(self, mut launcher: NodeLauncher, trials: Option<Trials>) {
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
+            self.rounds(&mut launcher)?;
+            self.variants(&launcher, trials)
+        }));
         let outcome = outcome.unwrap_or_else(|_| Err(anyhow!("the benchmark crashed")));
         self.send(Event::End(outcome));
     }
@@ -61,6 +67,17 @@ impl Runner {
             tables::inform(&format!("{rounds} rounds in all: about {left} more"));
         }
         (2..=rounds).try_for_each(|round| self.round(round, launcher, &mut lengths))
+    }
+
+    fn variants(&self, launcher: &NodeLauncher, trials: Option<Trials>) -> anyhow::Result<()> {
+        // Only a model with variants has a record.
+        let (Some(trials), Some(record)) = (trials, launcher.variants()) else {
+            return Ok(());
+        };
+        let outcome = trials.run(&record, launcher.switched_off(), |trial| {
+            self.send(Event::Trial(trial))
+        });
+        outcome.context("the variants were not all measured")
     }
 
     /// `lengths` has the bytes of each context's prompt, which the first node finds with its tokenizer.
@@ -95,7 +112,7 @@ impl Runner {
                 }
             }
             turn(&node.server, lengths);
-            self.send(Event::Variants(node.variants()));
+            self.send(Event::Variants(node.launcher.variants()));
         }
         Ok(())
     }
@@ -112,7 +129,7 @@ impl Turn<'_> {
         if let Some((context, bytes)) = lengths.first_key_value() {
             let prompt = Prompt::new(session, WARM_UP.0.min(*bytes));
             // A server that fails here fails again in the first row, which reports it.
-            drop(self.ask(&prompt, 0, WARM_UP.1.min(plan.tokens), *context));
+            drop(self.ask(&prompt, Task::Review(0), WARM_UP.1.min(plan.tokens), *context));
         }
         for ((context, bytes), nth) in lengths.iter().zip(1_u64..) {
             let prompt = Prompt::new(session + nth, *bytes);
@@ -141,13 +158,17 @@ impl Turn<'_> {
             if plan.streams > 1 {
                 let outcome = match plan.obstacle(*context, plan.streams) {
                     Some(why) => unavailable(why),
-                    None if !is_cached => unavailable("its prompt gave no figure with one stream"),
+                    None if !is_cached => unavailable(NOT_CACHED),
                     None => self
                         .streams(&prompt, *context)
                         .unwrap_or_else(|error| failed(&error)),
                 };
                 self.record(workload(Phase::Decode, plan.streams), outcome);
             }
+            self.record(
+                workload(Phase::Rewrite, 1),
+                self.rewrite(&prompt, *context, is_cached),
+            );
         }
     }
 
@@ -157,7 +178,7 @@ impl Turn<'_> {
         let answer = match plan.obstacle(context, 1) {
             Some(why) => Err(unavailable(why)),
             None => self
-                .ask(prompt, 0, plan.tokens, context)
+                .ask(prompt, Task::Review(0), plan.tokens, context)
                 .map_err(|error| failed(&error)),
         };
         let answers = match answer {
@@ -173,10 +194,26 @@ impl Turn<'_> {
         [self.outcome(rates::prefill(&answers[0]), &answers), decode]
     }
 
+    /// An answer that copies a file, behind a prompt that the server has seen.
+    fn rewrite(&self, prompt: &Prompt, context: u32, is_cached: bool) -> Outcome {
+        let plan = &self.runner.plan;
+        let context = plan.rewrite_context(context);
+        if let Some(why) = plan.obstacle(context, 1).or((!is_cached).then_some(NOT_CACHED)) {
+            return unavailable(why);
+        }
+        match self.ask(prompt, Task::Rewrite, plan.rewrite_tokens(), context) {
+            Ok(answer) => {
+                let answers = [answer];
+                self.outcome(rates::decode(&answers), &answers)
+            }
+            Err(error) => failed(&error),
+        }
+    }
+
     /// Concurrent answers behind a prompt that the server has seen.
     fn streams(&self, prompt: &Prompt, context: u32) -> anyhow::Result<Outcome> {
         let (streams, tokens) = (self.runner.plan.streams, self.runner.plan.tokens);
-        let probe = self.ask(prompt, streams + 1, 1, context)?;
+        let probe = self.ask(prompt, Task::Review(streams + 1), 1, context)?;
         let wait_s = probe
             .arrivals_s
             .first()
@@ -194,7 +231,7 @@ impl Turn<'_> {
         let answers: anyhow::Result<Vec<Answer>> = std::thread::scope(|scope| {
             let mut threads = Vec::new();
             for stream in 1..=streams {
-                threads.push(scope.spawn(move || server.ask(prompt, stream, tokens, clock)));
+                threads.push(scope.spawn(move || server.ask(prompt, Task::Review(stream), tokens, clock)));
             }
             let joined = threads.into_iter().map(|thread| thread.join());
             joined
@@ -205,9 +242,9 @@ impl Turn<'_> {
         Ok(self.outcome(rates::decode(&answers), &answers))
     }
 
-    fn ask(&self, prompt: &Prompt, stream: u32, tokens: u32, context: u32) -> anyhow::Result<Answer> {
+    fn ask(&self, prompt: &Prompt, task: Task, tokens: u32, context: u32) -> anyhow::Result<Answer> {
         let clock = (self.runner.meter.epoch, self.runner.plan.timeout(context, 1));
-        self.server.ask(prompt, stream, tokens, clock)
+        self.server.ask(prompt, task, tokens, clock)
     }
 
     fn outcome(&self, interval: Result<Interval, &str>, answers: &[Answer]) -> Outcome {
