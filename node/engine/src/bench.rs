@@ -6,7 +6,7 @@ use mlx_rs::error::Exception;
 use pomona_common::machine::capacity::MemoryBudget;
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::machine::tuning::Measurement;
-use pomona_sched::{KvOp, KvSlot, PrefillCost, SlabId};
+use pomona_sched::{KvOp, KvSlot, SlabId};
 use pomona_store::ModelFolder;
 use serde_json::{Value, json};
 
@@ -46,7 +46,6 @@ impl Trials {
         let budget = MemoryBudget::fixed(self.kv_budget_bytes);
         let backend = Backend {
             quantizes_kv: self.quantized_kv,
-            max_dequantized_bytes: PrefillCost::max_context_bytes(budget.scratch),
             ..backend.clone()
         };
         let mut decoder = loader::load(&ModelFolder::open(&self.model)?, &backend)?;
