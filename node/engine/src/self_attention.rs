@@ -10,11 +10,13 @@ use pomona_common::machine::selftest::FastPath;
 use pomona_store::config::KeysAndValues;
 
 use crate::backend::Backend;
-use crate::blocks::draft_attention::{InSpans, attend_draft};
+use crate::blocks::attention::attend_step;
+use crate::blocks::attention::folded::InSpans;
+use crate::blocks::draft_attention::attend_draft;
 use crate::blocks::linear::Joined;
 use crate::blocks::quantized::Quantized;
 use crate::blocks::quantized_attention::{attend_quantized, pack, packed};
-use crate::blocks::{Attend, Linear, Rope, attend};
+use crate::blocks::{Attend, Linear, Rope};
 use crate::kv::KvSlabs;
 use crate::ops;
 use crate::pass::{Group, Pass};
@@ -120,7 +122,9 @@ impl SelfAttention {
                 continue;
             }
             attended.push(match self.read(group, kv)? {
-                Stored::Dense(stored) => attend(&self.input(group, &queries, &stored), self.scale, backend)?,
+                Stored::Dense(stored) => {
+                    attend_step(&self.input(group, &queries, &stored), self.scale, backend)?
+                }
                 Stored::Packed(stored) => {
                     attend_quantized(&self.input(group, &queries, &stored), self.scale, backend)?
                 }

@@ -1,10 +1,15 @@
 //! Grouped-query attention of rows of equal length over their KV slab.
 
+pub(crate) mod folded;
 mod fused;
+mod sample;
+pub(crate) mod tiled;
 
 use mlx_rs::error::Exception;
 use mlx_rs::ops::{broadcast_to, max_axis, maximum, softmax_axis, sum_axis};
 use mlx_rs::{Array, Dtype};
+use pomona_common::machine::selftest::FastPath;
+use pomona_store::DecoderConfig;
 
 use crate::backend::{Backend, METAL_DECODE_TOKENS};
 use crate::blocks::activation::exp;
@@ -28,6 +33,37 @@ pub struct Attend<'a, T = Array> {
     pub sinks: Option<&'a Array>,
     /// Number of query tokens in each row.
     pub len: i32,
+}
+
+/// Heads of an attention layer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Heads {
+    queries: i32,
+    keys: i32,
+    dim: i32,
+}
+
+impl Heads {
+    fn of_layers(config: &DecoderConfig) -> impl Iterator<Item = Self> {
+        let layers = (0..config.num_hidden_layers).filter(|layer| !config.layer_kind(*layer).is_recurrent());
+        layers
+            .map(|layer| config.keys_and_values(layer))
+            .map(|kept| Self {
+                queries: config.num_attention_heads as i32,
+                keys: kept.heads as i32,
+                dim: kept.dim as i32,
+            })
+    }
+}
+
+impl Attend<'_> {
+    fn heads(&self) -> Heads {
+        Heads {
+            queries: self.queries.dim(1),
+            keys: self.keys.dim(1),
+            dim: self.keys.dim(3),
+        }
+    }
 }
 
 /// Keys or values in a form that products can read.
@@ -84,6 +120,17 @@ pub fn attend(input: &Attend<'_>, scale: f32, backend: &Backend) -> Result<Array
     .as_dtype(input.queries.dtype())?
     .transpose_axes(&[0, 2, 1, 3])?
     .reshape(&[rows * len, heads * dim])
+}
+
+/// As [`attend`], for a decoder's step over views of its slab. Several tokens may take a variant of the tuner.
+pub(crate) fn attend_step(input: &Attend<'_>, scale: f32, backend: &Backend) -> Result<Array, Exception> {
+    if backend.uses(FastPath::AttentionKernel) && tiled::covers(input) {
+        return tiled::attend(input, scale, backend);
+    }
+    if backend.uses(FastPath::FoldedAttention) && folded::covers(input, backend) {
+        return folded::attend(input, scale, backend);
+    }
+    attend(input, scale, backend)
 }
 
 /// As [`attend`], by two products. It does not take [`Mask::Causal`].

@@ -12,9 +12,6 @@ use crate::blocks::attention::{Attend, Operand, attend_unfused};
 use crate::blocks::mask::Mask;
 use crate::ops;
 
-/// Values that one product sums. Metal does not split the long axis of a batched product among its cores.
-const SPAN_TOKENS: i32 = 512;
-
 /// Keys or values that are in two places.
 struct Extended<'a> {
     stored: &'a dyn Operand,
@@ -35,36 +32,6 @@ impl Operand for Extended<'_> {
         let [of_stored, of_drafted] = ops::split(weights, 3, self.stored.dims()[2])?;
         let sums = self.stored.weighted_sums(&of_stored)?;
         sums.add(self.drafted.weighted_sums(&of_drafted)?)
-    }
-}
-
-/// Stored keys or values, of which a GPU sums spans side by side.
-#[derive(Debug)]
-pub(crate) struct InSpans(pub(crate) Array);
-
-impl Operand for InSpans {
-    fn dims(&self) -> [i32; 4] {
-        self.0.dims()
-    }
-
-    fn scores(&self, queries: &Array) -> Result<Array, Exception> {
-        self.0.scores(queries)
-    }
-
-    fn weighted_sums(&self, weights: &Array) -> Result<Array, Exception> {
-        let [rows, heads, seen, dim] = self.dims();
-        // The rest is never empty.
-        let spans = (seen - 1) / SPAN_TOKENS;
-        if spans == 0 {
-            return self.0.weighted_sums(weights);
-        }
-        let [values, other_values] = ops::split(&self.0, 2, spans * SPAN_TOKENS)?;
-        let [weights, other_weights] = ops::split(weights, 3, spans * SPAN_TOKENS)?;
-        let weights = weights
-            .reshape(&[rows, heads, -1, spans, SPAN_TOKENS])?
-            .swap_axes(2, 3)?;
-        let sums = weights.matmul(values.reshape(&[rows, heads, spans, SPAN_TOKENS, dim])?)?;
-        sums.sum_axis(2, false)?.add(other_weights.matmul(other_values)?)
     }
 }
 
@@ -98,6 +65,7 @@ pub(crate) fn attend_draft<T: Operand>(
 mod tests {
     use super::*;
     use crate::blocks::attend;
+    use crate::blocks::attention::folded::{InSpans, SPAN_TOKENS};
 
     #[test]
     fn drafts_attend_as_if_their_keys_were_stored() -> Result<(), Exception> {

@@ -8,6 +8,7 @@ use pomona_sched::KvSlot;
 use super::numbers::{Random, Tensor, add_scaled, dot, read, relative_error};
 use super::{Case, Size};
 use crate::backend::{Backend, METAL_DECODE_TOKENS};
+use crate::blocks::attention::attend_step;
 use crate::blocks::quantized::Quantized;
 use crate::blocks::quantized_attention::{attend_quantized, group_size, pack, packed};
 use crate::blocks::{Attend, attend};
@@ -154,11 +155,63 @@ const QUANTIZED: [(&str, Size, Shape); 11] = [
     ("long chunk", Size::Medium, shape(&[700], 300).heads(6, 3, 128)),
 ];
 
+/// For the tuner's variants: steps over several spans, with each instance of the kernel at the widest heads.
+const DRAFTS: [(&str, Size, Shape); 6] = [
+    (
+        "4 drafts at 6:1",
+        Size::Short,
+        shape(&[1020], 5).heads(12, 2, 256),
+    ),
+    ("1 draft at 8:1", Size::Medium, shape(&[127], 2).heads(16, 2, 256)),
+    (
+        "10 drafts at 6:1",
+        Size::Medium,
+        shape(&[510], 11).heads(6, 1, 256),
+    ),
+    (
+        "15 drafts at 4:1",
+        Size::Medium,
+        shape(&[500], 16).heads(4, 1, 256),
+    ),
+    (
+        "6 drafts at 3:1",
+        Size::Medium,
+        shape(&[1020], 7).heads(6, 2, 128),
+    ),
+    (
+        "2 drafts at 2:1",
+        Size::Medium,
+        shape(&[17_000], 3).heads(2, 1, 64),
+    ),
+];
+
 pub(super) fn cases() -> Vec<Case> {
     let of_width = |dim| AT_EACH_WIDTH.map(|(name, size, shape)| (name, size, Shape { dim, ..shape }));
     let all = [64, 128, 256].into_iter().flat_map(of_width).chain(OTHERS);
     all.map(|(name, size, shape)| case(name, size, shape, attend))
         .collect()
+}
+
+/// Runs each variant that the back end offers, although a model uses it only after it has won a trial.
+pub(super) fn variant_cases(backend: &Backend) -> Vec<Case> {
+    let variants: [(&str, &'static [FastPath]); 2] = [
+        ("folded", &[FastPath::FoldedAttention]),
+        ("kernel", &[FastPath::AttentionKernel]),
+    ];
+    let mut cases = Vec::new();
+    for (label, paths) in variants.into_iter().filter(|(_, paths)| backend.offers(paths[0])) {
+        for (name, size, shape) in DRAFTS {
+            let measure = move |backend: &Backend| {
+                let mut backend = backend.clone();
+                // The kernel would take the steps of the other.
+                backend.unused.insert(FastPath::AttentionKernel);
+                Inputs::new(shape).measure(store, attend_step, &backend.forcing([paths[0]]))
+            };
+            let name = format!("attention/{label}, width {}, {name}", shape.dim);
+            cases.push(Case::new(name, size, paths, measure));
+        }
+    }
+    cases
 }
 
 pub(super) fn quantized_cases() -> Vec<Case> {
