@@ -9,7 +9,7 @@ use mlx_rs::transforms::eval;
 use pomona_common::machine::capacity::{GpuLimit, MemoryBudget};
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::{Class, EngineKnobs, ModelName};
-use pomona_sched::{Caching, Decision, DraftDepth, KvOp, KvSlot, NewSequence, Scheduler};
+use pomona_sched::{Caching, Decision, KvOp, KvSlot, NewSequence, Scheduler};
 use pomona_store::DecoderConfig;
 
 use crate::backend::Backend;
@@ -112,10 +112,45 @@ fn prefill_uses_the_causal_mask_of_the_kernel() {
 
 /// `sdpa_vector` takes up to 8 tokens of a row, and 32 queries for each key head.
 #[test]
-fn drafts_stay_within_decode_attention() {
-    let depth = |(heads, kv_heads)| Backend::metal().draft_depth(&config(heads, kv_heads, 64));
+fn short_drafts_stay_within_decode_attention() {
+    let depth = |(heads, kv_heads)| {
+        Backend::metal()
+            .draft_cost(&config(heads, kv_heads, 64))
+            .short_depth
+    };
     let depths = [(8, 8), (24, 4), (16, 2), (64, 1)].map(depth);
-    assert_eq!(depths, [7, 4, 3, 0].map(DraftDepth::UpTo));
+    assert_eq!(depths, [7, 4, 3, 0]);
+}
+
+/// Longer drafts take MLX's two products, and `check_transpose` (`backend/metal/matmul.cpp`) copies no dense matrices.
+#[test]
+fn long_drafts_copy_neither_keys_nor_values() {
+    for len in [6, 16, 32] {
+        let (views, mask) = attention_inputs(&config(24, 4, 256), &[4000], len);
+        let is_dense = |view: &Array| view.strides()[2..] == [256, 1];
+        // A view has the strides of its slab.
+        let is_view = |view: &Array| view.strides()[1] == 8448 * 256;
+        assert!(views.iter().all(|view| is_dense(view) && is_view(view)), "{len}");
+        assert!(matches!(mask, Mask::Causal), "{len}");
+    }
+}
+
+#[test]
+fn a_27b_drafts_31_tokens_at_100_000_within_the_scratch_memory_of_32_gb() {
+    let (config, backend) = (config_of_27b(), Backend::metal_on(Some(4)));
+    let (cost, state) = (
+        backend.draft_cost(&config),
+        KvSlabs::of(&config, &backend).cost().state,
+    );
+    assert!(cost.pair_bytes >= 2 * 24 * 2, "scores and their softmax");
+    assert!(
+        cost.rollback_bytes >= 48 * (2 * 10_240 + 16_480) * 2,
+        "inputs of the recurrent layers"
+    );
+    let depth = |context, scratch| cost.within_memory(backend.prefill_cost(&config), state, context, scratch);
+    assert_eq!(depth(100_000, scratch_of_27b()), 31);
+    assert!((15..31).contains(&depth(260_000, scratch_of_27b())));
+    assert_eq!(depth(100_000, 128 << 20), 4);
 }
 
 /// `use_fallback` builds whole score matrices for chunks of heads of 192 and more.
@@ -137,19 +172,27 @@ fn scratch_memory_counts_all_scores_without_fused_attention() {
     assert!(backend.prefill_cost(&config(16, 4, 64)).pair_bytes >= 16 * 2);
 }
 
-/// The chunks of a lone prompt at 32,000 and 100,000 tokens: Qwen3.5-27B with its head on 32 GB, at a speed without context.
-fn chunks_of_27b(generation: u32, tokens_per_s: f64) -> [u32; 2] {
+/// Qwen3.5-27B with its head.
+fn config_of_27b() -> DecoderConfig {
     let json = r#"{"model_type":"qwen3_5","hidden_size":5120,"num_hidden_layers":64,"intermediate_size":17408,
         "num_attention_heads":24,"num_key_value_heads":4,"head_dim":256,"rms_norm_eps":1e-6,"vocab_size":248320,
         "max_position_embeddings":262144,"full_attention_interval":4,"linear_num_key_heads":16,
         "linear_num_value_heads":48,"linear_key_head_dim":128,"linear_value_head_dim":128,"linear_conv_kernel_dim":4}"#;
-    let config = DecoderConfig::parse(json.as_bytes()).unwrap().with_mtp_head(true);
+    DecoderConfig::parse(json.as_bytes()).unwrap().with_mtp_head(true)
+}
+
+/// Its scratch memory on 32 GB.
+fn scratch_of_27b() -> u64 {
+    let memory = 32 << 30;
+    MemoryBudget::for_machine(memory, Some(GpuLimit::Unified(memory / 3 * 2)), 16_400_000_000).scratch
+}
+
+/// Its chunks of a lone prompt at 32,000 and 100,000 tokens, at a speed without context.
+fn chunks_of_27b(generation: u32, tokens_per_s: f64) -> [u32; 2] {
+    let (config, scratch) = (config_of_27b(), scratch_of_27b());
     let backend = Backend::metal_on(Some(generation));
     let cost = backend.prefill_cost(&config);
     let model: ModelName = "27b".parse().unwrap();
-    let memory = 32 << 30;
-    let scratch =
-        MemoryBudget::for_machine(memory, Some(GpuLimit::Unified(memory / 3 * 2)), 16_400_000_000).scratch;
     // Two thirds of 32 GB give the least scratch memory, but their KV budget ends before 100,000 tokens.
     let mut scheduler = Scheduler::new(backend.knobs(EngineKnobs {
         kv_budget_bytes: 10 << 30,

@@ -43,14 +43,15 @@ fn resize(kv: &mut KvSlabs, slab: SlabId, rows: u32, capacity: u32) {
     eval(kv.arrays_of(slab)).unwrap();
 }
 
-/// Rows 0 and 2 decode while row 1 prefills: three groups write to one slab and read from it.
-fn a_step_copies_no_kv(model: &Decoder, kv: &mut KvSlabs, rows: u32) {
+/// Rows 0 and 2 decode while row 1 feeds `fed` tokens, as a prompt or long drafts do. All three groups write to one slab
+/// and read from it.
+fn a_step_copies_no_kv(model: &Decoder, kv: &mut KvSlabs, rows: u32, fed: usize) {
     let slab = SlabId::Shared(CAPACITY);
     resize(kv, slab, rows, CAPACITY);
     let smallest = kv.arrays_of(slab).map(mlx_rs::Array::nbytes).min().unwrap();
     let before = settled_memory();
     reset_peak_memory().unwrap();
-    let feeds = [1, 9, 1].into_iter().zip(0..).map(|(len, row)| Feed {
+    let feeds = [1, fed, 1].into_iter().zip(0..).map(|(len, row)| Feed {
         slot: KvSlot::shared(CAPACITY, row),
         start: 100,
         tokens: vec![5; len],
@@ -134,7 +135,7 @@ fn kv_in_8_bits_keeps_to_its_memory() {
     rows_in_8_bits_take_less(&folder);
     let model = loader::load(&folder, &backend(Backend::detect().dtype, true)).unwrap();
     // More rows, so that even the scales are larger than a step's temporary arrays.
-    a_step_copies_no_kv(&model, &mut model.new_slabs(), 8);
+    a_step_copies_no_kv(&model, &mut model.new_slabs(), 8, 9);
     rows_take_what_the_scheduler_counts(&mut model.new_slabs());
 }
 
@@ -143,7 +144,7 @@ fn kv_is_updated_in_place_and_accounted_exactly() {
     for tiny in ["plain", "qwen3_5", "gemma3"] {
         let model = loader::load(&tiny_folder(tiny), &Backend::detect()).unwrap();
         if tiny == "plain" {
-            a_step_copies_no_kv(&model, &mut model.new_slabs(), 3);
+            a_step_copies_no_kv(&model, &mut model.new_slabs(), 3, 32);
         }
         rows_take_what_the_scheduler_counts(&mut model.new_slabs());
     }

@@ -7,12 +7,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::draft_cost::{DraftCost, MAX_DEPTH};
+
 /// Running sequences beyond which no drafter runs: it drafts for one after the other.
 pub const MAX_DRAFTER_SEQUENCES: usize = 2;
 /// Share of the decode time that one source may lose in the long run.
 const LOSS_SHARE: f64 = 0.01;
 /// Greatest debt in steps, so that one stall of the machine does not stop drafts for long.
 const MAX_DEBT_STEPS: f64 = 8.0;
+/// Greatest credit from savings, in steps. One long draft that fails wastes up to ten, and a few in a row are chance.
+const MAX_SAVED_STEPS: f64 = 64.0;
+/// Factor on the usual time of some work beyond which it has stalled, or has loaded its kernels.
+const STALL_FACTOR: f64 = 2.0;
 /// Assumed cost of doubling a step's width where that is not measured: low, so that it is tried.
 const ASSUMED_GROWTH: f64 = 1.15;
 /// Assumed time of a drafter for one token, as a share of a plain step.
@@ -32,10 +38,19 @@ const SHORT_CONTEXT: u64 = 1024;
 /// Number of tokens that are drafted for a row of a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DraftDepth {
-    /// As many as pay, up to the device's limit.
-    UpTo(u32),
+    /// As many as pay and fit.
+    Measured(DraftCost),
     /// Whatever they cost, for tests that must not depend on times.
     Fixed(u32),
+}
+
+impl DraftDepth {
+    pub(crate) fn cost(self) -> DraftCost {
+        match self {
+            Self::Measured(cost) => cost,
+            Self::Fixed(_) => DraftCost::default(),
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,12 +62,12 @@ pub(crate) enum Source {
 }
 
 struct Rules {
-    /// Depths that are compared.
+    /// Depths that are compared, beside the device's short depth.
     depths: &'static [u32],
     /// Least expected gain.
     min_gain: f64,
-    /// Credit at first, and at most.
-    max_credit: f64,
+    /// Credit at first, and at most without savings.
+    base_credit: f64,
     /// Credit from which it drafts again after a debt.
     resume_credit: f64,
 }
@@ -62,16 +77,16 @@ impl Source {
         match self {
             Self::Lookup => Rules {
                 // With the last token, steps are a power of two wide.
-                depths: &[1, 3, 7, 15, 31],
+                depths: &[1, 3, 7, 15, MAX_DEPTH],
                 // A single draft also interrupts the pipeline of a GPU for the step after it.
                 min_gain: 1.15,
-                max_credit: 8.0,
+                base_credit: 8.0,
                 resume_credit: 0.0,
             },
             Self::Drafter => Rules {
                 depths: &[1, 2, 3, 5, 7],
                 min_gain: 1.05,
-                max_credit: 16.0,
+                base_credit: 16.0,
                 // A draft model has to catch up before it gains anything.
                 resume_credit: 8.0,
             },
@@ -162,7 +177,7 @@ pub(crate) struct DepthChooser {
 impl DepthChooser {
     pub(crate) fn new(depth: DraftDepth) -> Self {
         let credit = |source: Source| Credit {
-            steps: source.rules().max_credit,
+            steps: source.rules().base_credit,
             is_exhausted: false,
         };
         Self {
@@ -176,11 +191,19 @@ impl DepthChooser {
         }
     }
 
+    /// Forgets the times, and the credits that follow from them.
+    pub(crate) fn relearn(&mut self) {
+        self.times.clear();
+        self.credits = Self::new(self.depth).credits;
+    }
+
     /// Learns from a decode step; `took` includes the drafting.
     pub(crate) fn note(&mut self, load: Load, drafting: Drafting, drafts: Drafts, took: Duration) {
         self.steps += 1;
+        let of_model = took.saturating_sub(drafting.catch_up + drafting.took);
         let saved = self.seconds(load, Work::Step(0)).map_or(0.0, |plain| {
-            1.0 + drafts.accepted / load.rows as f64 - took.as_secs_f64() / plain
+            let charged = self.charged_seconds(load, drafting, drafts.drafted, of_model, plain);
+            1.0 + drafts.accepted / load.rows as f64 - charged / plain
         });
         for (source, credit) in [Source::Lookup, Source::Drafter]
             .into_iter()
@@ -192,7 +215,8 @@ impl DepthChooser {
             } else {
                 0.0
             };
-            credit.steps = (credit.steps + LOSS_SHARE + own).clamp(-MAX_DEBT_STEPS, rules.max_credit);
+            let share = (rules.base_credit - credit.steps).clamp(0.0, LOSS_SHARE);
+            credit.steps = (credit.steps + share + own).clamp(-MAX_DEBT_STEPS, MAX_SAVED_STEPS);
             credit.is_exhausted = credit.steps
                 < if credit.is_exhausted {
                     rules.resume_credit
@@ -202,12 +226,31 @@ impl DepthChooser {
         }
         // A step that waited for drafts in vain is slower than a plain one.
         if drafts.drafted > 0 || drafting.source.is_none() {
-            let of_model = took.saturating_sub(drafting.catch_up + drafting.took);
             self.record(load, Work::Step(drafts.drafted), of_model);
         }
         if drafts.drafted > 0 && drafting.source == Some(Source::Drafter) {
             self.record(load, Work::Draft, drafting.took / drafts.drafted);
         }
+    }
+
+    /// Time of a step that its source pays for. A stall is not the fault of the drafts, and a debt would stop them for
+    /// hundreds of steps.
+    fn charged_seconds(
+        &self,
+        load: Load,
+        drafting: Drafting,
+        drafted: u32,
+        of_model: Duration,
+        plain: f64,
+    ) -> f64 {
+        // Old and single samples count, so that work which is always slow is excused only once.
+        let known = |work: Work| self.times.get(&(load, work)).map(|timing| timing.seconds);
+        let step = known(Work::Step(drafted)).or_else(|| self.step_seconds(load, drafted));
+        let draft = known(Work::Draft).unwrap_or(ASSUMED_DRAFTING_SHARE * plain);
+        let bounded = |took: Duration, usual: f64| took.as_secs_f64().min(STALL_FACTOR * usual);
+        bounded(of_model, step.unwrap_or(plain))
+            + bounded(drafting.took, f64::from(drafted.max(1)) * draft)
+            + drafting.catch_up.as_secs_f64()
     }
 
     /// Learns from the drafter's tokens for one row. Those after the first wrong one say nothing.
@@ -247,7 +290,9 @@ impl DepthChooser {
             None => seen,
             Some(known) if known.samples < MIN_SAMPLES => known.seconds.min(seen),
             // A step is slow by accident more often than fast.
-            Some(Timing { seconds, .. }) if seen > seconds => (3.0 * seconds + seen.min(2.0 * seconds)) / 4.0,
+            Some(Timing { seconds, .. }) if seen > seconds => {
+                (3.0 * seconds + seen.min(STALL_FACTOR * seconds)) / 4.0
+            }
             Some(known) => known.seconds.midpoint(seen),
         };
         let timing = Timing {
@@ -294,7 +339,12 @@ impl DepthChooser {
                 .unwrap_or(ASSUMED_DRAFTING_SHARE * plain),
         };
         let mut best: Option<Plan> = None;
-        for depth in rules.depths.iter().map(|depth| most.min(*depth)) {
+        let depths = rules
+            .depths
+            .iter()
+            .copied()
+            .chain([self.depth.cost().short_depth]);
+        for depth in depths.map(|depth| most.min(depth)) {
             let Drafts { drafted, accepted } = forecast(depth);
             let seconds = self.step_seconds(load, drafted)? + f64::from(drafted) * each_draft;
             let gain = (1.0 + accepted / load.rows as f64) * plain / seconds;
@@ -312,7 +362,17 @@ mod tests {
 
     /// The depths of `steps` steps of one row, whose drafts continue with this chance and take `ms` by depth.
     fn depths(limit: u32, chance: f64, steps: usize, ms: impl Fn(u32) -> u64) -> Vec<u32> {
-        let (mut chooser, load) = (DepthChooser::new(DraftDepth::UpTo(limit)), Load::new(1, 500));
+        depths_on(DraftCost::default(), limit, chance, steps, ms)
+    }
+
+    fn depths_on(
+        cost: DraftCost,
+        limit: u32,
+        chance: f64,
+        steps: usize,
+        ms: impl Fn(u32) -> u64,
+    ) -> Vec<u32> {
+        let (mut chooser, load) = (DepthChooser::new(DraftDepth::Measured(cost)), Load::new(1, 500));
         let forecast = |drafted: u32| Drafts {
             drafted,
             accepted: (1..=drafted as i32).map(|nth| chance.powi(nth)).sum(),
@@ -341,6 +401,16 @@ mod tests {
     }
 
     #[test]
+    fn the_short_depth_wins_where_longer_drafts_are_slow() {
+        let cost = DraftCost {
+            short_depth: 4,
+            ..DraftCost::default()
+        };
+        let ms = |depth: u32| if depth > 4 { 350 } else { 50 };
+        assert_eq!(depths_on(cost, 31, 0.9, 20, ms)[19], 4);
+    }
+
+    #[test]
     fn drafts_that_do_not_pay_stop_and_are_tried_again() {
         let depths = depths(7, 0.9, 1000, |depth| 50 * (1 + u64::from(depth)));
         assert!(depths[10..500].iter().all(|depth| *depth == 0), "{depths:?}");
@@ -349,11 +419,11 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_first_step_of_a_width_is_ignored() {
+    fn a_slow_first_step_of_a_width_costs_neither_its_time_nor_credit() {
         let is_first = std::cell::Cell::new(true);
         let ms = |depth: u32| {
             if depth == 7 && is_first.replace(false) {
-                500
+                5000
             } else {
                 50
             }

@@ -34,7 +34,8 @@
 //! A batch sequence waits while another one prefills a long prefix that they share, and then copies it.
 //!
 //! **Drafts.** A step in which all rows decode may also feed tokens that an n-gram lookup or the model's drafter
-//! expects ([`Scheduler::add_drafts`]). It is sliced like any other of its tier, and no wider than a short prompt. The
+//! expects ([`Scheduler::add_drafts`]). It is sliced like any other of its tier. Drafts beyond
+//! [`DraftCost::short_depth`] are for a lone sequence, have to fit the scratch memory, and always run in slices. The
 //! drafter's own time comes before the first slice.
 //!
 //! **Images.** A prompt is read up to its first image without features. The vision tower takes turns of one slice
@@ -54,6 +55,7 @@
 
 mod caching;
 mod chunk;
+mod draft_cost;
 mod draft_depth;
 mod fetch;
 mod image_span;
@@ -72,6 +74,7 @@ mod tuning;
 
 pub use caching::{Caching, FollowUp};
 pub use chunk::PrefillCost;
+pub use draft_cost::DraftCost;
 pub use draft_depth::{DraftDepth, Drafting, MAX_DRAFTER_SEQUENCES};
 pub use fetch::{FetchProgress, MIN_FETCHED_TOKENS};
 pub use image_span::ImageSpan;
@@ -84,7 +87,7 @@ pub use sequence::{NewSequence, SequenceId};
 pub use steadiness::Steadiness;
 pub use step::{RowWork, Step};
 pub use tier::Tier;
-pub use tuning::{Samples, Tuning, TuningPace, judge};
+pub use tuning::{Samples, StallWatch, Tuning, TuningPace, judge, slow_from};
 
 /// Revision of the scheduling rules; reported with every engine.
 pub const REVISION: &str = "sched-5";

@@ -13,7 +13,7 @@ pub enum Tier {
     /// Interactive answers that are being written, and prompts that one step finishes.
     Interactive,
     /// The same of unmarked requests while an editor is active. Their steps run in slices, so that a keystroke does not
-    /// wait for an agent's step.
+    /// wait for an agent's step. A step with long drafts runs here at any time.
     Unmarked,
     /// Interactive prompts with more left than one step finishes. Their steps run in slices like those of other
     /// classes, so that a colleague's long prompt is not felt.

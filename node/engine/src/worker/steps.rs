@@ -2,6 +2,8 @@
 
 mod feeds;
 mod lookahead;
+#[cfg(test)]
+mod tests;
 mod times;
 
 use std::collections::BTreeMap;

@@ -9,6 +9,7 @@ use crate::draft_depth::{DepthChooser, DraftDepth, Drafts, Load, MAX_DRAFTER_SEQ
 use crate::lookup::Lookup;
 use crate::sequence::{Phase, SequenceId};
 use crate::step::{RowWork, Step};
+use crate::tier::Tier;
 
 /// Running sequences beyond which nothing is drafted: their steps use the device well as they are.
 const MAX_DRAFTING_SEQUENCES: usize = 4;
@@ -28,6 +29,13 @@ impl Scheduler {
     /// Lets the steps of a model have drafts.
     pub fn set_draft_depth(&mut self, model: &ModelName, depth: DraftDepth) {
         self.depths.insert(model.clone(), DepthChooser::new(depth));
+    }
+
+    /// Measures the steps of a model anew, after its fast paths have changed.
+    pub fn relearn_drafts(&mut self, model: &ModelName) {
+        if let Some(chooser) = self.depths.get_mut(model) {
+            chooser.relearn();
+        }
     }
 
     /// Sets whether the engine has a drafter for a model: an MTP head or a draft model.
@@ -63,6 +71,11 @@ impl Scheduler {
         };
         step.drafting.source = Some(source);
         let depth_of = |row: &RowWork| depth.min(self.room_for_drafts(row));
+        let is_long = |row: &RowWork| depth_of(row) > self.short_depth(&step.model);
+        if step.rows.iter().any(is_long) {
+            // At a long context it takes several plain steps. Its sequence is alone, so no step is parked there.
+            step.tier = step.tier.max(Tier::Unmarked);
+        }
         if source == Source::Drafter {
             return step.rows.iter().map(depth_of).collect();
         }
@@ -138,23 +151,32 @@ impl Scheduler {
         self.sequences.get(&row.id)?.lookup.as_ref()
     }
 
-    /// Greatest depth that does not make others wait for long.
+    fn short_depth(&self, model: &ModelName) -> u32 {
+        let chooser = self.depths.get(model);
+        chooser.map_or(0, |chooser| chooser.depth.cost().short_depth)
+    }
+
+    /// Greatest depth that fits the scratch memory, and does not make others wait for long.
     fn max_depth(&self, step: &Step, source: Source) -> u32 {
         let is_unsliced = source == Source::Drafter || !step.is_interruptible();
-        match (is_unsliced && self.now < self.editor_active_until) || self.sequences.len() > 1 {
-            true => SHARED_DEPTH,
-            false => u32::MAX,
+        if (is_unsliced && self.now < self.editor_active_until) || self.sequences.len() > 1 {
+            return SHARED_DEPTH.min(self.short_depth(&step.model));
         }
+        let (Some(chooser), Some(chunks)) = (self.depths.get(&step.model), self.chunks.get(&step.model))
+        else {
+            return 0;
+        };
+        let (cost, state) = (chooser.depth.cost(), self.cache.cost(&step.model).state);
+        cost.within_memory(chunks.cost, state, step.context(), self.scratch)
     }
 
     /// The source and depth with the most expected tokens a second; `None` for a plain step.
     fn plan_drafts(&self, step: &Step) -> Option<Plan> {
         let chooser = self.depths.get(&step.model)?;
         let has_drafter = chooser.has_drafter && self.running().count() <= MAX_DRAFTER_SEQUENCES;
-        let limit = match chooser.depth {
-            DraftDepth::UpTo(limit) => limit,
-            DraftDepth::Fixed(depth) => return self.fixed_plan(step, depth, has_drafter),
-        };
+        if let DraftDepth::Fixed(depth) = chooser.depth {
+            return self.fixed_plan(step, depth, has_drafter);
+        }
         let forecast = |source: Source, depth: u32| {
             let mut drafts = Drafts::default();
             for row in &step.rows {
@@ -172,7 +194,7 @@ impl Scheduler {
         };
         let load = Load::new(step.rows.len(), step.context());
         let plan = |source: Source| {
-            let most = limit.min(self.max_depth(step, source));
+            let most = self.max_depth(step, source);
             chooser.choose(load, source, most, |depth| forecast(source, depth))
         };
         let sources = std::iter::once(Source::Lookup).chain(has_drafter.then_some(Source::Drafter));

@@ -1,7 +1,10 @@
+use std::cell::Cell;
+
 use pomona_common::{Class, EngineKnobs};
 
 use super::*;
 use crate::caching::Caching;
+use crate::draft_cost::DraftCost;
 use crate::row_cost::RowCost;
 use crate::scheduler::Decision;
 use crate::sequence::NewSequence;
@@ -104,6 +107,59 @@ fn drafts_yield_to_editors_other_sequences_and_queued_steps() {
 }
 
 #[test]
+fn long_drafts_run_in_slices_that_an_editors_first_request_passes() {
+    assert!(!next_step(&mut decoding(1, 8, true)).is_interruptible());
+    let mut scheduler = decoding(1, 100, true);
+    let step = next_step(&mut scheduler);
+    assert!(step.drafted() == 15 && step.is_interruptible());
+    scheduler.interrupt(step.clone());
+    let now = Duration::from_secs(1);
+    assert_eq!(scheduler.compose(now), Decision::Resume(step.clone()));
+    scheduler.interrupt(step.clone());
+    let editor = NewSequence {
+        is_unmarked: false,
+        ..sequence(1, vec![1, 2, 3], 1)
+    };
+    scheduler.submit(editor, now).unwrap();
+    let first = next_step(&mut scheduler);
+    assert_eq!((first.rows.len(), first.rows[0].id), (1, 1));
+    scheduler.complete(&first, |_| 4);
+    scheduler.end(1);
+    let Decision::Resume(resumed) = scheduler.compose(now) else {
+        panic!("the step is lost");
+    };
+    assert_eq!(resumed.rows[0].drafts, step.rows[0].drafts);
+}
+
+#[test]
+fn long_drafts_shorten_as_their_scores_outgrow_the_scratch_memory() {
+    let cost = DraftCost {
+        short_depth: 4,
+        pair_bytes: 100,
+        ..DraftCost::default()
+    };
+    let (mut scheduler, scratch) = (scheduler(DraftDepth::Measured(cost)), 5_000_000);
+    scheduler.set_scratch(scratch);
+    scheduler
+        .submit(sequence(0, vec![7; 8], 8000), Duration::ZERO)
+        .unwrap();
+    let mut depths = Vec::new();
+    while scheduler.left(0) > 100 {
+        let mut step = next_step(&mut scheduler);
+        let (row, drafted) = (step.rows[0].clone(), step.drafted());
+        let two_layers = 2 * cost.pair_bytes * u64::from(row.fed() * (row.start + row.fed()));
+        assert!(two_layers <= scratch || drafted <= 4, "{row:?}");
+        assert_eq!(step.is_interruptible(), drafted > 4);
+        scheduler.note_step_time(&step, time(1.0), |_| row.drafts.len());
+        scheduler.accept_drafts(&mut step, |_| row.drafts.len());
+        scheduler.complete(&step, |_| 7);
+        depths.push(drafted);
+    }
+    assert!(depths.contains(&31) && depths.contains(&15), "{depths:?}");
+    assert_eq!(depths.iter().rev().take(10).max(), Some(&4));
+}
+
+#[test]
 fn a_drafter_serves_few_sequences_without_a_long_match() {
     let depths = |sequences: u64, left: u32, next_token: u32| {
         let mut scheduler = decoding(sequences, left + 1, true);
@@ -123,7 +179,6 @@ fn a_drafter_serves_few_sequences_without_a_long_match() {
 /// A model of a device. Costs are assumed, and counted in plain steps.
 #[derive(Debug, Clone, Copy)]
 struct Device {
-    max_depth: u32,
     /// Extra cost of a step with drafts, and of each draft.
     wide_cost: f64,
     draft_cost: f64,
@@ -132,7 +187,6 @@ struct Device {
 }
 
 const CPU: Device = Device {
-    max_depth: u32::MAX,
     wide_cost: 0.2,
     draft_cost: 0.1,
     host_cost: None,
@@ -144,7 +198,6 @@ const GEMM_CPU: Device = Device {
     ..CPU
 };
 const METAL: Device = Device {
-    max_depth: 7,
     wide_cost: 0.0,
     draft_cost: 0.12,
     host_cost: Some(0.2),
@@ -199,7 +252,7 @@ fn time(steps: f64) -> Duration {
 
 /// Decodes one answer as the engine does. Returns its speed relative to plain steps, and the steps that had drafts.
 fn simulate(device: Device, drafter: Option<Drafter>, text: impl Fn(&[u32], bool) -> u32) -> (f64, u32) {
-    let mut scheduler = scheduler(DraftDepth::UpTo(device.max_depth));
+    let mut scheduler = scheduler(DraftDepth::Measured(DraftCost::default()));
     scheduler.set_drafter(&model(), drafter.is_some());
     let mut known: Vec<u32> = (0..8).collect();
     scheduler
@@ -268,6 +321,27 @@ fn a_copy_gains_after_drafts_have_lost() {
         let (speed, _) = simulate(device, None, then_copy);
         assert!(speed > 1.8, "{device:?}: {speed}");
     }
+}
+
+#[test]
+fn a_few_failed_long_drafts_do_not_stop_a_copy() {
+    // Four steps in a row fail, and waste more than the first credit.
+    let (failures, lost_steps) = (Cell::new(0), Cell::new(0));
+    let text = |known: &[u32], has_drafts: bool| {
+        if known.len() > 1000 && has_drafts && failures.get() < 4 {
+            failures.set(failures.get() + 1);
+            return known.len() as u32;
+        }
+        lost_steps.set(lost_steps.get() + u32::from(known.len() > 1000 && !has_drafts));
+        COPY(known, has_drafts)
+    };
+    let slow = Device {
+        wide_cost: 5.0,
+        draft_cost: 0.0,
+        ..METAL
+    };
+    simulate(slow, None, text);
+    assert!(failures.get() == 4 && lost_steps.get() < 400, "{lost_steps:?}");
 }
 
 #[test]

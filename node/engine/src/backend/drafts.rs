@@ -1,0 +1,59 @@
+//! The depths of drafts that a back end allows for a model, and their memory.
+
+use pomona_sched::{DraftCost, DraftDepth};
+use pomona_store::{DecoderConfig, LayerKind};
+
+use super::{Backend, METAL_DECODE_QUERIES, METAL_DECODE_TOKENS};
+
+/// Bytes for each logit of a draw on a GPU with `top_p` alone: the sort's buffers, weights, and noise in 64 bits.
+const DEVICE_DRAW_BYTES: u64 = 64;
+/// The same on a CPU: the product, and its copy in f32.
+const HOST_DRAW_BYTES: u64 = 8;
+
+impl Backend {
+    /// How the depth of a model's drafts is chosen.
+    pub(crate) fn draft_depth(&self, config: &DecoderConfig) -> DraftDepth {
+        match self.fixed_draft_depth {
+            Some(depth) => DraftDepth::Fixed(depth),
+            None => DraftDepth::Measured(self.draft_cost(config)),
+        }
+    }
+
+    pub(crate) fn draft_cost(&self, config: &DecoderConfig) -> DraftCost {
+        let kinds = config.layer_kinds.iter().copied();
+        let kept: u64 = kinds.map(|kind| rollback_numbers(kind, config)).sum();
+        let draw_bytes = match self.pipelines {
+            true => DEVICE_DRAW_BYTES,
+            false => HOST_DRAW_BYTES,
+        };
+        DraftCost {
+            short_depth: match self.name {
+                "metal" => metal_decode_tokens(config).saturating_sub(1),
+                _ => DraftCost::default().short_depth,
+            },
+            // Also where prompts are fused: MLX's fallback for few tokens and folded attention have score matrices.
+            pair_bytes: self.pair_bytes(config.num_attention_heads.into()),
+            rollback_bytes: kept * self.kv_number_bytes(),
+            logit_bytes: u64::from(config.vocab_size) * draw_bytes,
+        }
+    }
+}
+
+/// Most tokens of a row that Metal's decode attention takes in all layers.
+fn metal_decode_tokens(config: &DecoderConfig) -> u32 {
+    let tokens = |layer: u32| {
+        METAL_DECODE_QUERIES * config.keys_and_values(layer).heads / config.num_attention_heads.max(1)
+    };
+    let layers = 0..config.num_hidden_layers;
+    layers.map(tokens).fold(METAL_DECODE_TOKENS, u32::min)
+}
+
+/// Numbers that a layer keeps for each token, to compute its state again for the accepted ones.
+fn rollback_numbers(kind: LayerKind, config: &DecoderConfig) -> u64 {
+    match kind {
+        // The convolution's input and output, and the whole projection of which the rates are a view.
+        LayerKind::Delta(delta) => 4 * u64::from(delta.channels()),
+        LayerKind::Conv { .. } => config.hidden_size.into(),
+        LayerKind::FullAttention | LayerKind::WindowAttention(_) => 0,
+    }
+}
