@@ -128,6 +128,8 @@ pub(crate) fn attend_step(input: &Attend<'_>, scale: f32, backend: &Backend) -> 
         return tiled::attend(input, scale, backend);
     }
     if backend.uses(FastPath::FoldedAttention) && folded::covers(input, backend) {
+        #[cfg(test)]
+        crate::timeline::simulated::note_variant(FastPath::FoldedAttention);
         return folded::attend(input, scale, backend);
     }
     attend(input, scale, backend)
