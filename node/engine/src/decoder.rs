@@ -391,7 +391,7 @@ impl Decoder {
 
     fn logits_of(&self, normed: &Array) -> Result<Array, Exception> {
         let logits = match &self.head {
-            Some(head) => head.apply(normed, &self.backend)?,
+            Some(head) => head.as_head(normed, &self.backend)?,
             None => self.embedding.as_head(normed, &self.backend)?,
         };
         let logits = logits.as_dtype(Dtype::Float32)?;

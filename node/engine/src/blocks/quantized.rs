@@ -1,6 +1,11 @@
 //! Matrices of packed numbers.
 
+pub(crate) mod dequantized;
+#[cfg(test)]
+mod fixture;
+pub(crate) mod product_kernel;
 pub(super) mod products;
+mod samples;
 
 use mlx_rs::error::Exception;
 use mlx_rs::{Array, Dtype};

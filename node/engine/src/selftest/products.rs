@@ -2,13 +2,16 @@
 
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
+use pomona_common::machine::selftest::FastPath;
 
 use super::numbers::{Random, Tensor, dot, worst_row};
 use super::weights::{self, Format, MXFP4, affine, matrix};
 use super::{Case, Size};
 use crate::backend::Backend;
+use crate::blocks::linear::Weight;
+use crate::blocks::quantized::{dequantized, product_kernel};
 use crate::blocks::{Embedding, Linear};
-use crate::ops;
+use crate::{kernel, ops};
 
 /// Rows, outputs and inputs. On Metal they reach `qmv_fast`, `qmv` or `qmv_wide`, `qmm_splitk`, and `qmm` or `qmm_nax`.
 const SHAPES: [([usize; 3], Size); 4] = [
@@ -17,6 +20,11 @@ const SHAPES: [([usize; 3], Size); 4] = [
     ([40, 128, 512], Size::Short),
     ([290, 896, 128], Size::Large),
 ];
+/// For our kernel: one tile of rows and two, with a last threadgroup that is not full.
+const KERNEL_SHAPES: [[usize; 3]; 2] = [[5, 72, 640], [13, 41, 384]];
+/// Outputs and inputs of a matrix that is dequantised, and a limit that cuts it into several parts in every type.
+const DEQUANTIZED_SHAPE: [usize; 2] = [328, 256];
+const PART_BYTES: u64 = 128 << 10;
 /// Input rows repeat after so many, which keeps the reference quick. No kernel's tile is a multiple of it.
 const DISTINCT_ROWS: usize = 13;
 
@@ -27,7 +35,7 @@ pub(super) fn cases() -> Vec<Case> {
         let least = Size::short_if([None, affine(4, 64), MXFP4].contains(&format));
         for (shape @ [rows, out, input], size) in SHAPES {
             let name = format!("product/{name}, {rows}x{input} by {input}x{out}");
-            let measure = move |backend: &Backend| product(format, shape, backend);
+            let measure = move |backend: &Backend| product(format, shape, as_layer, backend);
             cases.push(Case::new(name, size.max(least), &[], measure));
         }
         let measure = move |backend: &Backend| embedding(format, backend);
@@ -36,12 +44,66 @@ pub(super) fn cases() -> Vec<Case> {
     cases
 }
 
-fn product(format: Format, [rows, out, input]: [usize; 3], backend: &Backend) -> Result<f64, Exception> {
+/// Runs each variant that the back end offers, although a model uses it only after it has won a trial.
+pub(super) fn variant_cases(backend: &Backend) -> Vec<Case> {
+    let mut cases = Vec::new();
+    if backend.offers(FastPath::DequantizedPrefill) {
+        cases.extend([affine(4, 64), affine(8, 32), affine(6, 128), MXFP4].map(dequantized_case));
+    }
+    if backend.offers(FastPath::ProductKernel) {
+        let of_bits = |bits| [32, 64, 128].map(|group_size| affine(bits, group_size));
+        for format in [4, 8].into_iter().flat_map(of_bits) {
+            cases.extend(KERNEL_SHAPES.map(|shape| kernel_case(format, shape)));
+        }
+    }
+    cases
+}
+
+fn dequantized_case(format: Format) -> Case {
+    let measure = move |backend: &Backend| {
+        let mut backend = backend.clone().forcing([FastPath::DequantizedPrefill]);
+        backend.max_dequantized_bytes = PART_BYTES;
+        let (rows, [out, input]) = (dequantized::min_tokens(&backend) as usize + 3, DEQUANTIZED_SHAPE);
+        product(format, [rows, out, input], as_layer, &backend)
+    };
+    let name = format!("product/dequantised, {}", weights::name(format));
+    let size = Size::short_if(format == affine(4, 64));
+    Case::new(name, size, &[FastPath::DequantizedPrefill], measure)
+}
+
+fn kernel_case(format: Format, shape @ [rows, ..]: [usize; 3]) -> Case {
+    let measure = move |backend: &Backend| product(format, shape, by_kernel, backend);
+    let name = format!("product/kernel, {}, {rows} rows", weights::name(format));
+    let size = Size::short_if(format == affine(4, 64));
+    Case::new(name, size, &[FastPath::ProductKernel], measure)
+}
+
+fn as_layer(x: &Array, weight: Weight, backend: &Backend) -> Result<Array, Exception> {
+    Linear { weight, bias: None }.apply(x, backend)
+}
+
+/// Without the kernel's own check, whose fallback would hide a fault.
+fn by_kernel(x: &Array, weight: Weight, backend: &Backend) -> Result<Array, Exception> {
+    match weight {
+        Weight::Quantized(weight) if backend.offers(FastPath::ProductKernel) => {
+            let kernel = kernel::open(product_kernel::SOURCE, backend)?;
+            product_kernel::run(kernel.as_ref(), x, &weight)
+        }
+        weight => as_layer(x, weight, backend),
+    }
+}
+
+fn product(
+    format: Format,
+    [rows, out, input]: [usize; 3],
+    multiply: fn(&Array, Weight, &Backend) -> Result<Array, Exception>,
+    backend: &Backend,
+) -> Result<f64, Exception> {
     let mut random = Random::default();
     let (weight, values) = matrix(&mut random, format, [out, input], backend)?;
     let distinct = random.tensor(&[rows.min(DISTINCT_ROWS), input]);
     let x = Tensor::from_fn(&[rows, input], |at| distinct.numbers[at % distinct.numbers.len()]);
-    let y = Linear { weight, bias: None }.apply(&x.array(backend.dtype)?, backend)?;
+    let y = multiply(&x.array(backend.dtype)?, weight, backend)?;
     let mut expected = Vec::new();
     for x in distinct.rows() {
         expected.extend(values.rows().map(|weights| dot(x, weights)));

@@ -1,0 +1,50 @@
+//! Compares the kernel with MLX's product in f32. No length is a template argument, so a small matrix launches the same
+//! pipelines as a model does.
+
+use mlx_rs::error::Exception;
+use mlx_rs::{Array, Dtype};
+use pomona_store::Packing;
+
+use crate::blocks::quantized::{Quantized, products, samples};
+use crate::kernel::Launcher;
+
+/// The edges of one tile of rows and of two, which are a pipeline each.
+const ROW_COUNTS: [i32; 4] = [5, 8, 9, 16];
+/// Two threadgroups and a part of a third, whose SIMD groups get unequal shares of the inputs.
+const OUTPUTS: i32 = 75;
+const GROUPS: i32 = 9;
+/// Largest relative error of a row: a few roundings of bf16.
+const TOLERANCE: f32 = 0.01;
+
+pub(super) fn compare(kernel: &dyn Launcher, dtype: Dtype, packing: Packing) -> Result<(), Exception> {
+    let inputs = GROUPS * packing.group_size as i32;
+    let weight = samples::matrix([OUTPUTS, inputs], packing, dtype)?;
+    for rows in ROW_COUNTS {
+        let x = samples::numbers([rows, inputs], dtype)?;
+        let error = worst_row(&super::run(kernel, &x, &weight)?, &reference(&x, &weight)?)?;
+        if error > TOLERANCE {
+            return Err(Exception::custom(match error.is_finite() {
+                true => format!("a product of {rows} rows has a relative error of {error:.2}"),
+                false => format!("a product of {rows} rows is not finite"),
+            }));
+        }
+    }
+    Ok(())
+}
+
+fn reference(x: &Array, weight: &Quantized) -> Result<Array, Exception> {
+    let weight = weight.clone().with_scales_in(Dtype::Float32)?;
+    products::quantized_matmul(&x.as_dtype(Dtype::Float32)?, &weight)
+}
+
+/// Largest relative error of a row; infinite for NaN.
+fn worst_row(got: &Array, expected: &Array) -> Result<f32, Exception> {
+    let norms = |rows: &Array| rows.square()?.sum_axis(1, false)?.sqrt();
+    let difference = got.as_dtype(Dtype::Float32)?.subtract(expected)?;
+    let errors = norms(&difference)?.divide(norms(expected)?)?;
+    errors.eval()?;
+    let errors = errors.to_vec_cast::<f32>();
+    let errors = errors.map_err(|error| Exception::custom(error.to_string()))?;
+    let or_infinite = |error: f32| if error.is_nan() { f32::INFINITY } else { error };
+    Ok(errors.into_iter().map(or_infinite).fold(0.0, f32::max))
+}
