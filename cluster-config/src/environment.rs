@@ -74,6 +74,8 @@ pub const VARIABLES: &[(&str, &str)] = &[
         "POMONA_ENGINE_DISABLE",
         "fast paths to switch off, separated by commas",
     ),
+    ("POMONA_ENGINE_FORCE", "variants to use without a trial"),
+    ("POMONA_ENGINE_TRY", "kernels to measure on M5 too"),
     (
         "POMONA_FIRST_MODEL",
         "what `up` pulls for a cluster without models, or none",

@@ -1,11 +1,14 @@
-//! Reads the records that the engine's tuner writes.
+//! Reads the records that the engine's tuner writes, and adds the verdict that a hung engine cannot.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use pomona_common::ModelName;
-use pomona_common::machine::tuning::{FOLDER, TuningRecord};
+use pomona_common::machine::selftest::FastPath;
+use pomona_common::machine::tuning::{FOLDER, RunningStep, STEP_FILE, TuningRecord};
+
+use crate::files;
 
 /// A record has a few hundred bytes; a larger file is not read.
 const MAX_RECORD_BYTES: u64 = 1 << 20;
@@ -26,6 +29,38 @@ pub(crate) fn has_running_trial(node_folder: &Path, loaded: &BTreeSet<ModelName>
     read_folder(&folder(node_folder))
         .iter()
         .any(|record| record.running.is_some() && is_loaded(record))
+}
+
+/// Blames the variants of the step in which an engine has hung or failed, before the next one starts. Returns whether
+/// any is dropped.
+pub(crate) fn blame_last_step(node_folder: &Path, is_certain: bool) -> bool {
+    let folder = folder(node_folder);
+    let text = fs::read(folder.join(STEP_FILE)).unwrap_or_default();
+    let Ok(step) = serde_json::from_slice::<RunningStep>(&text) else {
+        return false;
+    };
+    let path = folder.join(format!("{}.json", step.shape));
+    let Some(mut record) = read(&path) else {
+        return false;
+    };
+    let dropped = record.note_lost_step(&step.variants, is_certain);
+    if let Err(error) = files::write_json(&path, &record) {
+        tracing::warn!(%error, "failed to record the variants of the engine's last step");
+        return false;
+    }
+    if !dropped.is_empty() {
+        let variants = FastPath::list(dropped.iter().copied());
+        tracing::warn!(
+            variants,
+            "the engine hung or failed in a step with these variants: they are off for good"
+        );
+    }
+    !dropped.is_empty()
+}
+
+/// Removes an ended engine's note of its step, so that it is not taken for the next engine's.
+pub(crate) fn forget_step(node_folder: &Path) {
+    let _ = fs::remove_file(folder(node_folder).join(STEP_FILE));
 }
 
 fn read_folder(folder: &Path) -> Vec<TuningRecord> {
@@ -55,6 +90,24 @@ mod tests {
             "key": key, "models": [model], "in_use": [], "pending": [], "verdicts": {}, "running": running, "crashes": {},
         });
         record.to_string()
+    }
+
+    #[test]
+    fn a_hang_is_blamed_on_the_variants_of_its_step_only() -> Result<(), Box<dyn std::error::Error>> {
+        let state = tempfile::tempdir()?;
+        let (node, tuning) = (state.path().join("node"), state.path().join("tuning"));
+        fs::create_dir(&tuning)?;
+        fs::write(tuning.join("a.json"), record("a", None))?;
+        let step = r#"{"shape":"a","variants":["folded-attention"]}   "#;
+        for (text, is_blamed) in [("null   ", false), (&step[..20], false), (step, true)] {
+            fs::write(tuning.join(STEP_FILE), text)?;
+            assert_eq!(blame_last_step(&node, true), is_blamed, "{text}");
+            let verdicts = &records(state.path())[0].verdicts;
+            assert_eq!(verdicts.contains_key(&FastPath::FoldedAttention), is_blamed);
+        }
+        forget_step(&node);
+        assert!(!blame_last_step(&node, true));
+        Ok(())
     }
 
     #[test]

@@ -12,7 +12,7 @@ const END: &str = "<|end|>";
 const TEMPLATE: &str = "{% for m in messages %}({{ m.role }}){{ m.content }}{% endfor %}(assistant)";
 
 /// A machine with the model after `change`, on an emulated chip.
-fn machine(device: &str, change: impl FnOnce(&Path)) -> Machine {
+pub(crate) fn machine(device: &str, change: impl FnOnce(&Path)) -> Machine {
     let (folder, tests) = (tempfile::tempdir().unwrap(), root().join("node/engine/tests"));
     let (folder, tiny) = (folder.path(), tests.join("tiny").join(TINY));
     fs::copy(tiny.join("model.safetensors"), folder.join("model.safetensors")).unwrap();
@@ -211,4 +211,24 @@ fn a_variant_that_crashes_is_not_chosen_and_doctor_names_it() {
         findings.contains("f16-products is not used: crashed the engine")
     });
     assert_eq!(chat(&machine, &[user(&"Hi. ".repeat(100))], 8).0, 200);
+}
+
+#[test]
+fn a_variant_that_hangs_is_dropped_for_good_and_the_answer_goes_on() {
+    let mut machine = machine("metal-on-cpu", |_| {});
+    machine.set("POMONA_ENGINE_FORCE", "folded-attention");
+    machine.set("POMONA_TEST_FAULT", "folded-attention:hang");
+    for _ in 0..2 {
+        start(&mut machine);
+        // The first step with drafts lasts until the node's watchdog kills the engine.
+        let (status, answer) = chat(&machine, &[user(&"Hi. ".repeat(10))], 200);
+        assert_eq!(status, 200, "{answer}");
+        assert_eq!(answer["choices"][0]["message"]["content"], "a".repeat(200));
+        let (_, findings, _) = machine.pomona(&["doctor"]);
+        assert!(
+            findings.contains("folded-attention is not used: stalled"),
+            "{findings}"
+        );
+        machine.stop();
+    }
 }

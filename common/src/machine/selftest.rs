@@ -88,6 +88,9 @@ impl FastPath {
         Self::DequantizedPrefill,
     ];
 
+    /// Those of them that are kernels of our own.
+    pub const KERNELS: [Self; 2] = [Self::AttentionKernel, Self::ProductKernel];
+
     pub fn name(self) -> &'static str {
         match self {
             Self::FusedAttention => "fused-attention",

@@ -9,6 +9,10 @@ use crate::machine::selftest::FastPath;
 
 /// Name of the folder with the records.
 pub const FOLDER: &str = "tuning";
+/// File in that folder with the [`RunningStep`] as JSON, or `null`.
+pub const STEP_FILE: &str = "running-step";
+/// Lost steps after which a variant is blamed although each may have had another cause.
+const MAX_LOST_STEPS: u32 = 2;
 
 /// Conditions under which measurements hold.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,8 +38,78 @@ pub struct TuningRecord {
     pub verdicts: BTreeMap<FastPath, Verdict>,
     /// The variant whose trial is running. An engine that finds one here has crashed in it.
     pub running: Option<FastPath>,
-    /// Trials that ended with the engine's process.
+    /// Trials and steps that ended with the engine's process.
     pub crashes: BTreeMap<FastPath, u32>,
+    /// A step of each winner's trial, against which stalls are judged.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub step_times: BTreeMap<FastPath, StepTime>,
+}
+
+impl TuningRecord {
+    /// Stores a verdict. The attention kernel is timed against folded attention where that is in use, so its own
+    /// verdict is withdrawn when a change of that rival may reverse it.
+    pub fn set_verdict(&mut self, variant: FastPath, verdict: Verdict) {
+        if variant == FastPath::FoldedAttention {
+            let (was_used, wins) = (self.in_use.contains(&variant), verdict.is_win());
+            self.verdicts.retain(|other, its| {
+                let may_reverse = was_used != wins && !its.is_fault() && its.is_win() == wins;
+                *other != FastPath::AttentionKernel || !may_reverse
+            });
+        }
+        if !verdict.is_win() {
+            self.in_use.remove(&variant);
+            self.step_times.remove(&variant);
+        }
+        self.pending.remove(&variant);
+        self.verdicts.insert(variant, verdict);
+    }
+
+    /// Records that a step with these variants hung or ended the engine; unless the cause `is_certain`, that has to
+    /// repeat. Returns those that are dropped: all of our own kernels if it had any, since finding the one at fault
+    /// would take further hangs.
+    pub fn note_lost_step(&mut self, variants: &[FastPath], is_certain: bool) -> Vec<FastPath> {
+        let has_kernel = variants.iter().any(|variant| FastPath::KERNELS.contains(variant));
+        let mut dropped = Vec::new();
+        for &variant in variants {
+            if has_kernel && !FastPath::KERNELS.contains(&variant) {
+                continue;
+            }
+            let lost = self.crashes.entry(variant).or_default();
+            *lost = lost.saturating_add(1);
+            if is_certain || *lost >= MAX_LOST_STEPS {
+                let reason = "a step with it hung or ended the engine".to_owned();
+                self.set_verdict(variant, Verdict::Stalled { reason });
+                dropped.push(variant);
+            }
+        }
+        dropped
+    }
+}
+
+/// The median time of one kind of step.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct StepTime {
+    pub tokens: u32,
+    /// Tokens before them.
+    pub context: u32,
+    pub seconds: f64,
+}
+
+/// The engine's current step, if it uses variants on probation. The node reads it when the engine has ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunningStep {
+    /// As in [`TuningKey`].
+    pub shape: String,
+    pub variants: Vec<FastPath>,
+}
+
+/// A trial that was run on request, and is in no record.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Measurement {
+    pub variant: FastPath,
+    /// The timed steps, such as `5, 8, 16 tokens after 512`.
+    pub workload: String,
+    pub verdict: Verdict,
 }
 
 /// Result of a variant's trial against plain operations.
@@ -54,12 +128,20 @@ pub enum Verdict {
         reason: String,
     },
     Crashed,
+    /// It won, and then held up requests. This verdict outlives updates.
+    Stalled {
+        reason: String,
+    },
 }
 
 impl Verdict {
     /// Whether it shows a fault, and not just a slower variant.
     pub fn is_fault(&self) -> bool {
-        matches!(self, Self::Wrong { .. } | Self::Crashed)
+        matches!(self, Self::Wrong { .. } | Self::Crashed | Self::Stalled { .. })
+    }
+
+    pub fn is_win(&self) -> bool {
+        matches!(self, Self::Faster { .. })
     }
 }
 
@@ -70,6 +152,7 @@ impl fmt::Display for Verdict {
             Self::NotFaster { speed } => write!(f, "not faster ({speed:.2} times the speed)"),
             Self::Wrong { reason } => write!(f, "wrong: {reason}"),
             Self::Crashed => f.write_str("crashed the engine"),
+            Self::Stalled { reason } => write!(f, "stalled: {reason}"),
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Back ends of MLX, and the build that is reported.
 
+mod drafts;
+
 use std::collections::BTreeSet;
 
 use mlx_rs::error::Exception;
@@ -8,11 +10,11 @@ use pomona_common::machine::chip;
 use pomona_common::machine::report::EngineBuild;
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::{EngineKnobs, Sampling};
-use pomona_sched::{DraftDepth, PrefillCost};
+use pomona_sched::PrefillCost;
 use pomona_store::{DecoderConfig, LayerKind, ModelFolder};
 
 use crate::device::{self, DeviceKind};
-use crate::emulation::{self, Emulation};
+use crate::emulation::{self, Emulation, Fault};
 
 /// Version of MLX that this build binds; the set-up pins the same.
 const MLX_VERSION: &str = "0.32.2";
@@ -89,6 +91,8 @@ const BF16_GENERATION: u32 = 3;
 const FORCED_GENERATION: u32 = 5;
 /// First generation with tensor units. Kernels like ours won their trials there, and then stalled answers (mlx-dspark).
 const TENSOR_GENERATION: u32 = 5;
+/// Planted faults take longer steps for prefill chunks.
+const MAX_PLANTED_DRAFT_TOKENS: i32 = 16;
 /// Tokens from which a product in f16 saves more than converting its scales costs.
 const MIN_F16_TOKENS: usize = 64;
 /// Most tokens of a row that Metal's decode attention takes, and most queries for one key head. Its kernel for prompts
@@ -141,7 +145,7 @@ impl Backend {
             unused,
             // A chip whose name is unknown is probably a newer one.
             withheld: match generation.is_none_or(|generation| generation >= TENSOR_GENERATION) {
-                true => [FastPath::AttentionKernel, FastPath::ProductKernel].into(),
+                true => FastPath::KERNELS.into(),
                 false => BTreeSet::new(),
             },
             ..Self::gpu("metal")
@@ -273,9 +277,19 @@ impl Backend {
         self.emulation.map_or(dtype, |_| Dtype::Float32)
     }
 
-    /// A layer's output, with the fault that a test has planted in a path that is used.
+    /// A layer's output, with the fault that a test has planted in a path. A variant on probation has it only in steps
+    /// of its kind.
     pub(crate) fn with_planted_fault(&self, x: Array) -> Result<Array, Exception> {
-        match self.emulation.and_then(|emulation| emulation.fault) {
+        let serves = |(path, _): &(FastPath, Fault)| match path {
+            FastPath::FoldedAttention | FastPath::AttentionKernel | FastPath::ProductKernel => {
+                (2..=MAX_PLANTED_DRAFT_TOKENS).contains(&x.dim(0))
+            }
+            FastPath::DequantizedPrefill => x.dim(0) > MAX_PLANTED_DRAFT_TOKENS,
+            _ => true,
+        };
+        let planted = self.emulation.and_then(|emulation| emulation.fault);
+        match planted.filter(serves) {
+            Some((path, Fault::Fast)) if !self.uses(path) => Fault::Slow.apply(x),
             Some((path, fault)) if self.uses(path) => fault.apply(x),
             _ => Ok(x),
         }
@@ -376,22 +390,6 @@ impl Backend {
                 false => GPU_IDLE_SLICES,
             },
             ..cost
-        }
-    }
-
-    /// How many tokens may be drafted for a row of a model.
-    pub(crate) fn draft_depth(&self, config: &DecoderConfig) -> DraftDepth {
-        let tokens = |layer: u32| {
-            METAL_DECODE_QUERIES * config.keys_and_values(layer).heads / config.num_attention_heads.max(1)
-        };
-        match self.fixed_draft_depth {
-            Some(depth) => DraftDepth::Fixed(depth),
-            None if self.name == "metal" => {
-                let layers = 0..config.num_hidden_layers;
-                let tokens = layers.map(tokens).fold(METAL_DECODE_TOKENS, u32::min);
-                DraftDepth::UpTo(tokens.saturating_sub(1))
-            }
-            None => DraftDepth::UpTo(u32::MAX),
         }
     }
 

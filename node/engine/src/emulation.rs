@@ -19,6 +19,9 @@ pub(crate) const MAX_QUANTIZED_NUMBERS: usize = 1 << 19;
 const DEFAULT_GENERATION: u32 = 4;
 /// Time that a slow path adds to a layer.
 const DELAY: Duration = Duration::from_millis(50);
+/// The same for a path that stalls or hangs.
+const STALL: Duration = Duration::from_secs(10);
+const HANG: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Emulation {
@@ -34,6 +37,12 @@ pub enum Fault {
     Slow,
     Exception,
     Crash,
+    /// Steps are slow without the path, so that it wins.
+    Fast,
+    /// Each layer takes seconds.
+    Stall,
+    /// A layer outlasts the node's watchdog.
+    Hang,
 }
 
 impl Default for Emulation {
@@ -68,6 +77,9 @@ fn parse_fault(text: &str) -> Option<(FastPath, Fault)> {
         "slow" => Fault::Slow,
         "exception" => Fault::Exception,
         "crash" => Fault::Crash,
+        "fast" => Fault::Fast,
+        "stall" => Fault::Stall,
+        "hang" => Fault::Hang,
         _ => return None,
     };
     Some((path.parse().ok()?, fault))
@@ -84,6 +96,11 @@ impl Fault {
                 timeline::sleep(DELAY);
                 Ok(x)
             }
+            Self::Stall | Self::Hang => {
+                timeline::sleep(if self == Self::Stall { STALL } else { HANG });
+                Ok(x)
+            }
+            Self::Fast => Ok(x),
             Self::Exception => Err(Exception::custom("a planted exception")),
             Self::Crash => std::process::abort(),
         }

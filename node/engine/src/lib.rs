@@ -68,6 +68,7 @@
 //! built from its text.
 
 pub mod backend;
+pub mod bench;
 pub mod blocks;
 mod conv;
 pub mod decoder;
@@ -99,6 +100,7 @@ mod state_write;
 mod states;
 pub mod stats;
 mod timeline;
-mod tuner;
+pub mod tuner;
+mod variants;
 pub mod vision;
 pub mod worker;

@@ -1,6 +1,7 @@
 //! `pomona-engine`: the only binary that links MLX. Frames come in on standard input and go out
 //! on standard output; the end of the input ends the process.
 
+use std::collections::BTreeSet;
 use std::io::{BufReader, BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -9,9 +10,10 @@ use std::sync::mpsc;
 use anyhow::Context;
 use clap::{Parser, Subcommand};
 use mlx_rs::transforms::eval;
-use pomona_common::machine::selftest::{DISABLE_VARIABLE, FastPath};
+use pomona_common::machine::selftest::{DISABLE_VARIABLE, FORCE_VARIABLE, FastPath, TRY_VARIABLE};
 use pomona_common::protocol::engine::{CANNOT_LOAD, EngineEvent};
 use pomona_engine::backend::Backend;
+use pomona_engine::bench;
 use pomona_engine::device::{self, DEVICE_VARIABLE};
 use pomona_engine::loader::{self, LoadError};
 use pomona_engine::pass::Feed;
@@ -64,6 +66,10 @@ enum Command {
         #[arg(long, default_value_t = 64)]
         chunk: usize,
     },
+    #[command(hide = true)]
+    Trials(bench::Trials),
+    #[command(hide = true)]
+    Steps(bench::Steps),
 }
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -88,6 +94,11 @@ fn main() -> anyhow::Result<ExitCode> {
         Some(Command::Selftest { short }) => {
             write_line(&serde_json::to_string(&selftest::run(&backend, short)?)?)?;
         }
+        Some(Command::Trials(trials)) => trials.run(&backend, |trial| {
+            // Fails only if `pomona bench` has ended.
+            drop(write_line(&serde_json::json!(trial).to_string()));
+        })?,
+        Some(Command::Steps(steps)) => write_line(&steps.run(&backend)?.to_string())?,
         Some(Command::Info) => {
             selftest::probe(&backend)?;
             let mut info = serde_json::to_value(backend.build())?;
@@ -132,9 +143,13 @@ fn backend() -> anyhow::Result<Backend> {
         matches!(device.as_str(), "" | "auto" | "cpu") || backend.emulation.is_some(),
         "{DEVICE_VARIABLE} is `{device}`: choose `auto` or `cpu`"
     );
-    let disabled = FastPath::parse_list(&std::env::var(DISABLE_VARIABLE).unwrap_or_default())
-        .map_err(|why| anyhow::anyhow!("{DISABLE_VARIABLE}: {why}"))?;
-    Ok(backend.without(disabled))
+    let paths = |name: &str, parse: fn(&str) -> Result<BTreeSet<FastPath>, String>| {
+        parse(&std::env::var(name).unwrap_or_default()).map_err(|why| anyhow::anyhow!("{name}: {why}"))
+    };
+    Ok(backend
+        .without(paths(DISABLE_VARIABLE, FastPath::parse_list)?)
+        .trying(paths(TRY_VARIABLE, FastPath::parse_variants)?)
+        .forcing(paths(FORCE_VARIABLE, FastPath::parse_variants)?))
 }
 
 fn write_line(text: &str) -> anyhow::Result<()> {
@@ -159,6 +174,7 @@ fn serve(backend: Backend) {
         blas = build.blas,
         mlx = build.mlx_version,
         disabled = FastPath::list(backend.disabled.iter().copied()),
+        forced = FastPath::list(backend.forced.iter().copied()),
         "engine is starting"
     );
     let (command_sender, commands) = mpsc::sync_channel::<Input>(COMMAND_QUEUE_CAPACITY);

@@ -36,12 +36,14 @@ pub(crate) struct Recovery {
     has_repaired_error: bool,
 }
 
-/// Fast paths that may have failed a step whose longest row has so many tokens, the likeliest first.
+/// Fast paths that may have failed a step whose longest row has so many tokens, the likeliest first. The variants
+/// on probation are likelier still, and not among them.
 pub(crate) fn suspects(tokens: u32) -> impl Iterator<Item = FastPath> {
     let is_prompt = tokens > METAL_DECODE_TOKENS;
     let of_drafts = (tokens > 1 && !is_prompt).then_some(FastPath::DraftAttention);
     let has_run = move |path: &FastPath| {
-        is_prompt || !matches!(path, FastPath::F16Products | FastPath::ForcedAttention)
+        let is_for_prompts = matches!(path, FastPath::F16Products | FastPath::ForcedAttention);
+        (is_prompt || !is_for_prompts) && !FastPath::ON_PROBATION.contains(path)
     };
     let variants = FastPath::VARIANTS.into_iter().filter(has_run);
     of_drafts.into_iter().chain(variants).chain(OTHER_SUSPECTS)

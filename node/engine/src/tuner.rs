@@ -2,9 +2,14 @@
 //!
 //! A trial checks a variant against plain operations layer by layer, and then times both in whole steps of the model. It
 //! runs in slices of one layer or one decode step. Its record names it meanwhile, so the next engine knows of a crash.
+//! Winners that are on probation stay watched in the steps of requests (`watch.rs`).
 
 mod comparison;
+mod measure;
+mod plan;
+mod step_file;
 mod trial;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,25 +20,33 @@ use mlx_rs::error::Exception;
 use pomona_common::ModelName;
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::machine::tuning::{TuningKey, TuningRecord, Verdict};
-use pomona_sched::{Tuning, TuningPace, judge};
+use pomona_sched::{StallWatch, Tuning, TuningPace};
 
 use crate::backend::{Backend, head_widths};
 use crate::blocks::experts::GateUp;
 use crate::decoder::{Decoder, Mixer, Mlp};
 use crate::delta::CheckedKernel;
-use crate::device;
-pub(crate) use trial::Memory;
-use trial::{Progress, Trial};
+use crate::{device, variants};
+pub use measure::measure;
+pub(crate) use plan::Memory;
+use plan::Plan;
+use step_file::StepFile;
+use trial::Trial;
 
 #[derive(Debug, Default)]
 pub(crate) struct Tuner {
     pub(crate) folder: Option<PathBuf>,
     pub(crate) pace: TuningPace,
+    pub(crate) is_short_of_memory: bool,
     /// By shape.
     tunings: BTreeMap<String, Tuning>,
     /// The shape of each model that was loaded.
     shapes: BTreeMap<ModelName, String>,
     trial: Option<(ModelName, Trial)>,
+    watches: BTreeMap<ModelName, StallWatch>,
+    step_file: StepFile,
+    /// Whether a step has run since the engine was idle.
+    is_warm: bool,
 }
 
 impl Tuner {
@@ -43,14 +56,38 @@ impl Tuner {
         let shape = key.shape.clone();
         let mut tuning = Tuning::open(self.read(&shape), key, candidates(decoder));
         tuning.add_model(model.as_str());
-        if let CheckedKernel::Wrong(reason) = delta_kernel(decoder) {
+        tuning.force(&decoder.backend.forced);
+        if let Some(reason) = wrong_delta_kernel(decoder) {
             tuning.conclude(FastPath::DeltaKernel, Verdict::Wrong { reason });
         }
         self.tunings.insert(shape.clone(), tuning);
         self.shapes.insert(model.clone(), shape);
         self.trial = None;
+        self.watches.remove(model);
         self.pace.note_load(now);
         self.write(model);
+        for kernel in FastPath::KERNELS {
+            self.check_kernel(model, kernel, decoder);
+        }
+    }
+
+    /// Checks a kernel that the model may come to use. The record names it meanwhile, as in a trial.
+    fn check_kernel(&mut self, model: &ModelName, kernel: FastPath, decoder: &Decoder) {
+        let record = self.tuning(model).map(Tuning::record);
+        if !record.is_some_and(|record| record.in_use.contains(&kernel) || record.pending.contains(&kernel)) {
+            return;
+        }
+        self.change(model, |tuning| tuning.set_running(Some(kernel)));
+        match variants::check(kernel, &decoder.config, &decoder.backend) {
+            Ok(()) => self.change(model, |tuning| tuning.set_running(None)),
+            Err(reason) => {
+                tracing::warn!(%model, %kernel, reason, "a kernel failed its check: MLX's path is used instead");
+                self.change(model, |tuning| {
+                    tuning.conclude(kernel, Verdict::Wrong { reason });
+                    true
+                });
+            }
+        }
     }
 
     pub(crate) fn tuning(&self, model: &ModelName) -> Option<&Tuning> {
@@ -61,7 +98,14 @@ impl Tuner {
     pub(crate) fn unused(&self, model: &ModelName) -> BTreeSet<FastPath> {
         let in_use = self.tuning(model).map(|tuning| &tuning.record().in_use);
         let is_unused = |variant: &FastPath| in_use.is_none_or(|in_use| !in_use.contains(variant));
-        FastPath::VARIANTS.into_iter().filter(is_unused).collect()
+        let unused = FastPath::VARIANTS.into_iter().filter(is_unused);
+        unused.chain(self.suspended(model)).collect()
+    }
+
+    /// The winners that are left out until a step has shown whether they stall.
+    fn suspended(&self, model: &ModelName) -> Vec<FastPath> {
+        let watch = self.watches.get(model);
+        watch.into_iter().flat_map(StallWatch::suspended).collect()
     }
 
     /// The first variant of a model that is not measured, and whose trial fits the memory.
@@ -71,8 +115,11 @@ impl Tuner {
         decoder: &Decoder,
         memory: Memory,
     ) -> Option<FastPath> {
-        let mut pending = self.tuning(model)?.record().pending.iter().copied();
-        pending.find(|variant| self.folder.is_some() && trial::fits(*variant, decoder, memory))
+        let fits = |variant: &FastPath| Plan::new(*variant, decoder, memory).fits(decoder, memory);
+        self.tuning(model)
+            .filter(|_| self.folder.is_some())?
+            .due()
+            .find(fits)
     }
 
     /// Runs a slice of a variant's trial. Returns whether the variant has its verdict now.
@@ -92,12 +139,20 @@ impl Tuner {
         let is_default = self
             .tuning(model)
             .is_some_and(|tuning| tuning.is_default(variant));
-        let new = || (model.clone(), Trial::new(variant, decoder, memory));
-        let verdict = match self.trial.get_or_insert_with(new).1.advance(decoder)? {
-            Progress::Running => return Ok(false),
-            Progress::Wrong(reason) => Verdict::Wrong { reason },
-            Progress::Timed(samples) => judge(&samples, is_default),
+        let (_, trial) = self.trial.get_or_insert_with(|| {
+            let plan = Plan::new(variant, decoder, memory);
+            (model.clone(), Trial::new(variant, plan, is_default))
+        });
+        let Some(verdict) = trial.advance(decoder)? else {
+            return Ok(false);
         };
+        let is_watched = verdict.is_win() && FastPath::ON_PROBATION.contains(&variant);
+        if let Some(time) = trial.step_time().filter(|_| is_watched) {
+            self.change(model, |tuning| {
+                tuning.set_step_time(variant, time);
+                false
+            });
+        }
         self.conclude(model, variant, verdict);
         Ok(true)
     }
@@ -157,7 +212,7 @@ impl Tuner {
         let (Some(folder), Some(record)) = (&self.folder, self.tuning(model).map(Tuning::record)) else {
             return;
         };
-        if record.pending.is_empty() && record.verdicts.is_empty() {
+        if record.pending.is_empty() && record.verdicts.is_empty() && record.in_use.is_empty() {
             return;
         }
         let file = folder.join(format!("{}.json", record.key.shape));
@@ -200,6 +255,13 @@ fn delta_kernel(decoder: &Decoder) -> CheckedKernel {
     kernel.unwrap_or(CheckedKernel::Absent)
 }
 
+fn wrong_delta_kernel(decoder: &Decoder) -> Option<String> {
+    match delta_kernel(decoder) {
+        CheckedKernel::Wrong(reason) => Some(reason),
+        _ => None,
+    }
+}
+
 /// The variants that change how a model computes, and whether its back end uses each by default.
 fn candidates(decoder: &Decoder) -> BTreeMap<FastPath, bool> {
     let (config, backend) = (&decoder.config, &decoder.backend);
@@ -208,7 +270,7 @@ fn candidates(decoder: &Decoder) -> BTreeMap<FastPath, bool> {
         Mlp::Dense { .. } => false,
     });
     let has_wide_heads = head_widths(config).any(Backend::can_force_attention);
-    let variants = [
+    let established = [
         (
             FastPath::DeltaKernel,
             !matches!(delta_kernel(decoder), CheckedKernel::Absent),
@@ -217,8 +279,11 @@ fn candidates(decoder: &Decoder) -> BTreeMap<FastPath, bool> {
         (FastPath::JoinedExperts, has_joined_experts),
         (FastPath::F16Products, config.quantization.is_some()),
     ];
-    let offered = variants
+    let on_probation =
+        FastPath::ON_PROBATION.map(|variant| (variant, variants::applies(variant, config, backend)));
+    let offered = established
         .into_iter()
+        .chain(on_probation)
         .filter(|(variant, applies)| *applies && backend.offers(*variant));
     offered
         .map(|(variant, _)| (variant, backend.uses(variant)))

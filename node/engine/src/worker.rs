@@ -14,7 +14,7 @@
 //! | `failure` | the remedy for a failed step |
 //! | `loads`, `budget` | pending loads, and the memory that weights leave |
 //! | `transfers` | KV on disk and between nodes |
-//! | `tuning` | trials in idle time |
+//! | `tuning` | trials in idle time, and the variants of running steps |
 //!
 //! This file orders commands, steps and recovery. `upkeep.rs` orders the work between two steps.
 
@@ -276,18 +276,24 @@ impl Worker {
         let (step, outcome) = match self.scheduler.compose(now) {
             Decision::Idle => {
                 self.steps.rest();
+                self.tuner.note_idle();
                 return Ok(max_sleep);
             }
             Decision::WaitUntil(at, _) => {
                 self.steps.rest();
+                self.tuner.leave_steps();
                 return Ok(at.saturating_sub(now).min(max_sleep));
             }
-            Decision::Encode(id) => return self.encode_image(id).map(|()| Duration::ZERO),
+            Decision::Encode(id) => {
+                self.tuner.leave_steps();
+                return self.encode_image(id).map(|()| Duration::ZERO);
+            }
             Decision::Begin(mut step) => {
                 let outcome = self.begin_step(&mut step);
                 (step, outcome)
             }
             Decision::Resume(step) => {
+                tuning::begin_step(&step, &self.models, &mut self.tuner);
                 let outcome =
                     self.steps
                         .resume(&step, &mut self.models, &mut self.sequences, &mut self.scheduler);
@@ -341,6 +347,7 @@ impl Worker {
     fn begin_step(&mut self, step: &mut Step) -> Result<Outcome, StepError> {
         let depths = self.scheduler.add_drafts(step);
         if self.steps.is_queued(step, &self.sequences) {
+            tuning::begin_step(step, &self.models, &mut self.tuner);
             return self
                 .steps
                 .finish_queued(step, &mut self.models, &self.sequences, &self.scheduler);
@@ -350,6 +357,7 @@ impl Worker {
             drafts::drop_drafter(&step.model, error, &mut self.models, &mut self.scheduler)?;
             self.buffers.note_unused();
         }
+        tuning::begin_step(step, &self.models, &mut self.tuner);
         self.steps.begin(
             step,
             &self.vision.features,
@@ -377,6 +385,13 @@ impl Worker {
                 &self.events,
             )?;
         }
+        tuning::end_step(
+            &step,
+            took,
+            &mut self.models,
+            &mut self.tuner,
+            &mut self.scheduler,
+        );
         failure::blame_if_repaired(&step, &mut self.models, &mut self.tuner);
         let now = self.clock.now();
         self.steps

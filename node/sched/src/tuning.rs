@@ -1,10 +1,14 @@
 //! Decisions of the engine's tuner: when it runs, which variant wins, and what a record says.
 
+mod stalls;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pomona_common::machine::selftest::FastPath;
-use pomona_common::machine::tuning::{TuningKey, TuningRecord, Verdict};
+use pomona_common::machine::tuning::{StepTime, TuningKey, TuningRecord, Verdict};
+
+pub use stalls::{StallWatch, slow_from};
 
 /// Time without requests before a session. An agent's next turn usually comes sooner.
 const IDLE_DELAY: Duration = Duration::from_secs(60);
@@ -73,6 +77,12 @@ pub struct Samples {
     pub with: Vec<f64>,
 }
 
+impl Samples {
+    pub fn median_with(&self) -> Option<f64> {
+        (!self.with.is_empty()).then(|| median(&self.with))
+    }
+}
+
 /// Judges a variant that computes correctly by the median times of a typical turn.
 pub fn judge(samples: &[Samples], is_default: bool) -> Verdict {
     let turn = |times: fn(&Samples) -> &Vec<f64>| -> f64 {
@@ -97,11 +107,19 @@ pub struct Tuning {
     record: TuningRecord,
     /// The variants that the model has, and whether each is used until it is measured.
     candidates: BTreeMap<FastPath, bool>,
+    /// Those of them that get no trial, and are used unless they are faulty.
+    forced: BTreeSet<FastPath>,
 }
 
 impl Tuning {
-    /// Continues a stored record if that has this key. A trial that it shows as running has crashed.
+    /// Continues a stored record if that has this key. A trial that it shows as running has crashed. Of another build's
+    /// record only the stalls count: no trial would find them again.
     pub fn open(stored: Option<TuningRecord>, key: TuningKey, candidates: BTreeMap<FastPath, bool>) -> Self {
+        let same_chip = stored.iter().filter(|record| record.key.chip == key.chip);
+        let verdicts = same_chip.flat_map(|record| record.verdicts.clone());
+        let stalls: BTreeMap<FastPath, Verdict> = verdicts
+            .filter(|(_, verdict)| matches!(verdict, Verdict::Stalled { .. }))
+            .collect();
         let record = stored
             .filter(|record| record.key == key)
             .unwrap_or_else(|| TuningRecord {
@@ -109,11 +127,16 @@ impl Tuning {
                 models: BTreeSet::new(),
                 in_use: BTreeSet::new(),
                 pending: BTreeSet::new(),
-                verdicts: BTreeMap::new(),
+                verdicts: stalls,
                 running: None,
                 crashes: BTreeMap::new(),
+                step_times: BTreeMap::new(),
             });
-        let mut tuning = Self { record, candidates };
+        let mut tuning = Self {
+            record,
+            candidates,
+            forced: BTreeSet::new(),
+        };
         if let Some(variant) = tuning.record.running {
             tuning.note_failure(variant, Verdict::Crashed);
         }
@@ -127,6 +150,24 @@ impl Tuning {
 
     pub fn add_model(&mut self, model: &str) {
         self.record.models.insert(model.to_owned());
+    }
+
+    pub fn force(&mut self, variants: &BTreeSet<FastPath>) {
+        self.forced.clone_from(variants);
+        self.update();
+    }
+
+    /// The variants whose trial may run. The attention kernel waits for its rival, folded attention.
+    pub fn due(&self) -> impl Iterator<Item = FastPath> {
+        let pending = &self.record.pending;
+        let has_rival = pending.contains(&FastPath::FoldedAttention);
+        let variants = pending.iter().copied();
+        variants.filter(move |variant| *variant != FastPath::AttentionKernel || !has_rival)
+    }
+
+    /// Keeps a step of the trial of a variant on probation that is about to win.
+    pub fn set_step_time(&mut self, variant: FastPath, time: StepTime) {
+        self.record.step_times.insert(variant, time);
     }
 
     pub fn is_default(&self, variant: FastPath) -> bool {
@@ -150,7 +191,7 @@ impl Tuning {
 
     pub fn conclude(&mut self, variant: FastPath, verdict: Verdict) {
         self.record.running = None;
-        self.record.verdicts.insert(variant, verdict);
+        self.record.set_verdict(variant, verdict);
         self.update();
     }
 
@@ -172,12 +213,13 @@ impl Tuning {
         let variants = self.candidates.keys().copied();
         *pending = variants
             .clone()
-            .filter(|variant| !verdicts.contains_key(variant))
+            .filter(|variant| !verdicts.contains_key(variant) && !self.forced.contains(variant))
             .collect();
         *in_use = variants
             .filter(|variant| match verdicts.get(variant) {
-                Some(verdict) => matches!(verdict, Verdict::Faster { .. }),
-                None => self.candidates[variant],
+                Some(verdict) if self.forced.contains(variant) => !verdict.is_fault(),
+                Some(verdict) => verdict.is_win(),
+                None => self.candidates[variant] || self.forced.contains(variant),
             })
             .collect();
     }
@@ -189,6 +231,10 @@ mod tests {
 
     const KERNEL: FastPath = FastPath::DeltaKernel;
     const FORCED: FastPath = FastPath::ForcedAttention;
+    const FOLDED: FastPath = FastPath::FoldedAttention;
+    const TILED: FastPath = FastPath::AttentionKernel;
+    const PRODUCT: FastPath = FastPath::ProductKernel;
+    const WIN: Verdict = Verdict::Faster { speed: 1.2 };
 
     fn open(stored: Option<&Tuning>, chip: &str) -> Tuning {
         let key = TuningKey {
@@ -262,6 +308,73 @@ mod tests {
         let again = open(Some(&tuning), "M4").record;
         assert_eq!((again.in_use, again.pending), ([FORCED].into(), [].into()));
         assert_eq!(open(Some(&tuning), "M5").record, open(None, "M5").record);
+    }
+
+    fn on_probation(stored: Option<&Tuning>, chip: &str, build: &str) -> Tuning {
+        let key = TuningKey {
+            chip: chip.into(),
+            build: build.into(),
+            shape: "shape".into(),
+        };
+        let candidates = FastPath::ON_PROBATION.map(|variant| (variant, false));
+        Tuning::open(stored.map(|tuning| tuning.record.clone()), key, candidates.into())
+    }
+
+    fn stalled() -> Verdict {
+        Verdict::Stalled {
+            reason: "slow".into(),
+        }
+    }
+
+    #[test]
+    fn the_attention_kernel_is_timed_after_folded_attention_and_again_when_that_is_dropped() {
+        let mut tuning = on_probation(None, "M4", "1");
+        let is_due = |tuning: &Tuning| tuning.due().any(|variant| variant == TILED);
+        assert!(!is_due(&tuning));
+        tuning.conclude(FOLDED, WIN);
+        assert!(is_due(&tuning));
+        tuning.conclude(TILED, Verdict::NotFaster { speed: 0.9 });
+        assert!(!is_due(&tuning));
+        tuning.conclude(FOLDED, stalled());
+        assert!(is_due(&tuning) && tuning.record.in_use.is_empty());
+    }
+
+    #[test]
+    fn a_stall_outlives_an_update_but_not_another_chip() {
+        let mut tuning = on_probation(None, "M4", "1");
+        tuning.conclude(FOLDED, WIN);
+        tuning.conclude(TILED, stalled());
+        let updated = on_probation(Some(&tuning), "M4", "2").record;
+        assert_eq!(updated.verdicts, [(TILED, stalled())].into());
+        assert!(updated.pending.contains(&FOLDED) && !updated.pending.contains(&TILED));
+        assert!(on_probation(Some(&tuning), "M3", "1").record.verdicts.is_empty());
+    }
+
+    #[test]
+    fn a_forced_variant_is_used_without_a_trial_unless_it_is_faulty() {
+        let mut tuning = on_probation(None, "M4", "1");
+        tuning.conclude(FOLDED, Verdict::NotFaster { speed: 0.9 });
+        tuning.conclude(TILED, stalled());
+        tuning.force(&[FOLDED, TILED, PRODUCT].into());
+        assert_eq!(tuning.record.in_use, [FOLDED, PRODUCT].into());
+        assert_eq!(tuning.record.pending, [FastPath::DequantizedPrefill].into());
+        assert!(on_probation(Some(&tuning), "M4", "1").record.in_use.is_empty());
+    }
+
+    #[test]
+    fn a_lost_step_drops_its_kernels_at_once_only_if_the_cause_is_certain() {
+        let mut tuning = on_probation(None, "M4", "1");
+        let variants = [TILED, PRODUCT, FOLDED];
+        for variant in variants.into_iter().rev() {
+            tuning.conclude(variant, WIN);
+        }
+        assert!(tuning.record.note_lost_step(&variants, false).is_empty());
+        assert_eq!(tuning.record.note_lost_step(&variants, false), [TILED, PRODUCT]);
+        assert_eq!(
+            on_probation(Some(&tuning), "M4", "1").record.in_use,
+            [FOLDED].into()
+        );
+        assert_eq!(tuning.record.note_lost_step(&[FOLDED], true), [FOLDED]);
     }
 
     #[test]

@@ -228,6 +228,7 @@ impl Actor {
         let Some(clearance) = self.self_test.clearance(&program) else {
             return;
         };
+        crate::tuning::forget_step(self.engine.folder());
         self.engine.start(&clearance);
         if let Some(engine) = self.engine.process() {
             self.kills.on_engine_start(engine.pid());

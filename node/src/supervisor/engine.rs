@@ -20,7 +20,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// Signals that end an engine that is short of memory: SIGKILL of the system, and SIGABRT when Metal or the
 /// allocator give up.
-const MEMORY_SIGNALS: [i32; 2] = [9, 6];
+const MEMORY_SIGNALS: [i32; 2] = [SIGKILL, 6];
+const SIGKILL: i32 = 9;
 
 pub(super) struct Engine {
     configured: EngineProgram,
@@ -44,7 +45,7 @@ pub(super) struct Exit {
     pub(super) started_at: SystemTime,
     /// It was told to exit, because the GPU changes hands.
     pub(super) was_closed: bool,
-    was_wedged: bool,
+    pub(super) was_wedged: bool,
     /// It outlived its pipe, so this node killed it.
     was_enforced: bool,
 }
@@ -52,6 +53,12 @@ pub(super) struct Exit {
 impl Exit {
     pub(super) fn is_kill(&self) -> bool {
         self.was_wedged || self.signal().is_some()
+    }
+
+    /// Whether the engine gave up or crashed by itself, as after a command buffer that macOS has ended.
+    pub(super) fn is_failure(&self) -> bool {
+        let was_killed = self.signal() == Some(SIGKILL) && !self.was_enforced;
+        !self.was_closed && !self.was_wedged && !was_killed
     }
 
     /// The signal, if it points to a lack of memory: not one of this node, or an operator's polite one.

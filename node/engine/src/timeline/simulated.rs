@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use mlx_rs::transforms::eval;
+use pomona_common::machine::selftest::FastPath;
 
 use crate::device::{data_address, is_computed};
 
@@ -34,6 +35,7 @@ struct Gpu {
 
 thread_local! {
     static GPU: RefCell<Option<Gpu>> = const { RefCell::new(None) };
+    static VARIANT_RUNS: RefCell<BTreeMap<FastPath, u32>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 fn with<T>(action: impl FnOnce(&mut Gpu) -> T) -> Option<T> {
@@ -69,6 +71,15 @@ pub(crate) fn waits() -> u32 {
 /// Counts one of a model's `layers`.
 pub(crate) fn note_layer(layers: usize, tokens: usize) {
     with(|gpu| gpu.built += (STEP + TOKEN * (tokens as u32 - 1)) / layers as u32);
+}
+
+/// Counts a computation that a variant has taken, also on the real clock.
+pub(crate) fn note_variant(variant: FastPath) {
+    VARIANT_RUNS.with_borrow_mut(|runs| *runs.entry(variant).or_default() += 1);
+}
+
+pub(crate) fn variant_runs(variant: FastPath) -> u32 {
+    VARIANT_RUNS.with_borrow(|runs| runs.get(&variant).copied().unwrap_or(0))
 }
 
 pub(crate) fn note_draft() {

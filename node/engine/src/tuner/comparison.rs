@@ -5,6 +5,7 @@ use mlx_rs::error::Exception;
 use mlx_rs::{Array, Dtype};
 use pomona_sched::{KvOp, KvSlot, SlabId};
 
+use super::plan::{MAX_DRAFT_TOKENS, Plan};
 use crate::backend::Backend;
 use crate::decoder::Decoder;
 use crate::kv::KvSlabs;
@@ -12,11 +13,6 @@ use crate::pass::{Feed, Pass};
 use crate::sampler::draw::mix;
 use crate::timeline;
 
-/// Tokens of the steps: two chunks, a step with drafts, and a decode step. Each reads the cache of those before it.
-const STEPS: [u32; 4] = [96, 70, 4, 1];
-/// The first chunk gives each expert so many tokens, within a limit. Metal's kernel for prompts needs half as many.
-const TOKENS_PER_EXPERT: u32 = 8;
-const MAX_CHUNK_TOKENS: u32 = 512;
 /// Least tokens whose mean error counts. Rounding selects other experts for a few, so short steps add up layers.
 const MIN_SAMPLES: usize = 16;
 /// Largest mean error, relative to what a layer adds. Wrong kernels are off by a fifth or more (mlx#3887, mlx#4431).
@@ -55,11 +51,17 @@ impl<'a> Arm<'a> {
         Ok(row)
     }
 
-    /// A pass over pseudo-random tokens.
-    pub(super) fn begin(&self, capacity: u32, start: u32, len: u32) -> Result<Pass, Exception> {
+    /// A pass over pseudo-random tokens. If it `decodes`, those after the first are drafts.
+    pub(super) fn begin(
+        &self,
+        capacity: u32,
+        start: u32,
+        len: u32,
+        decodes: bool,
+    ) -> Result<Pass, Exception> {
         let vocab = u64::from(self.decoder.config.vocab_size);
         let token = |position: u32| (mix(u64::from(position) + 1) % vocab) as u32;
-        self.decoder.begin(vec![Feed {
+        let mut pass = self.decoder.begin(vec![Feed {
             slot: KvSlot {
                 slab: SLAB,
                 capacity,
@@ -67,8 +69,10 @@ impl<'a> Arm<'a> {
             },
             start,
             tokens: (start..start + len).map(token).collect(),
-            wants_logits: len == 1,
-        }])
+            wants_logits: decodes,
+        }])?;
+        pass.has_drafts = decodes && len > 1;
+        Ok(pass)
     }
 
     /// Computes the next layers, and returns whether they were the last.
@@ -89,7 +93,6 @@ impl<'a> Arm<'a> {
 pub(super) struct Comparison {
     rows: [KvSlabs; 2],
     passes: [Option<Pass>; 2],
-    steps: [u32; STEPS.len()],
     /// Index of the running step.
     step: usize,
     /// Errors of tokens that are not judged yet.
@@ -97,37 +100,33 @@ pub(super) struct Comparison {
 }
 
 impl Comparison {
-    pub(super) const CAPACITY: u32 = 768;
-
-    pub(super) fn new(decoder: &Decoder) -> Result<Self, Exception> {
-        let mut steps = STEPS;
-        if let Some(experts) = &decoder.config.experts {
-            steps[0] = (TOKENS_PER_EXPERT * experts.count / experts.active).clamp(STEPS[0], MAX_CHUNK_TOKENS);
-        }
+    pub(super) fn new(decoder: &Decoder, plan: &Plan) -> Result<Self, Exception> {
+        let capacity = plan.checked_capacity();
         Ok(Self {
-            steps,
-            rows: [
-                Arm::new_row(decoder, Self::CAPACITY)?,
-                Arm::new_row(decoder, Self::CAPACITY)?,
-            ],
+            rows: [Arm::new_row(decoder, capacity)?, Arm::new_row(decoder, capacity)?],
             passes: [None, None],
             step: 0,
             errors: Vec::new(),
         })
     }
 
-    /// Compares one layer; `backends` are without the variant and with it. Returns the result once there is one.
+    /// Compares one layer. Returns the result once there is one.
     pub(super) fn advance(
         &mut self,
         decoder: &mut Decoder,
-        backends: &[Backend; 2],
+        plan: &Plan,
     ) -> Result<Option<Result<(), String>>, Exception> {
-        let (start, len) = (self.steps[..self.step].iter().sum(), self.steps[self.step]);
+        let (start, len) = (plan.checked[..self.step].iter().sum(), plan.checked[self.step]);
         let mut run = |side: usize| {
-            let arm = Arm::new(decoder, &backends[side]);
+            let arm = Arm::new(decoder, &plan.backends[side]);
             let mut pass = match self.passes[side].take() {
                 Some(pass) => pass,
-                None => arm.begin(Self::CAPACITY, start, len)?,
+                None => arm.begin(
+                    plan.checked_capacity(),
+                    start,
+                    len,
+                    start > 0 && len <= MAX_DRAFT_TOKENS,
+                )?,
             };
             let input = pass.x.clone();
             let is_last = arm.run(&mut pass, &mut self.rows[side], 1)?;
@@ -155,7 +154,7 @@ impl Comparison {
             variant.x = plain.x.clone();
             self.passes = [Some(plain), Some(variant)];
         }
-        Ok((self.step == STEPS.len()).then_some(Ok(())))
+        Ok((self.step == plan.checked.len()).then_some(Ok(())))
     }
 }
 

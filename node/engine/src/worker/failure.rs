@@ -14,6 +14,7 @@ use pomona_sched::{RowWork, Scheduler, SequenceId, Step};
 use crate::finite::NotFinite;
 use crate::recovery::{Cause, suspects};
 use crate::tuner::Tuner;
+use crate::variants;
 use crate::worker::models::Models;
 use crate::worker::sequences::Sequences;
 
@@ -63,7 +64,14 @@ impl FailedStep {
         let Some(lane) = models.lane_mut(&self.model) else {
             return BTreeSet::new();
         };
-        let suspect = suspects(self.tokens).find(|path| lane.decoder.backend.uses(*path));
+        let backend = &lane.decoder.backend;
+        // Only the longest row is known, and the others have at least one token.
+        let mut rows = vec![1; self.ids.len().saturating_sub(1)];
+        rows.push(self.tokens);
+        let on_probation = variants::serving(&rows, backend).into_iter();
+        let suspect = on_probation
+            .chain(suspects(self.tokens))
+            .find(|path| backend.uses(*path));
         lane.recovery.note_failure(ids, cause, suspect)
     }
 

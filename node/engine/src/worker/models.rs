@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 
 use pomona_common::ModelName;
+use pomona_common::machine::selftest::FastPath;
 use pomona_sched::{RowCost, Scheduler};
 use pomona_store::EncoderConfig;
 
 use crate::encoder::Encoder;
 use crate::lane::{EncoderLane, Lane};
 use crate::tuner::Tuner;
+use crate::variants;
 
 #[derive(Debug)]
 pub(crate) enum LoadedModel {
@@ -116,7 +118,11 @@ impl Models {
             return;
         };
         let decoder = &mut lane.decoder;
+        let before = FastPath::VARIANTS.map(|variant| decoder.backend.uses(variant));
         decoder.backend.unused = &tuner.unused(model) | &lane.recovery.unused();
-        scheduler.set_prefill_cost(model, decoder.backend.prefill_cost(&decoder.config));
+        if before != FastPath::VARIANTS.map(|variant| decoder.backend.uses(variant)) {
+            scheduler.relearn_drafts(model);
+        }
+        scheduler.set_prefill_cost(model, variants::prefill_cost(&decoder.config, &decoder.backend));
     }
 }

@@ -1,13 +1,16 @@
-//! Chooses the trial that gets idle time, and says what its verdict means for the loaded models.
+//! Chooses the trial that gets idle time, shows the tuner the steps of requests, and says what its verdicts mean for the
+//! loaded models.
 
 #[cfg(test)]
 mod tests;
+
+use std::time::Duration;
 
 use pomona_common::ModelName;
 use pomona_common::machine::capacity::MemoryBudget;
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::machine::tuning::TuningKey;
-use pomona_sched::Scheduler;
+use pomona_sched::{Scheduler, Step};
 
 use crate::decoder::Decoder;
 use crate::tuner::{Memory, Tuner};
@@ -77,6 +80,30 @@ impl PendingTrial {
         Ok(Some(EndedTrial {
             has_spoiled_kv: was_used && is_wrong,
         }))
+    }
+}
+
+/// Precedes each slice of a step, once its drafts are known.
+pub(crate) fn begin_step(step: &Step, models: &Models, tuner: &mut Tuner) {
+    match models.lane(&step.model) {
+        Some(lane) => tuner.begin_step(step, &lane.decoder.backend),
+        None => tuner.leave_steps(),
+    }
+}
+
+/// Suspends, resumes or drops variants by the time of a finished step.
+pub(crate) fn end_step(
+    step: &Step,
+    took: Duration,
+    models: &mut Models,
+    tuner: &mut Tuner,
+    scheduler: &mut Scheduler,
+) {
+    let lane = models.lane(&step.model);
+    if lane.is_some_and(|lane| tuner.end_step(step, took, &lane.decoder)) {
+        for model in of_same_shape(&step.model, models, tuner) {
+            models.choose_paths(&model, tuner, scheduler);
+        }
     }
 }
 

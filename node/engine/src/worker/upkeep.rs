@@ -42,6 +42,7 @@ impl Worker {
             return Ok(());
         }
         self.release_tuner();
+        self.tuner.leave_steps();
         // Evictions make room for the part first.
         self.settle_rows()?;
         let Some(mut load) = self.loads.take_next() else {
@@ -88,6 +89,8 @@ impl Worker {
 
     fn open_lane(&mut self, model: ModelName, loaded: LoadedModel) -> Result<(), Disconnected> {
         if let LoadedModel::Decoder(lane) = &loaded {
+            // The checks of kernels would take the error of a queued step for their own.
+            self.wait_for_device()?;
             self.tuner.add(&model, &lane.decoder, self.clock.now());
         }
         self.models.insert(model.clone(), loaded);
@@ -146,6 +149,7 @@ impl Worker {
             self.release_tuner();
             self.buffers.note_unused();
         }
+        self.tuner.is_short_of_memory = is_short;
         self.scheduler.set_memory_pressure(is_short);
     }
 

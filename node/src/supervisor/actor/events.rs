@@ -5,9 +5,10 @@ use pomona_common::protocol::engine::EngineEvent;
 use pomona_common::protocol::generation::GenerationEvent;
 
 use super::Actor;
+use crate::supervisor::engine::Exit;
 use crate::supervisor::kills::Suspect;
 use crate::supervisor::models::{SecondOutcome, second_version_in};
-use crate::tuning::has_running_trial;
+use crate::tuning::{blame_last_step, has_running_trial};
 
 impl Actor {
     pub(super) fn on_event(&mut self, mut event: EngineEvent) {
@@ -74,7 +75,8 @@ impl Actor {
             self.models.forget_failures();
         }
         let in_trial = self.ended_in_trial();
-        let suspect = if in_trial {
+        let has_dropped_variant = self.blame_variants(&exit);
+        let suspect = if in_trial || has_dropped_variant {
             Suspect::Trial
         } else if self.models.is_loading_second() {
             Suspect::NewVersion
@@ -94,6 +96,14 @@ impl Actor {
         self.models.on_engine_exit();
         self.sequences.on_engine_exit();
         self.publish();
+    }
+
+    /// Blames the variants of the engine's last step for its end. Returns whether any is dropped.
+    fn blame_variants(&self, exit: &Exit) -> bool {
+        // Swapping may cause a hang, and is the likelier cause of a failure.
+        let has_memory = !self.shared.machine.is_short_of_memory();
+        (exit.was_wedged || (exit.is_failure() && has_memory))
+            && blame_last_step(self.engine.folder(), exit.was_wedged && has_memory)
     }
 
     /// Whether the engine that has just ended was in a trial of its tuner, and had not begun any other work.

@@ -1,3 +1,5 @@
+mod probation;
+
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -17,10 +19,16 @@ const JOINED: FastPath = FastPath::JoinedExperts;
 const F16: FastPath = FastPath::F16Products;
 const SECOND: Duration = Duration::from_secs(1);
 
-/// An engine on an emulated chip that may tune, with its records in `folder`.
+/// An engine on an emulated chip, without the variants on probation.
 fn start(tiny: &str, folder: &Path, generation: u32, fault: Option<(FastPath, Fault)>) -> Engine {
+    let backend = Backend::emulated(Emulation { generation, fault });
+    start_on(backend.without(FastPath::ON_PROBATION), tiny, folder)
+}
+
+/// An engine that may tune, with its records in `folder`.
+fn start_on(backend: Backend, tiny: &str, folder: &Path) -> Engine {
     simulated::start();
-    let mut engine = Engine::on(Backend::emulated(Emulation { generation, fault }), true);
+    let mut engine = Engine::on(backend, true);
     let knobs = pomona_common::EngineKnobs {
         kv_budget_bytes: 8 << 20,
         ..Default::default()
@@ -39,7 +47,8 @@ fn start(tiny: &str, folder: &Path, generation: u32, fault: Option<(FastPath, Fa
 }
 
 fn file(folder: &Path) -> std::path::PathBuf {
-    fs::read_dir(folder).unwrap().next().unwrap().unwrap().path()
+    let mut files = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    files.find(|file| file.extension().is_some()).unwrap()
 }
 
 fn record(folder: &Path) -> TuningRecord {

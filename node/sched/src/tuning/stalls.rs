@@ -1,0 +1,191 @@
+//! Finds variants that stall after they have won their trial.
+//!
+//! A slow step alone proves nothing: the machine may swap or wake, or the context may cost more than was expected. So
+//! the variant is suspended, and the next step of its kind is the control. Only a far quicker control is a strike.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use pomona_common::machine::selftest::FastPath;
+use pomona_common::machine::tuning::StepTime;
+
+use crate::step::RowWork;
+
+/// A step is slow from this multiple of its expected time. Heat and Low Power Mode cost a factor of two or three.
+const SLOW_FACTOR: f64 = 8.0;
+/// Seconds that a step may always take. Metal compiles a kernel at its first use.
+const MIN_SLOW_SECONDS: f64 = 2.0;
+/// Factor by which a control step has to be quicker than the slow one.
+const CONTRAST: f64 = 4.0;
+const MAX_STRIKES: u32 = 3;
+/// Normal steps with a variant that take back one of its strikes.
+const FORGIVING_STEPS: u32 = 1000;
+
+/// Time from which a step of these rows is slow, scaled from a measured one. At a context of `context_unit` tokens,
+/// attention costs as much as the weights.
+pub fn slow_from(measured: &StepTime, rows: &[RowWork], context_unit: u32) -> Duration {
+    let cost = |context: u32| 1.0 + f64::from(context) / f64::from(context_unit.max(1));
+    let work: f64 = rows
+        .iter()
+        .map(|row| f64::from(row.fed()) * cost(row.start))
+        .sum();
+    let longest = rows.iter().map(|row| cost(row.start)).fold(1.0, f64::max);
+    // Fewer tokens read the same weights and KV.
+    let growth = (work / f64::from(measured.tokens.max(1))).max(longest) / cost(measured.context);
+    let seconds = SLOW_FACTOR * measured.seconds * growth.max(1.0);
+    Duration::try_from_secs_f64(seconds.max(MIN_SLOW_SECONDS)).unwrap_or(Duration::MAX)
+}
+
+/// The evidence against the variants of one model.
+#[derive(Debug, Clone, Default)]
+pub struct StallWatch {
+    /// Variants that wait for their control step, with the slowness of the step that they are suspected of.
+    suspended: Vec<(FastPath, f64)>,
+    /// Slowness that steps have had without any variant.
+    baseline: f64,
+    /// For each variant, the normal steps that it needs to lose all of its strikes.
+    debts: BTreeMap<FastPath, u32>,
+}
+
+impl StallWatch {
+    pub fn suspended(&self) -> impl Iterator<Item = FastPath> {
+        self.suspended.iter().map(|(variant, _)| *variant)
+    }
+
+    /// Judges a step. `variants` serve steps like it unless they are suspended, the likeliest to stall first, and
+    /// `slowness` is its time as a multiple of [`slow_from`]. Returns a variant that is to be dropped for good.
+    pub fn note(
+        &mut self,
+        variants: &[FastPath],
+        slowness: f64,
+        is_short_of_memory: bool,
+    ) -> Option<FastPath> {
+        let is_active = |variant: &FastPath| self.suspended().all(|other| other != *variant);
+        let active = variants.iter().copied().find(is_active);
+        let mut suspects = self.suspended.iter().copied();
+        let Some((suspect, stall)) = suspects.rfind(|(variant, _)| variants.contains(variant)) else {
+            match slowness > (CONTRAST * self.baseline).max(1.0) {
+                true => self.suspended.extend(active.map(|variant| (variant, slowness))),
+                false => self.note_normal(variants, slowness),
+            }
+            return None;
+        };
+        let is_quicker = CONTRAST * slowness <= stall;
+        if !is_quicker && let Some(next) = active {
+            self.suspended.push((next, stall));
+            return None;
+        }
+        // Swapping makes some steps slow and others not, so the verdict waits.
+        if is_quicker && is_short_of_memory {
+            return None;
+        }
+        self.suspended.retain(|(variant, _)| !variants.contains(variant));
+        if !is_quicker {
+            self.baseline = slowness;
+            return None;
+        }
+        let debt = self.debts.entry(suspect).or_default();
+        *debt = debt.next_multiple_of(FORGIVING_STEPS) + FORGIVING_STEPS;
+        (*debt >= MAX_STRIKES * FORGIVING_STEPS).then_some(suspect)
+    }
+
+    fn note_normal(&mut self, variants: &[FastPath], slowness: f64) {
+        self.baseline = self.baseline.min(slowness);
+        for variant in variants {
+            if let Some(debt) = self.debts.get_mut(variant) {
+                *debt = debt.saturating_sub(1);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::KvSlot;
+
+    const ATTENTION: FastPath = FastPath::AttentionKernel;
+    const PRODUCT: FastPath = FastPath::ProductKernel;
+    const BOTH: [FastPath; 2] = [ATTENTION, PRODUCT];
+    const NORMAL: f64 = 0.1;
+
+    /// The first variant that is dropped, and its step. `slowness` gets a step's number and its variants.
+    fn run(
+        watch: &mut StallWatch,
+        is_short_of_memory: bool,
+        slowness: impl Fn(u32, &[FastPath]) -> f64,
+    ) -> Option<(FastPath, u32)> {
+        (0..20_000).find_map(|nth| {
+            let mut used = BOTH.to_vec();
+            used.retain(|variant| watch.suspended().all(|other| other != *variant));
+            let dropped = watch.note(&BOTH, slowness(nth, &used), is_short_of_memory);
+            dropped.map(|variant| (variant, nth))
+        })
+    }
+
+    fn stalling(culprit: FastPath) -> impl Fn(u32, &[FastPath]) -> f64 {
+        move |_, used| if used.contains(&culprit) { 5.0 } else { NORMAL }
+    }
+
+    #[test]
+    fn of_two_variants_the_one_that_stalls_is_dropped_at_its_third_strike() {
+        for (culprit, nth) in [(ATTENTION, 5), (PRODUCT, 8)] {
+            let mut watch = StallWatch::default();
+            assert_eq!(run(&mut watch, false, stalling(culprit)), Some((culprit, nth)));
+            assert_eq!(watch.suspended().count(), 0);
+        }
+    }
+
+    #[test]
+    fn occasional_stalls_add_up_and_rare_slow_steps_do_not() {
+        for (interval, is_dropped) in [(300, true), (1500, false)] {
+            let slowness = |nth: u32, _: &[FastPath]| {
+                if nth.is_multiple_of(interval) {
+                    50.0
+                } else {
+                    NORMAL
+                }
+            };
+            let dropped = run(&mut StallWatch::default(), false, slowness);
+            assert_eq!(dropped.is_some(), is_dropped, "{interval}");
+        }
+    }
+
+    #[test]
+    fn a_machine_that_is_slow_without_the_variants_too_keeps_using_them() {
+        let mut watch = StallWatch::default();
+        assert_eq!(run(&mut watch, false, |nth, _| f64::from(3 + nth % 3)), None);
+        assert_eq!((watch.suspended().count(), watch.debts.len()), (0, 0));
+    }
+
+    #[test]
+    fn a_shortage_of_memory_suspends_a_variant_without_blaming_it() {
+        let mut watch = StallWatch::default();
+        assert_eq!(run(&mut watch, true, stalling(ATTENTION)), None);
+        assert_eq!(Vec::from_iter(watch.suspended()), [ATTENTION]);
+        assert_eq!(run(&mut watch, false, |_, _| NORMAL), None);
+        assert_eq!(watch.suspended().count(), 0);
+    }
+
+    #[test]
+    fn longer_contexts_and_more_tokens_may_take_longer() {
+        let seconds = |measured: f64, start: u32, len: u32| {
+            let row = RowWork {
+                id: 0,
+                kv_slot: KvSlot::shared(4096, 0),
+                start,
+                len,
+                emits: true,
+                drafts: Vec::new(),
+            };
+            let measured = StepTime {
+                tokens: 16,
+                context: 0,
+                seconds: measured,
+            };
+            slow_from(&measured, &[row], 50_000).as_secs()
+        };
+        assert_eq!([seconds(0.5, 0, 5), seconds(0.01, 0, 5)], [4, 2]);
+        assert_eq!([seconds(0.5, 100_000, 5), seconds(0.5, 0, 64)], [12, 16]);
+    }
+}
