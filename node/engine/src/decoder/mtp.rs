@@ -13,11 +13,13 @@ use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use mlx_rs::fast::rms_norm;
 use mlx_rs::ops::concatenate;
+use pomona_common::machine::selftest::FastPath;
 use pomona_common::vision::is_image_id;
+use pomona_sched::DraftVocabulary;
 
 use super::{Decoder, Layer};
 use crate::backend::Backend;
-use crate::blocks::Linear;
+use crate::blocks::{Linear, PagedHead};
 use crate::conv::{after_past, past_after};
 use crate::kv::KvSlabs;
 use crate::ops;
@@ -102,6 +104,14 @@ impl Decoder {
         Ok(())
     }
 
+    /// The tokens that the head drafts from after a text; `None` for all.
+    pub(crate) fn draft_vocabulary(&self, prompt: &[u32], answer: &[u32]) -> Option<DraftVocabulary> {
+        if !self.backend.uses(FastPath::LeanDrafts) {
+            return None;
+        }
+        DraftVocabulary::after(prompt, answer, self.config.vocab_size)
+    }
+
     /// Drafts `depth` tokens after the one token of `feed`, whose row has all before it and stays unchanged. `sample`
     /// picks a token `[1]` from logits `[1, vocab]` and the earlier drafts. There are none after an image id.
     pub(crate) fn draft(
@@ -109,6 +119,7 @@ impl Decoder {
         feed: &Feed,
         rope_lag: u32,
         depth: u32,
+        vocabulary: Option<&DraftVocabulary>,
         kv: &mut KvSlabs,
         mut sample: impl FnMut(&Array, &[Array]) -> Result<Array, Exception>,
     ) -> Result<Vec<Array>, Exception> {
@@ -126,6 +137,7 @@ impl Decoder {
         let (mut deferred, mut overlay) = (Vec::new(), Overlay::new());
         let mut states = self.mtp_states(kv, &mut deferred, false);
         states.overlay = Some(&mut overlay);
+        let paged = vocabulary.map(|kept| self.paged_head(kept)).transpose()?;
         let (mut drafts, mut predicted) = (Vec::new(), None);
         for position in feed.start..feed.start + depth {
             let token = drafts.last().unwrap_or(&last);
@@ -139,10 +151,23 @@ impl Decoder {
             let hidden = rms_norm(x, Some(&head.norm), eps)?;
             #[cfg(test)]
             crate::timeline::simulated::note_draft();
-            drafts.push(sample(&self.logits_of(&hidden)?, &drafts)?);
+            let logits = match &paged {
+                Some(paged) => paged.logits(&hidden, &self.backend)?,
+                None => self.logits_of(&hidden)?,
+            };
+            drafts.push(sample(&logits, &drafts)?);
             predicted = Some(hidden);
         }
         Ok(drafts)
+    }
+
+    /// No family with an MTP head caps its logits.
+    fn paged_head(&self, vocabulary: &DraftVocabulary) -> Result<PagedHead, Exception> {
+        let layer = self.head.clone().unwrap_or_else(|| Linear {
+            weight: self.embedding.weight.clone(),
+            bias: None,
+        });
+        PagedHead::new(&layer, vocabulary.pages())
     }
 
     fn mtp_states<'a>(

@@ -49,7 +49,9 @@ pub(crate) fn add(
                     wants_logits: true,
                 };
                 let rope_lag = sequence.images.layout.rope_lag(row.start);
-                lane.decoder.draft(&feed, rope_lag, depth, &mut lane.kv, sample)?
+                let decoder = &lane.decoder;
+                let vocabulary = decoder.draft_vocabulary(&sequence.request.prompt, &sequence.answer);
+                decoder.draft(&feed, rope_lag, depth, vocabulary.as_ref(), &mut lane.kv, sample)?
             }
             Some(Drafter::Model(model)) => {
                 let text = Text {

@@ -1,6 +1,8 @@
 //! Decides whether a model is loaded with its MTP head.
 
 #[cfg(test)]
+mod lean_tests;
+#[cfg(test)]
 mod tests;
 
 use pomona_common::ModelName;

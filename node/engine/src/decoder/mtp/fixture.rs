@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use mlx_rs::Array;
+use mlx_rs::ops::concatenate;
 use tempfile::TempDir;
 
 use crate::fixtures::tiny_path;
@@ -11,6 +12,8 @@ pub(crate) type Tensors = BTreeMap<String, Array>;
 
 const HIDDEN: i32 = 64;
 const VOCAB: i32 = 96;
+/// Qwen3.5's.
+pub(crate) const LARGE_VOCAB: u32 = 248_320;
 
 fn matrix(rows: i32, columns: i32, number: impl Fn(i32, i32) -> f32) -> Array {
     let numbers = (0..rows * columns).map(|nth| number(nth / columns, nth % columns));
@@ -77,4 +80,31 @@ pub(crate) fn counting_with_errors(errors: i32) -> TempDir {
         });
         tensors.insert("mtp.fc.weight".into(), input);
     })
+}
+
+/// The id that a token of the counting model has in [`counting_in_a_large_vocabulary`].
+pub(crate) fn large_id(token: u32) -> u32 {
+    token * 37 % VOCAB as u32 * 2579 + 5
+}
+
+/// The counting model with its tokens scattered over [`LARGE_VOCAB`] ids. After any other id all logits are equal.
+pub(crate) fn counting_in_a_large_vocabulary() -> TempDir {
+    let (small, folder) = (counting(), tempfile::tempdir().unwrap());
+    let mut rows = vec![VOCAB as u32; LARGE_VOCAB as usize];
+    for token in 0..VOCAB as u32 {
+        rows[large_id(token) as usize] = token;
+    }
+    let rows = Array::from_slice(&rows, &[LARGE_VOCAB as i32]);
+    let mut tensors = Array::load_safetensors(small.path().join("model.safetensors")).unwrap();
+    for name in ["model.embed_tokens", "lm_head"] {
+        let tensor = tensors.get_mut(&format!("language_model.{name}.weight")).unwrap();
+        let with_zeros = concatenate(&[tensor.clone(), matrix(1, HIDDEN, |_, _| 0.0)], 0).unwrap();
+        *tensor = with_zeros.take_axis(&rows, 0).unwrap();
+    }
+    Array::save_safetensors(&tensors, None, folder.path().join("model.safetensors")).unwrap();
+    let config = std::fs::read(small.path().join("config.json")).unwrap();
+    let mut config: serde_json::Value = serde_json::from_slice(&config).unwrap();
+    config["vocab_size"] = LARGE_VOCAB.into();
+    std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
+    folder
 }

@@ -1,11 +1,13 @@
 use std::path::Path;
 
 use mlx_rs::{Array, Dtype};
+use pomona_common::machine::selftest::FastPath;
 use pomona_sched::{KvOp, KvSlot};
 use pomona_store::{ModelFolder, mtp};
 
-use super::fixture::{Tensors, with_head};
+use super::fixture::{LARGE_VOCAB, Tensors, with_head};
 use crate::backend::Backend;
+use crate::blocks::Linear;
 use crate::decoder::Decoder;
 use crate::emulation::Emulation;
 use crate::kv::KvSlabs;
@@ -16,6 +18,8 @@ const CAPACITY: u32 = 256;
 const TOKENS: [u32; 13] = [9, 41, 3, 77, 12, 90, 5, 28, 63, 17, 50, 34, 81];
 /// Tokens that a row has when it drafts; the next is fed to the head, and the others are taken as its drafts.
 const FED: usize = 10;
+/// Scatter the pages that are kept of a large vocabulary.
+const RARE_TOKENS: [u32; 3] = [100_003, 170_001, 230_007];
 
 fn load(path: &Path) -> Decoder {
     let backend = Backend {
@@ -77,8 +81,10 @@ fn drafted_logits(decoder: &Decoder, kv: &mut KvSlabs, row: u32) -> Vec<f32> {
         all.extend(numbers(logits));
         Ok(token(TOKENS.get(FED + 1 + drafts.len()).copied().unwrap_or(0)))
     };
+    let last = feed(row, FED, &TOKENS[FED..=FED]);
+    let vocabulary = decoder.draft_vocabulary(&RARE_TOKENS, &TOKENS);
     decoder
-        .draft(&feed(row, FED, &TOKENS[FED..=FED]), 0, 3, kv, sample)
+        .draft(&last, 0, 3, vocabulary.as_ref(), kv, sample)
         .unwrap();
     all
 }
@@ -145,7 +151,7 @@ fn mtp_drafts_depend_on_the_tokens_of_a_row_only() {
         pass.commit(&mut kv).unwrap();
         // A step beside another row, after drafts of the head.
         decoder
-            .draft(&feed(1, 3, &[7]), 0, 4, &mut kv, |_, _| Ok(token(7)))
+            .draft(&feed(1, 3, &[7]), 0, 4, None, &mut kv, |_, _| Ok(token(7)))
             .unwrap();
         decoder
             .step(vec![feed(0, 0, &[1]), feed(1, 3, &TOKENS[3..4])], &mut kv)
@@ -174,6 +180,44 @@ fn mtp_drafts_depend_on_the_tokens_of_a_row_only() {
             &after_one_pass(&decoder),
             tiny,
         );
+    }
+}
+
+/// Repeats the rows of the embedding up to a large vocabulary, and makes the output layer of them.
+fn enlarge(decoder: &mut Decoder, is_tied: bool) {
+    let shape = [LARGE_VOCAB as i32];
+    let rows = Array::from_iter((0..LARGE_VOCAB).map(|token| token % 89), &shape);
+    let weight = decoder.embedding.weight.take_rows(&rows).unwrap();
+    let bias = Array::from_iter((0..LARGE_VOCAB).map(|token| (token % 7) as f32), &shape);
+    decoder.head = (!is_tied).then(|| Linear {
+        weight: weight.clone(),
+        bias: Some(bias),
+    });
+    decoder.embedding.weight = weight;
+    decoder.config.vocab_size = LARGE_VOCAB;
+}
+
+#[test]
+fn lean_drafts_have_the_logits_of_the_whole_layer_at_the_kept_ids() {
+    for (tiny, is_tied) in [("qwen3_5", false), ("qwen3_5_moe_q4", true)] {
+        let folder = with_head(tiny, |_| {});
+        let mut decoder = load_with(folder.path(), &like_metal(Dtype::Float32));
+        enlarge(&mut decoder, is_tied);
+        let vocabulary = decoder.draft_vocabulary(&RARE_TOKENS, &TOKENS).unwrap();
+        let lean = after_one_pass(&decoder);
+        decoder.backend = decoder.backend.clone().without([FastPath::LeanDrafts]);
+        let whole = after_one_pass(&decoder);
+        assert_eq!(lean.len(), whole.len(), "{tiny}");
+        for (token, (lean, whole)) in (0..LARGE_VOCAB).cycle().zip(lean.into_iter().zip(whole)) {
+            let is_right = match vocabulary.contains(token) {
+                true => (lean - whole).abs() < 2e-3,
+                false => lean == f32::NEG_INFINITY && whole.is_finite(),
+            };
+            assert!(
+                is_right,
+                "{tiny}: logit {token} is {lean}, and {whole} in the whole layer"
+            );
+        }
     }
 }
 

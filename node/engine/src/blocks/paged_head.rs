@@ -1,0 +1,81 @@
+//! An output layer of which only some pages of rows are read.
+//!
+//! The pages are a view of the layer's own weights, and MLX multiplies with them as with a model's chosen experts. So
+//! nothing is copied, and each step of each sequence may choose other pages.
+
+use mlx_rs::error::Exception;
+use mlx_rs::ops::{concatenate, gather_mm};
+use mlx_rs::{Array, Dtype};
+use pomona_sched::DraftVocabulary;
+
+use crate::backend::Backend;
+use crate::blocks::linear::{Linear, Weight};
+use crate::blocks::quantized::products;
+
+const PAGE_ROWS: i32 = DraftVocabulary::PAGE_TOKENS as i32;
+
+/// An output layer with a choice of pages.
+#[derive(Debug)]
+pub struct PagedHead {
+    /// Has the shape `[all pages, PAGE_ROWS, hidden]`.
+    weight: Weight,
+    bias: Option<Array>,
+    pages: Array,
+    /// For each page of the layer its index in `pages`, or their number.
+    indices: Array,
+}
+
+impl PagedHead {
+    /// Chooses pages of [`DraftVocabulary::PAGE_TOKENS`] rows.
+    ///
+    /// # Errors
+    /// The layer does not consist of whole pages, or lacks one of these.
+    pub fn new(layer: &Linear, pages: &[u32]) -> Result<Self, Exception> {
+        let count = layer.weight.shape().0 / PAGE_ROWS;
+        let mut indices = vec![pages.len() as u32; count as usize];
+        for (index, page) in pages.iter().enumerate() {
+            let entry = indices.get_mut(*page as usize);
+            *entry.ok_or_else(|| Exception::custom("a page beyond the output layer"))? = index as u32;
+        }
+        Ok(Self {
+            weight: layer.weight.split(count)?,
+            bias: layer.bias.clone(),
+            pages: Array::from_slice(pages, &[pages.len() as i32]),
+            indices: Array::from_slice(&indices, &[count]),
+        })
+    }
+
+    /// The logits `[1, vocab]` in f32 of `[1, hidden]`, with minus infinity outside the pages. Each stays at its token's
+    /// id, by which samplers draw their noise and apply penalties.
+    ///
+    /// # Errors
+    /// MLX refuses the shapes.
+    pub fn logits(&self, x: &Array, backend: &Backend) -> Result<Array, Exception> {
+        let chosen = self.product(x, backend)?.as_dtype(Dtype::Float32)?;
+        let absent = Array::from_slice(&[f32::NEG_INFINITY; PAGE_ROWS as usize], &[1, PAGE_ROWS]);
+        let by_index = concatenate(&[chosen.reshape(&[-1, PAGE_ROWS])?, absent], 0)?;
+        let logits = by_index.take_axis(&self.indices, 0)?.reshape(&[1, -1])?;
+        match &self.bias {
+            Some(bias) => logits.add(bias),
+            None => Ok(logits),
+        }
+    }
+
+    /// [`Linear::apply_chosen`] would take so many pages for a prompt, and convert all scales on chips without bf16.
+    fn product(&self, x: &Array, backend: &Backend) -> Result<Array, Exception> {
+        let wide = backend.widen(x)?.expand_dims(0)?;
+        // Declared as sorted, pages may get Metal's matrix-matrix kernel, with a copy of `x` for each.
+        let is_sorted = false;
+        let y = match &self.weight {
+            Weight::Dense(weight) => {
+                let weight = backend.widen(weight)?.swap_axes(-1, -2)?;
+                gather_mm(&wide, weight, None, &self.pages, is_sorted)?
+            }
+            Weight::Quantized(weight) => {
+                let weight = weight.clone().with_scales_in(wide.dtype())?;
+                products::gather_qmm(&wide, &weight, &self.pages, is_sorted)?
+            }
+        };
+        y.as_dtype(x.dtype())
+    }
+}
