@@ -4,15 +4,18 @@
 #[cfg(test)]
 pub(crate) mod emulator;
 
-use std::ffi::CStr;
+use std::ffi::{CStr, CString};
 use std::fmt::Debug;
+use std::rc::Rc;
 
 use mlx_rs::error::Exception;
 use mlx_rs::{Array, Dtype, Stream};
 use mlx_sys as sys;
 
+use crate::backend::Backend;
+
 /// What a source may use beyond plain C++.
-const METAL_HEADER: &CStr = c"
+const METAL_HEADER: &str = "
 #define GRID_INDEX(axis) int(thread_position_in_grid.axis)
 #define LANE_SUM(x) simd_sum(x)
 #define LANE_XOR(x, mask) simd_shuffle_xor(x, ushort(mask))
@@ -23,7 +26,7 @@ const METAL_HEADER: &CStr = c"
 #define LOG1P(x) log1p(x)
 #define RSQRT(x) metal::precise::rsqrt(x)
 ";
-const CUDA_HEADER: &CStr = c"
+const CUDA_HEADER: &str = "
 #define GRID_INDEX(axis) int(blockIdx.axis * blockDim.axis + threadIdx.axis)
 #define LANE_SUM(x) lane_sum(x)
 #define LANE_XOR(x, mask) __shfl_xor_sync(0xffffffffu, x, mask)
@@ -47,13 +50,19 @@ pub(crate) struct Source {
     pub(crate) name: &'static CStr,
     pub(crate) inputs: &'static [&'static CStr],
     pub(crate) outputs: &'static [&'static CStr],
+    /// Functions and constants before the kernel. Like all beyond the macros above, they tie a source to Metal.
+    pub(crate) header: &'static str,
+    /// MLX adds a parameter for each of Metal's attributes that it names, and for each `INPUT_shape` (`int`) and
+    /// `INPUT_strides` (`int64_t`, in elements).
     pub(crate) body: &'static str,
+    /// Whether the body follows its inputs' strides. Otherwise MLX copies strided inputs inside each launch.
+    pub(crate) is_strided: bool,
 }
 
 /// The arguments of one call.
 #[derive(Debug)]
 pub(crate) struct Launch<'a> {
-    /// Row-contiguous, or else MLX copies them inside the launch.
+    /// Of any types. One of fewer than 8 numbers is in Metal's `constant` space, and a scalar is a reference.
     pub(crate) inputs: &'a [&'a Array],
     pub(crate) outputs: &'a [(&'a [i32], Dtype)],
     /// The type `T` of the source.
@@ -68,6 +77,14 @@ pub(crate) struct Launch<'a> {
 /// Runs one [`Source`]: on a GPU, or in tests under the emulator.
 pub(crate) trait Launcher: Debug {
     fn apply(&self, launch: &Launch<'_>) -> Result<Vec<Array>, Exception>;
+}
+
+/// The unchecked kernel for this back end's GPU.
+pub(crate) fn open(source: Source, backend: &Backend) -> Result<Rc<dyn Launcher>, Exception> {
+    match Kernel::new(source, backend.name == "metal") {
+        Some(kernel) => Ok(Rc::new(kernel)),
+        None => Err(Exception::custom("MLX refused the kernel")),
+    }
 }
 
 #[derive(Debug)]
@@ -99,8 +116,13 @@ macro_rules! launch {
 impl Kernel {
     /// A kernel for Metal or for CUDA; `None` if MLX has no such back end.
     pub(crate) fn new(source: Source, is_metal: bool) -> Option<Self> {
-        let attributes = if is_metal { METAL_ATTRIBUTES } else { "" };
-        let body = std::ffi::CString::new([attributes, source.body].concat()).ok()?;
+        let (macros, attributes) = match is_metal {
+            true => (METAL_HEADER, METAL_ATTRIBUTES),
+            false => (CUDA_HEADER, ""),
+        };
+        let header = CString::new([macros, source.header].concat()).ok()?;
+        let body = CString::new([attributes, source.body].concat()).ok()?;
+        let copies = !source.is_strided;
         // SAFETY: all strings end in NUL and are copied; the vectors are freed after their last use.
         unsafe {
             let [inputs, outputs] = [source.inputs, source.outputs].map(|names| {
@@ -110,21 +132,13 @@ impl Kernel {
                 }
                 vector
             });
-            let (name, body) = (source.name.as_ptr(), body.as_ptr());
+            let (name, header, body) = (source.name.as_ptr(), header.as_ptr(), body.as_ptr());
             let kernel = if is_metal {
-                let kernel = sys::mlx_fast_metal_kernel_new(
-                    name,
-                    inputs,
-                    outputs,
-                    body,
-                    METAL_HEADER.as_ptr(),
-                    true,
-                    false,
-                );
+                let kernel =
+                    sys::mlx_fast_metal_kernel_new(name, inputs, outputs, body, header, copies, false);
                 (!kernel.ctx.is_null()).then(|| Self::Metal(kernel))
             } else {
-                let kernel =
-                    sys::mlx_fast_cuda_kernel_new(name, inputs, outputs, body, CUDA_HEADER.as_ptr(), true, 0);
+                let kernel = sys::mlx_fast_cuda_kernel_new(name, inputs, outputs, body, header, copies, 0);
                 (!kernel.ctx.is_null()).then(|| Self::Cuda(kernel))
             };
             sys::mlx_vector_string_free(inputs);

@@ -8,13 +8,15 @@ use pomona_store::config::DeltaConfig;
 
 use super::Recurrence;
 use crate::backend::Backend;
-use crate::kernel::{Kernel, Launch, Launcher, Source};
+use crate::kernel::{self, Launch, Launcher, Source};
 
 pub(crate) const SOURCE: Source = Source {
     name: c"pomona_gated_delta",
     inputs: &[c"mixed", c"rates", c"decay", c"decay_bias", c"before"],
     outputs: &[c"output", c"after"],
+    header: "",
     body: include_str!("recurrence.inc"),
+    is_strided: false,
 };
 /// Lanes of a SIMD group.
 const LANES: i32 = 32;
@@ -33,10 +35,7 @@ pub(super) fn fits(config: &DeltaConfig) -> bool {
 
 /// The unchecked kernel for this back end's GPU.
 pub(crate) fn kernel(backend: &Backend) -> Result<Rc<dyn Launcher>, Exception> {
-    match Kernel::new(SOURCE, backend.name == "metal") {
-        Some(kernel) => Ok(Rc::new(kernel)),
-        None => Err(Exception::custom("MLX refused the kernel")),
-    }
+    kernel::open(SOURCE, backend)
 }
 
 /// As [`Recurrence::plain`].
