@@ -1,213 +1,216 @@
 //! Runs a kernel's Metal source on the CPU, and checks each of its memory accesses (`tests/metal/`).
+//!
+//! On a Mac, a launch without faults then runs on the GPU too, and the test gets the GPU's outputs.
 
-use std::ffi::CStr;
+mod buffer;
+mod compiler;
+#[cfg(test)]
+mod tests;
+mod translation;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fs;
 use std::process::Command;
 use std::rc::Rc;
 
 use mlx_rs::error::Exception;
-use mlx_rs::{Array, Dtype};
+use mlx_rs::transforms::eval;
+use mlx_rs::{Array, Device, Dtype};
 use tempfile::TempDir;
 
-use super::{Launch, Launcher, METAL_HEADER, Source};
+use super::{Kernel, Launch, Launcher, Source};
+use crate::device::{self, DeviceKind};
+use buffer::Buffer;
+use compiler::Compiler;
 
-const SHIM_FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/metal");
-/// The compiler that set-up requires, and its name for checks of array indices.
-const COMPILER: (&str, &str) = if cfg!(target_os = "macos") {
-    ("/usr/bin/c++", "-fsanitize=thread,array-bounds")
-} else {
-    ("g++", "-fsanitize=thread,bounds")
-};
-/// A fortified `longjmp` refuses to change stacks.
-const RUNTIME_FLAGS: &str = "-O2 -U_FORTIFY_SOURCE -Wno-deprecated-declarations";
-const KERNEL_FLAGS: &str = "-O1 -fno-builtin -fno-sanitize-recover=all -Werror=double-promotion";
-/// No macro can turn this declaration into C++.
-const THREADGROUP_DECLARATION: &str = "threadgroup float name[count]";
+/// With this variable, launches must run on Metal, even if all else computes on the CPU.
+const METAL_VARIABLE: &str = "POMONA_TEST_METAL";
 
-/// A folder with the compiled runtime, and with the programs of all launches so far.
+/// Counts of an input's bytes in one launch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Loads {
+    /// Bytes loaded by all threads together.
+    pub(crate) total: u64,
+    /// Bytes loaded at least once.
+    pub(crate) distinct: u64,
+    /// Most loads of one byte.
+    pub(crate) most: u64,
+    /// Strides of the array that was passed, which tell a view from a copy.
+    pub(crate) strides: Vec<usize>,
+}
+
+/// Makes kernels, and records their launches.
 #[derive(Debug, Clone)]
-pub(crate) struct Emulator(Rc<TempDir>);
+pub(crate) struct Emulator(Rc<State>);
+
+#[derive(Debug)]
+struct State {
+    compiler: Compiler,
+    /// Holds the buffers of the current launch.
+    folder: TempDir,
+    gpu: Option<Gpu>,
+    record: RefCell<Record>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Gpu {
+    has_bf16: bool,
+}
+
+#[derive(Debug, Default)]
+struct Record {
+    launched: Vec<String>,
+    launched_on_metal: Vec<String>,
+    loads: BTreeMap<String, Loads>,
+}
 
 /// A fault that the emulator finds is the launch's error, and begins with its kind: `race`, `out of bounds`, ….
 #[derive(Debug)]
 struct EmulatedKernel {
-    emulator: Emulator,
+    state: Rc<State>,
     source: Source,
 }
 
 impl Source {
     /// The same with a planted fault.
     pub(crate) fn replacing(self, old: &str, new: &str) -> Self {
-        assert_eq!(self.body.matches(old).count(), 1, "`{old}` must occur once");
+        let count = self.header.matches(old).count() + self.body.matches(old).count();
+        assert_eq!(count, 1, "`{old}` must occur once");
         Self {
+            header: self.header.replace(old, new).leak(),
             body: self.body.replace(old, new).leak(),
             ..self
         }
     }
 }
 
+impl Gpu {
+    fn detect() -> Option<Self> {
+        let is_required = std::env::var_os(METAL_VARIABLE).is_some();
+        if DeviceKind::detect() != DeviceKind::Metal && !is_required {
+            return None;
+        }
+        let name = device::gpu_name().filter(|_| cfg!(target_os = "macos"));
+        let name = name.unwrap_or_else(|| panic!("{METAL_VARIABLE} is set, but MLX finds no Metal device"));
+        Some(Self {
+            has_bf16: !name.contains("Paravirtual"),
+        })
+    }
+
+    fn takes(self, launch: &Launch<'_>) -> bool {
+        let inputs = launch.inputs.iter().map(|input| input.dtype());
+        let outputs = launch.outputs.iter().map(|(_, dtype)| *dtype);
+        let mut dtypes = inputs.chain(outputs).chain([launch.dtype]);
+        self.has_bf16 || dtypes.all(|dtype| dtype != Dtype::Bfloat16)
+    }
+}
+
 impl Emulator {
     pub(crate) fn new() -> Self {
-        let emulator = Self(Rc::new(tempfile::tempdir().unwrap()));
-        let runtime = format!("{SHIM_FOLDER}/runtime.cpp");
-        emulator.compile(RUNTIME_FLAGS, &["-c", &runtime, "-o", "runtime.o"]);
-        emulator
+        Self::with_gpu(Gpu::detect())
+    }
+
+    fn with_gpu(gpu: Option<Gpu>) -> Self {
+        Self(Rc::new(State {
+            compiler: Compiler::new(),
+            folder: tempfile::tempdir().unwrap(),
+            gpu,
+            record: RefCell::default(),
+        }))
     }
 
     pub(crate) fn kernel(&self, source: Source) -> Rc<dyn Launcher> {
         Rc::new(EmulatedKernel {
-            emulator: self.clone(),
+            state: Rc::clone(&self.0),
             source,
         })
     }
 
-    fn compile(&self, flags: &str, arguments: &[&str]) {
-        let mut command = Command::new(COMPILER.0);
-        command.args(["-std=c++17", "-fno-exceptions", "-I", SHIM_FOLDER]);
-        command.args(flags.split_whitespace()).args(arguments);
-        let output = command.current_dir(self.0.path()).output().unwrap();
-        let errors = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{command:?}: {errors}");
+    /// The loads of the last launch that had an input of this name.
+    pub(crate) fn loads(&self, input: &str) -> Loads {
+        let loads = self.0.record.borrow().loads.get(input).cloned();
+        loads.unwrap_or_else(|| panic!("no launch had an input `{input}`"))
     }
 
-    /// The program of this C++ text, which is compiled at its first use.
-    fn program(&self, text: &str) -> Command {
-        let name = pomona_store::digest::of_bytes(text.as_bytes());
-        let path = self.0.path().join(&name);
-        if !path.exists() {
-            fs::write(self.0.path().join("kernel.cpp"), text).unwrap();
-            self.compile(KERNEL_FLAGS, &[COMPILER.1, "-c", "kernel.cpp"]);
-            self.compile("", &["kernel.o", "runtime.o", "-ldl", "-o", &name]);
-        }
-        let mut command = Command::new(path);
-        command.current_dir(self.0.path());
-        command
+    /// The kernel's name for each launch without a fault.
+    pub(crate) fn launched(&self) -> Vec<String> {
+        self.0.record.borrow().launched.clone()
     }
-}
 
-/// A buffer parameter of a kernel.
-struct Buffer {
-    name: String,
-    dtype: Dtype,
-    count: usize,
-    /// `None` for an output.
-    bytes: Option<Vec<u8>>,
-}
-
-impl Buffer {
-    fn input(name: String, array: &Array) -> Result<Self, Exception> {
-        array.eval()?;
-        let mut count = 1;
-        for (size, stride) in array.shape().iter().zip(array.strides()).rev() {
-            if *size > 1 && *stride != count {
-                let fault = format!("strided input: MLX would copy `{name}` inside the launch");
-                return Err(Exception::custom(fault));
-            }
-            count *= *size as usize;
-        }
-        let bytes = array.reshape(&[-1])?.view::<u8>()?;
-        Ok(Self {
-            name,
-            dtype: array.dtype(),
-            count,
-            bytes: Some(bytes.try_as_slice::<u8>().unwrap().to_vec()),
-        })
+    /// The same for those that ran on the GPU too; `None` if launches stay on the CPU.
+    pub(crate) fn launched_on_metal(&self) -> Option<Vec<String>> {
+        let record = self.0.record.borrow();
+        self.0.gpu.map(|_| record.launched_on_metal.clone())
     }
 }
 
 impl EmulatedKernel {
-    /// The buffers in MLX's order: each input, with its shape if the body names that, and then the outputs.
-    fn buffers(&self, launch: &Launch<'_>) -> Result<Vec<Buffer>, Exception> {
-        assert_eq!(self.source.inputs.len(), launch.inputs.len());
-        assert_eq!(self.source.outputs.len(), launch.outputs.len());
-        let mut buffers = Vec::new();
-        for (name, array) in self.source.inputs.iter().zip(launch.inputs) {
-            buffers.push(Buffer::input(text_of(name).to_owned(), array)?);
-            let shape_name = format!("{}_shape", text_of(name));
-            if self.source.body.contains(&shape_name) {
-                let shape = Array::from_slice(array.shape(), &[array.ndim() as i32]);
-                buffers.push(Buffer::input(shape_name, &shape)?);
-            }
-        }
-        for (name, (shape, dtype)) in self.source.outputs.iter().zip(launch.outputs) {
-            buffers.push(Buffer {
-                name: text_of(name).to_owned(),
-                dtype: *dtype,
-                count: shape.iter().product::<i32>() as usize,
-                bytes: None,
-            });
-        }
-        Ok(buffers)
+    fn name(&self) -> String {
+        self.source.name.to_str().unwrap().to_owned()
     }
 
-    /// The product's header and body, in a function template like the one that MLX generates.
-    fn text(&self, launch: &Launch<'_>, buffers: &[Buffer]) -> String {
-        let header = text_of(METAL_HEADER).replace(THREADGROUP_DECLARATION, "SHIM_THREADGROUP(name, count)");
-        let mut template = vec!["typename T".to_owned()];
-        let mut instance = vec![metal_type(launch.dtype).0.to_owned()];
-        for (name, value) in launch.constants {
-            template.push(format!("int {}", text_of(name)));
-            instance.push(value.to_string());
-        }
-        let (mut parameters, mut arguments) = (Vec::new(), Vec::new());
-        for (index, buffer) in buffers.iter().enumerate() {
-            let qualifier = if buffer.bytes.is_some() { "const " } else { "" };
-            let pointer = format!("{qualifier}device {}*", metal_type(buffer.dtype).0);
-            parameters.push(format!("{pointer} {}", buffer.name));
-            arguments.push(format!("({pointer})buffers[{index}]"));
-        }
-        let [template, instance, parameters, arguments] =
-            [template, instance, parameters, arguments].map(|list| list.join(", "));
-        let (name, body) = (text_of(self.source.name), self.source.body);
-        format!(
-            "#include \"metal_shim.h\"\n{header}\n\
-             template <{template}> void {name}({parameters}, uint3 thread_position_in_grid) {{\n\
-             #line 1\n{body}\n}}\n\
-             void shim::kernel(void* const* buffers, Size at) {{ {name}<{instance}>({arguments}, at); }}\n"
-        )
-    }
-}
-
-impl Launcher for EmulatedKernel {
-    fn apply(&self, launch: &Launch<'_>) -> Result<Vec<Array>, Exception> {
-        let folder = self.emulator.0.path();
-        let buffers = self.buffers(launch)?;
-        let mut program = self.emulator.program(&self.text(launch, &buffers));
-        program.args(launch.grid.iter().chain(&launch.group).map(i32::to_string));
+    /// Leaves the outputs in the folder.
+    fn emulate(&self, launch: &Launch<'_>) -> Result<(), Exception> {
+        let folder = self.state.folder.path();
+        let buffers = buffer::of_launch(self.source, launch)?;
+        let text = translation::to_cpp(self.source, launch, &buffers);
+        let mut command = Command::new(self.state.compiler.program(&text)?);
+        command.args([buffer::list(&launch.grid), buffer::list(&launch.group)]);
         for buffer in &buffers {
-            if let Some(bytes) = &buffer.bytes {
-                fs::write(folder.join(&buffer.name), bytes).unwrap();
-            }
-            program.arg(if buffer.bytes.is_some() { "in" } else { "out" });
-            program.arg(&buffer.name);
-            program.args([buffer.count, metal_type(buffer.dtype).1].map(|number| number.to_string()));
+            fs::write(folder.join(&buffer.name), &buffer.bytes).unwrap();
+            command.args(buffer.arguments());
         }
-        let output = program.output().unwrap();
+        let output = command.current_dir(folder).output().unwrap();
         if !output.status.success() {
             let fault = String::from_utf8_lossy(&output.stderr);
             return Err(Exception::custom(format!("{fault}; {}", output.status)));
         }
+        let mut record = self.state.record.borrow_mut();
+        record.launched.push(self.name());
+        for (line, buffer) in String::from_utf8_lossy(&output.stdout).lines().zip(&buffers) {
+            record.loads.insert(buffer.name.clone(), loads_of(line, buffer));
+        }
+        Ok(())
+    }
+
+    fn emulated_outputs(&self, launch: &Launch<'_>) -> Result<Vec<Array>, Exception> {
         let mut arrays = Vec::new();
         for (name, (shape, dtype)) in self.source.outputs.iter().zip(launch.outputs) {
-            let bytes = fs::read(folder.join(text_of(name))).unwrap();
+            let bytes = fs::read(self.state.folder.path().join(name.to_str().unwrap())).unwrap();
             let bytes = Array::from_slice(&bytes, &[bytes.len() as i32]);
             arrays.push(bytes.view_dtype(*dtype)?.reshape(shape)?);
         }
         Ok(arrays)
     }
+
+    fn run_on_metal(&self, launch: &Launch<'_>) -> Result<Vec<Array>, Exception> {
+        let kernel = Kernel::new(self.source, true).expect("a kernel for Metal");
+        let outputs = mlx_rs::with_device(Device::gpu(), || kernel.apply(launch))?;
+        eval(&outputs)?;
+        self.state.record.borrow_mut().launched_on_metal.push(self.name());
+        Ok(outputs)
+    }
 }
 
-fn text_of(name: &CStr) -> &str {
-    name.to_str().unwrap()
+impl Launcher for EmulatedKernel {
+    fn apply(&self, launch: &Launch<'_>) -> Result<Vec<Array>, Exception> {
+        self.emulate(launch)?;
+        match self.state.gpu.is_some_and(|gpu| gpu.takes(launch)) {
+            true => self.run_on_metal(launch),
+            false => self.emulated_outputs(launch),
+        }
+    }
 }
 
-/// Name and bytes of a type.
-fn metal_type(dtype: Dtype) -> (&'static str, usize) {
-    match dtype {
-        Dtype::Bfloat16 => ("bfloat16_t", 2),
-        Dtype::Float16 => ("float16_t", 2),
-        Dtype::Float32 => ("float", 4),
-        Dtype::Int32 => ("int", 4),
-        other => panic!("the emulator has no {other:?}"),
+/// Parses a line `NAME TOTAL DISTINCT MOST`.
+fn loads_of(line: &str, buffer: &Buffer) -> Loads {
+    let words: Vec<&str> = line.split(' ').collect();
+    assert_eq!(words[0], buffer.name);
+    Loads {
+        total: words[1].parse().unwrap(),
+        distinct: words[2].parse().unwrap(),
+        most: words[3].parse().unwrap(),
+        strides: buffer.strides.clone(),
     }
 }
