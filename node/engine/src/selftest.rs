@@ -7,8 +7,11 @@ mod attention;
 mod delta;
 mod encoder;
 mod experts;
+#[cfg(test)]
+mod kernel_tests;
 mod layers;
 mod numbers;
+mod paged_head;
 mod products;
 mod sampling;
 #[cfg(test)]
@@ -86,11 +89,16 @@ impl Case {
         let passes = |result: &Result<f64, Exception>| result.as_ref().is_ok_and(|error| *error <= tolerance);
         let mut result = (self.measure)(backend);
         let mut slower = backend.clone();
+        // The cases of variants on probation force them.
+        let takes = |path: FastPath| match FastPath::ON_PROBATION.contains(&path) {
+            true => backend.offers(path),
+            false => backend.uses(path),
+        };
         let mut suspects = self
             .paths
             .iter()
             .copied()
-            .filter(|path| !passes(&result) && backend.uses(*path));
+            .filter(|path| !passes(&result) && takes(*path));
         let suspect = suspects.find(|path| {
             slower.disabled.insert(*path);
             passes(&(self.measure)(&slower))
@@ -132,10 +140,13 @@ fn tolerance(dtype: Dtype) -> f64 {
 fn cases(backend: &Backend, largest: Size) -> impl Iterator<Item = Case> + use<> {
     let tables = [
         products::cases(),
+        products::variant_cases(backend),
         experts::cases(),
+        paged_head::cases(),
         layers::cases(),
         attention::cases(),
         attention::quantized_cases(),
+        attention::variant_cases(backend),
         delta::cases(backend),
         encoder::cases(),
         vision::cases(),

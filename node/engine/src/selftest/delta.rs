@@ -1,7 +1,7 @@
 //! The gated delta rule, in plain operations and as our kernel.
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 
 use std::rc::Rc;
 

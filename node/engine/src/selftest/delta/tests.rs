@@ -27,32 +27,11 @@ const TYPES: [(Dtype, f64); 3] = [
 ];
 
 /// The text to replace, its replacement, and how the report begins.
-const FAULTS: [(&str, &str, &str); 9] = [
+const FAULTS: [(&str, &str, &str); 4] = [
     ("head / (HEADS / KEY_HEADS)", "head % KEY_HEADS", "wrong values"),
     ("raw > 20.0f", "raw > 200.0f", "wrong values"),
-    (
-        "ROW_LANES == 0)",
-        "ROW_LANES == 0 && local_dim > 0)",
-        "never written",
-    ),
-    (
-        "after[state_at + COLUMN(i)]",
-        "after[state_at + COLUMN(i) + 1]",
-        "out of bounds",
-    ),
-    (
-        "(keys, TILE * KEY_DIM)",
-        "(keys, TILE * KEY_DIM - 1)",
-        "out of bounds",
-    ),
     ("BARRIER();  // The tile is prepared.", "", "race"),
     ("BARRIER();  // The tile may be overwritten.", "", "race"),
-    (
-        "LANE_SUM(key_square)",
-        "lane > 0 ? LANE_SUM(key_square) : 1.0f",
-        "divergent",
-    ),
-    ("TILE = 8", "TILE = 64", "too much threadgroup memory"),
 ];
 
 fn emulate(
@@ -75,6 +54,25 @@ fn emulate(
     measure(run, Some(emulator.kernel(source)), &backend)
 }
 
+pub(crate) fn emulated_case(emulator: &Emulator) {
+    let (dtype, tolerance) = TYPES[1];
+    let error = emulate(emulator, fused::SOURCE, (SHAPE, 2, 11), dtype).unwrap();
+    assert!(error <= tolerance, "{error}");
+}
+
+#[test]
+fn metal_source_takes_long_drafts_of_recommended_models_and_loads_each_state_once() {
+    let emulator = Emulator::new();
+    let (dtype, tolerance) = TYPES[0];
+    for (shape, len) in [(QWEN_9B, 32), (QWEN_27B, 5)] {
+        let error = emulate(&emulator, fused::SOURCE, (shape, 1, len), dtype).unwrap();
+        assert!(error <= tolerance, "{shape:?}: {error}");
+        let state_bytes = (shape.heads * shape.value_dim * shape.key_dim * 4) as u64;
+        let loads = emulator.loads("before");
+        assert_eq!((loads.total, loads.most), (state_bytes, 1), "{shape:?}");
+    }
+}
+
 #[test]
 fn metal_source_matches_the_reference() {
     let emulator = Emulator::new();
@@ -95,7 +93,7 @@ fn metal_source_matches_the_reference() {
 }
 
 #[test]
-fn the_emulator_names_planted_faults() {
+fn faults_in_the_metal_source_are_found() {
     let emulator = Emulator::new();
     for (old, new, expected) in FAULTS {
         let source = fused::SOURCE.replacing(old, new);
