@@ -1,4 +1,5 @@
-# Runs README's commands and the tests on Linux and macOS, benchmarks beside mlx_lm.server, and installs the Mac archive.
+# Runs README's commands and the tests on Linux and macOS, runs our kernels with Metal, benchmarks beside mlx_lm.server,
+# and installs the Mac archive.
 name: ci
 
 on:
@@ -53,6 +54,19 @@ jobs:
         run: |
           ulimit -Sn 256
           .ci/run
+
+  # Fails unless Metal compiled and ran every kernel. A hosted Mac leaves out the launches in bf16; the repository's
+  # variable METAL_RUNNER can name a real one, which runs no pull requests.
+  kernels:
+    runs-on: ${{ github.event_name == 'push' && vars.METAL_RUNNER || 'macos-26' }}
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/toolchain
+      - run: brew install cargo-nextest
+      - run: cargo xtask test kernels
 
   # Both servers compute in f32 on the CPU, so this tests the command, and says nothing of a Mac's GPU.
   bench:
