@@ -5,6 +5,7 @@ mod nextest;
 mod selection;
 mod sequence;
 
+use std::path::Path;
 use std::process::Command;
 
 use clap::ValueEnum;
@@ -12,7 +13,7 @@ use clap::ValueEnum;
 use self::nextest::Built;
 use self::selection::Group;
 pub(crate) use self::sequence::Options as SequenceOptions;
-use crate::commands::{CI, RELEASE, cargo_test, run};
+use crate::commands::{CI, RELEASE, cargo_test, output, run};
 use crate::report::Report;
 use crate::{
     bench, dist, git_install, hub, idle, mlx, model, node, page, prometheus, python, released, servers, up,
@@ -208,6 +209,12 @@ fn usual(built: &Built, filterset: &str, with_servers: bool, report: &mut Report
     {
         skipped.push(selection::SSH);
     }
+    if report
+        .require(selection::DRAFT_COVERAGE.name, install_rust_books())?
+        .is_none()
+    {
+        skipped.push(selection::DRAFT_COVERAGE);
+    }
     let mut long = LONG_TESTS.to_vec();
     match with_servers {
         true => variables.extend(servers::install()?),
@@ -221,6 +228,16 @@ fn usual(built: &Built, filterset: &str, with_servers: bool, report: &mut Report
     // OpenBLAS's threads spin while they wait for each other, which wastes cores that tests share.
     command.envs(variables).env("OPENBLAS_NUM_THREADS", "1");
     Ok(command)
+}
+
+/// Rust's books are real English and Chinese prose. A minimal toolchain lacks them.
+fn install_rust_books() -> anyhow::Result<()> {
+    let sysroot = output("rustc", Command::new("rustc").args(["--print", "sysroot"]))?;
+    if Path::new(sysroot.trim()).join("share/doc/rust/html/book").exists() {
+        return Ok(());
+    }
+    let mut rustup = Command::new("rustup");
+    run("rustup", rustup.args(["component", "add", "rust-docs"]))
 }
 
 /// The command that runs tests one after the other, with their output on the terminal.

@@ -56,6 +56,10 @@ pub(super) const LONG_ON_METALS_PATHS: Group = Group {
     filterset: "test(=logits_match_mlx_lm_for_any_chunking) or test(=generation_continues_after_kv_row_growth) \
                 or test(=with_sliding_windows) or test(=windows_never_miss_a_token)",
 };
+pub(super) const DRAFT_COVERAGE: Group = Group {
+    name: "lean drafts on real texts",
+    filterset: "binary(=draft_coverage)",
+};
 pub(super) const PAGE: Group = Group {
     name: "the page in a browser",
     filterset: "binary(=e2e) and test(/^page::/)",
