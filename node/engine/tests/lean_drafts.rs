@@ -39,7 +39,8 @@ fn in_4_bits(hidden: i32) -> Weight {
 fn a_draft_reads_30_percent_of_the_output_layer_and_copies_none() {
     let backend = Backend::detect();
     let text: Vec<u32> = (0..20_000).map(|nth| nth * 7919 % VOCAB as u32).collect();
-    let vocabulary = DraftVocabulary::after(&text, &[], VOCAB as u32).unwrap();
+    // An answer of common tokens keeps the drafts lean.
+    let vocabulary = DraftVocabulary::after(&text, &[1; 256], VOCAB as u32).unwrap();
     for (name, weight) in [
         ("4 bits", in_4_bits(1024)),
         ("dense", Weight::Dense(floats(VOCAB, 64))),

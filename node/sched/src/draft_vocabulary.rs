@@ -28,6 +28,13 @@ const SMOOTHING_BANDS: usize = 4;
 const DECAY_TOKENS: f32 = 256.0;
 /// Score of the first band without evidence. It falls by Zipf's law.
 const PRIOR: f32 = 0.1;
+/// First page of the tail. Qwen3.5 has the languages other than English and Chinese there, each scattered over more
+/// pages than are kept, which would miss 5 % and more of their tokens.
+const TAIL_PAGE: usize = 2 * KEPT_PAGES;
+/// A text drafts from the whole vocabulary while this many of its [`RECENT_TOKENS`] lie in the tail. Counting missed
+/// tokens instead does not tell these languages from Chinese or code.
+const MIN_TAIL_TOKENS: usize = 8;
+const RECENT_TOKENS: usize = 256;
 
 /// The pages of the output layer that drafts read. Page `p` has the tokens from `p * PAGE_TOKENS` on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,7 +54,7 @@ impl DraftVocabulary {
     /// Tokens of a page.
     pub const PAGE_TOKENS: u32 = PAGE_TOKENS;
 
-    /// Chooses the pages for the tokens after a text; `None` for a vocabulary that stays whole.
+    /// Chooses the pages for the tokens after a text; `None` for a vocabulary or a text that needs all of them.
     pub fn after(prompt: &[u32], answer: &[u32], vocab: u32) -> Option<Self> {
         let count = (vocab / PAGE_TOKENS) as usize;
         if count < MIN_PAGES || !vocab.is_multiple_of(PAGE_TOKENS) {
@@ -55,7 +62,11 @@ impl DraftVocabulary {
         }
         // Image ids lie beyond every vocabulary.
         let latest = prompt.iter().chain(answer).rev().take(WINDOW_TOKENS);
-        let used = used_pages(latest.copied().filter(|token| *token < vocab), count);
+        let latest = latest.copied().filter(|token| *token < vocab);
+        if is_in_tail(latest.clone(), count) {
+            return None;
+        }
+        let used = used_pages(latest, count);
         let of_band = |band: usize| band * BAND_PAGES..count.min((band + 1) * BAND_PAGES);
         let candidates = (count - SPECIAL_PAGES..count)
             .chain(used.iter().take(MAX_USED_PAGES).map(|used| used.page))
@@ -76,6 +87,15 @@ impl DraftVocabulary {
     pub fn contains(&self, token: u32) -> bool {
         self.pages.binary_search(&(token / PAGE_TOKENS)).is_ok()
     }
+}
+
+/// Whether a text, the latest token first, is in a language of the tail.
+fn is_in_tail(tokens: impl Iterator<Item = u32>, count: usize) -> bool {
+    let tail = TAIL_PAGE..count - SPECIAL_PAGES;
+    let pages = tokens
+        .take(RECENT_TOKENS)
+        .map(|token| (token / PAGE_TOKENS) as usize);
+    pages.filter(|page| tail.contains(page)).count() >= MIN_TAIL_TOKENS
 }
 
 /// The pages of some tokens; both have the latest first.

@@ -66,14 +66,20 @@ fn prose(book: &str) -> String {
         .replace("&amp;", "&")
 }
 
-/// Percent of the tokens of `answer` that drafts can name.
-fn coverage(prompt: &[u32], answer: &[u32]) -> f64 {
-    let mut covered = 0;
+/// Percent of the tokens of `answer` that drafts can name, and percent of its steps that are lean.
+fn coverage(prompt: &[u32], answer: &[u32]) -> (f64, f64) {
+    let (mut covered, mut lean) = (0, 0);
     for (nth, step) in answer.chunks(STEP_TOKENS).enumerate() {
-        let vocabulary = DraftVocabulary::after(prompt, &answer[..nth * STEP_TOKENS], VOCAB).unwrap();
-        covered += step.iter().filter(|token| vocabulary.contains(**token)).count();
+        let vocabulary = DraftVocabulary::after(prompt, &answer[..nth * STEP_TOKENS], VOCAB);
+        let is_covered = |token: &&u32| vocabulary.as_ref().is_none_or(|kept| kept.contains(**token));
+        covered += step.iter().filter(is_covered).count();
+        lean += usize::from(vocabulary.is_some());
     }
-    100.0 * covered as f64 / answer.len() as f64
+    let percent = |part: usize, all: usize| 100.0 * part as f64 / all as f64;
+    (
+        percent(covered, answer.len()),
+        percent(lean, answer.len().div_ceil(STEP_TOKENS)),
+    )
 }
 
 #[test]
@@ -94,8 +100,25 @@ fn lean_drafts_cover_98_percent_of_english_chinese_and_code() {
         ("Chinese", &chinese, &english),
         ("code", &code, &chinese),
     ] {
-        let (alone, after_other) = (coverage(&[], text), coverage(&other[..PROMPT_TOKENS], text));
-        println!("{name}: {alone:.2} % alone, {after_other:.2} % after a prompt in another language");
-        assert!(alone >= 98.0 && after_other >= 98.0, "{name}");
+        for prompt in [&other[..0], &other[..PROMPT_TOKENS]] {
+            let (covered, lean) = coverage(prompt, text);
+            let before = prompt.len();
+            println!("{name} after {before} tokens of another language: {covered:.2} %, {lean:.1} % lean");
+            // Steps over the whole vocabulary cover everything, so they must not make up the coverage.
+            assert!(covered >= 98.0 && lean >= 99.0, "{name}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs Qwen's vocabulary and texts: `cargo xtask test`"]
+fn drafts_cover_99_percent_of_other_languages_after_an_english_prompt() {
+    let tokenizer = tokenizer();
+    let english = tokenizer.encode_ordinary(&prose("book"));
+    for language in ["ja", "ko", "es"] {
+        let text = tokenizer.encode_ordinary(&prose(&format!("rust-by-example/{language}")));
+        let (covered, lean) = coverage(&english[..PROMPT_TOKENS], &text[..TEXT_TOKENS]);
+        println!("{language}: {covered:.2} %, {lean:.1} % lean");
+        assert!(covered >= 99.0, "{language}");
     }
 }

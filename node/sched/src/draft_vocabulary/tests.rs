@@ -37,14 +37,23 @@ fn image_ids_choose_no_pages() {
 
 #[test]
 fn new_tokens_follow_the_answer_into_another_script() {
-    let (prompt, answer) = (scattered(0, 100_000), scattered(150_000, 400));
+    let (prompt, answer) = (scattered(0, 100_000), scattered(95_000, 400));
     let kept_of_script = |answer: &[u32]| {
         let vocabulary = DraftVocabulary::after(&prompt, answer, VOCAB).unwrap();
-        let script = 150_000..200_000;
+        let script = 95_000..145_000;
         script.filter(|token| vocabulary.contains(*token)).count()
     };
     assert_eq!(kept_of_script(&[]), 0);
     assert!(kept_of_script(&answer) > 30_000);
+}
+
+#[test]
+fn a_language_of_the_tail_drafts_from_all_tokens_while_it_lasts() {
+    let is_lean = |prompt: &[u32], answer: &[u32]| DraftVocabulary::after(prompt, answer, VOCAB).is_some();
+    let (common, tail) = (scattered(0, 256), scattered(150_000, 8));
+    assert!(is_lean(&common, &tail[..7]) && !is_lean(&common, &tail));
+    assert!(!is_lean(&tail, &common[..248]) && is_lean(&tail, &common[..249]));
+    assert!(is_lean(&common, &Vec::from_iter(SPECIAL_TOKENS)));
 }
 
 proptest! {
@@ -54,6 +63,7 @@ proptest! {
     fn any_text_keeps_the_budget_with_special_and_latest_tokens(
         text in prop::collection::vec(0..VOCAB, 0..20_000),
     ) {
+        let text = [text, scattered(0, RECENT_TOKENS as u32)].concat();
         let vocabulary = after(&text);
         let pages = vocabulary.pages();
         prop_assert_eq!(pages.len(), KEPT_PAGES);

@@ -82,12 +82,13 @@ pub(crate) fn counting_with_errors(errors: i32) -> TempDir {
     })
 }
 
-/// The id that a token of the counting model has in [`counting_in_a_large_vocabulary`].
+/// The id that a token of the counting model has in [`counting_in_a_large_vocabulary`]. It lies before the tail, so that
+/// drafts stay lean.
 pub(crate) fn large_id(token: u32) -> u32 {
-    token * 37 % VOCAB as u32 * 2579 + 5
+    token * 37 % VOCAB as u32 * 1531 + 5
 }
 
-/// The counting model with its tokens scattered over [`LARGE_VOCAB`] ids. After any other id all logits are equal.
+/// The counting model with its tokens scattered among [`LARGE_VOCAB`] ids. After any other id all logits are equal.
 pub(crate) fn counting_in_a_large_vocabulary() -> TempDir {
     let (small, folder) = (counting(), tempfile::tempdir().unwrap());
     let mut rows = vec![VOCAB as u32; LARGE_VOCAB as usize];
