@@ -93,6 +93,7 @@ pub mod pace;
 pub mod pass;
 mod pooling;
 mod recovery;
+mod row_error;
 pub mod sampler;
 mod self_attention;
 pub mod selftest;

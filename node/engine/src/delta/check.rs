@@ -2,9 +2,9 @@
 
 use std::rc::Rc;
 
+use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use mlx_rs::transforms::eval;
-use mlx_rs::{Array, Dtype};
 use pomona_common::machine::selftest::FastPath;
 use pomona_sched::{KvOp, KvSlot, SlabId};
 use pomona_store::{DecoderConfig, LayerKind};
@@ -14,6 +14,7 @@ use crate::backend::Backend;
 use crate::kernel::Launcher;
 use crate::kv::KvSlabs;
 use crate::pass::{Feed, Pass};
+use crate::row_error::{squared_norms, worst_row};
 use crate::sampler::draw::{GAMMA, mix};
 use crate::state_write::StateInputs;
 use crate::states::States;
@@ -188,27 +189,4 @@ fn run_step(
     pass.commit(kv)?;
     eval(pass.written(kv))?;
     Ok(output)
-}
-
-/// Largest relative error of a row; infinite for NaN.
-fn worst_row(got: &Array, expected: &Array) -> Result<f32, Exception> {
-    let errors = squared_norms(&got.as_dtype(Dtype::Float32)?.subtract(expected)?)?;
-    let norms = squared_norms(expected)?;
-    // A head that stores almost nothing is measured against the others.
-    let floor = 1e-6 * norms.iter().sum::<f32>() / norms.len() as f32 + f32::MIN_POSITIVE;
-    let relative = errors
-        .iter()
-        .zip(&norms)
-        .map(|(error, norm)| match error.is_nan() {
-            true => f32::INFINITY,
-            false => (error / (norm + floor)).sqrt(),
-        });
-    Ok(relative.fold(0.0, f32::max))
-}
-
-fn squared_norms(rows: &Array) -> Result<Vec<f32>, Exception> {
-    let sums = rows.as_dtype(Dtype::Float32)?.square()?.sum_axis(1, false)?;
-    sums.eval()?;
-    let numbers = sums.to_vec_cast::<f32>();
-    numbers.map_err(|error| Exception::custom(error.to_string()))
 }

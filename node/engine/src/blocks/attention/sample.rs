@@ -8,6 +8,7 @@ use super::{Attend, Heads, attend_unfused};
 use crate::backend::Backend;
 use crate::blocks::mask::Mask;
 use crate::ops;
+use crate::row_error::worst_row;
 use crate::sampler::draw::{GAMMA, mix};
 
 /// A slab's rows, of which the last is used, so that views begin inside their array.
@@ -97,18 +98,6 @@ impl Step {
             ..input
         };
         let expected = attend_unfused(&reference, self.scale(), backend)?;
-        let squared_norms = |rows: &Array| rows.reshape(&[-1, dim])?.square()?.sum_axis(1, false);
-        let errors = squared_norms(&wide(got)?.subtract(&expected)?)?.divide(squared_norms(&expected)?)?;
-        errors.eval()?;
-        let errors = errors.to_vec_cast::<f32>();
-        let errors = errors.map_err(|error| Exception::custom(error.to_string()))?;
-        let relative = |error: f32| {
-            if error.is_nan() {
-                f32::INFINITY
-            } else {
-                error.sqrt()
-            }
-        };
-        Ok(errors.into_iter().map(relative).fold(0.0, f32::max))
+        worst_row(&got.reshape(&[-1, dim])?, &expected.reshape(&[-1, dim])?)
     }
 }

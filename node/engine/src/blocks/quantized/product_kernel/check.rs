@@ -7,6 +7,7 @@ use pomona_store::Packing;
 
 use crate::blocks::quantized::{Quantized, products, samples};
 use crate::kernel::Launcher;
+use crate::row_error::worst_row;
 
 /// The edges of one tile of rows and of two, which are a pipeline each.
 const ROW_COUNTS: [i32; 4] = [5, 8, 9, 16];
@@ -35,16 +36,4 @@ pub(super) fn compare(kernel: &dyn Launcher, dtype: Dtype, packing: Packing) -> 
 fn reference(x: &Array, weight: &Quantized) -> Result<Array, Exception> {
     let weight = weight.clone().with_scales_in(Dtype::Float32)?;
     products::quantized_matmul(&x.as_dtype(Dtype::Float32)?, &weight)
-}
-
-/// Largest relative error of a row; infinite for NaN.
-fn worst_row(got: &Array, expected: &Array) -> Result<f32, Exception> {
-    let norms = |rows: &Array| rows.square()?.sum_axis(1, false)?.sqrt();
-    let difference = got.as_dtype(Dtype::Float32)?.subtract(expected)?;
-    let errors = norms(&difference)?.divide(norms(expected)?)?;
-    errors.eval()?;
-    let errors = errors.to_vec_cast::<f32>();
-    let errors = errors.map_err(|error| Exception::custom(error.to_string()))?;
-    let or_infinite = |error: f32| if error.is_nan() { f32::INFINITY } else { error };
-    Ok(errors.into_iter().map(or_infinite).fold(0.0, f32::max))
 }
