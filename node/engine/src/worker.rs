@@ -293,14 +293,15 @@ impl Worker {
                 (step, outcome)
             }
             Decision::Resume(step) => {
-                tuning::begin_step(&step, &self.models, &mut self.tuner);
-                let outcome =
-                    self.steps
-                        .resume(&step, &mut self.models, &mut self.sequences, &mut self.scheduler);
+                let outcome = self.resume_step(&step);
                 (step, outcome)
             }
         };
-        self.progress += u64::from(outcome.is_ok());
+        // A failed step stays on record until the engine has survived it.
+        if outcome.is_ok() {
+            self.progress += 1;
+            self.leave_ended_step();
+        }
         self.steps
             .count(step.class, matches!(outcome, Ok(Outcome::Interrupted(_))));
         let slice_time = self.clock.now() - now;
@@ -313,6 +314,7 @@ impl Worker {
             Err(error) => {
                 let failed = self.steps.fail(step, &mut self.scheduler);
                 self.recover(&failed, error)?;
+                self.leave_ended_step();
             }
         }
         self.send_progress(now)?;
@@ -353,6 +355,7 @@ impl Worker {
                 .finish_queued(step, &mut self.models, &self.sequences, &self.scheduler);
         }
         self.steps.settle_queued(&mut self.sequences)?;
+        self.tuner.leave_steps();
         if let Err(error) = drafts::add(step, &depths, &mut self.models, &self.sequences, &self.backend) {
             drafts::drop_drafter(&step.model, error, &mut self.models, &mut self.scheduler)?;
             self.buffers.note_unused();
@@ -365,6 +368,20 @@ impl Worker {
             &mut self.sequences,
             &mut self.scheduler,
         )
+    }
+
+    fn resume_step(&mut self, step: &Step) -> Result<Outcome, StepError> {
+        self.steps.settle_queued(&mut self.sequences)?;
+        tuning::begin_step(step, &self.models, &mut self.tuner);
+        self.steps
+            .resume(step, &mut self.models, &mut self.sequences, &mut self.scheduler)
+    }
+
+    /// Keeps a hang between steps from being blamed on variants. A queued step has those of the step before it.
+    fn leave_ended_step(&mut self) {
+        if !self.steps.has_queued() {
+            self.tuner.leave_steps();
+        }
     }
 
     fn finish_step(
@@ -388,6 +405,7 @@ impl Worker {
         tuning::end_step(
             &step,
             took,
+            self.clock.now(),
             &mut self.models,
             &mut self.tuner,
             &mut self.scheduler,
@@ -417,8 +435,9 @@ impl Worker {
         if let Err(error) = self.steps.settle_queued(&mut self.sequences)
             && let Some(failed) = self.steps.failed_queued_step()
         {
-            return self.recover(&failed, error);
+            self.recover(&failed, error)?;
         }
+        self.leave_ended_step();
         Ok(())
     }
 

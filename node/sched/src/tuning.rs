@@ -191,6 +191,10 @@ impl Tuning {
 
     pub fn conclude(&mut self, variant: FastPath, verdict: Verdict) {
         self.record.running = None;
+        if verdict.is_win() {
+            // An interrupted trial must not count against the winner's steps.
+            self.record.crashes.remove(&variant);
+        }
         self.record.set_verdict(variant, verdict);
         self.update();
     }
@@ -375,6 +379,15 @@ mod tests {
             [FOLDED].into()
         );
         assert_eq!(tuning.record.note_lost_step(&[FOLDED], true), [FOLDED]);
+    }
+
+    #[test]
+    fn a_win_clears_the_count_of_interrupted_trials() {
+        let mut tuning = on_probation(None, "M4", "1");
+        tuning.note_failure(FOLDED, Verdict::Crashed);
+        tuning.conclude(FOLDED, WIN);
+        assert!(tuning.record.note_lost_step(&[FOLDED], false).is_empty());
+        assert_eq!(tuning.record.note_lost_step(&[FOLDED], false), [FOLDED]);
     }
 
     #[test]

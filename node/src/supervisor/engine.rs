@@ -22,6 +22,8 @@ const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// allocator give up.
 const MEMORY_SIGNALS: [i32; 2] = [SIGKILL, 6];
 const SIGKILL: i32 = 9;
+/// SIGHUP, SIGINT, SIGQUIT and SIGTERM, with which an operator or a shutdown ends a process.
+const STOP_SIGNALS: [i32; 4] = [1, 2, 3, 15];
 
 pub(super) struct Engine {
     configured: EngineProgram,
@@ -57,8 +59,8 @@ impl Exit {
 
     /// Whether the engine gave up or crashed by itself, as after a command buffer that macOS has ended.
     pub(super) fn is_failure(&self) -> bool {
-        let was_killed = self.signal() == Some(SIGKILL) && !self.was_enforced;
-        !self.was_closed && !self.was_wedged && !was_killed
+        let was_stopped = self.signal().is_some_and(|signal| STOP_SIGNALS.contains(&signal));
+        !self.was_closed && !self.was_wedged && !was_stopped && self.memory_signal().is_none()
     }
 
     /// The signal, if it points to a lack of memory: not one of this node, or an operator's polite one.
@@ -219,5 +221,29 @@ impl Engine {
     pub(super) fn describe(&self, view: &mut EngineView) {
         view.pid = self.process().and_then(EngineProcess::pid);
         view.protocol = self.process().map(EngineProcess::protocol);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signals_of_an_operator_or_of_a_lack_of_memory_are_no_failures() {
+        let is_failure = |wait_status: i32, was_enforced: bool| {
+            let exit = Exit {
+                status: Some(ExitStatus::from_raw(wait_status)),
+                started_at: SystemTime::UNIX_EPOCH,
+                was_closed: false,
+                was_wedged: false,
+                was_enforced,
+            };
+            exit.is_failure()
+        };
+        for signal in [1, 2, 3, 6, 9, 15] {
+            assert!(!is_failure(signal, false), "{signal}");
+        }
+        let (segfault, exit_code_1) = (11, 1 << 8);
+        assert!(is_failure(segfault, false) && is_failure(exit_code_1, false) && is_failure(SIGKILL, true));
     }
 }

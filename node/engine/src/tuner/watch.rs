@@ -33,7 +33,7 @@ impl Tuner {
     }
 
     /// Judges the time of a step. Returns whether the variants of its model's shape have changed.
-    pub(crate) fn end_step(&mut self, step: &Step, took: Duration, decoder: &Decoder) -> bool {
+    pub(crate) fn end_step(&mut self, step: &Step, took: Duration, now: Duration, decoder: &Decoder) -> bool {
         let is_warm = std::mem::replace(&mut self.is_warm, true);
         let Some((variants, limit)) = self.watched(step, decoder).filter(|_| is_warm) else {
             return false;
@@ -41,7 +41,12 @@ impl Tuner {
         let model = &step.model;
         let watch = self.watches.entry(model.clone()).or_default();
         let before = watch.suspended().count();
-        let dropped = watch.note(&variants, took.div_duration_f64(limit), self.is_short_of_memory);
+        let dropped = watch.note(
+            &variants,
+            took.div_duration_f64(limit),
+            self.is_short_of_memory,
+            now,
+        );
         let after = watch.suspended().count();
         if after > before {
             let suspended = FastPath::list(watch.suspended());

@@ -11,6 +11,7 @@ use pomona_common::machine::tuning::Verdict;
 use pomona_common::{Failure, ModelName};
 use pomona_sched::{RowWork, Scheduler, SequenceId, Step};
 
+use crate::backend::Backend;
 use crate::finite::NotFinite;
 use crate::recovery::{Cause, suspects};
 use crate::tuner::Tuner;
@@ -41,8 +42,8 @@ impl From<NotFinite> for StepError {
 pub(crate) struct FailedStep {
     pub(crate) model: ModelName,
     pub(crate) ids: Vec<SequenceId>,
-    /// Tokens of its longest row.
-    pub(crate) tokens: u32,
+    /// Tokens of each row.
+    pub(crate) rows: Vec<u32>,
 }
 
 impl FailedStep {
@@ -50,8 +51,15 @@ impl FailedStep {
         Self {
             model: step.model.clone(),
             ids: step.rows.iter().map(|row| row.id).collect(),
-            tokens: step.rows.iter().map(RowWork::fed).fold(1, u32::max),
+            rows: step.rows.iter().map(RowWork::fed).collect(),
         }
+    }
+
+    /// The fast paths that may have failed it, the likeliest first.
+    fn suspects(&self, backend: &Backend) -> Vec<FastPath> {
+        let mut paths = variants::serving(&self.rows, backend);
+        paths.extend(suspects(self.rows.iter().copied().fold(1, u32::max)));
+        paths
     }
 
     /// Records with its model that it has failed for the sequences `ids`. Returns those that get no retry.
@@ -65,12 +73,9 @@ impl FailedStep {
             return BTreeSet::new();
         };
         let backend = &lane.decoder.backend;
-        // Only the longest row is known, and the others have at least one token.
-        let mut rows = vec![1; self.ids.len().saturating_sub(1)];
-        rows.push(self.tokens);
-        let on_probation = variants::serving(&rows, backend).into_iter();
-        let suspect = on_probation
-            .chain(suspects(self.tokens))
+        let suspect = self
+            .suspects(backend)
+            .into_iter()
             .find(|path| backend.uses(*path));
         lane.recovery.note_failure(ids, cause, suspect)
     }

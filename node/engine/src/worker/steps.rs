@@ -86,7 +86,7 @@ impl Steps {
         self.slice(step, running, models, sequences, scheduler)
     }
 
-    /// Runs the next slice of an interrupted step, whose rows may have moved or ended.
+    /// Runs the next slice of an interrupted step, whose rows may have moved or ended, while none is queued.
     pub(crate) fn resume(
         &mut self,
         step: &Step,
@@ -94,7 +94,6 @@ impl Steps {
         sequences: &mut Sequences,
         scheduler: &mut Scheduler,
     ) -> Result<Outcome, StepError> {
-        self.settle_queued(sequences)?;
         let running = self.passes.remove(&step.tier);
         let mut running = running.ok_or_else(|| Exception::custom("an interrupted step has no pass"))?;
         let rows = running.ids.iter().map(|id| row_of(step, *id));
@@ -258,6 +257,10 @@ impl Steps {
         step.rows.iter().all(|row| row.emits && row.len == 1) && is_short && !rests && !drafts
     }
 
+    pub(crate) fn has_queued(&self) -> bool {
+        self.queued.is_some()
+    }
+
     /// Whether the queued step is this one, but for sequences that have ended.
     pub(crate) fn is_queued(&self, step: &Step, sequences: &Sequences) -> bool {
         self.queued.as_ref().is_some_and(|queued| {
@@ -356,7 +359,7 @@ impl Steps {
         self.queued.as_ref().map(|queued| FailedStep {
             model: queued.model.clone(),
             ids: queued.ids.clone(),
-            tokens: 1,
+            rows: vec![1; queued.ids.len()],
         })
     }
 

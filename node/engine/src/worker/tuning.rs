@@ -95,12 +95,13 @@ pub(crate) fn begin_step(step: &Step, models: &Models, tuner: &mut Tuner) {
 pub(crate) fn end_step(
     step: &Step,
     took: Duration,
+    now: Duration,
     models: &mut Models,
     tuner: &mut Tuner,
     scheduler: &mut Scheduler,
 ) {
     let lane = models.lane(&step.model);
-    if lane.is_some_and(|lane| tuner.end_step(step, took, &lane.decoder)) {
+    if lane.is_some_and(|lane| tuner.end_step(step, took, now, &lane.decoder)) {
         for model in of_same_shape(&step.model, models, tuner) {
             models.choose_paths(&model, tuner, scheduler);
         }

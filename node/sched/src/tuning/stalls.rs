@@ -20,6 +20,9 @@ const CONTRAST: f64 = 4.0;
 const MAX_STRIKES: u32 = 3;
 /// Normal steps with a variant that take back one of its strikes.
 const FORGIVING_STEPS: u32 = 1000;
+/// Time after a variant's last strike from which one normal step takes back all of them: a pause of the machine looks
+/// like a stall. Time alone does not, since a variant that always stalls may be used rarely.
+const FORGIVING_TIME: Duration = Duration::from_secs(600);
 
 /// Time from which a step of these rows is slow, scaled from a measured one. At a context of `context_unit` tokens,
 /// attention costs as much as the weights.
@@ -39,17 +42,32 @@ pub fn slow_from(measured: &StepTime, rows: &[RowWork], context_unit: u32) -> Du
 /// The evidence against the variants of one model.
 #[derive(Debug, Clone, Default)]
 pub struct StallWatch {
-    /// Variants that wait for their control step, with the slowness of the step that they are suspected of.
-    suspended: Vec<(FastPath, f64)>,
+    suspended: Vec<Suspension>,
     /// Slowness that steps have had without any variant.
     baseline: f64,
-    /// For each variant, the normal steps that it needs to lose all of its strikes.
-    debts: BTreeMap<FastPath, u32>,
+    debts: BTreeMap<FastPath, Debt>,
+}
+
+/// A variant that waits for its control step.
+#[derive(Debug, Clone, Copy)]
+struct Suspension {
+    variant: FastPath,
+    /// Slowness of the step that it is suspected of.
+    stall: f64,
+    /// Whether memory was short in that step or since.
+    is_excused: bool,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Debt {
+    /// Normal steps that a variant needs to lose all of its strikes.
+    steps: u32,
+    last_strike: Duration,
 }
 
 impl StallWatch {
     pub fn suspended(&self) -> impl Iterator<Item = FastPath> {
-        self.suspended.iter().map(|(variant, _)| *variant)
+        self.suspended.iter().map(|suspension| suspension.variant)
     }
 
     /// Judges a step. `variants` serve steps like it unless they are suspended, the likeliest to stall first, and
@@ -59,41 +77,56 @@ impl StallWatch {
         variants: &[FastPath],
         slowness: f64,
         is_short_of_memory: bool,
+        now: Duration,
     ) -> Option<FastPath> {
+        for suspension in &mut self.suspended {
+            suspension.is_excused |= is_short_of_memory;
+        }
         let is_active = |variant: &FastPath| self.suspended().all(|other| other != *variant);
         let active = variants.iter().copied().find(is_active);
         let mut suspects = self.suspended.iter().copied();
-        let Some((suspect, stall)) = suspects.rfind(|(variant, _)| variants.contains(variant)) else {
+        let Some(suspect) = suspects.rfind(|suspect| variants.contains(&suspect.variant)) else {
             match slowness > (CONTRAST * self.baseline).max(1.0) {
-                true => self.suspended.extend(active.map(|variant| (variant, slowness))),
-                false => self.note_normal(variants, slowness),
+                true => self.suspended.extend(active.map(|variant| Suspension {
+                    variant,
+                    stall: slowness,
+                    is_excused: is_short_of_memory,
+                })),
+                false => self.note_normal(variants, slowness, now),
             }
             return None;
         };
-        let is_quicker = CONTRAST * slowness <= stall;
-        if !is_quicker && let Some(next) = active {
-            self.suspended.push((next, stall));
+        let is_quicker = CONTRAST * slowness <= suspect.stall;
+        if !is_quicker && let Some(variant) = active {
+            self.suspended.push(Suspension { variant, ..suspect });
             return None;
         }
-        // Swapping makes some steps slow and others not, so the verdict waits.
+        // Swapping makes some steps slow and others not, so the variant gets its next chance afterwards.
         if is_quicker && is_short_of_memory {
             return None;
         }
-        self.suspended.retain(|(variant, _)| !variants.contains(variant));
+        self.suspended.retain(|other| !variants.contains(&other.variant));
         if !is_quicker {
             self.baseline = slowness;
             return None;
         }
-        let debt = self.debts.entry(suspect).or_default();
-        *debt = debt.next_multiple_of(FORGIVING_STEPS) + FORGIVING_STEPS;
-        (*debt >= MAX_STRIKES * FORGIVING_STEPS).then_some(suspect)
+        if suspect.is_excused {
+            return None;
+        }
+        let debt = self.debts.entry(suspect.variant).or_default();
+        debt.steps = debt.steps.next_multiple_of(FORGIVING_STEPS) + FORGIVING_STEPS;
+        debt.last_strike = now;
+        (debt.steps >= MAX_STRIKES * FORGIVING_STEPS).then_some(suspect.variant)
     }
 
-    fn note_normal(&mut self, variants: &[FastPath], slowness: f64) {
+    fn note_normal(&mut self, variants: &[FastPath], slowness: f64, now: Duration) {
         self.baseline = self.baseline.min(slowness);
         for variant in variants {
             if let Some(debt) = self.debts.get_mut(variant) {
-                *debt = debt.saturating_sub(1);
+                debt.steps = match now >= debt.last_strike + FORGIVING_TIME {
+                    true => 0,
+                    false => debt.steps.saturating_sub(1),
+                };
             }
         }
     }
@@ -109,8 +142,17 @@ mod tests {
     const BOTH: [FastPath; 2] = [ATTENTION, PRODUCT];
     const NORMAL: f64 = 0.1;
 
-    /// The first variant that is dropped, and its step. `slowness` gets a step's number and its variants.
     fn run(
+        watch: &mut StallWatch,
+        is_short_of_memory: bool,
+        slowness: impl Fn(u32, &[FastPath]) -> f64,
+    ) -> Option<(FastPath, u32)> {
+        run_every(Duration::from_millis(100), watch, is_short_of_memory, slowness)
+    }
+
+    /// The first variant that is dropped, and its step. `slowness` gets a step's number and its variants.
+    fn run_every(
+        period: Duration,
         watch: &mut StallWatch,
         is_short_of_memory: bool,
         slowness: impl Fn(u32, &[FastPath]) -> f64,
@@ -118,7 +160,7 @@ mod tests {
         (0..20_000).find_map(|nth| {
             let mut used = BOTH.to_vec();
             used.retain(|variant| watch.suspended().all(|other| other != *variant));
-            let dropped = watch.note(&BOTH, slowness(nth, &used), is_short_of_memory);
+            let dropped = watch.note(&BOTH, slowness(nth, &used), is_short_of_memory, period * nth);
             dropped.map(|variant| (variant, nth))
         })
     }
@@ -164,7 +206,36 @@ mod tests {
         assert_eq!(run(&mut watch, true, stalling(ATTENTION)), None);
         assert_eq!(Vec::from_iter(watch.suspended()), [ATTENTION]);
         assert_eq!(run(&mut watch, false, |_, _| NORMAL), None);
-        assert_eq!(watch.suspended().count(), 0);
+        assert_eq!((watch.suspended().count(), watch.debts.len()), (0, 0));
+        assert_eq!(run(&mut watch, false, stalling(ATTENTION)), Some((ATTENTION, 5)));
+    }
+
+    #[test]
+    fn a_shortage_of_memory_in_the_slow_step_or_its_control_is_no_strike() {
+        for shortages in [[true, false, false], [false, true, false]] {
+            let mut watch = StallWatch::default();
+            for (slowness, is_short) in [5.0, NORMAL, NORMAL].into_iter().zip(shortages) {
+                watch.note(&BOTH, slowness, is_short, Duration::ZERO);
+            }
+            assert_eq!((watch.suspended().count(), watch.debts.len()), (0, 0));
+        }
+    }
+
+    #[test]
+    fn pauses_of_the_machine_add_up_only_if_they_are_close_together() {
+        let pausing = |nth: u32, _: &[FastPath]| if nth.is_multiple_of(20) { 50.0 } else { NORMAL };
+        for (seconds, is_dropped) in [(1, true), (60, false)] {
+            let period = Duration::from_secs(seconds);
+            let dropped = run_every(period, &mut StallWatch::default(), false, pausing);
+            assert_eq!(dropped.is_some(), is_dropped, "{seconds}");
+        }
+    }
+
+    #[test]
+    fn a_variant_that_always_stalls_is_dropped_however_rarely_it_runs() {
+        let mut watch = StallWatch::default();
+        let dropped = run_every(10 * FORGIVING_TIME, &mut watch, false, stalling(ATTENTION));
+        assert_eq!(dropped, Some((ATTENTION, 5)));
     }
 
     #[test]

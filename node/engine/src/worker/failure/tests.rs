@@ -213,3 +213,22 @@ fn gpu_errors_terminate_the_engine() {
         "[reshape] Cannot reshape array of size 6 into shape (4)"
     ));
 }
+
+#[test]
+fn a_kernel_is_a_suspect_only_if_it_served_the_rows_of_the_step() {
+    let kernels = |rows: &[u32]| {
+        let failed = super::FailedStep {
+            model: model_name(),
+            ids: (0..rows.len() as u64).collect(),
+            rows: rows.to_vec(),
+        };
+        let suspects = failed.suspects(&Backend::emulated(Emulation::default()));
+        FastPath::KERNELS.map(|kernel| suspects.contains(&kernel))
+    };
+    // Attention runs for each row of several tokens alone, and products for all tokens together.
+    assert_eq!(kernels(&[1; 8]), [false, true]);
+    assert_eq!(kernels(&[8, 8, 8]), [true, false]);
+    assert_eq!(kernels(&[3, 3]), [true, true]);
+    assert_eq!(kernels(&[5, 512]), [true, false]);
+    assert_eq!(kernels(&[1, 512]), [false, false]);
+}

@@ -135,19 +135,34 @@ fn one_slow_step_only_suspends_a_winner_for_the_next() {
 }
 
 #[test]
-fn a_step_names_its_variants_for_the_node_and_an_idle_engine_none() {
+fn a_step_names_its_variants_for_the_node() {
     let folder = tempfile::tempdir().unwrap();
     let mut engine = start_on(only(FOLDED, None).forcing([FOLDED]), TINY, folder.path());
-    engine.start(drafted_request());
-    engine.work_until(|_| running_step(folder.path()).is_some());
+    engine.start(request(&letters(8), Sampling::greedy()));
+    let now = engine.worker.clock.now();
+    engine.worker.admit(now).unwrap();
+    let pomona_sched::Decision::Begin(mut step) = engine.worker.scheduler.compose(now) else {
+        panic!("the prompt gets no step");
+    };
+    assert!(engine.worker.begin_step(&mut step).is_ok());
     let expected = RunningStep {
         shape: record(folder.path()).key.shape,
         variants: vec![FOLDED],
     };
     assert_eq!(running_step(folder.path()), Some(expected));
-    engine.worker.cancel(0).unwrap();
-    engine.worker.work().unwrap();
-    assert_eq!(running_step(folder.path()), None);
+}
+
+#[test]
+fn between_steps_no_variant_is_named() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut engine = start_on(only(FOLDED, None).forcing([FOLDED]), TINY, folder.path());
+    engine.start(drafted_request());
+    engine.work_until(|worker| {
+        assert_eq!(running_step(folder.path()), None);
+        worker.sequences.is_empty()
+    });
+    // Only a step with variants creates the file.
+    assert!(folder.path().join(STEP_FILE).exists());
 }
 
 /// A chip whose kernels cannot be launched, since MLX computes on the CPU.
