@@ -5,7 +5,7 @@ runs:
   using: composite
   steps:
     - shell: bash
-      run: rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt && rustup default 1.95
+      run: rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt,rust-docs && rustup default 1.95
     - if: runner.os == 'Linux'
       uses: actions/setup-python@v6
       with:
