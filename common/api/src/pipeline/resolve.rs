@@ -282,7 +282,7 @@ fn encode_chat(
     };
     let is_whole = request.context.is_empty();
     let render = |conversation: &Conversation<'_>| match files {
-        Some(files) => text.render_chat_with_images(conversation),
+        Some(_) => text.render_chat_with_images(conversation),
         None => text.render_chat(conversation),
     };
     let rendered = match is_whole {
