@@ -97,7 +97,7 @@ families! {
     ENGINE_KV_BUDGET_BYTES = GAUGE "pomona_engine_kv_budget_bytes" [node name]
         "Memory budget for KV caches.";
     ENGINE_KV_CACHED_BYTES = GAUGE "pomona_engine_kv_cached_bytes" [node name]
-        "Cached prefixes, which are evicted when memory is needed.";
+        "Cached prefixes, which are evicted when memory is needed, and memory lent to a vision tower.";
     ENGINE_SCRATCH_BYTES = GAUGE "pomona_engine_scratch_bytes" [node name]
         "Memory budget for the temporary arrays of a step.";
     ENGINE_PEAK_MEMORY_BYTES = GAUGE "pomona_engine_peak_memory_bytes" [node name]
