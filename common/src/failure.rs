@@ -172,10 +172,11 @@ impl Failure {
     }
 
     /// Whether a cloud may answer instead.
-    pub const fn may_spill(&self) -> bool {
+    pub fn may_spill(&self) -> bool {
         match self {
+            // A cloud would get notes for the images, with which the old machines answer for free.
+            Failure::ModelNotLoaded { .. } => self.update_for_images().is_none(),
             Failure::Overloaded { .. }
-            | Failure::ModelNotLoaded { .. }
             | Failure::TooLarge { .. }
             | Failure::ContextExceeded { .. }
             | Failure::EngineLost

@@ -246,6 +246,22 @@ mod tests {
         Ok(())
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_refusal_of_images_returns_before_any_cloud_is_asked() {
+        let list: Fallback = "rack, cloud:a, pause:3".parse().unwrap();
+        let too_old = Failure::too_old_for_images(&"m".parse().unwrap(), &[]);
+        let (waiting, asked) = (Waiting::default(), Cell::new(0));
+        let cloud = || async {
+            asked.set(asked.get() + 1);
+            Err(full(1))
+        };
+        let machines = || async { Err(Refused::Final(too_old.clone())) };
+        let outcome = waiting
+            .hold_or_spill((Class::Interactive, &list), machines, Ok(cloud))
+            .await;
+        assert_eq!((outcome.err().as_ref(), asked.get()), (Some(&too_old), 0));
+    }
+
     /// No machine has the model, and the cloud's minute is full: its retry time counts.
     #[tokio::test(start_paused = true)]
     async fn hold_waits_for_cloud_capacity() -> Result<(), String> {
