@@ -40,7 +40,8 @@ const GRANT_TIMEOUT: Duration = Duration::from_secs(16);
 /// longer.
 const FASTER_NODE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The same for a request that leaves a busy node. An agent's prompt is hundreds of kilobytes, and travels twice.
+/// The same for a request that leaves a busy node. An agent's prompt is hundreds of kilobytes, and travels twice. One
+/// whose images take longer starts here, and moves while it runs.
 const OFFLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// See the module's documentation. Clones share it.
@@ -270,16 +271,15 @@ impl Ingress {
                 IngressTarget::Here => Location::Local,
                 IngressTarget::Coordinator(_) => Location::Pending,
             });
-            let timeout = match (is_try, here) {
-                (true, LocalModel::Busy) => OFFLOAD_TIMEOUT,
-                (true, _) => FASTER_NODE_TIMEOUT,
-                (false, _) => GRANT_TIMEOUT,
-            };
+            let try_timeout = is_try.then_some(match here {
+                LocalModel::Busy => OFFLOAD_TIMEOUT,
+                _ => FASTER_NODE_TIMEOUT,
+            });
             let attempt = Request {
                 seek,
                 ..request.clone()
             };
-            let Some(asked) = self.ask(target, attempt, timeout).await else {
+            let Some(asked) = self.ask(target, attempt, try_timeout).await else {
                 continue;
             };
             match asked {
@@ -305,12 +305,12 @@ impl Ingress {
         Ok(None)
     }
 
-    /// Asks one target; `None` if its session has ended.
+    /// Asks one target; `None` if its session has ended. `try_timeout` bounds a try that delays the answer here.
     async fn ask(
         &self,
         target: IngressTarget,
         mut request: Request,
-        timeout: Duration,
+        try_timeout: Option<Duration>,
     ) -> Option<Result<GrantedStream, Failure>> {
         let node = (target == IngressTarget::Here).then_some(self.id);
         request.hints.kv_source = self.kv_sources.best(&request, node);
@@ -326,7 +326,10 @@ impl Ingress {
             }
             IngressTarget::Coordinator(number) => {
                 let session = self.coordinators.session(number)?;
-                pomona_dispatch::ask(&session, self.id, request, timeout).await
+                match try_timeout {
+                    Some(timeout) => pomona_dispatch::ask_within(&session, self.id, request, timeout).await,
+                    None => pomona_dispatch::ask(&session, self.id, request, GRANT_TIMEOUT).await,
+                }
             }
         })
     }

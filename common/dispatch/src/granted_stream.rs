@@ -105,11 +105,22 @@ pub async fn ask(
     asked.await
 }
 
-/// A search for a better target gets none: a slow one is not better.
+/// As [`ask`], for a client that could be answered here instead: `timeout` covers the upload too.
+///
+/// # Errors
+/// The peer's refusal, or [`Failure::NodeLost`] when it is gone or too slow.
+pub async fn ask_within(
+    session: &Session,
+    node: NodeId,
+    request: Request,
+    timeout: Duration,
+) -> Result<GrantedStream, Failure> {
+    let asked = request_grant(session, node, request, timeout, Failure::NodeLost);
+    let answer = tokio::time::timeout(timeout, asked).await;
+    answer.unwrap_or(Err(Failure::NodeLost))
+}
+
 fn forwarding_time(request: &Request) -> Duration {
-    if request.seek.is_optional() {
-        return Duration::ZERO;
-    }
     let bytes: usize = request.images.iter().map(|image| image.file.len()).sum();
     Duration::from_millis((bytes / MIN_IMAGE_BYTES_PER_MS) as u64)
 }
@@ -220,25 +231,67 @@ pub async fn fetch_text(session: &Session, model: &ModelName) -> Result<TextBund
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::Seek;
     use pomona_common::request::PromptImage;
+    use pomona_common::{ClusterId, Seek, limits};
+    use pomona_link::{Accepted, Authority, Endpoint, Purpose, Role};
 
     use super::*;
 
-    #[test]
-    fn only_a_request_without_a_target_gets_time_for_its_images() {
-        let mut request = Request::new("m".parse().unwrap());
-        assert_eq!(forwarding_time(&request), Duration::ZERO);
+    const NODE: NodeId = NodeId::from_bits(7);
+    /// Below the link's own limit for a send.
+    const HANG: Duration = Duration::from_secs(20);
+
+    /// A search for a better target, with one image.
+    fn search(image_bytes: usize) -> Request {
         let image = PromptImage {
             start: 0,
             end: 8,
             width: 64,
             height: 128,
-            file: vec![0; 1_500_000].into(),
+            file: vec![0; image_bytes].into(),
         };
-        request.images = vec![image; 2];
-        assert_eq!(forwarding_time(&request), Duration::from_secs(3));
-        request.seek = Seek::Better;
-        assert_eq!(forwarding_time(&request), Duration::ZERO);
+        Request {
+            images: vec![image],
+            seek: Seek::Better,
+            ..Request::new("m".parse().unwrap())
+        }
+    }
+
+    #[test]
+    fn a_move_gets_time_for_its_images() {
+        assert_eq!(
+            forwarding_time(&Request::new("m".parse().unwrap())),
+            Duration::ZERO
+        );
+        assert_eq!(forwarding_time(&search(3_000_000)), Duration::from_secs(3));
+    }
+
+    #[tokio::test]
+    async fn a_try_gives_up_during_its_upload() {
+        let folder = tempfile::tempdir().unwrap();
+        let authority = Authority::open_or_create(folder.path(), ClusterId::from_bits(1)).unwrap();
+        let loopback = "127.0.0.1:0".parse().unwrap();
+        let server = Endpoint::server(loopback, authority.issue(Role::Coordinator(1)).unwrap()).unwrap();
+        let client = Endpoint::client(loopback, authority.issue(Role::Node(NODE)).unwrap()).unwrap();
+        // It reads nothing, so the upload stalls after one window.
+        let coordinator = Box::pin(async {
+            let Accepted::Session(session) = server.accept().await.unwrap().finish().await.unwrap() else {
+                panic!("a member gets a session");
+            };
+            session.ended().await;
+        });
+        let node = Box::pin(async {
+            let address = server.local_address().unwrap();
+            let session = client.dial(address, Purpose::Control).await.unwrap();
+            let request = search(2 * limits::QUIC_STREAM_WINDOW as usize);
+            let answer = ask_within(&session, NODE, request, Duration::from_millis(50)).await;
+            session.close("done");
+            answer.err()
+        });
+        let both = tokio::time::timeout(HANG, async { tokio::join!(coordinator, node) });
+        assert_eq!(
+            both.await.expect("the upload has no deadline").1,
+            Some(Failure::NodeLost)
+        );
     }
 }

@@ -23,7 +23,9 @@ mod targets;
 mod tunnel;
 
 pub use failover::generate;
-pub use granted_stream::{GrantedStream, ask, fetch_sampling, fetch_text, fetch_vision, request_from_node};
+pub use granted_stream::{
+    GrantedStream, ask, ask_within, fetch_sampling, fetch_text, fetch_vision, request_from_node,
+};
 pub use hold::{Waiting, soonest_retry};
 pub use retry::fails_everywhere;
 pub use serve::{read_request, send_last, serve};
