@@ -163,6 +163,14 @@ impl Failure {
         }
     }
 
+    /// No machine can say at the moment whether a model sees.
+    pub fn vision_unknown(model: &ModelName) -> Self {
+        Failure::ModelNotLoaded {
+            model: model.to_string(),
+            detail: "no node has said whether it reads images; try again".to_owned(),
+        }
+    }
+
     /// What to update, if this is a [refusal of images](Self::too_old_for_images).
     pub fn update_for_images(&self) -> Option<&str> {
         match self {

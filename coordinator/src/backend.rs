@@ -13,11 +13,11 @@ use pomona_common::policy::spending::IngressId;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::control::{TextBundle, VISION_SINCE};
-use pomona_common::vision::VisionSpec;
 use pomona_common::{
     Aliases, Class, Failure, LengthRefusals, ModelName, ModelRecord, NodeId, Request, SamplingDefaults,
     SamplingOverrides, Slo, TextRequest, Truncation,
 };
+use pomona_dispatch::VisionAnswer;
 use pomona_raft::Replica;
 use pomona_text::ModelText;
 use tracing::Instrument;
@@ -184,19 +184,26 @@ impl CoordinatorBackend {
         }
     }
 
-    /// How a model takes images: `Some(None)` if it is blind, `None` while no node that stores it can tell.
-    pub(crate) async fn known_vision(&self, model: &ModelRecord) -> Option<Option<VisionSpec>> {
+    /// Asks the nodes that store a model how it takes images, unless that is known.
+    pub(crate) async fn known_vision(&self, model: &ModelRecord) -> VisionAnswer {
         if let Some(known) = self.visions.known(model) {
-            return Some(known);
+            return Ok(known);
         }
+        let state = self.replica.known();
         let mut holders = self.holders(model);
+        let mut peers = Vec::new();
+        for (connected, _) in &holders {
+            let node = connected.session.peer().role.node();
+            let name = node.map_or_else(|| connected.name.clone(), |node| state.node_name(node));
+            peers.push((name, connected.session.version()));
+        }
+        let unanswered = || pomona_dispatch::why_no_vision(&model.name, &peers);
         holders.retain(|(connected, _)| connected.session.version() >= VISION_SINCE);
         if holders.is_empty() {
             // Not remembered as a failure: a node may connect in the next moment.
-            return None;
+            return Err(unanswered());
         }
         // No digest covers the answer, so the team's word counts first. A silent node would use up a list's patience.
-        let state = self.replica.known();
         holders.sort_by_cached_key(|(connected, _)| {
             let node = connected.session.peer().role.node();
             let is_of_team = node.is_some_and(|node| rented::is_of_team(&state, node));
@@ -204,14 +211,13 @@ impl CoordinatorBackend {
         });
         let fetch = async {
             for (connected, name) in &holders {
-                let fetched = pomona_dispatch::fetch_vision(&connected.session, name).await;
-                if fetched.is_some() {
-                    return fetched;
+                if let Some(Ok(vision)) = pomona_dispatch::fetch_vision(&connected.session, name).await {
+                    return Some(vision);
                 }
             }
             None
         };
-        self.visions.get(model, fetch).await
+        self.visions.get(model, fetch).await.ok_or_else(unanswered)
     }
 }
 
@@ -263,8 +269,8 @@ impl Backend for CoordinatorBackend {
         SamplingOverrides::of(self.replica.known().sampling.current(), &model.name).or(own)
     }
 
-    async fn vision(&self, model: &ModelRecord) -> Option<VisionSpec> {
-        self.known_vision(model).await.flatten()
+    async fn vision(&self, model: &ModelRecord) -> VisionAnswer {
+        self.known_vision(model).await
     }
 
     async fn generate(

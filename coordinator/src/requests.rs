@@ -237,10 +237,8 @@ impl Requests {
     }
 
     async fn send_vision(&self, model: &ModelName, send: FrameSender) -> Result<(), LinkError> {
-        match self.backend.known_vision(&self.record(model)?).await {
-            Some(vision) => pomona_dispatch::send_last(send, &vision).await,
-            None => Err(LinkError::Closed(format!("no node said whether `{model}` sees"))),
-        }
+        let answer = self.backend.known_vision(&self.record(model)?).await;
+        pomona_dispatch::send_last(send, &answer).await
     }
 
     /// Like [`check`](Self::check), for a model that takes text: the other fields must agree with the text request.

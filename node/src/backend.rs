@@ -149,14 +149,20 @@ impl Backend for NodeBackend {
         self.ingress.sampling_overrides(&model.name).or(own)
     }
 
-    async fn vision(&self, model: &ModelRecord) -> Option<VisionSpec> {
-        let load = async {
-            match self.is_stored(model) {
-                true => self.store.vision(&model.name).await,
-                false => self.ingress.fetch_vision(&model.name).await,
+    async fn vision(&self, model: &ModelRecord) -> Result<Option<VisionSpec>, Failure> {
+        if let Some(known) = self.visions.known(model) {
+            return Ok(known);
+        }
+        // Failures are not remembered: the cache would lose their reason.
+        let vision = match self.is_stored(model) {
+            true => {
+                let read = self.store.vision(&model.name).await;
+                read.ok_or_else(|| Failure::vision_unknown(&model.name))?
             }
+            false => self.ingress.fetch_vision(&model.name).await?,
         };
-        self.visions.get(model, load).await.flatten()
+        let kept = self.visions.get(model, std::future::ready(Some(vision))).await;
+        kept.ok_or_else(|| Failure::vision_unknown(&model.name))
     }
 
     async fn generate(

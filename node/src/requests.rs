@@ -80,7 +80,9 @@ impl Requests {
                 }
             }
             StreamRequest::FetchVision(model) => match self.store.vision(&model).await {
-                Some(vision) => pomona_dispatch::send_last(send, &vision).await,
+                Some(vision) => {
+                    pomona_dispatch::send_last::<pomona_dispatch::VisionAnswer>(send, &Ok(vision)).await
+                }
                 None => Ok(()),
             },
             StreamRequest::FetchUsage(cursor) => {

@@ -42,7 +42,11 @@ pub(crate) fn ask(released: &Path) -> usize {
         said("user"),
     ];
     let assert_blind = || {
-        assert_eq!(chat(&history[..1]).0, 400);
+        let (status, refusal) = chat(&history[..1]);
+        assert!(
+            status == 400 && refusal.to_string().contains("pomona update"),
+            "{refusal}"
+        );
         let (status, answer) = chat(&history);
         assert!(status == 200 && answer["usage"]["unseen_images"] == 1, "{answer}");
     };
@@ -52,6 +56,12 @@ pub(crate) fn ask(released: &Path) -> usize {
         holders(&coordinator, MODEL) == 1
     });
     assert_blind();
+
+    // An updated node may be the next to connect.
+    old.stop();
+    eventually("no node is left", SOON, || holders(&coordinator, MODEL) == 0);
+    assert_eq!(chat(&history[..1]).0, 503);
+    old.start_node("echo");
 
     new.install(programs());
     new.start_node("echo:10");

@@ -77,9 +77,13 @@ pub trait Backend: Send + Sync + 'static {
         std::future::ready(SamplingDefaults::default())
     }
 
-    /// A model's vision settings; `None` if it reads text only, or no machine sends them. Text requests do not ask.
-    fn vision(&self, _model: &ModelRecord) -> impl Future<Output = Option<VisionSpec>> + Send {
-        std::future::ready(None)
+    /// A model's vision settings; `None` if it reads text only. Text requests do not ask. Fails with
+    /// [`Failure::too_old_for_images`] or [`Failure::vision_unknown`] if no machine sends them.
+    fn vision(
+        &self,
+        _model: &ModelRecord,
+    ) -> impl Future<Output = Result<Option<VisionSpec>, Failure>> + Send {
+        std::future::ready(Ok(None))
     }
 
     /// Whether an encoder cuts long inputs where a request does not decide.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pomona_api::StopHandle;
-use pomona_common::protocol::control::TextBundle;
+use pomona_common::protocol::control::{TextBundle, VISION_SINCE};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::vision::VisionSpec;
@@ -196,11 +196,25 @@ pub async fn fetch_sampling(session: &Session, model: &ModelName) -> Option<Samp
     fetch_settings(session, StreamRequest::FetchSampling(model.clone())).await
 }
 
-/// Fetches how a model takes images: `Some(None)` if it is blind, `None` if the peer is too old, lacks it or is gone.
-pub async fn fetch_vision(session: &Session, model: &ModelName) -> Option<Option<VisionSpec>> {
+/// How a model takes images, `None` if it is blind, or why the peer cannot tell.
+pub type VisionAnswer = Result<Option<VisionSpec>, Failure>;
+
+/// Fetches how a model takes images; `None` if the peer is too old, lacks it or is gone.
+pub async fn fetch_vision(session: &Session, model: &ModelName) -> Option<VisionAnswer> {
     let request = StreamRequest::FetchVision(model.clone());
-    let vision: Option<VisionSpec> = fetch_settings(session, request).await?;
-    vision.as_ref().is_none_or(VisionSpec::is_valid).then_some(vision)
+    match fetch_settings::<VisionAnswer>(session, request).await? {
+        Ok(Some(spec)) if !spec.is_valid() => None,
+        answer => Some(answer),
+    }
+}
+
+/// Explains why none of the connected `peers`, each a name and a protocol, has said whether a model sees.
+pub fn why_no_vision(model: &ModelName, peers: &[(String, u16)]) -> Failure {
+    if peers.is_empty() || peers.iter().any(|(_, protocol)| *protocol >= VISION_SINCE) {
+        return Failure::vision_unknown(model);
+    }
+    let names: Vec<String> = peers.iter().map(|(name, _)| name.clone()).collect();
+    Failure::too_old_for_images(model, &names)
 }
 
 async fn fetch_settings<M: Message>(session: &Session, request: StreamRequest) -> Option<M> {
@@ -264,6 +278,20 @@ mod tests {
             Duration::ZERO
         );
         assert_eq!(forwarding_time(&search(3_000_000)), Duration::from_secs(3));
+    }
+
+    #[test]
+    fn silence_about_vision_is_final_only_if_every_connected_peer_is_old() {
+        let model: ModelName = "m".parse().unwrap();
+        let peers = [
+            ("mini".to_owned(), VISION_SINCE - 1),
+            ("studio".to_owned(), VISION_SINCE),
+        ];
+        let unknown = Failure::vision_unknown(&model);
+        let too_old = Failure::too_old_for_images(&model, &["mini".to_owned()]);
+        for (count, expected) in [(0, &unknown), (1, &too_old), (2, &unknown)] {
+            assert_eq!(&why_no_vision(&model, &peers[..count]), expected, "{count}");
+        }
     }
 
     #[tokio::test]

@@ -24,7 +24,8 @@ mod tunnel;
 
 pub use failover::generate;
 pub use granted_stream::{
-    GrantedStream, ask, ask_within, fetch_sampling, fetch_text, fetch_vision, request_from_node,
+    GrantedStream, VisionAnswer, ask, ask_within, fetch_sampling, fetch_text, fetch_vision,
+    request_from_node, why_no_vision,
 };
 pub use hold::{Waiting, soonest_retry};
 pub use retry::fails_everywhere;

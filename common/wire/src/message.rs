@@ -9,7 +9,7 @@ use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::protocol::weights::{Manifest, WeightsRequest};
 use pomona_common::vision::VisionSpec;
-use pomona_common::{SamplingDefaults, limits};
+use pomona_common::{Failure, SamplingDefaults, limits};
 
 use crate::error::WireError;
 use crate::{engine_command, positional, stream_request};
@@ -103,4 +103,4 @@ message!(RenewRequest, kind 12, versions 1 to 1, limit limits::JOIN_FRAME_BYTES)
 message!(RenewAnswer, kind 13, versions 1 to 1, limit limits::JOIN_FRAME_BYTES);
 message!(SamplingDefaults, kind 14, versions 1 to 1, limit limits::JOIN_FRAME_BYTES);
 message!(AdminFrame, kind 15, versions 1 to 1, limit limits::CONTROL_FRAME_BYTES);
-message!(Option<VisionSpec>, kind 16, versions 1 to 1, limit limits::JOIN_FRAME_BYTES);
+message!(Result<Option<VisionSpec>, Failure>, kind 16, versions 1 to 1, limit limits::JOIN_FRAME_BYTES);

@@ -116,10 +116,17 @@ fn golden_frames_of_protocol_25_still_decode() -> Result<(), Box<dyn std::error:
         family: VisionFamily::Gemma3 { side: 56, tokens: 16 },
         image_token: 7,
     };
-    for (vision, golden) in [(None, "03000000100100"), (Some(spec), "0700000010010102381007")] {
+    for (vision, golden) in [
+        (None, "0400000010010000"),
+        (Some(spec), "080000001001000102381007"),
+    ] {
+        let vision: Result<_, Failure> = Ok(vision);
         let frame = encode(&vision)?;
         assert_eq!(hex::encode(&frame), golden);
-        assert_eq!(decode_body::<Option<VisionSpec>>(&frame[4..])?, vision);
+        assert_eq!(
+            decode_body::<Result<Option<VisionSpec>, Failure>>(&frame[4..])?,
+            vision
+        );
     }
     Ok(())
 }

@@ -1,8 +1,8 @@
 //! Fetches what the node's endpoint needs to know of models that are stored elsewhere.
 
 use pomona_common::protocol::control::TextBundle;
-use pomona_common::vision::VisionSpec;
 use pomona_common::{Class, Failure, ModelName, SamplingDefaults};
+use pomona_dispatch::VisionAnswer;
 use pomona_link::Session;
 use pomona_node_decide::{IngressTarget, LocalModel};
 
@@ -29,14 +29,18 @@ impl Ingress {
         None
     }
 
-    /// Returns `Some(None)` for a blind model, and `None` if no coordinator can tell.
-    pub(crate) async fn fetch_vision(&self, model: &ModelName) -> Option<Option<VisionSpec>> {
-        for (_, session) in self.nearest_coordinators() {
-            if let Some(vision) = pomona_dispatch::fetch_vision(&session, model).await {
-                return Some(vision);
+    pub(crate) async fn fetch_vision(&self, model: &ModelName) -> VisionAnswer {
+        let (mut peers, mut too_old) = (Vec::new(), None);
+        for (number, session) in self.nearest_coordinators() {
+            match pomona_dispatch::fetch_vision(&session, model).await {
+                Some(Ok(vision)) => return Ok(vision),
+                // It says more than a coordinator that reaches no node with the model.
+                Some(Err(failure)) if failure.update_for_images().is_some() => too_old = Some(failure),
+                Some(Err(_)) | None => {}
             }
+            peers.push((format!("coordinator {number}"), session.version()));
         }
-        None
+        Err(too_old.unwrap_or_else(|| pomona_dispatch::why_no_vision(model, &peers)))
     }
 
     /// The connected coordinators by number, nearest first.

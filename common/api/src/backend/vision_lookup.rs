@@ -1,9 +1,9 @@
-//! Finds out which models see, for lists that must not wait for a machine.
+//! Finds out which models see. Lists do not wait for a machine.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use pomona_common::ModelRecord;
+use pomona_common::{Failure, ModelRecord};
 
 use crate::backend::Backend;
 
@@ -16,7 +16,16 @@ pub(crate) async fn sees<B: Backend>(backend: &B, model: &ModelRecord) -> bool {
         return false;
     }
     let spec = tokio::time::timeout(LOOKUP_TIMEOUT, backend.vision(model)).await;
-    matches!(spec, Ok(Some(_)))
+    matches!(spec, Ok(Ok(Some(_))))
+}
+
+/// Passes if no machine would show images to a model, so that notes lose nothing.
+pub(crate) async fn require_blind<B: Backend>(backend: &B, model: &ModelRecord) -> Result<(), Failure> {
+    match backend.vision(model).await {
+        Ok(None) => Ok(()),
+        Err(failure) if failure.update_for_images().is_some() => Ok(()),
+        Ok(Some(_)) | Err(_) => Err(Failure::vision_unknown(&model.name)),
+    }
 }
 
 /// The same for each model of a list, all at once.

@@ -133,8 +133,7 @@ fn check_retry_with_notes(refusal: Refusal, resolved: &Resolved) -> Result<(), R
         return Err(refusal);
     };
     if resolved.prompts.iter().any(|prompt| prompt.has_new_image) {
-        let text = format!("this model reads text only for now, and the last message has an image; {update}");
-        return Err(images::unsupported(&text).into());
+        return Err(images::needs_update(update).into());
     }
     tracing::debug!(update, "images become notes");
     Ok(())

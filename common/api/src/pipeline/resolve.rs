@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use pomona_common::failure::InvalidCode;
 use pomona_common::request::PromptImage;
+use pomona_common::vision::VisionSpec;
 use pomona_common::{Class, Failure, ModelRecord, ModelTask};
 use pomona_text::{AnswerStart, Conversation, EncodedChat, Message, ModelText, Rendered};
 
@@ -24,6 +25,8 @@ pub(crate) struct Resolved {
     /// The model's text side; none of a model that takes text.
     pub(crate) text: Option<Arc<ModelText>>,
     pub(crate) prompts: Vec<ResolvedPrompt>,
+    /// Whether images became notes only because no machine could say if the model sees. That suits a cloud alone.
+    pub(crate) is_vision_unknown: bool,
 }
 
 impl Resolved {
@@ -80,11 +83,7 @@ pub(crate) async fn resolve<B: Backend>(
     require_task(model, ModelTask::Chat)?;
     let text = backend.text(model).await?;
     let usable_context = usable_context(backend, model);
-    let has_images = images::all(request.messages()).next().is_some();
-    let spec = match has_images {
-        true => backend.vision(model).await,
-        false => None,
-    };
+    let (spec, is_vision_unknown) = vision_for(backend, model, request.messages()).await?;
     let (mut request, files) = match spec {
         Some(spec) => {
             let size = PromptSize::new(model, usable_context, "messages");
@@ -110,7 +109,34 @@ pub(crate) async fn resolve<B: Backend>(
     };
     let (request, prompts) = LANES.run(lane, resolve).await??;
     let text = Some(text);
-    Ok((request, Resolved { text, prompts }))
+    Ok((
+        request,
+        Resolved {
+            text,
+            prompts,
+            is_vision_unknown,
+        },
+    ))
+}
+
+/// The model's vision settings if the messages need them, and whether they are unknown for the moment.
+async fn vision_for<B: Backend>(
+    backend: &B,
+    model: &ModelRecord,
+    messages: &[Message],
+) -> Result<(Option<VisionSpec>, bool), Failure> {
+    if images::all(messages).next().is_none() {
+        return Ok((None, false));
+    }
+    let failure = match backend.vision(model).await {
+        Ok(spec) => return Ok((spec, false)),
+        Err(failure) => failure,
+    };
+    let update = failure.update_for_images().map(images::needs_update);
+    match images::check_for_text_model(messages) {
+        Ok(()) => Ok((None, update.is_none())),
+        Err(_) => Err(update.unwrap_or(failure)),
+    }
 }
 
 fn for_adopted(
@@ -129,7 +155,14 @@ fn for_adopted(
             ..ResolvedPrompt::default()
         });
     }
-    Ok((request, Resolved { text: None, prompts }))
+    Ok((
+        request,
+        Resolved {
+            text: None,
+            prompts,
+            is_vision_unknown: false,
+        },
+    ))
 }
 
 /// Resolves all prompts as for a model that reads text only.

@@ -13,6 +13,7 @@ use tracing::Span;
 
 use crate::access::{Caller, KeyReservation};
 use crate::backend::context_limit::in_tokens;
+use crate::backend::vision_lookup::require_blind;
 use crate::backend::{Backend, GenerationStream};
 use crate::http::error::Refusal;
 use crate::pipeline::as_text::{Context, as_text};
@@ -87,7 +88,12 @@ impl Start<'_> {
                 } else {
                     backend.generate(work, for_clouds).await
                 };
-                streams.push(stream.map_err(|failure| in_tokens(failure, prompt.tokens))?);
+                let stream = stream.map_err(|failure| in_tokens(failure, prompt.tokens))?;
+                // A node has come back, and must not answer without images that it could see.
+                if self.resolved.is_vision_unknown && stream.source.node().is_some() {
+                    require_blind(backend, self.model).await?;
+                }
+                streams.push(stream);
                 // Its answers share the prompt, which is computed once unless it is scored.
                 if let Some(reservation) = reservation.filter(|_| choice == 0 || self.request.scores_prompt())
                 {

@@ -41,8 +41,8 @@ pub(super) trait Fake: Send + Sync + 'static {
 
     fn text_bundle(&self, model: &ModelRecord) -> TextBundle;
 
-    fn vision_spec(&self, _model: &ModelRecord) -> Option<VisionSpec> {
-        None
+    fn vision_spec(&self, _model: &ModelRecord) -> Result<Option<VisionSpec>, Failure> {
+        Ok(None)
     }
 
     /// `text` is the request for a cloud, if one may answer.
@@ -142,7 +142,7 @@ impl<T: Fake> Backend for T {
         Ok(Arc::new(ModelText::new(self.text_bundle(model)).unwrap()))
     }
 
-    async fn vision(&self, model: &ModelRecord) -> Option<VisionSpec> {
+    async fn vision(&self, model: &ModelRecord) -> Result<Option<VisionSpec>, Failure> {
         self.vision_spec(model)
     }
 

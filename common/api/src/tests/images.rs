@@ -182,6 +182,7 @@ async fn text_models_and_old_machines_refuse_a_new_image_and_get_notes_for_other
     for (cluster, model, remedy) in [
         (Cluster::Current, "blind", "reads text only"),
         (Cluster::TooOld, "m", "on mini is too old for images"),
+        (Cluster::NeverUpdated, "m", "run `pomona update` there"),
     ] {
         let seer = Seer::new(cluster);
         for turn in [Turn::Last, Turn::Earlier, Turn::ToolResult] {
@@ -198,6 +199,32 @@ async fn text_models_and_old_machines_refuse_a_new_image_and_get_notes_for_other
             assert!(prompt_text(&request).contains(NOTE));
         }
     }
+}
+
+#[tokio::test]
+async fn images_get_503_until_a_node_has_said_whether_the_model_sees() {
+    for turn in [Turn::Last, Turn::Earlier, Turn::ToolResult] {
+        let seer = Seer::new(Cluster::Reconnecting);
+        let body = conversation(Protocol::Chat, turn, &url("a.png"));
+        let (status, text) = seer.send(CHAT, &body).await;
+        assert_eq!(status, 503, "{turn:?}: {text}");
+        seer.ask(CHAT, &body).await;
+        assert_images(seer.take().last().unwrap(), &["a.png"]);
+    }
+}
+
+#[tokio::test]
+async fn notes_are_answered_by_a_cloud_or_a_text_model_although_vision_was_unknown() {
+    for (cluster, model) in [(Cluster::Offline, "m"), (Cluster::Reconnecting, "blind")] {
+        let mut body = conversation(Protocol::Chat, Turn::Earlier, &url("a.png"));
+        body["model"] = model.into();
+        let answer = Seer::new(cluster).ask(CHAT, &body).await;
+        assert_eq!(answer["usage"]["unseen_images"], 1, "{model}");
+    }
+    let seer = Seer::new(Cluster::Offline);
+    let body = conversation(Protocol::Chat, Turn::Last, &url("a.png"));
+    assert_eq!(seer.send(CHAT, &body).await.0, 503);
+    assert_eq!(seer.ask("/v1/models/m", &Value::Null).await["vision"], false);
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! A backend with the tokenizer of a tiny Qwen, and conversations with an image in every protocol.
 
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use axum::Router;
@@ -46,6 +47,12 @@ pub(super) fn prompt_text(request: &Request) -> String {
 pub(super) enum Cluster {
     Current,
     TooOld,
+    /// Its nodes are too old to say whether a model sees.
+    NeverUpdated,
+    /// Its node is back after the first look-up of a model's vision.
+    Reconnecting,
+    /// No node is connected, and a cloud takes all that it may.
+    Offline,
     /// A cloud takes all that it may.
     Full,
 }
@@ -53,6 +60,7 @@ pub(super) enum Cluster {
 /// Its model `m` sees, `blind` does not, and `adopted` is another server's.
 pub(super) struct Seer {
     cluster: Cluster,
+    was_asked: AtomicBool,
     requests: Mutex<Vec<Request>>,
     pub(super) cloud_bodies: Mutex<Vec<Arc<str>>>,
     base: Base,
@@ -62,6 +70,7 @@ impl Seer {
     pub(super) fn new(cluster: Cluster) -> Arc<Self> {
         Arc::new(Self {
             cluster,
+            was_asked: AtomicBool::new(false),
             requests: Mutex::default(),
             cloud_bodies: Mutex::default(),
             base: Base::new(),
@@ -110,15 +119,21 @@ impl Fake for Seer {
         text_bundle()
     }
 
-    fn vision_spec(&self, model: &ModelRecord) -> Option<VisionSpec> {
-        (model.name.as_str() != "blind").then_some(VisionSpec {
-            family: VisionFamily::Qwen { cell: 32 },
-            image_token: IMAGE_TOKEN,
-        })
+    fn vision_spec(&self, model: &ModelRecord) -> Result<Option<VisionSpec>, Failure> {
+        match (self.cluster, self.was_asked.swap(true, Ordering::Relaxed)) {
+            (Cluster::NeverUpdated, _) => Err(Failure::too_old_for_images(&model.name, &["mini".to_owned()])),
+            (Cluster::Offline, _) | (Cluster::Reconnecting, false) => {
+                Err(Failure::vision_unknown(&model.name))
+            }
+            _ => Ok((model.name.as_str() != "blind").then_some(VisionSpec {
+                family: VisionFamily::Qwen { cell: 32 },
+                image_token: IMAGE_TOKEN,
+            })),
+        }
     }
 
     fn source(&self, text: Option<&TextRequest>) -> AnswerSource {
-        let Some(text) = text.filter(|_| self.cluster == Cluster::Full) else {
+        let Some(text) = text.filter(|_| matches!(self.cluster, Cluster::Full | Cluster::Offline)) else {
             return AnswerSource::Node(NodeId::from_bits(1));
         };
         self.cloud_bodies.lock().unwrap().extend(text.body.clone());
