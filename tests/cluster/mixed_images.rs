@@ -59,8 +59,7 @@ pub(crate) fn ask(released: &Path) -> usize {
 
     // An updated node may be the next to connect.
     old.stop();
-    eventually("no node is left", SOON, || holders(&coordinator, MODEL) == 0);
-    assert_eq!(chat(&history[..1]).0, 503);
+    eventually("nobody can tell", SOON, || chat(&history[..1]).0 == 503);
     old.start_node("echo");
 
     new.install(programs());

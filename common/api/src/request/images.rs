@@ -106,7 +106,7 @@ pub(crate) fn needs_update(update: &str) -> Failure {
     ))
 }
 
-pub(crate) fn unsupported(text: &str) -> Failure {
+fn unsupported(text: &str) -> Failure {
     Failure::invalid("messages", InvalidCode::Unsupported, text)
 }
 
