@@ -10,6 +10,7 @@ mod layer;
 mod loading;
 mod operations;
 mod patches;
+mod streaming;
 #[cfg(test)]
 mod tests;
 
@@ -28,6 +29,7 @@ pub use encoding::Encoding;
 use layer::Layer;
 pub use loading::TowerLoading;
 use operations::Operation;
+pub use streaming::StreamedEncoding;
 
 /// Weights of a tower and its projector, ready to run.
 #[derive(Debug)]
@@ -36,7 +38,8 @@ pub struct Tower {
     patching: Patching,
     rotary: Option<Rotary>,
     embedder: Vec<Operation>,
-    layers: Vec<Layer>,
+    /// All are there, except while the tower is being loaded or streamed.
+    layers: Vec<Option<Layer>>,
     projector: Vec<Operation>,
     backend: Backend,
     /// The decoder's type.
@@ -81,10 +84,11 @@ impl Tower {
     }
 
     /// Starts to encode one image, or its tiles in the order of their tokens. Nothing is computed yet.
+    /// `slice_bytes` is as in [`TowerCost::within`].
     ///
     /// # Errors
     /// The tower does not take pixels of this size.
-    pub fn begin(&self, tiles: Vec<Pixels>) -> Result<Encoding, Exception> {
+    pub fn begin(&self, tiles: Vec<Pixels>, slice_bytes: u64) -> Result<Encoding, Exception> {
         let takes = |size: ImageSize| match self.patching.tile {
             Some(side) => size.width == side && size.height == side,
             None => tiles.len() == 1 && self.spec.accepts(size),
@@ -95,7 +99,8 @@ impl Tower {
                 "the vision tower does not take pixels of this size",
             ));
         };
-        let block_cells = self.cost.block_cells(self.patching.cells(first.size));
+        let cells = self.patching.cells(first.size);
+        let block_cells = self.cost.within(slice_bytes).block_cells(cells);
         Ok(Encoding::new(tiles, block_cells))
     }
 
@@ -112,7 +117,7 @@ impl Tower {
     /// # Errors
     /// As [`Tower::begin`] and [`Tower::advance`].
     pub fn encode(&self, tiles: Vec<Pixels>) -> Result<Features, Exception> {
-        let mut encoding = self.begin(tiles)?;
+        let mut encoding = self.begin(tiles, u64::MAX)?;
         loop {
             if let Some(features) = self.advance(&mut encoding)? {
                 return Ok(features);

@@ -4,7 +4,7 @@ use mlx_rs::Dtype;
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::vision::ImageSize;
 use pomona_store::VisionFolder;
-use pomona_store::vision::{Inventory, Patching, Step, TowerConfig};
+use pomona_store::vision::{Inventory, Matrix, Patching, Step, TowerConfig};
 
 use super::tower_backend;
 use crate::backend::Backend;
@@ -33,8 +33,11 @@ const POSITION_TAPS: u64 = 4;
 pub struct TowerCost {
     /// Bytes of the loaded weights, at most.
     pub weight_bytes: u64,
+    /// The same for the parts that a [`StreamedEncoding`](super::StreamedEncoding) holds at a time.
+    pub streamed_weight_bytes: u64,
     patching: Patching,
     slice_multiplications: u64,
+    max_slice_bytes: u64,
     /// For each cell in a slice, without attention.
     cell_multiplications: u64,
     cell_bytes: u64,
@@ -76,10 +79,13 @@ impl TowerCost {
             && FUSED_HEADS.contains(&dim);
         let (heads, dim) = (u64::from(heads), u64::from(dim));
         let deepstack = tower.layers.iter().filter(|layer| layer.deepstack.is_some());
+        let weight_bytes = inventory.dense_numbers * number + quantized_bytes;
         Self {
-            weight_bytes: inventory.dense_numbers * number + quantized_bytes,
+            weight_bytes,
+            streamed_weight_bytes: weight_bytes.min(streamed_numbers(tower) * number),
             patching: tower.patching,
             slice_multiplications: SLICE_MULTIPLICATIONS[usize::from(backend.is_on_gpu())],
+            max_slice_bytes: u64::MAX,
             cell_multiplications: work.multiplications,
             cell_bytes: TEMPORARY_COPIES * work.numbers * number,
             pair_multiplications: heads * (2 * dim + SCORE_MULTIPLICATIONS),
@@ -95,12 +101,32 @@ impl TowerCost {
         }
     }
 
+    /// With blocks so small that the temporary arrays of a slice take at most so many bytes, if one cell's do.
+    #[must_use]
+    pub fn within(self, slice_bytes: u64) -> Self {
+        Self {
+            max_slice_bytes: slice_bytes,
+            ..self
+        }
+    }
+
     pub fn feature_bytes(&self, tokens: u32) -> u64 {
         u64::from(tokens) * self.token_bytes
     }
 
     /// Peak memory of encoding an image of an accepted size, with its pixels and features.
     pub fn scratch_bytes(&self, resized: ImageSize) -> u64 {
+        let (slice, state) = self.slice_and_state_bytes(resized);
+        slice + state
+    }
+
+    /// The part of that which lasts from slice to slice, or exceeds the limit of a slice.
+    pub fn state_bytes(&self, resized: ImageSize) -> u64 {
+        let (slice, state) = self.slice_and_state_bytes(resized);
+        slice.saturating_sub(self.max_slice_bytes) + state
+    }
+
+    fn slice_and_state_bytes(&self, resized: ImageSize) -> (u64, u64) {
         let tile = self.patching.tile.map_or(resized, |side| ImageSize {
             width: side,
             height: side,
@@ -108,11 +134,11 @@ impl TowerCost {
         // Several tiles come with a global one.
         let tiles = resized.pixels() / tile.pixels().max(1) + u64::from(tile != resized);
         let cells = self.patching.cells(tile);
-        let slice =
-            u64::from(self.block_cells(cells)) * (self.cell_bytes + self.pairs(cells) * self.pair_bytes);
+        let slice = u64::from(self.block_cells(cells)) * self.temporary_bytes(cells);
         let kept = u64::from(cells) * u64::from(self.patching.cell_patches()) * self.kept_bytes;
         // Features are there in blocks and joined.
-        slice + kept + tiles * (3 * tile.pixels() + 2 * self.feature_bytes(cells))
+        let ends = tiles * (3 * tile.pixels() + 2 * self.feature_bytes(cells));
+        (slice, kept + ends)
     }
 
     /// Cells in each block of a tile with so many.
@@ -120,7 +146,8 @@ impl TowerCost {
         let by_time = self.slice_multiplications / self.multiplications(cells).max(1);
         let by_scores = MAX_SCORE_BYTES / (self.pairs(cells) * self.pair_bytes).max(1);
         let by_rows = MAX_BLOCK_PATCHES / u64::from(self.patching.cell_patches());
-        let most = by_time.min(by_scores).min(by_rows).max(1) as u32;
+        let by_memory = self.max_slice_bytes / self.temporary_bytes(cells).max(1);
+        let most = by_time.min(by_scores).min(by_rows).min(by_memory).max(1) as u32;
         // Even blocks spare a last one of a few rows.
         cells.div_ceil(cells.div_ceil(most).max(1))
     }
@@ -130,9 +157,45 @@ impl TowerCost {
         self.cell_multiplications + self.pairs(cells) * self.pair_multiplications
     }
 
+    /// Temporary bytes for one cell in a slice of a tile with so many.
+    fn temporary_bytes(&self, cells: u32) -> u64 {
+        self.cell_bytes + self.pairs(cells) * self.pair_bytes
+    }
+
     /// Scores of one cell in one head.
     fn pairs(&self, cells: u32) -> u64 {
         u64::from(self.patching.cell_patches()).pow(2) * u64::from(cells)
+    }
+}
+
+/// Weights of the largest two parts that follow each other.
+fn streamed_numbers(tower: &TowerConfig) -> u64 {
+    let mut parts = vec![weight_numbers(&tower.embedder)];
+    for layer in &tower.layers {
+        parts.push(weight_numbers(layer.steps()) + weight_numbers(layer.deepstack.iter().flatten()));
+    }
+    parts.push(weight_numbers(&tower.projector));
+    let pairs = parts.iter().zip(&parts[1..]);
+    pairs.map(|(first, second)| first + second).max().unwrap_or(0)
+}
+
+fn weight_numbers<'a>(steps: impl IntoIterator<Item = &'a Step>) -> u64 {
+    steps.into_iter().map(numbers_of_step).sum()
+}
+
+fn numbers_of_step(step: &Step) -> u64 {
+    let of_matrix = |matrix: &Matrix| u64::from(matrix.rows) * u64::from(matrix.columns);
+    match step {
+        Step::Linear { weight, bias } => {
+            of_matrix(weight) + bias.as_ref().map_or(0, |_| u64::from(weight.rows))
+        }
+        Step::AddPositions { table, .. } => of_matrix(table),
+        Step::Clip { min, max } => u64::from(min.len + max.len),
+        Step::LayerNorm { weight, bias, .. } => u64::from(weight.len + bias.len),
+        Step::Standardize { bias, scale } => u64::from(bias.len + scale.len),
+        Step::RmsNorm { weight, .. } => weight.as_ref().map_or(0, |weight| u64::from(weight.len)),
+        Step::Gated([gate, up]) => weight_numbers(gate) + weight_numbers(up),
+        Step::Activate(_) | Step::JoinCell { .. } | Step::PoolCell { .. } => 0,
     }
 }
 

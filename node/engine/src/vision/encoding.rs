@@ -59,6 +59,10 @@ impl Encoding {
         }
     }
 
+    pub(super) fn round(&self) -> usize {
+        self.round
+    }
+
     pub(super) fn advance(&mut self, tower: &Tower) -> Result<Option<Features>, Exception> {
         let tile = self.tiles.front().ok_or_else(ended)?;
         let cells = tower.patching.cells(tile.size);
@@ -69,6 +73,7 @@ impl Encoding {
         };
         match tower.layers.get(self.round) {
             Some(layer) => {
+                let layer = layer.as_ref().ok_or_else(ended)?;
                 let [queries, keys, values] = layer.project(&block, &tower.backend)?;
                 eval([&block.x, &queries, &keys, &values])?;
                 self.waiting.push_back((block, queries));
@@ -86,7 +91,8 @@ impl Encoding {
 
     /// Takes the next block through the rest of the layer that the last round began.
     fn finish_layer(&mut self, tower: &Tower) -> Result<Block, Exception> {
-        let layer = tower.layers.get(self.round - 1).ok_or_else(ended)?;
+        let layer = tower.layers.get(self.round - 1).and_then(Option::as_ref);
+        let layer = layer.ok_or_else(ended)?;
         let (mut block, queries) = self.waiting.pop_front().ok_or_else(ended)?;
         let [keys, values] = self.keys_and_values.as_ref().ok_or_else(ended)?;
         block.x = layer.finish(&block, [&queries, keys, values], &tower.backend)?;

@@ -1,7 +1,7 @@
 //! Weights of a checked folder into a tower.
 
 use std::collections::HashMap;
-use std::mem::take;
+use std::mem::replace;
 
 use mlx_rs::transforms::eval;
 use mlx_rs::{Array, Dtype};
@@ -23,13 +23,12 @@ use crate::loader::{LoadError, check_group_size, open_file};
 #[derive(Debug)]
 pub struct TowerLoading {
     folder: VisionFolder,
-    backend: Backend,
-    feature_dtype: Dtype,
+    decoder_backend: Backend,
     /// Tensors of the parts that are still to come. MLX reads them when they are evaluated.
     tensors: HashMap<String, Array>,
-    embedder: Option<Vec<Operation>>,
-    layers: Vec<Layer>,
-    bytes: u64,
+    /// With the parts so far.
+    pub(super) tower: Tower,
+    pub(super) parts: usize,
 }
 
 impl TowerLoading {
@@ -45,18 +44,22 @@ impl TowerLoading {
         }
         Ok(Self {
             folder: folder.clone(),
-            backend: tower_backend(backend),
-            feature_dtype: backend.dtype,
+            decoder_backend: backend.clone(),
             tensors,
-            embedder: None,
-            layers: Vec::new(),
-            bytes: 0,
+            tower: without_weights(folder, backend),
+            parts: 0,
         })
+    }
+
+    /// Drops all parts, and opens the files again.
+    pub(super) fn rewind(&mut self) -> Result<(), LoadError> {
+        *self = Self::open(&self.folder, &self.decoder_backend)?;
+        Ok(())
     }
 
     /// Bytes that the parts so far take in memory.
     pub fn bytes(&self) -> u64 {
-        self.bytes
+        self.tower.bytes
     }
 
     /// Loads the next part: the embedder, a layer or the projector. Gives the tower when that was the last.
@@ -64,38 +67,46 @@ impl TowerLoading {
     /// # Errors
     /// A tensor is gone, or has no kernels on this back end.
     pub fn advance(&mut self) -> Result<Option<Tower>, LoadError> {
-        let config = &self.folder.tower;
+        self.load_part()?;
+        let is_whole = self.parts == self.tower.layers.len() + 2;
+        let empty = is_whole.then(|| without_weights(&self.folder, &self.decoder_backend));
+        Ok(empty.map(|empty| replace(&mut self.tower, empty)))
+    }
+
+    pub(super) fn load_part(&mut self) -> Result<(), LoadError> {
+        let (config, tower) = (&self.folder.tower, &mut self.tower);
         let mut part = Part {
             folder: &self.folder,
-            backend: &self.backend,
+            backend: &tower.backend,
             tensors: &mut self.tensors,
             stored: HashMap::new(),
             arrays: Vec::new(),
         };
-        if self.embedder.is_none() {
-            self.embedder = Some(part.operations(&config.embedder)?);
-            self.bytes += part.finish()?;
-            return Ok(None);
+        match self.parts.checked_sub(1) {
+            None => tower.embedder = part.operations(&config.embedder)?,
+            Some(nth) => match config.layers.get(nth) {
+                Some(layer) => tower.layers[nth] = Some(part.layer(layer)?),
+                None => tower.projector = part.operations(&config.projector)?,
+            },
         }
-        if let Some(layer) = config.layers.get(self.layers.len()) {
-            self.layers.push(part.layer(layer)?);
-            self.bytes += part.finish()?;
-            return Ok(None);
-        }
-        let projector = part.operations(&config.projector)?;
-        self.bytes += part.finish()?;
-        Ok(Some(Tower {
-            spec: self.folder.spec.clone(),
-            patching: config.patching,
-            rotary: config.rotary,
-            embedder: self.embedder.take().unwrap_or_default(),
-            layers: take(&mut self.layers),
-            projector,
-            backend: self.backend.clone(),
-            feature_dtype: self.feature_dtype,
-            cost: TowerCost::of(&self.folder, &self.backend),
-            bytes: self.bytes,
-        }))
+        tower.bytes += part.finish()?;
+        self.parts += 1;
+        Ok(())
+    }
+}
+
+fn without_weights(folder: &VisionFolder, decoder_backend: &Backend) -> Tower {
+    Tower {
+        spec: folder.spec.clone(),
+        patching: folder.tower.patching,
+        rotary: folder.tower.rotary,
+        embedder: Vec::new(),
+        layers: folder.tower.layers.iter().map(|_| None).collect(),
+        projector: Vec::new(),
+        backend: tower_backend(decoder_backend),
+        feature_dtype: decoder_backend.dtype,
+        cost: TowerCost::of(folder, decoder_backend),
+        bytes: 0,
     }
 }
 

@@ -200,6 +200,30 @@ fn two_images_in_alternating_slices_equal_whole_ones() {
     }
 }
 
+#[test]
+fn a_streamed_tower_gives_the_features_of_a_resident_one() {
+    let numbers = |features: &Features| -> Vec<Vec<f32>> {
+        let arrays = features.deepstack.iter().chain([&features.rows]);
+        arrays.map(|array| read(array).unwrap()).collect()
+    };
+    for backend in [in_f32(), gpu_code(Dtype::Bfloat16)] {
+        for path in all_fixtures() {
+            let tower = load(&path, &backend);
+            let (folder, tiles) = (
+                VisionFolder::open(&path).unwrap().unwrap(),
+                tiles(&path, "a", &tower),
+            );
+            let mut encoding = StreamedEncoding::begin(&folder, &backend, tiles.clone(), u64::MAX).unwrap();
+            let streamed = (0..10_000).find_map(|_| encoding.advance().unwrap()).unwrap();
+            assert_eq!(
+                numbers(&streamed),
+                numbers(&tower.encode(tiles).unwrap()),
+                "{path:?}"
+            );
+        }
+    }
+}
+
 /// Qwen's tiny tower with widths that can be quantised, and all matrices in 4 bits or as those stand for.
 fn quantised_qwen(is_packed: bool) -> tempfile::TempDir {
     changed("qwen3_5", |config, tensors| {
@@ -327,4 +351,16 @@ fn slices_and_scratch_of_a_screenshot_are_bounded_at_the_published_size() {
         assert!((most / 4..=most).contains(&slice), "{}: {slice}", backend.name);
         assert!(cost.scratch_bytes(size) >> 20 < scratch_mib, "{cost:?}");
     }
+    // Its 456 million weights, and half of the least scratch memory.
+    let inventory = Inventory {
+        dense_numbers: 456_000_000,
+        ..Inventory::default()
+    };
+    let cost = TowerCost::new(&tower, &inventory, &Backend::metal()).within(64 << 20);
+    assert!(
+        cost.scratch_bytes(size) - cost.state_bytes(size) > 32 << 20,
+        "{cost:?}"
+    );
+    let mib = [cost.streamed_weight_bytes, cost.state_bytes(size)].map(|bytes| bytes >> 20);
+    assert_eq!(mib, [105, 182]);
 }

@@ -1,8 +1,9 @@
 //! Encodes the images whose KV is missing, one at a time, in the turns that the scheduler gives.
 //!
-//! One tower is resident at a time. It, the scratch of the current image and the cached features are a reserve within
-//! the KV budget, which is zero without images. A more urgent class takes the tower from a less urgent one, whose image
-//! begins again later. Features are encoded ahead of the prefill as far as their cache holds them.
+//! One tower is resident at a time; where it does not fit beside the running rows, its weights are streamed. They, the
+//! state of the current image and the cached features are a reserve within the KV budget, which is zero without images.
+//! A more urgent class takes the tower from a less urgent one, whose image begins again later. Features are encoded ahead
+//! of the prefill as far as their cache holds them.
 
 mod features;
 mod job;
@@ -25,7 +26,7 @@ use crate::worker::images::{ImageKey, resized};
 use crate::worker::models::Models;
 use crate::worker::sequences::{Sequences, refused};
 pub(crate) use features::FeatureCache;
-use job::{Job, Owner, ResidentTower};
+use job::{Job, Memory, Owner, ResidentTower};
 use needs::Needs;
 use readers::Readers;
 
@@ -38,7 +39,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub(crate) struct Vision {
     pub(crate) features: FeatureCache,
     tower: Option<ResidentTower>,
-    /// Set only while the tower of its model is resident.
+    /// It uses the resident tower, which is its model's, or streams the weights if there is none.
     job: Option<Job>,
     readers: Readers,
     #[cfg(test)]
@@ -55,7 +56,7 @@ impl Vision {
     /// Bytes that the KV budget has to lend.
     pub(crate) fn bytes(&self) -> u64 {
         let tower = self.tower.as_ref().map_or(0, |tower| tower.bytes);
-        tower + self.job.as_ref().map_or(0, |job| job.scratch_bytes) + self.features.bytes()
+        tower + self.job.as_ref().map_or(0, |job| job.memory.reserve) + self.features.bytes()
     }
 
     /// Chooses the next image or frees memory, and tells the scheduler which images are ready. Allocates nothing on the
@@ -132,9 +133,15 @@ impl Vision {
     ) -> Result<Duration, Failure> {
         let (folder, backend) = tower_of(&key.model, models).ok_or(Failure::EngineLost)?;
         let size = resized(&sequences[owner.id].request.images[owner.index]);
-        let cost = TowerCost::of(folder, backend);
-        let scratch_bytes = cost.scratch_bytes(size);
-        let least = cost.weight_bytes + scratch_bytes;
+        let slice = slice_bytes(scheduler);
+        let cost = TowerCost::of(folder, backend).within(slice);
+        let state = cost.state_bytes(size);
+        let is_resident = scheduler.can_reserve(cost.weight_bytes + state);
+        let (tower_bytes, reserve) = match is_resident {
+            true => (cost.weight_bytes, state),
+            false => (0, cost.streamed_weight_bytes + state),
+        };
+        let least = tower_bytes + reserve;
         if !scheduler.can_reserve(least) {
             let queued = scheduler.wait_for_reserve(owner.id, least);
             queued.map_err(|refusal| does_not_fit(&key.model, least, refusal))?;
@@ -146,9 +153,9 @@ impl Vision {
         // Otherwise the features that are held have to be prefilled first.
         if self.features.evict_until(fits, &needs.held(owner.class)) {
             let tower = self.tower.take().filter(|tower| tower.model == key.model);
-            let new = || ResidentTower::new(key.model.clone(), cost.weight_bytes, now);
-            self.tower = Some(tower.unwrap_or_else(new));
-            self.job = Some(Job::new(key.clone(), owner, scratch_bytes));
+            let new = || ResidentTower::new(key.model.clone(), tower_bytes, now);
+            self.tower = is_resident.then(|| tower.unwrap_or_else(new));
+            self.job = Some(Job::new(key.clone(), owner, Memory { reserve, slice }));
         }
         Ok(Duration::MAX)
     }
@@ -171,8 +178,10 @@ impl Vision {
     }
 
     fn has_device_work(&self) -> bool {
-        let resident = self.job.as_ref().zip(self.tower.as_ref());
-        resident.is_some_and(|(job, tower)| job.has_pixels() || tower.loaded().is_none())
+        let is_loading = self.tower.as_ref().is_some_and(|tower| tower.loaded().is_none());
+        self.job
+            .as_ref()
+            .is_some_and(|job| job.has_pixels() || is_loading)
     }
 
     /// Loads the tower or encodes the current image for about `time`, while no step is queued. An error ends the image.
@@ -192,15 +201,21 @@ impl Vision {
     }
 
     fn run_part(&mut self, now: Duration, models: &Models) -> anyhow::Result<()> {
-        let (Some(job), Some(resident)) = (&mut self.job, &mut self.tower) else {
+        let Some(job) = &mut self.job else {
             return Ok(());
         };
-        resident.used = now;
-        let Some(tower) = resident.loaded() else {
-            let (folder, backend) = tower_of(&resident.model, models).context("its model is not loaded")?;
-            return resident.load_part(folder, backend);
+        let (folder, backend) = tower_of(&job.key.model, models).context("its model is not loaded")?;
+        let features = match &mut self.tower {
+            Some(resident) => {
+                resident.used = now;
+                let Some(tower) = resident.loaded() else {
+                    return resident.load_part(folder, backend);
+                };
+                job.advance(tower)?
+            }
+            None => job.stream(folder, backend)?,
         };
-        if let Some(features) = job.advance(tower)? {
+        if let Some(features) = features {
             self.features.insert(job.key.clone(), features, now);
             self.job = None;
             #[cfg(test)]
@@ -219,12 +234,18 @@ impl Vision {
     }
 }
 
+/// Bytes for the temporary arrays of a slice: as many as one layer of a step has, whose turn it takes. The state of an
+/// encoding cannot be there, since steps run between two slices.
+fn slice_bytes(scheduler: &Scheduler) -> u64 {
+    scheduler.scratch() / 2
+}
+
 fn tower_of<'a>(model: &ModelName, models: &'a Models) -> Option<(&'a VisionFolder, &'a Backend)> {
     let lane = models.lane(model)?;
     Some((lane.vision.as_ref()?, &lane.decoder.backend))
 }
 
-/// Failure of a sequence that never fits beside a tower of so many bytes. A shorter prompt may, or another node.
+/// Failure of a sequence that never fits beside a streamed tower of so many bytes. A shorter prompt may, or another node.
 fn does_not_fit(model: &ModelName, bytes: u64, refusal: Refusal) -> Failure {
     match refusal {
         Refusal::ContextExceeded { context: 0, .. } => Failure::StepFailed {

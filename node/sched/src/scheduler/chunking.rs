@@ -19,6 +19,11 @@ impl Scheduler {
         self.scratch = bytes;
     }
 
+    /// Bytes that the temporary arrays of steps may take.
+    pub fn scratch(&self) -> u64 {
+        self.scratch
+    }
+
     /// Replaces the default cost of a model's prefill.
     pub fn set_prefill_cost(&mut self, model: &ModelName, cost: PrefillCost) {
         if let Some(chunks) = self.chunks.get_mut(model) {

@@ -11,16 +11,24 @@ use pomona_store::VisionFolder;
 
 use super::readers::{Readers, Reading};
 use crate::backend::Backend;
-use crate::vision::{Encoding, Features, Tower, TowerLoading};
+use crate::vision::{Encoding, Features, StreamedEncoding, Tower, TowerLoading};
 use crate::worker::images::{ImageKey, invalid_image};
 
 pub(super) struct Job {
     pub(super) key: ImageKey,
     /// The most urgent sequence that waits for it, with its class and its index of the image.
     pub(super) owner: Owner,
-    /// Peak memory of its encoding.
-    pub(super) scratch_bytes: u64,
+    pub(super) memory: Memory,
     stage: Stage,
+}
+
+/// The memory of an encoding.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Memory {
+    /// Bytes of the KV budget: its state between slices, and its weights if it streams them.
+    pub(super) reserve: u64,
+    /// Bytes of the scratch memory for a slice.
+    pub(super) slice: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -35,6 +43,7 @@ enum Stage {
     Reading(Reading),
     Read(Vec<Pixels>),
     Encoding(Box<Encoding>),
+    Streaming(Box<StreamedEncoding>),
 }
 
 /// A tower that has its memory, loaded or not.
@@ -76,17 +85,17 @@ impl ResidentTower {
 }
 
 impl Job {
-    pub(super) fn new(key: ImageKey, owner: Owner, scratch_bytes: u64) -> Self {
+    pub(super) fn new(key: ImageKey, owner: Owner, memory: Memory) -> Self {
         Self {
             key,
             owner,
-            scratch_bytes,
+            memory,
             stage: Stage::Unread,
         }
     }
 
     pub(super) fn has_pixels(&self) -> bool {
-        matches!(self.stage, Stage::Read(_) | Stage::Encoding(_))
+        !matches!(self.stage, Stage::Unread | Stage::Reading(_))
     }
 
     /// Starts reading the file, or looks for the result.
@@ -112,7 +121,7 @@ impl Job {
                 Err(TryRecvError::Empty) => {}
                 Err(TryRecvError::Disconnected) => return Err(unread("its decoder crashed".to_owned())),
             },
-            Stage::Read(_) | Stage::Encoding(_) => {}
+            Stage::Read(_) | Stage::Encoding(_) | Stage::Streaming(_) => {}
         }
         Ok(())
     }
@@ -120,12 +129,30 @@ impl Job {
     /// Computes the next part once it has its pixels, and returns the features after the last.
     pub(super) fn advance(&mut self, tower: &Tower) -> anyhow::Result<Option<Features>> {
         match &mut self.stage {
-            Stage::Unread | Stage::Reading(_) => {}
+            Stage::Unread | Stage::Reading(_) | Stage::Streaming(_) => {}
             Stage::Read(pixels) => {
-                let encoding = tower.begin(std::mem::take(pixels))?;
+                let encoding = tower.begin(std::mem::take(pixels), self.memory.slice)?;
                 self.stage = Stage::Encoding(Box::new(encoding));
             }
             Stage::Encoding(encoding) => return Ok(tower.advance(encoding)?),
+        }
+        Ok(None)
+    }
+
+    /// The same without a resident tower.
+    pub(super) fn stream(
+        &mut self,
+        folder: &VisionFolder,
+        backend: &Backend,
+    ) -> anyhow::Result<Option<Features>> {
+        match &mut self.stage {
+            Stage::Unread | Stage::Reading(_) | Stage::Encoding(_) => {}
+            Stage::Read(pixels) => {
+                let encoding =
+                    StreamedEncoding::begin(folder, backend, std::mem::take(pixels), self.memory.slice)?;
+                self.stage = Stage::Streaming(Box::new(encoding));
+            }
+            Stage::Streaming(encoding) => return Ok(encoding.advance()?),
         }
         Ok(None)
     }

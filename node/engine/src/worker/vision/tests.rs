@@ -2,12 +2,13 @@
 
 mod answers;
 mod refusals;
+mod streaming;
 
 use std::time::Duration;
 
 use pomona_common::{Class, ClassReason, EngineKnobs, Request};
 
-use super::{TOWER_IDLE_TIME, tower_of};
+use super::{TOWER_IDLE_TIME, slice_bytes, tower_of};
 use crate::vision::TowerCost;
 use crate::worker::Worker;
 use crate::worker::harness::images::Conversation;
@@ -40,12 +41,24 @@ fn set_budget(worker: &mut Worker, kv_budget_bytes: u64) {
     });
 }
 
-/// Bytes of the tower with the scratch of one image, and of that image's features.
+/// Bytes of the tower with the state of one image, and of that image's features.
 fn costs(worker: &Worker) -> (u64, u64) {
+    let (cost, Conversation { spec, size, .. }) = (tower_cost(worker), Conversation::new(MODEL));
+    (
+        cost.weight_bytes + cost.state_bytes(size),
+        cost.feature_bytes(spec.tokens(size)),
+    )
+}
+
+/// Bytes of a streamed tower with the state of one image.
+fn streamed_bytes(worker: &Worker) -> u64 {
+    let cost = tower_cost(worker);
+    cost.streamed_weight_bytes + cost.state_bytes(Conversation::new(MODEL).size)
+}
+
+fn tower_cost(worker: &Worker) -> TowerCost {
     let (folder, backend) = tower_of(&model_name(), &worker.models).unwrap();
-    let (cost, size) = (TowerCost::of(folder, backend), Conversation::new(MODEL).size);
-    let features = cost.feature_bytes(folder.spec.tokens(size));
-    (cost.weight_bytes + cost.scratch_bytes(size), features)
+    TowerCost::of(folder, backend).within(slice_bytes(&worker.scheduler))
 }
 
 /// Bytes of the shortest KV row.
@@ -154,7 +167,7 @@ fn a_long_history_of_images_stays_within_the_budget() {
 #[test]
 fn two_prompts_whose_rows_leave_no_room_for_the_tower_take_turns() {
     let mut engine = Engine::seeing(MODEL);
-    let (least, _) = costs(&engine.worker);
+    let least = streamed_bytes(&engine.worker);
     let row = row_bytes(&engine.worker);
     set_budget(&mut engine.worker, least + row * 3 / 2);
     let requests = vec![screenshot("a.png"), screenshot("b.png")];
@@ -167,7 +180,7 @@ fn two_prompts_whose_rows_leave_no_room_for_the_tower_take_turns() {
 #[test]
 fn an_idle_tower_makes_room_for_text_and_one_that_never_fits_says_so() {
     let mut engine = Engine::seeing(MODEL);
-    let (least, _) = costs(&engine.worker);
+    let least = streamed_bytes(&engine.worker);
     engine.answer_to(&screenshot("a.png"));
     let budget = engine.worker.scheduler.reserve() + row_bytes(&engine.worker) * 9 / 10;
     set_budget(&mut engine.worker, budget);
