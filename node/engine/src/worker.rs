@@ -325,7 +325,7 @@ impl Worker {
             let Some(sequence) = self.sequences.get_mut(admission.id).filter(|_| has_row) else {
                 continue;
             };
-            sequence.note_admitted(admission.cached, now);
+            sequence.note_admitted(admission, now);
             self.transfers.begin_restore(
                 admission,
                 sequence,

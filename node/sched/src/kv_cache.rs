@@ -188,8 +188,8 @@ impl KvCache {
         self.rows[&row].size()
     }
 
-    /// Size of a row for this many tokens, which are within the usable context.
-    pub(crate) fn size_for(&self, model: &ModelName, tokens: u32) -> RowSize {
+    /// Size of a row for this many tokens, which are within the usable context, beside a reserve of this size.
+    pub(crate) fn size_for(&self, model: &ModelName, tokens: u32, reserve: u64) -> RowSize {
         let cost = self.cost(model);
         let size = |capacity: u32, is_own| RowSize {
             capacity,
@@ -203,18 +203,13 @@ impl KvCache {
         }
         // A shared row needs room for the copy that keeps it.
         let shared = size(tokens.next_power_of_two().max(CAPACITY_STEP), false);
-        match shared.bytes <= self.budget / 4 {
+        match shared.bytes <= self.total.saturating_sub(reserve) / 4 {
             true => shared,
             false => size(tokens.next_multiple_of(CAPACITY_STEP), true),
         }
     }
 
-    /// Whether rows of these sizes can run together, after everything cached is evicted.
-    pub(crate) fn holds(&self, usage: Usage) -> bool {
-        self.holds_beside(usage, self.reserve)
-    }
-
-    /// The same with another reserve.
+    /// Whether rows of these sizes can run together beside a reserve, after everything cached is evicted.
     pub(crate) fn holds_beside(&self, usage: Usage, reserve: u64) -> bool {
         let budget = self.total.saturating_sub(reserve.max(usage.reserve));
         usage.all <= budget && usage.own <= long_limit(budget)

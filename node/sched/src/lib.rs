@@ -39,7 +39,8 @@
 //!
 //! **Images.** A prompt is read up to its first image without features. The vision tower takes turns of one slice
 //! ([`Decision::Encode`]) in the class of the sequence that waits for it, alternating with the steps of that tier; for
-//! interactive sequences it counts as a long prompt. Its memory is lent from the KV budget ([`Scheduler::set_reserve`]).
+//! interactive sequences it counts as a long prompt, with 16 slices as one step. Its memory is lent from the KV budget
+//! ([`Scheduler::set_reserve`]).
 //! No step, checkpoint or reused prefix ends within an image's first ids, or in an image whose tokens see each other
 //! ([`ImageSpan`]). Such an image is one step, even if that exceeds a chunk.
 //!

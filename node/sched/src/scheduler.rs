@@ -271,12 +271,14 @@ impl Scheduler {
             phase: Phase::Waiting,
             queue_key,
             arrived: now,
+            queued: now,
             expires: now + queue.wait,
             admitted: 0,
             passed: 0,
             cuts: Vec::new(),
             ready_images: 0,
             reserve: 0,
+            promised_reserve: 0,
             lookup: None,
         };
         self.sequences.insert(new.id, sequence);

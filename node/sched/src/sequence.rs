@@ -102,6 +102,8 @@ pub(crate) struct Sequence {
     /// Lower keys are admitted first; see [`Sequence::requeue`].
     pub(crate) queue_key: Duration,
     pub(crate) arrived: Duration,
+    /// Time at which it last entered the queue.
+    pub(crate) queued: Duration,
     /// Time at which it ends if it still waits.
     pub(crate) expires: Duration,
     /// Order of admission, the larger the later.
@@ -114,6 +116,8 @@ pub(crate) struct Sequence {
     pub(crate) ready_images: usize,
     /// Bytes that the vision tower needs beside its next row.
     pub(crate) reserve: u64,
+    /// Bytes that its current row was admitted beside, for the vision tower.
+    pub(crate) promised_reserve: u64,
     /// Index of its tokens, from the first step that may have drafts.
     pub(crate) lookup: Option<Lookup>,
 }
@@ -126,6 +130,7 @@ impl Sequence {
     /// Returns a preempted sequence to the queue, before new arrivals, cached or not.
     pub(crate) fn requeue(&mut self, now: Duration) {
         self.phase = Phase::Waiting;
+        self.queued = now;
         // The queue timeout covers the wait for the first slot only.
         self.expires = now + self.class.max_wait();
         let before_others = self.arrived.saturating_sub(HEAD_START).max(MIN_ARRIVAL_QUEUE_KEY);
@@ -164,6 +169,12 @@ impl Sequence {
         awaited
             .map_or(self.known(), |image| image.start)
             .saturating_sub(done)
+    }
+
+    /// Whether it is in a slot, and has images to prefill.
+    pub(crate) fn has_images_left(&self) -> bool {
+        let last = self.prefilled().zip(self.caching.images.last());
+        last.is_some_and(|(done, image)| done < image.end)
     }
 
     /// Whether its prefill waits for a restore or for the features of an image.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pomona_common::{Accounting, Chunk, Failure, Request, Reuse, Task};
 use pomona_grammar::Constraint;
-use pomona_sched::LoopGuard;
+use pomona_sched::{Admission, LoopGuard};
 
 use crate::encoded::Encoded;
 use crate::worker::images::SequenceImages;
@@ -18,6 +18,7 @@ pub(crate) struct Sequence {
     /// Tokens emitted, here or by the node that it is resumed from.
     pub(crate) answer: Vec<u32>,
     pub(crate) arrived: Duration,
+    /// Time of its first admission, plus its later waits in the queue before the first token.
     pub(crate) prefill_started: Option<Duration>,
     pub(crate) first_token: Option<Duration>,
     pub(crate) last_token: Option<Duration>,
@@ -65,16 +66,33 @@ impl Sequence {
         }
     }
 
-    /// Notes that it has got a row, which has `cached` of its tokens.
-    pub(crate) fn note_admitted(&mut self, cached: u32, now: Duration) {
+    /// Notes that it has got a row.
+    pub(crate) fn note_admitted(&mut self, admission: Admission, now: Duration) {
         // After a preemption its row lacks what a queued step wrote.
         self.next_token = None;
-        if self.prefill_started.is_none() {
-            self.prefill_started = Some(now);
-            self.cached = cached.min(self.request.prompt.len() as u32);
-            self.log_end_of_phase();
-            self.phases.begin(Phase::Prefill);
+        match self.prefill_started {
+            None => {
+                self.prefill_started = Some(now);
+                self.cached = admission.cached.min(self.request.prompt.len() as u32);
+                self.log_end_of_phase();
+                self.phases.begin(Phase::Prefill);
+            }
+            Some(started) if self.first_token.is_none() => {
+                self.prefill_started = Some(started + admission.waited);
+                self.limit_cached(admission.cached);
+            }
+            Some(_) => {}
         }
+    }
+
+    /// Forgets the hits that its new row lacks, the last ones first: from a peer, from disk, from memory. What the row has
+    /// beyond them is its own prefill.
+    fn limit_cached(&mut self, kept: u32) {
+        let lost = self.cached.saturating_sub(kept);
+        let lost_of_peer = lost.min(self.reuse.peer_tokens);
+        self.cached -= lost;
+        self.reuse.peer_tokens -= lost_of_peer;
+        self.reuse.disk_tokens = self.reuse.disk_tokens.saturating_sub(lost - lost_of_peer);
     }
 
     pub(crate) fn note_first_token(&mut self, now: Duration) {
@@ -142,4 +160,60 @@ impl Sequence {
 
 fn ms_between(from: Duration, to: Duration) -> f64 {
     to.saturating_sub(from).as_secs_f64() * 1e3
+}
+
+#[cfg(test)]
+mod tests {
+    use pomona_common::Sampling;
+
+    use super::*;
+    use crate::worker::harness::{letters, request};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn sequence() -> Sequence {
+        Sequence::new(request(&letters(1000), Sampling::greedy()), Duration::ZERO)
+    }
+
+    fn admission(cached: u32, waited: Duration) -> Admission {
+        Admission {
+            id: 0,
+            cached,
+            waited,
+        }
+    }
+
+    #[test]
+    fn a_second_wait_before_the_first_token_is_queue_time() {
+        let mut sequence = sequence();
+        sequence.note_admitted(admission(300, SECOND), SECOND);
+        sequence.note_admitted(admission(300, 60 * SECOND), 63 * SECOND);
+        sequence.note_first_token(64 * SECOND);
+        sequence.note_admitted(admission(0, 5 * SECOND), 70 * SECOND);
+        let accounting = sequence.accounting(71 * SECOND, 0, "");
+        assert_eq!((accounting.queue_ms, accounting.prefill_ms), (61_000.0, 3000.0));
+        assert_eq!(accounting.cached_tokens, 300);
+    }
+
+    #[test]
+    fn neither_evicted_hits_nor_its_own_prefill_count_as_cached() {
+        for (kept, expected) in [
+            (900, (600, 200, 100)),
+            (550, (550, 200, 50)),
+            (400, (400, 100, 0)),
+            (0, (0, 0, 0)),
+        ] {
+            let mut sequence = sequence();
+            sequence.note_admitted(admission(300, Duration::ZERO), SECOND);
+            // Restores have added to its hit in memory.
+            (
+                sequence.cached,
+                sequence.reuse.disk_tokens,
+                sequence.reuse.peer_tokens,
+            ) = (600, 200, 100);
+            sequence.note_admitted(admission(kept, SECOND), 2 * SECOND);
+            let reuse = sequence.reuse;
+            assert_eq!((sequence.cached, reuse.disk_tokens, reuse.peer_tokens), expected);
+        }
+    }
 }

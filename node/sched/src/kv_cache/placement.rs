@@ -126,7 +126,7 @@ impl KvCache {
         }
     }
 
-    /// Gives a prompt a row of a size that the cache [holds](KvCache::holds) beside the running ones. A prompt `is_new`
+    /// Gives a prompt a row of a size that the cache [holds](KvCache::holds_beside) beside the running ones. A prompt `is_new`
     /// unless its sequence had a row before.
     pub(crate) fn place(
         &mut self,

@@ -26,6 +26,8 @@ pub struct Admission {
     pub id: SequenceId,
     /// Number of its tokens that come from the prefix cache.
     pub cached: u32,
+    /// Time since it arrived, or last returned to the queue.
+    pub waited: Duration,
 }
 
 /// What a sequence lacks to enter.
@@ -34,54 +36,60 @@ enum Shortage {
     Memory,
 }
 
+/// What admission does with a waiting sequence.
+enum Verdict {
+    /// It gets a row once these sequences are preempted.
+    Enters {
+        size: RowSize,
+        victims: Vec<SequenceId>,
+    },
+    WaitsForMemory {
+        size: RowSize,
+        awaits_saves: bool,
+    },
+    /// The next one is tried.
+    Skipped {
+        keeps_claim: bool,
+    },
+    /// The limit of its class, which does not block the others.
+    ClassIsFull,
+    NoSlot,
+}
+
 pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> {
     let mut admitted = Vec::new();
     // The first sequence that waits for memory.
     let mut blocked = None;
     scheduler.saves.set_awaited(false, now);
-    let paced = scheduler.paced_knobs();
     for class in Class::ALL {
-        if scheduler.knobs.class(class).is_paused() || window_left(scheduler, class, now).is_some() {
+        if !is_open(scheduler, class, now) {
             continue;
         }
         let before = admitted.len();
         let queue: Vec<SequenceId> = scheduler.waiting[class].iter().map(|(_, id)| *id).collect();
         let idle = scheduler.sequence_counts(Some(class), None).running == 0;
         for id in queue {
-            if scheduler.sequence_counts(Some(class), None).running >= paced.class(class).max_slots {
-                // The limit of this class does not block the others.
-                break;
-            }
-            if class == Class::Batch && waits_for_prefix(scheduler, id) {
-                // It keeps its claim on memory meanwhile.
-                blocked = blocked.or(scheduler.sequences[&id].is_blocked.then_some(id));
-                continue;
-            }
-            let Some(size) = row_size(scheduler, id) else {
-                continue;
-            };
-            let may_pass = blocked.is_none_or(|head| fits_beside(scheduler, head, size));
-            let waits_for_saves = may_pass && scheduler.waits_for_saves(id, size);
-            if waits_for_saves {
-                scheduler.saves.set_awaited(true, now);
-            }
-            let room = match may_pass && !waits_for_saves {
-                true => make_room(scheduler, class, size),
-                false => Err(Shortage::Memory),
-            };
-            match room {
-                Ok(()) => {
+            match judge(scheduler, id, blocked, scheduler.reserve()) {
+                Verdict::Enters { size, victims } => {
+                    for victim in victims {
+                        preempt(scheduler, victim);
+                    }
                     admitted.extend(enter(scheduler, id, size, blocked, now));
                     if size.reserve > 0 {
                         // The engine takes the reserve before others can.
                         return admitted;
                     }
                 }
-                Err(Shortage::Slot) => return admitted,
-                Err(Shortage::Memory) => {
+                Verdict::WaitsForMemory { size, awaits_saves } => {
+                    if awaits_saves {
+                        scheduler.saves.set_awaited(true, now);
+                    }
                     wait_for_memory(scheduler, id, size, now);
                     blocked.get_or_insert(id);
                 }
+                Verdict::Skipped { keeps_claim } => blocked = blocked.or(keeps_claim.then_some(id)),
+                Verdict::ClassIsFull => break,
+                Verdict::NoSlot => return admitted,
             }
         }
         if admitted.len() > before && idle {
@@ -95,6 +103,59 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
         }
     }
     admitted
+}
+
+/// The first sequence that [`admit`] would let in now, if the vision tower had a reserve of this size.
+pub(super) fn first_to_enter(scheduler: &Scheduler, reserve: u64) -> Option<SequenceId> {
+    let mut blocked = None;
+    for class in Class::ALL {
+        if !is_open(scheduler, class, scheduler.now) {
+            continue;
+        }
+        for &(_, id) in &scheduler.waiting[class] {
+            match judge(scheduler, id, blocked, reserve) {
+                Verdict::Enters { .. } => return Some(id),
+                Verdict::WaitsForMemory { .. } => blocked = blocked.or(Some(id)),
+                Verdict::Skipped { keeps_claim } => blocked = blocked.or(keeps_claim.then_some(id)),
+                Verdict::ClassIsFull => break,
+                Verdict::NoSlot => return None,
+            }
+        }
+    }
+    None
+}
+
+fn is_open(scheduler: &Scheduler, class: Class, now: Duration) -> bool {
+    !scheduler.knobs.class(class).is_paused() && window_left(scheduler, class, now).is_none()
+}
+
+/// Judges a waiting sequence behind the first one that is `blocked` by memory, beside a reserve of this size.
+fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, reserve: u64) -> Verdict {
+    let sequence = &scheduler.sequences[&id];
+    let class = sequence.class;
+    let slots = scheduler.paced_knobs().class(class).max_slots;
+    if scheduler.sequence_counts(Some(class), None).running >= slots {
+        return Verdict::ClassIsFull;
+    }
+    if class == Class::Batch && waits_for_prefix(scheduler, id) {
+        // It keeps its claim on memory meanwhile.
+        let keeps_claim = sequence.is_blocked;
+        return Verdict::Skipped { keeps_claim };
+    }
+    let Some(size) = row_size(scheduler, id, reserve) else {
+        return Verdict::Skipped { keeps_claim: false };
+    };
+    let may_pass = blocked.is_none_or(|head| fits_beside(scheduler, head, size, reserve));
+    let awaits_saves = may_pass && scheduler.waits_for_saves(id, size);
+    let room = match may_pass && !awaits_saves {
+        true => find_room(scheduler, class, size, reserve),
+        false => Err(Shortage::Memory),
+    };
+    match room {
+        Ok(victims) => Verdict::Enters { size, victims },
+        Err(Shortage::Memory) => Verdict::WaitsForMemory { size, awaits_saves },
+        Err(Shortage::Slot) => Verdict::NoSlot,
+    }
 }
 
 /// When the window of a class ends, if it is open and its batch is not full yet.
@@ -146,12 +207,13 @@ fn waits_for_prefix(scheduler: &Scheduler, id: SequenceId) -> bool {
         && scheduler.running().any(|(_, other)| is_prefilling_it(other))
 }
 
-/// Size of the row that a waiting sequence needs; `None` if it exceeds the usable context.
-pub(super) fn row_size(scheduler: &Scheduler, id: SequenceId) -> Option<RowSize> {
+/// Size of the row that a waiting sequence needs beside a reserve; `None` if it exceeds the usable context.
+pub(super) fn row_size(scheduler: &Scheduler, id: SequenceId, reserve: u64) -> Option<RowSize> {
     let sequence = &scheduler.sequences[&id];
     let context = scheduler.usable_context(&sequence.model)?;
     let tokens = sequence.need().min(context);
-    let mut size = scheduler.cache.size_for(&sequence.model, tokens);
+    let reserve = reserve.max(sequence.reserve);
+    let mut size = scheduler.cache.size_for(&sequence.model, tokens, reserve);
     size.reserve = sequence.reserve;
     (sequence.known() < context).then_some(size)
 }
@@ -166,24 +228,22 @@ pub(super) fn running_sizes(
 }
 
 /// Whether a row fits beside that of the blocked `head` and of all sequences that have overtaken it.
-fn fits_beside(scheduler: &Scheduler, head: SequenceId, size: RowSize) -> bool {
+fn fits_beside(scheduler: &Scheduler, head: SequenceId, size: RowSize, reserve: u64) -> bool {
     let overtaking = running_sizes(scheduler, |_, one| one.overtook == Some(head));
     // Long rows that have grown since must not keep a short one out.
     let overtaking = overtaking.filter(|other| size.is_own || !other.is_own);
-    let sizes = overtaking.chain(row_size(scheduler, head)).chain([size]);
-    scheduler.cache.holds(sizes.collect())
+    let sizes = overtaking.chain(row_size(scheduler, head, reserve)).chain([size]);
+    scheduler.cache.holds_beside(sizes.collect(), reserve)
 }
 
-/// Whether a waiting sequence would get its row if the vision tower gave its memory back.
-pub(super) fn waits_for_reserve(scheduler: &Scheduler, id: SequenceId) -> bool {
-    let sequence = &scheduler.sequences[&id];
-    let Some(size) = sequence.is_blocked.then(|| row_size(scheduler, id)).flatten() else {
-        return false;
+/// The largest reserve that more urgent sequences have waited for and may still need. Batch that was preempted for it
+/// would otherwise return between two images, and send them back to the queue.
+fn promised_reserve(scheduler: &Scheduler, class: Class) -> u64 {
+    let counts = |one: &&Sequence| {
+        one.class < class && one.has_images_left() && !scheduler.knobs.class(one.class).is_paused()
     };
-    let victims = preemption_order(scheduler, sequence.class);
-    let staying = running_sizes(scheduler, |id, _| !victims.contains(&id));
-    let usage = staying.chain([size]).collect();
-    !scheduler.cache.holds(usage) && scheduler.cache.holds_beside(usage, 0)
+    let counted = scheduler.sequences.values().filter(counts);
+    counted.map(|one| one.promised_reserve).max().unwrap_or(0)
 }
 
 fn wait_for_memory(scheduler: &mut Scheduler, id: SequenceId, size: RowSize, now: Duration) {
@@ -196,9 +256,15 @@ fn wait_for_memory(scheduler: &mut Scheduler, id: SequenceId, size: RowSize, now
     }
 }
 
-/// Preempts less urgent sequences if that lets a row of this size in. They lose no token, and their KV stays cached as
-/// far as memory allows.
-fn make_room(scheduler: &mut Scheduler, class: Class, size: RowSize) -> Result<(), Shortage> {
+/// The less urgent sequences to preempt for a row of this size. They lose no token, and their KV stays cached as far as
+/// memory allows.
+fn find_room(
+    scheduler: &Scheduler,
+    class: Class,
+    size: RowSize,
+    reserve: u64,
+) -> Result<Vec<SequenceId>, Shortage> {
+    let reserve = reserve.max(promised_reserve(scheduler, class));
     let mut victims = Vec::new();
     let mut candidates = preemption_order(scheduler, class);
     loop {
@@ -206,17 +272,14 @@ fn make_room(scheduler: &mut Scheduler, class: Class, size: RowSize) -> Result<(
         let usage = staying.chain([size]).collect();
         let shortage = if free_slots(scheduler, class) + victims.len() as u32 == 0 {
             Shortage::Slot
-        } else if !scheduler.cache.holds(usage) {
+        } else if !scheduler.cache.holds_beside(usage, reserve) {
             Shortage::Memory
         } else {
             break;
         };
         victims.push(candidates.pop().ok_or(shortage)?);
     }
-    for victim in victims {
-        preempt(scheduler, victim);
-    }
-    Ok(())
+    Ok(victims)
 }
 
 /// Slots this class may still take: those that are free and not reserved for another class.
@@ -326,8 +389,9 @@ fn enter(
     sequence.row = Some(row);
     sequence.is_blocked = false;
     sequence.ready_images = 0;
-    sequence.reserve = 0;
+    sequence.promised_reserve = std::mem::take(&mut sequence.reserve);
     sequence.overtook = blocked.or(sequence.overtook);
     sequence.phase = Phase::Prefill { done: cached };
-    Some(Admission { id, cached })
+    let waited = now.saturating_sub(sequence.queued);
+    Some(Admission { id, cached, waited })
 }

@@ -90,7 +90,7 @@ impl Scheduler {
         };
         sequence.reserve = bytes;
         let (model, tokens) = (sequence.model.clone(), sequence.known());
-        let size = admission::row_size(self, id);
+        let size = admission::row_size(self, id, 0);
         if size.is_some_and(|size| self.cache.holds_beside([size].into_iter().collect(), 0)) {
             admission::readmit(self, id, true);
             return Ok(());
@@ -101,14 +101,13 @@ impl Scheduler {
         Err(Refusal::ContextExceeded { tokens, context })
     }
 
-    /// The most urgent class with a sequence that only the reserve keeps out.
+    /// The class of the sequence that would be admitted next without the reserve, and is not with it.
     pub fn class_waiting_for_reserve(&self) -> Option<Class> {
         if self.reserve() == 0 {
             return None;
         }
-        Class::ALL.into_iter().find(|class| {
-            let mut waiting = self.waiting[*class].iter();
-            waiting.any(|(_, id)| admission::waits_for_reserve(self, *id))
-        })
+        let id = admission::first_to_enter(self, 0)?;
+        let is_kept_out = admission::first_to_enter(self, self.reserve()) != Some(id);
+        is_kept_out.then(|| self.sequences[&id].class)
     }
 }

@@ -21,6 +21,9 @@ const TURN_COST: u32 = 100;
 /// Credit that long interactive prompts earn by each step of short ones and of answers: two slices, so that beside one
 /// stream on a CPU both have about half of the time.
 const LONG_PROMPTS_SHARE: u32 = 2 * TURN_COST;
+/// Slices of the vision tower that earn others as much as one step of a long prompt. Such a step takes half a slice to a
+/// whole one for each layer, and models have 32 layers or more.
+const TOWER_SLICES_PER_STEP: u32 = 16;
 
 /// State kept between steps.
 #[derive(Debug, Clone, Default)]
@@ -35,6 +38,8 @@ pub(crate) struct Turns {
     steps: u64,
     /// Whether the vision tower had the last turn of its tier.
     has_encoded: bool,
+    /// Interactive slices of the tower that have earned others nothing yet.
+    tower_slices: u32,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -144,8 +149,13 @@ pub(crate) fn next(scheduler: &mut Scheduler, now: Duration) -> Option<Turn> {
     };
     let encoding = turns.encoding(claim(tier));
     // A user waits: others earn credit by each interactive step, not by each slice.
-    let is_slice = top.class() == Class::Interactive && (claim(top).parked || encoding.is_some());
-    if tier == top && !is_slice {
+    let earns = match (top.class(), encoding) {
+        _ if tier != top => false,
+        (Class::Interactive, Some(_)) => turns.count_tower_slice(),
+        (Class::Interactive, None) => !claim(top).parked,
+        _ => true,
+    };
+    if earns {
         for other in others() {
             // Turns do not accumulate: a tier that was overtaken gets one, not several in a row.
             let credit = &mut turns.credit[other.index()];
@@ -200,6 +210,12 @@ impl Turns {
         let id = claim.encoding?;
         self.has_encoded = !(self.has_encoded && claim.has_steps());
         self.has_encoded.then_some(id)
+    }
+
+    /// Returns whether this slice completes the equivalent of a step.
+    fn count_tower_slice(&mut self) -> bool {
+        self.tower_slices = (self.tower_slices + 1) % TOWER_SLICES_PER_STEP;
+        self.tower_slices == 0
     }
 
     /// Selects the model that has waited longest; one that owes a first token overtakes it, but only a few times in a

@@ -93,7 +93,7 @@ impl Restore {
         tuner: &Tuner,
         scheduler: &Scheduler,
     ) -> Option<Self> {
-        let Admission { id, cached } = admission;
+        let Admission { id, cached, .. } = admission;
         let tokens = scheduler.restorable(id);
         let tokens = tokens.filter(|tokens| tokens.len() >= BLOCK_TOKENS as usize)?;
         let needs_tail = models.lane(&request.model)?.kv.cost().has_checkpoints();
@@ -185,7 +185,7 @@ impl Restores {
         scheduler: &mut Scheduler,
     ) {
         let _in_request = sequence.phases.enter();
-        let Admission { id, cached } = admission;
+        let Admission { id, cached, .. } = admission;
         self.running.remove(&id);
         let restore = Restore::from_disk(admission, &sequence.request, disk, models, tuner, scheduler)
             .or_else(|| self.ask_peer(id, cached, &sequence.request, models, scheduler));

@@ -228,6 +228,31 @@ fn an_editor_goes_before_the_next_slice_and_other_prompts_alternate_with_slices(
 }
 
 #[test]
+fn a_background_answer_goes_on_beside_an_interactive_image() {
+    let mut scheduler = scheduler(ATTENTION, 1 << 30);
+    let mut knobs = scheduler.knobs().clone();
+    (knobs.background.step_share, knobs.background.window_ms) = (25, 0);
+    scheduler.set_knobs(knobs);
+    let answer = NewSequence {
+        max_new: 100,
+        ..prompt(1, Class::Background, 10, &[])
+    };
+    admit(&mut scheduler, answer);
+    next_step(&mut scheduler).unwrap();
+    admit(
+        &mut scheduler,
+        prompt(2, Class::Interactive, 60, &[causal(0, 50)]),
+    );
+    scheduler.set_encoding(Some(2));
+    for _ in 0..3 {
+        for _ in 0..64 {
+            assert_eq!(scheduler.compose(NOW), Decision::Encode(2));
+        }
+        assert_eq!(next_step(&mut scheduler).unwrap().rows[0].id, 1);
+    }
+}
+
+#[test]
 fn slices_for_batch_follow_its_pace_and_its_pause() {
     let mut scheduler = scheduler(ATTENTION, 1 << 30);
     admit(&mut scheduler, prompt(1, Class::Batch, 60, &[causal(0, 50)]));
@@ -284,6 +309,55 @@ fn a_sequence_waits_in_the_queue_for_the_memory_of_the_tower_and_preempts_batch_
         assert_eq!(admitted, [2]);
         assert!(scheduler.can_reserve(ROW));
     }
+}
+
+#[test]
+fn the_tower_is_not_given_up_for_a_sequence_that_may_not_pass_the_head_of_the_queue() {
+    let mut scheduler = scheduler(ATTENTION, 20_480 * ATTENTION.token);
+    admit(
+        &mut scheduler,
+        prompt(1, Class::Background, 8000, &[causal(0, 50)]),
+    );
+    scheduler.set_reserve(5120 * ATTENTION.token);
+    for (id, len) in [(2, 14_000), (3, 8000)] {
+        scheduler
+            .submit(prompt(id, Class::Interactive, len, &[]), NOW)
+            .unwrap();
+    }
+    assert!(scheduler.admit(NOW).is_empty());
+    assert_eq!(scheduler.class_waiting_for_reserve(), None);
+    scheduler.end(2);
+    assert_eq!(scheduler.class_waiting_for_reserve(), Some(Class::Interactive));
+}
+
+#[test]
+fn batch_that_was_preempted_for_the_tower_stays_out_until_the_images_are_read() {
+    let mut scheduler = scheduler(ATTENTION, 3 * ROW);
+    admit(&mut scheduler, prompt(1, Class::Batch, 5000, &[]));
+    admit(
+        &mut scheduler,
+        prompt(2, Class::Interactive, 5000, &[causal(0, 50)]),
+    );
+    scheduler.wait_for_reserve(2, ROW).unwrap();
+    assert_eq!(scheduler.admit(NOW)[0].id, 2);
+    assert!(scheduler.admit(NOW).is_empty());
+    scheduler.set_ready_images(2, 1);
+    next_step(&mut scheduler).unwrap();
+    assert_eq!(scheduler.admit(NOW)[0].id, 1);
+}
+
+#[test]
+fn a_row_is_sized_for_the_reserve_that_it_waits_for_and_its_wait_is_reported() {
+    let mut scheduler = scheduler(ATTENTION, 8192 * ATTENTION.token);
+    let reserve = 6500 * ATTENTION.token;
+    let new = prompt(1, Class::Interactive, 1100, &[causal(0, 50)]);
+    scheduler.submit(new, NOW).unwrap();
+    assert_eq!(scheduler.admit(2 * NOW)[0].waited, NOW);
+    // Its shared row has 2,048 tokens, one of its own 1,280.
+    assert!(!scheduler.can_reserve(reserve));
+    assert_eq!(scheduler.wait_for_reserve(1, reserve), Ok(()));
+    assert_eq!(scheduler.admit(5 * NOW)[0].waited, 3 * NOW);
+    assert!(scheduler.can_reserve(reserve));
 }
 
 #[test]
