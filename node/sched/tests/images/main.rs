@@ -151,7 +151,7 @@ impl World {
 
     fn note_refused(&mut self, id: SequenceId) {
         let (_, tokens) = self.open.remove(&id).unwrap();
-        let least = self.tower.weights + self.tower.prompts[&id].scratch;
+        let least = self.tower.streamed_bytes(id);
         let rest = self.scheduler.knobs().kv_budget_bytes - least;
         let context = pomona_sched::usable_context(1u64.into(), rest);
         assert!(tokens > context, "{tokens} tokens are refused, but {context} fit");
@@ -185,7 +185,7 @@ fn the_budget_holds_and_every_request_ends_beside_the_tower() {
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
     let cases = (
         2048..5000u64,
-        200..1400u64,
+        200..2800u64,
         prop::collection::vec(request(), 3..10),
     );
     let result = runner.run(&cases, |(budget, weights, requests)| {

@@ -44,13 +44,14 @@ impl Needs {
 
 struct Job {
     image: Missing,
-    scratch: u64,
+    /// Its scratch, and its weights if they are streamed.
+    reserve: u64,
     slices_left: u32,
 }
 
 #[derive(Default)]
 pub(crate) struct Tower {
-    pub(crate) weights: u64,
+    weights: u64,
     pub(crate) prompts: BTreeMap<SequenceId, Images>,
     pub(crate) features: BTreeSet<Key>,
     is_resident: bool,
@@ -67,8 +68,13 @@ impl Tower {
 
     pub(crate) fn bytes(&self) -> u64 {
         let weights = if self.is_resident { self.weights } else { 0 };
-        let scratch = self.job.as_ref().map_or(0, |job| job.scratch);
-        weights + scratch + self.features.len() as u64 * FEATURE_BYTES
+        let of_job = self.job.as_ref().map_or(0, |job| job.reserve);
+        weights + of_job + self.features.len() as u64 * FEATURE_BYTES
+    }
+
+    /// Bytes to encode an image of a sequence with streamed weights.
+    pub(crate) fn streamed_bytes(&self, id: SequenceId) -> u64 {
+        self.weights / 2 + self.prompts[&id].scratch
     }
 
     /// Prepares the next decision. Returns a sequence that was refused.
@@ -146,7 +152,12 @@ impl Tower {
     ) -> Option<SequenceId> {
         let id = image.key.0;
         let scratch = self.prompts[&id].scratch;
-        let least = self.weights + scratch;
+        let is_resident = scheduler.can_reserve(self.weights + scratch);
+        let (weights, reserve) = match is_resident {
+            true => (self.weights, scratch),
+            false => (0, self.streamed_bytes(id)),
+        };
+        let least = weights + reserve;
         if !scheduler.can_reserve(least) {
             return scheduler.wait_for_reserve(id, least).is_err().then_some(id);
         }
@@ -160,10 +171,10 @@ impl Tower {
                 let victim = *self.features.difference(held).next().unwrap();
                 self.features.remove(&victim);
             }
-            self.is_resident = true;
+            self.is_resident = is_resident;
             self.job = Some(Job {
                 image,
-                scratch,
+                reserve,
                 slices_left: SLICES_PER_IMAGE,
             });
         }
