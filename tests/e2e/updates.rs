@@ -139,6 +139,9 @@ fn a_rented_machine_cannot_pull_under_the_name_of_a_team_model_that_it_lacks() {
     eventually("it answers", SOON, || {
         version_at(studio.coordinator, "m") == Some(0)
     });
+    // In demand, it would be copied to the rented machine.
+    let own_machines = ["model", "place", "m", "--pool", "laptop", "--pool", "rack"];
+    assert!(studio.pomona(&own_machines).0);
     let before = digests(&studio);
     let mut rented = Machine::empty();
     rented.join(&studio, &["token", "create", "--role", "rented"]);
