@@ -14,7 +14,8 @@ use crate::blocks::quantized::Quantized;
 use crate::emulation::Emulation;
 use crate::pooling::read;
 
-const F32_TOLERANCE: f32 = 5e-4;
+/// A layer norm over a patch of one colour magnifies rounding errors to 6e-4.
+const F32_TOLERANCE: f32 = 1e-3;
 /// Of a row's length, as in the self-test.
 const BF16_TOLERANCE: f32 = 16.0 / 256.0;
 
