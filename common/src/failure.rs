@@ -163,6 +163,14 @@ impl Failure {
         }
     }
 
+    /// No machine can say at the moment whether a model sees.
+    pub fn vision_unknown(model: &ModelName) -> Self {
+        Failure::ModelNotLoaded {
+            model: model.to_string(),
+            detail: "no node has said whether it reads images; try again".to_owned(),
+        }
+    }
+
     /// What to update, if this is a [refusal of images](Self::too_old_for_images).
     pub fn update_for_images(&self) -> Option<&str> {
         match self {
@@ -172,10 +180,11 @@ impl Failure {
     }
 
     /// Whether a cloud may answer instead.
-    pub const fn may_spill(&self) -> bool {
+    pub fn may_spill(&self) -> bool {
         match self {
+            // A cloud would get notes for the images, with which the old machines answer for free.
+            Failure::ModelNotLoaded { .. } => self.update_for_images().is_none(),
             Failure::Overloaded { .. }
-            | Failure::ModelNotLoaded { .. }
             | Failure::TooLarge { .. }
             | Failure::ContextExceeded { .. }
             | Failure::EngineLost
