@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use pomona_common::Failure;
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, TextBundle};
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::GenerationEvent;
@@ -10,6 +11,7 @@ use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
 use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::protocol::weights::{Manifest, WeightsRequest};
+use pomona_common::vision::VisionSpec;
 use pomona_decide::{ClusterState, Command, Proposal, apply_proposal};
 use pomona_link::JoinToken;
 use pomona_report::prices::{Item, PriceList};
@@ -42,7 +44,7 @@ pub(crate) fn frame(data: &[u8]) {
         12 => read::<RenewAnswer>(bytes),
         13 => read::<pomona_common::SamplingDefaults>(bytes),
         14 => read::<pomona_common::protocol::admin::AdminFrame>(bytes),
-        _ => read::<Option<pomona_common::vision::VisionSpec>>(bytes),
+        _ => read::<Result<Option<VisionSpec>, Failure>>(bytes),
     }
 }
 

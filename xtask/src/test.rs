@@ -233,7 +233,10 @@ fn usual(built: &Built, filterset: &str, with_servers: bool, report: &mut Report
 /// Rust's books are real English and Chinese prose. A minimal toolchain lacks them.
 fn install_rust_books() -> anyhow::Result<()> {
     let sysroot = output("rustc", Command::new("rustc").args(["--print", "sysroot"]))?;
-    if Path::new(sysroot.trim()).join("share/doc/rust/html/book").exists() {
+    if Path::new(sysroot.trim())
+        .join("share/doc/rust/html/book")
+        .exists()
+    {
         return Ok(());
     }
     let mut rustup = Command::new("rustup");

@@ -445,7 +445,7 @@ fn vision_messages() -> Vec<Vec<u8>> {
     };
     vec![
         framed(2, &StreamRequest::FetchVision(model().name)),
-        framed(15, &Some(spec)),
+        framed(15, &Ok::<_, Failure>(Some(spec))),
     ]
 }
 

@@ -1,6 +1,7 @@
 //! A vision tower's memory as MLX counts it. MLX has one counter for the process, so this is a program of its own.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -35,7 +36,8 @@ fn deepened(depth: u32) -> tempfile::TempDir {
     let config = fs::read(fixture().join("config.json")).unwrap();
     let mut config: Value = serde_json::from_slice(&config).unwrap();
     config["vision_config"]["depth"] = json!(depth);
-    let mut tensors = Array::load_safetensors(fixture().join("model.safetensors")).unwrap();
+    let mut tensors =
+        BTreeMap::from_iter(Array::load_safetensors(fixture().join("model.safetensors")).unwrap());
     for (name, tensor) in tensors.clone() {
         if let Some((tower, rest)) = name.split_once(".blocks.0.") {
             tensors.extend((1..depth).map(|nth| (format!("{tower}.blocks.{nth}.{rest}"), tensor.clone())));

@@ -1,5 +1,6 @@
 //! Long drafts with Metal's rules and six heads for each KV head, as the 27B has, on a GPU's clock.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use mlx_rs::ops::concatenate;
@@ -23,7 +24,7 @@ const ANSWER_TOKENS: u32 = 640;
 
 /// A copy of a tiny Qwen3.5 with three times its query heads, and a long context.
 fn with_six_heads(source: &Path) -> TempDir {
-    let mut tensors = Array::load_safetensors(source.join("model.safetensors")).unwrap();
+    let mut tensors = BTreeMap::from_iter(Array::load_safetensors(source.join("model.safetensors")).unwrap());
     for (name, tensor) in &mut tensors {
         for (suffix, axis) in [("self_attn.q_proj.weight", 0), ("self_attn.o_proj.weight", 1)] {
             if name.ends_with(suffix) {
