@@ -6,66 +6,15 @@ use std::time::Duration;
 
 use pomona_common::Class;
 
+use crate::prefill_cost::{MIN_CHUNK_TOKENS, PrefillCost, round_down};
 use crate::step::RowWork;
 
-/// Smallest chunk. With fewer tokens a matrix product is hardly faster.
-const MIN_CHUNK_TOKENS: u32 = 16;
-/// The same for interactive prompts without context, even beyond a slice. Where one layer fills a slice, as with 0.5B
+/// Smallest chunk of interactive prompts without context, even beyond a slice. Where one layer fills a slice, as with 0.5B
 /// parameters on two cores, chunks of 16 halved the throughput and delayed first tokens ninefold.
 const MIN_INTERACTIVE_TOKENS: f64 = 288.0;
 /// Tokens per second without context before the first measurement: near the 209 to 225 that others publish for dense
 /// models of 9B to 27B on Macs. Too low a guess only keeps a slow KV fetch going, too high a one gives up a useful one.
 const ASSUMED_PREFILL_RATE: f64 = 300.0;
-
-/// Cost of prefill on one model and back end.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PrefillCost {
-    /// Context length at which attention costs as much as the weights.
-    pub context_unit: u32,
-    /// Temporary bytes of a layer for each token.
-    pub token_bytes: u64,
-    /// Temporary bytes for each pair of a token and its context; 0 with a fused attention kernel.
-    pub pair_bytes: u64,
-    /// Temporary bytes of a layer for each token of context, up to [`PrefillCost::max_context_bytes`]; 0 unless KV is
-    /// quantised.
-    pub context_bytes: u64,
-    /// Slices that a layer may take while one sequence has the engine to itself.
-    pub idle_slices: u32,
-}
-
-impl Default for PrefillCost {
-    /// That of a CPU: attention equals the weights at 900 tokens for SmolLM2-135M.
-    fn default() -> Self {
-        Self {
-            context_unit: 1000,
-            token_bytes: 0,
-            pair_bytes: 0,
-            context_bytes: 0,
-            idle_slices: 1,
-        }
-    }
-}
-
-impl PrefillCost {
-    /// The part of `scratch` bytes that dequantised KV may take: half of what a layer has.
-    pub fn max_context_bytes(scratch: u64) -> u64 {
-        scratch / 4
-    }
-
-    /// Number of tokens, up to `most`, whose temporary arrays take half of `scratch` bytes: those of the next layer are
-    /// made before they are freed.
-    pub fn within_memory(self, context: u32, most: u32, scratch: u64) -> u32 {
-        let keys = u64::from(context) + u64::from(most);
-        let token = self.token_bytes + self.pair_bytes * keys;
-        let dequantized = Self::max_context_bytes(scratch).min(self.context_bytes * keys);
-        most.min(round_down((scratch / 2 - dequantized) / token.max(1)))
-    }
-
-    /// Time of a token with this context, in tokens without context.
-    fn relative(self, context: u32) -> f64 {
-        1.0 + f64::from(context) / f64::from(self.context_unit.max(1))
-    }
-}
 
 /// Chunk sizes of one model.
 #[derive(Debug, Clone, Default)]
@@ -110,11 +59,6 @@ impl ChunkSizes {
         let tokens = (time.as_secs_f64() / seconds.max(1e-12)).max(least);
         round_down((tokens / self.cost.relative(context)) as u64)
     }
-}
-
-/// A power of two, so that steps of the same size repeat and their times can be compared.
-fn round_down(tokens: u64) -> u32 {
-    1 << tokens.clamp(MIN_CHUNK_TOKENS.into(), 1 << 16).ilog2()
 }
 
 #[cfg(test)]

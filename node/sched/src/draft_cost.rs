@@ -1,6 +1,6 @@
 //! Bounds the drafts of a step by the scratch memory, so that long ones take nothing from the KV budget.
 
-use crate::chunk::PrefillCost;
+use crate::prefill_cost::PrefillCost;
 
 /// Greatest depth of any source. Metal's quantised product takes up to 32 rows in one tile.
 pub(crate) const MAX_DEPTH: u32 = 31;

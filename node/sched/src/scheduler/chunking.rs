@@ -6,7 +6,7 @@ use std::time::Duration;
 use pomona_common::{Class, ModelName};
 
 use super::Scheduler;
-use crate::chunk::PrefillCost;
+use crate::prefill_cost::PrefillCost;
 use crate::sequence::Sequence;
 use crate::step::Step;
 
