@@ -19,6 +19,8 @@ pub(crate) const MAX_QUANTIZED_NUMBERS: usize = 1 << 19;
 const DEFAULT_GENERATION: u32 = 4;
 /// Time that a slow path adds to a layer.
 const DELAY: Duration = Duration::from_millis(50);
+/// The same for each token of a large chunk, whose own time would hide [`DELAY`].
+const TOKEN_DELAY: Duration = Duration::from_micros(500);
 /// The same for a path that stalls or hangs.
 const STALL: Duration = Duration::from_secs(10);
 const HANG: Duration = Duration::from_secs(600);
@@ -93,7 +95,7 @@ impl Fault {
             Self::Wrong => times(1.5),
             Self::Nan => times(f32::NAN),
             Self::Slow => {
-                timeline::sleep(DELAY);
+                timeline::sleep(DELAY.max(TOKEN_DELAY * x.dim(0) as u32));
                 Ok(x)
             }
             Self::Stall | Self::Hang => {
