@@ -22,10 +22,11 @@ import shutil
 import sys
 from pathlib import Path
 
-import gemma
-import qwen
 import torch
 import transformers
+
+import gemma
+import qwen
 from family import Family
 from goldens import write_goldens
 from mistral import mistral3

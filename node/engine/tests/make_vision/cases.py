@@ -1,8 +1,9 @@
 """The pictures and conversations that every model gets."""
 
 import numpy as np
-from family import Json
 from PIL import Image, ImageDraw
+
+from family import Json
 
 
 def picture(width: int, height: int, seed: int) -> Image.Image:

@@ -4,11 +4,12 @@ import json
 from pathlib import Path
 
 import torch
-from cases import CASES, PICTURES, user
-from family import Family, Json
 from PIL import Image
 from safetensors.torch import save_file
 from transformers import PreTrainedModel, ProcessorMixin
+
+from cases import CASES, PICTURES, user
+from family import Family, Json
 
 Inputs = dict[str, torch.Tensor]
 

@@ -10,11 +10,12 @@ import mlx.core as mx
 import numpy as np
 import torch
 import transformers
-from family import TEXT, Family
 from mlx_vlm.convert import convert
 from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedModel
+
+from family import TEXT, Family
 
 GROUP_SIZE, BITS = 32, 4
 
