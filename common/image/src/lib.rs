@@ -2,7 +2,7 @@
 //! tower takes them.
 //!
 //! An endpoint calls [`validate`] once for a file, and puts its [`image_ids`] into the prompt. An engine checks those ids,
-//! and calls [`prepare`] if it lacks their KV. Both calls decode the file, so they belong on a thread that may block.
+//! and calls [`prepare()`] if it lacks their KV. Both calls decode the file, so they belong on a thread that may block.
 #![forbid(unsafe_code)]
 
 mod colour;
