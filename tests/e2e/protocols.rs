@@ -208,7 +208,7 @@ fn answers_keep_to_a_schema(cluster: &Cluster) {
         "type": "object", "additionalProperties": false, "required": ["city", "people", "is_large"],
         "properties": {
             "city": { "type": "string", "maxLength": 20 },
-            "people": { "type": "integer", "minimum": 0 },
+            "people": { "type": "integer", "minimum": 0, "maximum": 99_999_999 },
             "is_large": { "type": "boolean" },
         },
     });
