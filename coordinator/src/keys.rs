@@ -5,7 +5,7 @@ use std::time::Duration;
 use pomona_api::Access;
 use pomona_clocks::wall_s;
 use pomona_common::policy::spending::IngressId;
-use pomona_decide::{ClusterState, Command};
+use pomona_decide::Command;
 use pomona_raft::Replica;
 use tokio_util::sync::CancellationToken;
 
@@ -20,10 +20,9 @@ const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Updates the endpoint's keys from the replicated state until `stop` is cancelled.
 pub(crate) async fn follow(replica: Replica, access: Access, stop: CancellationToken) {
     let mut state = replica.state();
-    let ingress = IngressId::Coordinator(replica.number());
     loop {
-        let seen = state.borrow_and_update().clone();
-        learn(&access, &seen, ingress);
+        state.mark_unchanged();
+        learn(&access, &replica);
         tokio::select! {
             changed = state.changed() => if changed.is_err() {
                 return;
@@ -33,9 +32,13 @@ pub(crate) async fn follow(replica: Replica, access: Access, stop: CancellationT
     }
 }
 
-pub(crate) fn learn(access: &Access, state: &ClusterState, ingress: IngressId) {
-    let book = &state.keys;
+/// Updates the endpoint's keys from the state as applied here.
+pub(crate) fn learn(access: &Access, replica: &Replica) {
+    let ingress = IngressId::Coordinator(replica.number());
     access.learn(|ring| {
+        // Read under the ring's lock, so that another caller cannot put an older state in its place.
+        let state = replica.known();
+        let book = &state.keys;
         if ring.keys != book.keys {
             ring.keys.clone_from(&book.keys);
         }

@@ -62,7 +62,6 @@ use std::time::Duration;
 use pomona_api::{Access, UsageLog};
 use pomona_cluster_config::Config;
 use pomona_common::NodeId;
-use pomona_common::policy::spending::IngressId;
 use pomona_decide::Command;
 use pomona_decide::gates::GateOptions;
 use pomona_ledger::Ledger;
@@ -224,11 +223,7 @@ impl Coordinator {
         let access = access
             .with_origins(&config.origins)
             .with_metrics_keys(config.metrics_keys.as_deref());
-        keys::learn(
-            &access,
-            &replica.known(),
-            IngressId::Coordinator(replica.number()),
-        );
+        keys::learn(&access, replica);
         tasks.spawn(keys::follow(replica.clone(), access.clone(), stop.clone()));
         tasks.spawn(keys::report_usage(replica.clone(), access.clone(), stop.clone()));
         let usage = config.state.join(USAGE_FOLDER);

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use pomona_api::{LineResult, PendingCharge};
+use pomona_api::{Backend, LineResult, PendingCharge};
 use pomona_batch::FinishedLine;
 use pomona_clocks::wall_s;
 use pomona_common::{BatchId, limits};
@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::context::{Context, RunError};
 use super::usage;
 use crate::blobs::BlobWriter;
+use crate::keys;
 
 /// Finished lines that are not committed yet. Their bodies are in a temporary file.
 struct OpenSegment {
@@ -163,7 +164,8 @@ async fn commit(
         now_s: wall_s(),
     };
     context.propose(BatchCommand::AddSegment(segment)).await?;
-    // The state has the charge now.
+    // The endpoint must know the charge from the state before it stops counting it as pending.
+    keys::learn(context.backend.access(), context.replica());
     drop(open.charge);
     Ok(usage::store(&context, &open.records).await.is_ok())
 }
