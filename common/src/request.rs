@@ -22,6 +22,7 @@ use crate::policy::role::Pools;
 use crate::policy::sampling::Sampling;
 use crate::request::encoding::Encoding;
 use crate::request::text_request::TextRequest;
+use crate::vision::ImageSize;
 
 /// Most boundaries that a peer may send: each one costs an engine a checkpoint.
 const MAX_BOUNDARIES: usize = 8;
@@ -81,6 +82,15 @@ pub struct PromptImage {
     /// As the client sent it.
     #[serde(with = "packed::bytes")]
     pub file: Arc<[u8]>,
+}
+
+impl PromptImage {
+    pub fn size(&self) -> ImageSize {
+        ImageSize {
+            width: self.width,
+            height: self.height,
+        }
+    }
 }
 
 /// The work that a request asks for.

@@ -34,8 +34,7 @@ impl ImageSize {
 }
 
 /// OpenAI's `detail` of an image, which selects its budget of tokens.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Detail {
     #[default]
     Auto,

@@ -122,8 +122,7 @@ impl FastPath {
     /// # Errors
     /// A name is unknown.
     pub fn parse_list(text: &str) -> Result<BTreeSet<Self>, String> {
-        let names = text.split(',').map(str::trim).filter(|name| !name.is_empty());
-        names.map(str::parse).collect()
+        names(text).map(str::parse).collect()
     }
 
     /// Like [`FastPath::parse_list`], for [`FORCE_VARIABLE`] and [`TRY_VARIABLE`].
@@ -131,18 +130,20 @@ impl FastPath {
     /// # Errors
     /// A name is not that of a variant.
     pub fn parse_variants(text: &str) -> Result<BTreeSet<Self>, String> {
-        let variant = |name: &str| {
-            let known = Self::VARIANTS.into_iter().find(|path| path.name() == name);
-            known.ok_or_else(|| {
-                format!(
-                    "unknown variant `{name}`: choose from {}",
-                    Self::list(Self::VARIANTS)
-                )
-            })
-        };
-        let names = text.split(',').map(str::trim).filter(|name| !name.is_empty());
-        names.map(variant).collect()
+        let variant = |name| Self::named(name, &Self::VARIANTS, "variant");
+        names(text).map(variant).collect()
     }
+
+    /// `kind` is what an error calls the `choices`.
+    fn named(name: &str, choices: &[Self], kind: &str) -> Result<Self, String> {
+        let choices = choices.iter().copied();
+        let known = choices.clone().find(|path| path.name() == name);
+        known.ok_or_else(|| format!("unknown {kind} `{name}`: choose from {}", Self::list(choices)))
+    }
+}
+
+fn names(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|name| !name.is_empty())
 }
 
 impl fmt::Display for FastPath {
@@ -155,13 +156,7 @@ impl FromStr for FastPath {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        let known = Self::ALL.into_iter().find(|path| path.name() == name);
-        known.ok_or_else(|| {
-            format!(
-                "unknown fast path `{name}`: choose from {}",
-                Self::list(Self::ALL)
-            )
-        })
+        Self::named(name, &Self::ALL, "fast path")
     }
 }
 

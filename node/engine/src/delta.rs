@@ -119,7 +119,7 @@ impl GatedDelta {
             if !backend.uses(FastPath::DeltaKernel) || !fused::fits(&self.recurrence.config) {
                 return CheckedKernel::Absent;
             }
-            let checked = match fused::kernel(backend) {
+            let checked = match crate::kernel::open(fused::SOURCE, backend) {
                 Ok(kernel) => check::run(self, kernel, model, backend),
                 Err(error) => CheckedKernel::Wrong(error.what().to_owned()),
             };

@@ -1,5 +1,7 @@
 //! The measure by which the checks at load compare a kernel with plain operations.
 
+use std::fmt::Display;
+
 use mlx_rs::error::Exception;
 use mlx_rs::{Array, Dtype};
 
@@ -17,6 +19,17 @@ pub(crate) fn worst_row(got: &Array, expected: &Array) -> Result<f32, Exception>
             false => (error / (norm + floor)).sqrt(),
         });
     Ok(relative.fold(0.0, f32::max))
+}
+
+/// Fails if the `error` of `what` exceeds the tolerance.
+pub(crate) fn require_within(error: f32, tolerance: f32, what: impl Display) -> Result<(), Exception> {
+    if error > tolerance {
+        return Err(Exception::custom(match error.is_finite() {
+            true => format!("{what} has a relative error of {error:.2}"),
+            false => format!("{what} is not finite"),
+        }));
+    }
+    Ok(())
 }
 
 pub(crate) fn squared_norms(rows: &Array) -> Result<Vec<f32>, Exception> {

@@ -141,9 +141,3 @@ fn tower_backend(of_decoder: &Backend) -> Backend {
 fn uses_host_kernels(backend: &Backend) -> bool {
     !backend.is_gpu() && backend.dtype == Dtype::Float32
 }
-
-/// The numbers of a contiguous array in f32.
-fn numbers(array: &Array) -> Result<&[f32], Exception> {
-    let numbers = array.try_as_slice();
-    numbers.map_err(|error| Exception::custom(error.to_string()))
-}

@@ -36,7 +36,7 @@ impl DraftCost {
     /// keeps a second copy of its row's `state_bytes`.
     pub fn within_memory(self, prefill: PrefillCost, state_bytes: u64, context: u64, scratch: u64) -> u32 {
         let keys = context + u64::from(MAX_DEPTH);
-        let dequantized = PrefillCost::max_context_bytes(scratch).min(prefill.context_bytes * keys);
+        let dequantized = prefill.dequantized_bytes(keys, scratch);
         let fits = |depth: &u32| {
             let tokens = u64::from(depth + 1);
             let layer = tokens * (prefill.token_bytes + self.pair_bytes * keys) + dequantized;

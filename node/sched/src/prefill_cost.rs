@@ -38,12 +38,17 @@ impl PrefillCost {
         scratch / 4
     }
 
+    /// Temporary bytes of a layer that dequantises so many keys.
+    pub(crate) fn dequantized_bytes(self, keys: u64, scratch: u64) -> u64 {
+        Self::max_context_bytes(scratch).min(self.context_bytes * keys)
+    }
+
     /// Number of tokens, up to `most`, whose temporary arrays take half of `scratch` bytes: those of the next layer are
     /// made before they are freed.
     pub fn within_memory(self, context: u32, most: u32, scratch: u64) -> u32 {
         let keys = u64::from(context) + u64::from(most);
         let token = self.token_bytes + self.pair_bytes * keys;
-        let dequantized = Self::max_context_bytes(scratch).min(self.context_bytes * keys);
+        let dequantized = self.dequantized_bytes(keys, scratch);
         most.min(round_down((scratch / 2 - dequantized) / token.max(1)))
     }
 

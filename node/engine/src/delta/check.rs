@@ -14,7 +14,7 @@ use crate::backend::Backend;
 use crate::kernel::Launcher;
 use crate::kv::KvSlabs;
 use crate::pass::{Feed, Pass};
-use crate::row_error::{squared_norms, worst_row};
+use crate::row_error::{require_within, squared_norms, worst_row};
 use crate::sampler::draw::{GAMMA, mix};
 use crate::state_write::StateInputs;
 use crate::states::States;
@@ -105,12 +105,7 @@ fn compare(
     let results = run_steps(layer, model, backend)?;
     for (name, (got, expected)) in RESULTS.iter().zip(results.iter().zip(expected)) {
         let error = worst_row(got, expected)?;
-        if error > TOLERANCE {
-            return Err(Exception::custom(match error.is_finite() {
-                true => format!("{name} has a relative error of {error:.2}"),
-                false => format!("{name} is not finite"),
-            }));
-        }
+        require_within(error, TOLERANCE, name)?;
     }
     Ok(())
 }

@@ -1,14 +1,11 @@
 //! The delta rule as one GPU kernel.
 
-use std::rc::Rc;
-
 use mlx_rs::error::Exception;
 use mlx_rs::{Array, Dtype};
 use pomona_store::config::DeltaConfig;
 
 use super::Recurrence;
-use crate::backend::Backend;
-use crate::kernel::{self, Launch, Launcher, Source};
+use crate::kernel::{Launch, Launcher, Source};
 
 pub(crate) const SOURCE: Source = Source {
     name: c"pomona_gated_delta",
@@ -31,11 +28,6 @@ pub(super) fn fits(config: &DeltaConfig) -> bool {
     config.key_dim <= MAX_KEY_DIM
         && config.key_dim.is_multiple_of(LANES as u32)
         && config.value_dim.is_multiple_of(SIMD_DIMS as u32)
-}
-
-/// The unchecked kernel for this back end's GPU.
-pub(crate) fn kernel(backend: &Backend) -> Result<Rc<dyn Launcher>, Exception> {
-    kernel::open(SOURCE, backend)
 }
 
 /// As [`Recurrence::plain`].

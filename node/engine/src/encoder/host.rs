@@ -1,9 +1,8 @@
 //! An encoder's layer on a CPU, in f32. Each input attends to itself, so there is neither padding nor a mask.
 
-use mlx_rs::Array;
 use mlx_rs::error::Exception;
 
-use super::kernels::{Factor, Kernel, Matrix, add_product};
+use super::kernels::{Factor, Kernel, Matrix, add_attention, add_product, numbers};
 use super::layer::{Layer, Norm};
 use crate::blocks::Linear;
 use crate::blocks::linear::Weight;
@@ -69,23 +68,14 @@ fn attend(layer: &Layer, qkv: &[f32], out: &mut [f32]) {
     };
     let mut scores = Vec::new();
     for column in (0..hidden).step_by(dim) {
-        let keys = Factor::Transposed(part(hidden + column, len));
-        let values = Factor::Plain(part(2 * hidden + column, len));
+        let keys = part(hidden + column, len);
+        let values = part(2 * hidden + column, len);
         for first in (0..len).step_by(QUERY_BLOCK) {
             let queries = part(first * stride + column, QUERY_BLOCK.min(len - first));
-            scores.clear();
-            scores.resize(queries.rows * len, 0.0);
-            add_product(&mut scores, len, scale, queries, keys);
-            Kernel::Softmax(len).apply(&mut scores);
             let out = &mut out[first * hidden + column..];
-            add_product(out, hidden, 1.0, Matrix::dense(&scores, len), values);
+            add_attention(out, hidden, scale, [queries, keys, values], &mut scores);
         }
     }
-}
-
-fn numbers(array: &Array) -> Result<&[f32], Exception> {
-    let numbers = array.try_as_slice();
-    numbers.map_err(|error| Exception::custom(error.to_string()))
 }
 
 fn quantised() -> Exception {

@@ -3,6 +3,9 @@
 
 use std::ffi::c_int;
 
+use mlx_rs::Array;
+use mlx_rs::error::Exception;
+
 const ROW_MAJOR: c_int = 101;
 const NO_TRANSPOSE: c_int = 111;
 const TRANSPOSE: c_int = 112;
@@ -100,6 +103,34 @@ pub(crate) fn add_product(out: &mut [f32], stride: usize, scale: f32, a: Matrix<
             stride as c_int,
         );
     }
+}
+
+/// Adds the attention of one head to `out`, whose rows are `stride` apart. `scores` is scratch.
+pub(crate) fn add_attention(
+    out: &mut [f32],
+    stride: usize,
+    scale: f32,
+    [queries, keys, values]: [Matrix<'_>; 3],
+    scores: &mut Vec<f32>,
+) {
+    let seen = keys.rows;
+    scores.clear();
+    scores.resize(queries.rows * seen, 0.0);
+    add_product(scores, seen, scale, queries, Factor::Transposed(keys));
+    Kernel::Softmax(seen).apply(scores);
+    add_product(
+        out,
+        stride,
+        1.0,
+        Matrix::dense(scores, seen),
+        Factor::Plain(values),
+    );
+}
+
+/// The numbers of a contiguous array in f32.
+pub(crate) fn numbers(array: &Array) -> Result<&[f32], Exception> {
+    let numbers = array.try_as_slice();
+    numbers.map_err(|error| Exception::custom(error.to_string()))
 }
 
 /// An operation in place.

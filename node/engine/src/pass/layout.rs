@@ -8,7 +8,7 @@ mod tests;
 use std::ops::Range;
 
 use pomona_common::request::PromptImage;
-use pomona_common::vision::{ImageSize, VisionFamily, VisionSpec, is_image_id};
+use pomona_common::vision::{VisionFamily, VisionSpec, is_image_id};
 use pomona_store::DecoderConfig;
 use pomona_store::config::BidirectionalLayers;
 
@@ -79,10 +79,7 @@ impl ImageLayout {
             if tokens.start < text_start || tokens.is_empty() || tokens.end as usize > prompt.len() {
                 return Err(LayoutError::Misplaced(number));
             }
-            let size = ImageSize {
-                width: image.width,
-                height: image.height,
-            };
+            let size = image.size();
             let count = spec.tokens(size);
             let is_text = |index: &u32| !is_image_id(prompt[*index as usize]);
             let separators: Vec<u32> = tokens.clone().filter(is_text).collect();

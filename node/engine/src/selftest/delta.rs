@@ -64,7 +64,7 @@ pub(super) fn cases(backend: &Backend) -> Vec<Case> {
             let kernel = move |backend: &Backend| {
                 let kernel = backend
                     .uses(FastPath::DeltaKernel)
-                    .then(|| fused::kernel(backend));
+                    .then(|| crate::kernel::open(fused::SOURCE, backend));
                 measure(run, kernel.transpose()?, backend)
             };
             cases.push(Case::new(

@@ -6,11 +6,11 @@ use mlx_rs::ops::concatenate;
 use pomona_store::vision::{Rotary, RotaryKind};
 
 use super::patches::Patches;
-use super::{numbers, uses_host_kernels};
+use super::uses_host_kernels;
 use crate::backend::Backend;
 use crate::blocks::mask::Mask;
 use crate::blocks::{Attend, attend};
-use crate::encoder::kernels::{Factor, Kernel, Matrix, add_product};
+use crate::encoder::kernels::{Matrix, add_attention, numbers};
 use crate::ops;
 
 /// Cosines and sines of a block in f32: `[patches, 1, parts, pairs]`, for heads whose `parts` each pair their halves.
@@ -69,26 +69,17 @@ pub(crate) fn attend_to_all(
 
 fn attend_on_host([queries, keys, values]: [&Array; 3], scale: f32) -> Result<Array, Exception> {
     let [len, heads, dim] = [0, 1, 2].map(|axis| queries.dim(axis) as usize);
-    let (seen, group) = (keys.dim(0) as usize, heads / keys.dim(1) as usize);
-    let (mut attended, mut scores) = (vec![0.0_f32; len * heads * dim], vec![0.0_f32; len * seen]);
+    let group = heads / keys.dim(1) as usize;
+    let (mut attended, mut scores) = (vec![0.0_f32; len * heads * dim], Vec::new());
     for head in 0..heads {
         let (keys, values) = (head_of(keys, head / group)?, head_of(values, head / group)?);
-        scores.fill(0.0);
-        add_product(
-            &mut scores,
-            seen,
-            scale,
-            head_of(queries, head)?,
-            Factor::Transposed(keys),
-        );
-        Kernel::Softmax(seen).apply(&mut scores);
-        let weights = Matrix::dense(&scores, seen);
-        add_product(
+        let inputs = [head_of(queries, head)?, keys, values];
+        add_attention(
             &mut attended[head * dim..],
             heads * dim,
-            1.0,
-            weights,
-            Factor::Plain(values),
+            scale,
+            inputs,
+            &mut scores,
         );
     }
     Ok(Array::from_slice(&attended, &[len as i32, (heads * dim) as i32]))

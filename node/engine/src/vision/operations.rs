@@ -7,11 +7,11 @@ use mlx_rs::{Array, Dtype};
 use pomona_store::vision::{Activation, Positions};
 
 use super::patches::Patches;
-use super::{numbers, uses_host_kernels};
+use super::uses_host_kernels;
 use crate::backend::Backend;
 use crate::blocks::activation::{gelu, silu};
 use crate::blocks::{Embedding, Linear};
-use crate::encoder::kernels::Kernel;
+use crate::encoder::kernels::{Kernel, numbers};
 use crate::pooling;
 
 /// A loaded [`Step`](pomona_store::vision::Step). Pixels and pooled cells stay in f32 up to the next product.

@@ -2,7 +2,7 @@
 
 use pomona_common::failure::InvalidCode;
 use pomona_common::request::PromptImage;
-use pomona_common::vision::{ImageSize, MIN_IMAGE_TOKENS, is_image_id};
+use pomona_common::vision::{MIN_IMAGE_TOKENS, is_image_id};
 use pomona_common::{Failure, ModelName, Request, Task};
 use pomona_sched::ImageSpan;
 
@@ -52,12 +52,7 @@ fn has_ids_of_its_file(image: &PromptImage, prompt: &[u32]) -> bool {
     let ids: Vec<u32> = ids_of(image, prompt).collect();
     ids.len() >= MIN_IMAGE_TOKENS as usize
         && (tokens.first(), tokens.last()) == (ids.first(), ids.last())
-        && ids
-            == pomona_image::image_ids(
-                &pomona_image::digest(&image.file),
-                resized(image),
-                ids.len() as u32,
-            )
+        && ids == pomona_image::image_ids(&pomona_image::digest(&image.file), image.size(), ids.len() as u32)
 }
 
 fn tokens_of<'a>(image: &PromptImage, prompt: &'a [u32]) -> &'a [u32] {
@@ -68,13 +63,6 @@ fn tokens_of<'a>(image: &PromptImage, prompt: &'a [u32]) -> &'a [u32] {
 fn ids_of(image: &PromptImage, prompt: &[u32]) -> impl Iterator<Item = u32> {
     let tokens = tokens_of(image, prompt).iter().copied();
     tokens.filter(|token| is_image_id(*token))
-}
-
-pub(crate) fn resized(image: &PromptImage) -> ImageSize {
-    ImageSize {
-        width: image.width,
-        height: image.height,
-    }
 }
 
 /// Failure for the image with this number, from 1.
@@ -100,7 +88,7 @@ impl SequenceImages {
             let message = "a prompt with images has no log-probabilities: remove `echo` or the images";
             return Err(unsupported(message.to_owned()));
         }
-        let is_refused = |image: &PromptImage| !vision.spec.accepts(resized(image));
+        let is_refused = |image: &PromptImage| !vision.spec.accepts(image.size());
         if let Some(index) = request.images.iter().position(is_refused) {
             return Err(invalid_image(index + 1, "this model does not take its size"));
         }

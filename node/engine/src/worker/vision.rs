@@ -22,7 +22,7 @@ use pomona_store::VisionFolder;
 use crate::backend::Backend;
 use crate::vision::TowerCost;
 use crate::worker::events::Clock;
-use crate::worker::images::{ImageKey, resized};
+use crate::worker::images::ImageKey;
 use crate::worker::models::Models;
 use crate::worker::sequences::{Sequences, refused};
 pub(crate) use features::FeatureCache;
@@ -132,7 +132,7 @@ impl Vision {
         scheduler: &mut Scheduler,
     ) -> Result<Duration, Failure> {
         let (folder, backend) = tower_of(&key.model, models).ok_or(Failure::EngineLost)?;
-        let size = resized(&sequences[owner.id].request.images[owner.index]);
+        let size = sequences[owner.id].request.images[owner.index].size();
         let slice = slice_bytes(scheduler);
         let cost = TowerCost::of(folder, backend).within(slice);
         let state = cost.state_bytes(size);

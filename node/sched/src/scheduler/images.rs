@@ -63,7 +63,7 @@ impl Scheduler {
         sequence.map_or(position, |one| end_before(&one.caching.images, position))
     }
 
-    /// Bytes of the KV budget that are lent to the tower, its scratch and its features.
+    /// Bytes of the KV budget that are lent to the tower, the current image's state and the features.
     pub fn reserve(&self) -> u64 {
         self.cache.reserve()
     }

@@ -6,17 +6,14 @@ use mlx_rs::{Array, Dtype};
 use pomona_store::Packing;
 
 use super::Quantized;
-
-/// Knuth's linear congruential generator of MMIX.
-const MULTIPLIER: u64 = 6_364_136_223_846_793_005;
-const INCREMENT: u64 = 1_442_695_040_888_963_407;
+use crate::sampler::draw::{GAMMA, mix};
 
 /// Numbers from -1 to 1. Each shape has its own.
 pub(super) fn numbers(shape @ [rows, columns]: [i32; 2], dtype: Dtype) -> Result<Array, Exception> {
     let mut state = ((rows as u64) << 32) + columns as u64;
     let next = || {
-        state = state.wrapping_mul(MULTIPLIER).wrapping_add(INCREMENT);
-        (state >> 48) as f32 / 32_768.0 - 1.0
+        state = state.wrapping_add(GAMMA);
+        (mix(state) >> 48) as f32 / 32_768.0 - 1.0
     };
     let numbers: Vec<f32> = std::iter::repeat_with(next)
         .take((rows * columns) as usize)

@@ -8,8 +8,6 @@ use pomona_common::request::PromptImage;
 use pomona_common::vision::VisionSpec;
 use pomona_image::{ImageError, Pixels};
 
-use crate::worker::images::resized;
-
 /// Threads at a time: one, and that of a cancelled request, which cannot be stopped.
 const MAX_READERS: usize = 2;
 
@@ -29,7 +27,7 @@ impl Readers {
         if self.0.len() >= MAX_READERS {
             return Ok(None);
         }
-        let (file, spec, size) = (Arc::clone(&image.file), spec.clone(), resized(image));
+        let (file, spec, size) = (Arc::clone(&image.file), spec.clone(), image.size());
         let (sender, reading) = sync_channel(1);
         let read = move || {
             // The request may have ended.

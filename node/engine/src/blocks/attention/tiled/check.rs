@@ -6,6 +6,7 @@ use super::{Kernels, TOKENS};
 use crate::backend::Backend;
 use crate::blocks::attention::Heads;
 use crate::blocks::attention::sample::Sample;
+use crate::row_error::require_within;
 
 /// Keys before a step. The steps then end on both sides of a span's edge, and have spans of several rounds.
 const CONTEXT: i32 = 250;
@@ -20,12 +21,7 @@ pub(super) fn run(kernels: &Kernels, heads: Heads, backend: &Backend) -> Result<
     for len in TOKENS {
         let step = sample.step(len, CONTEXT + len, backend.dtype)?;
         let error = step.error(&kernels.attend(&step.input(), step.scale())?, backend)?;
-        if error > TOLERANCE {
-            return Err(Exception::custom(match error.is_finite() {
-                true => format!("attention of {len} tokens has a relative error of {error:.2}"),
-                false => format!("attention of {len} tokens is not finite"),
-            }));
-        }
+        require_within(error, TOLERANCE, format_args!("attention of {len} tokens"))?;
     }
     Ok(())
 }

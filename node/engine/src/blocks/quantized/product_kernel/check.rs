@@ -7,7 +7,7 @@ use pomona_store::Packing;
 
 use crate::blocks::quantized::{Quantized, products, samples};
 use crate::kernel::Launcher;
-use crate::row_error::worst_row;
+use crate::row_error::{require_within, worst_row};
 
 /// The edges of one tile of rows and of two, which are a pipeline each.
 const ROW_COUNTS: [i32; 4] = [5, 8, 9, 16];
@@ -23,12 +23,7 @@ pub(super) fn compare(kernel: &dyn Launcher, dtype: Dtype, packing: Packing) -> 
     for rows in ROW_COUNTS {
         let x = samples::numbers([rows, inputs], dtype)?;
         let error = worst_row(&super::run(kernel, &x, &weight)?, &reference(&x, &weight)?)?;
-        if error > TOLERANCE {
-            return Err(Exception::custom(match error.is_finite() {
-                true => format!("a product of {rows} rows has a relative error of {error:.2}"),
-                false => format!("a product of {rows} rows is not finite"),
-            }));
-        }
+        require_within(error, TOLERANCE, format_args!("a product of {rows} rows"))?;
     }
     Ok(())
 }
