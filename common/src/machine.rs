@@ -8,4 +8,5 @@ pub mod line;
 pub mod plausible;
 pub mod report;
 pub mod selftest;
+pub mod speed;
 pub mod tuning;

@@ -7,6 +7,7 @@
 pub mod context_fit;
 pub mod encoding;
 mod packed;
+pub mod stage;
 pub mod text_request;
 
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use crate::policy::class::{Class, ClassReason};
 use crate::policy::role::Pools;
 use crate::policy::sampling::Sampling;
 use crate::request::encoding::Encoding;
+use crate::request::stage::{MAX_STAGES, Stage};
 use crate::request::text_request::TextRequest;
 use crate::vision::ImageSize;
 
@@ -112,6 +114,10 @@ pub enum Task {
     },
     /// Checks that a node's own engine computes. It is not counted, and leaves nothing in the cache.
     Canary,
+    /// Copies the prompt's KV from another node to the disk cache. It computes nothing.
+    Copy { source: NodeId },
+    /// Prefills the prompt through some layers, for the request with the same id.
+    Stage(Stage),
 }
 
 /// Acceptable targets for an answer.
@@ -141,6 +147,12 @@ pub struct Hints {
     pub loop_guard: bool,
     /// Nodes that are not asked, such as those where a [step failed](Failure::StepFailed).
     pub excluded: Vec<NodeId>,
+    /// Nodes that prefill the prompt together, in the order of their layers. The last one answers.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stages: Vec<NodeId>,
+    /// For a request that seeks a better target: the longest expected time at which a target counts as one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub finish_within_ms: Option<u32>,
 }
 
 impl Request {
@@ -216,6 +228,9 @@ impl Request {
         boundaries.sort_unstable();
         boundaries.dedup();
         self.hints.excluded.truncate(MAX_EXCLUDED);
+        if self.hints.stages.len() > MAX_STAGES {
+            self.hints.stages.clear();
+        }
     }
 }
 
@@ -235,6 +250,13 @@ impl Task {
         }
     }
 
+    pub fn stage(&self) -> Option<Stage> {
+        match self {
+            Task::Stage(stage) => Some(*stage),
+            _ => None,
+        }
+    }
+
     pub fn is_warm_up(&self) -> bool {
         matches!(self, Task::WarmUp { .. })
     }
@@ -244,7 +266,7 @@ impl Task {
     pub fn reads_cache(&self) -> bool {
         match self {
             Task::Generate | Task::WarmUp { .. } | Task::Canary => true,
-            Task::Score | Task::Encode(_) | Task::Forward(_) => false,
+            Task::Score | Task::Encode(_) | Task::Forward(_) | Task::Copy { .. } | Task::Stage(_) => false,
         }
     }
 
@@ -257,6 +279,8 @@ impl Task {
             Task::Forward(_) => "forward",
             Task::WarmUp { .. } => "warm_up",
             Task::Canary => "canary",
+            Task::Copy { .. } => "copy",
+            Task::Stage(_) => "stage",
         }
     }
 }
