@@ -3,6 +3,7 @@
 use pomona_common::protocol::control::PROTOCOL;
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::stream_request::StreamRequest;
+use pomona_common::request::stage::Stage;
 use pomona_common::{EncoderInput, Encoding, Hints, NodeId, Request, Seek, Task, TextPrompt, TextRequest};
 use pomona_wire::{HEADER_BYTES, Message, WireError, decode_body, encode, encode_for};
 
@@ -22,7 +23,7 @@ pub(crate) fn read(data: &[u8]) {
         request: request.clone(),
     };
     let run = StreamRequest::Run(request);
-    for protocol in [13, 17, 21, PROTOCOL] {
+    for protocol in [13, 17, 21, 25, PROTOCOL] {
         pass_on(&run, protocol);
         pass_on(&start, protocol);
     }
@@ -47,6 +48,14 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         Task::Forward(TextRequest::new(model(), prompt, 1).into()),
         Task::WarmUp { max_tokens: 9 },
         Task::Canary,
+        Task::Copy {
+            source: NodeId::from_bits(3),
+        },
+        Task::Stage(Stage {
+            first_layer: 8,
+            end_layer: 16,
+            upstream: Some(NodeId::from_bits(3)),
+        }),
     ];
     tasks.into_iter().map(seed).collect()
 }

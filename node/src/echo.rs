@@ -9,6 +9,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use pomona_common::machine::report::{ClassReport, EngineBuild, EngineReport, LoadedModel};
+use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds};
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::{Chunk, GenerationEvent};
 use pomona_common::{
@@ -105,6 +106,12 @@ fn tokens_only() -> Failure {
     }
 }
 
+fn no_kv() -> Failure {
+    Failure::Internal {
+        detail: "this engine has no KV".into(),
+    }
+}
+
 /// Token `i` of the answer to a prompt: small ids, which every tokenizer has.
 pub fn token(prompt: &[u32], i: u32) -> u32 {
     40 + checksum(prompt).wrapping_add(i.wrapping_mul(7)) % 50
@@ -176,6 +183,9 @@ impl Echo {
             EngineCommand::Unload(model) => self.unload(model),
             EngineCommand::Start { sequence, request } => match request.task {
                 Task::Forward(_) => self.send_event(sequence, GenerationEvent::Failed(tokens_only())),
+                Task::Copy { .. } | Task::Stage(_) => {
+                    self.send_event(sequence, GenerationEvent::Failed(no_kv()))
+                }
                 _ => self.start(sequence, *request),
             },
             EngineCommand::Cancel { sequence } => match self.running.remove(&sequence) {
@@ -206,7 +216,9 @@ impl Echo {
             | EngineCommand::ServeKv { .. }
             | EngineCommand::TuningFolder(_)
             | EngineCommand::MayTune(_)
+            | EngineCommand::FetchStages { .. }
             | EngineCommand::ModelOptions { .. } => Ok(()),
+            EngineCommand::ReportSpeeds => self.send(&EngineEvent::Speeds(self.speeds())),
             EngineCommand::Report => {
                 self.send(&EngineEvent::Progress(self.steps))?;
                 let report = self.report();
@@ -242,6 +254,17 @@ impl Echo {
             self.send_event(sequence, GenerationEvent::Failed(failure))?;
         }
         self.send(&EngineEvent::Unloaded(model))
+    }
+
+    /// A prompt takes no time, and each token of an answer takes a step.
+    fn speeds(&self) -> ModelSpeeds {
+        let speed = ModelSpeed {
+            prefill_ns_per_token: Some(0),
+            context_unit: u32::MAX,
+            decode_ns_per_token: u64::try_from(self.step.as_nanos()).ok(),
+            staging: None,
+        };
+        self.models.keys().map(|model| (model.clone(), speed)).collect()
     }
 
     fn report(&self) -> EngineReport {

@@ -39,6 +39,7 @@ use std::time::Duration;
 use pomona_api::{StopHandle, stop_pair};
 use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::report::MachineReport;
+use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::policy::plan::NodeTarget;
 use pomona_common::protocol::control::PROTOCOL;
 use pomona_common::protocol::generation::GenerationEvent;
@@ -201,6 +202,11 @@ impl Supervisor {
     /// The engine's version of the protocol. One that is yet to start is taken to be as new as this program.
     pub(crate) fn engine_protocol(&self) -> u16 {
         self.view.borrow().protocol.unwrap_or(PROTOCOL)
+    }
+
+    /// Speeds of the loaded models.
+    pub(crate) fn model_speeds(&self) -> ModelSpeeds {
+        self.view.borrow().model_speeds.clone()
     }
 
     /// Usable context of a loaded model, in tokens.

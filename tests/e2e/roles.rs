@@ -84,6 +84,7 @@ fn of_nodes(own_key: &[u8]) -> Vec<(NodeMessage, bool)> {
         (NodeMessage::Report(Box::default()), true),
         (NodeMessage::Capacity(Box::default()), true),
         (NodeMessage::LengthRefusals(Default::default()), true),
+        (NodeMessage::ModelSpeeds(Default::default()), true),
         (NodeMessage::Serves { port: 1 }, true),
         (NodeMessage::Woke { slept_ms: u64::MAX }, true),
         // It was not told to: it stays a member.

@@ -10,6 +10,7 @@ use crate::id::{KeyId, ModelName, NodeId};
 use crate::machine::capacity::NodeCapacity;
 use crate::machine::gate_counters::{GateCounters, Speeds};
 use crate::machine::report::{ModelProgress, NodeReport};
+use crate::machine::speed::ModelSpeeds;
 use crate::model_versions::{MODEL_VERSIONS_SINCE, ModelVersions};
 use crate::policy::alias::Aliases;
 use crate::policy::fallback::Fallbacks;
@@ -30,8 +31,9 @@ use crate::unit::Watts;
 /// commands on machines of nodes, 16 log-probabilities of prompts, 17 progress, usage records and trials of knobs,
 /// 18 usable contexts, prompt boundaries and progress of answers, 19 sampling defaults, 20 admin calls from nodes,
 /// 21 encodings and reuse, 22 the loop guard, failed steps and tuning, 23 versions and truncation of models,
-/// 24 requests with named fields, 25 images. `since` gives the version of each message: older peers are not sent it.
-pub const PROTOCOL: u16 = 25;
+/// 24 requests with named fields, 25 images, 26 speeds of models, standby copies and stages. `since` gives the version
+/// of each message: older peers are not sent it.
+pub const PROTOCOL: u16 = 26;
 /// Protocol version of the first release. Older peers are refused.
 pub const OLDEST_PROTOCOL: u16 = 13;
 /// Version of the protocol that brought usable contexts, boundaries of prompts and progress of answers.
@@ -42,6 +44,10 @@ pub(crate) const SAMPLING_SINCE: u16 = 19;
 const TRUNCATION_SINCE: u16 = 23;
 /// Version of the protocol that brought images, for nodes, coordinators and engines alike.
 pub const VISION_SINCE: u16 = 25;
+/// Version of the protocol that brought speeds of models, and routing by them.
+pub const SPEEDS_SINCE: u16 = 26;
+/// Version of the protocol that brought the tasks `Copy` and `Stage`, for nodes, coordinators and engines alike.
+pub const STAGES_SINCE: u16 = 26;
 
 /// Sent by the node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -102,6 +108,8 @@ pub enum NodeMessage {
     LengthRefusals(LengthRefusals),
     /// Protocol version of its engine, which is a separate program; sent before each report.
     EngineProtocol(u16),
+    /// Speeds of its loaded models, before each report. They replace the earlier ones.
+    ModelSpeeds(ModelSpeeds),
 }
 
 impl NodeMessage {
@@ -113,6 +121,7 @@ impl NodeMessage {
             NodeMessage::Versions(..) => Some(MODEL_VERSIONS_SINCE),
             NodeMessage::LengthRefusals(_) => Some(TRUNCATION_SINCE),
             NodeMessage::EngineProtocol(_) => Some(VISION_SINCE),
+            NodeMessage::ModelSpeeds(_) => Some(SPEEDS_SINCE),
             _ => None,
         }
     }

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::ModelName;
 use crate::machine::capacity::EngineCapacity;
 use crate::machine::report::{EngineBuild, EngineReport};
+use crate::machine::speed::ModelSpeeds;
 use crate::policy::knobs::EngineKnobs;
 use crate::policy::slo::SloSet;
 pub use crate::protocol::disk_cache::DiskCacheSettings;
@@ -78,6 +79,14 @@ pub enum EngineCommand {
     TuningFolder(String),
     /// Whether the machine's power allows tuning now. It does not until this is sent.
     MayTune(bool),
+    /// Asks for [`EngineEvent::Speeds`]. An engine never sends them unasked, because an older node cannot read them.
+    ReportSpeeds,
+    /// Sent just before the start of a sequence whose prompt several nodes prefill.
+    FetchStages {
+        sequence: u64,
+        /// Unix sockets on which the node listens, one for each stage, in the order of their layers.
+        sockets: Vec<String>,
+    },
 }
 
 /// How an engine runs one model.
@@ -130,6 +139,8 @@ pub enum EngineEvent {
     Admitted(u64),
     /// Sent before `Loaded`, `Unloaded` and every report by an engine with a KV cache.
     Capacity(EngineCapacity),
+    /// Sent in reply to [`EngineCommand::ReportSpeeds`].
+    Speeds(ModelSpeeds),
 }
 
 /// Duration of a part of a prompt.

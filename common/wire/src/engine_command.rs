@@ -3,7 +3,7 @@
 use pomona_common::Request;
 use pomona_common::protocol::engine::EngineCommand;
 
-use crate::error::{WireError, check_images};
+use crate::error::{WireError, check_needs};
 use crate::legacy::{self, Release};
 use crate::named;
 use crate::positional::tagged;
@@ -11,7 +11,7 @@ use crate::positional::tagged;
 /// Followed by the sequence in eight little-endian bytes, so that a request that cannot be read can still be failed.
 const START: u8 = 23;
 
-// The gaps are the tags of released starts.
+// The gaps are the tag above, and those of released starts.
 tagged! {
     EngineCommand except EngineCommand::Start { .. },
     0 => Load { model, folder },
@@ -30,6 +30,8 @@ tagged! {
     20 => ModelOptions { model, options },
     21 => TuningFolder(folder),
     22 => MayTune(is_allowed),
+    24 => ReportSpeeds,
+    25 => FetchStages { sequence, sockets },
 }
 
 pub(crate) fn encode(command: &EngineCommand, protocol: u16, frame: &mut Vec<u8>) -> Result<(), WireError> {
@@ -38,7 +40,7 @@ pub(crate) fn encode(command: &EngineCommand, protocol: u16, frame: &mut Vec<u8>
     };
     let encoded = match Release::of(protocol) {
         Some(_) => legacy::encode_start(*sequence, request, frame),
-        None => check_images(request, protocol).and_then(|()| encode_start(*sequence, request, frame)),
+        None => check_needs(request, protocol).and_then(|()| encode_start(*sequence, request, frame)),
     };
     encoded.map_err(|error| error.of_sequence(*sequence))
 }

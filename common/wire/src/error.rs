@@ -1,7 +1,7 @@
 //! Errors of frames and stored values.
 
-use pomona_common::protocol::control::VISION_SINCE;
-use pomona_common::{Failure, ModelName, Request};
+use pomona_common::protocol::control::{STAGES_SINCE, VISION_SINCE};
+use pomona_common::{Failure, ModelName, Request, Task};
 
 /// A frame that cannot be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -111,13 +111,20 @@ pub(crate) fn too_old_for(model: &ModelName, need: &str) -> Failure {
     }
 }
 
-/// Refuses images for a peer or engine that cannot see.
-pub(crate) fn check_images(request: &Request, protocol: u16) -> Result<(), WireError> {
-    if request.images.is_empty() || protocol >= VISION_SINCE {
-        return Ok(());
+/// Refuses a request with a need that came after this version of the protocol.
+pub(crate) fn check_needs(request: &Request, protocol: u16) -> Result<(), WireError> {
+    unmet_need(request, protocol).map_or(Ok(()), |failure| Err(WireError::refused(failure)))
+}
+
+/// Why a peer or engine with this version of the protocol cannot take a request's images or task, if so.
+pub fn unmet_need(request: &Request, protocol: u16) -> Option<Failure> {
+    if !request.images.is_empty() && protocol < VISION_SINCE {
+        return Some(Failure::too_old_for_images(&request.model, &[]));
     }
-    Err(WireError::refused(Failure::too_old_for_images(
-        &request.model,
-        &[],
-    )))
+    let is_new_task = matches!(request.task, Task::Copy { .. } | Task::Stage(_));
+    (is_new_task && protocol < STAGES_SINCE).then(|| too_old_for_task(&request.model, &request.task))
+}
+
+pub(crate) fn too_old_for_task(model: &ModelName, task: &Task) -> Failure {
+    too_old_for(model, &format!("`{}`", task.name()))
 }

@@ -21,6 +21,6 @@ mod positional;
 pub mod stored;
 mod stream_request;
 
-pub use error::WireError;
+pub use error::{WireError, unmet_need};
 pub use frame::{HEADER_BYTES, body_len, decode_body, encode, encode_for, read_from, write_to};
 pub use message::Message;

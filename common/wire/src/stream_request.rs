@@ -2,7 +2,7 @@
 
 use pomona_common::protocol::stream_request::StreamRequest;
 
-use crate::error::{WireError, check_images};
+use crate::error::{WireError, check_needs};
 use crate::legacy::{self, Release};
 use crate::named;
 use crate::positional::tagged;
@@ -30,7 +30,7 @@ tagged! {
 pub(crate) fn encode(message: &StreamRequest, protocol: u16, frame: &mut Vec<u8>) -> Result<(), WireError> {
     match (message, Release::of(protocol)) {
         (StreamRequest::Run(request), None) => {
-            check_images(request, protocol)?;
+            check_needs(request, protocol)?;
             frame.push(RUN);
             named::encode(request, frame)
         }

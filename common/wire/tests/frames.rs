@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use pomona_common::hex;
 use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget, NodeCapacity};
+use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds, Staging};
 use pomona_common::protocol::admin::AdminFrame;
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
@@ -95,6 +96,44 @@ fn golden_frames_of_protocol_18_still_decode() -> Result<(), Box<dyn std::error:
         hex::encode(encode(&capacity)?),
         "1000000001020e01010501010200030401016d08"
     );
+    Ok(())
+}
+
+#[test]
+fn golden_frames_of_protocol_26_still_decode() -> Result<(), Box<dyn std::error::Error>> {
+    let speed = ModelSpeed {
+        prefill_ns_per_token: Some(2),
+        context_unit: 3,
+        decode_ns_per_token: None,
+        staging: Some(Staging {
+            layers: 4,
+            kv_bytes_per_token: 5,
+            activation_bytes_per_token: 6,
+            layout: 7,
+        }),
+    };
+    let speeds = ModelSpeeds::from([("m".parse()?, speed)]);
+    let message = NodeMessage::ModelSpeeds(speeds.clone());
+    assert_eq!(
+        (hex::encode(encode(&message)?).as_str(), message.since()),
+        ("0f00000001021201016d010203000104050607", Some(26))
+    );
+    assert_eq!(
+        hex::encode(encode(&EngineEvent::Speeds(speeds))?),
+        "0f00000007010d01016d010203000104050607"
+    );
+    let fetch = EngineCommand::FetchStages {
+        sequence: 9,
+        sockets: vec!["a".into()],
+    };
+    for (command, golden) in [
+        (EngineCommand::ReportSpeeds, "03000000060118"),
+        (fetch, "0700000006011909010161"),
+    ] {
+        let frame = encode(&command)?;
+        assert_eq!(hex::encode(&frame), golden);
+        assert_eq!(decode_body::<EngineCommand>(&frame[4..])?, command);
+    }
     Ok(())
 }
 

@@ -2,10 +2,11 @@
 
 use std::error::Error;
 
-use pomona_common::protocol::control::{OLDEST_PROTOCOL, PROTOCOL, VISION_SINCE};
+use pomona_common::protocol::control::{OLDEST_PROTOCOL, PROTOCOL, STAGES_SINCE, VISION_SINCE};
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::request::PromptImage;
+use pomona_common::request::stage::Stage;
 use pomona_common::{
     Class, EncoderInput, Encoding, Failure, Hints, KeyId, MachineRole, ModelDigests, NodeId, Pools, Request,
     RequestId, Sampling, Seek, Task, TextPrompt, TextRequest, hex, limits,
@@ -160,6 +161,31 @@ fn images_travel_packed_and_only_to_current_programs() -> Outcome {
         for refused in [encode_for(&run, protocol), encode_for(&start, protocol)] {
             let failure = refused.err().ok_or("it was sent")?.into_failure();
             assert!(failure.update_for_images().is_some(), "{protocol}: {failure}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn copies_and_stages_go_only_to_current_programs() -> Outcome {
+    let stage = Stage {
+        first_layer: 8,
+        end_layer: 16,
+        upstream: Some(NODE),
+    };
+    for (task, name) in [
+        (Task::Copy { source: NODE }, "`copy`"),
+        (Task::Stage(stage), "`stage`"),
+    ] {
+        let request = Request { task, ..base()? };
+        assert_eq!(received(request.clone(), PROTOCOL)?, request);
+        let start = released_start(request.clone());
+        let run = StreamRequest::Run(Box::new(request));
+        for protocol in OLDEST_PROTOCOL..STAGES_SINCE {
+            for refused in [encode_for(&run, protocol), encode_for(&start, protocol)] {
+                let failure = refused.err().ok_or("it was sent")?.into_failure();
+                assert!(failure.to_string().contains(name), "{protocol}: {failure}");
+            }
         }
     }
     Ok(())

@@ -3,6 +3,7 @@
 use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget, NodeCapacity};
 use pomona_common::machine::gate_counters::Speeds;
 use pomona_common::machine::report::{EngineReport, ModelProgress, NodeReport};
+use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds, Staging};
 use pomona_common::policy::plan::NodeTarget;
 use pomona_common::policy::spending::Windows;
 use pomona_common::protocol::admin::{AdminCall, AdminFrame};
@@ -46,6 +47,7 @@ pub(super) fn all() -> Vec<Vec<u8>> {
         guard_and_tuning_messages(),
         super::upkeep::frames(),
         vision_messages(),
+        speed_messages(),
     ]
     .concat()
 }
@@ -446,6 +448,31 @@ fn vision_messages() -> Vec<Vec<u8>> {
     vec![
         framed(2, &StreamRequest::FetchVision(model().name)),
         framed(15, &Ok::<_, Failure>(Some(spec))),
+    ]
+}
+
+fn speed_messages() -> Vec<Vec<u8>> {
+    let speed = ModelSpeed {
+        prefill_ns_per_token: Some(4_000_000),
+        context_unit: 30_000,
+        decode_ns_per_token: None,
+        staging: Some(Staging {
+            layers: 64,
+            kv_bytes_per_token: 65_536,
+            activation_bytes_per_token: 10_240,
+            layout: 7,
+        }),
+    };
+    let speeds = ModelSpeeds::from([(model().name, speed)]);
+    let fetch = EngineCommand::FetchStages {
+        sequence: 1,
+        sockets: vec!["a".into(), "b".into()],
+    };
+    vec![
+        framed(0, &NodeMessage::ModelSpeeds(speeds.clone())),
+        framed(5, &EngineCommand::ReportSpeeds),
+        framed(5, &fetch),
+        framed(6, &EngineEvent::Speeds(speeds)),
     ]
 }
 

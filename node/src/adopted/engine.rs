@@ -168,6 +168,8 @@ impl Adapter {
             | EngineCommand::ServeKv { .. }
             | EngineCommand::TuningFolder(_)
             | EngineCommand::MayTune(_)
+            | EngineCommand::ReportSpeeds
+            | EngineCommand::FetchStages { .. }
             | EngineCommand::ModelOptions { .. } => Ok(()),
             EngineCommand::Slos(slos) => {
                 self.slos = *slos;

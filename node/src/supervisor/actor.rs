@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use pomona_api::StopSignal;
 use pomona_common::Request;
-use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::request::context_fit::ContextFit;
 use tokio::sync::{mpsc, watch};
@@ -275,7 +274,7 @@ impl Actor {
             has_models,
         );
         if let Some(engine) = self.engine.process() {
-            engine.send(EngineCommand::Report);
+            engine.ask_for_report();
             self.kills.on_engine_alive();
             self.check_server();
             self.health.on_tick(

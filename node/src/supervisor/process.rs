@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pomona_common::machine::selftest::{DISABLE_VARIABLE, FastPath};
 use pomona_common::policy::timeouts::ProgressTimeouts;
-use pomona_common::protocol::control::{PROTOCOL, VISION_SINCE};
+use pomona_common::protocol::control::{PROTOCOL, SPEEDS_SINCE, STAGES_SINCE};
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent, TUNING_SINCE};
 use pomona_common::protocol::generation::{GenerationEvent, REUSE_SINCE};
 use pomona_common::{Failure, Request};
@@ -133,8 +133,20 @@ impl EngineProcess {
 
     /// Why it cannot take a request, if so. Known before the grant, so that the next target is asked at once.
     pub(super) fn refusal(&self, request: &Request) -> Option<Failure> {
-        let is_blind = !request.images.is_empty() && self.protocol() < VISION_SINCE;
-        is_blind.then(|| Failure::too_old_for_images(&request.model, &[]))
+        pomona_wire::unmet_need(request, self.protocol())
+    }
+
+    /// Whether it knows [`EngineCommand::FetchStages`], and the tasks `Copy` and `Stage`.
+    pub(super) fn supports_stages(&self) -> bool {
+        self.mlx_protocol.is_some_and(|protocol| protocol >= STAGES_SINCE)
+    }
+
+    /// Asks for a report, and before it for the speeds if it knows them.
+    pub(super) fn ask_for_report(&self) {
+        if self.protocol() >= SPEEDS_SINCE {
+            self.send(EngineCommand::ReportSpeeds);
+        }
+        self.send(EngineCommand::Report);
     }
 
     /// Whether it knows the commands of [`REUSE_SINCE`]. An older engine exits on them.
@@ -243,6 +255,7 @@ async fn read_events(pipe: ChildStdout, events: mpsc::Sender<EngineEvent>) {
 
 #[cfg(test)]
 mod tests {
+    use pomona_common::protocol::control::VISION_SINCE;
     use pomona_common::request::PromptImage;
     use pomona_wire::Message;
 

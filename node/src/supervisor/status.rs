@@ -5,6 +5,7 @@ use std::sync::Arc;
 use pomona_common::Class;
 use pomona_common::machine::capacity::{EngineCapacity, NodeCapacity};
 use pomona_common::machine::report::EngineReport;
+use pomona_common::machine::speed::ModelSpeeds;
 use tokio::time::Instant;
 
 use super::view::EngineView;
@@ -14,6 +15,7 @@ pub(super) struct EngineStatus {
     /// Since when batch work has had no time.
     stalled_since: Option<Instant>,
     steps_percent: Option<u32>,
+    model_speeds: ModelSpeeds,
     capacity: NodeCapacity,
     /// The KV budget unless it is automatic.
     configured_kv_bytes: u64,
@@ -27,6 +29,7 @@ impl EngineStatus {
             report: None,
             stalled_since: None,
             steps_percent: None,
+            model_speeds: ModelSpeeds::new(),
             capacity: NodeCapacity {
                 is_automatic,
                 ..NodeCapacity::default()
@@ -70,6 +73,10 @@ impl EngineStatus {
         self.capacity.engine = Some(engine);
     }
 
+    pub(super) fn on_speeds(&mut self, speeds: ModelSpeeds) {
+        self.model_speeds = speeds;
+    }
+
     pub(super) fn on_steadiness(&mut self, percent: Option<u32>) {
         self.steps_percent = percent;
     }
@@ -78,6 +85,7 @@ impl EngineStatus {
         self.report = None;
         self.stalled_since = None;
         self.steps_percent = None;
+        self.model_speeds.clear();
         self.capacity.engine = None;
     }
 
@@ -85,6 +93,7 @@ impl EngineStatus {
         view.report.clone_from(&self.report);
         view.stalled_since = self.stalled_since;
         view.speeds.steps_percent = self.steps_percent;
+        view.model_speeds.clone_from(&self.model_speeds);
         view.capacity.clone_from(&self.capacity);
         view.is_probed = self.is_probed;
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::gate_counters::{FirstToken, Speeds};
 use pomona_common::machine::report::EngineReport;
+use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::model_versions::TestLoad;
 use pomona_common::{ModelDigests, ModelName, ModelRecord};
 
@@ -51,6 +52,7 @@ pub(crate) struct EngineView {
     /// The latest of them, the newest last.
     pub(crate) first_tokens: VecDeque<FirstToken>,
     pub(crate) speeds: Speeds,
+    pub(crate) model_speeds: ModelSpeeds,
     /// Generation of the target that is being followed.
     pub(crate) generation: u64,
 }

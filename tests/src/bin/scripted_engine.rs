@@ -119,6 +119,8 @@ impl<W: Write> Scripted<W> {
             | EngineCommand::ServeKv { .. }
             | EngineCommand::TuningFolder(_)
             | EngineCommand::MayTune(_)
+            | EngineCommand::ReportSpeeds
+            | EngineCommand::FetchStages { .. }
             | EngineCommand::ModelOptions { .. }
             | EngineCommand::Short(_) => Ok(()),
         }

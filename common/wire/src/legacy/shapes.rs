@@ -8,7 +8,7 @@ use pomona_common::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::error::{WireError, unreadable};
+use crate::error::{WireError, too_old_for_task, unreadable};
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Generation {
@@ -129,6 +129,9 @@ impl Generation {
         match task {
             Task::Generate | Task::Score | Task::Encode(_) | Task::Forward(_) => {}
             Task::WarmUp { .. } | Task::Canary => {}
+            Task::Copy { .. } | Task::Stage(_) => {
+                return Err(WireError::refused(too_old_for_task(&model, &task)));
+            }
         }
         Ok(Self {
             id,

@@ -50,8 +50,9 @@ impl Actor {
             EngineEvent::Steadiness(percent) => self.status.on_steadiness(percent),
             EngineEvent::Prompt(step) => self.shared.prompts.note_step(&step),
             EngineEvent::Admitted(sequence) => self.sequences.on_admitted(sequence),
-            // The event that follows it publishes the view.
+            // The event that follows either publishes the view.
             EngineEvent::Capacity(capacity) => self.status.on_capacity(capacity),
+            EngineEvent::Speeds(speeds) => self.status.on_speeds(speeds),
             EngineEvent::Serves(pid) => {
                 self.check_server();
                 let suspect = self.models.suspect(self.status.report(), true);

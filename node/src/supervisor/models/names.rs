@@ -42,6 +42,9 @@ impl EngineNames {
             EngineEvent::Capacity(capacity) => {
                 self.split_off_second(&mut capacity.contexts);
             }
+            EngineEvent::Speeds(speeds) => {
+                self.split_off_second(speeds);
+            }
             EngineEvent::Report(report) => {
                 for (model, second) in self.split_off_second(&mut report.models) {
                     if let Some(serving) = report.models.get_mut(&model) {
