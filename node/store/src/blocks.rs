@@ -25,7 +25,7 @@ pub use folder::{
     Summary, Usage, clear, delete_scope, expire, retain_scopes, retain_weights, scopes, summarize,
 };
 pub use name::{BlockId, Chain};
-pub use policy::limit_bytes;
+pub use policy::{copy_limit_bytes, limit_bytes};
 pub use seal::{Miss, SealKey};
 pub use state::{Room, Validator};
 pub use store::{BlockStore, Pending};

@@ -94,6 +94,15 @@ impl Engine {
         id
     }
 
+    /// Drops all events, and returns those of sequences.
+    pub(super) fn take_events(&self) -> Vec<GenerationEvent> {
+        let of_sequence = |event| match event {
+            EngineEvent::Sequence { event, .. } => Some(event),
+            _ => None,
+        };
+        self.events.try_iter().filter_map(of_sequence).collect()
+    }
+
     /// Drops the events up to the first failure, and returns that.
     pub(super) fn take_failure(&self) -> Option<Failure> {
         self.events.try_iter().find_map(|event| match event {

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::sync::mpsc::SyncSender;
 
 use pomona_common::protocol::engine::EngineCommand;
-use pomona_common::{Failure, Request};
+use pomona_common::{Failure, Request, Task};
 use pomona_wire::WireError;
 
 use crate::worker::images::VerifiedRequest;
@@ -17,6 +17,11 @@ pub enum Input {
         sequence: u64,
         request: VerifiedRequest,
     },
+    /// A `Start` of a standby copy. It computes nothing, so it needs no files of images.
+    Copy {
+        sequence: u64,
+        request: Box<Request>,
+    },
     /// A `Start` whose request this engine cannot use. The worker fails it: a reader with a sender of events would keep
     /// the process alive after the worker has ended.
     Refused {
@@ -27,6 +32,9 @@ pub enum Input {
 
 impl Input {
     pub(super) fn start(sequence: u64, request: Box<Request>) -> Self {
+        if matches!(request.task, Task::Copy { .. }) {
+            return Self::Copy { sequence, request };
+        }
         match VerifiedRequest::new(request) {
             Ok(request) => Self::Start { sequence, request },
             Err(failure) => Self::Refused {

@@ -1,7 +1,9 @@
-//! KV on disk and between engines: saves finished turns, serves other engines and restores prompts, a bounded piece
-//! between two steps. The scheduler decides what is saved, and other threads do the I/O. Any failure is a cache miss.
+//! KV on disk and between engines: saves finished turns, copies those of other engines, serves them and restores
+//! prompts, a bounded piece between two steps. The scheduler decides what is saved, and other threads do the I/O. Any
+//! failure is a cache miss.
 
 mod blocks;
+mod copy;
 mod disk;
 mod fetch;
 mod pace;
@@ -20,8 +22,10 @@ use pomona_sched::{Admission, Scheduler};
 
 use crate::backend::Backend;
 use crate::tuner::Tuner;
+use crate::worker::events::{Disconnected, Events};
 use crate::worker::models::Models;
 use crate::worker::sequence::Sequence;
+pub(crate) use copy::Copies;
 use disk::DiskCache;
 use pace::ExportPace;
 pub(crate) use restore::RestoreProgress;
@@ -41,6 +45,8 @@ pub(crate) struct KvTransfers {
     pub(crate) restores: Restores,
     /// From rows and the disk to other engines.
     pub(crate) serves: Serves,
+    /// From other engines to the disk.
+    pub(crate) copies: Copies,
     /// Of saves and serves together.
     pub(crate) pace: ExportPace,
 }
@@ -52,17 +58,19 @@ impl KvTransfers {
             saves: Saves::default(),
             restores: Restores::default(),
             serves: Serves::default(),
+            copies: Copies::new(build.build.clone()),
             pace: ExportPace::default(),
         }
     }
 
-    /// Whether any save, restore or serve is pending, a deferred tail and the store's queue included.
+    /// Whether any save, restore, serve or copy is pending, a deferred tail and the store's queue included.
     pub(crate) fn has_work(&self, scheduler: &Scheduler) -> bool {
         scheduler.has_saves()
             || !self.saves.is_empty()
             || self.saves.has_retired_kv()
             || !self.restores.is_empty()
             || !self.serves.is_empty()
+            || !self.copies.is_empty()
             || !self.disk.flush(Duration::ZERO)
     }
 
@@ -85,6 +93,11 @@ impl KvTransfers {
     /// Takes the saves that the scheduler has released.
     pub(crate) fn queue_saves(&mut self, models: &Models, tuner: &Tuner, scheduler: &mut Scheduler) {
         self.saves.take_plans(&self.disk, models, tuner, scheduler);
+    }
+
+    /// Advances the standby copies. They supersede saved turns and the reverse, since a conversation may move.
+    pub(crate) fn poll_copies(&mut self, events: &Events, now: Duration) -> Result<(), Disconnected> {
+        self.copies.poll(&self.disk, &mut self.saves.turns, events, now)
     }
 
     /// Forgets which weights a model has, since others may get its name after an unload.

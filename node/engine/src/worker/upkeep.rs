@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pomona_common::machine::capacity::MemoryBudget;
 use pomona_common::protocol::engine::EngineEvent;
-use pomona_common::{EngineKnobs, Failure, ModelName};
+use pomona_common::{EngineKnobs, Failure, ModelName, Request};
 use pomona_sched::SequenceId;
 
 use crate::worker::Worker;
@@ -14,7 +14,7 @@ use crate::worker::budget;
 use crate::worker::events::Disconnected;
 use crate::worker::loads::{self, Load, LoadProgress};
 use crate::worker::models::LoadedModel;
-use crate::worker::transfers::{KvTransfers, POLL_INTERVAL, RestoreProgress};
+use crate::worker::transfers::{Copies, KvTransfers, POLL_INTERVAL, RestoreProgress};
 use crate::worker::tuning::{self, PendingTrial};
 
 /// Longest delay of a stop by pending saves.
@@ -113,6 +113,7 @@ impl Worker {
             detail: "it was unloaded".into(),
         };
         self.close_lane(&model, &failure)?;
+        self.transfers.copies.fail_model(&model, &failure, &self.events)?;
         self.models.remove(&model);
         self.vision.forget(&model);
         self.update_reserve();
@@ -186,7 +187,27 @@ impl Worker {
         let has_steps = wait.is_zero();
         let wait = wait.min(self.restore_part()?);
         let wait = wait.min(self.serve_part(has_steps)?);
+        let wait = wait.min(self.copy_part()?);
         Ok(wait.min(self.save_part(has_steps)?))
+    }
+
+    pub(super) fn start_copy(&mut self, id: SequenceId, request: Request) -> Result<(), Disconnected> {
+        let KvTransfers { copies, disk, .. } = &mut self.transfers;
+        match copies.accept(id, request, disk, &self.models, &self.tuner, self.clock.now()) {
+            Ok(()) => Copies::grant(id, &self.events),
+            Err(failure) => self.events.send_failure(id, failure),
+        }
+    }
+
+    /// Advances standby copies, which need no device. Returns the time until there is more to do.
+    fn copy_part(&mut self) -> Result<Duration, Disconnected> {
+        if self.transfers.copies.is_empty() {
+            return Ok(Duration::MAX);
+        }
+        // Waits count too, since each is bounded.
+        self.progress += 1;
+        self.transfers.poll_copies(&self.events, self.clock.now())?;
+        Ok(POLL_INTERVAL)
     }
 
     /// Brings the rows to the state that the scheduler knows, and returns the time. A view of a row that a queued step

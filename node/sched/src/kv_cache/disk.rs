@@ -3,6 +3,8 @@
 //! Full-attention KV is stored in blocks. A tail holds the rest of a prefix: the KV after its last full block, with the
 //! recurrent states and sliding windows at its end.
 
+pub(super) mod copy;
+
 use std::time::Duration;
 
 use pomona_common::ModelName;
@@ -109,6 +111,12 @@ pub fn restore_target(needs_tail: bool, cached: u32, in_blocks: u32, tail: Optio
     (target >= cached + MIN_STATE_TOKENS).then_some(target)
 }
 
+/// Number of tails that a turn of `len` tokens gets beside its prompt's. They add at most half of its row's size.
+fn further_tails(cost: RowCost, len: u32) -> usize {
+    let tail_bytes = cost.checkpoint(len) + cost.token * u64::from(BLOCK_TOKENS);
+    (cost.of(len.into()) / 2 / tail_bytes.max(1)) as usize
+}
+
 /// The longest prefix of at most `limit` tokens that can be continued from [rows that share them](KvCache::sharing).
 fn longest_reusable(rows: &[(&Row, u32)], limit: u32) -> u32 {
     let lengths = rows.iter().map(|(row, common)| row.reusable(limit.min(*common)));
@@ -151,13 +159,10 @@ impl KvCache {
         };
         let is_needed = |end: &u32| cost.has_checkpoints() && *end < prompt_end && Some(*end) != system;
         let question = reusable(question_end).filter(|end| serves(*end, question_end) && is_needed(end));
-        // Further tails add at most half of the row's size.
-        let tail_bytes = cost.checkpoint(len) + cost.token * u64::from(BLOCK_TOKENS);
-        let further = cost.of(len.into()) / 2 / tail_bytes.max(1);
         let mut tails: Vec<u32> = [answer, system, question]
             .into_iter()
             .flatten()
-            .take(further as usize)
+            .take(further_tails(cost, len))
             .collect();
         tails.push(prompt_end);
         tails.sort_unstable();

@@ -12,6 +12,8 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 pub struct Counters {
     pub written: u64,
     pub written_bytes: u64,
+    /// The part of the writes that is standby copies of other nodes' turns.
+    pub copied_bytes: u64,
     pub read: u64,
     pub read_bytes: u64,
     /// Deleted for the size limit.
@@ -24,6 +26,8 @@ pub struct Counters {
     pub dropped_queue_full: u64,
     pub dropped_low_disk: u64,
     pub dropped_daily_limit: u64,
+    /// Standby copies that exceeded their share of the daily limit, or the rest of it.
+    pub dropped_copy_limit: u64,
     /// The block, together with those before it, exceeds the size limit.
     pub dropped_too_large: u64,
     pub dropped_write_error: u64,
@@ -66,6 +70,8 @@ pub(super) struct Totals {
     /// Day of the last write, counted in UTC from 1970.
     day: u64,
     day_bytes: u64,
+    /// The part of them that is standby copies.
+    day_copied_bytes: u64,
     pub(super) counters: Counters,
 }
 
@@ -78,9 +84,29 @@ impl Totals {
         }
     }
 
+    pub(super) fn copied_today(&self, now_ms: u64) -> u64 {
+        if self.day == now_ms / DAY_MS {
+            self.day_copied_bytes
+        } else {
+            0
+        }
+    }
+
     /// Counts bytes against the daily limit.
     pub(super) fn charge(&mut self, bytes: u64, now_ms: u64) {
-        self.day_bytes = self.written_today(now_ms).saturating_add(bytes);
+        self.begin_day(now_ms);
+        self.day_bytes = self.day_bytes.saturating_add(bytes);
+    }
+
+    /// Counts bytes against the share of copies. Their write is [charged](Self::charge) like any other.
+    pub(super) fn charge_copy(&mut self, bytes: u64, now_ms: u64) {
+        self.begin_day(now_ms);
+        self.day_copied_bytes = self.day_copied_bytes.saturating_add(bytes);
+        self.counters.copied_bytes = self.counters.copied_bytes.saturating_add(bytes);
+    }
+
+    fn begin_day(&mut self, now_ms: u64) {
+        (self.day_bytes, self.day_copied_bytes) = (self.written_today(now_ms), self.copied_today(now_ms));
         self.day = now_ms / DAY_MS;
     }
 }
@@ -98,5 +124,16 @@ mod tests {
         assert_eq!(totals.written_today(2 * DAY_MS), 0);
         totals.charge(7, 2 * DAY_MS);
         assert_eq!(totals.written_today(2 * DAY_MS), 7);
+    }
+
+    #[test]
+    fn either_kind_of_write_begins_the_day_for_both() {
+        let today = |totals: Totals, now_ms| (totals.written_today(now_ms), totals.copied_today(now_ms));
+        let mut totals = Totals::default();
+        totals.charge_copy(5, DAY_MS);
+        totals.charge(6, 2 * DAY_MS);
+        assert_eq!(today(totals, 2 * DAY_MS), (6, 0));
+        totals.charge_copy(7, 3 * DAY_MS);
+        assert_eq!(today(totals, 3 * DAY_MS), (0, 7));
     }
 }

@@ -45,6 +45,8 @@ pub struct Summary {
     pub scopes: BTreeMap<u64, Usage>,
     pub counters: Counters,
     pub written_today_bytes: u64,
+    /// The part of them that is standby copies.
+    pub copied_today_bytes: u64,
 }
 
 impl Summary {
@@ -63,6 +65,7 @@ pub fn summarize(folder: &Path) -> io::Result<Summary> {
         scopes: BTreeMap::new(),
         counters: totals.counters,
         written_today_bytes: totals.written_today(now_ms()),
+        copied_today_bytes: totals.copied_today(now_ms()),
     };
     for scope in scopes(folder)? {
         for (_, entry) in blocks(folder, scope)? {

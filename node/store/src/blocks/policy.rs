@@ -7,6 +7,8 @@ use super::counters::Refusal;
 
 /// The cache takes at most this fraction of the space that would be free without it.
 const FREE_DISK_DIVISOR: u64 = 4;
+/// Standby copies get this fraction of the daily writes, so that the node still saves its own turns.
+const COPY_DIVISOR: u64 = 2;
 
 /// The state of the disk, in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -19,6 +21,11 @@ pub(super) struct Disk {
 /// Bytes that all blocks may take.
 pub fn limit_bytes(max_bytes: u64, used_bytes: u64, free_bytes: u64) -> u64 {
     max_bytes.min(free_bytes.saturating_add(used_bytes) / FREE_DISK_DIVISOR)
+}
+
+/// Bytes that copies of other nodes' turns may write in a day. They count against the daily limit too.
+pub fn copy_limit_bytes(daily_write_bytes: u64) -> u64 {
+    daily_write_bytes / COPY_DIVISOR
 }
 
 pub(super) fn capacity(settings: &DiskCacheSettings, disk: Disk) -> u64 {

@@ -144,6 +144,28 @@ impl State {
         true
     }
 
+    /// Whether so many bytes of copies fit today's limits. A refusal is counted.
+    pub(super) fn admits_copy(&mut self, bytes: u64, now_ms: u64) -> bool {
+        let daily = self.settings.daily_write_bytes;
+        let of_share = policy::copy_limit_bytes(daily).saturating_sub(self.totals.copied_today(now_ms));
+        let fits = bytes <= of_share.min(daily.saturating_sub(self.totals.written_today(now_ms)));
+        self.totals.counters.dropped_copy_limit += u64::from(!fits);
+        fits
+    }
+
+    /// Charges the copy at once, so that the queue cannot exceed the share.
+    pub(super) fn push_copy(&mut self, id: BlockId, payload: Vec<u8>, now_ms: u64) -> bool {
+        if !self.wants(&id) {
+            return self.allows(id.scope);
+        }
+        let bytes = payload.len() as u64;
+        let is_queued = self.admits_copy(bytes, now_ms) && self.push_write(id, payload, now_ms);
+        if is_queued {
+            self.totals.charge_copy(bytes, now_ms);
+        }
+        is_queued
+    }
+
     pub(super) fn finish_write(&mut self, id: &BlockId, bytes: usize) {
         self.writing.remove(id);
         self.writing_bytes -= bytes;

@@ -114,6 +114,16 @@ impl BlockStore {
         self.update(|state| state.push_write(id, payload, now_ms()))
     }
 
+    /// Checks the bytes of a standby copy against today's limits before it is fetched. A refusal is counted.
+    pub fn admits_copy(&self, bytes: u64) -> bool {
+        self.update(|state| state.admits_copy(bytes, now_ms()))
+    }
+
+    /// Queues the [write](Self::write) of a block from another node, within the share of copies.
+    pub fn write_copy(&self, id: BlockId, payload: Vec<u8>) -> bool {
+        self.update(|state| state.push_copy(id, payload, now_ms()))
+    }
+
     /// Queues a read ahead of all writes. A block that cannot be read is deleted.
     pub fn read(&self, id: BlockId) -> Pending {
         self.read_valid(id, Box::new(|_| true))

@@ -295,6 +295,29 @@ fn the_daily_limit_survives_a_restart_and_a_clear() {
 }
 
 #[test]
+fn copies_leave_half_of_the_daily_limit_to_own_turns() {
+    let mut cache = Cache::new();
+    cache.settings.daily_write_bytes = 4 * PAYLOAD_BYTES as u64;
+    let day_ms = DAY.as_millis() as u64;
+    let mut state = State::new(cache.settings.clone());
+    state.free_bytes = GIB;
+    let [first, second, third] = cache.ids(1, [1, 2, 3]);
+    let queued = [first, first, second, third].map(|id| state.push_copy(id, payload(id), day_ms));
+    assert_eq!(queued, [true, true, true, false]);
+    let counters = state.totals.counters;
+    assert_eq!(
+        (counters.copied_bytes, counters.dropped_copy_limit),
+        (2 * PAYLOAD_BYTES as u64, 1)
+    );
+    assert!(state.push_write(third, payload(third), day_ms));
+
+    // On the next day, own turns leave less than the share.
+    state.totals.charge(3 * PAYLOAD_BYTES as u64, 2 * day_ms);
+    let admitted = [0, 1].map(|more| state.admits_copy(PAYLOAD_BYTES as u64 + more, 2 * day_ms));
+    assert_eq!(admitted, [true, false]);
+}
+
+#[test]
 fn a_full_cache_keeps_the_start_of_the_latest_chain() {
     let mut cache = Cache::new();
     cache.settings.max_bytes = 3 * FILE_BYTES;

@@ -24,7 +24,7 @@ const RETIRED_LIFETIME: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(crate) struct Saves {
     queue: VecDeque<Save>,
-    turns: SavedTurns,
+    pub(super) turns: SavedTurns,
     /// Set when the device has failed: nothing of it may be saved when the engine stops.
     is_halted: bool,
     /// KV of unloaded models that is still being saved, with its deadline.
