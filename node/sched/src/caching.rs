@@ -38,7 +38,9 @@ impl Caching {
             Task::Generate | Task::Score => FollowUp::Possible,
             Task::WarmUp { .. } => FollowUp::Certain,
             // The KV of an encoding depends on where its inputs begin, so it fits no other prompt.
-            Task::Encode(_) | Task::Forward(_) | Task::Canary => FollowUp::Never,
+            Task::Encode(_) | Task::Forward(_) | Task::Canary | Task::Copy { .. } | Task::Stage(_) => {
+                FollowUp::Never
+            }
         };
         let span = |image| ImageSpan::of(image, &request.prompt);
         Self {

@@ -18,6 +18,7 @@ use pomona_common::ModelName;
 use crate::kv_pool::{KvOp, KvPool, KvSlot, RowId, SlabId};
 use crate::row_cost::{CAPACITY_STEP, RowCost};
 pub(crate) use checkpoints::Cut;
+pub use disk::copy::{CopiedTurn, CopyPlan, CopyVerdict, MAX_UNCOPIED_TOKENS, StoredPrefix, plan_copy};
 pub use disk::{BLOCK_TOKENS, KvSource, SavePlan, restore_target};
 use eviction::Reclaim;
 pub(crate) use placement::{Placement, Prompt};
@@ -44,6 +45,19 @@ pub(crate) struct RowSize {
     pub(crate) is_own: bool,
     /// Bytes that the vision tower needs beside it.
     pub(crate) reserve: u64,
+}
+
+impl RowSize {
+    /// That of a stage whose layers have this cost. It never grows.
+    pub(crate) fn of_stage(cost: RowCost, tokens: u32) -> Self {
+        let capacity = tokens.next_multiple_of(CAPACITY_STEP);
+        Self {
+            capacity,
+            bytes: cost.of(capacity.into()),
+            is_own: true,
+            reserve: 0,
+        }
+    }
 }
 
 /// Bytes of some running rows.

@@ -144,6 +144,13 @@ impl KvPool {
         }
     }
 
+    /// Counts a row of its own that the engine allocates apart from the model's slabs.
+    pub(crate) fn book(&mut self, model: &ModelName, row: RowId, capacity: u32, cost: RowCost) -> KvSlot {
+        self.resize(model, SlabId::Own(row), 1, capacity, cost);
+        self.ops.pop();
+        self.occupy(model, SlabId::Own(row), row)
+    }
+
     /// Frees a row. The last row of a shared slab moves into the hole, and is returned.
     pub(crate) fn vacate(&mut self, model: &ModelName, slot: KvSlot) -> Option<RowId> {
         let key = (model.clone(), slot.slab);

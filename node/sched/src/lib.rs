@@ -45,6 +45,10 @@
 //! No step, checkpoint or reused prefix ends within an image's first ids, or in an image whose tokens see each other
 //! ([`ImageSpan`]). Such an image is one step, even if that exceeds a chunk.
 //!
+//! **Stages.** A stage computes a range of layers for a prompt that several engines prefill together
+//! ([`Scheduler::submit_stage`]). It runs in slices, after interactive work and before other background work, and only up
+//! to the position that the engine allows ([`Scheduler::limit_stage`]).
+//!
 //! **The KV cache** (`kv_cache.rs`) holds running and cached rows under one budget. It decides every allocation, copy
 //! and checkpoint, which the engine carries out as [`KvOp`]s.
 //!
@@ -70,6 +74,7 @@ mod repetition;
 mod row_cost;
 pub mod scheduler;
 pub mod sequence;
+mod speed_meter;
 mod steadiness;
 mod step;
 mod tier;
@@ -82,11 +87,14 @@ pub use draft_vocabulary::DraftVocabulary;
 pub use fetch::{FetchProgress, MIN_FETCHED_TOKENS};
 pub use image_span::ImageSpan;
 pub use kv_cache::{BLOCK_TOKENS, KvSource, SavePlan, budget_for_context, restore_target, usable_context};
+pub use kv_cache::{CopiedTurn, CopyPlan, CopyVerdict, MAX_UNCOPIED_TOKENS, StoredPrefix, plan_copy};
 pub use kv_pool::{CheckpointId, KvOp, KvSlot, SlabId};
 pub use prefill_cost::PrefillCost;
 pub use repetition::LoopGuard;
 pub use row_cost::{RowCost, WindowCost};
-pub use scheduler::{Admission, Decision, PendingImages, Refusal, Scheduler, SequenceCounts};
+pub use scheduler::{
+    Admission, Decision, MAX_STAGE_CHUNK, PendingImages, Refusal, Scheduler, SequenceCounts,
+};
 pub use sequence::{NewSequence, SequenceId};
 pub use steadiness::Steadiness;
 pub use step::{RowWork, Step};

@@ -7,6 +7,8 @@ mod disk;
 mod images;
 mod kv;
 mod speculation;
+mod speeds;
+mod stages;
 mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +19,7 @@ use pomona_common::machine::capacity::MemoryBudget;
 use pomona_common::{Class, EngineKnobs, ModelName, PerClass, Slo, SloSet, Turnover};
 
 pub use self::admission::Admission;
+pub use self::chunking::MAX_STAGE_CHUNK;
 pub use self::images::PendingImages;
 use self::turns::Turns;
 use crate::chunk::ChunkSizes;
@@ -280,6 +283,7 @@ impl Scheduler {
             reserve: 0,
             promised_reserve: 0,
             lookup: None,
+            stage: None,
         };
         self.sequences.insert(new.id, sequence);
         Ok(())
@@ -365,7 +369,10 @@ impl Scheduler {
                 continue;
             };
             let done = work.start + work.len;
-            self.cache.advance(row, &sequence.tokens[..done as usize]);
+            // The row of a stage lacks layers, so no prompt may find its tokens there.
+            if sequence.stage.is_none() {
+                self.cache.advance(row, &sequence.tokens[..done as usize]);
+            }
             sequence.is_ahead = false;
             if work.emits {
                 sequence.phase = Phase::Decode;

@@ -9,6 +9,7 @@ use crate::image_span::split_by;
 use crate::kv_cache::Cut;
 use crate::kv_pool::RowId;
 use crate::lookup::Lookup;
+use crate::row_cost::RowCost;
 
 /// Number of a sequence, chosen by the caller, never reused within one engine.
 pub type SequenceId = u64;
@@ -74,6 +75,15 @@ pub enum Phase {
     Decode,
 }
 
+/// What sets a sequence apart that computes only a range of layers.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Stage {
+    /// Of those layers.
+    pub(crate) cost: RowCost,
+    /// Position beyond which no step goes.
+    pub(crate) limit: u32,
+}
+
 #[derive(Debug, Clone)]
 pub(crate) struct Sequence {
     pub(crate) model: ModelName,
@@ -120,6 +130,7 @@ pub(crate) struct Sequence {
     pub(crate) promised_reserve: u64,
     /// Index of its tokens, from the first step that may have drafts.
     pub(crate) lookup: Option<Lookup>,
+    pub(crate) stage: Option<Stage>,
 }
 
 impl Sequence {
@@ -162,8 +173,11 @@ impl Sequence {
         cuts.filter(|cut| *cut > done).fold(self.known(), u32::min) - done
     }
 
-    /// Known tokens after the first `done` that precede an image without features.
+    /// Known tokens after the first `done` that precede an image without features, or the limit of a stage.
     pub(crate) fn ready_tokens(&self, done: u32) -> u32 {
+        if let Some(stage) = self.stage {
+            return stage.limit.min(self.known()).saturating_sub(done);
+        }
         let mut missing = self.caching.images.iter().skip(self.ready_images);
         let awaited = missing.find(|image| image.end > done);
         awaited
@@ -177,7 +191,7 @@ impl Sequence {
         last.is_some_and(|(done, image)| done < image.end)
     }
 
-    /// Whether its prefill waits for a restore or for the features of an image.
+    /// Whether its prefill waits for a restore, for the features of an image or at the limit of a stage.
     pub(crate) fn is_stalled(&self) -> bool {
         self.is_restoring || self.prefilled().is_some_and(|done| self.ready_tokens(done) == 0)
     }

@@ -18,16 +18,19 @@ pub enum Tier {
     /// Interactive prompts with more left than one step finishes. Their steps run in slices like those of other
     /// classes, so that a colleague's long prompt is not felt.
     LongPrompts,
+    /// A range of layers of a prompt that several engines prefill together. Its steps have one row.
+    Stage,
     Background,
     Batch,
 }
 
 impl Tier {
-    pub(crate) const COUNT: usize = 5;
+    pub(crate) const COUNT: usize = 6;
     pub(crate) const ALL: [Self; Self::COUNT] = [
         Self::Interactive,
         Self::Unmarked,
         Self::LongPrompts,
+        Self::Stage,
         Self::Background,
         Self::Batch,
     ];
@@ -36,6 +39,7 @@ impl Tier {
     /// go, so that two such prompts fit a step. On GPUs chunks are longer, but answers stand still for no longer prompts.
     pub(crate) fn of(sequence: &Sequence, chunk: u32, is_editor_active: bool) -> Self {
         match (sequence.class, sequence.phase) {
+            _ if sequence.stage.is_some() => Self::Stage,
             (Class::Interactive, Phase::Prefill { done })
                 if sequence.known() - done > chunk.min(MAX_SHARED_PREFILL_TOKENS) / 2 =>
             {
@@ -60,7 +64,7 @@ impl Tier {
     pub(crate) const fn class(self) -> Class {
         match self {
             Self::Interactive | Self::Unmarked | Self::LongPrompts => Class::Interactive,
-            Self::Background => Class::Background,
+            Self::Stage | Self::Background => Class::Background,
             Self::Batch => Class::Batch,
         }
     }

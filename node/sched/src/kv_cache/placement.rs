@@ -9,6 +9,7 @@ use super::row::{Row, common_prefix};
 use super::{KvCache, LONG_CAPACITY_STEP, MAX_SHARED_CAPACITY, MIN_PREFIX_TOKENS, RowSize, has_spare_rows};
 use crate::image_span::{ImageSpan, end_before};
 use crate::kv_pool::{KvOp, KvSlot, RowId, SlabId};
+use crate::row_cost::RowCost;
 
 /// Recent prompts that new ones are compared with.
 const HISTORY_PROMPTS: usize = 64;
@@ -36,6 +37,25 @@ impl Prompt<'_> {
         let nearly_all = (self.tokens.len() - self.tokens.len() / 16) as u32;
         let last = self.boundaries.last().copied().unwrap_or(nearly_all);
         (self.boundaries.get(1).copied().unwrap_or(last), last)
+    }
+
+    fn empty_row(&self, cost: RowCost, slot: KvSlot, now: Duration) -> Row {
+        Row {
+            model: self.model.clone(),
+            cost,
+            salt: self.salt,
+            slot,
+            tokens: Vec::new(),
+            ring_start: 0,
+            has_valid_state: true,
+            checkpoints: Vec::new(),
+            is_running: true,
+            last_message_end: 0,
+            question_end: 0,
+            used: now,
+            was_continued: false,
+            is_superseded: false,
+        }
     }
 
     /// The hit that saves it the most prefill, if any is worth a copy.
@@ -163,6 +183,26 @@ impl KvCache {
         }
     }
 
+    /// Gives a stage an empty row with the cost of its layers.
+    pub(crate) fn place_stage(
+        &mut self,
+        prompt: Prompt<'_>,
+        cost: RowCost,
+        size: RowSize,
+        now: Duration,
+    ) -> Placement {
+        self.reclaim(size.bytes, Reclaim::All { source: None }, now);
+        self.last_row += 1;
+        let row = self.last_row;
+        let slot = self.pool.book(prompt.model, row, size.capacity, cost);
+        self.rows.insert(row, prompt.empty_row(cost, slot, now));
+        Placement {
+            row,
+            cached: 0,
+            branch: 0,
+        }
+    }
+
     /// Whether a sequence continues in a cached row itself, which loses what follows the prefix, instead of a copy.
     fn should_take_over(&self, hit: Hit, size: RowSize) -> bool {
         let row = &self.rows[&hit.row];
@@ -199,22 +239,7 @@ impl KvCache {
         self.last_row += 1;
         let id = self.last_row;
         let slot = self.allocate(prompt.model, id, size, source, now);
-        let mut row = Row {
-            model: prompt.model.clone(),
-            cost: self.cost(prompt.model),
-            salt: prompt.salt,
-            slot,
-            tokens: Vec::new(),
-            ring_start: 0,
-            has_valid_state: true,
-            checkpoints: Vec::new(),
-            is_running: true,
-            last_message_end: 0,
-            question_end: 0,
-            used: now,
-            was_continued: false,
-            is_superseded: false,
-        };
+        let mut row = prompt.empty_row(self.cost(prompt.model), slot, now);
         let hit = self.best_hit(prompt);
         // Rows with states are always new, and so are zero.
         if let Some(hit) = hit {

@@ -213,7 +213,10 @@ pub(super) fn row_size(scheduler: &Scheduler, id: SequenceId, reserve: u64) -> O
     let context = scheduler.usable_context(&sequence.model)?;
     let tokens = sequence.need().min(context);
     let reserve = reserve.max(sequence.reserve);
-    let mut size = scheduler.cache.size_for(&sequence.model, tokens, reserve);
+    let mut size = match sequence.stage {
+        Some(stage) => RowSize::of_stage(stage.cost, tokens),
+        None => scheduler.cache.size_for(&sequence.model, tokens, reserve),
+    };
     size.reserve = sequence.reserve;
     (sequence.known() < context).then_some(size)
 }
@@ -370,7 +373,10 @@ fn enter(
     scheduler.turnover[class].left(now);
     let prompt = sequence.caching.prompt(&sequence.model, &sequence.tokens);
     let is_first = sequence.admitted == 0;
-    let Placement { row, cached, branch } = cache.place(prompt, size, is_first, now);
+    let Placement { row, cached, branch } = match sequence.stage {
+        Some(stage) => cache.place_stage(prompt, stage.cost, size, now),
+        None => cache.place(prompt, size, is_first, now),
+    };
     if is_first {
         sequence.keeps_row = match sequence.caching.follow_up {
             // Most batch work has no next turn, but it may share a prefix.
@@ -380,7 +386,7 @@ fn enter(
         };
     }
     let lengths = (sequence.known(), sequence.known() + sequence.left);
-    sequence.cuts = match sequence.keeps_row || size.is_own {
+    sequence.cuts = match sequence.stage.is_none() && (sequence.keeps_row || size.is_own) {
         true => cache.plan_cuts(row, lengths, prompt, branch),
         false => Vec::new(),
     };

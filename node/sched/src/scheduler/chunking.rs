@@ -12,6 +12,8 @@ use crate::step::Step;
 
 /// Time after sequences last ran together during which chunks stay small for the next one.
 const CONTENTION_MEMORY: Duration = Duration::from_secs(60);
+/// Most tokens in a step of a stage. The next stage idles during the first step, and this one during that stage's last.
+pub const MAX_STAGE_CHUNK: u32 = 512;
 
 impl Scheduler {
     /// Sets the bytes that the temporary arrays of steps may take.
@@ -53,7 +55,12 @@ impl Scheduler {
 
     /// Tokens of a sequence's prompt that one step may read.
     pub(crate) fn chunk(&self, sequence: &Sequence) -> u32 {
-        let most = self.knobs.class(sequence.class).prefill_chunk;
+        // A user waits for a stage, and the small chunks of background work are slow.
+        let (class, cap) = match sequence.stage {
+            Some(_) => (Class::Interactive, MAX_STAGE_CHUNK),
+            None => (sequence.class, u32::MAX),
+        };
+        let most = self.knobs.class(class).prefill_chunk.min(cap);
         let Some(chunks) = self.chunks.get(&sequence.model) else {
             return most;
         };
@@ -65,7 +72,7 @@ impl Scheduler {
         let time = slices * Duration::from_millis(self.knobs.slice_ms.into());
         let context = sequence.prefilled().unwrap_or(0);
         let most = most
-            .min(chunks.within_time(sequence.class, context, time))
+            .min(chunks.within_time(class, context, time))
             .min(self.cache.cost(&sequence.model).step());
         chunks.cost.within_memory(context, most, self.scratch)
     }

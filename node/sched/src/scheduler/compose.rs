@@ -68,6 +68,10 @@ fn begin(scheduler: &Scheduler, tier: Tier, model: ModelName, rides: [bool; Tier
         // The least remaining prompt first, but none is overtaken by more tokens than it has left.
         prompts.sort_by_key(|(order, _)| *order);
     }
+    if tier == Tier::Stage {
+        // Each stage has its own layers.
+        prompts.truncate(1);
+    }
     let prompts: Vec<Prompt> = prompts.into_iter().map(|(_, prompt)| prompt).collect();
     let chunks = share_chunk(&prompts);
     let mut rows = Vec::new();
@@ -77,8 +81,8 @@ fn begin(scheduler: &Scheduler, tier: Tier, model: ModelName, rides: [bool; Tier
             Some(done) => chunks.get(&id).map(|len| (done, sequence.step_len(done, *len))),
             None => takes_part(id, sequence).then_some((sequence.known() - 1, 1)),
         };
-        let work =
-            span.and_then(|(start, len)| row(scheduler, id, start, len, start + len == sequence.known()));
+        let emits = |end: u32| end == sequence.known() && sequence.stage.is_none();
+        let work = span.and_then(|(start, len)| row(scheduler, id, start, len, emits(start + len)));
         match work {
             Some(work) => rows.push(work),
             None => paused.push(id),

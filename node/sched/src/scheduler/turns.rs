@@ -2,8 +2,8 @@
 //!
 //! The most urgent tier with work runs. Each less urgent one earns its share of every such step and takes a turn once
 //! it has earned a whole one; a turn is a step, or one slice of a step that was interrupted. A tier that only decodes,
-//! on the model that runs, needs no step of its own: its rows ride along. Within a tier, slices of the vision
-//! tower alternate with steps.
+//! on the model that runs, needs no step of its own: its rows ride along, except with a stage. Within a tier, slices
+//! of the vision tower alternate with steps.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -172,7 +172,7 @@ pub(crate) fn next(scheduler: &mut Scheduler, now: Duration) -> Option<Turn> {
     }
     let model = turns.model(tier, claim(tier), first_token && tier == top)?;
     let mut rides = [false; Tier::COUNT];
-    for other in others().filter(|other| *other > tier) {
+    for other in others().filter(|other| *other > tier && tier != Tier::Stage) {
         let credit = &mut turns.credit[other.index()];
         if *credit >= TURN_COST && claim(other).only_decodes_on(&model) {
             *credit -= TURN_COST;
