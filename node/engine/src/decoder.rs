@@ -2,6 +2,7 @@
 
 pub mod images;
 pub(crate) mod mtp;
+mod stage;
 
 use std::ops::Range;
 

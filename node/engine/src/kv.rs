@@ -10,6 +10,7 @@ mod payload;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use mlx_rs::error::Exception;
 use mlx_rs::ops::{concatenate, zeros_dtype};
@@ -74,6 +75,24 @@ impl KvSlabs {
             parts,
             first_parts,
             ..plain
+        }
+    }
+
+    /// Empty memory like this, in which only some layers have arrays. The payloads of consecutive ranges add up to that of
+    /// all layers.
+    pub(crate) fn of_layers(&self, layers: Range<usize>) -> Self {
+        let first_part = |layer: usize| self.first_parts[layer.min(self.first_parts.len() - 1)];
+        let end = first_part(layers.end);
+        let first = first_part(layers.start).min(end);
+        let moved = self
+            .first_parts
+            .iter()
+            .map(|part| (*part).clamp(first, end) - first);
+        Self {
+            parts: self.parts[first..end].to_vec(),
+            first_parts: moved.collect(),
+            slabs: BTreeMap::new(),
+            checkpoints: BTreeMap::new(),
         }
     }
 

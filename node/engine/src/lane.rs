@@ -1,6 +1,7 @@
 //! One loaded model with its memory.
 
 use pomona_common::failure::InvalidCode;
+use pomona_common::machine::speed::Staging;
 use pomona_common::{Failure, Request};
 use pomona_grammar::{Constraint, GrammarError, Vocabulary};
 use pomona_store::{EncoderConfig, VisionFolder};
@@ -33,6 +34,22 @@ impl Lane {
     /// Leaves the lane with an empty KV cache, and returns the old one.
     pub(crate) fn take_kv(&mut self) -> KvSlabs {
         std::mem::replace(&mut self.kv, self.decoder.new_slabs())
+    }
+
+    /// How its prefill can be split into stages; `None` if it makes vectors.
+    pub(crate) fn staging(&self) -> Option<Staging> {
+        self.embeds.is_none().then(|| Staging {
+            layers: self.decoder.prefill_layers() as u32,
+            kv_bytes_per_token: self.kv.cost().token,
+            activation_bytes_per_token: self.decoder.activation_bytes() as u64,
+            layout: self.stage_layout(),
+        })
+    }
+
+    /// Equal on engines whose stages fit together. An MTP head does not count: only the engine that decodes computes it.
+    pub(crate) fn stage_layout(&self) -> u64 {
+        let digest = self.kv.of_layers(0..self.decoder.layer_count()).layout();
+        u64::from_str_radix(&digest[..16], 16).unwrap_or_default()
     }
 
     /// Grammar constraint of an answer, advanced past the tokens that it has already.

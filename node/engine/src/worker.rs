@@ -8,6 +8,7 @@
 //! | `events` | the channel to the node, and the clock |
 //! | `models` | loaded models with their KV, and their fast paths |
 //! | `sequences`, `intake`, `images` | requests from their start to their end |
+//! | `stage`, `stage_intake` | a range of layers for a prompt that several engines prefill together |
 //! | `answers` | tokens, results and counters |
 //! | `steps` | passes, slices and the queued step; they use `drafts`, `sampling`, `scores` and `encodings` |
 //! | `vision` | the vision tower, and the features of images |
@@ -38,6 +39,8 @@ mod sampling;
 mod scores;
 mod sequence;
 mod sequences;
+mod stage;
+mod stage_intake;
 mod steps;
 mod transfers;
 mod tuning;
@@ -50,8 +53,8 @@ use std::time::Duration;
 
 use mlx_rs::error::Exception;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
-use pomona_common::{EngineKnobs, Failure, GenerationEvent, ModelName, Request};
-use pomona_sched::{Decision, Scheduler, SequenceId, Step};
+use pomona_common::{EngineKnobs, Failure, GenerationEvent, ModelName, Request, Task};
+use pomona_sched::{Decision, Scheduler, SequenceId, Step, Tier};
 
 use crate::backend::Backend;
 use crate::finite::NotFinite;
@@ -179,6 +182,7 @@ impl Worker {
         match input {
             Input::Command(command) => self.handle_command(command),
             Input::Start { sequence, request } => self.accept(sequence, request),
+            Input::Copy { sequence, request } => self.start_copy(sequence, *request),
             Input::Refused { sequence, failure } => self.events.send_failure(sequence, *failure),
         }
     }
@@ -203,9 +207,13 @@ impl Worker {
                 self.transfers.disk.configure(settings, &mut self.scheduler)
             }
             EngineCommand::FetchKv { sequence, socket } => {
+                self.transfers.copies.expect_fetch(sequence, &socket);
                 self.transfers
                     .restores
                     .expect_fetch(sequence, socket, &self.sequences);
+            }
+            EngineCommand::FetchStages { sequence, sockets } => {
+                self.transfers.expect_stages(sequence, sockets, &self.sequences);
             }
             EngineCommand::ServeKv {
                 socket,
@@ -219,6 +227,10 @@ impl Worker {
             }
             EngineCommand::MayTune(is_allowed) => self.tuner.pace.allow(is_allowed, self.clock.now()),
             EngineCommand::Report => self.report()?,
+            EngineCommand::ReportSpeeds => {
+                let speeds = self.models.speeds(&self.scheduler, self.clock.now());
+                self.events.send(EngineEvent::Speeds(speeds))?;
+            }
         }
         Ok(())
     }
@@ -239,7 +251,19 @@ impl Worker {
     }
 
     fn accept(&mut self, id: SequenceId, request: VerifiedRequest) -> Result<(), Disconnected> {
-        let sequence = match intake::accept(id, request, &self.models, &mut self.scheduler, self.clock) {
+        let (models, scheduler) = (&self.models, &mut self.scheduler);
+        let accepted = match *request.task() {
+            Task::Stage(stage) => stage_intake::accept(
+                id,
+                request.into_request(),
+                stage,
+                models,
+                scheduler,
+                self.clock.now(),
+            ),
+            _ => intake::accept(id, request, models, scheduler, self.clock),
+        };
+        let sequence = match accepted {
             Ok(sequence) => sequence,
             Err(failure) => return self.events.send_failure(id, failure),
         };
@@ -259,6 +283,7 @@ impl Worker {
     }
 
     fn cancel(&mut self, id: SequenceId) -> Result<(), Disconnected> {
+        self.transfers.copies.cancel(id, &self.events)?;
         let now = self.clock.now();
         self.answers
             .cancel(id, now, &mut self.sequences, &mut self.scheduler, &self.events)
@@ -333,6 +358,12 @@ impl Worker {
             let Some(sequence) = self.sequences.get_mut(admission.id).filter(|_| has_row) else {
                 continue;
             };
+            if sequence.stage.is_some() && sequence.prefill_started.is_some() {
+                let (id, detail) = (admission.id, "the stage has lost its row");
+                self.sequences
+                    .fail_stage(id, detail, &mut self.scheduler, &self.events)?;
+                continue;
+            }
             sequence.note_admitted(admission, now);
             self.transfers.begin_restore(
                 admission,
@@ -391,8 +422,9 @@ impl Worker {
         slice_time: Duration,
     ) -> Result<(), Disconnected> {
         let took = finished.spent + slice_time;
-        // The time of an encoding's step depends on the lengths of its inputs, which the step does not show.
-        if self.models.encoder_config(&step.model).is_none() {
+        // A step shows neither the lengths of an encoding's inputs nor the layers of a stage, which decide its time.
+        let has_all_layers = step.tier != Tier::Stage;
+        if has_all_layers && self.models.encoder_config(&step.model).is_none() {
             self.steps.times.note(
                 &step,
                 &finished,
@@ -402,16 +434,11 @@ impl Worker {
                 &self.events,
             )?;
         }
-        tuning::end_step(
-            &step,
-            took,
-            self.clock.now(),
-            &mut self.models,
-            &mut self.tuner,
-            &mut self.scheduler,
-        );
-        failure::blame_if_repaired(&step, &mut self.models, &mut self.tuner);
-        let now = self.clock.now();
+        let (now, models) = (self.clock.now(), &mut self.models);
+        if has_all_layers {
+            tuning::end_step(&step, took, now, models, &mut self.tuner, &mut self.scheduler);
+        }
+        failure::blame_if_repaired(&step, models, &mut self.tuner);
         self.steps
             .complete(&mut step, &finished.outputs, &mut self.scheduler);
         self.answers.count_step(&step, took, &mut self.sequences);
@@ -461,9 +488,17 @@ impl Worker {
     /// Follows a failed step with the remedy for its error.
     fn recover(&mut self, failed: &FailedStep, error: StepError) -> Result<(), Disconnected> {
         let model = &failed.model;
+        let is_stage = |id: &SequenceId| self.sequences.get(*id).is_some_and(|one| one.stage.is_some());
         match error {
             StepError::Mlx(error) if is_device_error(error.what()) || self.models.lane(model).is_none() => {
                 self.fail_model(model, &error)
+            }
+            // Its input may be to blame, and it shares no arrays with the model's rows.
+            error if failed.ids.iter().any(is_stage) => {
+                tracing::warn!(%model, ?error, "the step of a stage failed");
+                let (id, detail) = (failed.ids[0], "the stage could not be computed");
+                self.sequences
+                    .fail_stage(id, detail, &mut self.scheduler, &self.events)
             }
             StepError::Mlx(error) => {
                 let ids = failed.ids.iter().copied().collect();

@@ -216,7 +216,7 @@ impl Answers {
         self.finish(id, FinishReason::Cancelled, now, sequences, scheduler, events)
     }
 
-    fn finish(
+    pub(crate) fn finish(
         &mut self,
         id: SequenceId,
         reason: FinishReason,
@@ -238,7 +238,7 @@ impl Answers {
     }
 
     fn count_end(&mut self, sequence: &Sequence, reason: &FinishReason, accounting: &Accounting) {
-        if sequence.is_canary() {
+        if sequence.is_canary() || sequence.stage.is_some() {
             return;
         }
         let class = sequence.request.class;

@@ -42,6 +42,10 @@ impl VerifiedRequest {
         Ok(Self(request))
     }
 
+    pub(crate) fn task(&self) -> &Task {
+        &self.0.task
+    }
+
     pub(crate) fn into_request(self) -> Request {
         *self.0
     }

@@ -1,9 +1,11 @@
 //! The loaded models, and what the scheduler knows of them.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use pomona_common::ModelName;
 use pomona_common::machine::selftest::FastPath;
+use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds};
 use pomona_sched::{RowCost, Scheduler};
 use pomona_store::EncoderConfig;
 
@@ -94,6 +96,18 @@ impl Models {
 
     pub(crate) fn bytes(&self) -> u64 {
         self.weights().map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Speeds of the models that generate, also of those that are not measured yet.
+    pub(crate) fn speeds(&self, scheduler: &Scheduler, now: Duration) -> ModelSpeeds {
+        let generating = self.lanes.iter().filter(|(_, lane)| lane.embeds.is_none());
+        let speed = |model: &ModelName, lane: &Lane| ModelSpeed {
+            staging: lane.staging(),
+            ..scheduler.model_speed(model, now)
+        };
+        generating
+            .map(|(model, lane)| (model.clone(), speed(model, lane)))
+            .collect()
     }
 
     /// Makes a model known to the scheduler.

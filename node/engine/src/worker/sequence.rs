@@ -9,6 +9,7 @@ use pomona_sched::{Admission, LoopGuard};
 use crate::encoded::Encoded;
 use crate::worker::images::SequenceImages;
 use crate::worker::phases::{Phase, Phases};
+use crate::worker::stage::StageWork;
 
 /// What the engine knows of a sequence beyond the scheduler's counts. Times are since the
 /// engine started.
@@ -40,6 +41,8 @@ pub(crate) struct Sequence {
     pub(crate) encoded: Option<Encoded>,
     pub(crate) images: SequenceImages,
     pub(crate) phases: Phases,
+    /// Set if it computes a range of layers for another sequence.
+    pub(crate) stage: Option<StageWork>,
 }
 
 impl Sequence {
@@ -63,6 +66,7 @@ impl Sequence {
             failure: None,
             encoded: None,
             images: SequenceImages::default(),
+            stage: None,
         }
     }
 
@@ -109,6 +113,15 @@ impl Sequence {
         });
     }
 
+    pub(crate) fn log_end(&self) {
+        self.log_end_of_phase();
+        if let Some(stage) = &self.stage {
+            let _in_request = self.phases.enter();
+            let (first_layer, end_layer) = (stage.layers().start, stage.layers().end);
+            tracing::info!(tokens = stage.computed(), first_layer, end_layer, "stage ended");
+        }
+    }
+
     /// Whether its grammar allows no further token.
     pub(crate) fn has_complete_grammar(&self) -> bool {
         self.constraint.as_ref().is_some_and(Constraint::is_complete)
@@ -143,12 +156,13 @@ impl Sequence {
     pub(crate) fn accounting(&self, now: Duration, knob_version: u64, build: &str) -> Accounting {
         let started = self.prefill_started.unwrap_or(now);
         let first = self.first_token.unwrap_or(now);
+        let computed = self.stage.as_ref().map(StageWork::computed);
         Accounting {
             queue_ms: ms_between(self.arrived, started),
             prefill_ms: ms_between(started, first),
             decode_ms: ms_between(first, self.last_token.unwrap_or(first)),
             step_share_ms: self.step_share_ms,
-            prompt_tokens: self.request.prompt.len() as u32,
+            prompt_tokens: computed.unwrap_or(self.request.prompt.len() as u32),
             cached_tokens: self.cached,
             completion_tokens: self.answer.len() as u32,
             knob_version,

@@ -50,7 +50,7 @@ impl Sequences {
     /// Takes out a sequence that the scheduler has ended.
     pub(crate) fn remove(&mut self, id: SequenceId) -> Option<Sequence> {
         let sequence = self.0.remove(&id)?;
-        sequence.log_end_of_phase();
+        sequence.log_end();
         Some(sequence)
     }
 
@@ -63,6 +63,19 @@ impl Sequences {
     ) -> Result<(), Disconnected> {
         self.remove(id);
         events.send_failure(id, failure)
+    }
+
+    /// Ends a stage that cannot go on. The engine that decodes then prefills the rest.
+    pub(crate) fn fail_stage(
+        &mut self,
+        id: SequenceId,
+        detail: &str,
+        scheduler: &mut Scheduler,
+        events: &Events,
+    ) -> Result<(), Disconnected> {
+        scheduler.end(id);
+        let detail = detail.to_owned();
+        self.fail(id, Failure::Internal { detail }, events)
     }
 
     /// Fails the sequences that no longer fit the budget, or have waited too long.

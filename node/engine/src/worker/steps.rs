@@ -2,6 +2,7 @@
 
 mod feeds;
 mod lookahead;
+mod stage;
 #[cfg(test)]
 mod tests;
 mod times;
@@ -74,6 +75,9 @@ impl Steps {
         sequences: &mut Sequences,
         scheduler: &mut Scheduler,
     ) -> Result<Outcome, StepError> {
+        if step.tier == Tier::Stage {
+            return self.stage_slice(step, Running::default(), models, sequences, scheduler);
+        }
         let running = if let Some(encoder) = models.encoder(&step.model) {
             encodings::begin_encoder(step, encoder, sequences)?
         } else {
@@ -96,6 +100,9 @@ impl Steps {
     ) -> Result<Outcome, StepError> {
         let running = self.passes.remove(&step.tier);
         let mut running = running.ok_or_else(|| Exception::custom("an interrupted step has no pass"))?;
+        if step.tier == Tier::Stage {
+            return self.stage_slice(step, running, models, sequences, scheduler);
+        }
         let rows = running.ids.iter().map(|id| row_of(step, *id));
         let slots: Vec<_> = rows.map(|row| row.map(|row| row.kv_slot)).collect();
         running.ids.retain(|id| row_of(step, *id).is_some());
@@ -134,7 +141,7 @@ impl Steps {
         let needs_states = running.ids.iter().any(|id| sequences[*id].needs_states());
         let tokens = pass.tokens();
         let lane = models.lane_mut(&step.model).ok_or_else(not_loaded)?;
-        let left = lane.decoder.layers_left(pass);
+        let left = lane.decoder.needed_layers(pass, needs_states);
         let layers = self.layers_of_slice(step, tokens, scheduler).min(left);
         let is_first_slice = pass.is_fresh();
         lane.decoder.advance(pass, &mut lane.kv, layers)?;
