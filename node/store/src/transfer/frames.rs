@@ -66,8 +66,19 @@ impl<S: Write> Frames<S> {
 
 impl<S: Read> Frames<S> {
     /// Reads a message of at most `limit` bytes, and reports the bytes of each frame.
-    pub fn read(&mut self, limit: usize, mut progress: impl FnMut(usize)) -> io::Result<Vec<u8>> {
+    pub fn read(&mut self, limit: usize, progress: impl FnMut(usize)) -> io::Result<Vec<u8>> {
         let mut message = Vec::with_capacity(limit);
+        self.append(&mut message, limit, progress)?;
+        Ok(message)
+    }
+
+    /// Reads a message behind the bytes of `message`, which grows to at most `limit` bytes.
+    pub(super) fn append(
+        &mut self,
+        message: &mut Vec<u8>,
+        limit: usize,
+        mut progress: impl FnMut(usize),
+    ) -> io::Result<()> {
         loop {
             let (mut header, mut checksum) = ([0; 4], [0; MAX_TAG_LEN]);
             self.stream.read_exact(&mut header)?;
@@ -77,7 +88,7 @@ impl<S: Read> Frames<S> {
                 (header & !LAST_FRAME) as usize,
                 header >= LAST_FRAME,
             );
-            if len > FRAME_BYTES.min(limit - start) || (len == 0 && !ends) {
+            if len > FRAME_BYTES.min(limit.saturating_sub(start)) || (len == 0 && !ends) {
                 return Err(invalid("a frame has a wrong length"));
             }
             message.resize(start + len, 0);
@@ -88,7 +99,7 @@ impl<S: Read> Frames<S> {
             }
             progress(len);
             if ends {
-                return Ok(message);
+                return Ok(());
             }
         }
     }

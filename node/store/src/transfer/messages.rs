@@ -1,7 +1,8 @@
-//! The two messages before the payloads.
+//! The messages before the payloads.
 
 use std::io;
 
+use pomona_common::RequestId;
 use serde::{Deserialize, Serialize};
 
 use super::invalid;
@@ -66,5 +67,50 @@ impl Offer {
             true => Ok(offer),
             false => Err(invalid("an offer does not match the request")),
         }
+    }
+}
+
+/// A target's request to a stage of a shared prefill.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StageRequest {
+    /// The request whose prompt the stage prefills.
+    pub stage_of: RequestId,
+    /// Digest of the model's weights.
+    pub weights: String,
+    /// The target's [layouts](Request::layout) with and without an MTP head, which only the last stage runs.
+    pub layouts: Vec<String>,
+    pub salt: u64,
+    pub output: StageOutput,
+    /// The prompt, or its start.
+    pub tokens: Vec<u32>,
+}
+
+/// The payloads that are asked of a stage.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StageOutput {
+    /// The input of this layer, in pieces of whole tokens.
+    Activations { layer: u32 },
+    /// The stage's range of layers, and then their part of the blocks and tails from `cached` tokens to each end.
+    Kv {
+        cached: u32,
+        ends: Vec<u32>,
+        needs_tail: bool,
+    },
+}
+
+impl StageRequest {
+    /// Returns `None` for any other message.
+    pub(super) fn parse(message: &[u8]) -> Option<Self> {
+        let request: Self = serde_json::from_slice(message).ok()?;
+        let is_valid = match &request.output {
+            StageOutput::Activations { .. } => true,
+            StageOutput::Kv { cached, ends, .. } => {
+                ends.first().is_some_and(|first| cached < first)
+                    && ends.is_sorted_by(|a, b| a < b)
+                    && ends.last().map(|end| *end as usize) == Some(request.tokens.len())
+            }
+        };
+        is_valid.then_some(request)
     }
 }

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use pomona_common::limits::{KV_QUEUE_JOBS, KV_READ_WAIT, KV_REQUEST_BYTES, KV_UPLOAD_QUEUE_BYTES};
 
-use super::{Frames, Offer, Request};
+use super::stages::answer_polls;
+use super::{Frames, Offer, Request, StageRequest};
 use crate::blocks::{Miss, Pending, Validator};
 
 /// Longest offer: a few numbers.
@@ -176,6 +177,7 @@ impl Piece {
 pub struct Upload {
     connection: Connection,
     request: Receiver<Request>,
+    stage_request: Receiver<StageRequest>,
     pieces: SyncSender<Piece>,
     queued: Arc<AtomicUsize>,
     spare: Receiver<Vec<u8>>,
@@ -184,14 +186,30 @@ pub struct Upload {
 impl Upload {
     pub fn connect(path: &str) -> io::Result<Self> {
         let (asked, request) = sync_channel(1);
+        let (asked_stage, stage_request) = sync_channel(1);
         let (pieces, jobs) = sync_channel::<Piece>(KV_QUEUE_JOBS);
         let (spent, spare) = sync_channel(SPARE_BUFFERS);
         let queued = Arc::new(AtomicUsize::new(0));
         let unsent = Arc::clone(&queued);
         let connection = Connection::open(path, move |mut frames, traffic| {
             let progress = |bytes| traffic.note(bytes);
-            let _ = asked.try_send(Request::parse(&frames.read(KV_REQUEST_BYTES, progress)?)?);
-            for piece in jobs {
+            let message = frames.read(KV_REQUEST_BYTES, progress)?;
+            let stage_request = StageRequest::parse(&message);
+            let is_polled = stage_request.is_some();
+            if let Some(request) = stage_request {
+                let _ = asked_stage.try_send(request);
+            } else {
+                let _ = asked.try_send(Request::parse(&message)?);
+            }
+            drop(message);
+            loop {
+                let next = match is_polled {
+                    true => answer_polls(&mut frames, &jobs, progress)?,
+                    false => jobs.recv().ok(),
+                };
+                let Some(piece) = next else {
+                    return Ok(());
+                };
                 let queued_bytes = piece.queued_bytes();
                 match piece {
                     Piece::Offer(offer) => frames.write(&serde_json::to_vec(&offer)?, true, progress)?,
@@ -207,11 +225,11 @@ impl Upload {
                 }
                 unsent.fetch_sub(queued_bytes, Ordering::Relaxed);
             }
-            Ok(())
         })?;
         Ok(Self {
             connection,
             request,
+            stage_request,
             pieces,
             queued,
             spare,
@@ -221,6 +239,11 @@ impl Upload {
     /// Takes the target's request once it has arrived.
     pub fn take_request(&self) -> Option<Request> {
         self.request.try_recv().ok()
+    }
+
+    /// The same for a request to a stage. It is answered with whole payloads only.
+    pub fn take_stage_request(&self) -> Option<StageRequest> {
+        self.stage_request.try_recv().ok()
     }
 
     pub fn send_offer(&self, offer: Offer) {
