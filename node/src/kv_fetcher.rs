@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::coordinators::Coordinators;
 use crate::credentials::Credentials;
-use crate::kv_sockets::PendingFetch;
+use crate::kv_sockets::{PendingFetch, SourceEngine};
 use crate::neighbours::Neighbours;
 
 /// Time for a coordinator's verdict; more than it waits for the source.
@@ -99,15 +99,20 @@ impl KvFetcher {
             request,
             socket,
             ended,
+            own_engine,
         } = pending;
         // An engine that has enough of the prompt never connects.
         let Some(Ok(engine)) = ended.run_until_cancelled(socket.accept()).await else {
             return;
         };
         let (began, mut progress) = (Instant::now(), Progress::default());
-        let outcome = ended
-            .run_until_cancelled(self.transfer(&request, engine, &mut progress))
-            .await;
+        let transfer = async {
+            match &own_engine {
+                Some(source) => transfer_within(source, &request, engine, &mut progress).await,
+                None => self.transfer(&request, engine, &mut progress).await,
+            }
+        };
+        let outcome = ended.run_until_cancelled(transfer).await;
         let error = outcome.and_then(Result::err).map(tracing::field::display);
         let (Progress { bytes, path }, seconds) = (progress, began.elapsed().as_secs_f32());
         let (node, request) = (request.source, request.request);
@@ -183,6 +188,18 @@ impl KvFetcher {
         };
         timeout(self.direct_dial_timeout, first).await.ok().flatten()
     }
+}
+
+/// Connects the engine to a stage of its own, which needs no ticket.
+async fn transfer_within(
+    source: &SourceEngine,
+    request: &KvRequest,
+    target: UnixStream,
+    progress: &mut Progress,
+) -> Result<(), LinkError> {
+    progress.path = Some("local");
+    let source = source.connect(request.clone()).await?;
+    splice_kv(source.into_split(), target.into_split(), &mut progress.bytes).await
 }
 
 async fn ask(coordinator: &Session, message: &StreamRequest) -> Result<Route, LinkError> {

@@ -8,22 +8,19 @@ use parking_lot::Mutex;
 use pomona_common::limits;
 use pomona_common::protocol::kv_permit::{KvPermit, KvRequest, KvTicket};
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Role, splice_kv};
-use tokio::net::UnixStream;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
-use crate::kv_sockets::PendingServe;
+use crate::kv_sockets::{PendingServe, SourceEngine};
 
 /// Life of a ticket: enough for a failed direct dial and the relay's attempts.
 const TICKET_LIFE: Duration = Duration::from_secs(30);
-/// Time for the engine to connect, which it does between two steps.
-const ENGINE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct KvServer {
     /// Permits that have not been used, oldest first.
     permits: Mutex<VecDeque<(Instant, KvPermit)>>,
     slots: Semaphore,
-    engine: mpsc::Sender<PendingServe>,
+    engine: SourceEngine,
     /// Whether other machines may be able to dial this node.
     pub(crate) is_port_open: bool,
 }
@@ -33,7 +30,7 @@ impl KvServer {
         Self {
             permits: Mutex::default(),
             slots: Semaphore::new(limits::KV_TRANSFERS),
-            engine,
+            engine: SourceEngine(engine),
             is_port_open: !listens.ip().is_loopback(),
         }
     }
@@ -66,9 +63,7 @@ impl KvServer {
             let request = request.ok_or_else(|| refused("no coordinator has authorised this transfer"))?;
             let slot = self.slots.try_acquire();
             let _slot = slot.map_err(|_| refused("too many transfers are running"))?;
-            let engine = tokio::time::timeout(ENGINE_TIMEOUT, self.connect_engine(request)).await;
-            let engine = engine.map_err(|_| LinkError::Deadline(ENGINE_TIMEOUT))?;
-            let engine = engine.ok_or_else(|| refused("no engine runs here that can serve this model"))?;
+            let engine = self.engine.connect(request).await?;
             splice_kv(engine.into_split(), stream, &mut bytes).await
         };
         let error = served.await.err().map(tracing::field::display);
@@ -76,12 +71,6 @@ impl KvServer {
         let seconds = began.elapsed().as_secs_f32();
         let what = if bytes > 0 { "KV" } else { "no KV" };
         tracing::info!(node = %ticket.target, bytes, seconds, path, error, "served {what}");
-    }
-
-    async fn connect_engine(&self, request: KvRequest) -> Option<UnixStream> {
-        let (reply, socket) = oneshot::channel();
-        self.engine.send(PendingServe { request, reply }).await.ok()?;
-        socket.await.ok()?.accept().await.ok()
     }
 }
 

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::kv_permit::KvPermit;
-use pomona_common::{ClusterId, Pools, RequestId};
+use pomona_common::{ClusterId, Pools, Request, RequestId};
 use pomona_link::{Accepted, Authority, Endpoint, Role, TransferThrottle};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
@@ -303,4 +303,33 @@ async fn a_kv_ticket_is_good_once_for_its_target_and_expires() {
     server.add_permit(permit());
     tokio::time::advance(Duration::from_secs(31)).await;
     assert_eq!(server.redeem(&TICKET, Role::Coordinator(1)), None);
+}
+
+#[tokio::test]
+async fn a_stage_in_the_own_engine_needs_no_coordinator() {
+    let mut cluster = Cluster::start(TIMEOUT).await;
+    let mut shared = Request::new(request().model);
+    shared.cache_salt = 77;
+    assert!(cluster.target.fetch_stages(5, &shared, TARGET).is_none());
+    shared.hints.stages = vec![SOURCE, TARGET];
+    let Some((EngineCommand::FetchStages { sequence: 5, sockets }, guard)) =
+        cluster.target.fetch_stages(5, &shared, TARGET)
+    else {
+        panic!("no command for the engine");
+    };
+    let target = UnixStream::connect(&sockets[1]).await.unwrap();
+    let pending = bounded(cluster.target.serves.recv()).await.unwrap();
+    let Some(EngineCommand::ServeKv { socket, salt: 77, .. }) = cluster.target.serve(pending) else {
+        panic!("no command for the stage");
+    };
+    assert_delivered(UnixStream::connect(socket).await.unwrap(), target).await;
+
+    // The end of the sequence removes the socket that was not used.
+    drop(guard);
+    bounded(async {
+        while std::fs::exists(&sockets[0]).unwrap() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    })
+    .await;
 }
