@@ -1,5 +1,6 @@
-//! Decides whether KV is fetched from another node or prefilled.
+//! Decides whether KV is fetched from other nodes or prefilled.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::kv_cache::BLOCK_TOKENS;
@@ -13,6 +14,12 @@ const MAX_OFFER_WAIT: Duration = Duration::from_secs(10);
 const WARM_UP: Duration = Duration::from_secs(3);
 /// Time without a byte after which the source counts as lost.
 const MAX_SILENCE: Duration = Duration::from_secs(10);
+/// Distance of the tails that stages send, which bounds what a failure loses. A row's periodic checkpoints lie there too.
+const STAGE_TAIL_INTERVAL: u32 = 8192;
+/// Time by which stages may always lag behind a prefill: for their start, their connections and an editor's request.
+const STAGE_GRACE: Duration = Duration::from_secs(15);
+/// They may also lag by the prefill of this many tokens, since a block passes all stages before it arrives.
+const STAGE_LAG_TOKENS: u32 = 8 * BLOCK_TOKENS;
 
 /// A fetch that waits for the source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,9 +51,112 @@ impl FetchProgress {
     }
 }
 
+/// Ascending lengths of the prefixes that a row asks of stages, if it lacks these tokens. A model with states or windows
+/// can be continued only from them.
+pub fn stage_ends(lacking: Range<u32>, needs_tail: bool, checkpoints: &[u32]) -> Vec<u32> {
+    let periodic = (0..lacking.end).step_by(STAGE_TAIL_INTERVAL as usize);
+    let mut ends: Vec<u32> = periodic.chain(checkpoints.iter().copied()).collect();
+    ends.retain(|end| needs_tail && lacking.start < *end && *end < lacking.end);
+    ends.push(lacking.end);
+    ends.sort_unstable();
+    ends.dedup();
+    ends
+}
+
+/// Time at which the stages of a shared prefill are given up, unless their next block has arrived.
+///
+/// Each block adds the time of its own prefill, so stages that are slower than one engine run out of time. Their lead is
+/// capped, so that a stall late in a long prompt is noticed too. `prefill_time` is that of this engine alone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StageDeadline {
+    at: Duration,
+    /// Position up to which blocks are there.
+    arrived: u32,
+    end: u32,
+}
+
+impl StageDeadline {
+    /// Stages start at the first token, whatever the row has.
+    pub fn new(lacking: Range<u32>, now: Duration, prefill_time: impl Fn(Range<u32>) -> Duration) -> Self {
+        let mut deadline = Self {
+            at: now,
+            arrived: lacking.start,
+            end: lacking.end,
+        };
+        deadline.at += deadline.max_wait(0, prefill_time);
+        deadline
+    }
+
+    /// Notes the block that ends at `arrived`. A prefill would start at `reached`.
+    pub fn note_block(
+        &mut self,
+        arrived: u32,
+        reached: u32,
+        now: Duration,
+        prefill_time: impl Fn(Range<u32>) -> Duration,
+    ) {
+        let saved = prefill_time(self.arrived..arrived);
+        self.arrived = arrived;
+        self.at = (self.at + saved).min(now + self.max_wait(reached, prefill_time));
+    }
+
+    pub fn has_passed(&self, now: Duration) -> bool {
+        now >= self.at
+    }
+
+    fn max_wait(&self, from: u32, prefill_time: impl Fn(Range<u32>) -> Duration) -> Duration {
+        STAGE_GRACE + prefill_time(from..self.end.min(self.arrived + STAGE_LAG_TOKENS))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn stages_send_tails_at_checkpoints_and_every_8192_tokens() {
+        let checkpoints = [19_990, 300, 16_384, 9000, 20_000];
+        assert_eq!(
+            stage_ends(300..20_000, true, &checkpoints),
+            [8192, 9000, 16_384, 19_990, 20_000]
+        );
+        assert_eq!(stage_ends(300..20_000, false, &checkpoints), [20_000]);
+    }
+
+    /// Number of the block for which stages are given up, of 200 that take one engine 4 s each.
+    fn given_up_at(cached_blocks: u32, seconds_for_block: impl Fn(u32) -> u64) -> Option<u32> {
+        let prefill_time = |tokens: Range<u32>| Duration::from_secs(tokens.len() as u64) / 128;
+        let (lacking, mut now) = (cached_blocks * BLOCK_TOKENS..200 * BLOCK_TOKENS, Duration::ZERO);
+        let mut deadline = StageDeadline::new(lacking, now, prefill_time);
+        for block in 0..200 {
+            now += Duration::from_secs(seconds_for_block(block));
+            if deadline.has_passed(now) {
+                return Some(block);
+            }
+            if block >= cached_blocks {
+                let end = (block + 1) * BLOCK_TOKENS;
+                deadline.note_block(end, end, now, prefill_time);
+            }
+        }
+        None
+    }
+
+    #[test]
+    fn stages_are_kept_while_they_beat_one_engine() {
+        assert_eq!(given_up_at(0, |_| 3), None);
+        // The first block that the row lacks takes minutes.
+        assert_eq!(given_up_at(60, |_| 3), None);
+        assert_eq!(given_up_at(0, |block| if block == 100 { 40 } else { 1 }), None);
+    }
+
+    #[test]
+    fn slow_or_stalled_stages_are_given_up() {
+        assert_eq!(given_up_at(0, |_| 8), Some(10));
+        assert_eq!(
+            given_up_at(0, |block| if block == 100 { 50 } else { 1 }),
+            Some(100)
+        );
+    }
 
     /// 3.4 GB instead of 223 s of prefill: 50,000 tokens of a 27B model.
     fn after(seconds: u64, megabytes_per_second: u64) -> FetchProgress {

@@ -102,7 +102,7 @@ impl Fetch {
         scheduler: &Scheduler,
         now: Duration,
     ) -> bool {
-        let layers = lane.decoder.layer_count();
+        let layers = lane.decoder.prefill_layers();
         let progress = FetchProgress {
             offered: self.offered.map(|(bytes, _)| bytes),
             received: self.download.received(),

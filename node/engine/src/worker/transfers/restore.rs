@@ -1,4 +1,5 @@
-//! Fills the row of an admitted sequence block by block: from disk, and then from another engine.
+//! Fills the row of an admitted sequence block by block: from disk, then from another engine, and then from the stages
+//! of a shared prefill.
 //!
 //! Full blocks only add KV behind the row's prefix, and a tail is written only when all of it has arrived. So the row
 //! can be continued wherever a source fails.
@@ -16,6 +17,7 @@ use pomona_store::blocks::{BlockId, BlockStore, Miss, Pending};
 use super::blocks::{BlockPath, extents};
 use super::disk::DiskCache;
 use super::fetch::Fetch;
+use super::join::Join;
 use super::pace::{BATCH_BYTES, pause};
 use crate::kv::{Extent, Import, KvSlabs};
 use crate::tuner::Tuner;
@@ -34,6 +36,10 @@ pub(crate) struct Restores {
     running: BTreeMap<SequenceId, Restore>,
     /// Sockets on which sequences can fetch KV, until they are used.
     sockets: BTreeMap<SequenceId, String>,
+    /// The same for the sockets to stages.
+    stage_sockets: BTreeMap<SequenceId, Vec<String>>,
+    /// Sequences that have asked their stages, until the node is told.
+    awaiting_stages: Vec<SequenceId>,
     /// Time before which interactive steps are not interrupted again for the restore of another class.
     paused_until: Duration,
     /// Time before which no block is read from disk, after one took too long.
@@ -72,6 +78,7 @@ enum Source {
     /// With the names of the blocks that have not arrived.
     Disk(VecDeque<BlockId>),
     Peer(Fetch),
+    Stages(Join),
 }
 
 impl Restore {
@@ -110,10 +117,15 @@ impl Restore {
         if sequence.first_token.is_none() {
             let uncached = sequence.request.prompt.len() as u32 - sequence.cached;
             let restored = (end - self.reached).min(uncached);
-            sequence.cached += restored;
-            match self.source {
-                Source::Disk(_) => sequence.reuse.disk_tokens += restored,
-                Source::Peer(_) => sequence.reuse.peer_tokens += restored,
+            let hits = match self.source {
+                Source::Disk(_) => Some(&mut sequence.reuse.disk_tokens),
+                Source::Peer(_) => Some(&mut sequence.reuse.peer_tokens),
+                // Stages compute these tokens for this request, so they are billed as its input.
+                Source::Stages(_) => None,
+            };
+            if let Some(hits) = hits {
+                *hits += restored;
+                sequence.cached += restored;
             }
         }
         self.reached = end;
@@ -157,6 +169,7 @@ impl Restore {
                     stored.map(|(store, id)| store.read_valid(*id, kv.validator(*extent)))
                 }
                 Source::Peer(fetch) => Some(fetch.read(kv, *extent)),
+                Source::Stages(join) => Some(join.read(kv, *extent)),
             };
             self.reads.extend(read.map(|read| (read, now)));
         }
@@ -175,6 +188,21 @@ impl Restores {
         self.sockets.insert(id, socket);
     }
 
+    /// Remembers where the sequence that starts next reaches its stages, or a stage the one before it.
+    pub(crate) fn expect_stages(&mut self, id: SequenceId, sockets: Vec<String>, sequences: &Sequences) {
+        self.stage_sockets.retain(|id, _| sequences.contains(*id));
+        self.stage_sockets.insert(id, sockets);
+    }
+
+    pub(super) fn take_stage_sockets(&mut self, id: SequenceId) -> Option<Vec<String>> {
+        self.stage_sockets.remove(&id)
+    }
+
+    /// The sequences whose stages have to be started.
+    pub(crate) fn take_awaiting_stages(&mut self) -> Vec<SequenceId> {
+        std::mem::take(&mut self.awaiting_stages)
+    }
+
     pub(super) fn begin(
         &mut self,
         admission: Admission,
@@ -187,27 +215,39 @@ impl Restores {
         let _in_request = sequence.phases.enter();
         let Admission { id, cached, .. } = admission;
         self.running.remove(&id);
-        let restore = Restore::from_disk(admission, &sequence.request, disk, models, tuner, scheduler)
-            .or_else(|| self.ask_peer(id, cached, &sequence.request, models, scheduler));
+        // The time of its first admission.
+        let (request, now) = (&sequence.request, sequence.arrived + admission.waited);
+        let restore = Restore::from_disk(admission, request, disk, models, tuner, scheduler)
+            .or_else(|| self.ask_others(id, cached, request, models, scheduler, now));
         if let Some(restore) = restore {
             self.running.insert(id, restore);
             scheduler.begin_restore(id);
         }
     }
 
-    /// Uses up the sequence's socket, if it has one.
-    fn ask_peer(
+    /// Asks a peer if the sequence still has a socket for one, and else its stages.
+    fn ask_others(
         &mut self,
         id: SequenceId,
         cached: u32,
         request: &Request,
         models: &Models,
         scheduler: &Scheduler,
+        now: Duration,
     ) -> Option<Restore> {
-        let socket = self.sockets.remove(&id)?;
-        let lane = models.lane(&request.model)?;
-        let fetch = Fetch::begin(&socket, id, cached, request, lane, scheduler)?;
-        Some(Restore::new(Source::Peer(fetch), VecDeque::new(), cached))
+        // The socket of a stage is for its activations.
+        let lane = models
+            .lane(&request.model)
+            .filter(|_| request.task.stage().is_none())?;
+        if let Some(socket) = self.sockets.remove(&id)
+            && let Some(fetch) = Fetch::begin(&socket, id, cached, request, lane, scheduler)
+        {
+            return Some(Restore::new(Source::Peer(fetch), VecDeque::new(), cached));
+        }
+        let sockets = self.take_stage_sockets(id)?;
+        let (join, extents) = Join::begin(&sockets, id, cached, request, lane, scheduler, now)?;
+        self.awaiting_stages.push(id);
+        Some(Restore::new(Source::Stages(join), extents, cached))
     }
 
     /// Drops the restores of sequences that have ended or lost their rows.
@@ -276,8 +316,11 @@ impl Restores {
                 RestoreProgress::Arrived
             }
             Poll::Ready(None) => {
-                if let Some(from_peer) = self.ask_peer(id, restore.reached, request, models, scheduler) {
-                    self.running.insert(id, from_peer);
+                if let Source::Stages(join) = &restore.source {
+                    join.log_end(restore.reached);
+                }
+                if let Some(next) = self.ask_others(id, restore.reached, request, models, scheduler, now) {
+                    self.running.insert(id, next);
                 } else {
                     scheduler.end_restore(id);
                 }
@@ -310,6 +353,7 @@ impl Restores {
         else {
             let keeps_waiting = match &restore.source {
                 Source::Disk(_) => self.waits_for_disk(restore, now),
+                Source::Stages(join) => join.should_continue(now),
                 Source::Peer(fetch) => {
                     let others = self.running.values().filter(|other| !other.is_from_disk());
                     fetch.should_continue(
@@ -328,7 +372,12 @@ impl Restores {
                 Poll::Ready(None)
             };
         };
-        let block = restore.take_block(read, disk.store());
+        let mut block = restore.take_block(read, disk.store());
+        if let Source::Stages(join) = &mut restore.source {
+            let reached = restore.reached;
+            block =
+                block.filter(|(extent, _)| join.accept_block(*extent, reached, model, lane, scheduler, now));
+        }
         if block.is_none() {
             let from_disk = restore.is_from_disk();
             tracing::warn!(

@@ -13,6 +13,7 @@ use pomona_store::transfer::{Offer, Request, Upload};
 use super::blocks::{BlockPath, extents, layout};
 use super::disk::DiskCache;
 use super::pace::BATCH_BYTES;
+use super::stages::Caller;
 use crate::kv::{Export, Extent};
 use crate::tuner::Tuner;
 use crate::worker::models::Models;
@@ -67,6 +68,26 @@ impl Serves {
     pub(crate) fn poll(&mut self, disk: &DiskCache, models: &Models, tuner: &Tuner, scheduler: &Scheduler) {
         self.0
             .retain_mut(|serve| serve.poll(disk, models, tuner, scheduler));
+    }
+
+    /// Takes out the transfers whose targets have asked for a stage. Those that are not authorised end.
+    pub(crate) fn take_stage_callers(&mut self, now: Duration) -> Vec<Caller> {
+        let mut callers = Vec::new();
+        for serve in std::mem::take(&mut self.0) {
+            match serve.upload.take_stage_request() {
+                Some(request) if request.weights == serve.weights && request.salt == serve.salt => {
+                    callers.push(Caller {
+                        upload: serve.upload,
+                        model: serve.model,
+                        request,
+                        arrived: now,
+                    });
+                }
+                Some(_) => tracing::info!("another node asked for a stage that its ticket does not cover"),
+                None => self.0.push_back(serve),
+            }
+        }
+        callers
     }
 
     /// Takes out the first transfer that waits for a batch from rows.

@@ -1,8 +1,10 @@
 //! Two workers, joined by a copy of their sockets. KV from the other one changes no answer.
 
+mod copies;
 mod deferred;
 mod images;
 mod not_finite;
+mod stages;
 
 use std::io::{Read, Write};
 use std::net::Shutdown;
