@@ -6,10 +6,12 @@ mod blocks;
 mod copy;
 mod disk;
 mod fetch;
+mod join;
 mod pace;
 mod restore;
 mod save;
 mod serve;
+mod stages;
 mod supersede;
 #[cfg(test)]
 mod tests;
@@ -32,6 +34,7 @@ pub(crate) use restore::RestoreProgress;
 use restore::Restores;
 use save::Saves;
 use serve::Serves;
+use stages::Stages;
 
 /// Sleep while another thread reads or writes.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -47,6 +50,8 @@ pub(crate) struct KvTransfers {
     pub(crate) serves: Serves,
     /// From other engines to the disk.
     pub(crate) copies: Copies,
+    /// The streams of the stages that run here.
+    pub(crate) stages: Stages,
     /// Of saves and serves together.
     pub(crate) pace: ExportPace,
 }
@@ -59,6 +64,7 @@ impl KvTransfers {
             restores: Restores::default(),
             serves: Serves::default(),
             copies: Copies::new(build.build.clone()),
+            stages: Stages::default(),
             pace: ExportPace::default(),
         }
     }

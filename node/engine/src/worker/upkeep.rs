@@ -1,6 +1,7 @@
 //! Orders the worker's parts between two steps: loads, the memory budget, transfers of KV and tuning.
 
 mod images;
+mod stages;
 
 use std::time::Duration;
 
@@ -187,6 +188,7 @@ impl Worker {
         let has_steps = wait.is_zero();
         let wait = wait.min(self.restore_part()?);
         let wait = wait.min(self.serve_part(has_steps)?);
+        let wait = wait.min(self.stage_part()?);
         let wait = wait.min(self.copy_part()?);
         Ok(wait.min(self.save_part(has_steps)?))
     }
