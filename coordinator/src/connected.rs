@@ -11,6 +11,7 @@ use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::gate_counters::{GateCounters, Speeds};
 use pomona_common::machine::plausible::{keep_plausible_capacity, keep_short};
 use pomona_common::machine::report::{ModelProgress, NodeReport};
+use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds};
 use pomona_common::model_versions::{ModelVersions, TestLoad};
 use pomona_common::policy::spending::Batch;
 use pomona_common::protocol::control::VISION_SINCE;
@@ -65,6 +66,8 @@ struct SoftState {
     /// `None` if it has not reported any.
     gate_counters: Option<Arc<GateCounters>>,
     speeds: Option<Speeds>,
+    /// Empty for nodes and engines before protocol 26.
+    model_speeds: ModelSpeeds,
     /// `None` for nodes before protocol 18.
     capacity: Option<Arc<NodeCapacity>>,
     /// `None` before its first report, and for nodes before protocol 25.
@@ -233,10 +236,23 @@ impl Connected {
         self.soft().engine_protocol = Some(protocol);
     }
 
+    /// Protocol version of the node or of its engine, whichever is lower.
+    pub(crate) fn protocol(&self) -> u16 {
+        let engine = self.soft().engine_protocol;
+        self.session.version().min(engine.unwrap_or(u16::MAX))
+    }
+
     /// Whether it or its engine is too old for images.
     pub(crate) fn is_blind(&self) -> bool {
-        let engine = self.soft().engine_protocol;
-        self.session.version() < VISION_SINCE || engine.is_some_and(|protocol| protocol < VISION_SINCE)
+        self.protocol() < VISION_SINCE
+    }
+
+    pub(crate) fn set_model_speeds(&self, speeds: ModelSpeeds) {
+        self.soft().model_speeds = speeds.into_iter().take(limits::MODELS).collect();
+    }
+
+    pub(crate) fn model_speed(&self, model: &ModelName) -> Option<ModelSpeed> {
+        self.soft().model_speeds.get(model).copied()
     }
 
     pub(crate) fn set_progress(&self, mut progress: Vec<ModelProgress>) {

@@ -213,6 +213,7 @@ fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, m
         }
         NodeMessage::EngineProtocol(protocol) => connected.set_engine_protocol(protocol),
         NodeMessage::Speeds(speeds) => connected.set_speeds(speeds),
+        NodeMessage::ModelSpeeds(speeds) => connected.set_model_speeds(speeds),
         NodeMessage::Progress(progress) => connected.set_progress(progress),
         NodeMessage::KillCauses(causes) => connected.set_kill_causes(causes),
         NodeMessage::Configured(knobs) => connected.set_configured(*knobs),

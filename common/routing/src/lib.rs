@@ -2,18 +2,24 @@
 #![forbid(unsafe_code)]
 
 pub mod affinity;
+mod candidate;
 pub mod failover;
 pub mod handover;
-pub mod prefills;
+mod pace;
 mod prompt_memory;
 pub mod recent_samples;
+mod rendezvous;
 mod report_age;
 pub mod router;
+pub mod standby;
+mod work;
 
-pub use affinity::{Affinity, PrefixHashes, PrefixHit};
+pub use affinity::{Affinity, Holders, PrefixHashes, PrefixHit};
+pub use candidate::Candidate;
 pub use failover::{FailoverStream, Next};
 pub use handover::{Handover, WarmUp};
-pub use prefills::Prefills;
 pub use prompt_memory::PromptMemory;
+pub use rendezvous::Rendezvous;
 pub use report_age::ReportAge;
-pub use router::{Candidate, Route, route};
+pub use router::{Route, route};
+pub use work::Work;

@@ -18,12 +18,6 @@ impl RecentSamples {
         self.0.push_back((now, value));
     }
 
-    /// The smallest fresh sample; larger ones may have shared the machine with other work.
-    pub fn least(&self, lasts: Duration, now: Duration) -> Option<f64> {
-        let fresh = self.0.iter().filter(|(at, _)| now.saturating_sub(*at) < lasts);
-        fresh.map(|(_, value)| *value).min_by(f64::total_cmp)
-    }
-
     /// Forgets samples from this time on.
     pub fn forget_since(&mut self, since: Duration) {
         self.0.retain(|(at, _)| *at < since);

@@ -6,18 +6,22 @@
 //! | if there are none, wait for one | [`waits_for_replica`] |
 //! | keep the acceptable ones, or add those that will have the model | [`Cluster::worth_asking`] |
 //! | order them | [`Search::tries`] |
+//! | list those that may have KV without this coordinator's knowledge | [`Cluster::rendezvous_order`] |
 //! | name a source of KV for each | [`Search::request_for`] |
 //! | if none was asked, say why | [`Cluster::restriction`], [`Cluster::refusal_of_images`], [`not_loaded()`] |
+//!
+//! After the answer, [`Cluster::standby_targets`] chooses the node for its standby copy.
 
 mod candidates;
 mod cluster;
+mod deadline;
 mod kv_source;
 mod not_loaded;
 mod search;
+mod standby;
 #[cfg(test)]
 mod tests;
 
-pub use candidates::History;
 pub use cluster::{Cluster, NodeSnapshot};
 pub use kv_source::KvSource;
 pub use not_loaded::not_loaded;

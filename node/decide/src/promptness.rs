@@ -7,12 +7,15 @@ use std::time::Duration;
 
 use pomona_common::machine::report::{MachineReport, Thermal};
 use pomona_common::protocol::engine::PromptStep;
-use pomona_common::{Accounting, ModelName, NodeId, Request, Slo, limits};
+use pomona_common::{Accounting, Class, ModelName, NodeId, Request, Slo, limits};
 
 use pomona_routing::affinity::{Affinity, PrefixHashes};
-use pomona_routing::prefills::{self, long_prompt};
 use pomona_routing::recent_samples::{MAX_RECENT_SAMPLES, RecentSamples};
 
+/// Shorter prompts mostly show fixed costs and the wait for a running step, not the time per token.
+const LONG_PROMPT_TOKENS: u32 = 512;
+/// Time for which the answers of other nodes count.
+const REMOTE_SAMPLE_TTL: Duration = Duration::from_secs(4 * 3600);
 /// Steps of a kind that are remembered, and how many of them are needed to tell the usual time.
 const MAX_STEP_SAMPLES: usize = 32;
 const MIN_STEP_SAMPLES: usize = 4;
@@ -231,8 +234,7 @@ impl Promptness {
         let usual_ms = usual * f64::from(uncached.here);
         let takes_ms = usual_ms * slower;
         let elsewhere = self.elsewhere.get(&request.model);
-        let there =
-            elsewhere.and_then(|latest| latest.middle(MIN_REMOTE_ANSWERS, prefills::PREFILL_SAMPLE_TTL, now));
+        let there = elsewhere.and_then(|latest| latest.middle(MIN_REMOTE_ANSWERS, REMOTE_SAMPLE_TTL, now));
         let there_ms = there.unwrap_or(usual) * f64::from(uncached.elsewhere);
         let is_sooner = there_ms < takes_ms - waited.as_secs_f64() * 1e3;
         let target_ms = f64::from(slo.ttft_ms);
@@ -275,6 +277,14 @@ fn of_model<'a, T: Default>(known: &'a mut BTreeMap<ModelName, T>, model: &Model
         known.pop_first();
     }
     known.entry(model.clone()).or_default()
+}
+
+/// Computed prompt tokens of an interactive request, if there are enough for a sample. A new image spoils it: only the
+/// node that got the image would look slow.
+fn long_prompt(request: &Request, accounting: &Accounting) -> Option<u32> {
+    let uncached = accounting.prompt_tokens.saturating_sub(accounting.cached_tokens);
+    let is_text = !request.computes_images(accounting.cached_tokens);
+    (request.class == Class::Interactive && is_text && uncached >= LONG_PROMPT_TOKENS).then_some(uncached)
 }
 
 #[cfg(test)]

@@ -1,37 +1,29 @@
 //! Describes nodes as candidates for the router.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use pomona_common::machine::report::EngineReport;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{Class, Fallback, NodeId, Request, Task};
-use pomona_routing::{Candidate, Prefills, PrefixHit, PromptMemory, ReportAge};
+use pomona_routing::{Candidate, PrefixHit, PromptMemory, ReportAge};
 
 use super::cluster::{Cluster, NodeSnapshot};
 
-/// Knowledge from the earlier requests of this coordinator.
-#[derive(Debug, Clone, Copy)]
-pub struct History<'a> {
-    /// Cached prefixes of the request's prompt, from [`Affinity::warm`](pomona_routing::Affinity::warm).
-    pub hits: &'a BTreeMap<NodeId, PrefixHit>,
-    pub prefills: &'a Prefills,
-    /// By the clock of `prefills`.
-    pub now: Duration,
-}
+/// Cached prefixes of the request's prompt, from [`Affinity::hits`](pomona_routing::Affinity::hits).
+type Hits = BTreeMap<NodeId, PrefixHit>;
 
 impl Cluster<'_> {
     /// Nodes that have the model loaded, and that the request may use.
-    pub fn candidates(&self, request: &Request, history: History<'_>) -> Vec<Candidate> {
+    pub fn candidates(&self, request: &Request, hits: &BTreeMap<NodeId, PrefixHit>) -> Vec<Candidate> {
         // A warm-up asks for one token, but the answer that follows it has to fit.
         if let Task::WarmUp { max_tokens } = request.task {
             let answer = Request {
                 max_tokens,
                 ..request.clone()
             };
-            return self.loaded(&answer, history);
+            return self.loaded(&answer, hits);
         }
-        self.loaded(request, history)
+        self.loaded(request, hits)
     }
 
     /// Nodes that are planned to have the model, loaded or not. One that restarts its engine keeps the request until
@@ -49,6 +41,7 @@ impl Cluster<'_> {
                     report_age: ReportAge::NOW,
                     queued: 0,
                     in_flight: 0,
+                    rivals: 0,
                     draining: state.availability(node.id, self.now_s).is_draining(),
                     is_shedding: state.shedding(node.id).shed_level.sheds(request.class),
                     rank,
@@ -56,7 +49,7 @@ impl Cluster<'_> {
                     slots: 0,
                     full: false,
                     warm: PrefixHit::default(),
-                    prefill_ms: None,
+                    speed: None,
                     context: ContextFit::of(request, None),
                 });
             }
@@ -64,13 +57,13 @@ impl Cluster<'_> {
         candidates
     }
 
-    fn loaded(&self, request: &Request, history: History<'_>) -> Vec<Candidate> {
+    fn loaded(&self, request: &Request, hits: &Hits) -> Vec<Candidate> {
         let list = self.state.fallback(request.class);
         let record = self.state.catalogue.get(&request.model);
         let memory = PromptMemory::of(request, record.map_or(0, |record| record.kv_bytes_per_token));
         self.nodes
             .iter()
-            .filter_map(|node| self.candidate(request, &list, memory, history, node))
+            .filter_map(|node| self.candidate(request, &list, memory, hits, node))
             .collect()
     }
 
@@ -79,7 +72,7 @@ impl Cluster<'_> {
         request: &Request,
         list: &Fallback,
         memory: PromptMemory,
-        history: History<'_>,
+        hits: &Hits,
         node: &NodeSnapshot,
     ) -> Option<Candidate> {
         let state = self.state;
@@ -89,7 +82,7 @@ impl Cluster<'_> {
         let of_class = sequences_of_class(request, engine);
         let slots = engine.knobs.class(request.class).max_slots;
         let shed_level = state.shedding(node.id).shed_level;
-        let hit = history.hits.get(&node.id);
+        let hit = hits.get(&node.id);
         let cached = hit.map_or(0, |hit| hit.tokens);
         let ahead = requests_ahead(request, engine, node.in_flight);
         let memory = memory.behind(ahead.unreported + ahead.waiting);
@@ -99,6 +92,7 @@ impl Cluster<'_> {
             report_age: node.report_age,
             queued: loaded.running + loaded.waiting,
             in_flight: node.in_flight,
+            rivals: rivals(engine, node.in_flight),
             draining: state.availability(node.id, self.now_s).is_draining()
                 || state.gates.relocates(node.id, &request.model, self.now_s),
             is_shedding: shed_level.sheds(request.class),
@@ -107,9 +101,7 @@ impl Cluster<'_> {
             slots,
             full: of_class + ahead.unreported >= slots || lacks_memory,
             warm: Candidate::warmth(hit, request.class, shed_level, of_class >= slots, slots),
-            prefill_ms: history
-                .prefills
-                .ms_per_token(&request.model, node.id, history.now),
+            speed: node.speed,
             context: ContextFit::of(request, node.context),
         };
         if request.task.encoding().is_some() {
@@ -133,6 +125,16 @@ fn sequences_of_class(request: &Request, engine: &EngineReport) -> u32 {
     let reported = class.map_or(0, |class| class.running + class.waiting);
     // The report may still count the warm-up that has just ended.
     reported.saturating_sub(request.seek.node().is_some().into())
+}
+
+/// Sequences other than batch, by the report or by this coordinator's newer count.
+fn rivals(engine: &EngineReport, in_flight: u32) -> u32 {
+    let count = |class| {
+        let report = engine.classes.get(&class);
+        report.map_or(0, |report| report.running.saturating_add(report.waiting))
+    };
+    let reported = count(Class::Interactive).saturating_add(count(Class::Background));
+    reported.max(in_flight.saturating_sub(count(Class::Batch)))
 }
 
 /// Requests at a node that hold no slot and no memory by its last report.

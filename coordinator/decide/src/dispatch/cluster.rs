@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use pomona_common::machine::report::NodeReport;
+use pomona_common::machine::speed::ModelSpeed;
 use pomona_common::{ModelName, NodeId, Request};
 use pomona_routing::ReportAge;
 
@@ -29,6 +30,10 @@ pub struct NodeSnapshot {
     pub in_flight: u32,
     /// Usable context of the request's model in tokens, if reported.
     pub context: Option<u32>,
+    /// Of the request's model, if reported.
+    pub speed: Option<ModelSpeed>,
+    /// Protocol version of the node or of its engine, whichever is lower.
+    pub protocol: u16,
     /// Whether it lacks the version that the request [needs](ClusterState::needs_stored_version).
     pub is_outdated: bool,
     /// Whether the request has images, and the node or its engine is too old for them.

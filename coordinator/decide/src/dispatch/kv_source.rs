@@ -1,9 +1,11 @@
 //! Chooses the node from which a target may fetch a request's KV.
 
+use pomona_common::protocol::control::STAGES_SINCE;
 use pomona_common::protocol::kv_permit::KvRequest;
-use pomona_common::{NodeId, Pools, Request, Seek};
-use pomona_routing::ReportAge;
+use pomona_common::{MachineRole, NodeId, Pools, Request, Seek};
+use pomona_routing::{Rendezvous, ReportAge};
 
+use super::cluster::{Cluster, NodeSnapshot};
 use super::search::Search;
 use crate::kv_transfer::KvTransfer;
 use crate::state::ClusterState;
@@ -17,9 +19,27 @@ pub struct KvSource {
     pub report_age: ReportAge,
 }
 
+impl Cluster<'_> {
+    /// The rack nodes that may hold a request's KV, in its conversation's order. The first one that is not the holder
+    /// gets the standby copy, so the first one always has the conversation. Nodes too old for copies come last.
+    pub fn rendezvous_order(&self, request: &Request) -> Vec<NodeId> {
+        let state = self.state;
+        let may_hold = |node: &&NodeSnapshot| {
+            let record = state.nodes.get(&node.id);
+            record.is_some_and(|record| record.role == MachineRole::Rack)
+                && !node.is_outdated
+                && state.reaches(&request.model, &request.pools, node.id)
+        };
+        let rendezvous = Rendezvous::of(request);
+        let mut nodes: Vec<&NodeSnapshot> = self.nodes.iter().filter(may_hold).collect();
+        nodes.sort_by_key(|node| (node.protocol < STAGES_SINCE, rendezvous.key(node.id)));
+        nodes.into_iter().map(|node| node.id).collect()
+    }
+}
+
 impl Search<'_> {
     /// The request as `target` gets it, with the first of `sources` from which it may fetch KV. They are in the order of
-    /// [`Affinity::kv_sources`](pomona_routing::Affinity::kv_sources).
+    /// [`Affinity::kv_sources_among`](pomona_routing::Affinity::kv_sources_among).
     pub fn request_for(
         self,
         state: &ClusterState,

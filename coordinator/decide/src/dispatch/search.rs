@@ -24,8 +24,8 @@ impl Search<'_> {
         let (avoided, fresh): (Vec<_>, Vec<_>) = candidates
             .into_iter()
             .partition(|candidate| self.avoid.contains(&candidate.node));
-        let mut routes = route(&fresh, self.request.class);
-        routes.extend(route(&avoided, self.request.class));
+        let mut routes = route(&fresh, self.request);
+        routes.extend(route(&avoided, self.request));
         routes.truncate(MAX_TRIES);
         routes
     }
@@ -52,6 +52,7 @@ impl Cluster<'_> {
     pub fn worth_asking(&self, search: Search<'_>, mut candidates: Vec<Candidate>) -> Vec<Candidate> {
         if search.request.seek.is_optional() {
             candidates.retain(|candidate| search.accepts_as_better(candidate));
+            self.keep_timely(search.request, &mut candidates);
         } else if candidates
             .iter()
             .all(|candidate| search.expects_refusal(candidate))

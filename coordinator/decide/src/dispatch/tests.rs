@@ -2,20 +2,23 @@
 
 mod refusals;
 mod requests;
+mod sources;
+mod speeds;
+mod standby;
 mod tries;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
-use std::time::Duration;
 
 use pomona_common::machine::report::{EngineReport, LoadedModel, NodeReport};
+use pomona_common::protocol::control::PROTOCOL;
 use pomona_common::protocol::kv_permit::KV_TRANSFERS_SINCE;
 use pomona_common::{
     Class, Failure, Fallbacks, MachineRole, ModelDigests, ModelName, ModelRecord, NodeId, Pools, Request,
     Seek, ShedLevel, Task,
 };
-use pomona_routing::{Prefills, PrefixHit, ReportAge};
+use pomona_routing::{PrefixHit, ReportAge};
 
 use super::*;
 use crate::records::placement::Availability;
@@ -50,6 +53,14 @@ fn check<T: Debug, U: Debug + PartialEq<T>>(base: fn() -> Scene, decide: fn(&Sce
 
 fn model() -> ModelName {
     "org/a".parse().unwrap()
+}
+
+/// A request whose rendezvous order has `RACK` before `SPARE`.
+fn plain_request() -> Request {
+    Request {
+        cache_salt: 1,
+        ..Request::new(model())
+    }
 }
 
 impl Scene {
@@ -93,6 +104,8 @@ impl Scene {
                 report_age: ReportAge::NOW,
                 in_flight: 0,
                 context: None,
+                speed: None,
+                protocol: PROTOCOL,
                 is_outdated: false,
                 is_blind: false,
             });
@@ -101,7 +114,7 @@ impl Scene {
             state,
             nodes,
             hits: BTreeMap::new(),
-            request: Request::new(model()),
+            request: plain_request(),
             avoid: Vec::new(),
             ingress: None,
         }
@@ -181,25 +194,15 @@ impl Scene {
         }
     }
 
-    fn history<'a>(&'a self, prefills: &'a Prefills) -> History<'a> {
-        History {
-            hits: &self.hits,
-            prefills,
-            now: Duration::ZERO,
-        }
-    }
-
     fn tries(&self) -> Vec<NodeId> {
         let cluster = self.cluster();
-        let loaded = cluster.candidates(&self.request, self.history(&Prefills::default()));
+        let loaded = cluster.candidates(&self.request, &self.hits);
         let routes = self.search().tries(cluster.worth_asking(self.search(), loaded));
         routes.iter().map(|route| route.node).collect()
     }
 
     fn waits(&self) -> bool {
-        let loaded = self
-            .cluster()
-            .candidates(&self.request, self.history(&Prefills::default()));
+        let loaded = self.cluster().candidates(&self.request, &self.hits);
         waits_for_replica(&self.request, &loaded)
     }
 

@@ -1,6 +1,6 @@
 //! Slowdowns of this machine, their causes, and nodes that are faster.
 
-use pomona_common::Class;
+use pomona_common::request::PromptImage;
 use proptest::prelude::*;
 
 use super::*;
@@ -316,5 +316,25 @@ proptest! {
         prop_assert!(!is_late(&mut promptness, tokens, CALM, now));
         let here = promptness.here.values();
         prop_assert!(here.flat_map(|here| here.calm.values()).all(|calm| calm.len() <= MAX_STEP_SAMPLES));
+    }
+}
+
+#[test]
+fn a_prompt_is_a_sample_only_once_its_images_are_cached() {
+    let mut request = Request::new("m".parse().unwrap());
+    request.images.push(PromptImage {
+        start: 10,
+        end: 100,
+        width: 320,
+        height: 288,
+        file: [0].into(),
+    });
+    for (cached_tokens, expected) in [(99, None), (100, Some(1000))] {
+        let accounting = Accounting {
+            prompt_tokens: 1100,
+            cached_tokens,
+            ..Accounting::default()
+        };
+        assert_eq!(long_prompt(&request, &accounting), expected);
     }
 }

@@ -76,5 +76,5 @@ fn a_node_gets_no_seek_and_pools_only_with_a_source_of_kv() {
     };
     assert_eq!(scene.sent(), with_source);
     scene.nodes.retain(|node| node.id != SPARE);
-    assert_eq!(scene.sent(), Request::new(model()));
+    assert_eq!(scene.sent(), plain_request());
 }

@@ -1,0 +1,155 @@
+//! A node as the router sees it.
+
+use pomona_common::machine::speed::ModelSpeed;
+use pomona_common::request::context_fit::ContextFit;
+use pomona_common::{Class, NodeId, ShedLevel};
+
+use crate::affinity::PrefixHit;
+use crate::report_age::ReportAge;
+
+/// A node that has the model loaded.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Candidate {
+    pub node: NodeId,
+    pub report_age: ReportAge,
+    /// Sequences waiting and running there, by the last report.
+    pub queued: u32,
+    /// Sequences this router has sent there and not seen end.
+    pub in_flight: u32,
+    /// Sequences of all models that would share its device with the request. Batch yields to other classes.
+    pub rivals: u32,
+    /// Draining nodes get new work only where no other node can take it.
+    pub draining: bool,
+    /// Likewise for nodes that shed work of this class.
+    pub is_shedding: bool,
+    /// Index of its kind of machine in the class's fallback list.
+    pub rank: usize,
+    /// Whether a person sits at it.
+    pub is_personal: bool,
+    /// Slots for this class.
+    pub slots: u32,
+    /// Whether all of them are taken, or the memory that the prompt needs.
+    pub full: bool,
+    /// Cached prefix of the prompt, as far as known (see [`Affinity`](crate::Affinity)).
+    pub warm: PrefixHit,
+    /// `None` if it reports none for the model: an older node, or an adopted server.
+    pub speed: Option<ModelSpeed>,
+    /// Fit of the request in its usable context.
+    pub context: ContextFit,
+}
+
+/// Number of requests by which a node with a cached prefix may exceed the least loaded node of its kind. They slow a
+/// request less than a new prefill would; with more, one node would serve all requests with a common system prompt. For
+/// batch, a node that has the conversation may exceed it by its number of slots.
+const WARM_SLACK: u32 = 2;
+/// Cached tokens of its own conversation for which a batch request waits for a slot. A mini prefills that many of an 8B
+/// model in 4 s; of four answers of 30 s, one ends every 8 s. In the simulated day (`sim day`, 70 %) this yields 5 %
+/// more answers.
+pub(crate) const WORTH_WAITING: u32 = 1024;
+
+impl Candidate {
+    /// Whether another target may hand over a request that it could serve itself: this node has to start at once. Only
+    /// batch goes to other people's machines: what slows down one person would slow down the next.
+    pub fn is_better(&self, class: Class) -> bool {
+        let begins_at_once = !self.is_shedding && !self.draining && !self.full;
+        begins_at_once && !self.context.is_poor() && (class == Class::Batch || !self.is_personal)
+    }
+
+    /// The cached prefix that counts for routing: none if the node sheds this class or pauses batch, or if it is full
+    /// and has fewer than two slots, so that none comes free soon.
+    #[must_use]
+    pub fn warmth(
+        known: Option<&PrefixHit>,
+        class: Class,
+        shed_level: ShedLevel,
+        full: bool,
+        slots: u32,
+    ) -> PrefixHit {
+        let rests = full && slots < 2;
+        let counts = !shed_level.sheds(class) && shed_level < ShedLevel::Pause && !rests;
+        known.filter(|_| counts).copied().unwrap_or_default()
+    }
+
+    /// The candidate for an encoding, without the reported sequences of its model. Many parts of a list end between
+    /// two reports, so the node that was busier at the last one would idle until the next. `of_class` counts the
+    /// reported sequences of all models.
+    #[must_use]
+    pub fn for_encoding(self, class: Class, of_class: u32) -> Self {
+        let of_other_models = of_class.saturating_sub(self.queued);
+        let full = match class {
+            Class::Batch => of_other_models.max(self.in_flight) >= self.slots,
+            // `in_flight` includes batch, which takes none of their slots.
+            Class::Interactive | Class::Background => self.full,
+        };
+        Self {
+            queued: 0,
+            rivals: self.rivals.min(self.in_flight),
+            full,
+            ..self
+        }
+    }
+
+    pub(crate) fn load(&self) -> u32 {
+        self.in_flight.max(self.queued)
+    }
+
+    /// Reasons to ask it last.
+    pub(crate) fn unfit(&self) -> [bool; 4] {
+        [
+            self.draining,
+            self.is_shedding,
+            self.report_age.is_late(),
+            self.context.is_poor(),
+        ]
+    }
+
+    /// Part of the sort key that precedes load.
+    pub(crate) fn misfit(&self, full: bool) -> impl Ord + use<> {
+        (self.unfit(), (full, self.rank))
+    }
+
+    /// Cached prefix tokens; 0 if it is much busier than others of its kind.
+    pub(crate) fn warm_for(&self, class: Class, candidates: &[Self]) -> u32 {
+        // Few of possibly hundreds of nodes have any.
+        if self.warm.tokens == 0 {
+            return 0;
+        }
+        let slack = if self.is_worth_waiting(class) {
+            self.slots.max(WARM_SLACK)
+        } else {
+            WARM_SLACK
+        };
+        let is_alike = |other: &&Self| {
+            other.unfit() == self.unfit() && other.rank == self.rank && other.context.refusal().is_none()
+        };
+        let is_near = |other: &Self| self.load() <= other.load().saturating_add(slack);
+        let is_near_all = candidates.iter().filter(is_alike).all(is_near);
+        if is_near_all { self.warm.tokens } else { 0 }
+    }
+
+    pub(crate) fn is_worth_waiting(&self, class: Class) -> bool {
+        class == Class::Batch && self.warm.own >= WORTH_WAITING
+    }
+}
+
+#[cfg(test)]
+impl Candidate {
+    pub(crate) fn idle(id: u128) -> Self {
+        Self {
+            node: NodeId::from_bits(id),
+            report_age: ReportAge::NOW,
+            queued: 0,
+            in_flight: 0,
+            rivals: 0,
+            draining: false,
+            is_shedding: false,
+            rank: 0,
+            is_personal: false,
+            slots: 4,
+            full: false,
+            warm: PrefixHit::default(),
+            speed: None,
+            context: ContextFit::Whole,
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Orders nodes of one kind of machine by the time at which they would finish a request.
+
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use pomona_common::limits;
+
+use crate::candidate::{Candidate, WORTH_WAITING};
+use crate::rendezvous::Rendezvous;
+use crate::work::Work;
+
+/// Times within this factor of the best are equal: measurements differ by less, and chips by more.
+const EQUAL_TIME_FACTOR: f64 = 1.25;
+/// A conversation leaves its cache only to save this share of its time, and [`MIN_SAVING`].
+const MIN_SAVED_SHARE: f64 = 0.25;
+const MIN_SAVING: Duration = Duration::from_secs(2);
+
+/// A candidate with the cached tokens that [speak for it](Candidate::warm_for).
+pub(crate) type Entrant<'a> = (&'a Candidate, u32);
+
+/// Orders candidates that are equally fit, best first, each with the reason.
+pub(crate) fn by_finishing_time<'a>(
+    group: &[Entrant<'a>],
+    work: Work,
+    rendezvous: Rendezvous,
+) -> Vec<(&'a Candidate, &'static str)> {
+    let field = Field::of(group, work);
+    let fastest = work.fastest(group.iter().filter_map(|(candidate, _)| candidate.speed));
+    let timed = |&(candidate, warm): &Entrant<'a>| {
+        let warm = if field.ignores_prefix(candidate) { 0 } else { warm };
+        // However busy its node is, a long conversation would have to be prefilled elsewhere.
+        let cached = match candidate.warm.own {
+            WORTH_WAITING.. => candidate.warm.tokens,
+            _ => warm,
+        };
+        let time = work.least_time(candidate.speed, &fastest, cached, candidate.rivals);
+        (candidate, warm, time)
+    };
+    let mut order: Vec<_> = group.iter().map(timed).collect();
+    let earliest = order.iter().map(|(_, warm, time)| (*time, Reverse(*warm))).min();
+    let (best, Reverse(warm_of_best)) = earliest.unwrap_or_default();
+    let is_prefill_known = fastest.prefill_ns_per_token.is_some();
+    let is_behind = |candidate: &Candidate, warm: u32, time: Duration| {
+        let has_conversation = warm > warm_of_best && candidate.warm.own > 0;
+        let saving = time.saturating_sub(best);
+        if warm > warm_of_best && !is_prefill_known {
+            false
+        } else if has_conversation {
+            saving >= MIN_SAVING && saving.as_secs_f64() >= MIN_SAVED_SHARE * time.as_secs_f64()
+        } else {
+            time.as_secs_f64() > EQUAL_TIME_FACTOR * best.as_secs_f64()
+        }
+    };
+    order.sort_by_cached_key(|&(candidate, warm, time)| {
+        (
+            is_behind(candidate, warm, time).then_some(time),
+            Reverse(warm),
+            candidate.load(),
+            candidate.context,
+            !field.tries_out(candidate),
+            rendezvous.key(candidate.node),
+        )
+    });
+    let is_any_behind = order
+        .iter()
+        .any(|&(candidate, warm, time)| is_behind(candidate, warm, time));
+    let with_reason = |(candidate, warm, _): (&'a Candidate, u32, Duration)| {
+        let reason = match warm {
+            1.. => "it has the prefix cached",
+            0 if field.tries_out(candidate) => "its speed is not measured yet",
+            0 if is_any_behind => "earliest expected finish",
+            0 => "least loaded replica",
+        };
+        (candidate, reason)
+    };
+    order.into_iter().map(with_reason).collect()
+}
+
+/// What is known of a group's speeds. An unknown node counts as the fastest, and so only ties with it. A system prompt
+/// would break that tie the same way forever: for a slow node, or against a fast one that is never measured.
+#[derive(Clone, Copy)]
+struct Field {
+    /// Whether some nodes report speeds, and others do not.
+    is_mixed: bool,
+    /// Whether the request may go to a node of unknown speed at little cost: it is short, and continues no conversation.
+    is_trial: bool,
+}
+
+impl Field {
+    fn of(group: &[Entrant<'_>], work: Work) -> Self {
+        let any = |holds: fn(&Candidate) -> bool| group.iter().any(|(candidate, _)| holds(candidate));
+        let is_mixed = any(|c| c.speed.is_some()) && any(|c| c.speed.is_none());
+        // The first token belongs to the prefill, so it measures no decoding.
+        let is_cheap = (work.prompt as usize) < limits::KV_TRANSFER_TOKENS && work.answer > 1;
+        Self {
+            is_mixed,
+            is_trial: is_cheap && !any(|c| c.warm.own > 0) && (is_mixed || any(is_learning)),
+        }
+    }
+
+    fn ignores_prefix(self, candidate: &Candidate) -> bool {
+        let is_unknown = self.is_mixed && candidate.speed.is_none();
+        candidate.warm.own == 0 && (self.is_trial || is_unknown)
+    }
+
+    fn tries_out(self, candidate: &Candidate) -> bool {
+        self.is_trial && is_learning(candidate)
+    }
+}
+
+/// Whether it would report a speed after one answer.
+fn is_learning(candidate: &Candidate) -> bool {
+    candidate
+        .speed
+        .is_some_and(|speed| speed.decode_ns_per_token.is_none())
+}
