@@ -1,0 +1,61 @@
+//! Among machines of one kind, the earliest finish wins.
+
+use pomona_tests::{MODEL, Machine, SOON, eventually, greedy, post_to};
+
+use crate::coordinators::founder;
+use crate::placement::holders;
+
+/// Asks ten different questions, one at a time, and counts those that `node` answers.
+fn answers_of(node: &Machine, coordinator: &Machine, subject: &str) -> usize {
+    let is_answered_there = |number: &u32| {
+        let body = greedy(&format!("{subject} {number}"), 4);
+        let (status, answer) = post_to(coordinator.coordinator, "/v1/chat/completions", &body);
+        assert_eq!(status, 200, "{answer}");
+        answer["pomona"][0]["node"] == node.node_id().trim()
+    };
+    (0..10).filter(is_answered_there).count()
+}
+
+#[test]
+fn sequential_answers_go_to_the_faster_node_in_both_orders_of_ids() {
+    let coordinator = founder();
+    let mut nodes = ["one", "two"].map(|name| {
+        let node = Machine::empty();
+        node.pull_model();
+        node.join(
+            &coordinator,
+            &["token", "create", "--role", "rack", "--name", name],
+        );
+        node
+    });
+    for _ in 0..2 {
+        let [fast, slow] = &mut nodes;
+        fast.start_node("echo:10");
+        slow.start_node("echo:80");
+        eventually("the model is placed", SOON, || {
+            coordinator
+                .pomona(&["model", "place", MODEL, "--replicas", "2"])
+                .0
+        });
+        eventually("both hold it", SOON, || {
+            let holders = holders(&coordinator);
+            holders.len() == 2 && holders.iter().all(|(_, loaded)| *loaded)
+        });
+        // Speeds may follow a model's first report by one more.
+        let mut round = 0;
+        eventually("both speeds are known", SOON, || {
+            round += 1;
+            answers_of(fast, &coordinator, &format!("Warm-up {round}")) == 10
+        });
+        let count = answers_of(fast, &coordinator, "Question");
+        assert!(count >= 9, "{count} of 10");
+
+        // The same identities come back with each other's speeds.
+        fast.stop();
+        slow.stop();
+        eventually("both have left", SOON, || {
+            holders(&coordinator).iter().all(|(_, loaded)| !*loaded)
+        });
+        nodes.reverse();
+    }
+}
