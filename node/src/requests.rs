@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::{Failure, Request};
+use pomona_common::{Failure, Request, Task};
 use pomona_link::blobs::{self, BlobFolder};
 use pomona_link::{FrameReceiver, FrameSender, LinkError};
 use tokio::task::spawn_blocking;
@@ -120,13 +120,18 @@ impl Requests {
     ) -> Result<(), LinkError> {
         let model = self.ingress.model(request.model.as_str());
         let kv_bytes_per_token = model.map_or(0, |model| model.kv_bytes_per_token);
+        let is_copy = matches!(request.task, Task::Copy { .. });
         let answer = if self.drain.begun.is_cancelled() {
             // The coordinator tries elsewhere.
             Err(Failure::NodeLost)
         } else {
             self.ingress.generate_here(request).await
         };
-        pomona_dispatch::serve(answer, kv_bytes_per_token, (send, receive)).await
+        tokio::select! {
+            served = pomona_dispatch::serve(answer, kv_bytes_per_token, (send, receive)) => served,
+            // No client waits for it, so it does not delay a stop.
+            () = self.drain.begun.cancelled(), if is_copy => Ok(()),
+        }
     }
 
     fn usage_after(&self, cursor: &str) -> std::io::Result<Vec<u8>> {

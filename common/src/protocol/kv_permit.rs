@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{ModelName, NodeId, RequestId};
 use crate::policy::role::Pools;
-use crate::request::Request;
+use crate::request::{Request, Task};
 
 /// Version of the protocol that brought transfers of KV.
 pub const KV_TRANSFERS_SINCE: u16 = 21;
@@ -27,7 +27,10 @@ pub struct KvRequest {
 impl KvRequest {
     /// `None` without a source, and for generations that use no cached KV.
     pub fn of(request: &Request) -> Option<Self> {
-        let source = request.hints.kv_source.filter(|_| request.task.reads_cache())?;
+        let source = match request.task {
+            Task::Copy { source } => source,
+            _ => request.hints.kv_source.filter(|_| request.task.reads_cache())?,
+        };
         Some(Self {
             request: request.id,
             source,

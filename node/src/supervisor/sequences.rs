@@ -7,6 +7,7 @@ mod answer_stats;
 use std::collections::{BTreeMap, BTreeSet};
 
 use pomona_api::StopSignal;
+use pomona_common::failure::InvalidCode;
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::kv_permit::KvRequest;
@@ -66,15 +67,17 @@ impl Sequences {
         self.active.is_empty()
     }
 
-    /// The requests that the engine has.
+    /// The requests that the engine computes. A copy runs no step, and may end with its model.
     pub(super) fn with_engine(&self) -> impl Iterator<Item = &Request> {
         let submitted = self.active.values().filter(|active| !active.is_parked());
-        submitted.map(|active| &active.request)
+        let computed = submitted.filter(|active| !active.is_copy());
+        computed.map(|active| &active.request)
     }
 
     /// Whether the engine has granted a sequence that has not ended.
     pub(super) fn are_any_answering(&self) -> bool {
-        self.active.values().any(Active::is_answering)
+        let mut all = self.active.values();
+        all.any(|active| active.is_answering() && !active.is_copy())
     }
 
     /// Waits for the next demand. Cancel-safe.
@@ -93,6 +96,12 @@ impl Sequences {
             detail: "the engine is starting and this node's queue is full".into(),
             retry_after_s: 5,
         })
+    }
+
+    /// Refuses a copy on a node without a disk cache, in the way that makes a coordinator choose another one.
+    pub(super) fn refusal_of_copy(request: &Request, has_disk_cache: bool) -> Option<Failure> {
+        let is_refused = matches!(request.task, Task::Copy { .. }) && !has_disk_cache;
+        is_refused.then(|| Failure::invalid("", InvalidCode::Unsupported, "this node has no disk cache"))
     }
 
     /// Adds a sequence, parked, and returns its number.
@@ -118,8 +127,12 @@ impl Sequences {
             }
             sequence
         });
-        self.active
-            .insert(sequence, Active::new(request, events, watcher));
+        let mut active = Active::new(request, events, watcher);
+        if active.is_auxiliary() {
+            // Only interactive answers count for the gates.
+            active.request.class = Class::Background;
+        }
+        self.active.insert(sequence, active);
         sequence
     }
 
@@ -143,6 +156,13 @@ impl Sequences {
             {
                 active.kv_fetch = Some(guard);
             }
+            if engine.supports_stages()
+                && let Some((command, guard)) =
+                    self.kv_sockets.fetch_stages(sequence, &active.request, self.node)
+                && engine.send(command)
+            {
+                active.stage_fetch = Some(guard);
+            }
             let request = Box::new(Request {
                 model,
                 ..active.request.clone()
@@ -153,7 +173,11 @@ impl Sequences {
                 return;
             }
         }
-        active.grant();
+        if active.is_auxiliary() {
+            self.fail_without_model(sequence, "the engine cannot take it now");
+        } else {
+            active.grant();
+        }
     }
 
     /// Submits the sequences that wait for a model.
@@ -176,7 +200,7 @@ impl Sequences {
             self.stats.note_given_up(&active.request, waited);
         }
         let is_told = engine.is_some_and(|engine| engine.send(EngineCommand::Cancel { sequence }));
-        if !is_told || !active.has_answered {
+        if !is_told || !active.has_cost() {
             self.active.remove(&sequence);
         }
     }
@@ -229,7 +253,8 @@ impl Sequences {
         accounting.node = Some(self.node);
         self.stats.note_answer(&active.request, accounting, slo);
         // Prompts from other endpoints are in this cache too. Those of batch would displace conversations.
-        if active.request.class != Class::Batch && accounting.completion_tokens > 0 {
+        if active.request.class != Class::Batch && !active.is_auxiliary() && accounting.completion_tokens > 0
+        {
             prompts.note_answer(&active.request, accounting);
         }
         if let Some(energy) = machine.energy(accounting.step_share_ms) {
@@ -349,6 +374,7 @@ mod tests {
     use std::path::Path;
 
     use pomona_api::stop_pair;
+    use pomona_common::request::stage::Stage;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
@@ -393,6 +419,39 @@ mod tests {
             let active = add(&mut sequences, request());
             active.has_answered = has_answered;
             assert_eq!((0..10).filter(|_| active.retry()).count(), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn copies_and_stages_are_background_work_that_ends_with_its_engine() {
+        let source = NodeId::from_bits(2);
+        let stage = Stage {
+            first_layer: 0,
+            end_layer: 2,
+            upstream: None,
+        };
+        for (task, is_computed) in [(Task::Copy { source }, false), (Task::Stage(stage), true)] {
+            let mut sequences = sequences();
+            let active = add(&mut sequences, Request { task, ..request() });
+            active.mark_submitted();
+            assert_eq!(active.request.class, Class::Background);
+            assert!(!active.retry());
+            assert_eq!(sequences.with_engine().count(), usize::from(is_computed));
+            sequences.on_engine_exit();
+            assert!(sequences.is_empty());
+        }
+    }
+
+    #[tokio::test]
+    async fn a_request_that_starts_again_has_no_stages() {
+        let mut sequences = sequences();
+        let restarts: [fn(&mut Active) -> bool; 2] = [Active::retry, Active::await_next_engine];
+        for restart in restarts {
+            let active = add(&mut sequences, request());
+            active.request.hints.stages = [2, 1].map(NodeId::from_bits).into();
+            active.mark_submitted();
+            assert!(restart(active));
+            assert!(active.request.hints.stages.is_empty());
         }
     }
 

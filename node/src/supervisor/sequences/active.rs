@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Energy, Request, limits};
+use pomona_common::{Energy, Request, Task, limits};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -15,6 +15,8 @@ pub(super) struct Active {
     pub(super) span: Span,
     /// Ends the fetch of its KV when the sequence ends.
     pub(super) kv_fetch: Option<DropGuard>,
+    /// The same for what it fetches from stages.
+    pub(super) stage_fetch: Option<DropGuard>,
     pub(super) has_answered: bool,
     events: mpsc::Sender<GenerationEvent>,
     is_granted: bool,
@@ -44,6 +46,7 @@ impl Active {
             request,
             span,
             kv_fetch: None,
+            stage_fetch: None,
             has_answered: false,
             events,
             is_granted: false,
@@ -53,6 +56,20 @@ impl Active {
             submitted: None,
             watcher,
         }
+    }
+
+    pub(super) fn is_copy(&self) -> bool {
+        matches!(self.request.task, Task::Copy { .. })
+    }
+
+    /// Whether it is a copy or a stage. These neither wait for an engine nor start again: their sender does without them.
+    pub(super) fn is_auxiliary(&self) -> bool {
+        self.is_copy() || self.request.task.stage().is_some()
+    }
+
+    /// Whether it has used the engine's time, which only its last event reports.
+    pub(super) fn has_cost(&self) -> bool {
+        self.has_answered || self.request.task.stage().is_some()
     }
 
     pub(super) fn is_parked(&self) -> bool {
@@ -91,6 +108,7 @@ impl Active {
         }
         self.is_stopped = true;
         self.kv_fetch = None;
+        self.stage_fetch = None;
         true
     }
 
@@ -98,9 +116,9 @@ impl Active {
     /// fail over before the first token, because they rely on this retry. Requests to adopted servers are not repeated.
     pub(super) fn retry(&mut self) -> bool {
         self.restarts += 1;
-        let retries =
-            !self.has_answered && self.request.task.text().is_none() && self.restarts <= limits::RETRIES;
+        let retries = self.may_restart() && self.request.task.text().is_none();
         if retries {
+            self.drop_stages();
             self.park();
         }
         retries
@@ -109,10 +127,11 @@ impl Active {
     /// Parks it for the next engine. Returns false if it has answered already, or has lost too many engines.
     pub(super) fn await_next_engine(&mut self) -> bool {
         self.restarts += 1;
-        if self.has_answered || self.restarts > limits::RETRIES {
+        if !self.may_restart() {
             return false;
         }
         if !self.is_parked() {
+            self.drop_stages();
             self.park();
         }
         self.grant();
@@ -167,6 +186,16 @@ impl Active {
         self.events = mpsc::channel(1).0;
     }
 
+    fn may_restart(&self) -> bool {
+        !self.has_answered && !self.is_auxiliary() && self.restarts <= limits::RETRIES
+    }
+
+    /// Stages start only once, so another attempt prefills alone.
+    fn drop_stages(&mut self) {
+        self.stage_fetch = None;
+        self.request.hints.stages.clear();
+    }
+
     fn skips(&self, event: &GenerationEvent) -> bool {
         match event {
             // An engine sends none of these.
@@ -177,7 +206,8 @@ impl Active {
             // Unread events signal progress as well, and the buffer is kept for tokens.
             GenerationEvent::Progress => !self.is_granted || self.has_unread_events(),
             GenerationEvent::Reuse(_) | GenerationEvent::Looped { .. } => !self.has_spare_room(),
-            GenerationEvent::Prompt(_)
+            GenerationEvent::AwaitsStages
+            | GenerationEvent::Prompt(_)
             | GenerationEvent::Chunk(_)
             | GenerationEvent::Text(_)
             | GenerationEvent::Part(_)
