@@ -35,6 +35,7 @@ mod requests;
 mod saved_instructions;
 mod session;
 mod sharing;
+mod standby;
 mod startup;
 pub mod store;
 mod store_requests;

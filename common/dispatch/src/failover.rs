@@ -221,6 +221,9 @@ impl<T: Targets> Forwarder<T> {
         {
             targets.ended(self.failover.rest(), accounting);
         }
+        if matches!(last, GenerationEvent::Finished { .. }) {
+            targets.answered(self.failover.rest(), self.stream.node);
+        }
         // The last event gets the last free slot.
         if let Some(cycle_tokens) = self
             .failover

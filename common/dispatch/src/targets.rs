@@ -57,6 +57,9 @@ pub trait Targets: Clone + Send + Sync + 'static {
     /// Notes an answer that finished, and that one machine generated from the first token on.
     fn ended(&self, _generation: &Request, _accounting: &Accounting) {}
 
+    /// Notes a finished turn, moved or not: its answer is in `resume`, and its KV on `node`.
+    fn answered(&self, _turn: &Request, _node: NodeId) {}
+
     /// Notes an answer that goes on at another node.
     fn moved(&self, _rest: &Request, _from: NodeId, _to: NodeId) {}
 
