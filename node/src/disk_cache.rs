@@ -30,6 +30,9 @@ pub struct Status {
     pub limit_bytes: u64,
     pub free_disk_bytes: Option<u64>,
     pub written_today_bytes: u64,
+    /// The part of them that is standby copies of other machines' turns, and its limit.
+    pub copied_today_bytes: u64,
+    pub daily_copy_bytes: u64,
     pub counters: Counters,
 }
 
@@ -54,6 +57,8 @@ pub fn status(config: &Config) -> io::Result<Status> {
         }),
         free_disk_bytes,
         written_today_bytes: summary.written_today_bytes,
+        copied_today_bytes: summary.copied_today_bytes,
+        daily_copy_bytes: blocks::copy_limit_bytes(config.disk_cache.daily_write_bytes()),
         counters: summary.counters,
     })
 }

@@ -33,6 +33,8 @@ fn show(config: &Config, json: bool) -> anyhow::Result<()> {
             "free_disk_bytes": status.free_disk_bytes,
             "written_today_bytes": status.written_today_bytes,
             "daily_write_bytes": bounds.daily_write_bytes(),
+            "copied_today_bytes": status.copied_today_bytes,
+            "daily_copy_bytes": status.daily_copy_bytes,
             "max_age_s": bounds.max_age_s(),
             "counters": status.counters,
         }));
@@ -90,11 +92,24 @@ fn describe(status: &Status, bounds: &DiskCacheConfig) -> String {
         ("Folder", status.folder.display().to_string()),
         ("Size", size),
         ("Written today", today),
+        ("Standby copies", describe_copies(status)),
         ("Kept for", age),
         ("Read", read),
         ("Errors", failed),
     ];
-    rows.map(|(name, value)| format!("{name:<15}{value}")).join("\n")
+    rows.map(|(name, value)| format!("{name:<16}{value}")).join("\n")
+}
+
+fn describe_copies(status: &Status) -> String {
+    let today = format!(
+        "{} of {} today",
+        gib(status.copied_today_bytes),
+        gib(status.daily_copy_bytes)
+    );
+    match status.counters.dropped_copy_limit {
+        0 => today,
+        dropped => format!("{today}; {dropped} dropped so far at this half of disk_cache.daily_write_mib"),
+    }
 }
 
 fn off_reason(off: DiskCacheOff) -> Reason {
@@ -142,6 +157,31 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
+    fn status() -> Status {
+        Status {
+            off: None,
+            folder: "kv-cache".into(),
+            usage: Usage::default(),
+            limit_bytes: GIB,
+            free_disk_bytes: None,
+            written_today_bytes: 0,
+            copied_today_bytes: 3 * GIB,
+            daily_copy_bytes: 32 * GIB,
+            counters: Counters::default(),
+        }
+    }
+
+    #[test]
+    fn dropped_copies_name_the_setting_that_limits_them() {
+        let mut status = status();
+        let today = format!("{} of {} today", gib(3 * GIB), gib(32 * GIB));
+        assert_eq!(describe_copies(&status), today);
+        status.counters.dropped_copy_limit = 2;
+        let text = describe_copies(&status);
+        assert!(text.starts_with(&format!("{today}; 2 dropped")), "{text}");
+        assert!(text.ends_with("daily_write_mib"), "{text}");
+    }
+
     #[test]
     fn the_first_line_says_why_nothing_is_written() {
         for (off, free_gib, written_gib, expected) in [
@@ -158,12 +198,9 @@ mod tests {
         ] {
             let status = Status {
                 off,
-                folder: "kv-cache".into(),
-                usage: Usage::default(),
-                limit_bytes: GIB,
                 free_disk_bytes: free_gib.map(|free: u64| free * GIB),
                 written_today_bytes: written_gib * GIB,
-                counters: Counters::default(),
+                ..status()
             };
             let text = describe(&status, &DiskCacheConfig::default());
             assert!(text.lines().next().unwrap().ends_with(expected), "{text}");
