@@ -4,57 +4,19 @@ use std::fs;
 use std::path::Path;
 
 use pomona_tests::{Machine, SOON, eventually, get_from, post_to, root};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
+
+use crate::tiny;
 
 const MODEL: &str = "qwen";
 const TINY: &str = "qwen3_5_moe_q4";
-const END: &str = "<|end|>";
-const TEMPLATE: &str = "{% for m in messages %}({{ m.role }}){{ m.content }}{% endfor %}(assistant)";
 
 /// A machine with the model after `change`, on an emulated chip.
 pub(crate) fn machine(device: &str, change: impl FnOnce(&Path)) -> Machine {
-    let (folder, tests) = (tempfile::tempdir().unwrap(), root().join("node/engine/tests"));
-    let (folder, tiny) = (folder.path(), tests.join("tiny").join(TINY));
-    fs::copy(tiny.join("model.safetensors"), folder.join("model.safetensors")).unwrap();
-    let head = tests.join("mtp").join(TINY).join("model.safetensors");
-    fs::copy(head, folder.join("mtp.safetensors")).unwrap();
-    let mut config: Value = serde_json::from_slice(&fs::read(tiny.join("config.json")).unwrap()).unwrap();
-    config["max_position_embeddings"] = 32_768.into();
-    for (name, content) in [
-        ("config.json", config),
-        ("tokenizer.json", tokenizer()),
-        (
-            "tokenizer_config.json",
-            json!({ "eos_token": END, "chat_template": TEMPLATE }),
-        ),
-    ] {
-        fs::write(folder.join(name), content.to_string()).unwrap();
-    }
-    change(folder);
-    let mut machine = Machine::empty();
-    machine.set("POMONA_ENGINE_DEVICE", device);
-    machine.set("POMONA_DISK_CACHE_MIN_FREE_MIB", "0");
-    let (is_stored, _, why) = machine.pomona(&["model", "pull", "--name", MODEL, &folder.to_string_lossy()]);
-    assert!(is_stored, "{why}");
-    machine
-}
-
-/// A token for each printable character of ASCII; `a` is 64.
-fn tokenizer() -> Value {
-    let words = ('!'..='~')
-        .chain(['\u{120}'])
-        .map(String::from)
-        .chain([END.to_owned()]);
-    let vocab: Map<String, Value> = words.enumerate().map(|(id, word)| (word, id.into())).collect();
-    let end = json!({
-        "id": vocab[END], "content": END, "special": true,
-        "single_word": false, "lstrip": false, "rstrip": false, "normalized": false,
-    });
-    let level =
-        json!({ "type": "ByteLevel", "add_prefix_space": false, "trim_offsets": false, "use_regex": false });
-    json!({
-        "version": "1.0", "added_tokens": [end], "pre_tokenizer": level, "decoder": level,
-        "model": { "type": "BPE", "vocab": vocab, "merges": [] },
+    let head = root().join("node/engine/tests/mtp").join(TINY);
+    tiny::machine(MODEL, TINY, device, |folder| {
+        fs::copy(head.join("model.safetensors"), folder.join("mtp.safetensors")).unwrap();
+        change(folder);
     })
 }
 

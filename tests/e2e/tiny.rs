@@ -1,0 +1,55 @@
+//! The tiny models of the engine's tests, with a tokenizer, a chat template and a long context.
+
+use std::fs;
+use std::path::Path;
+
+use pomona_tests::{Machine, root};
+use serde_json::{Map, Value, json};
+
+const END: &str = "<|end|>";
+const TEMPLATE: &str = "{% for m in messages %}({{ m.role }}){{ m.content }}{% endfor %}(assistant)";
+
+/// A machine that stores the folder `tiny` of `node/engine/tests/tiny` as `name`, after `change`.
+pub(crate) fn machine(name: &str, tiny: &str, device: &str, change: impl FnOnce(&Path)) -> Machine {
+    let folder = tempfile::tempdir().unwrap();
+    let (folder, tiny) = (folder.path(), root().join("node/engine/tests/tiny").join(tiny));
+    fs::copy(tiny.join("model.safetensors"), folder.join("model.safetensors")).unwrap();
+    let mut config: Value = serde_json::from_slice(&fs::read(tiny.join("config.json")).unwrap()).unwrap();
+    config["max_position_embeddings"] = 32_768.into();
+    for (file, content) in [
+        ("config.json", config),
+        ("tokenizer.json", tokenizer()),
+        (
+            "tokenizer_config.json",
+            json!({ "eos_token": END, "chat_template": TEMPLATE }),
+        ),
+    ] {
+        fs::write(folder.join(file), content.to_string()).unwrap();
+    }
+    change(folder);
+    let mut machine = Machine::empty();
+    machine.set("POMONA_ENGINE_DEVICE", device);
+    machine.set("POMONA_DISK_CACHE_MIN_FREE_MIB", "0");
+    let (is_stored, _, why) = machine.pomona(&["model", "pull", "--name", name, &folder.to_string_lossy()]);
+    assert!(is_stored, "{why}");
+    machine
+}
+
+/// A token for each printable character of ASCII; `a` is 64.
+fn tokenizer() -> Value {
+    let words = ('!'..='~')
+        .chain(['\u{120}'])
+        .map(String::from)
+        .chain([END.to_owned()]);
+    let vocab: Map<String, Value> = words.enumerate().map(|(id, word)| (word, id.into())).collect();
+    let end = json!({
+        "id": vocab[END], "content": END, "special": true,
+        "single_word": false, "lstrip": false, "rstrip": false, "normalized": false,
+    });
+    let level =
+        json!({ "type": "ByteLevel", "add_prefix_space": false, "trim_offsets": false, "use_regex": false });
+    json!({
+        "version": "1.0", "added_tokens": [end], "pre_tokenizer": level, "decoder": level,
+        "model": { "type": "BPE", "vocab": vocab, "merges": [] },
+    })
+}
