@@ -7,6 +7,7 @@ use std::time::Duration;
 use pomona_common::Class;
 
 use crate::prefill_cost::{MIN_CHUNK_TOKENS, PrefillCost, round_down};
+use crate::speed_meter::SpeedMeter;
 use crate::step::RowWork;
 
 /// Smallest chunk of interactive prompts without context, even beyond a slice. Where one layer fills a slice, as with 0.5B
@@ -16,12 +17,13 @@ const MIN_INTERACTIVE_TOKENS: f64 = 288.0;
 /// models of 9B to 27B on Macs. Too low a guess only keeps a slow KV fetch going, too high a one gives up a useful one.
 const ASSUMED_PREFILL_RATE: f64 = 300.0;
 
-/// Chunk sizes of one model.
+/// Chunk sizes and measured speeds of one model.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ChunkSizes {
     pub(crate) cost: PrefillCost,
     /// Measured seconds per layer for a token without context.
     seconds: Option<f64>,
+    pub(crate) meter: SpeedMeter,
 }
 
 impl ChunkSizes {

@@ -7,7 +7,7 @@ use pomona_common::protocol::engine::{EngineEvent, PromptStep};
 use pomona_sched::{Scheduler, Steadiness, Step};
 
 use crate::worker::events::{Clock, Disconnected, Events};
-use crate::worker::running::Finished;
+use crate::worker::running::{Finished, Output};
 
 /// Least number of prompt tokens to report: with fewer, the fixed cost of a step dominates.
 const MIN_REPORTED_TOKENS: u32 = 128;
@@ -33,6 +33,8 @@ impl StepTimes {
         if finished.is_whole {
             let took = (took - finished.ahead).max(finished.computed);
             scheduler.note_step_time(step, took, |id| finished.outputs[&id].accepted_drafts());
+            let accepted = finished.outputs.values().map(Output::accepted_drafts).sum();
+            scheduler.note_speed(step, took, accepted, clock.now());
             self.steadiness.note(step, finished.computed, clock.now());
         }
         match step.prompt(finished.computed) {
