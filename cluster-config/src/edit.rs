@@ -133,7 +133,8 @@ fn typed(key: &str, text: &str) -> Result<Value, EditError> {
         let list = Value::Array(items.collect::<Array>());
         return Ok(literal.filter(Value::is_array).unwrap_or(list));
     }
-    let is_text = matches!(default, Some(Json::String(_) | Json::Null)) && key != "engine.kv_budget_mib";
+    let takes_number = matches!(key, "engine.kv_budget_mib" | "node.max_slowdown");
+    let is_text = matches!(default, Some(Json::String(_) | Json::Null)) && !takes_number;
     Ok(literal.filter(|_| !is_text).unwrap_or_else(|| Value::from(text)))
 }
 

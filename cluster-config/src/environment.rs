@@ -9,6 +9,7 @@ use pomona_common::policy::timeouts::ProgressTimeouts;
 use crate::Config;
 use crate::disk_cache::DiskCacheConfig;
 use crate::file::engine_kind;
+use crate::laptop::{LaptopConfig, SLOWDOWN, is_slowdown};
 use crate::reader::origin;
 use crate::tls::TlsConfig;
 
@@ -66,6 +67,22 @@ pub const VARIABLES: &[(&str, &str)] = &[
     (
         "POMONA_OFFLOAD",
         "true or false: agents leave a hot laptop (true)",
+    ),
+    (
+        "POMONA_MAX_SLOWDOWN",
+        "how many times as long their turns may then take (no bound)",
+    ),
+    (
+        "POMONA_PREFER_FASTER",
+        "true or false: agents leave a laptop for a machine twice as fast (false)",
+    ),
+    (
+        "POMONA_STANDBY_COPIES",
+        "true or false: copy the KV of a laptop's agents to the rack (false)",
+    ),
+    (
+        "POMONA_SHARED_PREFILL",
+        "auto, off or always: idle replicas prefill a long prompt together (auto)",
     ),
     ("POMONA_ENGINE", "mlx, echo, echo:MILLISECONDS or none (mlx)"),
     ("POMONA_ENGINE_PROGRAM", "path of pomona-engine"),
@@ -173,7 +190,7 @@ pub(crate) fn apply(mut config: Config, environment: &dyn Environment, problems:
     }
     reader.tls(&mut config.tls);
     reader.parse("POMONA_NODE_NAME", "a name", &mut config.node_name);
-    reader.parse("POMONA_OFFLOAD", "true or false", &mut config.offload);
+    reader.routing(&mut config);
     if let Some(kind) = reader.text("POMONA_ENGINE") {
         match engine_kind(&kind) {
             Ok(kind) => config.engine = kind,
@@ -245,6 +262,34 @@ impl Reader<'_> {
             }
         }
         self.parse("POMONA_TLS_ISSUER", "cluster or none", &mut tls.issuer);
+    }
+
+    fn routing(&mut self, config: &mut Config) {
+        self.parse("POMONA_OFFLOAD", "true or false", &mut config.offload);
+        self.laptop(&mut config.laptop);
+        self.parse(
+            "POMONA_STANDBY_COPIES",
+            "true or false",
+            &mut config.standby_copies,
+        );
+        self.parse(
+            "POMONA_SHARED_PREFILL",
+            "auto, off or always",
+            &mut config.shared_prefill,
+        );
+    }
+
+    fn laptop(&mut self, config: &mut LaptopConfig) {
+        const SLOWDOWN_VARIABLE: &str = "POMONA_MAX_SLOWDOWN";
+        if let Some(text) = self.text(SLOWDOWN_VARIABLE) {
+            match text.trim().parse().ok().filter(|factor| is_slowdown(*factor)) {
+                Some(factor) => config.max_slowdown = Some(factor),
+                None => self
+                    .problems
+                    .push(format!("{SLOWDOWN_VARIABLE}: `{text}` is not {SLOWDOWN}")),
+            }
+        }
+        self.parse("POMONA_PREFER_FASTER", "true or false", &mut config.prefer_faster);
     }
 
     fn first_model(&mut self, target: &mut Option<pomona_common::ModelName>) {

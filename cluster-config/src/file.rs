@@ -6,10 +6,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use pomona_common::policy::timeouts::ProgressTimeouts;
+use pomona_common::request::stage::SharedPrefill;
 use pomona_common::{Class, ClassKnobs, EngineKnobs, Slo, SloSet};
 use toml::{Table, Value};
 
 use crate::disk_cache::DiskCacheConfig;
+use crate::laptop::{self, LaptopConfig};
 use crate::reader::Reader;
 use crate::tls::TlsConfig;
 use crate::{Config, EngineKind, cloud, model};
@@ -34,9 +36,12 @@ pub(crate) fn default() -> Config {
         tls: TlsConfig::default(),
         literal_swap: false,
         copy_on_demand: true,
+        shared_prefill: SharedPrefill::default(),
         clouds: BTreeMap::new(),
         node_name: String::new(),
         offload: true,
+        laptop: LaptopConfig::default(),
+        standby_copies: false,
         engine: EngineKind::Mlx,
         engine_program: None,
         knobs: EngineKnobs::default(),
@@ -98,15 +103,8 @@ pub(crate) fn parse(text: &str, problems: &mut Vec<String>) -> Config {
             "security" => security(reader, value, &mut config),
             "gates" => gates(reader, value, &mut config),
             "placement" => placement(reader, value, &mut config),
-            "node" => reader.nested(name, value, |reader, name, value| {
-                match name {
-                    "node.name" => reader.text(name, value, &mut config.node_name),
-                    "node.offload" => reader.boolean(name, value, &mut config.offload),
-                    "node.coordinators" => reader.addresses(name, value, &mut config.coordinators),
-                    _ => return false,
-                }
-                true
-            }),
+            "coordinator" => coordinator(reader, value, &mut config),
+            "node" => node(reader, value, &mut config),
             "cloud" => config.clouds = cloud::clouds(reader, value),
             "engine" => engine(reader, value, &mut config),
             "models" => config.models = model::models(reader, value),
@@ -118,6 +116,41 @@ pub(crate) fn parse(text: &str, problems: &mut Vec<String>) -> Config {
         true
     });
     config
+}
+
+fn coordinator(reader: &mut Reader<'_>, value: &Value, config: &mut Config) {
+    reader.nested("coordinator", value, |reader, name, value| {
+        match name {
+            "coordinator.shared_prefill" => {
+                let mode = value.as_str().and_then(|text| text.parse().ok());
+                reader.expect(
+                    name,
+                    mode,
+                    "\"auto\", \"off\" or \"always\"",
+                    &mut config.shared_prefill,
+                );
+            }
+            _ => return false,
+        }
+        true
+    });
+}
+
+fn node(reader: &mut Reader<'_>, value: &Value, config: &mut Config) {
+    reader.nested("node", value, |reader, name, value| {
+        match name {
+            "node.name" => reader.text(name, value, &mut config.node_name),
+            "node.offload" => reader.boolean(name, value, &mut config.offload),
+            "node.max_slowdown" => {
+                laptop::read_slowdown(reader, name, value, &mut config.laptop.max_slowdown)
+            }
+            "node.prefer_faster" => reader.boolean(name, value, &mut config.laptop.prefer_faster),
+            "node.standby_copies" => reader.boolean(name, value, &mut config.standby_copies),
+            "node.coordinators" => reader.addresses(name, value, &mut config.coordinators),
+            _ => return false,
+        }
+        true
+    });
 }
 
 fn tls(reader: &mut Reader<'_>, value: &Value, tls: &mut TlsConfig) {

@@ -10,6 +10,7 @@ mod disk_cache;
 pub mod edit;
 mod environment;
 mod file;
+mod laptop;
 pub mod litellm;
 mod model;
 mod reader;
@@ -23,11 +24,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use pomona_common::policy::timeouts::ProgressTimeouts;
+use pomona_common::request::stage::SharedPrefill;
 use pomona_common::{CloudName, EngineKnobs, HostPort, ModelName, SloSet};
 
 pub use cloud::{CloudConfig, CloudKey, CloudModel, server_address};
 pub use disk_cache::DiskCacheConfig;
 pub use environment::{Environment, VARIABLES};
+pub use laptop::LaptopConfig;
 pub use model::ModelConfig;
 pub use tls::{HttpEndpoint, TlsConfig, TlsRecord, TlsSource};
 pub use values::{Setting, Source, overriding_variable, variable_names};
@@ -63,11 +66,16 @@ pub struct Config {
     pub literal_swap: bool,
     /// Whether models in demand are copied to rack and rented machines without a policy.
     pub copy_on_demand: bool,
+    /// When idle rack replicas prefill a long prompt together.
+    pub shared_prefill: SharedPrefill,
     /// Services outside the cluster that answer when no machine does, once they are approved.
     pub clouds: BTreeMap<CloudName, CloudConfig>,
     pub node_name: String,
     /// Whether a laptop that sheds work moves unmarked requests to other machines.
     pub offload: bool,
+    pub laptop: LaptopConfig,
+    /// Whether a laptop has the KV of its long unmarked turns copied to a rack machine's disk.
+    pub standby_copies: bool,
     pub engine: EngineKind,
     /// The engine's program; `None` looks beside this program.
     pub engine_program: Option<PathBuf>,

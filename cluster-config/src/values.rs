@@ -23,8 +23,12 @@ const OVERRIDES: &[(&str, &str)] = &[
     ("quic.node", "POMONA_NODE_QUIC"),
     ("discovery.mdns", "POMONA_MDNS"),
     ("security.require_keys", "POMONA_REQUIRE_KEYS"),
+    ("coordinator.shared_prefill", "POMONA_SHARED_PREFILL"),
     ("node.name", "POMONA_NODE_NAME"),
     ("node.offload", "POMONA_OFFLOAD"),
+    ("node.max_slowdown", "POMONA_MAX_SLOWDOWN"),
+    ("node.prefer_faster", "POMONA_PREFER_FASTER"),
+    ("node.standby_copies", "POMONA_STANDBY_COPIES"),
     ("engine.kind", "POMONA_ENGINE"),
     ("engine.program", "POMONA_ENGINE_PROGRAM"),
     ("engine.total_slots", "POMONA_TOTAL_SLOTS"),
@@ -167,8 +171,12 @@ impl Config {
             ("security.metrics_keys", json!(self.metrics_keys)),
             ("placement.copy_on_demand", json!(self.copy_on_demand)),
             ("gates.swap.literal", json!(self.literal_swap)),
+            ("coordinator.shared_prefill", json!(self.shared_prefill.as_str())),
             ("node.name", json!(name)),
             ("node.offload", json!(self.offload)),
+            ("node.max_slowdown", json!(self.laptop.max_slowdown)),
+            ("node.prefer_faster", json!(self.laptop.prefer_faster)),
+            ("node.standby_copies", json!(self.standby_copies)),
             ("node.coordinators", json!(coordinators)),
         ]
     }
@@ -267,6 +275,7 @@ mod tests {
             "127.0.0.1:9",
             "cluster",
             "echo",
+            "off",
             "http://a",
         ];
         for (key, name) in OVERRIDES {
