@@ -6,6 +6,7 @@ use std::sync::Arc;
 use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::gate_counters::Speeds;
 use pomona_common::machine::report::{EngineReport, NodeReport};
+use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::policy::plan::NodeTarget;
 use pomona_common::{
     ClusterId, HostPort, LengthRefusals, Line, MachineRole, ModelName, ModelRecord, ModelTask, NodeId, Watts,
@@ -115,6 +116,9 @@ pub struct NodeStatus {
     #[serde(rename = "standing_s")]
     pub stalled_s: Option<u64>,
     pub speeds: Option<Speeds>,
+    /// What its engine has measured of its loaded models.
+    #[serde(default)]
+    pub model_speeds: ModelSpeeds,
     /// Its power budget.
     pub comfort_watts: Option<Watts>,
     /// Released coordinators send none: read it with [`NodeStatus::state`].
@@ -227,6 +231,7 @@ impl NodeStatus {
             stalled: None,
             stalled_s: None,
             speeds: None,
+            model_speeds: ModelSpeeds::new(),
             comfort_watts: None,
             state: None,
             state_reason: None,

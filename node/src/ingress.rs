@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use pomona_api::GenerationStream;
 use pomona_common::policy::timeouts::ProgressTimeouts;
+use pomona_common::protocol::control::SPEEDS_SINCE;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{
     Accounting, Aliases, AnswerSource, Class, Failure, Fallback, ModelName, NodeId, Request,
     SamplingDefaults, SamplingOverrides, Seek, ShedLevel, Slo, SloSet, TextRequest, Truncation,
 };
 use pomona_dispatch::{GrantedStream, Targets, Waiting, fails_everywhere, soonest_retry};
-use pomona_node_decide::offload::{LocalEngine, Location};
+use pomona_node_decide::offload::{LocalEngine, Location, is_unmarked};
 use pomona_node_decide::{Attempt, IngressTarget, LocalModel, attempts};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
@@ -26,6 +27,7 @@ use crate::coordinators::Coordinators;
 use crate::instructions::Instructions;
 use crate::keys::Keys;
 use crate::offload::{EntryGuard, Offload};
+use crate::standby::Standby;
 use crate::store::Store;
 use crate::supervisor::Supervisor;
 use kv_sources::KvSources;
@@ -53,6 +55,7 @@ pub(crate) struct Ingress {
     instructions: watch::Receiver<Instructions>,
     pub(crate) offload: Offload,
     coordinators: Coordinators,
+    standby: Standby,
     keys: Keys,
     kv_sources: Arc<KvSources>,
     migrations: Arc<Semaphore>,
@@ -65,7 +68,7 @@ impl Ingress {
         id: NodeId,
         store: Store,
         (supervisor, instructions, offload): (Supervisor, watch::Receiver<Instructions>, Offload),
-        coordinators: Coordinators,
+        (coordinators, standby): (Coordinators, Standby),
         keys: Keys,
         timeouts: ProgressTimeouts,
     ) -> Self {
@@ -76,6 +79,7 @@ impl Ingress {
             instructions,
             offload,
             coordinators,
+            standby,
             keys,
             kv_sources: Arc::new(KvSources::new()),
             migrations: pomona_dispatch::migration_permits(),
@@ -231,10 +235,16 @@ impl Ingress {
             let record = models.iter().find(|record| record.name == request.model);
             record.map_or(0, |record| record.kv_bytes_per_token)
         };
+        let speed = self.supervisor.model_speed(&request.model);
+        // Hashing a long prompt takes time, and only these requests get an estimate.
+        let is_estimated = speed.is_some() && is_unmarked(request);
+        let stored_tokens = is_estimated.then(|| self.kv_sources.tokens_at(request, self.id));
         let engine = report.as_deref().map(|report| LocalEngine {
             report,
             context: self.supervisor.context(&request.model),
             kv_bytes_per_token,
+            speed,
+            stored_tokens: stored_tokens.unwrap_or(0),
         });
         let could_start = matches!(here, LocalModel::Loaded | LocalModel::Late);
         if !could_start || request.seek.is_optional() {
@@ -275,10 +285,13 @@ impl Ingress {
                 LocalModel::Busy => OFFLOAD_TIMEOUT,
                 _ => FASTER_NODE_TIMEOUT,
             });
-            let attempt = Request {
+            let mut attempt = Request {
                 seek,
                 ..request.clone()
             };
+            if seek == Seek::Better {
+                attempt.hints.finish_within_ms = self.finish_within_ms(request, entry);
+            }
             let Some(asked) = self.ask(target, attempt, try_timeout).await else {
                 continue;
             };
@@ -305,7 +318,15 @@ impl Ingress {
         Ok(None)
     }
 
-    /// Asks one target; `None` if its session has ended. `try_timeout` bounds a try that delays the answer here.
+    /// The owner's bound on a request's time elsewhere. None holds on a drained node, nor for a prompt that is late.
+    fn finish_within_ms(&self, request: &Request, entry: &EntryGuard) -> Option<u32> {
+        let within = entry.finish_within_ms()?;
+        let is_drained = self.instructions.borrow().is_draining;
+        (!is_drained && self.here(request) != LocalModel::Late).then_some(within)
+    }
+
+    /// Asks one target; `None` if its session has ended, or it is too old for the request's bound. `try_timeout` bounds a
+    /// try that delays the answer here.
     async fn ask(
         &self,
         target: IngressTarget,
@@ -326,6 +347,14 @@ impl Ingress {
             }
             IngressTarget::Coordinator(number) => {
                 let session = self.coordinators.session(number)?;
+                if request.hints.finish_within_ms.is_some() {
+                    if session.version() < SPEEDS_SINCE {
+                        return None;
+                    }
+                    let source = request.hints.kv_source;
+                    request.hints.kv_source_tokens =
+                        source.map(|node| self.kv_sources.tokens_at(&request, node));
+                }
                 match try_timeout {
                     Some(timeout) => pomona_dispatch::ask_within(&session, self.id, request, timeout).await,
                     None => pomona_dispatch::ask(&session, self.id, request, GRANT_TIMEOUT).await,
@@ -452,6 +481,10 @@ impl Targets for Ingress {
         if accounting.node != Some(self.id) {
             self.supervisor.note_remote_answer(request, accounting);
         }
+    }
+
+    fn answered(&self, turn: &Request, node: NodeId) {
+        self.standby.on_answered(turn, node);
     }
 
     fn migrations(&self) -> &Semaphore {

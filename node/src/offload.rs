@@ -8,11 +8,14 @@ use std::time::Duration;
 use std::{fs, io};
 
 use parking_lot::Mutex;
-use pomona_common::{MachineRole, NodeId, Request};
+use pomona_cluster_config::Config;
+use pomona_common::machine::speed::ModelSpeed;
+use pomona_common::{MachineRole, ModelName, NodeId, Request};
 pub use pomona_node_decide::offload::UNMARKED_SLOTS;
 use pomona_node_decide::offload::{
-    AnswerId, EntryId, LocalEngine, Location, Offloader, PowerReading, is_unmarked,
+    AnswerId, EntryId, LocalEngine, Location, Offloader, PowerReading, SpeedRules, TurnEstimate, is_unmarked,
 };
+use pomona_routing::Work;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -38,6 +41,46 @@ pub struct OffloadState {
     pub limiting: bool,
     pub unmarked_here: usize,
     pub running_elsewhere: BTreeMap<NodeId, usize>,
+    pub latest_turn: Option<LatestTurn>,
+}
+
+/// The latest unmarked request whose time on this machine was known.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LatestTurn {
+    pub model: ModelName,
+    pub prompt_tokens: u32,
+    pub cached_tokens: u32,
+    /// Expected length of its answer.
+    pub answer_tokens: u32,
+    pub here_ms: u64,
+    /// Longest time at which another machine would get it, if it was offered under a bound.
+    pub within_ms: Option<u64>,
+}
+
+impl LatestTurn {
+    fn of(estimate: &TurnEstimate) -> Self {
+        Self {
+            model: estimate.model.clone(),
+            prompt_tokens: estimate.work.prompt,
+            cached_tokens: estimate.cached,
+            answer_tokens: estimate.work.answer,
+            here_ms: milliseconds(estimate.here),
+            within_ms: estimate.within.map(milliseconds),
+        }
+    }
+
+    /// Its time on an idle machine with as much of it cached; `None` if that has not measured the model.
+    pub fn ms_at(&self, speed: &ModelSpeed) -> Option<u64> {
+        let work = Work {
+            prompt: self.prompt_tokens,
+            answer: self.answer_tokens,
+        };
+        work.time(speed, self.cached_tokens, 0).map(milliseconds)
+    }
+}
+
+fn milliseconds(time: Duration) -> u64 {
+    time.as_millis().try_into().unwrap_or(u64::MAX)
 }
 
 /// Reads the state that the node in this folder wrote last; `None` if it wrote none, as released versions do.
@@ -71,11 +114,15 @@ pub(crate) struct EntryGuard {
 }
 
 impl Offload {
-    pub(crate) fn new(is_enabled: bool) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
+        let rules = SpeedRules {
+            max_slowdown: config.laptop.max_slowdown,
+            prefer_faster: config.laptop.prefer_faster,
+        };
         Self(Arc::new(Shared {
-            is_enabled,
+            is_enabled: config.offload,
             began: Instant::now(),
-            offloader: Mutex::default(),
+            offloader: Mutex::new(Offloader::new(rules)),
             surplus: watch::Sender::default(),
         }))
     }
@@ -136,6 +183,7 @@ impl Offload {
                     limiting: offloader.is_limiting(),
                     unmarked_here: offloader.unmarked_here(),
                     running_elsewhere: offloader.elsewhere(),
+                    latest_turn: offloader.latest_turn().map(LatestTurn::of),
                 }
             });
             if written.as_ref() != Some(&state) {
@@ -176,6 +224,12 @@ impl Offload {
 }
 
 impl EntryGuard {
+    /// See [`Offloader::finish_within`].
+    pub(crate) fn finish_within_ms(&self) -> Option<u32> {
+        let within = self.offload.0.offloader.lock().finish_within(self.id)?;
+        Some(within.as_millis().try_into().unwrap_or(u32::MAX))
+    }
+
     pub(crate) fn locate(&self, location: Location) {
         self.offload
             .update(|offloader, _| offloader.locate(self.id, location));

@@ -34,6 +34,7 @@ use crate::requests::{Drain, Requests};
 use crate::saved_instructions::SavedInstructions;
 use crate::session::SessionContext;
 use crate::sharing::Sharing;
+use crate::standby::Standby;
 use crate::store::Store;
 use crate::store_requests::StoreRequests;
 use crate::supervisor::{EngineProgram, Features, ModelSettings, Setup, Supervisor};
@@ -167,13 +168,20 @@ impl Services {
             stop.clone(),
         );
         let coordinators = state.coordinators(config)?;
-        let offload = Offload::new(config.offload);
+        let offload = Offload::new(config);
         let engine = (supervisor.clone(), instructed.watch(), offload);
+        let standby = Standby::start(
+            config,
+            (id, keys.clone()),
+            coordinators.clone(),
+            tasks,
+            stop.clone(),
+        );
         let ingress = Ingress::new(
             id,
             store.clone(),
             engine,
-            coordinators.clone(),
+            (coordinators.clone(), standby),
             keys.clone(),
             config.timeouts,
         );

@@ -39,7 +39,7 @@ use std::time::Duration;
 use pomona_api::{StopHandle, stop_pair};
 use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::report::MachineReport;
-use pomona_common::machine::speed::ModelSpeeds;
+use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds};
 use pomona_common::policy::plan::NodeTarget;
 use pomona_common::protocol::control::PROTOCOL;
 use pomona_common::protocol::generation::GenerationEvent;
@@ -207,6 +207,10 @@ impl Supervisor {
     /// Speeds of the loaded models.
     pub(crate) fn model_speeds(&self) -> ModelSpeeds {
         self.view.borrow().model_speeds.clone()
+    }
+
+    pub(crate) fn model_speed(&self, model: &ModelName) -> Option<ModelSpeed> {
+        self.view.borrow().model_speeds.get(model).copied()
     }
 
     /// Usable context of a loaded model, in tokens.

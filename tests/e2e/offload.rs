@@ -1,5 +1,7 @@
 //! A laptop under load sheds work: its batch answers go on in the rack, its person's stay.
 
+mod slowdown;
+
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};

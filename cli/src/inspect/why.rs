@@ -1,5 +1,7 @@
 //! `pomona why`: where this machine's work runs, why, and what would change that.
 
+mod times;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -13,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::inspect::status::View;
 use crate::terminal::format::counted;
 use crate::terminal::tables;
+use times::TurnTimes;
 
 /// Age of the oldest finished requests to include.
 const RECENT_S: u64 = 600;
@@ -27,6 +30,8 @@ struct Explanation<'a> {
     running_elsewhere: BTreeMap<String, usize>,
     /// `None` while the node is not running, or is of a version without these rules.
     unmarked: Option<Unmarked>,
+    /// `None` before a laptop's first unmarked request to a measured model.
+    latest_turn: Option<TurnTimes>,
     advice: Vec<String>,
     /// Why the cluster is unreachable, if it is.
     unreachable: Option<String>,
@@ -85,10 +90,12 @@ impl<'a> Explanation<'a> {
             limited: state.limiting,
             running_here: state.unmarked_here,
         });
+        let offload = offload.unwrap_or_default();
         Self {
             node,
             answered_elsewhere: by_name(status, answered),
-            running_elsewhere: by_name(status, offload.unwrap_or_default().running_elsewhere),
+            running_elsewhere: by_name(status, offload.running_elsewhere),
+            latest_turn: offload.latest_turn.map(|turn| TurnTimes::new(turn, status, node)),
             unmarked,
             advice: advice(status, node, unmarked),
             unreachable: None,
@@ -110,6 +117,8 @@ impl<'a> Explanation<'a> {
         }
         let unmarked = self.unmarked.filter(|_| self.unreachable.is_none());
         lines.extend(unmarked.and_then(|unmarked| unmarked_line(node, unmarked)));
+        let turn = self.latest_turn.as_ref().filter(|_| self.unreachable.is_none());
+        lines.extend(turn.into_iter().flat_map(TurnTimes::lines));
         for (heading, counts) in [
             ("Running elsewhere now", &self.running_elsewhere),
             (
@@ -375,6 +384,7 @@ mod tests {
             limiting: enabled,
             unmarked_here: unmarked_here as usize,
             running_elsewhere: counts(&[(2, 8)]),
+            latest_turn: None,
         };
         let answered = counts(&[(2, 3), (8, 4), (9, 1)]);
         Explanation::new(&status, &status.nodes[0], Some(offload), answered)

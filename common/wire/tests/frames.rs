@@ -122,6 +122,10 @@ fn golden_frames_of_protocol_26_still_decode() -> Result<(), Box<dyn std::error:
         hex::encode(encode(&EngineEvent::Speeds(speeds))?),
         "0f00000007010d01016d010203000104050607"
     );
+    assert_eq!(
+        hex::encode(encode(&GenerationEvent::AwaitsStages)?),
+        "0300000004010e"
+    );
     let fetch = EngineCommand::FetchStages {
         sequence: 9,
         sockets: vec!["a".into()],

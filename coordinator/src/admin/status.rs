@@ -8,7 +8,7 @@ use pomona_admin::readiness::{UnavailableModel, unavailable_models};
 use pomona_admin::status::{self as api, ModelStatus, NodeStatus, RaftStatus, Status, TeamEndpoint};
 use pomona_api::Backend;
 use pomona_clocks::wall_s;
-use pomona_common::NodeId;
+use pomona_common::{ModelName, NodeId};
 use pomona_decide::{
     ClusterState, DialTarget, NodeRecord, NodeSignals, Verdict, explain, plan, presence, standing,
 };
@@ -99,6 +99,7 @@ fn node(
     let (report_age, report) = connected.and_then(|connected| connected.report()).unzip();
     let chip = report.as_ref().map(|report| &report.machine.chip);
     let comfort_watts = chip.and_then(|chip| state.comfort(id, chip));
+    let speed = |model: &ModelName| Some((model.clone(), connected?.model_speed(model)?));
     let mut node = NodeStatus {
         id,
         name: record.name.clone(),
@@ -130,6 +131,7 @@ fn node(
         stalled: standing(id, signals, state, now_s).map(Into::into),
         stalled_s: connected.and_then(|connected| Some(connected.stands_for()?.as_secs())),
         speeds: connected.and_then(|connected| connected.speeds()),
+        model_speeds: state.catalogue.keys().filter_map(speed).collect(),
         comfort_watts,
         state: None,
         state_reason: None,

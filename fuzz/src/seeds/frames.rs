@@ -473,6 +473,7 @@ fn speed_messages() -> Vec<Vec<u8>> {
         framed(5, &EngineCommand::ReportSpeeds),
         framed(5, &fetch),
         framed(6, &EngineEvent::Speeds(speeds)),
+        framed(3, &GenerationEvent::AwaitsStages),
     ]
 }
 

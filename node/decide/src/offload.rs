@@ -10,21 +10,27 @@
 //! | unmarked, of a conversation that kept the laptop over its budget | at its next turn, if that is of a tool loop or the laptop is still hot |
 //! | unmarked, of a conversation that has left | as long as its cache lasts there |
 //! | interactive or background | if it would wait for KV memory here |
+//! | unmarked and long, if the owner asks | for a machine that is twice as fast |
+//!
+//! The owner's [`SpeedRules`] may bound the time of an unmarked request elsewhere, unless it leaves for memory.
 
 mod conversations;
 mod overload;
+mod slowdown;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use pomona_common::machine::report::EngineReport;
+use pomona_common::machine::speed::ModelSpeed;
 use pomona_common::{Class, NodeId, Request, RequestId, ShedLevel};
-use pomona_routing::PromptMemory;
+use pomona_routing::{PromptMemory, Work};
 
 use conversations::{Conversations, Outcome, Turn};
 use overload::Overload;
 pub use overload::PowerReading;
+pub use slowdown::{SpeedRules, TurnEstimate};
 
 /// Unmarked requests that a laptop keeps while it sheds work: one agent and its helper.
 pub const UNMARKED_SLOTS: usize = 2;
@@ -54,6 +60,9 @@ pub struct LocalEngine<'a> {
     pub report: &'a EngineReport,
     pub context: Option<u32>,
     pub kv_bytes_per_token: u64,
+    pub speed: Option<ModelSpeed>,
+    /// Tokens of the request's prompt that it has had before, and probably has in memory or on disk.
+    pub stored_tokens: u32,
 }
 
 #[derive(Debug)]
@@ -71,6 +80,8 @@ struct Entry {
     /// Whether these rules sent it away.
     is_offloaded: bool,
     is_blamed: bool,
+    /// Longest expected time at which another machine may take it.
+    finish_within: Option<Duration>,
 }
 
 impl Entry {
@@ -92,15 +103,24 @@ struct Ended {
 pub struct Offloader {
     /// Whether the rules for unmarked requests apply.
     is_enabled: bool,
+    rules: SpeedRules,
     shed_level: ShedLevel,
     overload: Overload,
     entries: BTreeMap<EntryId, Entry>,
     next_id: u64,
     conversations: Conversations,
     just_ended: VecDeque<Ended>,
+    latest_turn: Option<TurnEstimate>,
 }
 
 impl Offloader {
+    pub fn new(rules: SpeedRules) -> Self {
+        Self {
+            rules,
+            ..Self::default()
+        }
+    }
+
     /// Takes in a reading of the machine. `is_enabled` is true on laptops, unless their configuration says otherwise.
     pub fn observe(&mut self, is_enabled: bool, reading: PowerReading, shed_level: ShedLevel, now: Duration) {
         (self.is_enabled, self.shed_level) = (is_enabled, shed_level);
@@ -142,8 +162,19 @@ impl Offloader {
             .map(|ended| ended.tokens)
             .fold(0, u32::saturating_add);
         let lacks_memory = |engine| self.lacks_memory(request, engine, history.cached_here.max(freed));
-        let leaves = is_shed || (request.class != Class::Batch && engine.is_some_and(lacks_memory));
-        entry.is_offloaded = leaves;
+        let needs_memory = request.class != Class::Batch && engine.is_some_and(lacks_memory);
+        // One that leaves only for speed does not count, so that its next turn is compared again.
+        entry.is_offloaded = is_shed || needs_memory;
+        if let Some(mut estimate) = self.estimate(request, engine, history.cached_here) {
+            estimate.within = match (needs_memory, is_shed) {
+                (true, _) => None,
+                (false, true) => self.rules.shed_within(estimate.here),
+                (false, false) => self.rules.faster_within(estimate.here),
+            };
+            entry.finish_within = estimate.within;
+            self.latest_turn = Some(estimate);
+        }
+        let leaves = entry.is_offloaded || entry.finish_within.is_some();
         if !leaves {
             entry.location = Location::Local;
         }
@@ -154,7 +185,26 @@ impl Offloader {
     pub fn track(&mut self, request: &Request, engine: Option<LocalEngine<'_>>) -> EntryId {
         let mut entry = new_entry(request, engine);
         entry.is_offloaded = self.surplus().contains(&entry.answer);
+        if entry.is_offloaded {
+            let cached = if request.resume.is_empty() {
+                0
+            } else {
+                entry.tokens
+            };
+            let estimate = self.estimate(request, engine, cached);
+            entry.finish_within = estimate.and_then(|estimate| self.rules.shed_within(estimate.here));
+        }
         self.insert(entry)
+    }
+
+    /// Longest expected time at which another machine may take an entry; `None` if there is no bound.
+    pub fn finish_within(&self, id: EntryId) -> Option<Duration> {
+        self.entries.get(&id)?.finish_within
+    }
+
+    /// The latest unmarked request whose time here was known.
+    pub fn latest_turn(&self) -> Option<&TurnEstimate> {
+        self.latest_turn.as_ref()
     }
 
     pub fn locate(&mut self, id: EntryId, location: Location) {
@@ -221,6 +271,30 @@ impl Offloader {
         counts
     }
 
+    /// The time of an unmarked request here; `None` for others, and before the engine has measured its model.
+    fn estimate(
+        &self,
+        request: &Request,
+        engine: Option<LocalEngine<'_>>,
+        cached: u32,
+    ) -> Option<TurnEstimate> {
+        let engine = engine.filter(|_| self.is_enabled && is_unmarked(request))?;
+        // Not the engine's report, which may still show the conversation's last turn. Batch yields.
+        let rivals = self.entries.values().filter(|other| {
+            let is_own = other.answer == (request.id, request.choice);
+            other.location == Location::Local && other.class != Class::Batch && !is_own
+        });
+        let work = Work::of(request);
+        let cached = cached.max(engine.stored_tokens).min(work.prompt);
+        Some(TurnEstimate {
+            model: request.model.clone(),
+            work,
+            cached,
+            here: work.time(&engine.speed?, cached, rivals.count() as u32)?,
+            within: None,
+        })
+    }
+
     /// Local unmarked answers, the most costly to move first; of equal ones the oldest.
     fn by_priority(&self) -> Vec<&Entry> {
         let mut here: Vec<&Entry> = self
@@ -276,6 +350,7 @@ fn new_entry(request: &Request, engine: Option<LocalEngine<'_>>) -> Entry {
         kv_bytes: PromptMemory::of(request, bytes_per_token).bytes(),
         is_offloaded: false,
         is_blamed: false,
+        finish_within: None,
     }
 }
 

@@ -34,6 +34,19 @@ impl KvSources {
         let sources = affinity.kv_sources((request, &hashes), target, self.began.elapsed());
         sources.first().copied()
     }
+
+    /// Tokens of a long request that a node has had before.
+    pub(super) fn tokens_at(&self, request: &Request, node: NodeId) -> u32 {
+        if !request.has_long_context() {
+            return 0;
+        }
+        let hashes = PrefixHashes::of(request);
+        let hits = self
+            .affinity
+            .lock()
+            .hits(request.class, &hashes, self.began.elapsed());
+        hits.get(&node).map_or(0, |hit| hit.tokens)
+    }
 }
 
 #[cfg(test)]
@@ -56,6 +69,11 @@ mod tests {
         sources.note(&turn(9000), rack);
         assert_eq!(sources.best(&turn(12_000), None), Some(rack));
         assert_eq!(sources.best(&turn(12_000), Some(laptop)), Some(rack));
+        let [here, there] = [laptop, rack].map(|node| sources.tokens_at(&turn(12_000), node));
+        assert!(
+            (7000..=8000).contains(&here) && (8001..=9000).contains(&there),
+            "{here}, {there}"
+        );
         Ok(())
     }
 }

@@ -181,10 +181,16 @@ impl Actor {
         stop_signal: StopSignal,
     ) {
         let context = self.status.capacity().context(&request.model);
+        // Without an engine the answer is not known yet.
+        let has_disk_cache = self
+            .engine
+            .process()
+            .is_none_or(|engine| self.settings.has_disk_cache(engine));
         let refusal = self
             .models
             .refusal(&request.model)
             .or_else(|| self.engine.process()?.refusal(&request))
+            .or_else(|| Sequences::refusal_of_copy(&request, has_disk_cache))
             .or_else(|| ContextFit::of(&request, context).refusal())
             .or_else(|| self.settings.refusal(&request, &self.shared.machine))
             .or_else(|| self.sequences.refusal(request.class));

@@ -1,3 +1,5 @@
+mod slowdown;
+
 use pomona_common::machine::report::EngineBuild;
 use pomona_common::{ClassReason, EngineKnobs, Hints, MachineRole, Pools, Task, Watts};
 use proptest::prelude::*;
@@ -420,6 +422,8 @@ fn local_engine(report: &EngineReport) -> Option<LocalEngine<'_>> {
         report,
         context: Some(60_000),
         kv_bytes_per_token: 8,
+        speed: None,
+        stored_tokens: 0,
     })
 }
 
