@@ -33,6 +33,8 @@ impl Handover {
     /// The next request to other targets: a warm-up or the rest of the answer, as its task says.
     pub fn next_request(&self, rest: &Request) -> Request {
         let mut request = rest.clone();
+        // That bound was for leaving an earlier target.
+        request.hints.finish_within_ms = None;
         let warmed = self.last.filter(|_| self.is_pinned);
         let node = warmed.map(|warmed| warmed.node);
         request.seek = node.map_or(Seek::Better, Seek::At);
@@ -141,6 +143,14 @@ mod tests {
                 (resumed, resumed as u32 + 1)
             );
         }
+    }
+
+    #[test]
+    fn the_bound_of_an_earlier_move_does_not_pin_an_answer() {
+        let mut rest = rest(8000, 9);
+        rest.hints.finish_within_ms = Some(1);
+        let request = Handover::default().next_request(&rest);
+        assert_eq!(request.hints.finish_within_ms, None);
     }
 
     #[test]
