@@ -4,11 +4,14 @@ use pomona_tests::{MODEL, Machine, SOON, eventually, greedy, post_to};
 
 use crate::coordinators::founder;
 use crate::placement::holders;
+use crate::sleep::seen;
+
+const NAMES: [&str; 2] = ["one", "two"];
 
 /// Asks ten different questions, one at a time, and counts those that `node` answers.
-fn answers_of(node: &Machine, coordinator: &Machine, subject: &str) -> usize {
+fn answers_of(node: &Machine, coordinator: &Machine) -> usize {
     let is_answered_there = |number: &u32| {
-        let body = greedy(&format!("{subject} {number}"), 4);
+        let body = greedy(&format!("Question {number}"), 4);
         let (status, answer) = post_to(coordinator.coordinator, "/v1/chat/completions", &body);
         assert_eq!(status, 200, "{answer}");
         answer["pomona"][0]["node"] == node.node_id().trim()
@@ -19,7 +22,7 @@ fn answers_of(node: &Machine, coordinator: &Machine, subject: &str) -> usize {
 #[test]
 fn sequential_answers_go_to_the_faster_node_in_both_orders_of_ids() {
     let coordinator = founder();
-    let mut nodes = ["one", "two"].map(|name| {
+    let mut nodes = NAMES.map(|name| {
         let node = Machine::empty();
         node.pull_model();
         node.join(
@@ -41,13 +44,14 @@ fn sequential_answers_go_to_the_faster_node_in_both_orders_of_ids() {
             let holders = holders(&coordinator);
             holders.len() == 2 && holders.iter().all(|(_, loaded)| *loaded)
         });
-        // Speeds may follow a model's first report by one more.
-        let mut round = 0;
         eventually("both speeds are known", SOON, || {
-            round += 1;
-            answers_of(fast, &coordinator, &format!("Warm-up {round}")) == 10
+            let speed = |name| seen(&coordinator, name)["model_speeds"][MODEL].clone();
+            NAMES
+                .map(speed)
+                .iter()
+                .all(|speed| speed["decode_ns_per_token"].is_u64())
         });
-        let count = answers_of(fast, &coordinator, "Question");
+        let count = answers_of(fast, &coordinator);
         assert!(count >= 9, "{count} of 10");
 
         // The same identities come back with each other's speeds.
