@@ -13,6 +13,7 @@ const TOKENS: u32 = 5000;
 fn long_turn() -> Scene {
     let mut scene = Scene::new();
     scene.request.class_reason = ClassReason::Default;
+    scene.request.cache_salt = 0;
     scene.request.prompt = (0..TOKENS).collect();
     for node in &mut scene.nodes {
         node.context = Some(2 * TOKENS);
