@@ -61,6 +61,8 @@ fn a_release_gets_only_the_hints_that_it_knows() -> Outcome {
         kv_source: Some(NODE),
         loop_guard: true,
         excluded: vec![NODE],
+        finish_within_ms: Some(900),
+        ..Hints::default()
     };
     for protocol in OLDEST_PROTOCOL..=PROTOCOL {
         let sent = Request {
@@ -72,6 +74,7 @@ fn a_release_gets_only_the_hints_that_it_knows() -> Outcome {
         assert_eq!(read.boundaries, boundaries, "{protocol}");
         assert_eq!(read.kv_source.is_some(), protocol >= 21, "{protocol}");
         assert_eq!(read.excluded.is_empty(), protocol < 24, "{protocol}");
+        assert_eq!(read.finish_within_ms.is_none(), protocol < 24, "{protocol}");
     }
     Ok(())
 }

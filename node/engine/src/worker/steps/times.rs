@@ -68,3 +68,35 @@ impl StepTimes {
         self.steadiness.forget(model);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use pomona_common::Sampling;
+    use pomona_common::protocol::engine::{EngineCommand, ModelOptions};
+
+    use crate::worker::harness::{Engine, letters, model_name, request, with_long_context};
+
+    /// Whether the prefill and the decoding are measured; `None` if the model is not reported.
+    fn measured(engine: &Engine) -> Option<[bool; 2]> {
+        let worker = &engine.worker;
+        let speeds = worker.models.speeds(&worker.scheduler, worker.clock.now());
+        let speed = speeds.get(&model_name())?;
+        Some([speed.prefill_ns_per_token, speed.decode_ns_per_token].map(|ns| ns > Some(0)))
+    }
+
+    #[test]
+    fn one_answer_measures_both_speeds_and_a_new_load_forgets_them() {
+        let folder = with_long_context("plain");
+        for pipelines in [false, true] {
+            let mut engine = Engine::new(folder.path(), false, pipelines);
+            assert_eq!(measured(&engine), Some([false; 2]));
+            engine.run(vec![request(&letters(1200), Sampling::greedy())]);
+            assert_eq!(measured(&engine), Some([true; 2]), "pipelines: {pipelines}");
+            let unload = EngineCommand::Unload(model_name());
+            engine.worker.handle_command(unload).unwrap();
+            assert_eq!(measured(&engine), None);
+            engine.load(folder.path(), ModelOptions::default()).unwrap();
+            assert_eq!(measured(&engine), Some([false; 2]));
+        }
+    }
+}
