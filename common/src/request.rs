@@ -150,9 +150,23 @@ pub struct Hints {
     /// Nodes that prefill the prompt together, in the order of their layers. The last one answers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stages: Vec<NodeId>,
+    /// The stages are used only if the caches restore fewer tokens than this.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub stages_below: u32,
     /// For a request that seeks a better target: the longest expected time at which a target counts as one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub finish_within_ms: Option<u32>,
+    /// Tokens that `kv_source` has, if known. With `finish_within_ms`, their transfer counts instead of their prefill.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kv_source_tokens: Option<u32>,
+    /// For a [copy](Task::Copy): its conversation is idle, so no tail is left for a later turn.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_final_copy: bool,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(value: &u32) -> bool {
+    *value == 0
 }
 
 impl Request {

@@ -9,6 +9,7 @@ use pomona_api::{
     Access, Backend, ErrorReply, GenerationStream, IngressStats, Reported, SamplingCache, TextCache,
     UsageLog, VisionCache,
 };
+use pomona_cluster_config::Config;
 use pomona_common::policy::spending::IngressId;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::batch_call::BatchCall;
@@ -56,23 +57,30 @@ impl CoordinatorBackend {
         sessions: Arc<Sessions>,
         (access, usage): (Access, UsageLog),
         clouds: Arc<Clouds>,
-        timeouts: ProgressTimeouts,
+        config: &Config,
     ) -> Self {
+        let ingress_stats = Arc::<IngressStats>::default();
         Self {
             admin: AdminService::default(),
             batch_routes: RouterSlot::default(),
             job_waits: JobWaits::default(),
-            dispatcher: Dispatcher::new(replica.clone(), sessions.clone(), clouds.clone()),
+            dispatcher: Dispatcher::new(
+                replica.clone(),
+                sessions.clone(),
+                clouds.clone(),
+                config.shared_prefill,
+                ingress_stats.clone(),
+            ),
             clouds,
             replica,
             sessions,
             texts: TextCache::default(),
             own_sampling: SamplingCache::default(),
             visions: VisionCache::default(),
-            ingress_stats: Arc::default(),
+            ingress_stats,
             access,
             usage,
-            timeouts,
+            timeouts: config.timeouts,
         }
     }
 

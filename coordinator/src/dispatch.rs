@@ -1,21 +1,25 @@
 //! Dispatch of requests: the shell around `pomona_decide::dispatch`.
 
+mod stages;
+mod standby;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use pomona_api::GenerationStream;
+use pomona_api::{GenerationStream, IngressStats};
 use pomona_clocks::wall_s;
-use pomona_common::{Accounting, Failure, ModelName, NodeId, Request, ShedLevel, TextRequest};
+use pomona_common::request::stage::SharedPrefill;
+use pomona_common::{Failure, ModelName, NodeId, Request, ShedLevel, Task, TextRequest};
 use pomona_decide::dispatch::{
-    Cluster, History, KvSource, NodeSnapshot, Search, is_handover, not_loaded, waits_for_replica,
+    Cluster, KvSource, NodeSnapshot, Search, is_handover, not_loaded, waits_for_replica,
 };
 use pomona_decide::{ClusterState, Command, plan};
 use pomona_dispatch::{GrantedStream, Targets, Waiting, fails_everywhere, soonest_retry};
 use pomona_raft::Replica;
-use pomona_routing::{Affinity, Candidate, Prefills, PrefixHashes};
+use pomona_routing::{Affinity, Candidate, Holders, PrefixHashes};
 use tokio::sync::Semaphore;
 
 use crate::clouds::Clouds;
@@ -48,7 +52,9 @@ pub(crate) struct Dispatcher {
     pub(crate) moves: Arc<Moves>,
     waiting: Arc<Waiting>,
     affinity: Arc<Mutex<Affinity>>,
-    prefills: Arc<Mutex<Prefills>>,
+    copies: Arc<standby::Copies>,
+    shared_prefill: SharedPrefill,
+    stats: Arc<IngressStats>,
     clouds: Arc<Clouds>,
     began: Instant,
     /// The node that forwards the requests.
@@ -59,7 +65,13 @@ pub(crate) struct Dispatcher {
 type Unplaced = (Instant, Arc<BTreeMap<ModelName, String>>);
 
 impl Dispatcher {
-    pub(crate) fn new(replica: Replica, sessions: Arc<Sessions>, clouds: Arc<Clouds>) -> Self {
+    pub(crate) fn new(
+        replica: Replica,
+        sessions: Arc<Sessions>,
+        clouds: Arc<Clouds>,
+        shared_prefill: SharedPrefill,
+        stats: Arc<IngressStats>,
+    ) -> Self {
         Self {
             replica,
             sessions,
@@ -68,7 +80,9 @@ impl Dispatcher {
             moves: Arc::default(),
             waiting: Arc::default(),
             affinity: Arc::default(),
-            prefills: Arc::default(),
+            copies: Arc::default(),
+            shared_prefill,
+            stats,
             clouds,
             began: Instant::now(),
             ingress: None,
@@ -97,6 +111,9 @@ impl Dispatcher {
 
     /// Starts an answer, which fails over to another replica when its node is lost.
     pub(crate) async fn generate(&self, request: Request) -> Result<GenerationStream, Failure> {
+        if let Task::Copy { source } = request.task {
+            return self.accept_copy(request, source);
+        }
         let stream = pomona_dispatch::generate(self, &request).await?;
         // A node hands over an answer that began at its own endpoint.
         if is_handover(&request)
@@ -206,6 +223,8 @@ impl Dispatcher {
                     report_age: connected.report_age(),
                     in_flight: connected.in_flight.load(Ordering::Relaxed),
                     context: connected.capacity().and_then(|capacity| capacity.context(model)),
+                    speed: connected.model_speed(model),
+                    protocol: connected.protocol(),
                     is_outdated: needs_version && connected.lacks_version(model, &request.digests),
                     is_blind: !request.images.is_empty() && connected.is_blind(),
                 });
@@ -231,16 +250,9 @@ impl Dispatcher {
     fn worth_asking_now(&self, search: Search<'_>, hashes: &PrefixHashes) -> Option<Vec<Candidate>> {
         let state = self.replica.known();
         let now = self.began.elapsed();
-        let hits = self.affinity.lock().warm(hashes, now);
+        let hits = self.affinity.lock().hits(search.request.class, hashes, now);
         let cluster = self.snapshot(&state, search.request);
-        let prefills = self.prefills.lock();
-        let history = History {
-            hits: &hits,
-            prefills: &prefills,
-            now,
-        };
-        let loaded = cluster.candidates(search.request, history);
-        drop(prefills);
+        let loaded = cluster.candidates(search.request, &hits);
         if waits_for_replica(search.request, &loaded) {
             return None;
         }
@@ -254,13 +266,26 @@ impl Dispatcher {
         target: NodeId,
         protocol: u16,
     ) -> Request {
+        let (state, request) = (self.replica.known(), search.request);
+        let replicas = match request.has_long_context() {
+            true => self.snapshot(&state, request).rendezvous_order(request),
+            false => Vec::new(),
+        };
+        let is_live = |node| {
+            self.kv_source(node)
+                .is_some_and(|source| !source.report_age.is_late())
+        };
+        let holders = Holders {
+            replicas: &replicas,
+            is_live: &is_live,
+        };
         let now = self.began.elapsed();
-        let holders = self
+        let nodes = self
             .affinity
             .lock()
-            .kv_sources((search.request, hashes), Some(target), now);
-        let sources = holders.into_iter().filter_map(|node| self.kv_source(node));
-        search.request_for(&self.replica.known(), target, protocol, sources)
+            .kv_sources_among((request, hashes), target, holders, now);
+        let sources = nodes.into_iter().filter_map(|node| self.kv_source(node));
+        search.request_for(&state, target, protocol, sources)
     }
 
     fn kv_source(&self, node: NodeId) -> Option<KvSource> {
@@ -294,7 +319,8 @@ impl Targets for Dispatcher {
                 continue;
             };
             tracing::debug!(node = %route.node, reason = route.reason, "routed");
-            let sent = self.request_for(search, &hashes, route.node, connected.session.version());
+            let mut sent = self.request_for(search, &hashes, route.node, connected.session.version());
+            let stages = self.offer_stages(search, route.node, &mut sent);
             // Counted before the node is asked, so that simultaneous requests spread.
             let in_flight = InFlight::new(connected.clone()).vouching_for(&sent);
             match pomona_dispatch::request_from_node(&connected.session, route.node, sent, GRANT_TIMEOUT)
@@ -305,7 +331,7 @@ impl Targets for Dispatcher {
                         .lock()
                         .note(&hashes, route.node, self.began.elapsed());
                     // The maker is the node that was asked, whatever it reports.
-                    let granted = granted.made_by(route.node).holding(in_flight);
+                    let granted = granted.made_by(route.node).holding(in_flight).with_stages(stages);
                     return Ok((route.node, granted));
                 }
                 Err(failure) => {
@@ -345,10 +371,8 @@ impl Targets for Dispatcher {
         }
     }
 
-    fn ended(&self, request: &Request, accounting: &Accounting) {
-        self.prefills
-            .lock()
-            .note(request, accounting, self.began.elapsed());
+    fn answered(&self, turn: &Request, node: NodeId) {
+        self.queue_copy(turn, node);
     }
 
     fn moved(&self, rest: &Request, from: NodeId, to: NodeId) {

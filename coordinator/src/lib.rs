@@ -234,7 +234,7 @@ impl Coordinator {
             Arc::new(Sessions::new(config.copy_on_demand)),
             (access, usage),
             clouds,
-            config.timeouts,
+            config,
         )))
     }
 
@@ -306,6 +306,7 @@ impl Coordinator {
         let tasks = &mut self.tasks;
         let blobs = Blobs::new(replica.clone(), peers.clone(), sessions.clone());
         tasks.spawn(blobs.clone().run(stop.clone()));
+        tasks.spawn(backend.dispatcher.clone().run_copies(stop.clone()));
         batches::serve(&backend, &blobs, tasks, stop.clone());
         batches::run::start(&backend, &blobs, &peers, tasks, stop);
         let audit = Chain::changes(&config.state, authority.cluster());

@@ -311,6 +311,10 @@ impl Requests {
             return Err(Failure::unknown_model(request.model.as_str()));
         };
         request.check_encoding()?;
+        if request.task.stage().is_some() {
+            let why = "only a coordinator starts the stages of a prefill";
+            return Err(Failure::invalid("", InvalidCode::InvalidValue, why));
+        }
         if request.task.text().is_some() || record.digests.is_adopted() {
             return self.check_adopted(request);
         }

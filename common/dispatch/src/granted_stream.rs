@@ -1,5 +1,7 @@
 //! Answers that a target has granted, and requests for them.
 
+mod stages;
+
 use std::time::Duration;
 
 use pomona_api::StopHandle;
@@ -12,11 +14,14 @@ use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
 use pomona_wire::{Message, WireError};
 use tokio::sync::mpsc;
 
+pub use stages::{StageEvent, StageGrant, Stages};
+
 /// An answer that a target has granted. Dropping it cancels the answer there.
 pub struct GrantedStream {
     /// The node that generates it.
     pub node: NodeId,
     events: Events,
+    stages: Option<Box<Stages>>,
     _held: Option<Box<dyn Send>>,
 }
 
@@ -31,12 +36,23 @@ enum Events {
     },
 }
 
+impl Events {
+    /// Cancel-safe.
+    async fn next(&mut self) -> Option<GenerationEvent> {
+        match self {
+            Events::Local { events, .. } => events.recv().await,
+            Events::Remote { receive, .. } => receive.next().await.ok().flatten(),
+        }
+    }
+}
+
 impl GrantedStream {
     /// An answer of this process.
     pub fn here(node: NodeId, events: mpsc::Receiver<GenerationEvent>, stop_handle: StopHandle) -> Self {
         Self {
             node,
             events: Events::Local { events, stop_handle },
+            stages: None,
             _held: None,
         }
     }
@@ -45,6 +61,13 @@ impl GrantedStream {
     #[must_use]
     pub fn holding(mut self, value: impl Send + 'static) -> Self {
         self._held = Some(Box::new(value));
+        self
+    }
+
+    /// Ties the stages of a shared prefill to the answer.
+    #[must_use]
+    pub fn with_stages(mut self, stages: Option<Stages>) -> Self {
+        self.stages = stages.map(Box::new);
         self
     }
 
@@ -57,10 +80,15 @@ impl GrantedStream {
 
     /// The next event; `None` when the target is gone. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<GenerationEvent> {
-        match &mut self.events {
-            Events::Local { events, .. } => events.recv().await,
-            Events::Remote { receive, .. } => receive.next().await.ok().flatten(),
+        let Some(stages) = &mut self.stages else {
+            return self.events.next().await;
+        };
+        let event = stages.next(&mut self.events).await;
+        // The stream is kept while another target is found, and the stages' nodes are among the candidates.
+        if matches!(event, None | Some(GenerationEvent::Failed(_))) {
+            self.stages = None;
         }
+        event
     }
 
     /// Stops the generation; the last event still comes. Older peers go on until the stream is dropped.
@@ -175,6 +203,7 @@ async fn request_grant(
         | GenerationEvent::Energy(_)
         | GenerationEvent::Reuse(_)
         | GenerationEvent::Looped { .. }
+        | GenerationEvent::AwaitsStages
         | GenerationEvent::Chunk(_)
         | GenerationEvent::Finished { .. } => return Err(Failure::NodeLost),
     };
@@ -184,6 +213,7 @@ async fn request_grant(
             send: Some(send),
             receive,
         },
+        stages: None,
         _held: None,
     })
 }

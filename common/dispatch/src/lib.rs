@@ -19,17 +19,19 @@ mod migration;
 mod retry;
 mod serve;
 mod spill;
+mod standby;
 mod targets;
 mod tunnel;
 
 pub use failover::generate;
 pub use granted_stream::{
-    GrantedStream, VisionAnswer, ask, ask_within, fetch_sampling, fetch_text, fetch_vision,
-    request_from_node, why_no_vision,
+    GrantedStream, StageEvent, StageGrant, Stages, VisionAnswer, ask, ask_within, fetch_sampling, fetch_text,
+    fetch_vision, request_from_node, why_no_vision,
 };
 pub use hold::{Waiting, soonest_retry};
 pub use retry::fails_everywhere;
 pub use serve::{read_request, send_last, serve};
 pub use spill::{SPILL_TIMEOUT, request_from_cloud};
+pub use standby::request_copy;
 pub use targets::{Targets, migration_permits};
 pub use tunnel::{AcceptedCall, serve_admin_call, serve_batch_call};

@@ -198,7 +198,9 @@ impl<P: Copy + Eq> FailoverStream<P> {
     pub fn on_event(&mut self, event: GenerationEvent) -> Next {
         let is_encoding = self.request.task.encoding().is_some();
         match event {
-            GenerationEvent::Granted | GenerationEvent::GrantedBy(_) => Next::Wait,
+            GenerationEvent::Granted | GenerationEvent::GrantedBy(_) | GenerationEvent::AwaitsStages => {
+                Next::Wait
+            }
             GenerationEvent::Progress => Next::Pass(event),
             GenerationEvent::Vectors(vectors) => self.on_vectors(vectors),
             GenerationEvent::Chunk(_) if is_encoding => self.leave(Failure::NodeLost),

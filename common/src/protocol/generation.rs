@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::failure::{Failure, STEP_FAILURES_SINCE};
 use crate::id::NodeId;
 use crate::policy::cloud::CloudName;
-use crate::protocol::control::CONTEXTS_SINCE;
+use crate::protocol::control::{CONTEXTS_SINCE, STAGES_SINCE};
 use crate::request::encoding::{ENCODINGS_SINCE, Vectors};
 use crate::request::text_request::TextPart;
 
@@ -122,6 +122,9 @@ pub enum GenerationEvent {
     Reuse(Reuse),
     /// The loop guard ends the answer, which repeats a cycle of this length. Sent once, before `Finished`.
     Looped { cycle_tokens: u32 },
+    /// The caches lack the prompt, so the engine waits for its [stages](crate::request::Hints::stages). The coordinator
+    /// starts them, and does not pass this on.
+    AwaitsStages,
 }
 
 /// Version of the protocol that brought [`GenerationEvent::Looped`].
@@ -192,6 +195,7 @@ impl GenerationEvent {
             GenerationEvent::Reuse(_) => Some(REUSE_SINCE),
             GenerationEvent::Failed(Failure::StepFailed { .. }) => Some(STEP_FAILURES_SINCE),
             GenerationEvent::Looped { .. } => Some(LOOP_GUARD_SINCE),
+            GenerationEvent::AwaitsStages => Some(STAGES_SINCE),
             GenerationEvent::Prompt(_) => Some(16),
             GenerationEvent::Part(_) => Some(14),
             _ => None,

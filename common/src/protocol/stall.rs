@@ -41,9 +41,10 @@ impl StallDetector {
             GenerationEvent::Granted | GenerationEvent::GrantedBy(_) | GenerationEvent::GrantedByCloud(_) => {
                 (0, true)
             }
-            GenerationEvent::Energy(_) | GenerationEvent::Reuse(_) | GenerationEvent::Looped { .. } => {
-                return false;
-            }
+            GenerationEvent::Energy(_)
+            | GenerationEvent::Reuse(_)
+            | GenerationEvent::Looped { .. }
+            | GenerationEvent::AwaitsStages => return false,
         };
         self.tokens = self.tokens.saturating_add(generated);
         self.is_silent = is_silent;

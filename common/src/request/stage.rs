@@ -1,6 +1,8 @@
 //! One node's part of a prefill that several replicas share.
 
+use std::fmt;
 use std::ops::Range;
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
@@ -22,5 +24,44 @@ pub struct Stage {
 impl Stage {
     pub fn layers(self) -> Range<usize> {
         self.first_layer as usize..self.end_layer as usize
+    }
+}
+
+/// When a coordinator lets idle replicas prefill a prompt together.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum SharedPrefill {
+    /// Where the measured speeds promise a large saving.
+    #[default]
+    Auto,
+    Off,
+    /// For every long prompt, in equal ranges, whatever the speeds.
+    Always,
+}
+
+impl SharedPrefill {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Auto => "auto",
+            Self::Off => "off",
+            Self::Always => "always",
+        }
+    }
+}
+
+impl fmt::Display for SharedPrefill {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl FromStr for SharedPrefill {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        [Self::Auto, Self::Off, Self::Always]
+            .into_iter()
+            .find(|mode| mode.as_str() == text)
+            .ok_or_else(|| "expected auto, off or always".to_owned())
     }
 }

@@ -25,6 +25,7 @@ pub mod planner;
 pub mod presence;
 pub mod proposal;
 mod records;
+pub mod stages;
 pub mod state;
 mod sustained;
 pub mod telemetry;

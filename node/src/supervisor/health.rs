@@ -36,9 +36,10 @@ impl Health {
         models: &Models,
         settings: &Settings,
     ) {
+        // A stage may wait for the one before it without any step.
         let works = sequences
             .with_engine()
-            .any(|request| !settings.may_stand(request.class));
+            .any(|request| request.task.stage().is_none() && !settings.may_stand(request.class));
         let seen = EngineObservation {
             works,
             loads: models.is_loading() || models.is_loading_second(),
@@ -68,6 +69,7 @@ impl Health {
             | GenerationEvent::Energy(_)
             | GenerationEvent::Reuse(_)
             | GenerationEvent::Looped { .. }
+            | GenerationEvent::AwaitsStages
             | GenerationEvent::Chunk(_) => {}
             GenerationEvent::Failed(failure @ (Failure::Internal { .. } | Failure::EngineLost)) => {
                 engine.kill_wedged(&format!("it generates no tokens: {failure}"));

@@ -215,7 +215,10 @@ impl Answers {
                 self.ready.push_back(Event::KeepAlive);
             }
             Some(
-                GenerationEvent::Granted | GenerationEvent::GrantedByCloud(_) | GenerationEvent::Progress,
+                GenerationEvent::Granted
+                | GenerationEvent::GrantedByCloud(_)
+                | GenerationEvent::Progress
+                | GenerationEvent::AwaitsStages,
             ) => {}
             Some(GenerationEvent::Text(text)) => {
                 // Few servers send more than one token at a time; their final count replaces this.

@@ -262,9 +262,9 @@ impl Start<'_> {
             seek: Seek::Any,
             hints: Hints {
                 boundaries: prompt.boundaries.clone(),
-                kv_source: None,
                 loop_guard: !self.request.ignore_eos,
                 excluded: self.caller.line().map(|line| line.excluded()).unwrap_or_default(),
+                ..Hints::default()
             },
         }
     }

@@ -44,6 +44,7 @@ struct Counted {
     /// By class and budget: requests with that budget, and those that missed it.
     missed: BTreeMap<(Class, Budget), (u64, u64)>,
     tokens: TokenCounts,
+    shared_prefills: SharedPrefills,
     /// Of all endpoints of the cluster.
     length_refusals: LengthRefusals,
     /// Time of each model's latest refusal in the log.
@@ -59,6 +60,13 @@ pub(crate) struct TokenCounts {
     pub(crate) prefill: u64,
     pub(crate) drafted: u64,
     pub(crate) accepted: u64,
+}
+
+/// Prompts that this coordinator has had prefilled in stages.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct SharedPrefills {
+    pub(crate) started: u64,
+    pub(crate) failed: u64,
 }
 
 /// A promise of a service level.
@@ -131,6 +139,18 @@ impl IngressStats {
         tokens.prefill += u64::from(accounting.prompt_tokens - cached);
         tokens.drafted += u64::from(reuse.drafted_tokens);
         tokens.accepted += u64::from(reuse.accepted_tokens);
+    }
+
+    pub fn count_shared_prefill(&self) {
+        self.counted().shared_prefills.started += 1;
+    }
+
+    pub fn count_failed_shared_prefill(&self) {
+        self.counted().shared_prefills.failed += 1;
+    }
+
+    pub(crate) fn shared_prefills(&self) -> SharedPrefills {
+        self.counted().shared_prefills
     }
 
     /// Records that a model refused a long input, and returns whether to log it.

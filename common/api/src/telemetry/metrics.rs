@@ -30,6 +30,9 @@ pub(crate) fn render(reports: &[Reported], ingress: &IngressStats, usage_lost: u
         out.value(&families::SLO_MISSED_TOTAL, &labels, missed as f64);
     }
     token_counts(&mut out, ingress.tokens());
+    let shared = ingress.shared_prefills();
+    out.value(&families::SHARED_PREFILLS_TOTAL, &[], shared.started as f64);
+    out.value(&families::SHARED_PREFILLS_FAILED_TOTAL, &[], shared.failed as f64);
     for reported in reports {
         let (id, report) = (reported.node, &reported.report);
         let node = [id.to_string(), reported.name.clone()];

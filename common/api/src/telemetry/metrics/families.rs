@@ -38,6 +38,10 @@ families! {
         "Tokens that speculation drafted for this endpoint's answers.";
     ACCEPTED_TOKENS_TOTAL = COUNTER "pomona_accepted_tokens_total" []
         "Drafted tokens that became part of an answer.";
+    SHARED_PREFILLS_TOTAL = COUNTER "pomona_shared_prefills_total" []
+        "Prompts that this coordinator had replicas prefill together.";
+    SHARED_PREFILLS_FAILED_TOTAL = COUNTER "pomona_shared_prefills_failed_total" []
+        "Shared prefills in which a stage was refused or lost.";
     USAGE_RECORDS_LOST_TOTAL = COUNTER "pomona_usage_records_lost_total" []
         "Usage records that could not be written.";
     NODE_REPORT_AGE_SECONDS = GAUGE "pomona_node_report_age_seconds" [node name]
