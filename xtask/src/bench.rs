@@ -14,12 +14,14 @@ mod images;
 mod kv_bits;
 mod machines;
 mod prompts;
+mod rack;
 mod results;
 mod rivals;
 mod rounds;
 mod single;
 mod source;
 mod speculation;
+mod stages;
 mod structured;
 mod typing;
 mod viewer;
@@ -60,6 +62,8 @@ pub(crate) enum Kind {
     KvBits,
     /// Embeddings of 2,000 chunks against Ollama, and on two nodes against one.
     Embeddings,
+    /// A cold prompt of 4,000 tokens on two nodes with a core each against one, and an editor's TTFT at a stage.
+    Stages,
     /// An editor's TTFT beside a Retina screenshot, the next turn's cache hits and the engine's memory, on the real SmolVLM. With
     /// POMONA_BENCH_BEFORE, also a text model's memory against that build.
     Images,
@@ -99,9 +103,16 @@ const LONG_ROUNDS: usize = 3;
 pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions) -> anyhow::Result<()> {
     let rounds = match (rounds, kind) {
         (Some(rounds), _) => rounds.get(),
-        (None, Kind::Gpu | Kind::Agent | Kind::Speculation | Kind::Cache | Kind::KvBits | Kind::Images) => {
-            LONG_ROUNDS
-        }
+        (
+            None,
+            Kind::Gpu
+            | Kind::Agent
+            | Kind::Speculation
+            | Kind::Cache
+            | Kind::KvBits
+            | Kind::Images
+            | Kind::Stages,
+        ) => LONG_ROUNDS,
         (None, _) => ROUNDS,
     };
     build_for(kind)?;
@@ -120,6 +131,7 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
         Kind::Cache => ("cache", agent::cache::cache(&programs, rounds)),
         Kind::KvBits => ("kv-bits", kv_bits::kv_bits(&programs, rounds)),
         Kind::Embeddings => ("embeddings", embeddings::embeddings(&programs, rounds)),
+        Kind::Stages => ("stages", stages::stages(&programs, rounds)),
         Kind::Images => ("images", images::images(&programs, rounds)),
         Kind::Gateway => ("gateway", gateway::gateway(&programs)),
         Kind::Viewer => (
@@ -162,6 +174,7 @@ fn build_for(kind: Kind) -> anyhow::Result<()> {
         | Kind::Cache
         | Kind::KvBits
         | Kind::Embeddings
+        | Kind::Stages
         | Kind::Images => {
             mlx::ensure()?;
             up::build().map(drop)

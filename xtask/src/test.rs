@@ -41,6 +41,8 @@ pub(crate) enum Kind {
     Offload,
     /// A long conversation leaves a laptop with its KV, over a link of 1 Gbit/s. Needs root.
     KvMove,
+    /// Shared prefills of every family and under every fault, and standby copies after the idle minute.
+    Rack,
     /// Two thousand clients at three nodes with real engines.
     Crowd,
     /// Batch jobs at full size, while coordinators and nodes are killed.
@@ -64,7 +66,7 @@ pub(crate) enum Kind {
 }
 
 /// Tests that only their own kind runs.
-const LONG_TESTS: [(Group, &str); 8] = [
+const LONG_TESTS: [(Group, &str); 9] = [
     (selection::INSTALL, "install"),
     (selection::AGENT, "agent"),
     (selection::ACCEPT, "accept"),
@@ -73,6 +75,7 @@ const LONG_TESTS: [(Group, &str); 8] = [
     (selection::LONG_SCENARIOS, "cluster"),
     (selection::CLIENTS, "clients"),
     (selection::MODELS, "models"),
+    (selection::RACK, "rack"),
 ];
 const DEVICE_VARIABLE: &str = "POMONA_ENGINE_DEVICE";
 const METAL_ON_CPU: &str = "metal-on-cpu";
@@ -115,6 +118,7 @@ pub(crate) fn test(kind: Option<Kind>, seeds: &SequenceOptions, report: &mut Rep
         Some(Kind::Clients) => clients(&built)?,
         Some(Kind::Page) => page_with_pictures(&built)?,
         Some(Kind::Accept) => alone(&built, selection::ACCEPT.filterset)?,
+        Some(Kind::Rack) => built.tests(selection::RACK.filterset),
         Some(Kind::Models) => models(&built)?,
         Some(Kind::Agent) => agent(&built, report)?,
     };

@@ -2,21 +2,17 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
-use pomona_rig::resources::pinned;
-use pomona_rig::{Ports, Process, READY_TIMEOUT, free_port, http, servers};
+use pomona_rig::{Process, free_port, servers};
 use serde_json::{Map, Value};
 
-use crate::bench::machines::{default_cluster, default_pomona, join_rack};
+use crate::bench::machines::default_cluster;
+use crate::bench::rack::Rack;
 use crate::commands::output;
 use crate::{hub, model};
 
 pub(super) const MODEL: &str = "all-minilm-l6-v2";
 const POOLING: &str = "1_Pooling/config.json";
-const LOAD_TIMEOUT: Duration = Duration::from_secs(120);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct Server {
     pub(super) base: String,
@@ -34,60 +30,13 @@ pub(super) fn alone(programs: &Path, work: &Path, weights: &Path) -> anyhow::Res
     })
 }
 
-/// A coordinator with so many rack nodes, each pinned to a core of its own.
+/// A coordinator with so many rack nodes.
 pub(super) fn rack(programs: &Path, work: &Path, weights: &Path, nodes: usize) -> anyhow::Result<Server> {
-    let cores = std::thread::available_parallelism()?.get();
-    ensure!(
-        cores >= nodes,
-        "{nodes} nodes need a core each, and this machine has {cores}"
-    );
-    let work = work.join(format!("rack-of-{nodes}"));
-    fs::create_dir_all(&work)?;
-    let ports = Ports::free();
-    let coordinator_state = work.join("coordinator");
-    let mut processes = vec![Process::serve(
-        default_pomona(programs, &coordinator_state, ports).arg("coordinator"),
-        &work.join("coordinator.log"),
-        &ports.coordinator_url("/healthz"),
-    )?];
-    let base = ports.coordinator_url("");
-    for core in 0..nodes {
-        let name = format!("node-{core}");
-        let state = work.join(&name);
-        model::import(&programs.join("pomona"), &state, MODEL, weights)?;
-        let node_ports = Ports::free();
-        let at_node = default_pomona(programs, &state, node_ports);
-        let at_coordinator = default_pomona(programs, &coordinator_state, ports);
-        join_rack(at_node, at_coordinator, ports, &["--name", &name])?;
-        let mut command = pinned(&default_pomona(programs, &state, node_ports), &core.to_string());
-        let mut node = Process::start(command.arg("node"), &work.join(format!("{name}.log")))?;
-        wait_for_replicas(&base, core + 1).with_context(|| format!("see the logs in {}", work.display()))?;
-        node.wait_for(&ports.coordinator_url("/v1/ready"), READY_TIMEOUT)?;
-        processes.push(node);
-    }
+    let rack = Rack::start(programs, work, MODEL, weights, nodes)?;
     Ok(Server {
-        base,
-        _processes: processes,
+        base: rack.base,
+        _processes: rack.processes,
     })
-}
-
-/// An endpoint is ready with the first replica, so only the metrics tell of the others.
-fn wait_for_replicas(base: &str, replicas: usize) -> anyhow::Result<()> {
-    let deadline = Instant::now() + LOAD_TIMEOUT;
-    loop {
-        let mut response = http::agent().get(format!("{base}/metrics")).call()?;
-        let metrics = response.body_mut().read_to_string()?;
-        let is_replica = |line: &&str| line.starts_with("pomona_model_weight_bytes{");
-        let loaded = metrics.lines().filter(is_replica).count();
-        if loaded >= replicas {
-            return Ok(());
-        }
-        ensure!(
-            Instant::now() < deadline,
-            "{loaded} of {replicas} nodes loaded {MODEL}"
-        );
-        std::thread::sleep(POLL_INTERVAL);
-    }
 }
 
 /// Ollama with its default settings, after its own import of the weights.
