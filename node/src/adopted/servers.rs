@@ -69,6 +69,12 @@ pub async fn models(client: &Client) -> Result<Vec<String>, UpstreamError> {
     Ok(ids.map(str::to_owned).collect())
 }
 
+/// Whether a server says that it cannot answer. A group of mlx_lm.server that has lost a rank still lists its model.
+pub(super) async fn is_unhealthy(client: &Client) -> bool {
+    let asked = tokio::time::timeout(MODEL_LIST_TIMEOUT, client.get_at("/health")).await;
+    matches!(asked, Ok(Err(UpstreamError::Refused { status: 503, .. })))
+}
+
 /// Requests one token, else an embedding, else a score: the server loads the model if necessary. Returns whether it
 /// generates text.
 ///
@@ -134,15 +140,37 @@ mod tests {
     use super::*;
 
     /// Answers a single request with `body`.
-    async fn answers(listener: TcpListener, body: &'static str) -> std::io::Result<String> {
+    async fn answers(listener: TcpListener, status: u16, body: &'static str) -> std::io::Result<String> {
         let (mut socket, _) = listener.accept().await?;
         let mut asked = vec![0; 4096];
         let read = socket.read(&mut asked).await?;
         let length = body.len();
-        let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\nconnection: close";
-        let answer = format!("{head}\r\ncontent-length: {length}\r\n\r\n{body}");
+        let head = "content-type: application/json\r\nconnection: close";
+        let answer = format!("HTTP/1.1 {status} x\r\n{head}\r\ncontent-length: {length}\r\n\r\n{body}");
         socket.write_all(answer.as_bytes()).await?;
         Ok(String::from_utf8_lossy(&asked[..read]).into_owned())
+    }
+
+    #[tokio::test]
+    async fn only_a_503_of_the_health_route_is_unhealthy() -> std::io::Result<()> {
+        for (status, body, expected) in [
+            (503, r#"{"status": "unavailable"}"#, true),
+            (200, "ok", false),
+            (404, "Not Found", false),
+        ] {
+            let listener = TcpListener::bind("127.0.0.1:0").await?;
+            let address = ServerAddress {
+                tls: false,
+                host: "127.0.0.1".to_owned(),
+                port: listener.local_addr()?.port(),
+                base: "/v1".to_owned(),
+            };
+            let client = client(address, None, ProgressTimeouts::default()).map_err(std::io::Error::other)?;
+            let (verdict, asked) = tokio::join!(is_unhealthy(&client), answers(listener, status, body));
+            assert!(asked?.starts_with("GET /health HTTP/1.1"));
+            assert_eq!(verdict, expected, "{status}");
+        }
+        Ok(())
     }
 
     #[tokio::test]
@@ -171,8 +199,8 @@ mod tests {
             r#"{"object": "list", "data": [{"id": "qwen"}, {"id": "llama"}, {"object": "nothing"}]}"#;
         let (found, page, asked) = tokio::join!(
             detect(&known),
-            answers(page, "<html></html>"),
-            answers(server, models)
+            answers(page, 200, "<html></html>"),
+            answers(server, 200, models)
         );
         page?;
         assert!(asked?.starts_with("GET /v1/models HTTP/1.1"));

@@ -91,15 +91,7 @@ impl Server {
         async move {
             let (mut missed, mut known, mut load) = (MAX_FAILED_CHECKS, None, Load::default());
             for nth in 0u32.. {
-                let seen = match servers::models(&client).await {
-                    Ok(models) if models.contains(&adopted.model) => Ok(()),
-                    Ok(_) => Err((format!("{} no longer has `{}`", adopted.url, adopted.model), true)),
-                    Err(error) => {
-                        let is_gone = matches!(error, UpstreamError::Unreachable(_));
-                        Err((format!("{}: {error}", adopted.url), is_gone))
-                    }
-                };
-                let state = match seen {
+                let state = match check(&client, &adopted).await {
                     Ok(()) => {
                         missed = 0;
                         // The server may have been restarted between two checks.
@@ -165,6 +157,25 @@ impl Server {
             let _ = updates.send(ServerUpdate::Ended(sequence, ended)).await;
         }
     }
+}
+
+/// Checks that a server offers its model. Otherwise returns why not, and whether that is certain.
+async fn check(client: &Client, adopted: &Adopted) -> Result<(), (String, bool)> {
+    let url = &adopted.url;
+    let models = servers::models(client).await.map_err(|error| {
+        let is_gone = matches!(error, UpstreamError::Unreachable(_));
+        (format!("{url}: {error}"), is_gone)
+    })?;
+    if !models.contains(&adopted.model) {
+        return Err((format!("{url} no longer has `{}`", adopted.model), true));
+    }
+    if servers::is_unhealthy(client).await {
+        return Err((
+            format!("{url} answers 503 at /health: see its log, and restart it"),
+            true,
+        ));
+    }
+    Ok(())
 }
 
 async fn make_fill(
