@@ -1,6 +1,8 @@
 //! Servers of other programs as a node's engine: another cluster stands for one in every run, and mlx_lm.server, the
 //! real one, in full ones.
 
+mod group;
+
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
