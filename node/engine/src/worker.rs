@@ -213,7 +213,9 @@ impl Worker {
                     .expect_fetch(sequence, socket, &self.sequences);
             }
             EngineCommand::FetchStages { sequence, sockets } => {
-                self.transfers.expect_stages(sequence, sockets, &self.sequences);
+                self.transfers
+                    .restores
+                    .expect_stages(sequence, sockets, &self.sequences);
             }
             EngineCommand::ServeKv {
                 socket,

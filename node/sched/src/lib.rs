@@ -84,7 +84,7 @@ pub use caching::{Caching, FollowUp};
 pub use draft_cost::DraftCost;
 pub use draft_depth::{DraftDepth, Drafting, MAX_DRAFTER_SEQUENCES};
 pub use draft_vocabulary::DraftVocabulary;
-pub use fetch::{FetchProgress, MIN_FETCHED_TOKENS};
+pub use fetch::{FetchProgress, MIN_FETCHED_TOKENS, StageDeadline, stage_ends};
 pub use image_span::ImageSpan;
 pub use kv_cache::{BLOCK_TOKENS, KvSource, SavePlan, budget_for_context, restore_target, usable_context};
 pub use kv_cache::{CopiedTurn, CopyPlan, CopyVerdict, MAX_UNCOPIED_TOKENS, StoredPrefix, plan_copy};
