@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use pomona_common::{Class, NodeId, Request};
 
-use crate::candidate::Candidate;
+use crate::candidate::{Candidate, WORTH_WAITING};
 use crate::pace::{Entrant, by_finishing_time};
 use crate::rendezvous::Rendezvous;
 use crate::work::Work;
