@@ -1,18 +1,20 @@
 //! Answers of one endpoint and their targets: drives the product's `FailoverStream`, as `common/dispatch` does in the product. A
 //! coordinator's targets are nodes; those of a node's endpoint are its engine and the coordinators.
 
+mod migration;
+
 use std::collections::BTreeMap;
 
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Accounting, Class, Failure, NodeId, Request, Seek, ShedLevel};
-use pomona_routing::{FailoverStream, Next};
+use pomona_routing::{FailoverStream, Handover, Next};
+
+use migration::Search;
 
 /// Time limit for finding another target, in milliseconds, as in the product.
 const FAILOVER_TIMEOUT_MS: u64 = 12_000;
 const REPLACE_BATCH: u64 = 300_000;
-/// Pause before the next search for a better target.
-const MIGRATION_INTERVAL_MS: u64 = 2_000;
 /// Batch answers that may be migrating at once.
 const MAX_MIGRATIONS: usize = 4;
 /// Pause before all targets are asked again, as in `common/dispatch/src/hold.rs`.
@@ -46,8 +48,11 @@ struct Answer<P> {
     /// Targets that refused since the last success or retry.
     refused: Vec<(P, Seek)>,
     moves: u32,
-    /// Target asked to take over, and when; the current one keeps generating.
-    better: Option<(P, u64)>,
+    /// The node that has granted it last.
+    maker: Option<NodeId>,
+    /// The current target keeps generating during this search.
+    better: Option<Search<P>>,
+    handover: Handover,
     /// Earliest next migration attempt.
     stays_until: u64,
 }
@@ -71,7 +76,13 @@ pub trait Targets<P> {
     fn comes_late(&self, _number: u64) -> bool {
         false
     }
-    /// Best other target to take over an answer.
+    /// Whether a target wants to hand over an answer that is not batch.
+    fn offloads(&self, _place: P, _number: u64) -> bool {
+        false
+    }
+    /// The request as a target gets it.
+    fn prepare(&self, request: &Request, place: P, avoid: &[P]) -> Request;
+    /// Best other target for a request that seeks a better one.
     fn better(&self, request: &Request, than: P) -> Option<P>;
     /// A target is asked.
     fn chosen(&self, _place: P) {}
@@ -108,7 +119,7 @@ impl<P: Copy + Eq> Answer<P> {
 
     /// Cancels it at every target.
     fn cancel(&self, number: u64) -> Vec<Effect<P>> {
-        let better = self.better.map(|(place, _)| place);
+        let better = self.better.map(|search| search.place);
         let cancel = |place| Effect::Cancel(place, number);
         self.place().into_iter().chain(better).map(cancel).collect()
     }
@@ -164,7 +175,7 @@ impl<P: Copy + Eq> Answer<P> {
             Some((place, seek)) => {
                 let request = Box::new(Request {
                     seek,
-                    ..request.clone()
+                    ..places.prepare(request, place, avoid)
                 });
                 self.stage = Stage::Asked((place, seek), now);
                 places.chosen(place);
@@ -192,47 +203,6 @@ impl<P: Copy + Eq> Answer<P> {
             }
         }
     }
-
-    /// Asks a better target to take over if this one sheds the answer or starts it late.
-    fn look_for_better(
-        &mut self,
-        number: u64,
-        source: P,
-        places: &impl Targets<P>,
-        asking: &mut usize,
-        now: u64,
-    ) -> Vec<Effect<P>> {
-        if let Some((place, at)) = self.better {
-            if now < at + places.grant(Seek::Any) {
-                return Vec::new();
-            }
-            // No target granted in time.
-            self.better = None;
-            self.stays_until = now + MIGRATION_INTERVAL_MS;
-            return vec![Effect::Cancel(place, number)];
-        }
-        let is_batch = self.request.class == Class::Batch;
-        let is_due = now >= self.stays_until && (!is_batch || *asking < MAX_MIGRATIONS);
-        let Some(relay) = self.relay.as_ref().filter(|relay| is_due && relay.may_migrate()) else {
-            return Vec::new();
-        };
-        let leaves = match (self.request.class, relay.has_begun()) {
-            (Class::Batch, true) => places.shed_level(source) >= ShedLevel::MoveRunning,
-            (Class::Batch, false) => places.shed_level(source) >= ShedLevel::MoveQueued,
-            _ => relay.is_silent() && places.comes_late(number),
-        };
-        if !leaves {
-            return Vec::new();
-        }
-        let Some(best) = places.better(relay.rest(), source) else {
-            return Vec::new();
-        };
-        let mut rest = Box::new(relay.rest().clone());
-        rest.seek = Seek::Better;
-        self.better = Some((best, now));
-        *asking += usize::from(is_batch);
-        vec![Effect::Open(best, number, rest)]
-    }
 }
 
 /// Whether these actions end an answer.
@@ -251,7 +221,17 @@ impl<P: Copy + Eq> Answers<P> {
 
     /// Current target of each answer.
     pub fn in_flight(&self) -> Vec<P> {
-        self.answers.values().filter_map(Answer::place).collect()
+        let searches = self.answers.values().filter_map(|answer| answer.better);
+        let places = self.answers.values().filter_map(Answer::place);
+        places.chain(searches.map(|search| search.place)).collect()
+    }
+
+    /// The node that generates an answer now.
+    pub fn maker(&self, number: u64) -> Option<NodeId> {
+        let answer = self.answers.get(&number)?;
+        answer
+            .maker
+            .filter(|_| matches!(answer.stage, Stage::Revision(_)))
     }
 
     /// Adds a request that waits up to `hold` for a first target.
@@ -267,7 +247,9 @@ impl<P: Copy + Eq> Answers<P> {
             hold,
             refused: Vec::new(),
             moves: 0,
+            maker: None,
             better: None,
+            handover: Handover::default(),
             stays_until: 0,
         };
         self.answers.insert(number, answer);
@@ -330,7 +312,9 @@ impl<P: Copy + Eq> Answers<P> {
     /// Moves the answers of a lost target elsewhere.
     pub fn lose(&mut self, place: P, now: u64) -> Vec<Effect<P>> {
         for answer in self.answers.values_mut() {
-            answer.better = answer.better.filter(|(better, _)| *better != place);
+            if answer.better.take_if(|search| search.place == place).is_some() {
+                answer.handover.on_refused();
+            }
         }
         let of_it = |answer: &Answer<P>| matches!(answer.stage, Stage::Asked((at, _), _) | Stage::Revision(at) if at == place);
         let lost = self.answers.iter().filter(|(_, answer)| of_it(answer));
@@ -377,7 +361,7 @@ impl<P: Copy + Eq> Answers<P> {
                     answer.stage = Stage::Homeless(now);
                     return Vec::new();
                 }
-                answer.stage = Stage::Revision(place);
+                (answer.stage, answer.maker) = (Stage::Revision(place), Some(node));
                 answer.refused.clear();
                 match &mut answer.relay {
                     Some(relay) => relay.failed_over(place, node),
@@ -389,24 +373,8 @@ impl<P: Copy + Eq> Answers<P> {
                 }
             }
             Stage::Revision(source) if source == place => {}
-            Stage::Revision(source) if answer.better.is_some_and(|(better, _)| better == place) => {
-                answer.better = None;
-                answer.stays_until = now + MIGRATION_INTERVAL_MS;
-                let has_begun = answer.relay.as_ref().is_some_and(FailoverStream::has_begun);
-                if has_begun && answer.request.class != Class::Batch {
-                    return vec![Effect::Cancel(place, number)];
-                }
-                if matches!(event, GenerationEvent::Failed(_)) {
-                    return Vec::new();
-                }
-                let Some(relay) = &mut answer.relay else {
-                    return Vec::new();
-                };
-                // The new target has granted it: now leave the old one.
-                relay.migrate();
-                relay.failed_over(place, node);
-                answer.stage = Stage::Revision(place);
-                return vec![Effect::Cancel(source, number)];
+            Stage::Revision(source) if answer.better.is_some_and(|search| search.place == place) => {
+                return answer.on_found(number, source, (node, &event), now);
             }
             _ => return vec![Effect::Cancel(place, number)],
         }
@@ -431,8 +399,12 @@ impl<P: Copy + Eq> Answers<P> {
             }
             Next::Last(event) => {
                 let moves = answer.moves;
+                let warm_up = answer.better.map(|search| Effect::Cancel(search.place, number));
                 self.answers.remove(&number);
-                vec![Effect::End(number, event, moves)]
+                warm_up
+                    .into_iter()
+                    .chain([Effect::End(number, event, moves)])
+                    .collect()
             }
             Next::Move => {
                 let from = match answer.stage {
@@ -442,9 +414,10 @@ impl<P: Copy + Eq> Answers<P> {
                 answer.stage = Stage::Homeless(now);
                 answer.since = now;
                 answer.moves += 1;
-                from.map(|place| Effect::Cancel(place, number))
-                    .into_iter()
-                    .collect()
+                answer.handover = Handover::default();
+                let search = answer.better.take().map(|search| search.place);
+                let places = from.into_iter().chain(search);
+                places.map(|place| Effect::Cancel(place, number)).collect()
             }
         }
     }

@@ -1,5 +1,7 @@
 //! A coordinator: sessions, reports, the leader's round, and answers that move.
 
+mod errands;
+mod events;
 mod view;
 
 use std::borrow::Cow;
@@ -9,9 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_clocks::SleepWatch;
+use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::gate_counters::{GateCounters, Speeds};
 use pomona_common::machine::plausible::keep_plausible;
 use pomona_common::machine::report::NodeReport;
+use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::policy::spending::{Batch, Charged, IngressId};
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::generation::GenerationEvent;
@@ -21,13 +25,15 @@ use pomona_decide::{
     ClusterState, Command, GateWatch, Inventory, Ladder, NodeInventory, NodeSignals, PlanningDelay, Presence,
     StoreInventory, apply, lease, plan, presence,
 };
-use pomona_routing::{Affinity, Prefills, PrefixHashes, ReportAge};
+use pomona_routing::{Affinity, ReportAge};
 
 use crate::answers::{self, Answers};
 use crate::machine::Machine;
 use crate::policy::Router;
+use crate::policy::by_load::ByLoad;
 use crate::quotas;
 use crate::wire::{End, IDLE_TIMEOUT_MS, KEEP_ALIVE, Wire};
+use errands::Errands;
 use view::View;
 
 /// Milliseconds between two rounds of the leader.
@@ -41,6 +47,8 @@ pub struct Connected {
     report: Option<(u64, Arc<NodeReport>)>,
     gate_counters: Option<Arc<GateCounters>>,
     speeds: Option<Speeds>,
+    model_speeds: ModelSpeeds,
+    capacity: NodeCapacity,
     /// Key usage at its endpoint, and the counted part that it was told.
     spent: Option<Batch>,
     sent_spent: Option<Charged>,
@@ -79,7 +87,9 @@ pub struct Coordinator {
     /// Answers that a node's own endpoint asked for.
     asked_by: BTreeMap<u64, NodeId>,
     affinity: Affinity,
-    prefills: Prefills,
+    errands: Errands,
+    /// The earlier rule, if it replaces routing by finishing time.
+    pub by_load: Option<ByLoad>,
     /// Router that replaces the product's.
     pub router: Option<Router>,
     watch: SleepWatch,
@@ -103,7 +113,8 @@ impl Coordinator {
             answers: Answers::default(),
             asked_by: BTreeMap::new(),
             affinity: Affinity::default(),
-            prefills: Prefills::default(),
+            errands: Errands::default(),
+            by_load: None,
             router: None,
             watch: SleepWatch::default(),
             patience: PlanningDelay::default(),
@@ -120,6 +131,7 @@ impl Coordinator {
         let fresh = Self::new(self.number);
         let old = std::mem::replace(self, fresh);
         self.machine = old.machine;
+        self.by_load = old.by_load.map(|_| ByLoad::default());
         (self.state, self.applied, self.router) = (old.state, old.applied, old.router);
     }
 
@@ -204,6 +216,7 @@ impl Coordinator {
             let next = self.with_view(now, now_s, |answers, view| answers.tick(view, now));
             effects.extend(self.follow(next, now));
         }
+        effects.extend(self.start_copies(now, now_s));
         effects
     }
 
@@ -215,14 +228,18 @@ impl Coordinator {
         visit: impl FnOnce(&mut Answers<NodeId>, &View<'_>) -> T,
     ) -> T {
         let mut answers = std::mem::take(&mut self.answers);
-        let in_flight = answers.in_flight();
+        let mut in_flight = answers.in_flight();
+        in_flight.extend(self.errands.in_flight());
         let view = View {
             coordinator: self,
             in_flight: RefCell::new(in_flight),
+            offered: RefCell::default(),
             now,
             now_s,
         };
         let done = visit(&mut answers, &view);
+        let offered = view.offered.into_inner();
+        self.errands.offered.extend(offered);
         self.answers = answers;
         done
     }
@@ -239,13 +256,15 @@ impl Coordinator {
                     effects.push(Effect::Send(node, Wire::Open(number, request)));
                 }
                 answers::Effect::Cancel(node, number) => {
-                    effects.push(Effect::Send(node, Wire::Cancel(number)))
+                    effects.extend(events::sent(self.errands.end_stages(number)));
+                    effects.push(Effect::Send(node, Wire::Cancel(number)));
                 }
                 answers::Effect::Deliver(number, event) => effects.push(match self.asked_by.get(&number) {
                     Some(node) => Effect::Send(*node, Wire::Event(number, event)),
                     None => Effect::Deliver(number, event, None),
                 }),
                 answers::Effect::End(number, event, moves) => {
+                    effects.extend(events::sent(self.errands.end_stages(number)));
                     if let Some(router) = &mut self.router {
                         router.ended(number, &event, now);
                     }
@@ -375,6 +394,8 @@ impl Coordinator {
             report: None,
             gate_counters: None,
             speeds: None,
+            model_speeds: ModelSpeeds::new(),
+            capacity: NodeCapacity::default(),
             spent: None,
             sent_spent: None,
             instance: 0,
@@ -396,7 +417,9 @@ impl Coordinator {
             next.extend(self.answers.drop_answer(number));
         }
         next.extend(self.answers.lose(node, now));
-        self.follow(next, now)
+        let mut effects = events::sent(self.errands.lose(node));
+        effects.extend(self.follow(next, now));
+        effects
     }
 
     pub fn on_message(
@@ -415,24 +438,10 @@ impl Coordinator {
         match wire {
             Wire::Close => self.lose(node, now),
             Wire::FromNode(message) => self.learn(node, *message, awake, now_s),
-            Wire::Event(answer, event) => {
-                if let Some(router) = &mut self.router {
-                    router.on_event(answer, &event, now);
-                }
-                let at = Duration::from_millis(now);
-                match (&event, self.answers.asked(answer)) {
-                    (GenerationEvent::Granted, Some(asked)) => {
-                        self.affinity.note(&PrefixHashes::of(asked), node, at);
-                    }
-                    (GenerationEvent::Finished { accounting, .. }, Some(asked))
-                        if self.answers.is_whole(answer, accounting) =>
-                    {
-                        self.prefills.note(asked, accounting, at);
-                    }
-                    _ => {}
-                }
-                let next = self.answers.on_event(node, node, answer, event, now);
-                self.follow(next, now)
+            Wire::Event(number, event) => self.on_event(node, number, event, now),
+            Wire::Standby(turn) => {
+                self.queue_copy(*turn, node, Some(node), now);
+                Vec::new()
             }
             Wire::Open(answer, request) => {
                 self.asked_by.insert(answer, node);
@@ -465,6 +474,8 @@ impl Coordinator {
             }
             NodeMessage::Spent(batch) => connected.spent = Some(batch),
             NodeMessage::Speeds(speeds) => connected.speeds = Some(speeds),
+            NodeMessage::ModelSpeeds(speeds) => connected.model_speeds = speeds,
+            NodeMessage::Capacity(capacity) => connected.capacity = *capacity,
             NodeMessage::Evicted => return vec![Effect::Commit(Command::RevokeNode { node, now_s })],
             _ => {}
         }

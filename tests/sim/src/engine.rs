@@ -4,9 +4,16 @@
 //! Its clock stops while the machine is halted. It is lazy: all steps between two external events run at once.
 
 mod copies;
+mod disk;
+mod downloads;
+mod intake;
 mod reported;
+mod saves;
 mod sequence;
+mod stages;
+mod standby;
 mod wedged;
+mod work;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,13 +24,15 @@ use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
     Accounting, Class, EngineKnobs, Failure, FinishReason, ModelName, ModelRecord, PerClass, Request, limits,
 };
-use pomona_sched::{Caching, Decision, NewSequence, Refusal, Scheduler, SequenceId, Steadiness, Step, Tier};
+use pomona_sched::{Caching, Decision, Scheduler, SequenceId, Steadiness, Step, Tier};
 use pomona_tests::Random;
 
-use crate::mac::{Mac, Work};
-use crate::models::{row_cost, sparsity};
+use crate::mac::Mac;
+use crate::models::{prefill_cost, row_cost};
 use crate::tokens;
 use copies::Copies;
+pub use disk::Disk;
+pub use downloads::{Download, Restored, Source, Supply};
 use sequence::Sequence;
 pub use wedged::Wedged;
 
@@ -31,6 +40,8 @@ pub use wedged::Wedged;
 const EVENT_INTERVAL_US: u64 = 100_000;
 /// Interval of timeout checks in an idle engine, in microseconds.
 const IDLE_POLL_INTERVAL_US: u64 = 1_000_000;
+/// Interval of progress events before a first token, in microseconds. Endpoints wait ten minutes for one.
+const PROGRESS_INTERVAL_US: u64 = 60_000_000;
 
 /// Source of a request: one of the coordinators, or the node's own endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,6 +71,12 @@ struct Running {
 pub struct Engine {
     scheduler: Scheduler,
     copies: Copies,
+    pub disk: Option<Disk>,
+    /// By sequence. A standby copy has an id, but no sequence.
+    downloads: BTreeMap<SequenceId, Download>,
+    pub restored: Restored,
+    /// Events from between two calls of [`Engine::advance`].
+    unsent: Vec<EngineEvent>,
     sequences: BTreeMap<SequenceId, Sequence>,
     ids: BTreeMap<(Requester, u64), SequenceId>,
     models: BTreeMap<ModelName, ModelRecord>,
@@ -92,18 +109,15 @@ pub struct Engine {
     wedged: Option<(Wedged, Vec<Ask>)>,
 }
 
-fn not_begun(request: &Request) -> GenerationEvent {
-    GenerationEvent::Failed(Failure::ModelNotLoaded {
-        model: request.model.to_string(),
-        detail: "the engine is started anew".into(),
-    })
-}
-
 impl Engine {
     pub fn new(knobs: EngineKnobs, now: u64) -> Self {
         Self {
             scheduler: Scheduler::new(knobs),
             copies: Copies::default(),
+            disk: None,
+            downloads: BTreeMap::new(),
+            restored: Restored::default(),
+            unsent: Vec::new(),
             sequences: BTreeMap::new(),
             ids: BTreeMap::new(),
             models: BTreeMap::new(),
@@ -137,6 +151,8 @@ impl Engine {
         self.models.insert(record.name.clone(), record.clone());
         let kv = row_cost(record);
         self.scheduler.add_model(record.name.clone(), kv, record.context);
+        self.scheduler
+            .set_prefill_cost(&record.name, prefill_cost(&record.name));
     }
 
     pub fn has(&self, model: &ModelName) -> bool {
@@ -199,6 +215,14 @@ impl Engine {
     }
 
     pub fn set_memory_pressure(&mut self, is_short: bool) {
+        if is_short && !self.scheduler.is_under_pressure() {
+            let (budget, now) = (
+                self.scheduler.knobs().kv_budget_bytes,
+                Duration::from_micros(self.now),
+            );
+            self.scheduler.release_saves_before_eviction(budget, true, now);
+            self.save_due(now);
+        }
         self.scheduler.set_memory_pressure(is_short);
         if !self.sequences.is_empty() && !self.is_wedged() {
             self.reschedule();
@@ -212,67 +236,6 @@ impl Engine {
         if self.running.is_none() {
             self.due = self.now;
         }
-    }
-
-    /// Accepts or refuses a request; `None` while it is wedged.
-    pub fn start(&mut self, asked: (Requester, u64), request: Request) -> Option<GenerationEvent> {
-        match &mut self.wedged {
-            Some((_, waiting)) => {
-                waiting.push((asked, request));
-                None
-            }
-            None => Some(self.take(asked, request)),
-        }
-    }
-
-    fn take(&mut self, asked: (Requester, u64), request: Request) -> GenerationEvent {
-        // Some repeat the last tokens of `resume`.
-        let again = (asked.1 % 3) as u32;
-        let emitted = (request.resume.len() as u32).saturating_sub(again);
-        let id = self.last_id + 1;
-        let now = Duration::from_micros(self.now);
-        let seed = tokens::seed(&request.prompt);
-        let answer = (0..emitted).map(|position| tokens::token(seed, position));
-        let new = NewSequence {
-            id,
-            model: request.model.clone(),
-            class: request.class,
-            is_unmarked: request.has_default_class(),
-            tokens: request.prompt.iter().copied().chain(answer).collect(),
-            max_new: request.max_tokens.saturating_sub(emitted),
-            begun: !request.resume.is_empty(),
-            caching: Caching::of(&request),
-        };
-        if let Err(refusal) = self.scheduler.submit(new, now) {
-            return GenerationEvent::Failed(match refusal {
-                Refusal::UnknownModel => Failure::ModelNotLoaded {
-                    model: request.model.to_string(),
-                    detail: "not here".into(),
-                },
-                Refusal::ContextExceeded { tokens, context } => Failure::ContextExceeded { tokens, context },
-                Refusal::QueueFull { retry_after_s, .. } => Failure::Overloaded {
-                    detail: "queue is full".into(),
-                    retry_after_s,
-                },
-            });
-        }
-        self.last_id = id;
-        self.interrupt();
-        let sequence = Sequence {
-            asked,
-            seed,
-            emitted,
-            arrived: self.now,
-            started: None,
-            began: None,
-            cached: None,
-            unsent: Vec::new(),
-            request,
-        };
-        self.sequences.insert(id, sequence);
-        self.ids.insert(asked, id);
-        self.reschedule();
-        GenerationEvent::Granted
     }
 
     /// Microseconds after which a step of less urgent work looks for more urgent one.
@@ -305,43 +268,6 @@ impl Engine {
             running.ends = stops;
             self.due = self.due.min(stops);
         }
-    }
-
-    pub fn cancel(&mut self, asked: (Requester, u64)) {
-        self.forget_waiting(|one| one == asked);
-        if let Some(id) = self.ids.get(&asked).copied() {
-            self.scheduler.end(id);
-            if let Some(sequence) = self.forget(id).filter(|sequence| sequence.began.is_none()) {
-                self.note(sequence.first(self.now, true));
-            }
-            self.reschedule();
-        }
-    }
-
-    /// Fails all requests of a killed engine.
-    pub fn die(&mut self) -> Vec<EngineEvent> {
-        let ended = std::mem::take(&mut self.sequences).into_values();
-        let ended = ended.map(|sequence| match sequence.began.is_some() {
-            true => (sequence.asked, GenerationEvent::Failed(Failure::EngineLost)),
-            false => (sequence.asked, not_begun(&sequence.request)),
-        });
-        let waiting = self.wedged.take().into_iter().flat_map(|(_, waiting)| waiting);
-        let waiting = waiting.map(|(asked, request)| (asked, not_begun(&request)));
-        ended.chain(waiting).collect()
-    }
-
-    /// Cancels all answers of a lost coordinator.
-    pub fn cancel_all_of(&mut self, requester: Requester) {
-        self.forget_waiting(|(one, _)| one == requester);
-        let of_it = self.ids.range((requester, 0)..=(requester, u64::MAX));
-        let of_it: Vec<(Requester, u64)> = of_it.map(|(asked, _)| *asked).collect();
-        of_it.into_iter().for_each(|asked| self.cancel(asked));
-    }
-
-    fn forget(&mut self, id: SequenceId) -> Option<Sequence> {
-        let sequence = self.sequences.remove(&id)?;
-        self.ids.remove(&sequence.asked);
-        Some(sequence)
     }
 
     /// Queued and running requests.
@@ -394,7 +320,11 @@ impl Engine {
             }
             let now = Duration::from_micros(self.now);
             self.expire(now, &mut out);
+            self.save_due(now);
             self.admit(now);
+            if self.save_due(now) {
+                self.admit(now);
+            }
             match self.scheduler.compose(now) {
                 Decision::Idle => {
                     self.now = to.max(self.now);
@@ -414,17 +344,15 @@ impl Engine {
                     self.now = at;
                 }
                 Decision::Begin(step) => {
-                    let mut work = self.work_of(&step);
-                    let (whole, _) = mac.step(&work);
-                    work.moved = self.copies.take();
-                    let (takes, watts) = mac.step(&work);
+                    let (whole, _) = self.cost_of(mac, &step, 0);
+                    let moved = self.copies.take();
+                    let (takes, watts) = self.cost_of(mac, &step, moved);
                     let permille = self.noise();
                     let with_noise = |time: u64| time * permille / 1000;
                     self.begin(step, with_noise(takes), with_noise(whole), watts);
                 }
                 Decision::Resume(step) => {
-                    let work = self.work_of(&step);
-                    let (takes, watts) = mac.step(&work);
+                    let (takes, watts) = self.cost_of(mac, &step, 0);
                     let parked = self.parked.remove(&step.tier);
                     let (left, whole) = parked.unwrap_or((takes, takes));
                     self.begin(step, left, whole, watts);
@@ -445,6 +373,7 @@ impl Engine {
             sequence.started.get_or_insert(self.now);
             let prompt = sequence.request.prompt.len() as u32;
             sequence.cached.get_or_insert(admission.cached.min(prompt));
+            self.restore(admission.id, admission.cached, None);
         }
         for (model, op) in self.scheduler.kv_ops() {
             self.copies.follow(&model, op, row_cost(&self.models[&model]));
@@ -462,14 +391,6 @@ impl Engine {
             .cached_prefix(&asked.model, &asked.prompt, &Caching::of(asked))
     }
 
-    /// Random factor on a step's duration, in permille; one step in fifty is disturbed by other work.
-    fn noise(&mut self) -> u64 {
-        match self.noise.one_in(50) {
-            true => self.noise.between(1300, 1800),
-            false => self.noise.between(960, 1040),
-        }
-    }
-
     fn begin(&mut self, step: Step, takes: u64, whole: u64, watts: f64) {
         let slice = self.slice();
         let stops = takes > slice && step.is_interruptible() && self.scheduler.should_yield(&step);
@@ -481,24 +402,6 @@ impl Engine {
             whole,
             left: stops.then(|| takes - slice),
         });
-    }
-
-    fn work_of(&self, step: &Step) -> Work {
-        let record = &self.models[&step.model];
-        let cost = row_cost(record);
-        let mut work = Work {
-            weight_bytes: record.weight_bytes,
-            sparsity: sparsity(record),
-            ..Work::default()
-        };
-        for row in &step.rows {
-            work.kv_bytes += cost.of((row.start + row.len).into());
-            match row.len {
-                1 if row.emits => work.rows += 1,
-                len => work.prefill += len,
-            }
-        }
-        work
     }
 
     fn spend(&mut self, running: &Running, from: u64, to: u64) {
@@ -552,10 +455,7 @@ impl Engine {
             ..
         } = running;
         if left.is_none() {
-            let now = Duration::from_micros(self.now);
-            let took = Duration::from_micros(whole);
-            self.steadiness.note(&step, took, now);
-            self.prompts.extend(step.prompt(took));
+            self.learn(&step, Duration::from_micros(whole));
         }
         // Rows may have been cancelled.
         let is_there = |row: &pomona_sched::RowWork| self.scheduler.kv_slot(row.id).is_some();
@@ -645,5 +545,13 @@ impl Engine {
 
     fn flush_chunks(&mut self, out: &mut Vec<EngineEvent>) {
         out.extend(self.sequences.values_mut().filter_map(Sequence::chunk));
+        out.append(&mut self.unsent);
+        for (id, sequence) in &mut self.sequences {
+            let is_due = sequence.began.is_none() && self.now >= sequence.signalled + PROGRESS_INTERVAL_US;
+            if is_due && sequence.request.has_long_context() && self.scheduler.is_served(*id) {
+                sequence.signalled = self.now;
+                out.push((sequence.asked, GenerationEvent::Progress));
+            }
+        }
     }
 }

@@ -6,8 +6,10 @@
 //! |---|---|
 //! | `answers.rs` | endpoints of coordinators and nodes, in place of `common/dispatch` |
 //! | `engine.rs` | the product's scheduler; `mac.rs` gives its steps time and energy |
+//! | `engine/disk.rs`, `world/transfers.rs` | the disk cache, and KV from disks, other nodes and stages |
 //! | `mac.rs`, `macs.toml` | a Mac: speed, power, heat, memory, battery, and its person; each number has its source |
 //! | `day/`, `policy.rs` | a working day of a team, and the routers that Pomona is compared with |
+//! | `day/mixed.rs`, `day/conversation.rs`, `policy/by_load.rs` | that day with coding agents on mixed chips, and the earlier routing |
 //! | `trouble.rs`, `world/invariants.rs` | what happens to a cluster, and what every command of a leader must keep |
 //! | `gates/reference.rs` | when gates must act, by the table of `docs/gates.md` alone |
 //! | `quotas.rs`, `world/spills.rs` | what keys and clouds took, compared with what is counted |

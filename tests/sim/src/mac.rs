@@ -114,6 +114,10 @@ pub struct Work {
     pub rows: u32,
     /// Number of prompt tokens to compute.
     pub prefill: u32,
+    /// Their attention to the context, in prompt tokens that take as long.
+    pub attention: f64,
+    /// Further time for reading the weights, as a share of that of a dense model's.
+    pub read_overhead: f64,
     /// Bytes of KV caches and states that are read.
     pub kv_bytes: u64,
     /// Bytes of KV caches that are read and written to move them.
@@ -192,13 +196,13 @@ impl Mac {
     pub fn step(&self, work: &Work) -> (u64, f64) {
         let kind = &self.kind;
         let scale = work.weight_bytes as f64 / MEASURED_WEIGHTS;
-        let one = scale / kind.decode_tok_s.value;
+        let one = scale * (1.0 + work.read_overhead) / kind.decode_tok_s.value;
         let row = one * (8.0 / kind.batch_8.value - 1.0).max(0.0) / 7.0;
         // Tokens choose their experts independently, so a step reads more of them the more tokens it has.
         let read = 1.0 - work.sparsity.powi((work.rows + work.prefill).max(1) as i32);
         let weights = (one - row).max(0.0) * read;
         let active = 1.0 - work.sparsity;
-        let prompt = active * scale * f64::from(work.prefill) / kind.prefill_tok_s.value;
+        let prompt = active * scale * (f64::from(work.prefill) + work.attention) / kind.prefill_tok_s.value;
         let kv_bytes = work.kv_bytes as f64 + work.moved as f64;
         let kv = kv_bytes / (MEASURED_WEIGHTS * kind.decode_tok_s.value);
         let decode = active * f64::from(work.rows) * row + kv;

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use clap::{Parser, Subcommand};
+use pomona_common::EngineKnobs;
 use serde::Serialize;
 use serde_json::json;
 
@@ -17,10 +18,11 @@ use pomona_sim::day::figures::Figures;
 use pomona_sim::day::kept::{self, Kept};
 use pomona_sim::day::report::Report;
 use pomona_sim::day::traces::Hour;
+use pomona_sim::day::turns::Comparison;
 use pomona_sim::day::{self, Case};
 use pomona_sim::faults::{self, Faults};
 use pomona_sim::models::Agent;
-use pomona_sim::policy::{Policy, Tuning};
+use pomona_sim::policy::{Policy, Rules, Tuning};
 use pomona_sim::side_by_side::{AT_ONCE, side_by_side};
 
 /// Figures of simulated clusters.
@@ -34,6 +36,8 @@ struct Arguments {
 enum Command {
     /// A working day of eight people, under Pomona and under other ways to route.
     Day(DayArguments),
+    /// That day with coding agents on Macs of several chips, under routing by load and by finishing time.
+    Agents(AgentsArguments),
     /// Clusters in which machines die, sleep and stall, cables break, engines crash, memory runs short and sensors
     /// lie: what breaks.
     Faults(FaultsArguments),
@@ -54,6 +58,31 @@ struct FaultsArguments {
     #[arg(long)]
     until_broken: bool,
     /// Folder for what came of each seed, one JSON object a line.
+    #[arg(long, env = "POMONA_SIM_RAW")]
+    raw: Option<PathBuf>,
+}
+
+#[derive(clap::Args)]
+struct AgentsArguments {
+    /// Folder with the recorded traces of editors and batches; requests are drawn without it.
+    #[arg(long)]
+    traces: Option<PathBuf>,
+    /// The agents' model. Only `35b-a3b` and `27b` pay for long contexts, and can be prefilled in stages.
+    #[arg(long, default_value = "35b-a3b")]
+    agent: Agent,
+    /// How many days are drawn.
+    #[arg(long, default_value_t = 4)]
+    seeds: u64,
+    /// Seed of the first run.
+    #[arg(long, default_value_t = 1)]
+    first: u64,
+    /// Batch load beside the agents, percent of capacity.
+    #[arg(long, default_value_t = 0)]
+    load: u32,
+    /// Hours of the day that are run.
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=8))]
+    hours: u64,
+    /// Folder for the figures of each run, one JSON object a line.
     #[arg(long, env = "POMONA_SIM_RAW")]
     raw: Option<PathBuf>,
 }
@@ -98,6 +127,7 @@ struct DayArguments {
 fn main() -> anyhow::Result<()> {
     match Arguments::parse().command {
         Command::Day(arguments) => run_days(&arguments),
+        Command::Agents(arguments) => run_agents(&arguments),
         Command::Faults(arguments) => run_faults(&arguments),
     }
 }
@@ -140,12 +170,58 @@ fn run_faults(arguments: &FaultsArguments) -> anyhow::Result<()> {
     }
 }
 
-fn run_days(arguments: &DayArguments) -> anyhow::Result<()> {
-    let hour = match &arguments.traces {
+fn read_hour(traces: Option<&Path>) -> anyhow::Result<Hour> {
+    let hour = match traces {
         Some(folder) => Hour::read(folder)?,
         None => Hour::fitted(0),
     };
     println!("requests: {}", hour.source);
+    Ok(hour)
+}
+
+fn skipped(traces: Option<&Path>) -> Vec<&'static str> {
+    match traces {
+        Some(_) => Vec::new(),
+        None => vec!["recorded traces: give their folder with --traces"],
+    }
+}
+
+fn run_agents(arguments: &AgentsArguments) -> anyhow::Result<()> {
+    let hour = read_hour(arguments.traces.as_deref())?;
+    let seeds = arguments.first..arguments.first + arguments.seeds;
+    let cases = seeds.flat_map(|seed| {
+        Rules::ALL.map(|rules| Case {
+            agent: arguments.agent,
+            policy: Policy::Pomona,
+            rules: Some(rules),
+            // The product's own number of slots.
+            tuning: Tuning {
+                slots: EngineKnobs::default().batch.max_slots,
+                ..Tuning::BEST
+            },
+            load: arguments.load,
+            seed,
+            hours: arguments.hours,
+        })
+    });
+    let all = arguments.seeds * Rules::ALL.len() as u64;
+    let work = |case| day::run(case, &hour);
+    let runs = side_by_side(cases, work, |done, _| {
+        eprint!("\r{done} of {all} days");
+        true
+    })?;
+    eprintln!();
+    keep(arguments.raw.as_deref(), "agents.jsonl", &runs)?;
+    let comparison = Comparison::of(&runs);
+    print!("{}", comparison.table());
+    let skipped = skipped(arguments.traces.as_deref());
+    let figures = json!({ "agents": comparison.json(), "requests": hour.source, "ran": runs.len(), "skipped": skipped });
+    println!("{figures}");
+    Ok(())
+}
+
+fn run_days(arguments: &DayArguments) -> anyhow::Result<()> {
+    let hour = read_hour(arguments.traces.as_deref())?;
     let mut cases = Vec::new();
     for seed in arguments.first..arguments.first + arguments.seeds {
         for load in &arguments.loads {
@@ -157,6 +233,7 @@ fn run_days(arguments: &DayArguments) -> anyhow::Result<()> {
                     cases.push(Case {
                         agent: arguments.agent,
                         policy,
+                        rules: None,
                         tuning,
                         load: *load,
                         seed,
@@ -169,10 +246,7 @@ fn run_days(arguments: &DayArguments) -> anyhow::Result<()> {
     let runs = run_cases(cases, &hour, arguments)?;
     let report = Report::of(&runs);
     print!("{}", report.table());
-    let skipped = match arguments.traces {
-        Some(_) => Vec::new(),
-        None => vec!["recorded traces: give their folder with --traces"],
-    };
+    let skipped = skipped(arguments.traces.as_deref());
     let figures =
         json!({ "day": report.json(), "requests": hour.source, "ran": runs.len(), "skipped": skipped });
     println!("{figures}");

@@ -1,6 +1,8 @@
 //! A node: contacts, sessions, the target it follows, its engine, its reports, and its own endpoint.
 
+mod endpoint;
 mod ingress;
+mod offload;
 mod power;
 mod prompts;
 mod watched;
@@ -16,20 +18,19 @@ use pomona_common::policy::plan::NodeTarget;
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::unit::{Bytes, Reading};
-use pomona_common::{
-    Class, EngineKnobs, Fallback, ModelName, ModelRecord, NodeId, Request, ShedLevel, Shedding,
-};
+use pomona_common::{Class, EngineKnobs, ModelName, ModelRecord, NodeId, Request, ShedLevel, Shedding};
 use pomona_link::{Contacts, Source};
 use pomona_node_decide::{IngressTarget, Pacer, Promptness, Scarcity, Watchdog};
 
-use crate::answers::{self, Answers};
+use crate::answers::Answers;
 use crate::cluster::BEGAN_S;
 use crate::engine::{Engine, EngineEvent, Requester};
 use crate::mac::Mac;
 use crate::machine::Machine;
+use crate::policy::Rules;
 use crate::quotas::Quota;
 use crate::wire::{End, IDLE_TIMEOUT_MS, Wire};
-use ingress::View;
+pub use offload::Offload;
 
 /// Milliseconds that a load takes.
 const LOAD_MS: u64 = 400;
@@ -92,6 +93,8 @@ pub struct Node {
     promptness: Promptness,
     /// Whether requests that would be late here go elsewhere first.
     pub leaves_late: bool,
+    /// Rules for unmarked turns. With them, it also reports its contexts.
+    pub offload: Option<Offload>,
     /// Error of its wall clock, in seconds.
     pub clock_off_s: i64,
 }
@@ -157,6 +160,7 @@ impl Node {
             scarcity: Scarcity::default(),
             promptness: Promptness::new(id),
             leaves_late: true,
+            offload: None,
             clock_off_s: 0,
         }
     }
@@ -182,7 +186,9 @@ impl Node {
         self.wedged = old.wedged;
         self.engine.tokens = old.engine.tokens;
         (self.engine.prefilled, self.busy_s) = (old.engine.prefilled, old.busy_s);
-        self.engine.cached = old.engine.cached;
+        (self.engine.cached, self.engine.restored) = (old.engine.cached, old.engine.restored);
+        self.engine.set_disk(old.engine.disk);
+        self.offload = old.offload.map(|offload| Offload::new(offload.rules));
     }
 
     /// Time of its engine's next event, in milliseconds of the simulation.
@@ -211,6 +217,7 @@ impl Node {
                 Requester::Here => {
                     let place = IngressTarget::Here;
                     self.note_end(number, &event, now);
+                    effects.extend(self.ask_for_copy(number, &event));
                     let next = self.answers.on_event(place, self.id, number, event, now);
                     effects.extend(self.follow(next, now));
                 }
@@ -219,84 +226,14 @@ impl Node {
         effects
     }
 
-    /// Carries out its answers' actions.
-    fn follow(&mut self, next: Vec<answers::Effect<IngressTarget>>, now: u64) -> Vec<Effect> {
-        let mut effects = Vec::new();
-        for one in next {
-            match one {
-                answers::Effect::Open(IngressTarget::Here, number, request) => {
-                    if let Some(event) = self.start((Requester::Here, number), *request) {
-                        let place = IngressTarget::Here;
-                        let next = self.answers.on_event(place, self.id, number, event, now);
-                        effects.extend(self.follow(next, now));
-                    }
-                }
-                answers::Effect::Open(IngressTarget::Coordinator(to), number, request) => {
-                    let is_made_here = self.engine.makes((Requester::Here, number)).is_some();
-                    if request.class == Class::Interactive
-                        && is_made_here
-                        && !self.may_leave(number, &request, now)
-                    {
-                        effects.push(Effect::Strays(number));
-                    }
-                    effects.push(Effect::Send(to, Wire::Open(number, request)));
-                }
-                answers::Effect::Cancel(IngressTarget::Here, number) => {
-                    self.engine.cancel((Requester::Here, number));
-                }
-                answers::Effect::Cancel(IngressTarget::Coordinator(to), number) => {
-                    effects.push(Effect::Send(to, Wire::Cancel(number)));
-                }
-                answers::Effect::Deliver(number, event) => effects.push(Effect::Deliver(number, event, None)),
-                answers::Effect::End(number, event, moves) => {
-                    effects.push(Effect::Deliver(number, event, Some(moves)));
-                }
-            }
+    /// Asks for a standby copy of a turn that has ended here, if its owner wants that.
+    fn ask_for_copy(&self, number: u64, event: &GenerationEvent) -> Option<Effect> {
+        let is_asked = self.offload.as_ref()?.rules == Rules::OptedIn;
+        if !is_asked || !matches!(event, GenerationEvent::Finished { .. }) {
+            return None;
         }
-        effects
-    }
-
-    /// Handles a client's request.
-    pub fn ask(&mut self, number: u64, request: Request, now: u64) -> Vec<Effect> {
-        let mut effects = self.catch_up(now);
-        let (class, model) = (request.class, request.model.clone());
-        let hold = Fallback::of(class).hold().as_millis() as u64;
-        let view = self.view(Some(&request), now);
-        let may_leave = self.may_leave(number, &request, now);
-        self.answers.ask(number, request, hold, now);
-        let next = self.answers.advance_one(number, &view, now);
-        let strays = class == Class::Interactive
-            && !may_leave
-            && self.engine.has(&model)
-            && !self.engine.is_wedged()
-            && next
-                .iter()
-                .any(|effect| matches!(effect, answers::Effect::Open(IngressTarget::Coordinator(_), ..)));
-        if strays {
-            effects.push(Effect::Strays(number));
-        }
-        effects.extend(self.follow(next, now));
-        effects
-    }
-
-    /// Cancels a client's request.
-    pub fn give_up(&mut self, number: u64, now: u64) -> Vec<Effect> {
-        let mut effects = self.catch_up(now);
-        let next = self.answers.drop_answer(number);
-        effects.extend(self.follow(next, now));
-        effects
-    }
-
-    /// Routing input of its endpoint; `asked` is the new request, if any.
-    fn view(&self, asked: Option<&Request>, now: u64) -> View {
-        View {
-            shed_level: self.shedding.1.shed_level,
-            loaded: self.engine.models().map(|record| record.name.clone()).collect(),
-            expected: self.loading.keys().cloned().collect(),
-            reachable: self.sessions.keys().copied().collect(),
-            is_late: asked.is_some_and(|asked| self.is_late(asked, 0, now)),
-            late: self.late(now),
-        }
+        let turn = Box::new(self.answers.asked(number)?.clone());
+        Some(Effect::Send(*self.sessions.keys().next()?, Wire::Standby(turn)))
     }
 
     pub fn tick(&mut self, now: u64) -> Vec<Effect> {
@@ -323,13 +260,12 @@ impl Node {
         }
         self.end_loads(awake);
         if !self.answers.is_empty() {
-            let view = self.view(None, now);
-            let next = self.answers.tick(&view, now);
-            effects.extend(self.follow(next, now));
+            effects.extend(self.advance_answers(now));
         }
         if awake >= self.reported + REPORT_INTERVAL_MS {
             self.reported = awake;
             self.keep_pace(now);
+            self.observe_load(now);
             effects.extend(self.watch(now));
             effects.extend(self.reports(now));
         }
@@ -362,12 +298,21 @@ impl Node {
             first_tokens,
         }));
         let speeds = NodeMessage::Speeds(self.engine.speeds());
+        let model_speeds = NodeMessage::ModelSpeeds(self.engine.model_speeds());
+        let capacity = self.offload.as_ref().map(|_| self.engine.capacity());
+        let capacity = capacity.map(|capacity| NodeMessage::Capacity(Box::new(capacity)));
         let mut effects = Vec::new();
         for to in self.sessions.keys() {
             let spent = self.quota.unsent_batch(*to).map(NodeMessage::Spent);
-            let messages = [report.clone(), gate_counters.clone(), speeds.clone()]
-                .into_iter()
-                .chain(spent);
+            let messages = [
+                report.clone(),
+                gate_counters.clone(),
+                speeds.clone(),
+                model_speeds.clone(),
+            ]
+            .into_iter()
+            .chain(capacity.clone())
+            .chain(spent);
             effects.extend(messages.map(|message| Effect::Send(*to, Wire::FromNode(Box::new(message)))));
         }
         effects
@@ -437,7 +382,7 @@ impl Node {
             _ => return Vec::new(),
         }
         let mut effects = match wire {
-            Wire::KeepAlive | Wire::FromNode(_) => return Vec::new(),
+            Wire::KeepAlive | Wire::FromNode(_) | Wire::Standby(_) => return Vec::new(),
             _ => self.catch_up(now),
         };
         match wire {
@@ -458,7 +403,7 @@ impl Node {
                 let next = self.answers.on_event(place, node, answer, event, now);
                 effects.extend(self.follow(next, now));
             }
-            Wire::KeepAlive | Wire::FromNode(_) => {}
+            Wire::KeepAlive | Wire::FromNode(_) | Wire::Standby(_) => {}
         }
         effects
     }
@@ -531,7 +476,8 @@ impl Node {
         let fresh = Engine::new(self.knobs.shed(self.shedding.1), self.machine.running(now) * 1000);
         let mut old = std::mem::replace(&mut self.engine, fresh);
         (self.engine.tokens, self.engine.prefilled) = (old.tokens, old.prefilled);
-        self.engine.cached = old.cached;
+        (self.engine.cached, self.engine.restored) = (old.cached, old.restored);
+        self.engine.set_disk(old.disk.take());
         effects.extend(self.pass_on(old.die(), now));
         self.loading.clear();
         self.watchdog = Watchdog::default();

@@ -1,6 +1,8 @@
 //! Routing policies of other products, to compare Pomona with on the same requests and Macs. Their rules follow their
 //! source code; [`Tuning`] holds the settings that an operator would adjust.
 
+pub mod by_load;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -66,6 +68,32 @@ impl fmt::Display for Policy {
             Policy::Sticky => "sticky",
             Policy::Latency => "latency-based",
             Policy::Score => "score-based",
+        })
+    }
+}
+
+/// Versions and settings of Pomona's own routing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Rules {
+    /// See [`by_load`].
+    ByLoad,
+    /// The product with its default settings.
+    Defaults,
+    /// Every laptop's owner bounds the slowdown at 2, prefers a faster rack, and asks for standby copies.
+    OptedIn,
+}
+
+impl Rules {
+    pub const ALL: [Rules; 3] = [Rules::ByLoad, Rules::Defaults, Rules::OptedIn];
+}
+
+impl fmt::Display for Rules {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Rules::ByLoad => "by load",
+            Rules::Defaults => "defaults",
+            Rules::OptedIn => "opted in",
         })
     }
 }

@@ -1,5 +1,6 @@
 //! Clusters that come through whatever happens.
 
+mod kv;
 mod memory;
 mod offload;
 mod slowed;

@@ -65,12 +65,7 @@ fn founding() -> Vec<Command> {
 }
 
 pub fn request(model: ModelName, class: Class, tokens: u32) -> ClientRequest {
-    ClientRequest {
-        model,
-        class,
-        prompt: vec![tokens, 7, 7, 7],
-        tokens,
-    }
+    ClientRequest::new(model, class, vec![tokens, 7, 7, 7], tokens)
 }
 
 pub fn ask(coordinator: u64, model: ModelName, class: Class, tokens: u32) -> Action {

@@ -31,6 +31,8 @@ pub enum Wire {
     Open(u64, Box<Request>),
     Event(u64, GenerationEvent),
     Cancel(u64),
+    /// A node asks for a standby copy of a turn that it has answered at its own endpoint.
+    Standby(Box<Request>),
     KeepAlive,
     Close,
 }

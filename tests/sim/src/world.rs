@@ -5,6 +5,7 @@ pub mod client;
 pub mod invariants;
 mod miscounts;
 pub mod spills;
+mod transfers;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Write as _;
@@ -204,6 +205,7 @@ impl World {
             Id::Node(node) => {
                 let effects = self.nodes[node].tick(self.now);
                 self.apply_node_effects(node, effects);
+                self.move_kv(node);
                 if self.nodes[node].mac.has_gone_out() {
                     self.nodes[node].machine.sleep(self.now);
                 }

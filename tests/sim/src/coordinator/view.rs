@@ -4,13 +4,17 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pomona_common::{NodeId, Request, Seek, ShedLevel};
-use pomona_decide::dispatch::{Cluster, History, NodeSnapshot, Search};
-use pomona_routing::{PrefixHashes, PrefixHit, Route};
+use pomona_common::protocol::control::STAGES_SINCE;
+use pomona_common::request::stage::SharedPrefill;
+use pomona_common::{Class, NodeId, Request, Seek, ShedLevel};
+use pomona_decide::dispatch::{Cluster, KvSource, NodeSnapshot, Search};
+use pomona_decide::stages::stage_request;
+use pomona_routing::{Holders, PrefixHashes, PrefixHit};
 
+use super::errands::StageRequests;
 use super::{Connected, Coordinator};
 use crate::answers::Targets;
-use crate::policy::Seen;
+use crate::policy::{Seen, by_load};
 
 /// Grant timeout of a node, in milliseconds.
 const GRANT_TIMEOUT_MS: u64 = 5_000;
@@ -18,6 +22,8 @@ const GRANT_TIMEOUT_MS: u64 = 5_000;
 pub(super) struct View<'a> {
     pub(super) coordinator: &'a Coordinator,
     pub(super) in_flight: RefCell<Vec<NodeId>>,
+    /// Stages that were planned, by the number of their answer.
+    pub(super) offered: RefCell<Vec<(u64, StageRequests)>>,
     pub(super) now: u64,
     pub(super) now_s: u64,
 }
@@ -29,7 +35,8 @@ impl View<'_> {
         self.coordinator.affinity.warm(&PrefixHashes::of(request), now)
     }
 
-    fn snapshot(&self) -> Cluster<'_> {
+    pub(super) fn snapshot(&self, request: &Request) -> Cluster<'_> {
+        let is_by_load = self.coordinator.by_load.is_some();
         let awake = self.coordinator.machine.awake(self.now);
         let in_flight = self.in_flight.borrow();
         let mut nodes = Vec::new();
@@ -39,8 +46,13 @@ impl View<'_> {
                 report: connected.report.as_ref().map(|(_, report)| report.clone()),
                 report_age: connected.report_age(awake),
                 in_flight: in_flight.iter().filter(|target| *target == id).count() as u32,
-                // Simulated nodes report no capacity: their engines refuse by themselves.
-                context: None,
+                context: connected.capacity.context(&request.model),
+                speed: connected.model_speeds.get(&request.model).copied(),
+                protocol: if is_by_load {
+                    by_load::PROTOCOL
+                } else {
+                    STAGES_SINCE
+                },
                 // Simulated models have one version.
                 is_outdated: false,
                 is_blind: false,
@@ -53,23 +65,58 @@ impl View<'_> {
         }
     }
 
-    /// The nodes that the product would ask, in its order.
-    fn tries(&self, request: &Request, avoid: &[NodeId]) -> Vec<Route> {
+    fn search<'a>(&self, request: &'a Request, avoid: &'a [NodeId]) -> Search<'a> {
         let number = request.id.bits() as u64;
-        let search = Search {
+        Search {
             request,
             avoid,
             ingress: self.coordinator.asked_by.get(&number).copied(),
+        }
+    }
+
+    /// The nodes that the product would ask, in its order.
+    fn tries(&self, request: &Request, avoid: &[NodeId]) -> Vec<NodeId> {
+        let (search, cluster) = (self.search(request, avoid), self.snapshot(request));
+        let now = Duration::from_millis(self.now);
+        let by_load = self.coordinator.by_load.as_ref();
+        let by_load = by_load.filter(|_| request.class != Class::Batch);
+        let hits = match by_load {
+            Some(_) => self.warm(request),
+            None => self
+                .coordinator
+                .affinity
+                .hits(request.class, &PrefixHashes::of(request), now),
         };
-        let hits = self.warm(request);
-        let history = History {
-            hits: &hits,
-            prefills: &self.coordinator.prefills,
-            now: Duration::from_millis(self.now),
+        let candidates = cluster.worth_asking(search, cluster.candidates(request, &hits));
+        match by_load {
+            Some(by_load) => by_load.order(&candidates, &request.model, avoid, now),
+            None => search
+                .tries(candidates)
+                .into_iter()
+                .map(|route| route.node)
+                .collect(),
+        }
+    }
+
+    /// The connected nodes from which `target` may fetch a request's KV, best first.
+    fn kv_sources(&self, cluster: &Cluster<'_>, request: &Request, target: NodeId) -> Vec<KvSource> {
+        let (affinity, now) = (&self.coordinator.affinity, Duration::from_millis(self.now));
+        let find = |id: NodeId| cluster.nodes.iter().find(|node| node.id == id);
+        let sources = if self.coordinator.by_load.is_some() {
+            by_load::kv_sources(affinity, request, Some(target), now)
+        } else {
+            let holders = Holders {
+                replicas: &cluster.rendezvous_order(request),
+                is_live: &|id| find(id).is_some_and(|node| !node.report_age.is_late()),
+            };
+            affinity.kv_sources_among((request, &PrefixHashes::of(request)), target, holders, now)
         };
-        let cluster = self.snapshot();
-        let loaded = cluster.candidates(request, history);
-        search.tries(cluster.worth_asking(search, loaded))
+        let source = |node: &NodeSnapshot| KvSource {
+            node: node.id,
+            protocol: node.protocol,
+            report_age: node.report_age,
+        };
+        sources.into_iter().filter_map(find).map(source).collect()
     }
 
     /// Input for other routers: nodes with the model, their prefix hits and their users' activity.
@@ -98,19 +145,35 @@ impl Targets<NodeId> for View<'_> {
         }
         let order = self.tries(request, avoid).into_iter();
         // The machines are chosen here.
-        order.map(|route| (route.node, Seek::Any)).collect()
+        order.map(|node| (node, Seek::Any)).collect()
     }
 
     fn shed_level(&self, place: NodeId) -> ShedLevel {
         self.coordinator.state.shedding(place).shed_level
     }
 
+    fn prepare(&self, request: &Request, place: NodeId, avoid: &[NodeId]) -> Request {
+        // Other routers move no KV.
+        if self.coordinator.router.is_some() {
+            let mut sent = request.clone();
+            sent.hints.kv_source = None;
+            return sent;
+        }
+        let (search, cluster) = (self.search(request, avoid), self.snapshot(request));
+        let sources = self.kv_sources(&cluster, request, place);
+        let mut sent = search.request_for(cluster.state, place, STAGES_SINCE, sources);
+        if let Ok(plan) = cluster.stage_plan(SharedPrefill::default(), search, place) {
+            plan.announce(request, &mut sent);
+            let stages = plan.stages.iter();
+            let stages = stages.map(|(node, stage)| (*node, stage_request(&sent, *stage)));
+            let number = request.id.bits() as u64;
+            self.offered.borrow_mut().push((number, stages.collect()));
+        }
+        sent
+    }
+
     fn better(&self, request: &Request, than: NodeId) -> Option<NodeId> {
-        let handover = Request {
-            seek: Seek::Better,
-            ..request.clone()
-        };
-        self.tries(&handover, &[than]).first().map(|route| route.node)
+        self.tries(request, &[than]).first().copied()
     }
 
     fn chosen(&self, place: NodeId) {

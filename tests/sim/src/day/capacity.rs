@@ -46,12 +46,8 @@ pub fn of_machine(machine: &Machine, agent: Agent, talks: &[Vec<&Recorded>], ran
             };
             asked += 1;
             under_way.insert(asked, turns);
-            let request = ClientRequest {
-                model: model.name.clone(),
-                class: Class::Batch,
-                prompt: tokens(request),
-                tokens: request.answer,
-            };
+            let request =
+                ClientRequest::new(model.name.clone(), Class::Batch, tokens(request), request.answer);
             engine.start((Requester::Here, asked), request.numbered(asked));
         }
         engine.advance(&mac, now * 1000);

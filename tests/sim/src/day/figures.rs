@@ -10,8 +10,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::day::Case;
+use crate::engine::Restored;
 use crate::mac::{Kind, MEASURED_WEIGHTS};
-use crate::policy::Policy;
+use crate::policy::{Policy, Rules};
 
 /// Milliseconds of the budget beside the prompt's own.
 const TTFT_BUDGET_MS: f64 = 800.0;
@@ -88,6 +89,27 @@ pub struct Share {
     pub hot_s: (f64, f64),
 }
 
+/// The agents' turns of one day.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Turns {
+    pub rules: Rules,
+    pub count: usize,
+    /// Tries that ended in an error.
+    pub failed: usize,
+    pub mean_s: f64,
+    pub p50_s: f64,
+    pub p95_s: f64,
+    /// Prompt tokens, and those of them that no cache had.
+    pub prompt_tokens: u64,
+    pub uncached_tokens: u64,
+    pub restored: Restored,
+    /// Bytes of standby copies, and the most that one disk has written in all.
+    pub copied_bytes: u64,
+    pub most_written_bytes: u64,
+    /// Number of turns by the role and chip of the machine that finished them.
+    pub by_machine: BTreeMap<String, usize>,
+}
+
 /// Results of one simulated day.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Figures {
@@ -118,6 +140,9 @@ pub struct Figures {
     pub refused: usize,
     pub unfinished: usize,
     pub machines: Vec<Share>,
+    /// Of a day with coding agents.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub turns: Option<Turns>,
     /// Steps of the ladder.
     #[serde(rename = "rungs")]
     pub shed_levels: usize,

@@ -42,6 +42,8 @@ pub struct Machine {
     pub mac: Mac,
     pub knobs: EngineKnobs,
     pub comfort: Option<Watts>,
+    /// Whether it stores the agents' model, beside the editors'.
+    pub has_agent: bool,
 }
 
 /// The team's machines, as this seed draws them.
@@ -60,12 +62,13 @@ pub fn machines(seed: u64) -> anyhow::Result<Vec<Machine>> {
                 kv_budget_bytes: (kv_gib * GIB as f64) as u64,
                 ..EngineKnobs::default()
             },
+            has_agent: true,
         }
     };
     Ok(FLEET.iter().map(machine).collect())
 }
 
-/// The cluster of these machines with one coordinator; everything is everywhere.
+/// The cluster of these machines with one coordinator; every model is wherever it is stored.
 pub fn world(seed: u64, machines: &[Machine], policy: Policy, tuning: Tuning, agent: Agent) -> World {
     let known = addresses(1);
     let models = [editor(), agent.record()];
@@ -84,7 +87,8 @@ pub fn world(seed: u64, machines: &[Machine], policy: Policy, tuning: Tuning, ag
     let nodes = machines.iter().enumerate().map(|(node, machine)| {
         let mut knobs = machine.knobs.clone();
         knobs.batch.max_slots = tuning.slots;
-        let mut node = Node::new(node_id(node), machine.mac.clone(), knobs, models.to_vec(), &known);
+        let stored = models[..1 + usize::from(machine.has_agent)].to_vec();
+        let mut node = Node::new(node_id(node), machine.mac.clone(), knobs, stored, &known);
         node.is_paced = policy == Policy::Pomona;
         node.leaves_late = policy == Policy::Pomona;
         node.guards_memory = policy == Policy::Pomona;

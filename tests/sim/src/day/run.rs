@@ -8,13 +8,14 @@ use pomona_common::Class;
 use pomona_tests::Random;
 
 use crate::cluster::node_id;
-use crate::day::capacity;
+use crate::day::agents::Agents;
 use crate::day::case::Case;
-use crate::day::figures::{Figures, Interactive, Share, budget, minutes, percentile};
+use crate::day::figures::{Figures, Interactive, Share, Turns, budget, minutes, percentile};
 use crate::day::fleet::{self, Machine, PEOPLE};
 use crate::day::load::{AT_ONCE, Due, HOURS, LENGTH, Load, conversations};
 use crate::day::people::Day;
 use crate::day::traces::{Hour, tokens};
+use crate::day::{capacity, mixed};
 use crate::models::editor;
 use crate::policy::Policy;
 use crate::wire::Id;
@@ -25,6 +26,8 @@ use crate::world::client::{ClientRequest, End};
 const PRELOAD_MS: u64 = 60_000;
 /// Milliseconds until a refused batch request is sent again.
 const RETRY_DELAY_MS: u64 = 10_000;
+/// Milliseconds between two looks at the agents.
+const AGENT_INTERVAL_MS: u64 = 200;
 
 struct Running<'a> {
     case: Case,
@@ -32,6 +35,7 @@ struct Running<'a> {
     load: &'a Load,
     people: &'a [Day],
     world: World,
+    agents: Option<Agents>,
     /// Answers under way, by their number: which request each is.
     asked: BTreeMap<u64, usize>,
     /// Requests that are asked again, and when.
@@ -63,10 +67,16 @@ struct Tools {
 /// # Errors
 /// The data file of the Macs is not as described.
 pub fn run(case: Case, hour: &Hour) -> anyhow::Result<Figures> {
-    let machines = fleet::machines(case.seed)?;
+    let machines = match case.rules {
+        None => fleet::machines(case.seed)?,
+        Some(_) => mixed::machines(case.seed, case.agent)?,
+    };
     let mut random = Random::new(case.seed ^ 0xda7);
     let talks = conversations(hour, case.agent.record().context);
-    let of_machine = |machine: &Machine| capacity::of_machine(machine, case.agent, &talks, &mut random);
+    let of_machine = |machine: &Machine| match case.load > 0 && machine.has_agent {
+        true => capacity::of_machine(machine, case.agent, &talks, &mut random),
+        false => 0.0,
+    };
     let capacities: Vec<f64> = machines.iter().map(of_machine).collect();
     let capacity: f64 = capacities.iter().sum();
     let people: Vec<Day> = (0..PEOPLE)
@@ -75,6 +85,10 @@ pub fn run(case: Case, hour: &Hour) -> anyhow::Result<Figures> {
     let wanted = capacity * f64::from(case.load) / 100.0;
     let load = Load::deal(hour, &people, wanted, case.agent.record().context, &mut random);
     let mut world = fleet::world(case.seed, &machines, case.policy, case.tuning, case.agent);
+    let agents = case.rules.map(|rules| {
+        mixed::set_rules(&mut world, rules);
+        Agents::new(case.seed, case.agent.record().name, &people, PRELOAD_MS)
+    });
     for (at, action) in people.iter().flat_map(|day| &day.actions) {
         world.at(PRELOAD_MS + at, action.clone());
     }
@@ -84,6 +98,7 @@ pub fn run(case: Case, hour: &Hour) -> anyhow::Result<Figures> {
         load: &load,
         people: &people,
         world,
+        agents,
         asked: BTreeMap::new(),
         again: BTreeSet::new(),
         talks: BTreeMap::new(),
@@ -112,8 +127,7 @@ impl Running<'_> {
             let Some(at) = at.filter(|at| *at < end) else {
                 break;
             };
-            self.world.run_until(at);
-            self.collect();
+            self.run_until(at);
             if let Some((_, index)) = again.filter(|(again, _)| *again == at) {
                 self.again.pop_first();
                 self.ask(index);
@@ -121,8 +135,22 @@ impl Running<'_> {
                 self.comes(index);
             }
         }
-        self.world.run_until(end);
+        self.run_until(end);
+    }
+
+    fn run_until(&mut self, end: u64) {
+        while self.agents.is_some() && self.world.now + AGENT_INTERVAL_MS < end {
+            self.step(self.world.now + AGENT_INTERVAL_MS);
+        }
+        self.step(end);
+    }
+
+    fn step(&mut self, to: u64) {
+        self.world.run_until(to);
         self.collect();
+        if let Some(agents) = &mut self.agents {
+            agents.act(&mut self.world, self.people, to.saturating_sub(PRELOAD_MS));
+        }
     }
 
     /// Sends a due request at once, or queues it with the person's tools.
@@ -196,10 +224,8 @@ impl Running<'_> {
             _ => Id::Coordinator(1),
         };
         let asked = ClientRequest {
-            model,
-            class,
-            prompt: tokens(request),
-            tokens: request.answer,
+            is_marked: *interactive && self.agents.is_some(),
+            ..ClientRequest::new(model, class, tokens(request), request.answer)
         };
         match self.world.ask(entry, asked, Some(node_id(*owner))) {
             Some(number) => {
@@ -217,9 +243,13 @@ impl Running<'_> {
     /// Looks at the answers that have ended.
     fn collect(&mut self) {
         for number in std::mem::take(&mut self.world.ended) {
-            let (Some(client), Some(index)) =
-                (self.world.clients.remove(&number), self.asked.remove(&number))
-            else {
+            let Some(client) = self.world.clients.remove(&number) else {
+                continue;
+            };
+            let Some(index) = self.asked.remove(&number) else {
+                if let Some(agents) = &mut self.agents {
+                    agents.on_end(number, &client, self.world.now);
+                }
                 continue;
             };
             let finished = client.end == Some(End::Finished);
@@ -291,19 +321,13 @@ impl Running<'_> {
             joules: node.joules,
             hot_s: node.hot_s,
         });
-        let mut by_chip: BTreeMap<String, f64> = BTreeMap::new();
-        for owner in 0..PEOPLE {
-            let of_owner = self.interactive.iter().filter(|one| one.owner == owner).copied();
-            let (_, missed) = minutes(&of_owner.collect::<Vec<Interactive>>());
-            let chip = self.machines[owner].mac.kind.chip.clone();
-            *by_chip.entry(chip).or_default() += missed as f64;
-        }
+        let agents = self.case.rules.zip(self.agents.as_ref());
         Figures {
             policy: self.case.policy,
             load: self.case.load,
             seed: self.case.seed,
             missed_minutes: missed as f64 / PEOPLE as f64,
-            missed_by_chip: by_chip,
+            missed_by_chip: self.missed_by_chip(),
             asked_minutes: asked as f64 / PEOPLE as f64,
             ttft_p50: percentile(&ttft, 0.5),
             ttft_p95: percentile(&ttft, 0.95),
@@ -317,11 +341,23 @@ impl Running<'_> {
             refused: self.refused,
             unfinished: aggregate - self.finished,
             machines: machines.collect(),
+            turns: agents.map(|(rules, agents)| Turns::of(rules, agents, &self.world)),
             shed_levels: self.world.shed_levels.len(),
             broken: self.world.broken.len(),
             first_broken: self.world.broken.first().cloned(),
             speed,
         }
+    }
+
+    fn missed_by_chip(&self) -> BTreeMap<String, f64> {
+        let mut by_chip: BTreeMap<String, f64> = BTreeMap::new();
+        for owner in 0..PEOPLE {
+            let of_owner = self.interactive.iter().filter(|one| one.owner == owner).copied();
+            let (_, missed) = minutes(&of_owner.collect::<Vec<Interactive>>());
+            let chip = self.machines[owner].mac.kind.chip.clone();
+            *by_chip.entry(chip).or_default() += missed as f64;
+        }
+        by_chip
     }
 }
 
@@ -339,6 +375,7 @@ mod tests {
             let tuning = Tuning::BEST;
             let case = Case {
                 agent: Agent::Dense,
+                rules: None,
                 policy,
                 tuning,
                 load: 70,

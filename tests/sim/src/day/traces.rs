@@ -119,7 +119,7 @@ impl Hour {
 }
 
 /// Mean and deviation of the logarithms of lengths, and the longest.
-type LogNormal = (f64, f64, u32);
+pub(super) type LogNormal = (f64, f64, u32);
 
 /// How conversations of Mooncake's trace go on.
 struct Turns {
@@ -194,7 +194,7 @@ impl Fit {
     }
 }
 
-fn length(random: &mut Random, (mean, deviation, most): LogNormal) -> u32 {
+pub(super) fn length(random: &mut Random, (mean, deviation, most): LogNormal) -> u32 {
     ((mean + deviation * normal(random)).exp() as u32).clamp(1, most)
 }
 

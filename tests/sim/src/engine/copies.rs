@@ -34,6 +34,11 @@ impl Copies {
         };
     }
 
+    /// Counts bytes that are exported or imported.
+    pub(super) fn add(&mut self, bytes: u64) {
+        self.bytes += 2 * bytes;
+    }
+
     /// Forgets an unloaded model.
     pub(super) fn forget(&mut self, model: &ModelName) {
         self.slabs.retain(|(of, _), _| of != model);

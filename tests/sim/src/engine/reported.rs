@@ -3,11 +3,14 @@
 use std::time::Duration;
 
 use pomona_common::Class;
+use pomona_common::machine::capacity::{EngineCapacity, NodeCapacity};
 use pomona_common::machine::gate_counters::{FirstToken, Speeds};
 use pomona_common::machine::report::{ClassReport, EngineReport, LoadedModel};
+use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds};
 use pomona_sched::SequenceCounts;
 
 use super::Engine;
+use crate::models::staging;
 
 impl Engine {
     pub fn report(&mut self) -> EngineReport {
@@ -52,6 +55,34 @@ impl Engine {
         Speeds {
             steps_percent: self.steadiness.percent(Duration::from_micros(self.now)),
             ..Speeds::default()
+        }
+    }
+
+    /// The speeds that the scheduler has measured.
+    pub fn model_speeds(&self) -> ModelSpeeds {
+        let now = Duration::from_micros(self.now);
+        let speeds = self.models.values().map(|record| {
+            let speed = ModelSpeed {
+                staging: staging(record),
+                ..self.scheduler.model_speed(&record.name, now)
+            };
+            (record.name.clone(), speed)
+        });
+        speeds.collect()
+    }
+
+    /// The usable contexts of its models.
+    pub fn capacity(&self) -> NodeCapacity {
+        let models = self.models.keys();
+        let contexts =
+            models.filter_map(|model| Some((model.clone(), self.scheduler.usable_context(model)?)));
+        let engine = EngineCapacity {
+            contexts: contexts.collect(),
+            ..EngineCapacity::default()
+        };
+        NodeCapacity {
+            engine: Some(engine),
+            ..NodeCapacity::default()
         }
     }
 

@@ -14,6 +14,8 @@ pub(super) struct Sequence {
     /// Tokens of the whole answer that are made.
     pub(super) emitted: u32,
     pub(super) arrived: u64,
+    /// When it last told of its progress.
+    pub(super) signalled: u64,
     /// When it was in a slot, and when its first token came.
     pub(super) started: Option<u64>,
     pub(super) began: Option<u64>,

@@ -1,10 +1,12 @@
 //! Targets of a node's own endpoint.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use pomona_common::{Fallback, ModelName, Request, Seek, ShedLevel};
+use pomona_common::{Fallback, ModelName, NodeId, Request, Seek, ShedLevel};
 use pomona_node_decide::{Attempt, IngressTarget, LocalModel, Reachable, attempts};
 
+use super::offload::Offload;
 use crate::answers::Targets;
 
 /// Grant timeout in milliseconds: enough for a coordinator to ask three nodes. The local engine grants at once.
@@ -14,20 +16,30 @@ const GRANT_TIMEOUT_MS: u64 = 16_000;
 const MIGRATION_GRANT_TIMEOUT_MS: u64 = 300;
 
 /// Input for its routing.
-pub(super) struct View {
+pub(super) struct View<'a> {
+    pub(super) id: NodeId,
+    pub(super) now: Duration,
+    pub(super) offload: Option<&'a Offload>,
     pub(super) shed_level: ShedLevel,
     pub(super) loaded: BTreeSet<ModelName>,
     pub(super) expected: BTreeSet<ModelName>,
     pub(super) reachable: Vec<u64>,
     /// Whether the new request would be late here.
     pub(super) is_late: bool,
+    /// Whether the offload rules send the new request elsewhere first.
+    pub(super) is_busy: bool,
     /// Answers granted here that will be late.
     pub(super) late: BTreeSet<u64>,
+    /// Running answers that should move.
+    pub(super) surplus: BTreeSet<u64>,
+    /// Longest times elsewhere, for the answers that have one.
+    pub(super) bounds: BTreeMap<u64, Duration>,
 }
 
-impl View {
+impl View<'_> {
     fn places(&self, request: &Request, avoid: &[IngressTarget]) -> Vec<Attempt> {
         let here = match &request.model {
+            model if self.loaded.contains(model) && self.is_busy => LocalModel::Busy,
             model if self.loaded.contains(model) && self.is_late => LocalModel::Late,
             model if self.loaded.contains(model) => LocalModel::Loaded,
             model if self.expected.contains(model) => LocalModel::Expected,
@@ -46,7 +58,7 @@ impl View {
     }
 }
 
-impl Targets<IngressTarget> for View {
+impl Targets<IngressTarget> for View<'_> {
     fn order(&self, request: &Request, avoid: &[IngressTarget]) -> Vec<(IngressTarget, Seek)> {
         let asks = self.places(request, avoid).into_iter();
         asks.map(|ask| (ask.target, ask.seek)).collect()
@@ -62,6 +74,25 @@ impl Targets<IngressTarget> for View {
 
     fn comes_late(&self, number: u64) -> bool {
         self.late.contains(&number)
+    }
+
+    fn offloads(&self, place: IngressTarget, number: u64) -> bool {
+        place == IngressTarget::Here && self.surplus.contains(&number)
+    }
+
+    fn prepare(&self, request: &Request, place: IngressTarget, _avoid: &[IngressTarget]) -> Request {
+        let mut sent = request.clone();
+        let Some(offload) = self.offload else {
+            return sent;
+        };
+        let target = (place == IngressTarget::Here).then_some(self.id);
+        let source = offload.kv_source(request, target, self.now);
+        sent.hints.kv_source = source;
+        if let Some(within) = self.bounds.get(&(request.id.bits() as u64)) {
+            sent.hints.finish_within_ms = Some(within.as_millis() as u32);
+            sent.hints.kv_source_tokens = source.map(|node| offload.tokens_at(request, node, self.now));
+        }
+        sent
     }
 
     fn better(&self, request: &Request, than: IngressTarget) -> Option<IngressTarget> {

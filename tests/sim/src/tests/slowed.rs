@@ -41,12 +41,8 @@ fn asked(world: &mut World, of: &[(u32, bool)]) -> Vec<Option<NodeId>> {
         };
         // Let the probe notice.
         world.at(at - 15_000, Action::Person(LAPTOP, person));
-        let request = ClientRequest {
-            model: model(0),
-            class: Class::Interactive,
-            prompt: (0..*tokens).map(|token| token + i * LONG_PROMPT).collect(),
-            tokens: 4,
-        };
+        let prompt = (0..*tokens).map(|token| token + i * LONG_PROMPT).collect();
+        let request = ClientRequest::new(model(0), Class::Interactive, prompt, 4);
         world.at(at, Action::Ask(Id::Node(LAPTOP), request));
     }
     world.run_until(20_000 + PAUSE * (6 + of.len() as u64));

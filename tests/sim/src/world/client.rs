@@ -1,7 +1,7 @@
 //! Clients' requests, and checks of their answers.
 
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Class, ClassReason, Failure, ModelName, NodeId, Request, RequestId};
+use pomona_common::{Class, ClassReason, Failure, Hints, ModelName, NodeId, Request, RequestId};
 
 use crate::engine::Requester;
 use crate::node;
@@ -38,6 +38,10 @@ pub struct ClientRequest {
     pub class: Class,
     pub prompt: Vec<u32>,
     pub tokens: u32,
+    /// Whether the endpoint knows its program, as an editor's.
+    pub is_marked: bool,
+    /// See [`Hints::boundaries`].
+    pub boundaries: Vec<u32>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,14 +59,34 @@ pub enum End {
 }
 
 impl ClientRequest {
+    /// An unmarked completion.
+    pub fn new(model: ModelName, class: Class, prompt: Vec<u32>, tokens: u32) -> Self {
+        Self {
+            model,
+            class,
+            prompt,
+            tokens,
+            is_marked: false,
+            boundaries: Vec::new(),
+        }
+    }
+
     /// The request as an endpoint makes it, with the answer's number as its id.
     pub fn numbered(self, number: u64) -> Request {
         Request {
             id: RequestId::from_bits(number.into()),
             class: self.class,
-            class_reason: ClassReason::Default,
+            class_reason: if self.is_marked {
+                ClassReason::Client
+            } else {
+                ClassReason::Default
+            },
             prompt: self.prompt.into(),
             max_tokens: self.tokens,
+            hints: Hints {
+                boundaries: self.boundaries,
+                ..Hints::default()
+            },
             ..Request::new(self.model)
         }
     }
