@@ -1,13 +1,19 @@
 //! `config.json`, validated: what the engine follows.
 
+mod experts;
+mod families;
+mod fields;
 mod images;
 mod parse;
 mod per_layer;
+mod rope;
 
+pub use self::experts::{ExpertsConfig, Routing};
 pub use self::images::BidirectionalLayers;
 pub(crate) use self::parse::text_section;
 pub use crate::layer_kind::{DeltaConfig, LayerKind, SlidingWindow};
-pub use crate::layers::{Activation, ExpertsConfig, Gemma4, KeysAndValues, Routing};
+pub use crate::layers::{Activation, Gemma4, KeysAndValues};
+use crate::names::TensorNames;
 use crate::quantization::Quantization;
 
 /// Shape of a decoder; field names as in `config.json` of Hugging Face transformers.
@@ -59,6 +65,12 @@ pub struct DecoderConfig {
     pub is_gemma: bool,
     /// Further parameters of Gemma 4.
     pub gemma4: Option<Gemma4>,
+    /// Factor of the token embeddings, apart from Gemma's.
+    pub embedding_scale: f32,
+    /// Factor of what attention and the MLP add to the residual stream.
+    pub residual_scale: f32,
+    /// Factor of the logits, before their bound.
+    pub logit_scale: f32,
     /// Bound of the logits.
     pub softcap: Option<f32>,
     /// Rotated dimensions of a head.
@@ -79,6 +91,7 @@ pub struct DecoderConfig {
     pub quant_method: Option<String>,
     /// Tokens that end an answer, as far as `config.json` names them.
     pub eos_token_ids: Vec<u32>,
+    pub tensor_names: TensorNames,
 }
 
 /// How rotary frequencies are stretched for longer contexts.
@@ -124,6 +137,11 @@ impl DecoderConfig {
         let config = parse::config(json)?;
         config.check_ranges()?;
         Ok(config)
+    }
+
+    /// The name that the engine knows a tensor of this model by; `None` for parts that text does not need.
+    pub fn tensor_name(&self, name: &str) -> Option<String> {
+        self.tensor_names.of_text(name)
     }
 
     /// The experts of a layer; `None` where it has a usual MLP.

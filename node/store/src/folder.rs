@@ -70,15 +70,16 @@ impl ModelFolder {
             tensors: file
                 .tensors
                 .into_iter()
-                .filter_map(|(name, tensor)| Some((names::of_text(&name)?, tensor)))
+                .filter_map(|(name, tensor)| Some((config.tensor_name(&name)?, tensor)))
                 .collect(),
             path: file.path,
         };
+        let files = files.into_iter().map(of_text).collect();
         Ok(Self {
             path: path.to_owned(),
             config,
             encoder,
-            files: files.into_iter().map(of_text).collect(),
+            files,
             mtp_head_bytes,
             mtp_head_file,
         })

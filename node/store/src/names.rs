@@ -44,6 +44,30 @@ const UNUSED_OF_BERT: [&str; 3] = ["embeddings.position_ids", "embeddings.token_
 /// Starts of names in a decoder that was saved without its head, as Qwen3-Embedding is.
 const OF_BARE_DECODER: [&str; 3] = ["embed_tokens", "layers.", "norm."];
 
+/// The names that only one family's files have.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct TensorNames {
+    /// Parts of names and their replacements, applied in order and before those of [`of_text`]. A name ends with a dot.
+    pub aliases: &'static [(&'static str, &'static str)],
+    /// Modules, first or second in a name, that text does not need.
+    pub non_text: &'static [&'static str],
+}
+
+impl TensorNames {
+    /// As [`of_text`], for this family.
+    pub fn of_text(self, name: &str) -> Option<String> {
+        if name.split('.').take(2).any(|part| self.non_text.contains(&part)) {
+            return None;
+        }
+        let mut name = format!("{name}.");
+        for (own, usual) in self.aliases {
+            name = name.replace(own, usual);
+        }
+        name.pop();
+        of_text(&name)
+    }
+}
+
 /// The name that a tensor or layer has in a model for text alone; `None` for parts that text does not need.
 pub fn of_text(name: &str) -> Option<String> {
     let is_other = |part: &str| NON_TEXT_PARTS.contains(&part);

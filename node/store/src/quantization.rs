@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::names::of_text;
+use crate::names::TensorNames;
 
 /// Quantisation of a model's layers.
 #[derive(Debug, Clone, PartialEq)]
@@ -41,9 +41,13 @@ pub enum Mode {
 
 impl Quantization {
     /// From MLX's own field of `config.json`, and from what other tools say they did.
-    pub(crate) fn parse(of_mlx: Option<&Value>, method: Option<&str>) -> Result<Option<Self>, String> {
+    pub(crate) fn parse(
+        of_mlx: Option<&Value>,
+        method: Option<&str>,
+        names: TensorNames,
+    ) -> Result<Option<Self>, String> {
         if let Some(value) = of_mlx {
-            return Self::of_mlx(value).map(Some);
+            return Self::of_mlx(value, names).map(Some);
         }
         let default = Packing {
             mode: Mode::Mxfp4,
@@ -61,7 +65,7 @@ impl Quantization {
         self.overrides.get(layer).copied().unwrap_or(Some(self.default))
     }
 
-    fn of_mlx(value: &Value) -> Result<Self, String> {
+    fn of_mlx(value: &Value, names: TensorNames) -> Result<Self, String> {
         let object = value.as_object().ok_or("quantization must be an object")?;
         let mut overrides = BTreeMap::new();
         for (layer, value) in object.iter().filter(|(_, value)| !value.is_number()) {
@@ -70,7 +74,7 @@ impl Quantization {
                 Value::Object(_) => Some(packing(value)?),
                 _ => continue,
             };
-            if let Some(layer) = of_text(layer) {
+            if let Some(layer) = names.of_text(layer) {
                 overrides.insert(layer, packing);
             }
         }
@@ -147,7 +151,7 @@ mod tests {
         let value = json!({
             "group_size": 32, "bits": 4, "mode": "mxfp4", "language_model.a": { "group_size": 64, "bits": 8 }, "b": false,
         });
-        let quantization = Quantization::parse(Some(&value), None)?.ok_or("none")?;
+        let quantization = Quantization::parse(Some(&value), None, TensorNames::default())?.ok_or("none")?;
         let of = |layer| quantization.of(layer).map(|packing| (packing.mode, packing.bits));
         assert_eq!(of("a"), Some((Mode::Affine, 8)));
         assert_eq!(of("b"), None);
@@ -183,7 +187,7 @@ mod tests {
             ),
             (json!({ "group_size": 64, "bits": 4, "mode": "abc" }), "abc"),
         ] {
-            let parsed = Quantization::parse(Some(&of_mlx), None);
+            let parsed = Quantization::parse(Some(&of_mlx), None, TensorNames::default());
             assert!(
                 parsed.as_ref().is_err_and(|error| error.contains(word)),
                 "{parsed:?}"

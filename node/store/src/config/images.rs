@@ -14,24 +14,6 @@ pub enum BidirectionalLayers {
     All,
 }
 
-impl BidirectionalLayers {
-    /// `text` is the part for text of `config.json`, whose type is `canonical`.
-    pub(super) fn of(text: &Value, canonical: &str) -> Self {
-        let is_unified = matches!(
-            text["model_type"].as_str(),
-            Some("gemma4_unified" | "gemma4_unified_text")
-        );
-        let setting = text.get("use_bidirectional_attention");
-        let is_for_images = setting.map_or(is_unified, |setting| setting == "vision");
-        match canonical {
-            "gemma3_text" => Self::All,
-            "gemma4_text" if is_for_images && is_unified => Self::All,
-            "gemma4_text" if is_for_images => Self::Windowed,
-            _ => Self::None,
-        }
-    }
-}
-
 impl DecoderConfig {
     /// Most tokens of one image. Bidirectional ones are one step, whose keys have to fit the ring of a sliding window.
     pub fn max_image_tokens(&self) -> u32 {

@@ -1,0 +1,16 @@
+//! `flint`.
+
+use super::Family;
+use crate::config::DecoderConfig;
+use crate::config::fields::Fields;
+
+pub(super) const FAMILY: Family = Family {
+    model_types: &["flint"],
+    example: "",
+    resolve,
+    ..Family::USUAL
+};
+
+fn resolve(_: &Fields<'_>) -> Result<DecoderConfig, String> {
+    Err("model_type `flint` is not supported".to_owned())
+}

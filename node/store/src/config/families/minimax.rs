@@ -1,0 +1,29 @@
+//! MiniMax M2: norms over all heads at once, and experts chosen by sigmoid.
+
+use super::Family;
+use crate::config::fields::Fields;
+use crate::config::{DecoderConfig, ExpertsConfig};
+
+pub(super) const FAMILY: Family = Family {
+    model_types: &["minimax", "minimax_m2"],
+    example: "mlx-community/MiniMax-M2-4bit",
+    resolve,
+    ..Family::USUAL
+};
+
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+    let raw = fields.raw;
+    let usual = fields.decoder_of_attention()?;
+    let routed = fields.experts_of_width("intermediate_size", raw.intermediate_size)?;
+    let experts = ExpertsConfig {
+        routing: fields.sigmoid_routing()?,
+        ..routed
+    };
+    Ok(DecoderConfig {
+        qk_norm: raw.use_qk_norm.unwrap_or(true),
+        qk_norm_of_all: true,
+        rotary_dim: raw.rotary_dim.unwrap_or(usual.rotary_dim),
+        experts: Some(experts),
+        ..usual
+    })
+}

@@ -1,0 +1,16 @@
+//! `nemotron_h`.
+
+use super::Family;
+use crate::config::DecoderConfig;
+use crate::config::fields::Fields;
+
+pub(super) const FAMILY: Family = Family {
+    model_types: &["nemotron_h"],
+    example: "",
+    resolve,
+    ..Family::USUAL
+};
+
+fn resolve(_: &Fields<'_>) -> Result<DecoderConfig, String> {
+    Err("model_type `nemotron_h` is not supported".to_owned())
+}

@@ -1,0 +1,26 @@
+//! Qwen2 and Qwen2.5.
+
+use super::Family;
+use crate::config::DecoderConfig;
+use crate::config::fields::Fields;
+
+pub(super) const FAMILY: Family = Family {
+    model_types: &["qwen2"],
+    example: "mlx-community/Qwen2.5-7B-Instruct-4bit",
+    resolve,
+    ..Family::USUAL
+};
+
+pub(super) fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+    Ok(of_qwen(fields, fields.decoder_of_attention()?))
+}
+
+/// Every Qwen rotates halves, and names a window that is off unless the file says otherwise.
+pub(super) fn of_qwen(fields: &Fields<'_>, usual: DecoderConfig) -> DecoderConfig {
+    let uses_window = fields.raw.use_sliding_window.unwrap_or(false);
+    DecoderConfig {
+        context: fields.context_within_window(usual.rope_scaling, uses_window),
+        rope_traditional: false,
+        ..usual
+    }
+}
