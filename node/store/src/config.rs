@@ -1,15 +1,19 @@
 //! `config.json`, validated: what the engine follows.
 
+mod attention;
 mod experts;
 mod families;
 mod fields;
 mod images;
+mod norms;
 mod parse;
 mod per_layer;
 mod rope;
 
+pub use self::attention::{AttentionConfig, LayerAttention, OutputGate, RopeConfig};
 pub use self::experts::{ExpertsConfig, Routing};
 pub use self::images::BidirectionalLayers;
+pub use self::norms::NormsConfig;
 pub(crate) use self::parse::text_section;
 pub use crate::layer_kind::{DeltaConfig, LayerKind, SlidingWindow};
 pub use crate::layers::{Activation, Gemma4, KeysAndValues};
@@ -26,7 +30,7 @@ pub struct DecoderConfig {
     pub num_hidden_layers: u32,
     /// One for each hidden layer.
     pub layer_kinds: Vec<LayerKind>,
-    /// Number of query heads.
+    /// Number of query heads; the largest, where layers differ.
     pub num_attention_heads: u32,
     /// Key and value heads; query heads are a multiple of them.
     pub num_key_value_heads: u32,
@@ -75,8 +79,10 @@ pub struct DecoderConfig {
     pub softcap: Option<f32>,
     /// Rotated dimensions of a head.
     pub rotary_dim: u32,
-    /// Whether the output of attention has a gate.
+    /// Whether the projection of queries also holds a gate for the output of attention.
     pub has_output_gate: bool,
+    pub attention: AttentionConfig,
+    pub norms: NormsConfig,
     /// Layers behind the last one for multi-token prediction, which are not needed.
     pub mtp_layers: u32,
     /// Whether the engine can run an MTP head with this family.

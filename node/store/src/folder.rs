@@ -133,7 +133,8 @@ impl ModelFolder {
     /// Bytes of all weights as 32-bit floats.
     pub fn dequantized_bytes(&self) -> u64 {
         let numbers = |name: &str, tensor: &TensorInfo| match tensor.dtype.as_str() {
-            "U32" => {
+            // Flint's makers save packed words as bytes.
+            dtype if dtype == "U32" || (dtype == "U8" && name.ends_with(".weight")) => {
                 let layer = name.trim_end_matches(".weight");
                 let packing = self.config.quantization.as_ref().and_then(|q| q.of(layer));
                 tensor.bytes * 8 / u64::from(packing.map_or(32, |packing| packing.bits))

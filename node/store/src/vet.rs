@@ -119,7 +119,7 @@ impl ModelFolder {
         let is_gemma4 = self.config.gemma4.is_some();
         match module {
             "input_layernorm" | "post_attention_layernorm" => true,
-            "pre_feedforward_layernorm" | "post_feedforward_layernorm" => self.config.is_gemma,
+            "pre_feedforward_layernorm" | "post_feedforward_layernorm" => self.config.has_output_norms(),
             "pre_feedforward_layernorm_2"
             | "post_feedforward_layernorm_1"
             | "post_feedforward_layernorm_2" => is_gemma4 && has_experts,
@@ -142,6 +142,7 @@ impl ModelFolder {
         match module {
             "q_proj" | "k_proj" | "v_proj" | "o_proj" => true,
             "q_norm" | "k_norm" => self.config.qk_norm,
+            "gate_proj" => self.config.attention.gate.is_some(),
             "sinks" => self.config.has_sinks,
             _ => false,
         }
@@ -175,7 +176,10 @@ impl ModelFolder {
             "router" => return matches!(matrix, "" | "proj" | "scale" | "per_expert_scale"),
             "shared_expert_gate" => matrix.is_empty() && self.has_shared_expert(),
             "shared_expert" => is_of_mlp(matrix) && self.has_shared_expert(),
-            "switch_mlp" => is_of_mlp(matrix),
+            "switch_mlp" => is_of_mlp(matrix) || matrix == "gate_up_proj",
+            "fc1_latent_proj" | "fc2_latent_proj" => {
+                return matrix.is_empty() && experts.is_some_and(|experts| experts.latent_width.is_some());
+            }
             "experts" => is_of_mlp(matrix) && !part.is_empty() || is_of_one(matrix) || is_joined(matrix),
             _ => false,
         };

@@ -21,8 +21,14 @@ pub struct ExpertsConfig {
     pub have_biases: bool,
     /// Width inside the expert that every token goes through, if there is one.
     pub shared_width: Option<u32>,
+    /// Width of the routed experts' inputs and outputs, if they are projected from and to the hidden size.
+    pub latent_width: Option<u32>,
     /// How a token's experts are chosen.
     pub routing: Routing,
+    /// Bound of the router's scores.
+    pub router_softcap: Option<f32>,
+    /// Whether experts outside a token's best groups are never chosen. Otherwise they compete with a score of 0.
+    pub excludes_other_groups: bool,
 }
 
 /// How a token's experts are chosen.
@@ -36,6 +42,11 @@ pub enum Routing {
         groups: u32,
         /// Groups that a token may choose from.
         active_groups: u32,
+        /// Factor of the shares.
+        scale: f32,
+    },
+    /// As [`Routing::Sigmoid`] without groups, by the square root of each score's softplus.
+    SqrtSoftplus {
         /// Factor of the shares.
         scale: f32,
     },
@@ -66,7 +77,10 @@ impl Fields<'_> {
             every: number("decoder_sparse_step", raw.decoder_sparse_step.or(Some(1)), 1024)?,
             dense_layers,
             shared_width: None,
+            latent_width: None,
             routing: Routing::Softmax,
+            router_softcap: None,
+            excludes_other_groups: false,
         })
     }
 

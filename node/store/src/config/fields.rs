@@ -3,7 +3,7 @@
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{BidirectionalLayers, DecoderConfig, RopeScaling, images, rope};
+use super::{AttentionConfig, BidirectionalLayers, DecoderConfig, NormsConfig, RopeScaling, images, rope};
 use crate::layers::{self, Activation, Raw};
 use crate::names::TensorNames;
 use crate::quantization::Quantization;
@@ -66,6 +66,8 @@ impl Fields<'_> {
             softcap: None,
             rotary_dim: self.rotary_dim(1.0),
             has_output_gate: false,
+            attention: AttentionConfig::default(),
+            norms: NormsConfig::default(),
             experts: None,
             quantization: Quantization::parse(raw.quantization.as_ref(), quant_method, self.tensor_names)?,
             quant_method: quant_method.map(str::to_owned),
@@ -87,6 +89,18 @@ impl Fields<'_> {
         let usual = self.decoder()?;
         Ok(DecoderConfig {
             layer_kinds,
+            context: self.context(usual.rope_scaling),
+            ..usual
+        })
+    }
+
+    /// As [`Self::decoder`], with sliding windows in the layers that `layer_types` names, if any.
+    pub(super) fn decoder_with_listed_windows(&self) -> Result<DecoderConfig, String> {
+        if layers::of_layers(self.raw, "sliding_attention", 1)?.contains(&true) {
+            return self.decoder_with_windows();
+        }
+        let usual = self.decoder()?;
+        Ok(DecoderConfig {
             context: self.context(usual.rope_scaling),
             ..usual
         })

@@ -1,16 +1,47 @@
-//! `lfm2_moe`.
+//! LFM2 with experts after its first layers.
 
-use super::Family;
-use crate::config::DecoderConfig;
-use crate::config::fields::Fields;
+use serde_json::{Value, json};
+
+use super::{Family, lfm2};
+use crate::config::attention::positive;
+use crate::config::fields::{Fields, copy_key, set_defaults};
+use crate::config::{DecoderConfig, ExpertsConfig, Routing};
 
 pub(super) const FAMILY: Family = Family {
     model_types: &["lfm2_moe"],
-    example: "",
+    example: "mlx-community/LFM2-8B-A1B-4bit",
+    prepare,
     resolve,
+    keys: &["num_dense_layers", "tie_embedding", "use_expert_bias"],
+    fixed: &[("conv_bias", "false")],
     ..Family::USUAL
 };
 
-fn resolve(_: &Fields<'_>) -> Result<DecoderConfig, String> {
-    Err("model_type `lfm2_moe` is not supported".to_owned())
+fn prepare(json: &mut Value) {
+    set_defaults(
+        json,
+        json!({ "num_dense_layers": 2, "norm_eps": 1e-5, "conv_L_cache": 3 }),
+    );
+    copy_key(json, "num_dense_layers", "first_k_dense_replace");
+    copy_key(json, "norm_eps", "rms_norm_eps");
+    copy_key(json, "tie_embedding", "tie_word_embeddings");
+}
+
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+    let scale = positive(
+        "routed_scaling_factor",
+        fields.raw.routed_scaling_factor.unwrap_or(1.0),
+    )?;
+    let experts = ExpertsConfig {
+        routing: Routing::Sigmoid {
+            groups: 1,
+            active_groups: 1,
+            scale,
+        },
+        ..fields.experts()?
+    };
+    Ok(DecoderConfig {
+        experts: Some(experts),
+        ..lfm2::resolve(fields)?
+    })
 }
