@@ -46,44 +46,8 @@ pub enum Activation {
     Gelu,
     /// SiLU with limits, as in gpt-oss.
     Clamped,
-}
-
-/// Mixture of experts: each token goes through some of many small MLPs.
-#[derive(Debug, Clone, PartialEq)]
-pub struct ExpertsConfig {
-    pub count: u32,
-    /// Number of experts that each token is routed to.
-    pub active: u32,
-    /// Intermediate size of one expert.
-    pub width: u32,
-    /// Whether the shares of a token's experts add up to one.
-    pub is_normalised: bool,
-    /// Every how many layers there are experts.
-    pub every: u32,
-    /// Layers that have a dense MLP all the same.
-    pub dense_layers: Vec<u32>,
-    /// Whether their products have biases.
-    pub have_biases: bool,
-    /// Width inside the expert that every token goes through, if there is one.
-    pub shared_width: Option<u32>,
-    /// How a token's experts are chosen.
-    pub routing: Routing,
-}
-
-/// How a token's experts are chosen.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Routing {
-    /// By the softmax of their scores.
-    Softmax,
-    /// By the sigmoid of each score, with a bias for the choice only (DeepSeek-V3, 2024).
-    Sigmoid {
-        /// Number of groups of experts.
-        groups: u32,
-        /// Groups that a token may choose from.
-        active_groups: u32,
-        /// Factor of the shares.
-        scale: f32,
-    },
+    /// The square of ReLU, in MLPs without a gate, as in Nemotron.
+    Relu2,
 }
 
 /// `config.json` as it is written.
@@ -238,54 +202,6 @@ pub(crate) fn with_delta(raw: &Raw) -> Result<Vec<LayerKind>, String> {
     Ok(among_full_attention(LayerKind::Delta(delta), &selected))
 }
 
-pub(crate) fn experts(raw: &Raw, model_type: &str) -> Result<ExpertsConfig, String> {
-    let of_all = raw.num_experts.or(raw.num_local_experts).or(raw.n_routed_experts);
-    let count = number("num_experts", of_all, 4096)?;
-    let active = raw.num_experts_per_tok.or(raw.top_k_experts);
-    let active = number("num_experts_per_tok", active, count)?;
-    let width = match model_type {
-        "gpt_oss" | "minimax" => number("intermediate_size", raw.intermediate_size, 1 << 20)?,
-        _ => number("moe_intermediate_size", raw.moe_intermediate_size, 1 << 20)?,
-    };
-    let shared_width = match model_type {
-        "qwen3_5_moe_text" | "qwen3_next" => {
-            let width = raw.shared_expert_intermediate_size;
-            Some(number("shared_expert_intermediate_size", width, 1 << 20)?)
-        }
-        "glm4_moe" => raw
-            .n_shared_experts
-            .filter(|count| *count > 0)
-            .map(|count| count.min(64) * width),
-        _ => None,
-    };
-    let groups = number("n_group", raw.n_group.or(Some(1)), count)?;
-    if !count.is_multiple_of(groups) {
-        return Err("num_experts is not a multiple of n_group".into());
-    }
-    let mut dense_layers = raw.mlp_only_layers.clone().unwrap_or_default();
-    dense_layers.extend(0..raw.first_k_dense_replace.unwrap_or(0).min(1024));
-    Ok(ExpertsConfig {
-        count,
-        active,
-        have_biases: model_type == "gpt_oss",
-        width,
-        is_normalised: raw
-            .norm_topk_prob
-            .unwrap_or(!matches!(model_type, "qwen3_moe" | "qwen3_next")),
-        every: number("decoder_sparse_step", raw.decoder_sparse_step.or(Some(1)), 1024)?,
-        dense_layers,
-        shared_width,
-        routing: match model_type {
-            "glm4_moe" | "minimax" => Routing::Sigmoid {
-                groups,
-                active_groups: number("topk_group", raw.topk_group.or(Some(groups)), groups)?,
-                scale: raw.routed_scaling_factor.unwrap_or(1.0),
-            },
-            _ => Routing::Softmax,
-        },
-    })
-}
-
 /// The layers of a family with convolutions (LFM2).
 pub(crate) fn with_convolutions(raw: &Raw) -> Result<Vec<LayerKind>, String> {
     let selected: Vec<bool> = match &raw.full_attn_idxs {
@@ -298,50 +214,10 @@ pub(crate) fn with_convolutions(raw: &Raw) -> Result<Vec<LayerKind>, String> {
     Ok(among_full_attention(LayerKind::Conv { kernel }, &selected))
 }
 
-/// The width of an MLP, which LFM2's files give before it is adjusted.
-pub(crate) fn mlp_width(raw: &Raw, model_type: &str) -> Result<u32, String> {
-    let given = raw
-        .block_ff_dim
-        .or(raw.intermediate_size)
-        .or(raw.moe_intermediate_size);
-    let width = given.ok_or("intermediate_size is missing")?;
-    if model_type != "lfm2" || raw.block_auto_adjust_ff_dim != Some(true) {
-        return Ok(width);
-    }
-    let adjusted = raw.block_ffn_dim_multiplier.unwrap_or(1.0) * (2 * u64::from(width) / 3) as f32;
-    let step = raw.block_multiple_of.unwrap_or(1).clamp(1, 1 << 16);
-    Ok((adjusted as u32).min(1 << 24).next_multiple_of(step))
-}
-
-fn number(name: &str, value: Option<u32>, max: u32) -> Result<u32, String> {
+pub(crate) fn number(name: &str, value: Option<u32>, max: u32) -> Result<u32, String> {
     let value = value.ok_or_else(|| format!("{name} is missing"))?;
     match (1..=max).contains(&value) {
         true => Ok(value),
         false => Err(format!("{name} is {value}, expected 1 to {max}")),
     }
-}
-
-/// `part` of a head is rotated in layers with global attention.
-pub(crate) fn gemma4(raw: &Raw, head_dim: u32, part: f32) -> Result<Gemma4, String> {
-    let global_head_dim = number("global_head_dim", raw.global_head_dim.or(Some(head_dim)), 1024)?;
-    let keys_are_values = raw.attention_k_eq_v.unwrap_or(false);
-    let kv_heads = raw.num_key_value_heads;
-    let global_kv_heads = raw
-        .num_global_key_value_heads
-        .filter(|_| keys_are_values)
-        .or(kv_heads);
-    let sharing_layers = raw.num_kv_shared_layers.unwrap_or(0);
-    if sharing_layers > 0 && sharing_layers >= raw.num_hidden_layers {
-        return Err("num_kv_shared_layers leaves no layer with keys of its own".into());
-    }
-    Ok(Gemma4 {
-        global_head_dim,
-        global_kv_heads: number("num_global_key_value_heads", global_kv_heads, 1024)?,
-        global_rotary_dim: (global_head_dim as f32 * part) as u32,
-        keys_are_values,
-        sharing_layers,
-        has_wide_mlps: raw.use_double_wide_mlp.unwrap_or(true),
-        input_width: raw.hidden_size_per_layer_input.unwrap_or(0).min(1 << 16),
-        input_vocab: raw.vocab_size_per_layer_input.unwrap_or(raw.vocab_size),
-    })
 }
