@@ -1,12 +1,12 @@
 """Tiny random models of every variant, with mlx-lm's logits after a prompt, and its own error in bf16.
-usage: PYTHONPATH=target/py/oracle python3 node/engine/tests/make_tiny.py node/engine/tests/tiny
+usage: PYTHONPATH=target/py/oracle python3 node/engine/tests/make_tiny.py node/engine/tests/tiny [NAME...]
 mlx, mlx-cpu and mlx-lm 0.32.2."""
 import json, os, shutil, statistics, sys
 from collections.abc import Callable
 import mlx.core as mx
 import mlx.nn as nn
 from mlx.utils import tree_flatten, tree_map, tree_map_with_path
-from mlx_lm.models import gemma3_text, gemma4_text, glm4_moe, gpt_oss, lfm2, llama, minimax, ministral3
+from mlx_lm.models import gemma3_text, gemma4_text, glm4_moe, gpt_oss, granite, lfm2, llama, minimax, ministral3
 from mlx_lm.models import qwen2, qwen3, qwen3_5, qwen3_5_moe, qwen3_moe, qwen3_next
 
 BASE = dict(model_type="llama", hidden_size=64, num_hidden_layers=2, intermediate_size=96, num_attention_heads=4,
@@ -100,6 +100,11 @@ VARIANTS["wide256_qwen3_5"] = (dict(STATE, model_type="qwen3_5", head_dim=256, n
                                     num_hidden_layers=2, full_attention_interval=2, linear_num_value_heads=2, linear_num_key_heads=1,
                                     linear_key_head_dim=128, linear_value_head_dim=128,
                                     rope_parameters=dict(TURNS["rope_parameters"], mrope_section=[11, 11, 10])), Q4, mx.float32)
+# Four factors, none of which is 1 or the usual scale of scores.
+GRANITE = dict(model_type="granite", embedding_multiplier=3.0, residual_multiplier=0.4, attention_multiplier=0.1, logits_scaling=2.5,
+               attention_bias=False, mlp_bias=False)
+VARIANTS["granite"] = (dict(GRANITE, attention_bias=True, mlp_bias=True, tie_word_embeddings=False), None, mx.float32)
+VARIANTS["granite_q4"] = (GRANITE, Q4, mx.float32)
 PROMPT = [(7 * i * i + 3 * i) % 96 for i in range(150)]
 
 # This mlx-lm passes an argument that MLX 0.32.2 does not know.
@@ -117,7 +122,7 @@ def summing_in_f32(product: Callable[..., mx.array]) -> Callable[..., mx.array]:
 mx.quantized_matmul, mx.gather_qmm, mx.gather_mm = map(summing_in_f32, (mx.quantized_matmul, mx.gather_qmm, mx.gather_mm))
 
 FAMILIES = {"qwen2": qwen2, "qwen3": qwen3, "qwen3_moe": qwen3_moe, "gemma3_text": gemma3_text, "gpt_oss": gpt_oss, "gemma4_text": gemma4_text,
-            "glm4_moe": glm4_moe, "minimax": minimax, "ministral3": ministral3, "lfm2": lfm2,
+            "glm4_moe": glm4_moe, "minimax": minimax, "ministral3": ministral3, "lfm2": lfm2, "granite": granite,
             "qwen3_5": qwen3_5, "qwen3_5_moe": qwen3_5_moe, "qwen3_next": qwen3_next}
 
 def as_openai_saves(weights):
@@ -158,10 +163,9 @@ def logits_in(model: nn.Module, dtype: mx.Dtype) -> mx.array:
     model.update(tree_map_with_path(convert, model.parameters()))
     return model(mx.array([PROMPT]))[0].astype(mx.float32)
 
-target = sys.argv[1]
-shutil.rmtree(target, ignore_errors=True)
-for number, (name, (changes, quantization, dtype)) in enumerate(VARIANTS.items()):
-    mx.random.seed(number)
+def write(target: str, name: str, seed: int) -> None:
+    changes, quantization, dtype = VARIANTS[name]
+    mx.random.seed(seed)
     config = {**BASE, **changes}
     family = FAMILIES.get(config["model_type"], llama)
     model = family.Model(family.ModelArgs.from_dict(config))
@@ -181,6 +185,7 @@ for number, (name, (changes, quantization, dtype)) in enumerate(VARIANTS.items()
         if embed:
             config["quantization"]["model.embed_tokens"] = dict(bits=embed, group_size=32)
     folder = os.path.join(target, name)
+    shutil.rmtree(folder, ignore_errors=True)
     os.makedirs(folder)
     weights = dict(tree_flatten(model.parameters()))
     if name.endswith("_apart"):
@@ -205,3 +210,8 @@ for number, (name, (changes, quantization, dtype)) in enumerate(VARIANTS.items()
     golden = {"prompt": PROMPT, "logits": logits[-1].tolist(), "bf16_error": error}
     json.dump(golden, open(os.path.join(folder, "golden.json"), "w"))
     print(name, logits[-1].abs().max().item(), error)
+
+if __name__ == "__main__":
+    for number, name in enumerate(VARIANTS):
+        if name in (sys.argv[2:] or VARIANTS):
+            write(sys.argv[1], name, number)

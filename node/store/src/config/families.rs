@@ -7,6 +7,7 @@ mod gemma4;
 mod glm4_moe;
 mod glm4_moe_lite;
 mod gpt_oss;
+mod granite;
 mod laguna;
 mod lfm2;
 mod lfm2_moe;
@@ -39,6 +40,7 @@ pub(super) const FAMILIES: &[Family] = &[
     glm4_moe::FAMILY,
     glm4_moe_lite::FAMILY,
     gpt_oss::FAMILY,
+    granite::FAMILY,
     laguna::FAMILY,
     lfm2::FAMILY,
     lfm2_moe::FAMILY,
