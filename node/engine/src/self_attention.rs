@@ -1,11 +1,12 @@
 //! The attention of one layer.
 
+mod gate;
 mod images;
 
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use mlx_rs::fast::rms_norm;
-use mlx_rs::ops::{concatenate, sigmoid};
+use mlx_rs::ops::concatenate;
 use pomona_common::machine::selftest::FastPath;
 use pomona_store::config::KeysAndValues;
 
@@ -22,6 +23,7 @@ use crate::ops;
 use crate::pass::{Group, Pass};
 use crate::state_write::Overlay;
 use crate::states::States;
+pub(crate) use gate::Gate;
 use images::WindowCopies;
 
 #[derive(Debug)]
@@ -36,11 +38,12 @@ pub(crate) struct SelfAttention {
     pub(crate) qkv: Joined,
     /// Weights that queries and keys are normalised with, of one head or of all.
     pub(crate) qk_norm: Option<[Array; 2]>,
+    /// Index into the model's ropes; `None` in a layer without position embeddings.
+    pub(crate) rope: Option<usize>,
     pub(crate) values: Values,
     /// Attention sinks: scores that belong to no token.
     pub(crate) sinks: Option<Array>,
-    /// How much of the output is let through.
-    pub(crate) gate: Option<Linear>,
+    pub(crate) gate: Option<Gate>,
     pub(crate) out: Linear,
     pub(crate) has_window: bool,
 }
@@ -77,9 +80,10 @@ impl SelfAttention {
         let (heads, dim) = (self.heads, self.kept.dim as i32);
         let count = x.dim(0);
         let qkv = self.qkv.apply(x, backend)?.reshape(&[count, -1, dim])?;
-        let qkv = self.normalised(qkv)?;
-        let rope = usize::from(self.has_window && ropes.len() > 1);
-        let qkv = ropes[rope].rotate(&qkv, &pass.rotations[rope])?;
+        let mut qkv = self.normalised(qkv)?;
+        if let Some(rope) = self.rope {
+            qkv = ropes[rope].rotate(&qkv, &pass.rotations[rope])?;
+        }
         let mut queries = ops::slice(&qkv, &[0, 0, 0], &[count, heads, dim])?;
         if let Some(scales) = &pass.query_scales {
             queries = queries.multiply(scales)?;
@@ -100,7 +104,7 @@ impl SelfAttention {
             }
         };
         if let Some(gate) = &self.gate {
-            attended = attended.multiply(sigmoid(gate.apply(x, backend)?)?)?;
+            attended = gate.apply(&attended, x, backend)?;
         }
         self.out.apply(&attended, backend)
     }
@@ -269,7 +273,7 @@ impl SelfAttention {
 
     /// All arrays that products read, to evaluate them.
     pub(crate) fn arrays(&self) -> Vec<&Array> {
-        let gate = self.gate.iter().flat_map(Linear::arrays);
+        let gate = self.gate.iter().flat_map(|gate| gate.projection.arrays());
         let qkv = self.qkv.arrays().into_iter();
         qkv.chain(self.out.arrays()).chain(gate).collect()
     }

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::f32::consts::{E, FRAC_1_SQRT_2, FRAC_2_PI};
 
 use mlx_rs::error::Exception;
-use mlx_rs::ops::{clip, erf, minimum, power, sigmoid, tanh};
+use mlx_rs::ops::{clip, erf, logaddexp, maximum, minimum, power, sigmoid, tanh};
 use mlx_rs::transforms::compile::compile;
 use mlx_rs::{Array, Dtype};
 use pomona_common::machine::selftest::FastPath;
@@ -57,6 +57,7 @@ pub fn gated(
             Form::Uncompiled => graphs::geglu(gate, up),
             Form::Cpu => gelu_on_cpu(gate)?.multiply(up),
         },
+        Activation::Relu2 => relu2(gate, backend)?.multiply(up),
         Activation::Clamped => {
             let (steepness, limit) = (1.702, 7.0);
             let gate = minimum(gate, number(limit)?)?;
@@ -89,6 +90,22 @@ pub(crate) fn silu(x: &Array, backend: &Backend) -> Result<Array, Exception> {
         Form::Compiled => SILU.with_borrow_mut(|silu| silu(x)),
         Form::Uncompiled => graphs::silu(x),
         Form::Cpu => times_sigmoid(x, x),
+    }
+}
+
+/// The square of ReLU (So et al., 2021).
+pub(crate) fn relu2(x: &Array, backend: &Backend) -> Result<Array, Exception> {
+    match Form::of(backend) {
+        Form::Compiled => RELU2.with_borrow_mut(|relu2| relu2(x)),
+        Form::Uncompiled | Form::Cpu => graphs::relu2(x),
+    }
+}
+
+/// `ln(1 + eˣ)`, computed in f32.
+pub(crate) fn softplus(x: &Array, backend: &Backend) -> Result<Array, Exception> {
+    match Form::of(backend) {
+        Form::Compiled => SOFTPLUS.with_borrow_mut(|softplus| softplus(x)),
+        Form::Uncompiled | Form::Cpu => graphs::softplus(x),
     }
 }
 
@@ -126,10 +143,20 @@ type OfTwo = Box<dyn for<'a> FnMut((&'a Array, &'a Array)) -> Result<Array, Exce
 
 /// The operations that GPUs compile. They keep the type of their input.
 mod graphs {
-    use super::{Array, Dtype, Exception, FRAC_1_SQRT_2, erf, gelu_argument, sigmoid, tanh};
+    use super::{
+        Array, Dtype, Exception, FRAC_1_SQRT_2, erf, gelu_argument, logaddexp, maximum, sigmoid, tanh,
+    };
 
     pub(super) fn silu(x: &Array) -> Result<Array, Exception> {
         x.multiply(sigmoid(x)?)
+    }
+
+    pub(super) fn relu2(x: &Array) -> Result<Array, Exception> {
+        maximum(x, Array::from_f32(0.0).as_dtype(x.dtype())?)?.square()
+    }
+
+    pub(super) fn softplus(x: &Array) -> Result<Array, Exception> {
+        logaddexp(x.as_dtype(Dtype::Float32)?, Array::from_f32(0.0))?.as_dtype(x.dtype())
     }
 
     pub(super) fn swiglu(gate: &Array, up: &Array) -> Result<Array, Exception> {
@@ -164,6 +191,8 @@ mod graphs {
 thread_local! {
     // Each is compiled into one kernel. MLX's compile cache belongs to the thread.
     static SILU: RefCell<OfOne> = RefCell::new(Box::new(compile(graphs::silu, true)));
+    static RELU2: RefCell<OfOne> = RefCell::new(Box::new(compile(graphs::relu2, true)));
+    static SOFTPLUS: RefCell<OfOne> = RefCell::new(Box::new(compile(graphs::softplus, true)));
     static GELU: RefCell<OfOne> = RefCell::new(Box::new(compile(graphs::gelu, true)));
     static GELU_TANH: RefCell<OfOne> = RefCell::new(Box::new(compile(graphs::gelu_tanh, true)));
     static PRECISE_SWIGLU: RefCell<OfTwo> = RefCell::new(Box::new(compile(

@@ -7,6 +7,7 @@ use mlx_rs::fast::rope_dynamic;
 use mlx_rs::ops::concatenate;
 use mlx_rs::{Array, Dtype};
 use pomona_common::machine::selftest::FastPath;
+use pomona_store::config::RopeConfig;
 use pomona_store::{DecoderConfig, RopeScaling};
 
 use crate::backend::Backend;
@@ -70,9 +71,12 @@ impl Rotation {
 }
 
 impl Rope {
-    /// The ropes of a model: that of most layers, and one of layers with windows where they have their own. `factors`
-    /// divide the frequencies one by one, where a file brings such a table.
+    /// The ropes of a model: those that its layers list, or else that of most layers, and one of layers with windows
+    /// where they have their own. `factors` divide the frequencies one by one, where a file brings such a table.
     pub fn of_model(config: &DecoderConfig, factors: Option<&[f32]>, backend: &Backend) -> Vec<Self> {
+        if !config.attention.layers.is_empty() {
+            return Self::of_listed_layers(config, factors, backend);
+        }
         let of_heads = |kv_heads: u32, dim: u32| Heads {
             turning: (config.num_attention_heads + kv_heads) as usize,
             all: (config.num_attention_heads + 2 * kv_heads) as usize,
@@ -99,6 +103,32 @@ impl Rope {
             Self::new(heads, theta, RopeScaling::None, None, backend)
         });
         std::iter::once(all).chain(own).collect()
+    }
+
+    fn of_listed_layers(config: &DecoderConfig, factors: Option<&[f32]>, backend: &Backend) -> Vec<Self> {
+        let new = |(query_heads, rope): (u32, RopeConfig)| {
+            let heads = Heads {
+                turning: (query_heads + config.num_key_value_heads) as usize,
+                all: (query_heads + 2 * config.num_key_value_heads) as usize,
+                dim: config.head_dim,
+                rotary_dim: rope.rotary_dim,
+                base_dim: rope.rotary_dim,
+            };
+            Self::new(heads, rope.theta, rope.scaling, factors, backend)
+        };
+        config.attention.ropes().into_iter().map(new).collect()
+    }
+
+    /// The index of a layer's rope in [`Rope::of_model`]; `None` if it has no position embeddings.
+    pub(crate) fn index_of_layer(config: &DecoderConfig, layer: u32) -> Option<usize> {
+        let Some(own) = config.attention.layers.get(layer as usize) else {
+            let window = config.layer_kind(layer).window();
+            return Some(usize::from(
+                window.is_some_and(|window| window.rope_theta.is_some()),
+            ));
+        };
+        let own = (own.heads, own.rope?);
+        config.attention.ropes().iter().position(|rope| *rope == own)
     }
 
     fn new(

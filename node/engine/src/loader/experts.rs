@@ -2,11 +2,11 @@
 
 use mlx_rs::error::Exception;
 use mlx_rs::{Array, Dtype};
-use pomona_store::config::ExpertsConfig;
+use pomona_store::config::{Activation, ExpertsConfig};
 
 use super::{LoadError, Source, check_shape, shape_error};
-use crate::blocks::experts::{GateUp, RouterScales, SharedExpert};
-use crate::blocks::linear::Weight;
+use crate::blocks::experts::{GateUp, Router, RouterScales, SharedExpert};
+use crate::blocks::linear::{Joined, Weight};
 use crate::blocks::{Experts, Linear};
 use crate::decoder::Mlp;
 
@@ -18,7 +18,7 @@ impl Source {
         let (gate_up, down) = self.dense(&format!("{path}.mlp"), width)?;
         let mut experts = self.experts(&path, config)?;
         let scale = Array::from_f32((hidden as f32).powf(-0.5)).as_dtype(self.backend.dtype)?;
-        experts.router_scales = Some(RouterScales {
+        experts.router.scales = Some(RouterScales {
             norm: self
                 .vector(&format!("{path}.router.scale"), hidden)?
                 .multiply(scale)?,
@@ -41,22 +41,37 @@ impl Source {
     pub(super) fn experts(&mut self, path: &str, config: &ExpertsConfig) -> Result<Experts, LoadError> {
         self.transpose_experts(path, config)?;
         self.split_gate_and_up(path)?;
-        let (hidden, width) = (self.config.hidden_size, config.width);
+        let hidden = self.config.hidden_size;
+        let input = config.latent_width.unwrap_or(hidden);
+        Ok(Experts {
+            router: self.router(path, config)?,
+            gate_up: self.gate_up(path, config.count, [config.width, input])?,
+            down: self.of_all(path, "down_proj", config.count, [input, config.width])?,
+            latent: match config.latent_width {
+                Some(latent) => Some([
+                    self.linear(&format!("{path}.fc1_latent_proj"), latent, hidden)?,
+                    self.linear(&format!("{path}.fc2_latent_proj"), hidden, latent)?,
+                ]),
+                None => None,
+            },
+            activation: self.config.activation,
+            shared: match config.shared_width {
+                Some(width) => Some(self.shared(path, width)?),
+                None => None,
+            },
+        })
+    }
+
+    fn router(&mut self, path: &str, config: &ExpertsConfig) -> Result<Router, LoadError> {
         let is_there = |name: &&str| self.tensors.contains_key(&format!("{path}.{name}.weight"));
-        let router = ["router", "router.proj"]
+        let name = ["router", "router.proj"]
             .into_iter()
             .find(is_there)
             .unwrap_or("gate");
-        Ok(Experts {
-            router: self.linear(&format!("{path}.{router}"), config.count, hidden)?,
-            gate_up: GateUp::new(
-                self.of_all(path, "gate_proj", config.count, [width, hidden])?,
-                self.of_all(path, "up_proj", config.count, [width, hidden])?,
-                &self.backend,
-            )?,
-            down: self.of_all(path, "down_proj", config.count, [hidden, width])?,
-            active: config.active as i32,
-            is_normalised: config.is_normalised,
+        Ok(Router {
+            scores: self.linear(&format!("{path}.{name}"), config.count, self.config.hidden_size)?,
+            scales: None,
+            softcap: config.router_softcap,
             routing: config.routing,
             choice_bias: match self
                 .tensors
@@ -68,20 +83,50 @@ impl Source {
                 }
                 None => None,
             },
-            activation: self.config.activation,
-            router_scales: None,
-            shared: match config.shared_width {
-                Some(width) => Some(self.shared(path, width)?),
-                None => None,
-            },
+            excludes_other_groups: config.excludes_other_groups,
+            active: config.active as i32,
+            is_normalised: config.is_normalised,
         })
     }
 
+    fn gate_up(&mut self, path: &str, count: u32, [width, input]: [u32; 2]) -> Result<GateUp, LoadError> {
+        if self.config.activation == Activation::Relu2 {
+            return Ok(GateUp::Ungated(self.of_all(
+                path,
+                "up_proj",
+                count,
+                [width, input],
+            )?));
+        }
+        // mlx-vlm saves Laguna's experts joined already.
+        if self
+            .tensors
+            .contains_key(&format!("{path}.switch_mlp.gate_up_proj.weight"))
+        {
+            return Ok(GateUp::Joined(self.of_all(
+                path,
+                "gate_up_proj",
+                count,
+                [2 * width, input],
+            )?));
+        }
+        let gate = self.of_all(path, "gate_proj", count, [width, input])?;
+        let up = self.of_all(path, "up_proj", count, [width, input])?;
+        Ok(GateUp::new(gate, up, &self.backend)?)
+    }
+
     fn shared(&mut self, path: &str, width: u32) -> Result<SharedExpert, LoadError> {
-        let (gate_up, down) = self.dense(&format!("{path}.shared_expert"), width)?;
+        let (own, hidden) = (format!("{path}.shared_expert"), self.config.hidden_size);
+        let (gate_up, down) = if self.config.activation == Activation::Relu2 {
+            let up = self.linear(&format!("{own}.up_proj"), width, hidden)?;
+            let down = self.linear(&format!("{own}.down_proj"), hidden, width)?;
+            (Joined::new(vec![up], self.backend.dtype)?, down)
+        } else {
+            self.dense(&own, width)?
+        };
         let gate = format!("{path}.shared_expert_gate");
         let share = match self.tensors.contains_key(&format!("{gate}.weight")) {
-            true => Some(self.linear(&gate, 1, self.config.hidden_size)?),
+            true => Some(self.linear(&gate, 1, hidden)?),
             false => None,
         };
         Ok(SharedExpert { gate_up, down, share })

@@ -9,7 +9,7 @@ use super::numbers::{Random, Tensor, add_scaled, dot, sigmoid, worst_row};
 use super::weights::{self, Format, MXFP4, affine, matrix};
 use super::{Case, Size};
 use crate::backend::Backend;
-use crate::blocks::experts::GateUp;
+use crate::blocks::experts::{GateUp, Router};
 use crate::blocks::linear::Weight;
 use crate::blocks::{Experts, Linear};
 
@@ -64,17 +64,22 @@ pub(super) fn measure(
     );
     let identity = Tensor::from_fn(&[COUNT, COUNT], |at| f64::from(at / COUNT == at % COUNT));
     let experts = Experts {
-        router: Linear {
-            weight: Weight::Dense(identity.array(backend.dtype)?),
-            bias: None,
+        router: Router {
+            scores: Linear {
+                weight: Weight::Dense(identity.array(backend.dtype)?),
+                bias: None,
+            },
+            scales: None,
+            softcap: None,
+            routing: Routing::Softmax,
+            choice_bias: None,
+            excludes_other_groups: false,
+            active: 2,
+            is_normalised: true,
         },
-        router_scales: None,
         gate_up: GateUp::new(gate.0, up.0, backend)?,
         down: down.0,
-        active: 2,
-        is_normalised: true,
-        routing: Routing::Softmax,
-        choice_bias: None,
+        latent: None,
         activation: Activation::Silu,
         shared: None,
     };

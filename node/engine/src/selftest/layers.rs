@@ -13,7 +13,7 @@ use super::numbers::{Random, Tensor, dot, sigmoid, worst_row};
 use super::{Case, Size};
 use crate::backend::Backend;
 use crate::blocks::Rope;
-use crate::blocks::activation::{gated, precise_swiglu, silu};
+use crate::blocks::activation::{gated, precise_swiglu, relu2, silu, softplus};
 use crate::conv::convolve;
 
 /// A function of gate and up: on the device, and of two numbers.
@@ -22,7 +22,7 @@ type Gated = (
     fn(f64, f64) -> f64,
 );
 
-const ACTIVATIONS: [(&str, Gated); 5] = [
+const ACTIVATIONS: [(&str, Gated); 7] = [
     (
         "silu",
         (
@@ -50,6 +50,20 @@ const ACTIVATIONS: [(&str, Gated); 5] = [
         (
             |gate, up, backend| gated(gate, up, Activation::Clamped, backend),
             clamped,
+        ),
+    ),
+    (
+        "squared relu",
+        (
+            |gate, _, backend| relu2(gate, backend),
+            |gate, _| gate.max(0.0).powi(2),
+        ),
+    ),
+    (
+        "softplus",
+        (
+            |gate, _, backend| softplus(gate, backend),
+            |gate, _| gate.exp().ln_1p(),
         ),
     ),
 ];
