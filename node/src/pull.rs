@@ -26,8 +26,8 @@ use pomona_common::protocol::engine::CANNOT_LOAD;
 use pomona_common::{ModelName, ModelRecord};
 use pomona_store::gguf::Gguf;
 use pomona_store::{
-    ENCODER_SIDECARS, ModelFolder, POOLING_FILE, PUBLISHED_POOLING_FILE, Provenance, StoreError,
-    TEMPLATE_SIDECARS, import, mtp, normalize_encoder,
+    ENCODER_SIDECARS, ENCODER_SUBFILES, ModelFolder, Provenance, StoreError, TEMPLATE_SIDECARS, import, mtp,
+    normalize_encoder,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -238,8 +238,9 @@ impl Puller {
         let names = entries
             .flatten()
             .filter_map(|entry| entry.file_name().into_string().ok());
-        let pooling = Some(PUBLISHED_POOLING_FILE.to_owned()).filter(|file| folder.join(file).exists());
-        let mut files: Vec<String> = names.chain(pooling).filter(|name| wanted(name)).collect();
+        let subfiles = ENCODER_SUBFILES.map(|(file, _)| file.to_owned());
+        let subfiles = subfiles.into_iter().filter(|file| folder.join(file).exists());
+        let mut files: Vec<String> = names.chain(subfiles).filter(|name| wanted(name)).collect();
         files.extend(model.mtp_head_file.map(|_| mtp::FILE.to_owned()));
         files.extend(tower::published(|path| folder.join(path).is_file()).map(str::to_owned));
         check_disk(
@@ -360,7 +361,7 @@ fn is_plain(name: &str) -> bool {
     name.len() <= 200 && !name.starts_with('.') && name.bytes().all(sound)
 }
 
-/// What a model folder is made of: plain names at the top, and an encoder's pooling.
+/// What a model folder is made of: plain names at the top, and an encoder's modules.
 fn wanted(name: &str) -> bool {
     let part = matches!(
         name,
@@ -370,15 +371,15 @@ fn wanted(name: &str) -> bool {
             | "tokenizer_config.json"
             | "chat_template.jinja"
             | "model.safetensors.index.json"
-            | PUBLISHED_POOLING_FILE
-    );
+    ) || ENCODER_SUBFILES.iter().any(|(file, _)| *file == name);
     part || TEMPLATE_SIDECARS.contains(&name) || ENCODER_SIDECARS.contains(&name) || is_safetensors(name)
 }
 
 /// The name of a published file in a stored folder.
 fn stored_name(path: &str) -> &str {
-    if Path::new(path).ends_with(PUBLISHED_POOLING_FILE) {
-        POOLING_FILE
+    let mut subfiles = ENCODER_SUBFILES.into_iter();
+    if let Some((_, stored)) = subfiles.find(|(file, _)| Path::new(path).ends_with(file)) {
+        stored
     } else if tower::is_published(path) {
         tower::FILE
     } else {
