@@ -18,7 +18,7 @@ use pomona_engine::kv::KvSlabs;
 use pomona_sched::BLOCK_TOKENS;
 use pomona_store::ModelFolder;
 
-use fixtures::{Answer, disk_cache, tiny_path};
+use fixtures::{Answer, FURTHER_FAMILIES, disk_cache, tiny_path};
 use harness::Engine;
 use precision::{Precision, dtypes};
 
@@ -258,4 +258,13 @@ fn recurrent_states_are_restored_from_disk() {
 #[test]
 fn sliding_windows_are_restored_from_disk() {
     answers_from_disk_equal_uncached_ones("gemma3");
+}
+
+#[test]
+#[ignore = "repeats a slow test for each family"]
+fn further_families_answer_from_memory_and_disk_as_without_a_cache() {
+    for tiny in FURTHER_FAMILIES {
+        cached_answers_equal_uncached_ones(tiny, 1100, 6);
+        answers_from_disk_equal_uncached_ones(tiny);
+    }
 }

@@ -4,6 +4,8 @@
 
 #[path = "../src/fixtures.rs"]
 mod fixtures;
+#[path = "parity/layouts.rs"]
+mod layouts;
 #[path = "harness/precision.rs"]
 mod precision;
 #[path = "parity/quantized_kv.rs"]

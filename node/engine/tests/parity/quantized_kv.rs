@@ -4,14 +4,15 @@ use pomona_engine::emulation::Emulation;
 
 use super::*;
 
-/// Heads of 32 to 256, sinks, windows, recurrent layers, and layers that share their keys.
-const MODELS: [&str; 6] = [
+/// Heads of 32 to 256, sinks, windows, recurrent layers, layers that share their keys, and heads that differ by layer.
+const MODELS: [&str; 7] = [
     "wide64_qwen3",
     "wide64_gpt_oss",
     "wide128_llama",
     "wide256_gemma3",
     "wide256_qwen3_5",
     "gemma4_small",
+    "laguna_q4",
 ];
 
 /// This machine's back end in f32; on a CPU also the operations of Metal, which multiplies with packed numbers.

@@ -7,6 +7,7 @@ use crate::backend::Backend;
 use crate::decoder::mtp::fixture::with_head;
 use crate::draft_model::DraftModel;
 use crate::emulation::Emulation;
+use crate::fixtures::FURTHER_FAMILIES;
 use crate::lane::Drafter;
 use crate::timeline::simulated;
 use crate::worker::Worker;
@@ -88,6 +89,21 @@ fn a_draft_model_changes_no_answer() {
         for seeded in [&got[0], &got[3]] {
             assert!(seeded.has_right_and_wrong_drafts(), "{tiny}: {seeded:?}");
         }
+    }
+}
+
+#[test]
+#[ignore = "repeats a slow test for each family"]
+fn further_families_roll_back_wrong_drafts() {
+    for tiny in FURTHER_FAMILIES {
+        let got = answers(with_draft(tiny, "untied_biased", true, Some(5)));
+        for (nth, (got, want)) in got.iter().zip(&answers(plain(tiny))).enumerate() {
+            got.assert_equals(want, &format!("{tiny}, answer {nth}"));
+        }
+        assert!(
+            got.iter().any(Answer::has_right_and_wrong_drafts),
+            "{tiny}: {got:?}"
+        );
     }
 }
 

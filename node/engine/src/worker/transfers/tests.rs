@@ -16,12 +16,14 @@ use mlx_rs::Dtype;
 use pomona_common::protocol::engine::{EngineCommand, ModelOptions};
 use pomona_common::{Hints, Request, Sampling};
 use pomona_sched::{BLOCK_TOKENS, KvOp, KvSlot, KvSource};
+use pomona_store::ModelFolder;
 use pomona_store::blocks::Chain;
 use tempfile::TempDir;
 
 use super::blocks::{full_extent, tail_extent};
 use super::*;
 use crate::decoder::mtp::fixture::with_head;
+use crate::fixtures::{FURTHER_FAMILIES, tiny_path};
 use crate::kv::{Export, Import};
 use crate::worker::harness::{Answer, Engine, disk_cache, model_name, request, with_long_context};
 
@@ -262,6 +264,18 @@ fn recurrent_states_come_from_a_peer() {
 #[test]
 fn sliding_windows_come_from_a_peer() {
     moved_answers_are_equal("gemma3", END);
+}
+
+#[test]
+#[ignore = "repeats a slow test for each family"]
+fn further_families_come_from_a_peer() {
+    for tiny in FURTHER_FAMILIES {
+        let kinds = ModelFolder::open(&tiny_path(tiny)).unwrap().config.layer_kinds;
+        let needs_checkpoint = kinds
+            .iter()
+            .any(|kind| kind.is_recurrent() || kind.window().is_some());
+        moved_answers_are_equal(tiny, if needs_checkpoint { END } else { END + 3 });
+    }
 }
 
 fn with_head_and_long_context() -> TempDir {

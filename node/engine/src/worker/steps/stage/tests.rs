@@ -162,6 +162,8 @@ fn stages_give_the_kv_of_one_pass_in_every_family() {
         "gpt_oss_mxfp4",
         "glm4_moe_q4",
         "minimax_q4",
+        "muse_glimmer_q4",
+        "laguna_q4",
     ] {
         for (mut engine, backend) in engines(&tiny_path(tiny), None) {
             assert_stages_add_up(&mut engine, &format!("{tiny}, {backend}"));
