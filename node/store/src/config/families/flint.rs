@@ -19,6 +19,7 @@ pub(super) const FAMILY: Family = Family {
         (".mlp.gate.expert_bias.", ".mlp.gate.e_score_correction_bias."),
     ],
     keys: &[
+        "attention_factor",
         "kv_group_size",
         "kv_key_bits",
         "kv_value_bits",

@@ -25,6 +25,7 @@ pub(super) const FAMILY: Family = Family {
         ),
     ],
     keys: &[
+        "attention_factor",
         "gating",
         "gating_types",
         "mlp_layer_types",

@@ -12,7 +12,12 @@ pub(super) const FAMILY: Family = Family {
     example: "mlx-community/LFM2-8B-A1B-4bit",
     prepare,
     resolve,
-    keys: &["num_dense_layers", "tie_embedding", "use_expert_bias"],
+    keys: &[
+        "full_attn_idxs",
+        "num_dense_layers",
+        "tie_embedding",
+        "use_expert_bias",
+    ],
     fixed: &[("conv_bias", "false")],
     ..Family::USUAL
 };
@@ -40,8 +45,11 @@ fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
         },
         ..fields.experts()?
     };
+    let usual = lfm2::resolve(fields)?;
     Ok(DecoderConfig {
+        // The width of its dense layers is never adjusted.
+        intermediate_size: fields.raw.intermediate_size.unwrap_or(usual.intermediate_size),
         experts: Some(experts),
-        ..lfm2::resolve(fields)?
+        ..usual
     })
 }

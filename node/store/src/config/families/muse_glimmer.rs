@@ -15,6 +15,7 @@ pub(super) const FAMILY: Family = Family {
     resolve,
     non_text: &["vision_adapter", "vision_projection"],
     keys: &[
+        "attention_factor",
         "final_logit_softcapping",
         "layer_rope_theta",
         "out_hidden_size",
