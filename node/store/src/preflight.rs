@@ -1,6 +1,6 @@
 //! Judges a model before its weights are downloaded.
 
-use crate::config::DecoderConfig;
+use crate::config::{DecoderConfig, check_keys};
 use crate::gguf::Gguf;
 use crate::{StoreError, encoder, import};
 
@@ -20,12 +20,19 @@ pub struct Preflight {
 /// # Errors
 /// Why it cannot run.
 pub fn of_config(json: &[u8]) -> Result<Preflight, String> {
-    judge(json).map_err(
-        |problem| match serde_json::from_slice::<serde_json::Value>(json) {
-            Ok(config) => encoder::refusal(&config, problem),
-            Err(_) => problem,
-        },
-    )
+    judge(json).map_err(|problem| with_way_out(json, problem))
+}
+
+/// Refuses keys that would change answers and that the engine does not read.
+pub(crate) fn of_keys(json: &[u8]) -> Result<(), String> {
+    check_keys(json).map_err(|problem| with_way_out(json, problem))
+}
+
+fn with_way_out(json: &[u8], problem: String) -> String {
+    match serde_json::from_slice::<serde_json::Value>(json) {
+        Ok(config) => encoder::refusal(&config, problem),
+        Err(_) => problem,
+    }
 }
 
 fn judge(json: &[u8]) -> Result<Preflight, String> {
@@ -37,6 +44,7 @@ fn judge(json: &[u8]) -> Result<Preflight, String> {
         });
     }
     let config = DecoderConfig::parse(json)?;
+    check_keys(json)?;
     Ok(Preflight {
         kv_bytes_per_token: 2 * config.kv_numbers_per_token(),
         config: Some(config),

@@ -5,20 +5,24 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::encoder::tensors::is_of_bert;
-use crate::folder::ModelFolder;
+use crate::folder::{JSON_LIMIT, ModelFolder};
 use crate::layer_kind::LayerKind;
-use crate::{SUPPORTED_MODELS_HINT, StoreError, mtp, text, with_working_encoders};
+use crate::limited::read_limited;
+use crate::{SUPPORTED_MODELS_HINT, StoreError, mtp, preflight, text, with_working_encoders};
 
 /// Tensor that is computed from the configuration; old files have it.
 const COMPUTED_TENSOR: &str = "rotary_emb.inv_freq";
 
 impl ModelFolder {
-    /// Checks that answers would be the model's own: no tensor is left over, and the tokenizer's vocabulary is the
-    /// model's.
+    /// Checks that answers would be the model's own: no key or tensor is left over, and the tokenizer's vocabulary
+    /// is the model's.
     ///
     /// # Errors
     /// The file and what is wrong with it.
     pub fn vet(&self) -> Result<(), StoreError> {
+        let config = self.path.join("config.json");
+        preflight::of_keys(&read_limited(&config, JSON_LIMIT)?)
+            .map_err(|problem| StoreError::invalid(&config, problem))?;
         let is_of_head = |name: &String| mtp::tensor_name(name) == mtp::HIDDEN_NORM;
         for file in &self.files {
             if let Some(name) = file.tensors.keys().find(|name| !self.takes(name)) {

@@ -32,13 +32,14 @@ use super::fields::Fields;
 use crate::SUPPORTED_MODELS_HINT;
 use crate::names::TensorNames;
 
+/// Of families with the same name, the newest comes first.
 pub(super) const FAMILIES: &[Family] = &[
     bailing_hybrid::FAMILY,
     flint::FAMILY,
-    gemma3::FAMILY,
     gemma4::FAMILY,
-    glm4_moe::FAMILY,
+    gemma3::FAMILY,
     glm4_moe_lite::FAMILY,
+    glm4_moe::FAMILY,
     gpt_oss::FAMILY,
     granite::FAMILY,
     laguna::FAMILY,
@@ -51,12 +52,12 @@ pub(super) const FAMILIES: &[Family] = &[
     muse_glimmer::FAMILY,
     nemotron_h::FAMILY,
     prism_hadamard_qwen35::FAMILY,
-    qwen2::FAMILY,
-    qwen3::FAMILY,
     qwen3_5::FAMILY,
     qwen3_5_moe::FAMILY,
-    qwen3_moe::FAMILY,
     qwen3_next::FAMILY,
+    qwen3::FAMILY,
+    qwen3_moe::FAMILY,
+    qwen2::FAMILY,
 ];
 
 /// Models that share an architecture.
@@ -78,7 +79,7 @@ pub(super) struct Family {
     pub(super) non_text: &'static [&'static str],
     /// Keys beyond the shared ones that it reads, or that do not change its answers.
     pub(super) keys: &'static [&'static str],
-    /// Keys that run with only one value, given as JSON.
+    /// Keys, with dots for sections, that run with only one value, given as JSON. A key may have several rows.
     pub(super) fixed: &'static [(&'static str, &'static str)],
 }
 

@@ -8,12 +8,18 @@ use crate::config::{Activation, BidirectionalLayers, DecoderConfig};
 
 pub(super) const FAMILY: Family = Family {
     model_types: &["gemma3_text"],
-    example: "mlx-community/gemma-3-4b-it-4bit",
+    example: "mlx-community/gemma-3-4b-it-qat-4bit",
     prepare,
     resolve,
     activations: &["gelu_pytorch_tanh"],
+    // With it the model embeds.
+    keys: &["use_bidirectional_attention"],
+    fixed: &[UNSCALED_WINDOWS],
     ..Family::USUAL
 };
+
+pub(super) const UNSCALED_WINDOWS: (&str, &str) =
+    ("rope_parameters.sliding_attention.rope_type", "\"default\"");
 
 fn prepare(json: &mut Value) {
     let defaults = json!({

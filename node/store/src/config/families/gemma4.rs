@@ -13,6 +13,19 @@ pub(super) const FAMILY: Family = Family {
     prepare,
     resolve,
     activations: &["gelu_pytorch_tanh"],
+    keys: &[
+        "attention_k_eq_v",
+        "enable_moe_block",
+        "expert_intermediate_size",
+        "num_experts",
+        "num_kv_shared_layers",
+    ],
+    fixed: &[
+        gemma3::UNSCALED_WINDOWS,
+        ("global_partial_rotary_factor", "0.25"),
+        ("use_bidirectional_attention", "\"vision\""),
+        ("use_bidirectional_attention", "false"),
+    ],
     ..Family::USUAL
 };
 

@@ -8,6 +8,7 @@ pub(super) const FAMILY: Family = Family {
     model_types: &["glm4_moe"],
     example: "mlx-community/GLM-4.5-Air-4bit",
     resolve,
+    fixed: &[("scoring_func", "\"sigmoid\""), ("topk_method", "\"noaux_tc\"")],
     ..Family::USUAL
 };
 

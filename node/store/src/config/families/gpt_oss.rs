@@ -8,6 +8,8 @@ pub(super) const FAMILY: Family = Family {
     model_types: &["gpt_oss"],
     example: "mlx-community/gpt-oss-20b-MXFP4-Q8",
     resolve,
+    keys: &["experts_per_token"],
+    fixed: &[("swiglu_alpha", "1.702"), ("swiglu_limit", "7")],
     ..Family::USUAL
 };
 

@@ -5,5 +5,7 @@ use super::Family;
 pub(super) const FAMILY: Family = Family {
     model_types: &["llama", "idefics3", "smolvlm"],
     example: "mlx-community/Llama-3.2-3B-Instruct-4bit",
+    // Of the connector of SmolVLM.
+    keys: &["scale_factor"],
     ..Family::USUAL
 };

@@ -6,8 +6,21 @@ use crate::config::{DecoderConfig, ExpertsConfig};
 
 pub(super) const FAMILY: Family = Family {
     model_types: &["minimax", "minimax_m2"],
-    example: "mlx-community/MiniMax-M2-4bit",
+    example: "mlx-community/MiniMax-M2.7-4bit-mxfp4",
     resolve,
+    keys: &[
+        "attn_type_list",
+        "shared_moe_mode",
+        "swa_rope_theta",
+        "layernorm_full_attention_beta",
+        "layernorm_linear_attention_beta",
+        "layernorm_mlp_beta",
+    ],
+    fixed: &[
+        ("qk_norm_type", "\"per_layer\""),
+        ("scoring_func", "\"sigmoid\""),
+        ("use_routing_bias", "true"),
+    ],
     ..Family::USUAL
 };
 

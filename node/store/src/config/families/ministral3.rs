@@ -8,7 +8,7 @@ use crate::config::fields::Fields;
 
 pub(super) const FAMILY: Family = Family {
     model_types: &["ministral3"],
-    example: "mlx-community/Ministral-3-8B-Instruct-2512-4bit",
+    example: "mlx-community/Ministral-3-3B-Instruct-2512-4bit",
     resolve,
     ..Family::USUAL
 };

@@ -4,6 +4,6 @@ use super::Family;
 
 pub(super) const FAMILY: Family = Family {
     model_types: &["mistral"],
-    example: "mlx-community/Mistral-7B-Instruct-v0.3-4bit",
+    example: "mlx-community/Mistral-Small-3.1-24B-Instruct-2503-4bit",
     ..Family::USUAL
 };

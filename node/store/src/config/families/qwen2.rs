@@ -6,8 +6,10 @@ use crate::config::fields::Fields;
 
 pub(super) const FAMILY: Family = Family {
     model_types: &["qwen2"],
-    example: "mlx-community/Qwen2.5-7B-Instruct-4bit",
+    example: "mlx-community/Qwen2.5-14B-Instruct-4bit",
     resolve,
+    // Only Qwen's own server reads it, for contexts beyond its chunk size.
+    keys: &["dual_chunk_attention_config"],
     ..Family::USUAL
 };
 

@@ -9,8 +9,11 @@ pub(super) const FAMILY: Family = Family {
     model_types: &["qwen3_5_text", "qwen3_5"],
     example: "mlx-community/Qwen3.5-9B-4bit",
     resolve,
+    fixed: FIXED,
     ..Family::USUAL
 };
+
+pub(super) const FIXED: &[(&str, &str)] = &[("attn_output_gate", "true")];
 
 pub(super) fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
     let usual = qwen2::of_qwen(fields, fields.decoder()?);

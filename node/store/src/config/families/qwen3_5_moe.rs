@@ -9,6 +9,7 @@ pub(super) const FAMILY: Family = Family {
     model_types: &["qwen3_5_moe_text", "qwen3_5_moe"],
     example: "mlx-community/Qwen3.6-35B-A3B-4bit",
     resolve,
+    fixed: qwen3_5::FIXED,
     ..Family::USUAL
 };
 
