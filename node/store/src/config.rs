@@ -6,11 +6,14 @@ mod families;
 mod fields;
 mod images;
 mod keys;
+mod latent;
 mod nearest;
 mod norms;
 mod parse;
 mod per_layer;
 mod rope;
+
+use std::collections::BTreeMap;
 
 pub use self::attention::{AttentionConfig, LayerAttention, OutputGate, RopeConfig};
 pub use self::experts::{ExpertsConfig, Routing};
@@ -97,6 +100,8 @@ pub struct DecoderConfig {
     pub experts: Option<ExpertsConfig>,
     /// How weights are quantised; `None` when they are not.
     pub quantization: Option<Quantization>,
+    /// Blocks of the Hadamard rotations of layers' inputs, by the layers' paths; 0 for a layer without one.
+    pub hadamard_blocks: BTreeMap<String, u32>,
     /// Quantisation method of a tool other than MLX; many files still name one after their weights were dequantised.
     pub quant_method: Option<String>,
     /// Tokens that end an answer, as far as `config.json` names them.
@@ -250,7 +255,10 @@ impl DecoderConfig {
         let is_global = |layer: u32| !self.has_window(layer);
         let (heads, dim) = match self.gemma4.as_ref().filter(|_| is_global(layer)) {
             Some(gemma) => (gemma.global_kv_heads, gemma.global_head_dim),
-            None => (self.num_key_value_heads, self.head_dim),
+            None => match self.layer_kind(layer).latent() {
+                Some(latent) => (1, latent.stored_dim()),
+                None => (self.num_key_value_heads, self.head_dim),
+            },
         };
         let sharing = self.gemma4.as_ref().map_or(0, |gemma| gemma.sharing_layers);
         let own = self.num_hidden_layers.saturating_sub(sharing);
@@ -280,7 +288,13 @@ impl DecoderConfig {
         for layer in 0..self.num_hidden_layers {
             let kept = self.keys_and_values(layer);
             if kept.layer == layer && !self.layer_kind(layer).is_recurrent() {
-                numbers += 2 * u64::from(kept.heads) * u64::from(kept.dim);
+                // A latent serves as key and as value.
+                let arrays = if self.layer_kind(layer).latent().is_some() {
+                    1
+                } else {
+                    2
+                };
+                numbers += arrays * u64::from(kept.heads) * u64::from(kept.dim);
             }
         }
         numbers

@@ -14,6 +14,7 @@ mod generation_config;
 pub mod gguf;
 pub mod header;
 pub mod import;
+mod latent;
 mod layer_kind;
 mod layers;
 mod limited;
@@ -37,6 +38,7 @@ pub use encoder::{BertConfig, EncoderConfig, Pooling};
 pub use error::StoreError;
 pub use folder::{ModelFolder, TensorFile};
 pub use generation_config::sampling_defaults;
+pub use latent::LatentConfig;
 pub use normalize::{
     ENCODER_SIDECARS, POOLING_FILE, PUBLISHED_POOLING_FILE, TEMPLATE_SIDECARS, normalize, normalize_encoder,
 };

@@ -74,6 +74,13 @@ impl ModelFolder {
     }
 
     fn takes_of_decoder(&self, name: &str) -> bool {
+        if let Some(path) = name.strip_suffix(".signs") {
+            return self
+                .config
+                .hadamard_blocks
+                .get(path)
+                .is_some_and(|block| *block > 0);
+        }
         let (path, part) = match name.rsplit_once('.') {
             Some((path, part @ ("weight" | "scales" | "biases" | "bias"))) => (path, part),
             _ => (name, ""),
@@ -137,6 +144,7 @@ impl ModelFolder {
     fn takes_of_mixer(&self, kind: LayerKind, module: &str, part: &str) -> bool {
         match kind {
             LayerKind::FullAttention | LayerKind::WindowAttention(_) => self.takes_of_attention(module),
+            LayerKind::Latent(latent) => latent.takes(module, part),
             LayerKind::Delta(_) => is_of_delta(module),
             LayerKind::Conv { .. } => matches!(module, "conv1d" | "in_proj" | "out_proj") && part != "bias",
         }

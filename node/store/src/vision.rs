@@ -104,7 +104,7 @@ type Describe = fn(&Config<'_>) -> Result<(VisionSpec, TowerConfig), String>;
 fn family(config: &Value) -> Option<Describe> {
     config["vision_config"].as_object()?;
     let describe: Describe = match config["model_type"].as_str()? {
-        "qwen3_5" | "qwen3_5_moe" => qwen::qwen3_5,
+        "qwen3_5" | "qwen3_5_moe" | "prism_hadamard_qwen35" => qwen::qwen3_5,
         "qwen3_vl" | "qwen3_vl_moe" => qwen::qwen3_vl,
         "gemma4" => gemma4::with_layers,
         "gemma4_unified" => gemma4::unified,

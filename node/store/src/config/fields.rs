@@ -1,5 +1,7 @@
 //! The fields of `config.json` that families share, read as Llama has them. A family replaces what differs.
 
+use std::collections::BTreeMap;
+
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -70,6 +72,7 @@ impl Fields<'_> {
             norms: NormsConfig::default(),
             experts: None,
             quantization: Quantization::parse(raw.quantization.as_ref(), quant_method, self.tensor_names)?,
+            hadamard_blocks: BTreeMap::new(),
             quant_method: quant_method.map(str::to_owned),
             eos_token_ids: token_ids(raw.eos_token_id.as_ref()),
             tensor_names: self.tensor_names,
