@@ -1,6 +1,7 @@
 //! Back ends of MLX, and the build that is reported.
 
 mod drafts;
+pub(crate) mod latent;
 
 use std::collections::BTreeSet;
 
@@ -326,7 +327,10 @@ impl Backend {
     #[must_use]
     pub fn of_model(&self, folder: &ModelFolder) -> Self {
         let probed = ["model.norm.weight", "model.layers.0.self_attn.q_proj.weight"];
-        let is_f16 = self.is_gpu() && probed.iter().any(|tensor| folder.dtype(tensor) == Some("F16"));
+        // Packs with rotations have norms in f32, but were calibrated for activations in f16.
+        let is_rotated = self.dtype == Dtype::Bfloat16 && !folder.config.hadamard_blocks.is_empty();
+        let has_f16 = probed.iter().any(|tensor| folder.dtype(tensor) == Some("F16"));
+        let is_f16 = self.is_gpu() && (has_f16 || is_rotated);
         Self {
             dtype: match folder.dtype("embeddings.LayerNorm.weight") {
                 // Encoders are small, and their vectors are compared with those that other programs have stored.
@@ -350,8 +354,9 @@ impl Backend {
 
     /// Time and temporary memory of a model's prefill, from its shape.
     pub fn prefill_cost(&self, config: &DecoderConfig) -> PrefillCost {
-        let [hidden, heads, dim] =
-            [config.hidden_size, config.num_attention_heads, config.head_dim].map(u64::from);
+        let latent = config.layer_kinds.iter().find_map(|kind| kind.latent());
+        let dim = latent.map_or(config.head_dim, |latent| latent.stored_dim());
+        let [hidden, heads, dim] = [config.hidden_size, config.num_attention_heads, dim].map(u64::from);
         let number = self.kv_number_bytes();
         let experts = config.experts.as_ref();
         let routed = experts.map_or(0, |experts| {
@@ -369,7 +374,7 @@ impl Backend {
             .map(|kept| u64::from(kept.heads) * self.dequantized_bytes(kept.dim));
         let cost = PrefillCost {
             context_bytes: dequantized.max().unwrap_or(0),
-            token_bytes: (dense + routed) * number + mixers.max().unwrap_or(0),
+            token_bytes: (dense + routed) * number + mixers.max().unwrap_or(0) + rotation_bytes(config),
             pair_bytes: if has_score_matrix {
                 self.pair_bytes(heads)
             } else {
@@ -377,6 +382,7 @@ impl Backend {
             },
             ..PrefillCost::default()
         };
+        let cost = latent.map_or(cost, |latent| latent::prefill_cost(cost, &latent, heads, self));
         if !self.is_gpu() {
             return cost;
         }
@@ -450,16 +456,43 @@ impl Backend {
     }
 }
 
+/// The widths of the heads that prompts attend with.
 pub(crate) fn head_widths(config: &DecoderConfig) -> impl Iterator<Item = u32> {
-    (0..config.num_hidden_layers).map(|layer| config.keys_and_values(layer).dim)
+    (0..config.num_hidden_layers).map(|layer| match config.layer_kind(layer).latent() {
+        Some(latent) if latent.key_dim() == latent.value_dim => latent.key_dim(),
+        _ => config.keys_and_values(layer).dim,
+    })
+}
+
+/// Temporary bytes for each token of rotating the widest input: its copies in f32 and the result.
+fn rotation_bytes(config: &DecoderConfig) -> u64 {
+    match config.hadamard_blocks.is_empty() {
+        true => 0,
+        false => 12 * u64::from(config.intermediate_size.max(config.hidden_size)),
+    }
 }
 
 /// Temporary bytes for each token of a prefill, beyond those that attention takes.
 fn mixer_token_bytes(kind: LayerKind) -> u64 {
     match kind {
         LayerKind::Delta(delta) => 32 * u64::from(delta.channels()),
-        LayerKind::FullAttention | LayerKind::WindowAttention(_) | LayerKind::Conv { .. } => 0,
+        LayerKind::ChannelDelta(delta) => 48 * u64::from(delta.channels()),
+        LayerKind::Mamba(mamba) => 48 * u64::from(mamba.channels()) + scan_token_bytes(mamba.state_shape()),
+        LayerKind::Lightning(lightning) => {
+            96 * u64::from(lightning.width()) + scan_token_bytes(lightning.state_shape())
+        }
+        LayerKind::FullAttention
+        | LayerKind::WindowAttention(_)
+        | LayerKind::Latent(_)
+        | LayerKind::Conv { .. }
+        | LayerKind::MlpOnly => 0,
     }
+}
+
+/// A token's share of four states and four squares of decays, in f32, for each chunk of 64 tokens.
+fn scan_token_bytes(state_shape: [u32; 3]) -> u64 {
+    let [heads, key_dim, value_dim] = state_shape.map(u64::from);
+    heads * (key_dim * value_dim + 64 * 64) / 4
 }
 
 fn widest_head(config: &DecoderConfig) -> u32 {

@@ -4,6 +4,7 @@ pub mod activation;
 pub mod attention;
 pub(crate) mod draft_attention;
 pub mod experts;
+pub mod hadamard;
 pub mod linear;
 pub mod mask;
 mod paged_head;

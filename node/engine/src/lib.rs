@@ -84,6 +84,8 @@ mod fixtures;
 mod kernel;
 pub mod kv;
 mod lane;
+mod latent_attention;
+mod linear_attention;
 pub mod loader;
 mod memory;
 #[cfg(test)]

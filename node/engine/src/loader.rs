@@ -2,8 +2,13 @@
 
 mod encoder;
 mod experts;
+mod latent;
+mod linear_attention;
 mod mixers;
 mod mtp;
+mod rotation;
+mod self_attention;
+mod single_block;
 mod yes_no;
 
 use std::collections::HashMap;
@@ -41,6 +46,9 @@ pub enum LoadError {
     /// MLX would load it, and fail at the first step.
     #[error("`{name}` is quantised in groups of {size}, but MLX's kernels take 32, 64 or 128")]
     GroupSize { name: String, size: u32 },
+    /// The signs of a Hadamard rotation are other numbers.
+    #[error("tensor `{0}` has other numbers than 1 and -1")]
+    Signs(String),
     /// A file cannot be mapped.
     #[error("{0} cannot be read as safetensors")]
     File(String),
@@ -177,7 +185,12 @@ impl Source {
         let mut tensors = HashMap::new();
         for file in &folder.files {
             let loaded = open_file(&file.path)?;
-            let rename = |name: &str| names::of_text(name).or_else(|| names::of_mtp_head(name));
+            let rename = |name: &str| {
+                folder
+                    .config
+                    .tensor_name(name)
+                    .or_else(|| names::of_mtp_head(name))
+            };
             let named = loaded
                 .into_iter()
                 .filter_map(|(name, tensor)| Some((rename(&name)?, tensor)));
@@ -210,7 +223,7 @@ impl Source {
     fn embedding(&mut self) -> Result<Embedding, LoadError> {
         let (hidden, vocab) = (self.config.hidden_size, self.config.vocab_size);
         let embedding = Embedding {
-            weight: self.weight("model.embed_tokens", vocab, hidden)?,
+            weight: self.table("model.embed_tokens", vocab, hidden)?,
             dtype: self.backend.dtype,
         };
         self.finish_part(embedding.weight.arrays())?;
@@ -257,6 +270,9 @@ impl Source {
     }
 
     fn layer(&mut self, name: &str, i: u32) -> Result<Layer, LoadError> {
+        if self.config.has_single_blocks {
+            return self.single_block(name, i);
+        }
         let config = &self.config;
         let (hidden, inner) = (config.hidden_size, config.mlp_width(i));
         let path = |rest: &str| format!("{name}.{rest}");
@@ -271,7 +287,7 @@ impl Source {
             }
         };
         let own_width = self.config.gemma4.as_ref().map_or(0, |gemma| gemma.input_width);
-        let mlp_norm = match self.config.is_gemma {
+        let mlp_norm = match self.config.has_output_norms() {
             true => "pre_feedforward_layernorm.weight",
             false => "post_attention_layernorm.weight",
         };
@@ -280,7 +296,7 @@ impl Source {
             mixer,
             mlp_norm: self.norm(&path(mlp_norm), hidden)?,
             mlp,
-            output_norms: match self.config.is_gemma {
+            output_norms: match self.config.has_output_norms() {
                 true => Some([
                     self.norm(&path("post_attention_layernorm.weight"), hidden)?,
                     self.norm(&path("post_feedforward_layernorm.weight"), hidden)?,
@@ -340,7 +356,8 @@ impl Source {
 
     fn norm(&mut self, name: &str, width: u32) -> Result<Array, LoadError> {
         let mut norm = self.vector(name, width)?;
-        if self.norms_lack_one {
+        let is_zero_centred = self.config.norms.are_zero_centred && name.ends_with("layernorm.weight");
+        if self.norms_lack_one || is_zero_centred {
             norm = norm.add(Array::from_f32(1.0).as_dtype(norm.dtype())?)?;
         }
         self.finish_part(vec![&norm])?;
@@ -355,6 +372,7 @@ impl Source {
 
     fn linear(&mut self, path: &str, out: u32, input: u32) -> Result<Linear, LoadError> {
         let weight = self.weight(path, out, input)?;
+        let weight = self.rotated(path, weight)?;
         let bias = match self.tensors.remove(&format!("{path}.bias")) {
             Some(bias) => {
                 check_shape(path, bias.shape(), &[out as i32])?;
@@ -393,6 +411,11 @@ impl Source {
         input: u32,
     ) -> Result<Quantized, LoadError> {
         check_group_size(path, packing, &self.backend)?;
+        // Flint's makers save the packed words as bytes.
+        let weight = match weight.dtype() {
+            Dtype::Uint8 => weight.view::<u32>()?,
+            _ => weight,
+        };
         let groups = [out as i32, (input / packing.group_size) as i32];
         let packed = [out as i32, (input * packing.bits / 32) as i32];
         check_shape(&format!("{path}.weight"), weight.shape(), &packed)?;

@@ -66,16 +66,24 @@ impl Footprint {
         let seen = match self.config.layer_kind(layer) {
             LayerKind::FullAttention => tokens,
             LayerKind::WindowAttention(window) => tokens.min(u64::from(window.tokens)),
-            LayerKind::Delta(delta) => {
-                let numbers =
-                    u64::from(delta.value_heads) * u64::from(delta.key_dim) * u64::from(delta.value_dim);
-                return numbers * STATE_NUMBER_BYTES;
+            LayerKind::Latent(latent) => {
+                return u64::from(latent.stored_dim()) * tokens * self.kv_number_bytes;
             }
-            LayerKind::Conv { .. } => return 0,
+            LayerKind::Delta(delta) => {
+                return state_bytes([delta.value_heads, delta.key_dim, delta.value_dim]);
+            }
+            LayerKind::ChannelDelta(delta) => return state_bytes(delta.state_shape()),
+            LayerKind::Mamba(mamba) => return state_bytes(mamba.state_shape()),
+            LayerKind::Lightning(lightning) => return state_bytes(lightning.state_shape()),
+            LayerKind::Conv { .. } | LayerKind::MlpOnly => return 0,
         };
         let kv = self.config.keys_and_values(layer);
         2 * u64::from(kv.heads) * u64::from(kv.dim) * seen * self.kv_number_bytes
     }
+}
+
+fn state_bytes(shape: [u32; 3]) -> u64 {
+    shape.map(u64::from).iter().product::<u64>() * STATE_NUMBER_BYTES
 }
 
 /// Bytes of a tensor that one token reads. `routed` has the numbers of active and of all experts.

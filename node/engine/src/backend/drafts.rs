@@ -39,12 +39,16 @@ impl Backend {
     }
 }
 
-/// Most tokens of a row that Metal's decode attention takes in all layers.
+/// Most tokens of a row that Metal's decode attention takes in all layers that use it.
 fn metal_decode_tokens(config: &DecoderConfig) -> u32 {
     let tokens = |layer: u32| {
         METAL_DECODE_QUERIES * config.keys_and_values(layer).heads / config.num_attention_heads.max(1)
     };
-    let layers = 0..config.num_hidden_layers;
+    let uses_it = |layer: &u32| {
+        let kind = config.layer_kind(*layer);
+        kind.attends() && kind.latent().is_none()
+    };
+    let layers = (0..config.num_hidden_layers).filter(uses_it);
     layers.map(tokens).fold(METAL_DECODE_TOKENS, u32::min)
 }
 
@@ -54,6 +58,12 @@ fn rollback_numbers(kind: LayerKind, config: &DecoderConfig) -> u64 {
         // The convolution's input and output, and the whole projection of which the rates are a view.
         LayerKind::Delta(delta) => 4 * u64::from(delta.channels()),
         LayerKind::Conv { .. } => config.hidden_size.into(),
-        LayerKind::FullAttention | LayerKind::WindowAttention(_) => 0,
+        LayerKind::ChannelDelta(delta) => 4 * u64::from(delta.channels()),
+        LayerKind::Mamba(mamba) => 4 * u64::from(mamba.channels()),
+        LayerKind::Lightning(lightning) => 3 * u64::from(lightning.width()),
+        LayerKind::FullAttention
+        | LayerKind::WindowAttention(_)
+        | LayerKind::Latent(_)
+        | LayerKind::MlpOnly => 0,
     }
 }

@@ -9,7 +9,7 @@ use mlx_rs::error::Exception;
 use mlx_rs::ops::{broadcast_to, max_axis, maximum, softmax_axis, sum_axis};
 use mlx_rs::{Array, Dtype};
 use pomona_common::machine::selftest::FastPath;
-use pomona_store::DecoderConfig;
+use pomona_store::{DecoderConfig, LayerKind};
 
 use crate::backend::{Backend, METAL_DECODE_TOKENS};
 use crate::blocks::activation::exp;
@@ -45,14 +45,18 @@ struct Heads {
 
 impl Heads {
     fn of_layers(config: &DecoderConfig) -> impl Iterator<Item = Self> {
-        let layers = (0..config.num_hidden_layers).filter(|layer| !config.layer_kind(*layer).is_recurrent());
-        layers
-            .map(|layer| config.keys_and_values(layer))
-            .map(|kept| Self {
-                queries: config.num_attention_heads as i32,
+        let has_heads = |layer: &u32| {
+            let kind = config.layer_kind(*layer);
+            matches!(kind, LayerKind::FullAttention | LayerKind::WindowAttention(_))
+        };
+        (0..config.num_hidden_layers).filter(has_heads).map(|layer| {
+            let kept = config.keys_and_values(layer);
+            Self {
+                queries: config.query_heads(layer) as i32,
                 keys: kept.heads as i32,
                 dim: kept.dim as i32,
-            })
+            }
+        })
     }
 }
 
@@ -135,7 +139,7 @@ pub(crate) fn attend_step(input: &Attend<'_>, scale: f32, backend: &Backend) -> 
     attend(input, scale, backend)
 }
 
-/// As [`attend`], by two products. It does not take [`Mask::Causal`].
+/// As [`attend`], by two products. It does not take [`Mask::Causal`], but values of another width than keys.
 ///
 /// The query heads that share a key head become rows of one product: a third to an eighth of the BLAS calls of the
 /// generic path, which is most of what attention costs on CPUs.
@@ -193,9 +197,9 @@ pub(crate) fn attend_unfused<T: Operand>(
         }
     };
     attended
-        .reshape(&[rows, kv_heads, group, len, dim])?
+        .reshape(&[rows, kv_heads, group, len, -1])?
         .transpose_axes(&[0, 3, 1, 2, 4])?
-        .reshape(&[rows * len, heads * dim])
+        .reshape(&[rows * len, -1])
 }
 
 /// Stands in for Metal's fused kernel, at three times the speed of MLX's own on a CPU.

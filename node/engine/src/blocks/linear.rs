@@ -6,6 +6,7 @@ use mlx_rs::{Array, Dtype};
 use pomona_store::Packing;
 
 use crate::backend::Backend;
+use crate::blocks::hadamard::Hadamard;
 use crate::blocks::quantized::{Quantized, dequantized, product_kernel, products};
 use crate::{emulation, ops};
 
@@ -18,6 +19,8 @@ pub enum Weight {
     /// Floating point, `[out, in]`.
     Dense(Array),
     Quantized(Quantized),
+    /// One of the others, whose input is rotated first.
+    Rotated(Box<Weight>, Hadamard),
 }
 
 impl Weight {
@@ -35,7 +38,7 @@ impl Weight {
         })
     }
 
-    /// In floating point.
+    /// In floating point, for inputs as they are. Rotated rows are rounded to f16, as their makers' embedding rounds them.
     ///
     /// # Errors
     /// MLX refuses the shapes.
@@ -43,6 +46,9 @@ impl Weight {
         match self {
             Weight::Dense(weight) => weight.as_dtype(dtype),
             Weight::Quantized(quantized) => quantized.dense(dtype),
+            Weight::Rotated(weight, rotation) => {
+                rotation.undo(&weight.dense(Dtype::Float16)?)?.as_dtype(dtype)
+            }
         }
     }
 
@@ -59,6 +65,9 @@ impl Weight {
         Ok(match self {
             Weight::Dense(weight) => Weight::Dense(change(weight)?),
             Weight::Quantized(quantized) => Weight::Quantized(quantized.map(change)?),
+            Weight::Rotated(weight, rotation) => {
+                Weight::Rotated(Box::new(weight.map(change)?), rotation.clone())
+            }
         })
     }
 
@@ -67,7 +76,20 @@ impl Weight {
         match self {
             Weight::Dense(_) => None,
             Weight::Quantized(quantized) => Some(quantized.packing),
+            Weight::Rotated(weight, _) => weight.packing(),
         }
+    }
+
+    fn rotation(&self) -> Option<&Hadamard> {
+        match self {
+            Weight::Dense(_) | Weight::Quantized(_) => None,
+            Weight::Rotated(_, rotation) => Some(rotation),
+        }
+    }
+
+    /// Whether one product can serve both.
+    fn is_like(&self, other: &Self) -> bool {
+        self.packing() == other.packing() && self.rotation() == other.rotation()
     }
 
     /// Splits stacked matrices into `[count, out, in]`.
@@ -78,7 +100,7 @@ impl Weight {
         self.map(|array| array.reshape(&[count, array.dim(0) / count, array.dim(1)]))
     }
 
-    /// Stacks matrices with the same input and quantisation below each other.
+    /// Stacks matrices with the same input, rotation and quantisation below each other.
     ///
     /// # Errors
     /// MLX refuses the shapes.
@@ -94,7 +116,7 @@ impl Weight {
             }
         }
         let [weight, scales, biases] = fields;
-        Ok(match parts.first().and_then(|part| part.packing()) {
+        let joined = match parts.first().and_then(|part| part.packing()) {
             None => Weight::Dense(concatenate(&weight, axis)?),
             Some(packing) => Weight::Quantized(Quantized {
                 weight: concatenate(&weight, axis)?,
@@ -105,6 +127,10 @@ impl Weight {
                 },
                 packing,
             }),
+        };
+        Ok(match parts.first().and_then(|part| part.rotation()) {
+            Some(rotation) => Weight::Rotated(Box::new(joined), rotation.clone()),
+            None => joined,
         })
     }
 
@@ -115,6 +141,7 @@ impl Weight {
             Weight::Quantized(Quantized { scales, packing, .. }) => {
                 (scales.dim(0), scales.dim(1) * packing.group_size as i32)
             }
+            Weight::Rotated(weight, _) => weight.shape(),
         }
     }
 
@@ -123,7 +150,20 @@ impl Weight {
         match self {
             Weight::Dense(weight) => vec![weight],
             Weight::Quantized(quantized) => quantized.arrays().collect(),
+            Weight::Rotated(weight, _) => weight.arrays(),
         }
+    }
+
+    /// Applies a matrix for each head, `[heads, out, in]`, to `[N, heads, in]`, giving `[N, heads, out]`.
+    pub(crate) fn apply_by_head(&self, x: &Array, backend: &Backend) -> Result<Array, Exception> {
+        let y = self.product(
+            &x.swap_axes(0, 1)?,
+            x.dim(0) as usize,
+            backend,
+            |x, weight| x.matmul(weight.swap_axes(-1, -2)?),
+            products::quantized_matmul,
+        )?;
+        y.swap_axes(0, 1)
     }
 
     fn apply(&self, x: &Array, backend: &Backend) -> Result<Array, Exception> {
@@ -145,6 +185,9 @@ impl Weight {
         backend: &Backend,
         of_quantized: impl FnOnce(&Array, &Quantized) -> Result<Array, Exception>,
     ) -> Result<Array, Exception> {
+        if let Weight::Rotated(weight, rotation) = self {
+            return weight.apply_by(&rotation.apply(x)?, backend, of_quantized);
+        }
         if let Weight::Quantized(weight) = self
             && let Some(y) = product_kernel::apply(x, weight, backend)?
         {
@@ -169,6 +212,9 @@ impl Weight {
         of_quantized: impl FnOnce(&Array, &Quantized) -> Result<Array, Exception>,
     ) -> Result<Array, Exception> {
         let y = match self {
+            Weight::Rotated(weight, rotation) => {
+                return weight.product(&rotation.apply(x)?, tokens, backend, of_dense, of_quantized);
+            }
             Weight::Dense(weight) => of_dense(&backend.widen(x)?, &backend.widen(weight)?)?,
             Weight::Quantized(quantized) => match backend.product_dtype(x, tokens) {
                 dtype if dtype == x.dtype() && backend.emulation.is_none() => {
@@ -247,6 +293,7 @@ impl Linear {
     pub(crate) fn has_sorted_kernel(&self, backend: &Backend) -> bool {
         match &self.weight {
             Weight::Dense(_) => true,
+            Weight::Rotated(..) => false,
             Weight::Quantized(Quantized { scales, packing, .. }) => {
                 scales.dim(-1) * packing.group_size as i32 % backend.sorted_width_step == 0
             }
@@ -255,7 +302,7 @@ impl Linear {
 
     /// The layers of all experts, each followed by its layer of `other`; `None` if they are not alike.
     pub(crate) fn interleave(&self, other: &Self) -> Result<Option<Self>, Exception> {
-        if self.weight.packing() != other.weight.packing() || self.bias.is_some() != other.bias.is_some() {
+        if !self.weight.is_like(&other.weight) || self.bias.is_some() != other.bias.is_some() {
             return Ok(None);
         }
         let biases = self.bias.as_ref().zip(other.bias.as_ref());
@@ -305,7 +352,7 @@ impl Linear {
     }
 }
 
-/// Layers with the same input: one product for all neighbours that are quantised alike. GGUF files of mixed types have
+/// Layers with the same input: one product for all neighbours that are quantised and rotated alike. GGUF files of mixed types have
 /// other bits for values than for queries and keys.
 #[derive(Debug, Clone)]
 pub struct Joined(Vec<Linear>);
@@ -316,7 +363,7 @@ impl Joined {
     /// # Errors
     /// MLX refuses the shapes.
     pub fn new(parts: Vec<Linear>, dtype: Dtype) -> Result<Self, Exception> {
-        let alike = |a: &Linear, b: &Linear| a.weight.packing() == b.weight.packing();
+        let alike = |a: &Linear, b: &Linear| a.weight.is_like(&b.weight);
         let runs = parts.chunk_by(alike);
         let joined = runs.map(|run| Linear::stack(run, dtype));
         joined.collect::<Result<_, _>>().map(Self)

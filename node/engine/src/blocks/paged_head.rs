@@ -51,7 +51,7 @@ impl PagedHead {
     /// # Errors
     /// MLX refuses the shapes.
     pub fn logits(&self, x: &Array, backend: &Backend) -> Result<Array, Exception> {
-        let chosen = self.product(x, backend)?.as_dtype(Dtype::Float32)?;
+        let chosen = self.product(&self.weight, x, backend)?.as_dtype(Dtype::Float32)?;
         let absent = Array::from_slice(&[f32::NEG_INFINITY; PAGE_ROWS as usize], &[1, PAGE_ROWS]);
         let by_index = concatenate(&[chosen.reshape(&[-1, PAGE_ROWS])?, absent], 0)?;
         let logits = by_index.take_axis(&self.indices, 0)?.reshape(&[1, -1])?;
@@ -62,11 +62,12 @@ impl PagedHead {
     }
 
     /// [`Linear::apply_chosen`] would take so many pages for a prompt, and convert all scales on chips without bf16.
-    fn product(&self, x: &Array, backend: &Backend) -> Result<Array, Exception> {
+    fn product(&self, weight: &Weight, x: &Array, backend: &Backend) -> Result<Array, Exception> {
         let wide = backend.widen(x)?.expand_dims(0)?;
         // Declared as sorted, pages may get Metal's matrix-matrix kernel, with a copy of `x` for each.
         let is_sorted = false;
-        let y = match &self.weight {
+        let y = match weight {
+            Weight::Rotated(weight, rotation) => self.product(weight, &rotation.apply(x)?, backend)?,
             Weight::Dense(weight) => {
                 let weight = backend.widen(weight)?.swap_axes(-1, -2)?;
                 gather_mm(&wide, weight, None, &self.pages, is_sorted)?

@@ -4,7 +4,7 @@ pub(crate) mod dequantized;
 #[cfg(test)]
 mod fixture;
 pub(crate) mod product_kernel;
-pub(super) mod products;
+pub(crate) mod products;
 mod samples;
 
 use mlx_rs::error::Exception;

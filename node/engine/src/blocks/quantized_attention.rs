@@ -132,7 +132,7 @@ fn attend_heads(
     attend(&heads, scale, backend)
 }
 
-fn dequantize(stored: &Quantized, backend: &Backend) -> Result<Array, Exception> {
+pub(crate) fn dequantize(stored: &Quantized, backend: &Backend) -> Result<Array, Exception> {
     // On a CPU, MLX's own function shifts and joins whole arrays, and takes twice the memory.
     let Some(biases) = stored.biases.as_ref().filter(|_| !backend.is_gpu()) else {
         return products::dequantize(stored);

@@ -45,6 +45,7 @@ impl Part {
                 };
                 Self::of_attention(ring, config, layer, dtype)
             }
+            LayerKind::Latent(latent) => vec![Self::new(Kind::Full, &[1, 1, latent.stored_dim()], dtype)],
             LayerKind::Delta(delta) => {
                 let state = [delta.value_heads, delta.value_dim, delta.key_dim];
                 vec![
@@ -52,6 +53,18 @@ impl Part {
                     Self::new(Kind::State, &state, Dtype::Float32),
                 ]
             }
+            LayerKind::ChannelDelta(delta) => vec![
+                Self::new(Kind::State, &[delta.kernel - 1, delta.channels()], dtype),
+                Self::new(Kind::State, &delta.state_shape(), Dtype::Float32),
+            ],
+            LayerKind::Mamba(mamba) => vec![
+                Self::new(Kind::State, &[mamba.kernel - 1, mamba.channels()], dtype),
+                Self::new(Kind::State, &mamba.state_shape(), Dtype::Float32),
+            ],
+            LayerKind::Lightning(lightning) => {
+                vec![Self::new(Kind::State, &lightning.state_shape(), Dtype::Float32)]
+            }
+            LayerKind::MlpOnly => Vec::new(),
             LayerKind::Conv { kernel } => {
                 vec![Self::new(Kind::State, &[kernel - 1, config.hidden_size], dtype)]
             }
