@@ -104,6 +104,24 @@ mod tests {
     }
 
     #[test]
+    fn an_unknown_architecture_gets_a_suggestion_and_a_damaged_file_none() {
+        let refusal = |json: &str| crate::preflight::of_config(json.as_bytes()).unwrap_err();
+        let unknown = refusal(r#"{"model_type":"gemma2"}"#);
+        assert!(
+            unknown.starts_with("model_type `gemma2` is not supported"),
+            "{unknown}"
+        );
+        assert!(
+            unknown.ends_with("works is mlx-community/gemma-4-e4b-it-4bit"),
+            "{unknown}"
+        );
+        assert_eq!(
+            refusal(r#"{"model_type":"llama"}"#),
+            "missing field `hidden_size`"
+        );
+    }
+
+    #[test]
     fn every_family_has_an_example_and_types_of_its_own() {
         for family in FAMILIES {
             assert!(family.example.contains('/'), "{}", family.model_type());

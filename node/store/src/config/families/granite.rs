@@ -42,3 +42,25 @@ fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
         ..usual
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_factor_that_is_no_positive_number_is_named() {
+        for (key, value) in [
+            ("logits_scaling", json!(0)),
+            ("residual_multiplier", json!("0.22")),
+            ("embedding_multiplier", json!(1e300)),
+        ] {
+            let mut config = json!({
+                "model_type": "granite", "hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 2,
+                "num_attention_heads": 4, "vocab_size": 100,
+            });
+            config[key] = value;
+            let refused = DecoderConfig::parse(config.to_string().as_bytes()).err();
+            assert_eq!(refused, Some(format!("{key} must be a positive number")));
+        }
+    }
+}

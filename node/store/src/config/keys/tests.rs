@@ -3,7 +3,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::check;
-use crate::{DecoderConfig, preflight};
+use crate::{DecoderConfig, ModelFolder, preflight};
 
 /// A small model of this type, with further keys.
 fn config(model_type: &str, extra: &Value) -> Vec<u8> {
@@ -173,4 +173,30 @@ fn the_configuration_of_every_tiny_model_passes() {
         }
     }
     assert!(count > 50, "{count}");
+}
+
+#[test]
+fn a_folder_with_such_a_key_opens_and_does_not_come_in() {
+    let tiny = Path::new(env!("CARGO_MANIFEST_DIR")).join("../engine/tests/tiny/granite_q4");
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::copy(
+        tiny.join("model.safetensors"),
+        folder.path().join("model.safetensors"),
+    )
+    .unwrap();
+    let granite = std::fs::read_to_string(tiny.join("config.json")).unwrap();
+    let as_llama = granite.replace("\"granite\"", "\"llama\"");
+    std::fs::write(folder.path().join("config.json"), as_llama).unwrap();
+    let why = ModelFolder::open(folder.path())
+        .unwrap()
+        .vet()
+        .unwrap_err()
+        .to_string();
+    let factors = [
+        "attention_multiplier",
+        "embedding_multiplier",
+        "logits_scaling",
+        "residual_multiplier",
+    ];
+    assert!(factors.iter().all(|key| why.contains(key)), "{why}");
 }
