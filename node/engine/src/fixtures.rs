@@ -9,7 +9,13 @@ use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{ClassReason, Failure, FinishReason, ModelName, Request, Reuse, Sampling};
 
 /// Tiny models whose caches, moves and drafts are tested only in long runs.
-pub(crate) const FURTHER_FAMILIES: &[&str] = &["muse_glimmer_q4", "laguna_q4", "flint_q4", "lfm2_moe_q4"];
+pub(crate) const FURTHER_FAMILIES: &[&str] = &[
+    "granite_q4",
+    "muse_glimmer_q4",
+    "laguna_q4",
+    "flint_q4",
+    "lfm2_moe_q4",
+];
 
 /// The name under which tests load a model.
 pub(crate) fn model_name() -> ModelName {
