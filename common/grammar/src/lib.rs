@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod approximate;
+mod keywords;
 mod mask;
 mod parts;
 mod source;
@@ -11,10 +12,11 @@ mod tagged;
 mod text_type;
 mod validator;
 
+pub use keywords::keyword_call;
 pub use mask::{Constraint, Vocabulary};
 pub use parts::{after_reasoning, after_text, call_or_text, calls_in_text};
 pub use source::{Schema, call, check, choice, either, json, regex};
-pub use tagged::tagged_call;
+pub use tagged::{ArgumentTags, tagged_call};
 pub use text_type::may_be_text;
 pub use validator::{check_validation, needs_validation, validate};
 

@@ -24,12 +24,18 @@ pub fn after_text(text: &str, source: &str) -> String {
     format!("start: {} answer\n{}", quoted(text), named(source, "answer"))
 }
 
-/// Text with any number of calls of `tools`, each in the form of `source` on a line of its own between two tags; or one such
-/// call alone, as small models write it. What follows `thoughts` is none.
-pub fn calls_in_text(source: &str, [open, close]: [&str; 2], thoughts: &str, tools: &[&str]) -> String {
-    let newline = quoted("\n");
+/// Text with any number of calls of `tools`, each in the form of `source` between two tags, with `gap` on both sides; or one
+/// such call alone, as small models write it. What follows `thoughts` is none.
+pub fn calls_in_text(
+    source: &str,
+    [open, close]: [&str; 2],
+    gap: &str,
+    thoughts: &str,
+    tools: &[&str],
+) -> String {
+    let gap = quoted(gap);
     format!(
-        "start: form | call* TEXT\ncall: before {newline} form {newline} {}\nbefore[lazy]: BEFORE {}\nBEFORE: TEXT & ~(/\\s*/ {} {ANY})\n{}\n{}",
+        "start: form | call* TEXT\ncall: before {gap} form {gap} {}\nbefore[lazy]: BEFORE {}\nBEFORE: TEXT & ~(/\\s*/ {} {ANY})\n{}\n{}",
         quoted(close),
         quoted(open),
         quoted(thoughts),

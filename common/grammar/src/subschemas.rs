@@ -36,6 +36,11 @@ pub(crate) fn each(schema: &mut Value, visit: &mut impl FnMut(&mut Fields)) {
     }
 }
 
+pub(crate) fn is_required(schema: &Value, property: &str) -> bool {
+    let required = schema["required"].as_array();
+    required.is_some_and(|required| required.iter().any(|one| one == property))
+}
+
 /// The subschemas directly below a keyword.
 pub(crate) fn below<'a>(keyword: &str, value: &'a Value) -> Vec<&'a Value> {
     match value {

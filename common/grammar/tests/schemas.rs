@@ -2,8 +2,8 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 use pomona_grammar::{
-    Constraint, Schema, Vocabulary, after_reasoning, call, call_or_text, calls_in_text, check,
-    check_validation, choice, either, json, needs_validation, regex, tagged_call, validate,
+    ArgumentTags, Constraint, Schema, Vocabulary, after_reasoning, call, call_or_text, calls_in_text, check,
+    check_validation, choice, either, json, keyword_call, needs_validation, regex, tagged_call, validate,
 };
 use serde_json::{Map, Value, json};
 
@@ -197,7 +197,7 @@ fn grammar_constrains_only_parts_of_the_output() {
     let number = regex("[0-9]+");
     let thinks = |is_open| after_reasoning(&number, ["<think>", "</think>"], is_open);
     let form = regex(r#"\{"name": "[fg]"\}"#);
-    let call = calls_in_text(&form, ["<call>", "</call>"], "<think>", &["f", "g"]);
+    let call = calls_in_text(&form, ["<call>", "</call>"], "\n", "<think>", &["f", "g"]);
     let thinks_first = after_reasoning(&call, ["<think>", "</think>"], false);
     let bare = call_or_text(&form, &["f", "g"]);
     let f = r#"{"name": "f"}"#;
@@ -227,6 +227,47 @@ fn grammar_constrains_only_parts_of_the_output() {
 }
 
 #[test]
+fn keyword_arguments_have_commas_only_between_them() {
+    let vocabulary = vocabulary();
+    let number = json!({ "type": "integer" });
+    let properties = json!({ "a": number, "b": number, "c": number });
+    let (some, none) = (
+        json!({ "properties": properties, "required": ["b"] }),
+        json!({ "properties": properties }),
+    );
+    let calls = [
+        ("f(".to_owned(), &some),
+        ("g(".to_owned(), &none),
+        ("h(".to_owned(), &Value::Null),
+    ];
+    let source = keyword_call(&calls, ")");
+    let valid = [
+        "f(b=1)",
+        "f(a=1, b=2)",
+        "f(b=1, c=2)",
+        "f(a=1, b=2, c=3)",
+        "g()",
+        "g(c=1)",
+        "g(a=1, c=2)",
+        "h()",
+    ];
+    let invalid = [
+        "f()",
+        "f(a=1)",
+        "f(a=1, c=2)",
+        "f(b=1, )",
+        "f(b=\"1\")",
+        "g(, b=1)",
+        "g(a=1b=2)",
+        "h(a=1)",
+    ];
+    for text in valid.into_iter().chain(invalid) {
+        let is_whole = taken(&vocabulary, &source, text) == (text.len(), true);
+        assert_eq!(is_whole, valid.contains(&text), "{text}\n{source}");
+    }
+}
+
+#[test]
 fn arguments_with_tags_match_their_schemas() {
     let vocabulary = vocabulary();
     let schema = json!({
@@ -237,7 +278,11 @@ fn arguments_with_tags_match_their_schemas() {
         "required": ["path", "unit"],
         "$defs": { "lines": { "type": "array", "items": { "type": "integer" } } },
     });
-    let source = tagged_call(&[("read>\n".to_owned(), &schema)], "</function>");
+    let source = tagged_call(
+        &[("read>\n".to_owned(), &schema)],
+        ArgumentTags::Parameter,
+        "</function>",
+    );
     check(&source).unwrap();
     let argument = |name: &str, value: &str| format!("<parameter={name}>\n{value}\n</parameter>\n");
     let path = format!("{}{}", argument("path", "a <b>\nc"), argument("unit", "ft"));
@@ -416,7 +461,11 @@ fn tagged_arguments_may_refer_to_any_part_of_their_tool() {
     ] {
         let schema =
             json!({ "type": "object", "properties": { "the start": cell, "end": end }, "required": ["end"] });
-        let source = tagged_call(&[(String::new(), &schema)], "</function>");
+        let source = tagged_call(
+            &[(String::new(), &schema)],
+            ArgumentTags::Parameter,
+            "</function>",
+        );
         check(&source).unwrap_or_else(|error| panic!("{schema}: {error}"));
         for (value, is_whole) in [(value, true), ("[true]", false)] {
             let text = format!("<parameter=end>\n{value}\n</parameter>\n</function>");

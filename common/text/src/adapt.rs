@@ -16,6 +16,7 @@ use pomona_common::protocol::control::TextBundle;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
+use crate::call_format::CallFormat;
 use crate::conversation::Message;
 use crate::image_tags;
 use crate::jinja::{Jinja, TemplateError};
@@ -42,8 +43,9 @@ pub(crate) struct Adapter {
     needs_parts: bool,
     /// Whether the template writes tool definitions itself.
     knows_tools: bool,
-    /// Whether it has gpt-oss's format.
-    has_channels: bool,
+    calls: CallFormat,
+    /// Whether it reads the calls of a message. Otherwise it expects them in the message's text.
+    reads_calls: bool,
     /// Whether absent tools may be `none`, as in transformers. Otherwise they are undefined.
     takes_none: bool,
     bos_token: String,
@@ -75,7 +77,7 @@ impl Adapter {
     pub(crate) fn new(
         bundle: &TextBundle,
         knows_tools: bool,
-        has_channels: bool,
+        calls: CallFormat,
     ) -> Result<Self, TemplateError> {
         let mut adapter = Self {
             jinja: Jinja::new(&bundle.chat_template)?,
@@ -83,7 +85,8 @@ impl Adapter {
             images: ImageRules::default(),
             needs_parts: false,
             knows_tools,
-            has_channels,
+            calls,
+            reads_calls: bundle.chat_template.contains("tool_calls"),
             takes_none: true,
             bos_token: bundle.bos_token.clone(),
             eos_token: bundle.eos_token.clone(),
@@ -117,13 +120,22 @@ impl Adapter {
     /// Adapts and renders. An error is the template's first one.
     pub(crate) fn render(&self, input: Input<'_>) -> Result<String, TemplateError> {
         let takes = |variables: &Map<String, Value>| self.takes(&[], variables, PROBE_FUEL);
-        let variables = effort::nearest(input.variables, self.has_channels, takes);
+        let has_channels = self.calls == CallFormat::Channels;
+        let variables = match self.calls {
+            CallFormat::Recipients => effort::as_strength(input.variables),
+            _ => effort::nearest(input.variables, has_channels, takes),
+        };
         let (mut messages, tools) = match self.knows_tools {
             true => (input.messages.to_vec(), input.tools),
             false => (as_text::with_definitions(input.messages, input.tools), &[][..]),
         };
-        if self.has_channels {
+        if has_channels {
             messages.iter_mut().for_each(turns::for_channels);
+        }
+        if !self.reads_calls {
+            messages
+                .iter_mut()
+                .for_each(|turn| as_text::inline_calls(turn, self.calls));
         }
         let messages = turns::adapt(self.images.move_to_user_turns(messages), &self.rules);
         let render = |messages: &[Message], tools: &[Value]| {

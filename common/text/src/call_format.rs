@@ -1,12 +1,17 @@
 //! Formats in which models write tool calls.
 
-use pomona_grammar::{Schema, call, call_or_text, calls_in_text, tagged_call};
+use pomona_grammar::{ArgumentTags, Schema, call, call_or_text, calls_in_text, keyword_call, tagged_call};
 use serde_json::{Value, json};
 
+use crate::calls::envelope::{GRANITE_LIST, NEMOTRON_LIST};
 use crate::calls::mistral::{ARGUMENTS, CALL_ID, CALLS};
-use crate::calls::{CLOSE, OPEN, gemma, tags};
+use crate::calls::{CLOSE, OPEN, gemma, python, tags};
+use crate::channels::{self, Channels};
 use crate::conversation::RequiredTool;
-use crate::{channels, reasoning};
+use crate::reasoning;
+
+/// What precedes the tools in LFM2's templates. The older ones show no calls.
+const LFM_DEFINITIONS: &str = "List of tools: ";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CallFormat {
@@ -22,42 +27,78 @@ pub(crate) enum CallFormat {
     Channels,
     /// A name and arguments in braces.
     Braces,
+    /// GLM's tags for each key and each value, in `<tool_call>` tags.
+    KeyValue,
+    /// Muse-Glimmer's message to the tool, with a tag for each argument.
+    Recipients,
+    /// LFM2's `[name(key=value)]`.
+    Python,
+    /// A list of JSON objects behind this mark.
+    Listed(&'static str),
 }
 
 impl CallFormat {
-    /// The format that a chat template has.
-    pub(crate) fn of(template: &str, knows_tools: bool) -> Self {
+    /// The format that a chat template has. `special`: texts of the model's special tokens.
+    pub(crate) fn of(template: &str, knows_tools: bool, special: &[String]) -> Self {
+        // A grammar holds no special token, so a model could not end a value with one. JSON needs none.
+        let has_key_tags =
+            template.contains(tags::KEY_VALUE[0]) && !any_is_special(&tags::KEY_VALUE, special);
+        let list = [GRANITE_LIST, NEMOTRON_LIST[0]]
+            .into_iter()
+            .find(|mark| template.contains(mark));
         if template.contains(channels::FINAL) {
             CallFormat::Channels
+        } else if template.contains(tags::ATEM_CALLS) && template.contains(channels::MESSAGE) {
+            CallFormat::Recipients
         } else if template.contains(gemma::OPEN) && template.contains(gemma::CLOSE) {
             CallFormat::Braces
         } else if template.contains(OPEN) && template.contains(tags::FUNCTION) {
             CallFormat::Functions
+        } else if knows_tools && template.contains(OPEN) && has_key_tags {
+            CallFormat::KeyValue
         } else if !knows_tools || template.contains(OPEN) {
             CallFormat::Tagged
         } else if template.contains(CALLS) && template.contains(ARGUMENTS) {
             CallFormat::Marked
+        } else if template.contains(python::OPEN) || template.contains(LFM_DEFINITIONS) {
+            CallFormat::Python
         } else {
-            CallFormat::Bare
+            list.map_or(CallFormat::Bare, CallFormat::Listed)
+        }
+    }
+
+    pub(crate) fn channels(self) -> Option<&'static Channels> {
+        match self {
+            CallFormat::Channels => Some(&channels::HARMONY),
+            CallFormat::Recipients => Some(&channels::RECIPIENTS),
+            _ => None,
         }
     }
 
     /// Special tokens that are a part of calls or reasoning.
-    pub(crate) fn marks(self) -> &'static [&'static str] {
+    pub(crate) fn marks(self, template: &str, special: &[String]) -> Vec<&'static str> {
         const THINK: reasoning::Tags = reasoning::MISTRAL;
-        match self {
-            CallFormat::Channels => &channels::SPECIAL_TOKENS,
-            CallFormat::Braces => &gemma::SPECIAL_TOKENS,
+        let mut marks = match (self, self.channels()) {
+            (_, Some(channels)) => channels.special_tokens.to_vec(),
+            (CallFormat::Braces, None) => gemma::SPECIAL_TOKENS.to_vec(),
+            (CallFormat::Python, None) => vec![python::OPEN, python::CLOSE],
+            (CallFormat::Listed(mark), None) => vec![mark, NEMOTRON_LIST[1]],
             // Mistral's older templates have no `[ARGS]`, and some know no tools.
-            _ => &[CALLS, ARGUMENTS, CALL_ID, THINK.open, THINK.close],
-        }
+            _ => vec![CALLS, ARGUMENTS, CALL_ID, THINK.open, THINK.close],
+        };
+        // Most vocabularies have these as ordinary tokens.
+        let usual = [reasoning::OPEN, reasoning::CLOSE, OPEN, CLOSE]
+            .into_iter()
+            .chain(tags::KEY_VALUE);
+        marks.extend(usual.filter(|tag| template.contains(*tag) && any_is_special(&[*tag], special)));
+        marks
     }
 
     /// The beginning of an answer that has to be a call.
     pub(crate) fn start(self, tool: &RequiredTool) -> String {
         match tool {
-            RequiredTool::Any => self.before_name().to_owned(),
-            RequiredTool::Named(name) => self.before_name().to_owned() + &self.before_arguments(name),
+            RequiredTool::Any => self.before_name(),
+            RequiredTool::Named(name) => self.before_name() + &self.before_arguments(name),
         }
     }
 
@@ -77,7 +118,7 @@ impl CallFormat {
 
     /// Returns the grammar of a complete call.
     pub(crate) fn grammar(self, tools: &[Value]) -> String {
-        self.calls(self.before_name(), tools)
+        self.calls(&self.before_name(), tools)
     }
 
     /// Any answer with valid calls. `None` for formats with special tokens, which no text holds.
@@ -86,12 +127,20 @@ impl CallFormat {
         let names: Vec<&str> = names.collect();
         match self {
             CallFormat::Tagged | CallFormat::Functions => {
-                let start = self.before_name().trim_start_matches(OPEN).trim_start();
-                let form = self.calls(start, tools);
-                Some(calls_in_text(&form, [OPEN, CLOSE], reasoning::OPEN, &names))
+                let form = self.calls(self.before_name().trim_start_matches(OPEN).trim_start(), tools);
+                Some(calls_in_text(&form, [OPEN, CLOSE], "\n", reasoning::OPEN, &names))
+            }
+            CallFormat::KeyValue => {
+                let form = tagged_call(&self.named("", tools), ArgumentTags::KeyValue, "");
+                Some(calls_in_text(&form, [OPEN, CLOSE], "", reasoning::OPEN, &names))
             }
             CallFormat::Bare => Some(call_or_text(&self.grammar(tools), &names)),
-            CallFormat::Marked | CallFormat::Channels | CallFormat::Braces => None,
+            CallFormat::Marked
+            | CallFormat::Channels
+            | CallFormat::Braces
+            | CallFormat::Recipients
+            | CallFormat::Python
+            | CallFormat::Listed(_) => None,
         }
     }
 
@@ -100,11 +149,20 @@ impl CallFormat {
         match self {
             CallFormat::Tagged | CallFormat::Bare => "}",
             CallFormat::Functions => tags::FUNCTION_END,
+            CallFormat::KeyValue => CLOSE,
+            CallFormat::Recipients => "</atem:invoke>\n</atem:function_calls>",
+            CallFormat::Python => ")]",
+            CallFormat::Listed(_) => "}]",
             CallFormat::Marked | CallFormat::Channels | CallFormat::Braces => "",
         }
     }
 
     fn calls(self, start: &str, tools: &[Value]) -> String {
+        self.forms(&self.named(start, tools))
+    }
+
+    /// Of each tool: the text before its arguments, and their schema.
+    fn named<'a>(self, start: &str, tools: &'a [Value]) -> Vec<(String, &'a Value)> {
         let tools = tools.iter().map(|tool| {
             let function = &tool["function"];
             let name = function["name"].as_str().unwrap_or_default();
@@ -113,41 +171,59 @@ impl CallFormat {
                 &function["parameters"],
             )
         });
-        self.forms(&tools.collect::<Vec<_>>())
+        tools.collect()
     }
 
     /// One of some calls: of each the text before its arguments, and their schema.
     fn forms(self, calls: &[(String, &Value)]) -> String {
         let end = self.after_arguments();
-        if self == CallFormat::Functions {
-            return tagged_call(calls, end);
+        match self {
+            CallFormat::Functions => tagged_call(calls, ArgumentTags::Parameter, end),
+            CallFormat::KeyValue => tagged_call(calls, ArgumentTags::KeyValue, end),
+            CallFormat::Recipients => tagged_call(calls, ArgumentTags::Atem, end),
+            CallFormat::Python => keyword_call(calls, end),
+            _ => {
+                let calls = calls
+                    .iter()
+                    .map(|(before, schema)| (before.clone(), parameters(schema)));
+                call(&calls.collect::<Vec<_>>(), end)
+            }
         }
-        let calls = calls
-            .iter()
-            .map(|(before, schema)| (before.clone(), parameters(schema)));
-        call(&calls.collect::<Vec<_>>(), end)
     }
 
-    fn before_name(self) -> &'static str {
-        match self {
+    fn before_name(self) -> String {
+        let text = match self {
             CallFormat::Tagged => "<tool_call>\n{\"name\": \"",
             CallFormat::Functions => "<tool_call>\n<function=",
             CallFormat::Bare => "{\"name\": \"",
             CallFormat::Marked => CALLS,
             CallFormat::Channels => channels::TO_TOOL,
             CallFormat::Braces => "<|tool_call>call:",
-        }
+            CallFormat::KeyValue => OPEN,
+            CallFormat::Recipients => " to=",
+            CallFormat::Python => "<|tool_call_start|>[",
+            CallFormat::Listed(mark) => return format!("{mark}[{{\"name\": \""),
+        };
+        text.to_owned()
     }
 
     fn before_arguments(self, name: &str) -> String {
         let quoted = json!(name).to_string();
         match self {
-            CallFormat::Tagged => format!("{}, \"arguments\": ", &quoted[1..]),
+            CallFormat::Tagged | CallFormat::Listed(_) => format!("{}, \"arguments\": ", &quoted[1..]),
             CallFormat::Bare => format!("{}, \"parameters\": ", &quoted[1..]),
             CallFormat::Functions => format!("{name}>\n"),
             CallFormat::Marked => format!("{name}{ARGUMENTS}"),
             CallFormat::Channels => format!("{name}{}", channels::BEFORE_ARGUMENTS),
-            CallFormat::Braces => name.to_owned(),
+            CallFormat::Braces | CallFormat::KeyValue => name.to_owned(),
+            CallFormat::Recipients => {
+                format!(
+                    "{name}{}{}\n<atem:invoke name=\"{name}\">\n",
+                    channels::MESSAGE,
+                    tags::ATEM_CALLS
+                )
+            }
+            CallFormat::Python => format!("{name}("),
         }
     }
 }
@@ -155,8 +231,14 @@ impl CallFormat {
 /// Whether tags of reasoning and calls are text for a model with these special tokens.
 pub(crate) fn tags_are_text(reasoning: Option<reasoning::Tags>, special: &[String]) -> bool {
     let tags = [reasoning::OPEN, reasoning::CLOSE, OPEN, CLOSE, gemma::OPEN];
-    let mut tags = tags.into_iter().chain(reasoning.map(|tags| tags.close));
-    !tags.any(|tag| special.iter().any(|special| special == tag))
+    let close = reasoning.map(|tags| tags.close);
+    ![&tags[..], &tags::KEY_VALUE[..], close.as_slice()]
+        .into_iter()
+        .any(|tags| any_is_special(tags, special))
+}
+
+fn any_is_special(tags: &[&str], special: &[String]) -> bool {
+    special.iter().any(|token| tags.contains(&token.as_str()))
 }
 
 /// Clients write schemas for tools more freely than for answers.

@@ -11,6 +11,6 @@ impl ModelText {
     /// Whether answers may have reasoning.
     pub fn can_reason(&self) -> bool {
         let template = self.template.as_ref();
-        template.is_ok_and(|template| template.reasoning.is_some() || template.has_channels())
+        template.is_ok_and(|template| template.reasoning.is_some() || template.channels().is_some())
     }
 }

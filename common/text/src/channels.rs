@@ -1,4 +1,4 @@
-//! Answers of gpt-oss: messages that each have a channel, for reasoning, for calls and for the reader.
+//! Answers of gpt-oss and Muse-Glimmer: messages that each have a channel, for reasoning, for calls and for the reader.
 
 use std::sync::Arc;
 
@@ -8,28 +8,60 @@ use crate::calls::{CallReader, Cursor, Halt, Part, append};
 
 const START: &str = "<|start|>";
 pub(crate) const CHANNEL: &str = "<|channel|>";
-const MESSAGE: &str = "<|message|>";
-/// Tokens after a message.
-const ENDS: [&str; 5] = ["<|end|>", "<|call|>", "<|return|>", START, CHANNEL];
-/// Special tokens that are a part of answers.
-pub(crate) const SPECIAL_TOKENS: [&str; 7] = [
-    START,
-    CHANNEL,
-    MESSAGE,
-    "<|constrain|>",
-    "<|end|>",
-    "<|call|>",
-    "<|return|>",
-];
-/// The beginning of a message for the reader.
+pub(crate) const MESSAGE: &str = "<|message|>";
+/// The beginning of gpt-oss's message for the reader.
 pub(crate) const FINAL: &str = "<|channel|>final<|message|>";
-/// The beginning of a call, and what stands between its name and its arguments.
+/// The beginning of gpt-oss's call, and what stands between its name and its arguments.
 pub(crate) const TO_TOOL: &str = "<|channel|>commentary to=functions.";
 pub(crate) const BEFORE_ARGUMENTS: &str = " <|constrain|>json<|message|>";
 
-/// What follows the reasoning.
-const NEXT_MESSAGE: &str = "<|end|><|start|>assistant";
-const FINAL_MESSAGE: &str = "<|end|><|start|>assistant<|channel|>final<|message|>";
+/// The marks of a family's messages.
+#[derive(Debug)]
+pub(crate) struct Channels {
+    /// Special tokens that are a part of answers.
+    pub(crate) special_tokens: &'static [&'static str],
+    /// The beginning of a message for the reader.
+    pub(crate) text: &'static str,
+    /// Tokens that begin a header. They also end a message that lacks its end.
+    starts: &'static [&'static str],
+    /// Tokens after a message.
+    ends: &'static [&'static str],
+    /// What follows the reasoning: any message, or one for the reader.
+    next_message: &'static str,
+    text_message: &'static str,
+    /// Recipient of a message, by the header before its text.
+    state_after: fn(&str, &Arc<[Value]>) -> State,
+}
+
+/// gpt-oss's format.
+pub(crate) const HARMONY: Channels = Channels {
+    special_tokens: &[
+        START,
+        CHANNEL,
+        MESSAGE,
+        "<|constrain|>",
+        "<|end|>",
+        "<|call|>",
+        "<|return|>",
+    ],
+    text: FINAL,
+    starts: &[START, CHANNEL],
+    ends: &["<|end|>", "<|call|>", "<|return|>"],
+    next_message: "<|end|><|start|>assistant",
+    text_message: "<|end|><|start|>assistant<|channel|>final<|message|>",
+    state_after: state_after_channel,
+};
+
+/// Muse-Glimmer's format, whose messages go to `self`, `user` or a tool.
+pub(crate) const RECIPIENTS: Channels = Channels {
+    special_tokens: &[START, MESSAGE, "<|eom|>", "<|eot|>"],
+    text: " to=user<|message|>",
+    starts: &[START],
+    ends: &["<|eom|>", "<|eot|>"],
+    next_message: "<|eom|><|start|>assistant",
+    text_message: "<|eom|><|start|>assistant to=user<|message|>",
+    state_after: state_after_recipient,
+};
 
 #[derive(Debug)]
 enum State {
@@ -45,6 +77,7 @@ enum State {
 /// Separates the messages of an answer while it arrives. The result does not depend on how the text is cut into pieces.
 #[derive(Debug)]
 pub(crate) struct ChannelParser {
+    channels: &'static Channels,
     tools: Arc<[Value]>,
     state: State,
     unread: String,
@@ -52,8 +85,9 @@ pub(crate) struct ChannelParser {
 
 impl ChannelParser {
     /// A parser for an answer whose prompt ends with `opening`.
-    pub(crate) fn new(opening: &str, tools: Arc<[Value]>) -> Self {
+    pub(crate) fn new(channels: &'static Channels, opening: &str, tools: Arc<[Value]>) -> Self {
         let mut parser = Self {
+            channels,
             tools,
             state: State::Between,
             unread: String::new(),
@@ -70,9 +104,9 @@ impl ChannelParser {
     /// The text that would end the reasoning here.
     pub(crate) fn reasoning_end(&self) -> Option<&'static str> {
         let end = if self.tools.is_empty() {
-            FINAL_MESSAGE
+            self.channels.text_message
         } else {
-            NEXT_MESSAGE
+            self.channels.next_message
         };
         (matches!(self.state, State::Reasoning) && self.unread.is_empty()).then_some(end)
     }
@@ -106,20 +140,25 @@ impl ChannelParser {
 
     fn step(&mut self, text: &mut Cursor<'_>, parts: &mut Vec<Part>) -> Result<(), Halt> {
         let mut buffer = [0; 4];
+        let Channels {
+            starts,
+            ends,
+            state_after,
+            ..
+        } = *self.channels;
         match &mut self.state {
-            State::Between if text.after_blank()?.sees_any(&[START, CHANNEL, "to="])? => {
+            State::Between if begins_header(text.after_blank()?, starts)? => {
                 self.state = State::Header(String::new());
             }
             State::Between => self.state = State::Text,
             State::Header(header) if text.eat(MESSAGE)? => self.state = state_after(header, &self.tools),
             State::Header(header) => header.push(text.take()?),
-            state if text.sees_any(&ENDS)? => {
+            state if text.sees_any(ends)? || text.sees_any(starts)? => {
                 if let State::Call(reader) = state {
                     reader.finish(parts);
                 }
-                // A message may begin without an end of the one before.
-                let mut ends = ENDS.iter().filter(|end| ![START, CHANNEL].contains(end));
                 text.rest = ends
+                    .iter()
                     .find_map(|end| text.rest.strip_prefix(end))
                     .unwrap_or(text.rest);
                 self.state = State::Between;
@@ -132,11 +171,26 @@ impl ChannelParser {
     }
 }
 
-/// Recipient of a message, by the header before its text.
-fn state_after(header: &str, tools: &Arc<[Value]>) -> State {
-    let is_end = |c: char| c.is_whitespace() || c == '<';
-    let recipient = header.split_once("to=").map(|(_, rest)| rest);
-    let recipient = recipient.and_then(|rest| rest.split(is_end).next());
+fn begins_header(text: Cursor<'_>, starts: &[&str]) -> Result<bool, Halt> {
+    Ok(text.sees_any(starts)? || text.sees_any(&["to=", MESSAGE])?)
+}
+
+fn recipient(header: &str) -> Option<&str> {
+    let (_, rest) = header.split_once("to=")?;
+    rest.split(|c: char| c.is_whitespace() || c == '<').next()
+}
+
+/// A call names its tool once more, so it is read under any recipient: the model at times gets that wrong.
+fn state_after_recipient(header: &str, tools: &Arc<[Value]>) -> State {
+    match recipient(header) {
+        Some("self") => State::Reasoning,
+        _ if tools.is_empty() => State::Text,
+        _ => State::Call(Box::new(CallReader::of_marked_calls(tools.clone()))),
+    }
+}
+
+fn state_after_channel(header: &str, tools: &Arc<[Value]>) -> State {
+    let recipient = recipient(header);
     if let Some(name) = recipient.filter(|_| !tools.is_empty()) {
         let name = name.strip_prefix("functions.").unwrap_or(name);
         return State::Call(Box::new(CallReader::of_arguments(tools.clone(), name)));
@@ -157,7 +211,7 @@ mod tests {
 
     fn parse(opening: &str, pieces: &[&str]) -> Vec<Part> {
         let tools = [json!({ "function": { "name": "read" } })];
-        let mut parser = ChannelParser::new(opening, tools.into());
+        let mut parser = ChannelParser::new(&HARMONY, opening, tools.into());
         let mut parts = Vec::new();
         pieces.iter().for_each(|piece| parser.push(piece, &mut parts));
         parser.finish(false, &mut parts);

@@ -173,12 +173,10 @@ impl ModelText {
 
     /// A parser for an answer that may call these tools.
     pub fn parser(&self, start: &AnswerStart, tools: Arc<[Value]>) -> AnswerParser {
-        match &self.template {
-            Ok(template) if template.has_channels() => AnswerParser::of_channels(start, tools),
-            template => {
-                let reasoning = template.as_ref().ok().and_then(|template| template.reasoning);
-                AnswerParser::new(start, reasoning, tools)
-            }
+        let template = self.template.as_ref().ok();
+        match template.and_then(Template::channels) {
+            Some(channels) => AnswerParser::of_channels(channels, start, tools),
+            None => AnswerParser::new(start, template.and_then(|template| template.reasoning), tools),
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use crate::calls::{CallReader, Part, ReasoningCalls, append};
-use crate::channels::ChannelParser;
+use crate::channels::{ChannelParser, Channels};
 use crate::conversation::AnswerStart;
 use crate::reasoning::{ReasoningSplitter, Split, Tags};
 
@@ -42,9 +42,9 @@ impl AnswerParser {
         parser
     }
 
-    pub(crate) fn of_channels(start: &AnswerStart, tools: Arc<[Value]>) -> Self {
+    pub(crate) fn of_channels(channels: &'static Channels, start: &AnswerStart, tools: Arc<[Value]>) -> Self {
         Self {
-            channels: Some(ChannelParser::new(&start.opening, tools)),
+            channels: Some(ChannelParser::new(channels, &start.opening, tools)),
             is_call: start.is_call,
             ..Self::default()
         }

@@ -7,7 +7,7 @@ use pomona_grammar::{after_reasoning, after_text, either};
 
 use crate::adapt::{Adapter, Input};
 use crate::call_format::{self, CallFormat};
-use crate::channels;
+use crate::channels::Channels;
 use crate::conversation::{AnswerStart, Conversation, Message, Rendered};
 use crate::jinja::TemplateError;
 use crate::reasoning::Tags;
@@ -16,6 +16,7 @@ use crate::reasoning::Tags;
 pub(crate) struct Template {
     adapter: Adapter,
     calls: CallFormat,
+    marks: Vec<&'static str>,
     /// Tags around the model's reasoning, if it reasons.
     pub(crate) reasoning: Option<Tags>,
     /// Whether tags of reasoning and calls are text for the model. Grammars hold no special tokens.
@@ -29,24 +30,25 @@ impl Template {
             return Err(TemplateError::Missing);
         }
         let knows_tools = bundle.chat_template.contains("tools");
-        let calls = CallFormat::of(&bundle.chat_template, knows_tools);
+        let calls = CallFormat::of(&bundle.chat_template, knows_tools, special);
         let reasoning = Tags::of(&bundle.chat_template).or(Tags::of_special(special));
         Ok(Self {
-            adapter: Adapter::new(bundle, knows_tools, calls == CallFormat::Channels)?,
+            adapter: Adapter::new(bundle, knows_tools, calls)?,
             calls,
+            marks: calls.marks(&bundle.chat_template, special),
             reasoning,
             tags_are_text: call_format::tags_are_text(reasoning, special),
         })
     }
 
     /// Special tokens that are a part of calls and reasoning.
-    pub(crate) fn marks(&self) -> &'static [&'static str] {
-        self.calls.marks()
+    pub(crate) fn marks(&self) -> &[&'static str] {
+        &self.marks
     }
 
-    /// Whether answers are messages on channels.
-    pub(crate) fn has_channels(&self) -> bool {
-        self.calls == CallFormat::Channels
+    /// Set if answers are messages on channels.
+    pub(crate) fn channels(&self) -> Option<&'static Channels> {
+        self.calls.channels()
     }
 
     pub(crate) fn render(&self, conversation: &Conversation<'_>) -> Result<Rendered, TemplateError> {
@@ -54,17 +56,17 @@ impl Template {
         let mut text = self.render_messages(conversation, messages, true)?;
         let calls = self.calls;
         let call = conversation.required.map(|tool| calls.start(tool));
-        let opens_text = self.has_channels()
-            && call.is_none()
-            && (!continued.is_empty() || (conversation.grammar.is_some() && conversation.tools.is_empty()));
+        let text_header = self.channels().map(|channels| channels.text);
+        let is_text = !continued.is_empty() || self.begins_with_text(conversation);
+        let opened_text = text_header.filter(|_| call.is_none() && is_text);
         let grammar = match (conversation.required, conversation.grammar) {
             (Some(tool), _) => Some(calls.grammar_after_start(tool, conversation.tools)),
             // Tools stay possible beside a typed answer.
-            (None, Some(grammar)) if !conversation.tools.is_empty() && !opens_text => {
+            (None, Some(grammar)) if !conversation.tools.is_empty() && opened_text.is_none() => {
                 let call = calls.grammar(conversation.tools);
-                Some(match self.has_channels() {
-                    true => either([&after_text(channels::FINAL, grammar), &call]),
-                    false => either([grammar, &call]),
+                Some(match text_header {
+                    Some(header) => either([&after_text(header, grammar), &call]),
+                    None => either([grammar, &call]),
                 })
             }
             (None, Some(grammar)) => Some(grammar.to_owned()),
@@ -89,7 +91,7 @@ impl Template {
         let start = AnswerStart {
             is_call: call.is_some(),
             is_typed: conversation.grammar.is_some(),
-            opening: call.unwrap_or_else(|| if opens_text { channels::FINAL } else { "" }.to_owned()),
+            opening: call.unwrap_or_else(|| opened_text.unwrap_or_default().to_owned()),
             is_reasoning,
         };
         // An answer that is continued is a text, whose opening comes before it.
@@ -98,6 +100,13 @@ impl Template {
             false => text.extend([&start.opening, continued]),
         }
         Ok(Rendered { text, start, grammar })
+    }
+
+    /// Whether an answer on channels has neither reasoning nor calls. Muse-Glimmer's template cannot turn reasoning off.
+    fn begins_with_text(&self, conversation: &Conversation<'_>) -> bool {
+        let thinks = conversation.variables.get("enable_thinking");
+        let is_off = self.calls == CallFormat::Recipients && thinks.is_some_and(|thinks| *thinks == false);
+        conversation.tools.is_empty() && (conversation.grammar.is_some() || is_off)
     }
 
     /// A grammar has a place for reasoning only where its tags are text.

@@ -2,7 +2,9 @@
 
 use serde_json::{Value, json};
 
-use crate::calls::{CLOSE, OPEN};
+use crate::call_format::CallFormat;
+use crate::calls::envelope::GRANITE_LIST;
+use crate::calls::{CLOSE, Call, OPEN, python};
 use crate::conversation::Message;
 use crate::python_json::python_json;
 
@@ -41,6 +43,36 @@ pub(super) fn history(messages: &[Message]) -> Vec<Message> {
         follows_result = is_result;
     }
     texts
+}
+
+/// Moves a message's calls into its text, as LFM2 and Granite 3 write them.
+pub(super) fn inline_calls(turn: &mut Message, format: CallFormat) {
+    let calls = turn.tool_calls.iter().map(|call| &call.function);
+    let text = match format {
+        _ if turn.tool_calls.is_empty() => return,
+        CallFormat::Python => {
+            let calls: Vec<String> = calls.map(python_call).collect();
+            format!("{}[{}]{}", python::OPEN, calls.join(", "), python::CLOSE)
+        }
+        CallFormat::Listed(GRANITE_LIST) => {
+            let calls: Vec<&Call> = calls.collect();
+            format!("{GRANITE_LIST}{}", python_json(&json!(calls)))
+        }
+        _ => return,
+    };
+    turn.content.push_str(&text);
+    turn.tool_calls.clear();
+}
+
+fn python_call(call: &Call) -> String {
+    let arguments = call.arguments.as_object().into_iter().flatten();
+    let arguments = arguments.map(|(key, value)| match value {
+        Value::Null => format!("{key}=None"),
+        Value::Bool(true) => format!("{key}=True"),
+        Value::Bool(false) => format!("{key}=False"),
+        value => format!("{key}={}", python_json(value)),
+    });
+    format!("{}({})", call.name, arguments.collect::<Vec<_>>().join(", "))
 }
 
 pub(super) fn message(turn: &Message) -> Message {

@@ -13,6 +13,27 @@ const EFFORTS: [&str; 8] = [
 const OFF: usize = 2;
 /// gpt-oss's template takes any word, but the model is trained on these.
 const OF_CHANNELS: [&str; 3] = ["low", "medium", "high"];
+/// Muse-Glimmer's template takes any word too.
+const STRENGTHS: [&str; 4] = ["low", "medium", "high", "xhigh"];
+
+/// The variables with the nearest effort as Muse-Glimmer's `reasoning_strength`, unless the client has set that.
+pub(super) fn as_strength(variables: &Map<String, Value>) -> Cow<'_, Map<String, Value>> {
+    let asked = variables
+        .get(VARIABLE)
+        .and_then(Value::as_str)
+        .unwrap_or_default();
+    let mut variables = Cow::Borrowed(variables);
+    if let Some(strength) = by_distance(asked)
+        .into_iter()
+        .find(|effort| STRENGTHS.contains(effort))
+    {
+        variables
+            .to_mut()
+            .entry("reasoning_strength")
+            .or_insert(strength.into());
+    }
+    variables
+}
 
 /// The variables with the nearest effort that the template `takes`, the higher of two. An unknown word is left out.
 pub(super) fn nearest(

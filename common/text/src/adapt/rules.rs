@@ -14,7 +14,7 @@ pub(super) struct Rules {
     pub(super) no_system_in_tool_loops: bool,
     /// One system message at the start.
     pub(super) one_system: bool,
-    /// Later system messages are refused, lost or moved to the start.
+    /// Later system messages are refused, lost or moved to the start, or repeat the tools.
     pub(super) no_late_system: bool,
     /// Users and assistants alternate; calls and results do not count (Mistral).
     pub(super) alternating: bool,
@@ -61,11 +61,15 @@ impl Rules {
         }
         let has_calls = knows_tools && prompt("ucr").is_some();
         let no_system = loses("su", &[0]);
+        let definitions = |turns: &str| prompt(turns).map_or(0, |text| text.matches(DESCRIPTION).count());
+        // Muse-Glimmer's template lists all tools in each system message.
+        let repeats_tools = has_calls && definitions("ssucr") > definitions("sucr");
         Self {
             no_system,
             no_system_in_tool_loops: has_calls && loses("sucr", &[0]),
-            one_system: no_system || loses("ssu", &[0, 1]),
+            one_system: no_system || repeats_tools || loses("ssu", &[0, 1]),
             no_late_system: no_system
+                || repeats_tools
                 || loses("suasu", &[2, 3])
                 || loses("sus", &[1, 2])
                 || (has_calls && loses("sucrs", &[4])),
@@ -84,6 +88,8 @@ impl Rules {
 
 /// Marks the arguments of the second of two parallel calls.
 const SECOND_CALL: usize = 9;
+/// Marks the definition of the tool.
+const DESCRIPTION: &str = "A path.";
 
 /// Digits pass unchanged through filters of case and of JSON.
 pub(super) fn marker(position: usize) -> String {
@@ -122,7 +128,7 @@ pub(super) fn conversation(turns: &str) -> Vec<Message> {
 }
 
 pub(super) fn tool() -> Value {
-    let path = json!({ "type": "string", "description": "A path." });
+    let path = json!({ "type": "string", "description": DESCRIPTION });
     let parameters = json!({ "type": "object", "properties": { "path": path }, "required": ["path"] });
     json!({ "type": "function", "function": { "name": "read", "description": "Reads.", "parameters": parameters } })
 }

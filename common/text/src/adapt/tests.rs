@@ -23,7 +23,12 @@ fn adapter(source: &str, has_channels: bool) -> Adapter {
         add_bos: false,
         vocab: 1,
     };
-    Adapter::new(&bundle, source.contains("tools"), has_channels).unwrap()
+    let calls = if has_channels {
+        CallFormat::Channels
+    } else {
+        CallFormat::Tagged
+    };
+    Adapter::new(&bundle, source.contains("tools"), calls).unwrap()
 }
 
 /// Reads turns such as `u:Hi c:a,b t:a`: system, user, assistant, calls and a tool's result.

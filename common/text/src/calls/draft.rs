@@ -54,10 +54,17 @@ impl Draft {
 
     /// Names the tool: one of the request's, or anything that looks like a name.
     pub(super) fn set_name(&mut self, name: &str) -> Result<(), Halt> {
-        let tool = self
-            .tools
-            .iter()
-            .position(|tool| tool["function"]["name"] == name);
+        let find = |name: &str| {
+            self.tools
+                .iter()
+                .position(|tool| tool["function"]["name"] == name)
+        };
+        let name = match name.split_once('.') {
+            // Muse-Glimmer's prompt offers the tool `read` as `read.*`.
+            Some((namespace, own)) if namespace == own && find(name).is_none() && find(own).is_some() => own,
+            _ => name,
+        };
+        let tool = find(name);
         let is_name = name.starts_with(|c: char| c.is_alphanumeric() || c == '_')
             && name.chars().all(|c| c.is_alphanumeric() || "_-.:/".contains(c));
         require(self.name.is_none() && (tool.is_some() || is_name))?;

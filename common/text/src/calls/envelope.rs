@@ -7,6 +7,10 @@ use super::tags::CLOSE;
 
 /// Markdown's mark around code.
 pub(super) const FENCE: &str = "```";
+/// Granite 3's token before a list of calls.
+pub(crate) const GRANITE_LIST: &str = "<|tool_call|>";
+/// Nemotron Nano 2's tags around such a list.
+pub(crate) const NEMOTRON_LIST: [&str; 2] = ["<TOOLCALL>", "</TOOLCALL>"];
 
 /// The evidence that an object is meant as a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -37,6 +37,8 @@ pub(super) struct JsonReader {
     token: String,
     /// Whether strings may lack quotes, as in Gemma's calls.
     has_bare_strings: bool,
+    /// Whether the outermost object is Python's keyword arguments.
+    has_keywords: bool,
     follows_bare_string: bool,
     follows_token_quote: bool,
     /// Whether the current string has an escape other than a quote's, and a backslash that is no escape.
@@ -52,6 +54,26 @@ impl JsonReader {
         }
     }
 
+    /// Reads `key=value, key=value)` as an object.
+    pub(super) fn of_keywords(draft: &mut Draft) -> Result<Self, Halt> {
+        draft.open(true)?;
+        Ok(Self {
+            state: State::Key,
+            open: vec![(')', true)],
+            has_keywords: true,
+            ..Self::default()
+        })
+    }
+
+    /// The character behind a key, if the innermost container has keys.
+    fn key_end(&self) -> Option<&'static str> {
+        match self.open.as_slice() {
+            [_] if self.has_keywords => Some("="),
+            [.., ('}', _)] => Some(":"),
+            _ => None,
+        }
+    }
+
     /// Makes one step, and returns whether the value is complete.
     pub(super) fn step(&mut self, text: &mut Cursor<'_>, draft: &mut Draft) -> Result<bool, Halt> {
         let state = self.state;
@@ -60,15 +82,19 @@ impl JsonReader {
             State::Bare { is_key } => self.bare(is_key, text, draft)?,
             _ if text.skip_space()? => {}
             State::Colon => {
-                text.expect(":")?;
+                text.expect(self.key_end().ok_or(Halt::Broken)?)?;
                 self.key(draft)?;
             }
             _ if self.close(text, draft)? => {}
             State::Comma => {
                 require(text.eat(",")? || self.follows_token_quote)?;
-                let (bracket, has_comma) = self.open.last_mut().ok_or(Halt::Broken)?;
+                let (_, has_comma) = self.open.last_mut().ok_or(Halt::Broken)?;
                 *has_comma = true;
-                self.state = if *bracket == '}' { State::Key } else { State::Value };
+                self.state = if self.key_end().is_some() {
+                    State::Key
+                } else {
+                    State::Value
+                };
             }
             State::Key | State::Value => self.begin(text, draft)?,
         }
@@ -81,7 +107,7 @@ impl JsonReader {
         else {
             return Ok(false);
         };
-        require(bracket != '}' || self.state != State::Value)?;
+        require(self.key_end().is_none() || self.state != State::Value)?;
         // `(1)` is no tuple.
         require(bracket != ')' || has_comma || self.state == State::Value)?;
         text.take()?;
@@ -149,7 +175,7 @@ impl JsonReader {
             return Ok(());
         }
         let character = match text.take()? {
-            '\\' if quote != TOKEN_QUOTE => self.escape(quote == "'", text)?,
+            '\\' if quote != TOKEN_QUOTE => self.escape(quote == "'" || self.has_keywords, text)?,
             character => character,
         };
         match is_key {
@@ -193,8 +219,9 @@ impl JsonReader {
 
     fn bare(&mut self, is_key: bool, text: &mut Cursor<'_>, draft: &mut Draft) -> Result<(), Halt> {
         let bracket = self.open.last().map(|(bracket, _)| *bracket);
+        let key_end = self.key_end().unwrap_or_default();
         let is_end = |next: char| match is_key {
-            true => next == ':',
+            true => key_end.contains(next),
             false => next == ',' || Some(next) == bracket,
         };
         if text.peek()?.is_some_and(|next| !is_end(next)) {

@@ -6,11 +6,11 @@ use serde_json::Value;
 
 use super::cursor::{Cursor, Halt};
 use super::draft::Draft;
-use super::envelope::{Envelope, Evidence, FENCE};
+use super::envelope::{Envelope, Evidence, FENCE, GRANITE_LIST, NEMOTRON_LIST};
 use super::json::{self, JsonReader};
 use super::part::{Part, Trimmer, append};
-use super::tags::{CLOSE, FUNCTION, GLM, MINIMAX, OPEN, QWEN, Tagged};
-use super::{gemma, mistral};
+use super::tags::{ATEM, CLOSE, Dialect, FUNCTION, GLM, MINIMAX, OPEN, QWEN, Tagged};
+use super::{gemma, mistral, python};
 
 /// What precedes a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,19 +18,37 @@ enum Opening {
     ToolCall,
     /// `<function=` without `<tool_call>` before it.
     Function,
-    MiniMax,
+    /// The outer tag of a dialect with `invoke` tags.
+    Invoke(&'static Dialect),
     Gemma,
     Mistral,
+    Python,
+    /// A mark before a list of JSON objects.
+    List,
     /// The beginning of the answer.
     Nothing,
 }
 
-const OPENINGS: [(&str, Opening); 5] = [
+const OPENINGS: [(&str, Opening); 9] = [
     (OPEN, Opening::ToolCall),
     (FUNCTION, Opening::Function),
-    (MINIMAX.outer[0], Opening::MiniMax),
+    (MINIMAX.outer[0], Opening::Invoke(&MINIMAX)),
+    (ATEM.outer[0], Opening::Invoke(&ATEM)),
     (gemma::OPEN, Opening::Gemma),
     (mistral::CALLS, Opening::Mistral),
+    (python::OPEN, Opening::Python),
+    (GRANITE_LIST, Opening::List),
+    (NEMOTRON_LIST[0], Opening::List),
+];
+
+/// Tags behind the last of some calls.
+const CLOSINGS: [&str; 6] = [
+    CLOSE,
+    MINIMAX.outer[1],
+    ATEM.outer[1],
+    gemma::CLOSE,
+    python::CLOSE,
+    NEMOTRON_LIST[1],
 ];
 
 impl Opening {
@@ -38,9 +56,10 @@ impl Opening {
         match self {
             Opening::ToolCall => Some(QWEN.outer),
             Opening::Function => Some(QWEN.call),
-            Opening::MiniMax => Some(MINIMAX.outer),
+            Opening::Invoke(dialect) => Some(dialect.outer),
+            Opening::Python => Some([python::OPEN, python::CLOSE]),
             Opening::Gemma => Some([gemma::OPEN, gemma::CLOSE]),
-            Opening::Mistral | Opening::Nothing => None,
+            Opening::Mistral | Opening::List | Opening::Nothing => None,
         }
     }
 }
@@ -108,7 +127,7 @@ impl CallReader {
     }
 
     /// A reader that takes JSON as a call only behind a tag.
-    pub(super) fn of_marked_calls(tools: Arc<[Value]>) -> Self {
+    pub(crate) fn of_marked_calls(tools: Arc<[Value]>) -> Self {
         Self {
             state: State::Text,
             ..Self::new(tools)
@@ -286,9 +305,9 @@ impl CallReader {
                 let dialect = if text.eat(FUNCTION)? { &QWEN } else { &GLM };
                 Tagged::begin(dialect, true, text, draft).map(State::Tagged)
             }
-            Opening::MiniMax => {
-                text.expect(MINIMAX.call[0])?;
-                Tagged::begin(&MINIMAX, true, text, draft).map(State::Tagged)
+            Opening::Invoke(dialect) => {
+                text.expect(dialect.call[0])?;
+                Tagged::begin(dialect, true, text, draft).map(State::Tagged)
             }
             Opening::Gemma => {
                 draft.set_name(gemma::header(text)?)?;
@@ -298,13 +317,17 @@ impl CallReader {
                 draft.set_name(mistral::header(text)?)?;
                 Ok(State::Arguments(JsonReader::default()))
             }
-            Opening::Nothing => Err(Halt::Broken),
+            Opening::Python => {
+                draft.set_name(python::header(text)?)?;
+                JsonReader::of_keywords(draft).map(State::Arguments)
+            }
+            Opening::List | Opening::Nothing => Err(Halt::Broken),
         }
     }
 
     /// Skips separators and closing tags, up to the next call or text.
     fn after_call(&mut self, text: &mut Cursor<'_>) -> Result<(), Halt> {
-        for close in [CLOSE, MINIMAX.outer[1], gemma::CLOSE] {
+        for close in CLOSINGS {
             if text.eat(close)? {
                 self.state = State::Text;
                 return Ok(());
@@ -312,9 +335,11 @@ impl CallReader {
         }
         let next_call: &[&str] = match self.opening {
             Opening::ToolCall => &["{", FUNCTION],
-            Opening::MiniMax => &[MINIMAX.call[0]],
+            Opening::Invoke(dialect) => &dialect.call[..1],
+            // Any word may be the next name.
+            Opening::Python => &[""],
             Opening::Gemma => &[gemma::CALL],
-            Opening::Mistral | Opening::Nothing => &["{"],
+            Opening::Mistral | Opening::List | Opening::Nothing => &["{"],
             Opening::Function => &[],
         };
         // Llama separates calls by semicolons, and small models close a bracket too many.

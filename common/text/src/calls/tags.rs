@@ -11,11 +11,15 @@ pub(crate) const CLOSE: &str = "</tool_call>";
 /// Qwen's tags around one call.
 pub(crate) const FUNCTION: &str = "<function=";
 pub(crate) const FUNCTION_END: &str = "</function>";
+/// GLM's tags around a key and its value.
+pub(crate) const KEY_VALUE: [&str; 4] = ["<arg_key>", "</arg_key>", "<arg_value>", "</arg_value>"];
+/// Muse-Glimmer's tag before calls.
+pub(crate) const ATEM_CALLS: &str = "<atem:function_calls>";
 /// A longer value is streamed, and has to be of the type that it begins as.
 const SHORT_VALUE_BYTES: usize = 128;
 
 /// The tags of a model family.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, PartialEq, Eq)]
 pub(super) struct Dialect {
     /// Around one or more calls.
     pub(super) outer: [&'static str; 2],
@@ -43,11 +47,19 @@ pub(super) const MINIMAX: Dialect = Dialect {
     has_lines: false,
 };
 
+pub(super) const ATEM: Dialect = Dialect {
+    outer: [ATEM_CALLS, "</atem:function_calls>"],
+    call: ["<atem:invoke name=", "</atem:invoke>"],
+    key: ["<atem:parameter name=", ">"],
+    value: ["", "</atem:parameter>"],
+    has_lines: false,
+};
+
 pub(super) const GLM: Dialect = Dialect {
     outer: [OPEN, CLOSE],
     call: [OPEN, CLOSE],
-    key: ["<arg_key>", "</arg_key>"],
-    value: ["<arg_value>", "</arg_value>"],
+    key: [KEY_VALUE[0], KEY_VALUE[1]],
+    value: [KEY_VALUE[2], KEY_VALUE[3]],
     has_lines: false,
 };
 

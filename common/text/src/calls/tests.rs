@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::{Call, Part, append};
 use crate::call_format::CallFormat;
+use crate::channels::{HARMONY, RECIPIENTS};
 use crate::conversation::{AnswerStart, RequiredTool};
 use crate::parser::AnswerParser;
 use crate::reasoning::Tags;
@@ -41,9 +42,12 @@ fn tools() -> Arc<[Value]> {
 /// A parser for the family whose marks the answer has.
 fn parser_for(answer: &str) -> AnswerParser {
     let start = AnswerStart::default();
-    match answer.starts_with("<|channel|>") {
-        true => AnswerParser::of_channels(&start, tools()),
-        false => AnswerParser::new(&start, Tags::of("</think>"), tools()),
+    if answer.starts_with("<|channel|>") {
+        AnswerParser::of_channels(&HARMONY, &start, tools())
+    } else if answer.starts_with(" to=") || answer.starts_with("<|message|>") {
+        AnswerParser::of_channels(&RECIPIENTS, &start, tools())
+    } else {
+        AnswerParser::new(&start, Tags::of("</think>"), tools())
     }
 }
 

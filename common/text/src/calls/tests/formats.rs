@@ -119,6 +119,67 @@ fn calls_with_special_tokens() -> Vec<Case> {
     ]
 }
 
+fn calls_in_lists() -> Vec<Case> {
+    let untouched = |answer| (answer, vec![text(answer)]);
+    vec![
+        (
+            "Look.<|tool_call_start|>[read(path=\"a.rs\"), write()]<|tool_call_end|>Reading.",
+            vec![text("Look."), read(), call("write", json!({})), text("Reading.")],
+        ),
+        (
+            "<|tool_call_start|>[write(text='a=(1, 2)]\\n', lines = 3, kinds=['x'], options={\"a\": True}, note=None,)]",
+            vec![call(
+                "write",
+                json!({ "text": "a=(1, 2)]\n", "lines": 3, "kinds": ["x"], "options": { "a": true }, "note": null }),
+            )],
+        ),
+        (
+            "<|tool_call_start|>[write(text=\"it\\'s\", lines=3)] Done.",
+            vec![
+                call("write", json!({ "text": "it's", "lines": 3 })),
+                text("Done."),
+            ],
+        ),
+        untouched("<|tool_call_start|>[read('a.rs')]<|tool_call_end|>"),
+        untouched("<|tool_call_start|>[read(path=)]<|tool_call_end|>"),
+        untouched("<|tool_call_start|>[read(path='it's')]<|tool_call_end|>"),
+        untouched("<|tool_call_start|> is a mark"),
+        (
+            "<|tool_call|>[{\"name\": \"read\", \"arguments\": {\"path\": \"a.rs\"}}, {\"name\": \"write\"}]",
+            vec![read(), call("write", json!({}))],
+        ),
+        (
+            "Look.<TOOLCALL>[{\"name\": \"read\", \"arguments\": {\"path\": \"a.rs\"}}]</TOOLCALL>",
+            vec![text("Look."), read()],
+        ),
+    ]
+}
+
+fn messages_to_recipients() -> Vec<Case> {
+    let reasoning = || Part::Reasoning("2 < 3?".into());
+    vec![
+        (
+            " to=self<|message|>2 < 3?<|eom|><|start|>assistant to=user<|message|>Yes.",
+            vec![reasoning(), text("Yes.")],
+        ),
+        (
+            " to=self<|message|>2 < 3?<|start|>assistant<|message|>{\"name\": \"read\"}<|eot|>",
+            vec![reasoning(), text("{\"name\": \"read\"}")],
+        ),
+        (
+            " to=write<|message|><atem:function_calls>\n<atem:invoke name=\"write\">\n<atem:parameter name=\"text\"> 12\n</atem:parameter>\n<atem:parameter name=\"lines\">12</atem:parameter>\n</atem:invoke>\n</atem:function_calls><|eom|><|start|>assistant to=rm<|message|><atem:function_calls>\n<atem:invoke name=\"rm\">\n</atem:invoke>\n</atem:function_calls>",
+            vec![
+                call("write", json!({ "text": " 12\n", "lines": 12 })),
+                call("rm", json!({})),
+            ],
+        ),
+        (
+            "<|message|><atem:function_calls>\n<atem:invoke name=\"read.read\">\n<atem:parameter name=\"path\">a.rs</atem:parameter>\n</atem:invoke>\n</atem:function_calls>",
+            vec![read()],
+        ),
+    ]
+}
+
 fn texts_without_calls() -> Vec<Case> {
     vec![
         ("plain é text < here ", vec![text("plain é text < here ")]),
@@ -137,6 +198,8 @@ fn call_parsing_is_independent_of_chunking() {
         json_calls(),
         calls_with_argument_tags(),
         calls_with_special_tokens(),
+        calls_in_lists(),
+        messages_to_recipients(),
         texts_without_calls(),
     ];
     for (answer, expected) in cases.into_iter().flatten() {

@@ -128,6 +128,8 @@ fn parser_buffer_is_bounded() {
         "<tool_call><function=read><parameter=path>a</parameter>",
         "<|tool_call>call:read{",
         "[TOOL_CALLS]read[ARGS]{}",
+        "<|tool_call_start|>[read(",
+        "<|tool_call_start|>[read(), ",
     ];
     for opening in openings {
         for fragment in FRAGMENTS {

@@ -2,6 +2,8 @@
 //! (`models/templates`).
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test")]
 
+mod families;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
@@ -14,15 +16,12 @@ const TOKENIZER: &str = r#"{"version":"1.0","truncation":null,"padding":null,"no
     "added_tokens":[],"post_processor":null,"model":{"type":"BPE","vocab":{"a":0},"merges":[]}}"#;
 
 /// Templates that omit earlier tool calls, or need Python.
-const UNSUPPORTED_TEMPLATES: [&str; 9] = [
+const UNSUPPORTED_TEMPLATES: [&str; 6] = [
     "GigaChat3-10B-A1.8B",
     "GigaChat3.1-10B-A1.8B",
     "Kimi-K2-Instruct",
     "Kimi-K2-Thinking",
-    "LFM2-8B-A1B",
-    "LFM2.5-Instruct",
     "fireworks-ai-llama-3-firefunction-v2",
-    "ibm-granite-granite-3.3-2B-Instruct",
     "meetkai-functionary-medium-v3.2",
 ];
 
@@ -179,6 +178,14 @@ fn later_prompts_share_the_boundaries_of_real_templates() {
         ),
         ("Qwen3-Coder", "<|im_start|>assistant", "<|im_start|>assistant\n"),
         ("openai-gpt-oss-120b", "<|start|>assistant", "<|start|>assistant"),
+        ("muse-glimmer", "<|start|>assistant", "<|start|>assistant"),
+        ("GLM-4.7-Flash", "<|assistant|>", "<|assistant|><think>"),
+        ("poolside-Laguna-XS-2.1", "<assistant>", "<assistant>\n</think>"),
+        (
+            "LFM2.5-8B-A1B",
+            "<|im_start|>assistant",
+            "<|im_start|>assistant\n",
+        ),
         // It folds the system prompt into the first user turn.
         (
             "google-gemma-2-2b-it",
