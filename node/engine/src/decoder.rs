@@ -15,12 +15,14 @@ use pomona_sched::KvSlot;
 use pomona_store::DecoderConfig;
 
 use crate::backend::Backend;
-use crate::blocks::activation::gated;
+use crate::blocks::activation::{gated, relu2};
 use crate::blocks::linear::Joined;
 use crate::blocks::{Embedding, Experts, Linear, Rope};
 use crate::conv::{ShortConv, past_after};
 use crate::delta::GatedDelta;
 use crate::kv::KvSlabs;
+use crate::latent_attention::LatentAttention;
+use crate::linear_attention::LinearAttention;
 use crate::pass::{Feed, Pass, Span, Window};
 use crate::self_attention::SelfAttention;
 use crate::state_write::StateInputs;
@@ -84,8 +86,11 @@ pub(crate) struct PerLayerEmbeddings {
 #[derive(Debug)]
 pub(crate) enum Mixer {
     Attention(Box<SelfAttention>),
+    Latent(Box<LatentAttention>),
     Delta(Box<GatedDelta>),
+    Linear(Box<LinearAttention>),
     Conv(Box<ShortConv>),
+    Absent,
 }
 
 /// What follows the attention of a layer.
@@ -93,6 +98,11 @@ pub(crate) enum Mixer {
 pub(crate) enum Mlp {
     Dense {
         gate_up: Joined,
+        down: Linear,
+    },
+    /// With the square of ReLU between its two products.
+    Ungated {
+        up: Linear,
         down: Linear,
     },
     Experts(Box<Experts>),
@@ -104,6 +114,7 @@ pub(crate) enum Mlp {
         /// Norms before the experts, after them, and after the dense MLP.
         norms: Box<[Array; 3]>,
     },
+    Absent,
 }
 
 impl Layer {
@@ -112,10 +123,15 @@ impl Layer {
         let mut arrays = match &self.mixer {
             Mixer::Attention(attention) => attention.arrays(),
             Mixer::Delta(delta) => delta.arrays(),
+            Mixer::Latent(latent) => latent.arrays(),
+            Mixer::Linear(linear) => linear.arrays(),
             Mixer::Conv(conv) => conv.arrays(),
+            Mixer::Absent => Vec::new(),
         };
         match &self.mlp {
             Mlp::Dense { gate_up, down } => arrays.extend([gate_up.arrays(), down.arrays()].concat()),
+            Mlp::Ungated { up, down } => arrays.extend([up.arrays(), down.arrays()].concat()),
+            Mlp::Absent => {}
             Mlp::Experts(experts) => arrays.extend(experts.arrays()),
             Mlp::Both {
                 gate_up,
@@ -172,8 +188,11 @@ impl Decoder {
     /// The inputs of the first layer for these tokens.
     fn embed(&self, tokens: &Array) -> Result<Array, Exception> {
         let x = self.embedding.lookup(tokens)?;
+        if self.config.norms.has_embedding_norm {
+            return rms_norm(x, None, self.config.rms_norm_eps);
+        }
         if !self.config.is_gemma {
-            return Ok(x);
+            return scaled(x, self.config.embedding_scale);
         }
         let mut scale = Array::from_f32((self.config.hidden_size as f32).sqrt());
         if self.config.gemma4.is_none() {
@@ -272,8 +291,10 @@ impl Decoder {
                 pass.x = pass.x.add(features)?;
             }
             pass.last_stored = match layer.mixer {
-                Mixer::Attention(_) => states.stored.or(pass.last_stored.take()),
-                Mixer::Delta(_) | Mixer::Conv(_) => Some(pass.x.clone()),
+                Mixer::Attention(_) | Mixer::Latent(_) | Mixer::Absent => {
+                    states.stored.or(pass.last_stored.take())
+                }
+                Mixer::Delta(_) | Mixer::Linear(_) | Mixer::Conv(_) => Some(pass.x.clone()),
             };
             #[cfg(test)]
             timeline::simulated::note_layer(self.layers.len(), pass.tokens());
@@ -290,19 +311,10 @@ impl Decoder {
 
     /// The activations of a pass after one more layer.
     fn apply_layer(&self, layer: &Layer, pass: &Pass, states: &mut States<'_>) -> Result<Array, Exception> {
-        let x = &pass.x;
-        let normed = rms_norm(x, Some(&layer.input_norm), self.config.rms_norm_eps)?;
-        let mut attended = self.mix(layer, &normed, pass, states)?;
-        if let Some([norm, _]) = &layer.output_norms {
-            attended = rms_norm(attended, Some(norm), self.config.rms_norm_eps)?;
-        }
-        let x = x.add(attended)?;
-        let normed = rms_norm(&x, Some(&layer.mlp_norm), self.config.rms_norm_eps)?;
-        let mut y = self.mlp(layer, &normed, &x)?;
-        if let Some([_, norm]) = &layer.output_norms {
-            y = rms_norm(y, Some(norm), self.config.rms_norm_eps)?;
-        }
-        let mut x = x.add(y)?;
+        let norms = layer.output_norms.as_ref();
+        let attended = self.mix(layer, pass, states)?;
+        let x = self.add_output(&pass.x, attended, norms.map(|[norm, _]| norm))?;
+        let mut x = self.add_output(&x, self.mlp(layer, &x)?, norms.map(|[_, norm]| norm))?;
         if let (Some(own), Some(inputs)) = (&layer.per_layer_input, &pass.per_layer_embeddings) {
             let input = inputs.take_axis(Array::from_int(states.layer as i32), 1)?;
             let gated = gated(
@@ -318,6 +330,16 @@ impl Decoder {
             x = x.multiply(scalar)?;
         }
         Ok(x)
+    }
+
+    /// Adds the output of a mixer or an MLP to `x`, if the layer has that part.
+    fn add_output(&self, x: &Array, output: Option<Array>, norm: Option<&Array>) -> Result<Array, Exception> {
+        let output = match (output, norm) {
+            (None, _) => return Ok(x.clone()),
+            (Some(output), None) => output,
+            (Some(output), Some(norm)) => rms_norm(output, Some(norm), self.config.output_norm_eps())?,
+        };
+        x.add(scaled(output, self.config.residual_scale)?)
     }
 
     /// As [`Pass::commit`], for a pass with drafts of which only the first `kept` tokens of each feed stay. Keys and
@@ -339,13 +361,18 @@ impl Decoder {
             let mixer = self.layers.get(write.layer).map(|layer| &layer.mixer);
             write.state = match (inputs, mixer) {
                 (StateInputs::Conv(all), _) => past_after(&all, kept as i32, write.state.dim(1))?,
-                (StateInputs::Delta { mixed, rates }, Some(Mixer::Delta(delta))) => {
+                (StateInputs::Recurrence { mixed, rates }, Some(Mixer::Delta(delta))) => {
                     let before = write.before(kv, span.slot)?;
                     delta
                         .recurrence
                         .state_after(kept as i32, &mixed, &rates, &before, &self.backend)?
                 }
-                (StateInputs::Delta { .. }, _) => return Err(Exception::custom("a state without its layer")),
+                (StateInputs::Recurrence { mixed, rates }, Some(Mixer::Linear(linear))) => {
+                    linear.state_after(kept as i32, &mixed, &rates, &write.before(kv, span.slot)?)?
+                }
+                (StateInputs::Recurrence { .. }, _) => {
+                    return Err(Exception::custom("a state without its layer"));
+                }
             };
         }
         pass.commit(kv)?;
@@ -395,7 +422,7 @@ impl Decoder {
             Some(head) => head.as_head(normed, &self.backend)?,
             None => self.embedding.as_head(normed, &self.backend)?,
         };
-        let logits = logits.as_dtype(Dtype::Float32)?;
+        let logits = scaled(logits.as_dtype(Dtype::Float32)?, self.config.logit_scale)?;
         match self.config.softcap {
             Some(bound) => {
                 let bound = Array::from_f32(bound);
@@ -416,43 +443,59 @@ impl Decoder {
         self.logits(&pass)
     }
 
-    fn mix(
-        &self,
-        layer: &Layer,
-        x: &Array,
-        pass: &Pass,
-        states: &mut States<'_>,
-    ) -> Result<Array, Exception> {
-        match &layer.mixer {
-            Mixer::Attention(attention) => attention.apply(x, pass, states, &self.ropes, &self.backend),
-            Mixer::Delta(delta) => delta.apply(x, pass, states, &self.backend),
-            Mixer::Conv(conv) => conv.apply(x, pass, states, &self.backend),
-        }
+    /// The output of a layer's mixer, if it has one.
+    fn mix(&self, layer: &Layer, pass: &Pass, states: &mut States<'_>) -> Result<Option<Array>, Exception> {
+        let (ropes, backend) = (&self.ropes, &self.backend);
+        let x = || rms_norm(&pass.x, Some(&layer.input_norm), self.config.rms_norm_eps);
+        let output = match &layer.mixer {
+            Mixer::Attention(attention) => attention.apply(&x()?, pass, states, ropes, backend),
+            Mixer::Latent(latent) => latent.apply(&x()?, pass, states, &ropes[0], backend),
+            Mixer::Delta(delta) => delta.apply(&x()?, pass, states, backend),
+            Mixer::Linear(linear) => linear.apply(&x()?, pass, states, ropes, backend),
+            Mixer::Conv(conv) => conv.apply(&x()?, pass, states, backend),
+            Mixer::Absent => return Ok(None),
+        };
+        output.map(Some)
     }
 
-    /// `x` is what the layer has before the norm of its MLP.
-    fn mlp(&self, layer: &Layer, normed: &Array, x: &Array) -> Result<Array, Exception> {
+    /// The output of a layer's MLP, if it has one. `x` is what the layer has before the norm of its MLP.
+    fn mlp(&self, layer: &Layer, x: &Array) -> Result<Option<Array>, Exception> {
+        let backend = &self.backend;
+        let norm = |x: &Array, norm: &Array| rms_norm(x, Some(norm), self.config.rms_norm_eps);
+        let normed = || norm(x, &layer.mlp_norm);
         let dense = |gate_up: &Joined, down: &Linear| {
-            let [gate, up] = gate_up.apply_pair(normed, &self.backend)?;
-            down.apply(
-                &gated(&gate, &up, self.config.activation, &self.backend)?,
-                &self.backend,
-            )
+            let [gate, up] = gate_up.apply_pair(&normed()?, backend)?;
+            down.apply(&gated(&gate, &up, self.config.activation, backend)?, backend)
         };
-        match &layer.mlp {
+        let output = match &layer.mlp {
             Mlp::Dense { gate_up, down } => dense(gate_up, down),
-            Mlp::Experts(experts) => experts.apply(normed, normed, &self.backend),
+            Mlp::Ungated { up, down } => {
+                down.apply(&relu2(&up.apply(&normed()?, backend)?, backend)?, backend)
+            }
+            Mlp::Experts(experts) => {
+                let normed = normed()?;
+                experts.apply(&normed, &normed, backend)
+            }
             Mlp::Both {
                 gate_up,
                 down,
                 experts,
                 norms,
             } => {
-                let norm = |x: Array, norm: &Array| rms_norm(x, Some(norm), self.config.rms_norm_eps);
                 let [before, of_experts, of_dense] = &**norms;
-                let routed = experts.apply(&norm(x.clone(), before)?, x, &self.backend)?;
-                norm(dense(gate_up, down)?, of_dense)?.add(norm(routed, of_experts)?)
+                let routed = experts.apply(&norm(x, before)?, x, backend)?;
+                norm(&dense(gate_up, down)?, of_dense)?.add(norm(&routed, of_experts)?)
             }
-        }
+            Mlp::Absent => return Ok(None),
+        };
+        output.map(Some)
     }
+}
+
+/// Multiplies in the type of `x`. Most families have the factor 1, which costs no operation.
+fn scaled(x: Array, factor: f32) -> Result<Array, Exception> {
+    if factor == 1.0 {
+        return Ok(x);
+    }
+    x.multiply(Array::from_f32(factor).as_dtype(x.dtype())?)
 }

@@ -159,7 +159,7 @@ impl GatedDelta {
             let mixed = silu(&convolve(&self.conv, &mixed)?, backend)?;
             let (rates, state) = (part(gate_end, gate_end + 2 * heads)?, states.read(group, 1)?);
             let (output, state) = self.recurrence.apply(&mixed, &rates, &state, backend)?;
-            states.write(group, 1, state, StateInputs::Delta { mixed, rates })?;
+            states.write(group, 1, state, StateInputs::Recurrence { mixed, rates })?;
             outputs.push(output.reshape(&[tokens, heads, dim])?);
         }
         let output = match &outputs[..] {

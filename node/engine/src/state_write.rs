@@ -17,10 +17,8 @@ pub(crate) type Overlay = BTreeMap<(usize, usize), Array>;
 pub(crate) enum StateInputs {
     /// The inputs of a convolution, after those of the tokens before.
     Conv(Array),
-    Delta {
-        mixed: Array,
-        rates: Array,
-    },
+    /// Queries, keys and values, and the rates at which a state learns and forgets.
+    Recurrence { mixed: Array, rates: Array },
 }
 
 /// The state after a chunk, which is written when the pass has ended.

@@ -250,7 +250,7 @@ fn key(decoder: &Decoder) -> TuningKey {
 fn delta_kernel(decoder: &Decoder) -> CheckedKernel {
     let kernel = decoder.layers.iter().find_map(|layer| match &layer.mixer {
         Mixer::Delta(delta) => Some(delta.kernel().clone()),
-        Mixer::Attention(_) | Mixer::Conv(_) => None,
+        Mixer::Attention(_) | Mixer::Latent(_) | Mixer::Linear(_) | Mixer::Conv(_) | Mixer::Absent => None,
     });
     kernel.unwrap_or(CheckedKernel::Absent)
 }
@@ -267,7 +267,7 @@ fn candidates(decoder: &Decoder) -> BTreeMap<FastPath, bool> {
     let (config, backend) = (&decoder.config, &decoder.backend);
     let has_joined_experts = decoder.layers.iter().any(|layer| match &layer.mlp {
         Mlp::Experts(experts) | Mlp::Both { experts, .. } => matches!(experts.gate_up, GateUp::Joined(_)),
-        Mlp::Dense { .. } => false,
+        Mlp::Dense { .. } | Mlp::Ungated { .. } | Mlp::Absent => false,
     });
     let has_wide_heads = head_widths(config).any(Backend::can_force_attention);
     let established = [

@@ -22,7 +22,9 @@ pub(crate) use self::keys::check as check_keys;
 pub(crate) use self::nearest::with_nearest_model;
 pub use self::norms::NormsConfig;
 pub(crate) use self::parse::text_section;
-pub use crate::layer_kind::{DeltaConfig, LayerKind, SlidingWindow};
+pub use crate::layer_kind::{
+    ChannelDeltaConfig, DeltaConfig, LayerKind, LightningConfig, MambaConfig, SlidingWindow,
+};
 pub use crate::layers::{Activation, Gemma4, KeysAndValues};
 use crate::names::TensorNames;
 use crate::quantization::Quantization;
@@ -287,7 +289,7 @@ impl DecoderConfig {
         let mut numbers = 0;
         for layer in 0..self.num_hidden_layers {
             let kept = self.keys_and_values(layer);
-            if kept.layer == layer && !self.layer_kind(layer).is_recurrent() {
+            if kept.layer == layer && self.layer_kind(layer).attends() {
                 // A latent serves as key and as value.
                 let arrays = if self.layer_kind(layer).latent().is_some() {
                     1

@@ -12,7 +12,7 @@ use pomona_common::{ModelDigests, ModelName, ModelRecord, ModelTask};
 use crate::config::DecoderConfig;
 use crate::encoder::{self, EncoderConfig};
 use crate::header::{self, TensorInfo};
-use crate::limited::read_limited;
+use crate::limited::read_config;
 use crate::{StoreError, digest, mtp, names, text};
 
 /// Longest JSON file that is read from a folder, tokenizers apart.
@@ -48,7 +48,7 @@ impl ModelFolder {
     /// # Errors
     /// What is missing, unreadable, or contradicts something else.
     pub fn open(path: &Path) -> Result<Self, StoreError> {
-        Self::with_config(path, &read_limited(&path.join("config.json"), JSON_LIMIT)?)
+        Self::with_config(path, &read_config(&path.join("config.json"), JSON_LIMIT)?)
     }
 
     pub(crate) fn with_config(path: &Path, json: &[u8]) -> Result<Self, StoreError> {

@@ -6,7 +6,7 @@ use pomona_common::{FamilySampling, FamilyTraits, SamplingDefaults};
 use serde_json::{Map, Value};
 
 use crate::gguf::Gguf;
-use crate::limited::read_limited;
+use crate::limited::read_config;
 use crate::{StoreError, config, template};
 
 pub(crate) const FILE: &str = "generation_config.json";
@@ -56,7 +56,7 @@ pub(crate) fn read(folder: &Path) -> Result<Value, StoreError> {
 
 /// Returns null for a file that is absent, too long or not JSON.
 fn read_json(path: &Path) -> Result<Value, StoreError> {
-    match read_limited(path, FILE_LIMIT) {
+    match read_config(path, FILE_LIMIT) {
         Ok(bytes) => Ok(parse(&bytes)),
         Err(StoreError::Invalid { .. }) => Ok(Value::Null),
         Err(StoreError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {

@@ -214,6 +214,14 @@ pub(crate) fn with_convolutions(raw: &Raw) -> Result<Vec<LayerKind>, String> {
     Ok(among_full_attention(LayerKind::Conv { kernel }, &selected))
 }
 
+/// The tokens that a convolution sees. With one it would have no state.
+pub(crate) fn kernel(name: &str, value: Option<u32>) -> Result<u32, String> {
+    match number(name, value, 64)? {
+        1 => Err(format!("{name} is 1, expected 2 to 64")),
+        tokens => Ok(tokens),
+    }
+}
+
 pub(crate) fn number(name: &str, value: Option<u32>, max: u32) -> Result<u32, String> {
     let value = value.ok_or_else(|| format!("{name} is missing"))?;
     match (1..=max).contains(&value) {

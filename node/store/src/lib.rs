@@ -24,6 +24,7 @@ pub mod names;
 mod normalize;
 pub mod preflight;
 mod provenance;
+mod python_json;
 pub mod quantization;
 mod quants;
 mod template;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::StoreError;
+use crate::{StoreError, python_json};
 
 /// Longest configuration or template file.
 pub(crate) const SMALL_LIMIT: u64 = 4 * 1024 * 1024;
@@ -18,4 +18,9 @@ pub(crate) fn read_limited(path: &Path, limit: u64) -> Result<Vec<u8>, StoreErro
         ));
     }
     fs::read(path).map_err(StoreError::io(path))
+}
+
+/// As [`read_limited`], for a configuration that Python may have written.
+pub(crate) fn read_config(path: &Path, limit: u64) -> Result<Vec<u8>, StoreError> {
+    read_limited(path, limit).map(python_json::to_standard)
 }

@@ -2,7 +2,7 @@
 
 use crate::config::{DecoderConfig, check_keys};
 use crate::gguf::Gguf;
-use crate::{StoreError, encoder, import};
+use crate::{StoreError, encoder, import, python_json};
 
 /// Shape and size of a model that can run.
 #[derive(Debug, Clone, PartialEq)]
@@ -20,6 +20,7 @@ pub struct Preflight {
 /// # Errors
 /// Why it cannot run.
 pub fn of_config(json: &[u8]) -> Result<Preflight, String> {
+    let json = &python_json::to_standard(json.to_vec());
     judge(json).map_err(|problem| with_way_out(json, problem))
 }
 

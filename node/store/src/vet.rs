@@ -107,6 +107,8 @@ impl ModelFolder {
         let has_experts = self.config.experts_of(layer).is_some();
         let kind = self.config.layer_kind(layer);
         let is_taken = match module.split_once('.') {
+            None if self.config.has_single_blocks => module == "norm",
+            Some(("mlp", _)) if self.config.has_single_blocks && kind != LayerKind::MlpOnly => false,
             None => self.takes_of_layer(module, has_own_inputs, has_experts),
             Some(("mlp", module)) if self.config.gemma4.is_some() => is_of_mlp(module),
             Some(("router" | "experts", _)) if self.config.gemma4.is_some() && has_experts => {
@@ -147,6 +149,13 @@ impl ModelFolder {
             LayerKind::Latent(latent) => latent.takes(module, part),
             LayerKind::Delta(_) => is_of_delta(module),
             LayerKind::Conv { .. } => matches!(module, "conv1d" | "in_proj" | "out_proj") && part != "bias",
+            LayerKind::ChannelDelta(_) => is_of_channel_delta(module) && part != "bias",
+            LayerKind::Mamba(_) => is_of_mamba(module),
+            LayerKind::Lightning(lightning) => match module {
+                "query_layernorm" | "key_layernorm" => lightning.has_qk_norm,
+                _ => matches!(module, "query_key_value" | "g_proj" | "g_norm" | "o_proj"),
+            },
+            LayerKind::MlpOnly => false,
         }
     }
 
@@ -213,6 +222,20 @@ fn is_of_delta(module: &str) -> bool {
     let input = module.strip_prefix("in_proj_");
     input.is_some_and(|input| inputs.contains(&input))
         || matches!(module, "conv1d" | "norm" | "out_proj" | "A_log" | "dt_bias")
+}
+
+fn is_of_channel_delta(module: &str) -> bool {
+    matches!(
+        module.split_once('_'),
+        Some(("q" | "k" | "v", "proj" | "conv1d") | ("f" | "b" | "g" | "o", "proj"))
+    ) || matches!(module, "o_norm" | "A_log" | "dt_bias")
+}
+
+fn is_of_mamba(module: &str) -> bool {
+    matches!(
+        module,
+        "in_proj" | "conv1d" | "norm" | "out_proj" | "A_log" | "dt_bias" | "D"
+    )
 }
 
 /// The highest id of the vocabulary itself. Tokens that were added later may lie beyond the model's: padding often does.

@@ -20,7 +20,7 @@ use serde_json::Value;
 use crate::StoreError;
 use crate::config::DecoderConfig;
 use crate::folder::{JSON_LIMIT, tensor_files};
-use crate::limited::read_limited;
+use crate::limited::read_config;
 use fields::Config;
 pub use tensors::{Inventory, tensor_name};
 pub use tower::{
@@ -45,7 +45,7 @@ impl VisionFolder {
     /// A file cannot be read, or the tower is not supported or contradicts its configuration.
     pub fn open(folder: &Path) -> Result<Option<Self>, StoreError> {
         let path = folder.join("config.json");
-        let Some(parsed) = parse(&read_limited(&path, JSON_LIMIT)?).transpose() else {
+        let Some(parsed) = parse(&read_config(&path, JSON_LIMIT)?).transpose() else {
             return Ok(None);
         };
         let (mut files, mut stored) = (Vec::new(), BTreeMap::new());

@@ -176,7 +176,7 @@ fn run_step(
     pass.deferred = deferred;
     eval(pass.written(kv).chain([&output]))?;
     for write in pass.deferred.iter_mut().filter(|write| write.feed == 0) {
-        if let Some(StateInputs::Delta { mixed, rates }) = write.inputs.take() {
+        if let Some(StateInputs::Recurrence { mixed, rates }) = write.inputs.take() {
             let before = write.before(kv, slot(step.feeds[0].0))?;
             write.state = (layer.recurrence).state_after(KEPT_TOKENS, &mixed, &rates, &before, backend)?;
         }

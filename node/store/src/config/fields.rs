@@ -68,6 +68,7 @@ impl Fields<'_> {
             softcap: None,
             rotary_dim: self.rotary_dim(1.0),
             has_output_gate: false,
+            has_single_blocks: false,
             attention: AttentionConfig::default(),
             norms: NormsConfig::default(),
             experts: None,
