@@ -39,6 +39,8 @@ pub struct DecoderConfig {
     pub num_hidden_layers: u32,
     /// One for each hidden layer.
     pub layer_kinds: Vec<LayerKind>,
+    /// Whether each layer has either a mixer or an MLP, and one norm.
+    pub has_single_blocks: bool,
     /// Number of query heads; the largest, where layers differ.
     pub num_attention_heads: u32,
     /// Key and value heads; query heads are a multiple of them.
