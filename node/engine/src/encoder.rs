@@ -1,24 +1,26 @@
-//! Bidirectional encoders: BERT (Devlin et al., 2019) and XLM-RoBERTa, for embeddings and as rerankers.
+//! Bidirectional encoders, for embeddings and as rerankers: BERT and its descendants, and EmbeddingGemma.
 //!
-//! The tokens of all inputs of a pass are packed without padding. A GPU runs MLX's fused operations. A CPU calls BLAS
-//! and loops of our own, since MLX evaluates GELU, softmax and norms there one number at a time.
+//! The tokens of all inputs of a pass are packed without padding. A GPU runs MLX's fused operations. For BERT, a CPU
+//! calls BLAS and loops of our own, since MLX evaluates GELU, softmax and norms there one number at a time.
 
+pub(crate) mod attention;
 pub(crate) mod device;
+pub(crate) mod head;
 pub(crate) mod host;
 pub(crate) mod kernels;
 pub(crate) mod layer;
 
 use mlx_rs::error::Exception;
-use mlx_rs::ops::tanh;
 use mlx_rs::{Array, Dtype};
 use pomona_common::EncoderInput;
-use pomona_store::{BertConfig, EncoderConfig};
+use pomona_store::EncoderConfig;
 
 use crate::backend::Backend;
-use crate::blocks::{Embedding, Linear};
+use crate::blocks::{Embedding, Rope};
 use crate::pooling;
-use device::Groups;
-use layer::{Layer, Norm};
+use device::Inputs;
+use head::HeadStep;
+use layer::{Layer, Norm, normalize};
 
 /// Multiplications with weights in one layer of a pass, on a CPU and on a GPU: about a slice of time.
 const LAYER_MULTIPLICATIONS: [usize; 2] = [1_000_000_000, 30_000_000_000];
@@ -29,20 +31,24 @@ const MAX_PASS_TOKENS: usize = 4096;
 #[derive(Debug)]
 pub(crate) struct Encoder {
     pub(crate) config: EncoderConfig,
-    pub(crate) bert: BertConfig,
     pub(crate) backend: Backend,
     pub(crate) embeddings: Embeddings,
     pub(crate) layers: Vec<Layer>,
-    /// A reranker's layers before and after its tanh.
-    pub(crate) head: Option<[Linear; 2]>,
+    /// Empty with learned positions.
+    pub(crate) ropes: Vec<Rope>,
+    pub(crate) final_norm: Option<Norm>,
+    pub(crate) head: Vec<HeadStep>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Embeddings {
     pub(crate) words: Embedding,
-    pub(crate) positions: Embedding,
-    pub(crate) segments: Embedding,
-    pub(crate) norm: Norm,
+    /// Factor of the words' embeddings.
+    pub(crate) scale: Option<f32>,
+    /// With the position of an input's first token.
+    pub(crate) positions: Option<(Embedding, u32)>,
+    pub(crate) segments: Option<Embedding>,
+    pub(crate) norm: Option<Norm>,
 }
 
 /// Some inputs on their way through the layers; it may rest between two of them.
@@ -58,7 +64,7 @@ pub(crate) struct EncoderPass {
 #[derive(Debug)]
 enum Activations {
     Host(Vec<f32>),
-    Device(Array, Groups),
+    Device(Array, Inputs),
 }
 
 impl EncoderPass {
@@ -84,27 +90,17 @@ impl Encoder {
 
     /// Starts a pass over at least one input. Tokens and lengths have to be within the model's bounds.
     pub(crate) fn begin(&self, inputs: &[(EncoderInput, &[u32])]) -> Result<EncoderPass, Exception> {
-        let (mut words, mut positions, mut segments) = (Vec::new(), Vec::new(), Vec::new());
-        let has_segments = self.bert.type_vocab_size > 1;
-        for (input, tokens) in inputs {
-            words.extend_from_slice(tokens);
-            positions.extend(position_ids(tokens, self.bert.first_position));
-            segments.extend((0..input.tokens).map(|at| u32::from(has_segments && at >= input.first_segment)));
-        }
-        let lookup =
-            |table: &Embedding, ids: &[u32]| table.lookup(&Array::from_slice(ids, &[ids.len() as i32]));
-        let tables = &self.embeddings;
-        let x = lookup(&tables.words, &words)?
-            .add(lookup(&tables.segments, &segments)?)?
-            .add(lookup(&tables.positions, &positions)?)?;
+        let x = self.embeddings.lookup(inputs)?;
+        let norm = self.embeddings.norm.as_ref();
         let lengths: Vec<usize> = inputs.iter().map(|(_, tokens)| tokens.len()).collect();
-        let x = if self.backend.is_gpu() || self.backend.dtype != Dtype::Float32 {
-            let groups = Groups::new(&lengths, self.backend.dtype)?;
-            Activations::Device(device::normalize(&x, &tables.norm)?, groups)
-        } else {
+        let is_f32_on_cpu = !self.backend.is_gpu() && self.backend.dtype == Dtype::Float32;
+        let x = if is_f32_on_cpu && self.layers.iter().all(host::covers) {
             let mut x = pooling::read(&x)?;
-            host::normalize(&mut x, &tables.norm)?;
+            host::normalize(&mut x, norm)?;
             Activations::Host(x)
+        } else {
+            let inputs = Inputs::new(&lengths, &self.ropes, &self.backend)?;
+            Activations::Device(normalize(&x, norm)?, inputs)
         };
         Ok(EncoderPass { lengths, x, layer: 0 })
     }
@@ -118,7 +114,9 @@ impl Encoder {
         for layer in self.layers.iter().skip(pass.layer).take(layers) {
             match &mut pass.x {
                 Activations::Host(x) => host::apply(layer, x, &pass.lengths)?,
-                Activations::Device(x, groups) => *x = device::apply(layer, x, groups, &self.backend)?,
+                Activations::Device(x, inputs) => {
+                    *x = device::apply(layer, x, inputs, &self.ropes, &self.backend)?
+                }
             }
             pass.layer += 1;
         }
@@ -132,22 +130,54 @@ impl Encoder {
     pub(crate) fn finish(&self, pass: EncoderPass) -> Result<Vec<Vec<f32>>, Exception> {
         let states = match pass.x {
             Activations::Host(x) => x,
-            Activations::Device(x, _) => pooling::read(&x)?,
+            Activations::Device(x, _) => pooling::read(&normalize(&x, self.final_norm.as_ref())?)?,
         };
-        let (hidden, mut first) = (self.hidden(), 0_usize);
-        let mut pooled = Vec::with_capacity(pass.lengths.len());
-        for len in &pass.lengths {
-            let own = &states[first * hidden..(first + len) * hidden];
-            pooled.push(pooling::pool(own, hidden, &self.config));
-            first += len;
+        let hidden = self.hidden();
+        let own_states = pass.lengths.iter().scan(&states[..], |rest, len| {
+            let (own, others) = rest.split_at(len * hidden);
+            *rest = others;
+            Some(own)
+        });
+        if self.head.is_empty() {
+            return Ok(own_states
+                .map(|own| pooling::pool(own, hidden, &self.config))
+                .collect());
         }
-        let Some([dense, classifier]) = &self.head else {
-            return Ok(pooled);
-        };
-        let pooled = Array::from_slice(&pooled.concat(), &[pooled.len() as i32, hidden as i32]);
-        let activated = tanh(dense.apply(&pooled.as_dtype(self.backend.dtype)?, &self.backend)?)?;
-        let logits = pooling::read(&classifier.apply(&activated, &self.backend)?)?;
-        Ok(logits.into_iter().map(|logit| vec![logit]).collect())
+        let mean = |own| pooling::mean(own, hidden, self.config.pooling);
+        let pooled: Vec<f32> = own_states.flat_map(mean).collect();
+        let pooled = Array::from_slice(&pooled, &[pass.lengths.len() as i32, hidden as i32]);
+        let results = pooling::read(&head::apply(&self.head, &pooled, &self.backend)?)?;
+        let width = self.config.spec.width as usize;
+        // Pooling a single row only normalises it.
+        let vectors = results.chunks_exact(width);
+        Ok(vectors
+            .map(|vector| pooling::pool(vector, width, &self.config))
+            .collect())
+    }
+}
+
+impl Embeddings {
+    /// Gives `[tokens, hidden]`, before the norm.
+    fn lookup(&self, inputs: &[(EncoderInput, &[u32])]) -> Result<Array, Exception> {
+        let rows =
+            |table: &Embedding, ids: Vec<u32>| table.lookup(&Array::from_slice(&ids, &[ids.len() as i32]));
+        let words = inputs.iter().flat_map(|(_, tokens)| tokens.iter().copied());
+        let mut x = rows(&self.words, words.collect())?;
+        if let Some(scale) = self.scale {
+            x = x.multiply(Array::from_f32(scale).as_dtype(x.dtype())?)?;
+        }
+        if let Some(table) = &self.segments {
+            let has_two = table.weight.shape().0 > 1;
+            let segments = inputs.iter().flat_map(|(input, _)| {
+                (0..input.tokens).map(move |at| u32::from(has_two && at >= input.first_segment))
+            });
+            x = x.add(rows(table, segments.collect())?)?;
+        }
+        if let Some((table, first)) = &self.positions {
+            let positions = inputs.iter().flat_map(|(_, tokens)| position_ids(tokens, *first));
+            x = x.add(rows(table, positions.collect())?)?;
+        }
+        Ok(x)
     }
 }
 

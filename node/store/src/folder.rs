@@ -30,7 +30,7 @@ pub struct TensorFile {
 #[derive(Debug, Clone)]
 pub struct ModelFolder {
     pub path: PathBuf,
-    /// Of a BERT, only the sizes and the quantisation.
+    /// Of a bidirectional encoder, only the sizes, windows, rotary bases and quantisation.
     pub config: DecoderConfig,
     /// `None` for a chat model.
     pub encoder: Option<EncoderConfig>,
@@ -102,7 +102,7 @@ impl ModelFolder {
     pub fn text(&self) -> Result<TextBundle, StoreError> {
         let mut bundle = text::text_bundle(&self.path, &self.config)?;
         if let Some(encoder) = &self.encoder {
-            bundle.chat_template = encoder.spec.as_template();
+            bundle.chat_template = encoder.as_template();
         }
         Ok(bundle)
     }

@@ -35,14 +35,12 @@ mod vet;
 pub mod vision;
 
 pub use config::{DecoderConfig, LayerKind, RopeScaling};
-pub use encoder::{BertConfig, EncoderConfig, Pooling};
+pub use encoder::{DenseLayer, EncoderConfig, Pooling, bidirectional};
 pub use error::StoreError;
 pub use folder::{ModelFolder, TensorFile};
 pub use generation_config::sampling_defaults;
 pub use latent::LatentConfig;
-pub use normalize::{
-    ENCODER_SIDECARS, POOLING_FILE, PUBLISHED_POOLING_FILE, TEMPLATE_SIDECARS, normalize, normalize_encoder,
-};
+pub use normalize::{ENCODER_SIDECARS, ENCODER_SUBFILES, TEMPLATE_SIDECARS, normalize, normalize_encoder};
 pub use provenance::Provenance;
 pub use quantization::{Packing, Quantization};
 pub use text::text_bundle;

@@ -1,9 +1,11 @@
 //! Brings a published folder into the layout that every release reads, before it enters a store. Stored folders stay as
 //! they are, so their digests keep matching the catalogue and those that older nodes compute.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use safetensors::SafeTensors;
 use serde_json::Value;
 
 use crate::encoder::modules::{self, Sidecars};
@@ -19,9 +21,20 @@ pub const ENCODER_SIDECARS: [&str; 4] = [MODULES_FILE, TRANSFORMER_FILE, MODEL_F
 const MODULES_FILE: &str = "modules.json";
 const TRANSFORMER_FILE: &str = "sentence_bert_config.json";
 const MODEL_FILE: &str = "config_sentence_transformers.json";
-pub const PUBLISHED_POOLING_FILE: &str = "1_Pooling/config.json";
-/// The name of [`PUBLISHED_POOLING_FILE`] in a store, which has no subfolders.
-pub const POOLING_FILE: &str = "pooling_config.json";
+const PUBLISHED_POOLING_FILE: &str = "1_Pooling/config.json";
+const POOLING_FILE: &str = "pooling_config.json";
+/// Files of sentence-transformers in subfolders, and their names in a store, which has none.
+pub const ENCODER_SUBFILES: [(&str, &str); 7] = [
+    (PUBLISHED_POOLING_FILE, POOLING_FILE),
+    ("2_Dense/config.json", "2_Dense.json"),
+    ("2_Dense/model.safetensors", "2_Dense.safetensors"),
+    ("3_Dense/config.json", "3_Dense.json"),
+    ("3_Dense/model.safetensors", "3_Dense.safetensors"),
+    ("4_Dense/config.json", "4_Dense.json"),
+    ("4_Dense/model.safetensors", "4_Dense.safetensors"),
+];
+/// The weights of a `Dense` module are read into memory. EmbeddingGemma's have 9 MB.
+const DENSE_LIMIT: u64 = 1 << 30;
 
 impl ModelFolder {
     /// Opens a folder as its makers publish it, as if [`normalize()`] had run. Writes nothing.
@@ -43,17 +56,7 @@ fn encoder_files(path: &Path, provenance: &Provenance) -> Result<Option<Recogniz
     let Ok(config) = serde_json::from_slice::<Value>(&config) else {
         return Ok(None);
     };
-    let read = |name: &str| text::optional_json(&path.join(name));
-    let sidecars = Sidecars {
-        modules: read(MODULES_FILE)?,
-        pooling: match path.join(PUBLISHED_POOLING_FILE).exists() {
-            true => read(PUBLISHED_POOLING_FILE)?,
-            false => read(POOLING_FILE)?,
-        },
-        transformer: read(TRANSFORMER_FILE)?,
-        model: read(MODEL_FILE)?,
-        tokenizer: read("tokenizer_config.json")?,
-    };
+    let sidecars = sidecars(path)?;
     let refused = |problem: String| StoreError::invalid(path, with_working_encoders(&problem));
     if let Some(config) = modules::fold(config.clone(), &sidecars).map_err(refused)? {
         return Ok(Some(Recognized {
@@ -80,11 +83,79 @@ fn encoder_files(path: &Path, provenance: &Provenance) -> Result<Option<Recogniz
     candidate.recognize().map_err(refused)
 }
 
+fn sidecars(path: &Path) -> Result<Sidecars, StoreError> {
+    let read = |name: &str| text::optional_json(&path.join(name));
+    let mut subfiles = BTreeMap::new();
+    for (published, stored) in ENCODER_SUBFILES {
+        let name = if path.join(published).exists() {
+            published
+        } else {
+            stored
+        };
+        if let Some(folder) = published.strip_suffix("/config.json")
+            && path.join(name).exists()
+        {
+            subfiles.insert(folder.to_owned(), read(name)?);
+        }
+    }
+    Ok(Sidecars {
+        modules: read(MODULES_FILE)?,
+        pooling: subfiles.remove("1_Pooling").unwrap_or_default(),
+        dense: subfiles,
+        transformer: read(TRANSFORMER_FILE)?,
+        model: read(MODEL_FILE)?,
+        tokenizer: read("tokenizer_config.json")?,
+    })
+}
+
+/// Turns the weights of `Dense` modules into shards, so that digests and copies cover them.
+fn store_dense_weights(path: &Path) -> Result<(), StoreError> {
+    for (_, stored) in ENCODER_SUBFILES {
+        let file = path.join(stored);
+        let Some(module) = stored.strip_suffix(".safetensors").filter(|_| file.exists()) else {
+            continue;
+        };
+        let number = sidecars(path)?
+            .dense_folders()
+            .iter()
+            .position(|folder| *folder == module);
+        if let Some(number) = number
+            && !has_tensor(path, &format!("dense.{number}.weight"))?
+        {
+            write_dense_shard(
+                &file,
+                number,
+                &path.join(format!("model-dense-{number}.safetensors")),
+            )?;
+        }
+        fs::remove_file(&file).map_err(StoreError::io(&file))?;
+    }
+    Ok(())
+}
+
+fn has_tensor(path: &Path, name: &str) -> Result<bool, StoreError> {
+    let files = folder::tensor_files(path)?;
+    Ok(files.iter().any(|file| file.tensors.contains_key(name)))
+}
+
+fn write_dense_shard(file: &Path, number: usize, shard: &Path) -> Result<(), StoreError> {
+    let bytes = limited::read_limited(file, DENSE_LIMIT)?;
+    let tensors =
+        SafeTensors::deserialize(&bytes).map_err(|error| StoreError::invalid(file, error.to_string()))?;
+    let renamed = tensors.tensors().into_iter().map(|(name, tensor)| {
+        let part = name.strip_prefix("linear.").unwrap_or(&name);
+        (format!("dense.{number}.{part}"), tensor)
+    });
+    safetensors::serialize_to_file(renamed, None, shard)
+        .map_err(|error| StoreError::invalid(shard, error.to_string()))
+}
+
 /// Writes an encoder's settings into `config.json`. [`normalize()`] does that too, but knows none of the model's names.
 ///
 /// # Errors
 /// It is an encoder that is not supported, or the folder cannot be read or written.
 pub fn normalize_encoder(path: &Path, provenance: &Provenance) -> Result<(), StoreError> {
+    store_dense_weights(path)?;
     let Some(Recognized { config, tokenizer }) = encoder_files(path, provenance)? else {
         return Ok(());
     };

@@ -1,140 +1,73 @@
-//! An encoder's layer in MLX's operations. Only attention pads: inputs of similar lengths attend together, under a mask.
+//! An encoder's layer in MLX's operations.
 
-use std::cmp::Reverse;
-use std::ops::Range;
-
+use mlx_rs::Array;
 use mlx_rs::error::Exception;
-use mlx_rs::fast::layer_norm;
 use mlx_rs::ops::concatenate;
-use mlx_rs::{Array, Dtype};
 
-use super::layer::{Layer, Norm};
+use super::attention::Groups;
+use super::layer::{Attention, Heads, Layer, Mlp, activate, normalize};
 use crate::backend::Backend;
-use crate::blocks::activation::gelu;
-use crate::blocks::mask::Mask;
-use crate::blocks::{Attend, attend};
+use crate::blocks::Rope;
+use crate::blocks::rope::Rotation;
 use crate::ops;
 
-/// An input is padded by at most this many tokens, or by a quarter of its group's length.
-const FREE_PADDING_TOKENS: usize = 32;
-/// Queries of an input that attend at once. Without a fused kernel, all scores of 8,192 tokens would take 4 GiB in 16 heads.
-const QUERY_BLOCK: i32 = 512;
-
-/// The inputs of a pass, grouped by length.
+/// What all layers need to know about the inputs of a pass.
 #[derive(Debug)]
-pub(crate) struct Groups {
-    groups: Vec<Group>,
-    /// Place of each packed token among the padded tokens of all groups.
-    places: Array,
+pub(crate) struct Inputs {
+    groups: Groups,
+    /// One for each of the model's ropes.
+    rotations: Vec<Rotation>,
 }
 
-#[derive(Debug)]
-struct Group {
-    rows: i32,
-    len: i32,
-    /// The packed token at each of its `rows · len` places; padding repeats the last token of a row.
-    tokens: Array,
-    mask: Mask,
-}
-
-impl Groups {
-    pub(crate) fn new(lengths: &[usize], dtype: Dtype) -> Result<Self, Exception> {
-        let mut total = 0_usize;
-        let mut inputs: Vec<Range<usize>> = Vec::new();
-        for len in lengths {
-            inputs.push(total..total + len);
-            total += len;
-        }
-        inputs.sort_by_key(|input| Reverse(input.len()));
-        let (mut groups, mut places, mut padded) = (Vec::new(), vec![0_u32; total], 0_usize);
-        let mut rest = &inputs[..];
-        while let Some(len) = rest.first().map(ExactSizeIterator::len) {
-            let most_padding = FREE_PADDING_TOKENS.max(len / 4);
-            let count = rest.partition_point(|input| len - input.len() <= most_padding);
-            let (members, others) = rest.split_at(count);
-            let (mut tokens, mut scores) = (Vec::new(), Vec::new());
-            for input in members {
-                for (offset, token) in input.clone().enumerate() {
-                    places[token] = (padded + offset) as u32;
-                }
-                tokens.extend((0..len).map(|offset| (input.start + offset).min(input.end - 1) as u32));
-                scores.resize(scores.len() + input.len(), 0.0);
-                scores.resize(tokens.len(), f32::NEG_INFINITY);
-                padded += len;
-            }
-            let is_even = members.iter().all(|input| input.len() == len);
-            let (rows, len) = (count as i32, len as i32);
-            groups.push(Group {
-                rows,
-                len,
-                tokens: Array::from_slice(&tokens, &[rows * len]),
-                mask: match is_even {
-                    true => Mask::All,
-                    false => Mask::Scores(Array::from_slice(&scores, &[rows, 1, 1, len]).as_dtype(dtype)?),
-                },
-            });
-            rest = others;
-        }
-        let places = Array::from_slice(&places, &[total as i32]);
-        Ok(Self { groups, places })
+impl Inputs {
+    pub(crate) fn new(lengths: &[usize], ropes: &[Rope], backend: &Backend) -> Result<Self, Exception> {
+        let positions: Vec<u32> = lengths.iter().flat_map(|len| 0..*len as u32).collect();
+        let rotations = ropes.iter().map(|rope| rope.rotation(&positions, backend));
+        Ok(Self {
+            groups: Groups::new(lengths, backend.dtype)?,
+            rotations: rotations.collect::<Result<_, _>>()?,
+        })
     }
 }
 
 /// Applies the layer to `[tokens, hidden]`.
 pub(crate) fn apply(
-    layer: &Layer,
+    Layer { attention, mlp }: &Layer,
     x: &Array,
-    groups: &Groups,
+    inputs: &Inputs,
+    ropes: &[Rope],
     backend: &Backend,
 ) -> Result<Array, Exception> {
-    let qkv = layer.qkv.apply(x, backend)?;
-    let of_group = |group: &Group| attend_within(layer, &qkv, group, backend);
-    let attended: Vec<Array> = groups.groups.iter().map(of_group).collect::<Result<_, _>>()?;
-    let attended = concatenate(&attended, 0)?.take_axis(&groups.places, 0)?;
-    let x = normalize(
-        &x.add(layer.out.apply(&attended, backend)?)?,
-        &layer.attention_norm,
-    )?;
-    let inner = gelu(&layer.up.apply(&x, backend)?, layer.has_tanh_gelu, backend)?;
-    normalize(&x.add(layer.down.apply(&inner, backend)?)?, &layer.mlp_norm)
-}
-
-pub(super) fn normalize(x: &Array, norm: &Norm) -> Result<Array, Exception> {
-    layer_norm(x, Some(&norm.weight), Some(&norm.bias), norm.eps)
-}
-
-/// Gives `[rows·len, hidden]`.
-fn attend_within(layer: &Layer, qkv: &Array, group: &Group, backend: &Backend) -> Result<Array, Exception> {
-    let (rows, len, heads) = (group.rows, group.len, layer.heads as i32);
-    let dim = layer.widths().0 as i32 / heads;
-    let qkv = qkv.take_axis(&group.tokens, 0)?;
-    let qkv = qkv.reshape(&[rows, len, 3 * heads, dim])?;
-    let part = |nth: i32, from: i32, to: i32| {
-        ops::slice(
-            &qkv,
-            &[0, from, nth * heads, 0],
-            &[rows, to, (nth + 1) * heads, dim],
-        )
-    };
-    let keys = part(1, 0, len)?.transpose_axes(&[0, 2, 1, 3])?;
-    let values = part(2, 0, len)?.transpose_axes(&[0, 2, 1, 3])?;
-    let mut blocks: Vec<Array> = Vec::new();
-    for first in (0..len).step_by(QUERY_BLOCK as usize) {
-        // MLX would otherwise compute the scores of many blocks before it frees any.
-        if let Some(previous) = blocks.last() {
-            previous.eval()?;
+    let x = attention.norms.around(x, |x| {
+        let mut qkv = project(attention, x, backend)?;
+        if let Some(rope) = attention.rope {
+            qkv = ropes[rope].rotate(&qkv, &inputs.rotations[rope])?;
         }
-        let count = QUERY_BLOCK.min(len - first);
-        let input = Attend {
-            queries: &part(0, first, first + count)?.reshape(&[rows * count, heads, dim])?,
-            keys: &keys,
-            values: &values,
-            mask: &group.mask,
-            sinks: None,
-            len: count,
-        };
-        let attended = attend(&input, layer.attention_scale(), backend)?;
-        blocks.push(attended.reshape(&[rows, count, heads * dim])?);
-    }
-    concatenate(&blocks, 1)?.reshape(&[rows * len, heads * dim])
+        let attended = inputs.groups.attend(attention, &qkv, backend)?;
+        attention.out.apply(&attended, backend)
+    })?;
+    mlp.norms.around(&x, |x| feed_forward(mlp, x, backend))
+}
+
+/// Gives queries, keys and values as `[tokens, heads of all three, dim]`.
+fn project(attention: &Attention, x: &Array, backend: &Backend) -> Result<Array, Exception> {
+    let Heads { queries, keys, dim } = attention.heads;
+    let qkv = attention.qkv.apply(x, backend)?.reshape(&[x.dim(0), -1, dim])?;
+    let Some([of_queries, of_keys]) = &attention.qk_norms else {
+        return Ok(qkv);
+    };
+    let [queries, rest] = ops::split(&qkv, 1, queries)?;
+    let [keys, values] = ops::split(&rest, 1, keys)?;
+    let queries = normalize(&queries, Some(of_queries))?;
+    concatenate(&[queries, normalize(&keys, Some(of_keys))?, values], 1)
+}
+
+fn feed_forward(mlp: &Mlp, x: &Array, backend: &Backend) -> Result<Array, Exception> {
+    let inner = if mlp.is_gated {
+        let [gate, up] = mlp.up.apply_pair(x, backend)?;
+        activate(&gate, mlp.activation, backend)?.multiply(up)?
+    } else {
+        activate(&mlp.up.apply(x, backend)?, mlp.activation, backend)?
+    };
+    mlp.down.apply(&inner, backend)
 }

@@ -5,15 +5,16 @@
 use mlx_rs::Dtype;
 use mlx_rs::error::Exception;
 use pomona_common::machine::selftest::FastPath;
+use pomona_store::bidirectional::EncoderActivation;
 
 use super::numbers::{Random, worst_row};
 use super::{Case, Size};
 use crate::backend::Backend;
 use crate::blocks::Linear;
 use crate::blocks::linear::{Joined, Weight};
-use crate::encoder::device::{self, Groups};
+use crate::encoder::device::{self, Inputs};
 use crate::encoder::host;
-use crate::encoder::layer::{Layer, Norm};
+use crate::encoder::layer::{Attention, Heads, Layer, Mlp, Norm, Norms, Reach};
 
 const DTYPE: Dtype = Dtype::Float32;
 const HIDDEN: usize = 128;
@@ -40,34 +41,58 @@ fn measure(heads: usize, has_tanh_gelu: bool, backend: &Backend) -> Result<f64, 
     let mut expected: Vec<f32> = x.numbers.iter().map(|number| *number as f32).collect();
     host::apply(&layer, &mut expected, &LENGTHS)?;
     let expected: Vec<f64> = expected.into_iter().map(f64::from).collect();
-    let groups = Groups::new(&LENGTHS, DTYPE)?;
-    let got = device::apply(&layer, &x.array(DTYPE)?, &groups, backend)?;
+    let backend = Backend {
+        dtype: DTYPE,
+        ..backend.clone()
+    };
+    let inputs = Inputs::new(&LENGTHS, &[], &backend)?;
+    let got = device::apply(&layer, &x.array(DTYPE)?, &inputs, &[], &backend)?;
     worst_row(&got, &x.shape, &expected)
 }
 
 fn layer(heads: usize, has_tanh_gelu: bool, mut random: Random) -> Result<Layer, Exception> {
-    let mut norm = || -> Result<Norm, Exception> {
-        Ok(Norm {
+    let mut norms = || -> Result<Norms, Exception> {
+        let norm = Norm {
             weight: random.tensor(&[HIDDEN]).array(DTYPE)?,
-            bias: random.tensor(&[HIDDEN]).times(0.125).array(DTYPE)?,
+            bias: Some(random.tensor(&[HIDDEN]).times(0.125).array(DTYPE)?),
+            is_rms: false,
             eps: 1e-12,
+        };
+        Ok(Norms {
+            sum: Some(norm),
+            ..Norms::default()
         })
     };
-    let (attention_norm, mlp_norm) = (norm()?, norm()?);
+    let (attention_norms, mlp_norms) = (norms()?, norms()?);
     let mut linear = |out: usize, input: usize| -> Result<Linear, Exception> {
         Ok(Linear {
             weight: Weight::Dense(random.tensor(&[out, input]).times(0.25).array(DTYPE)?),
             bias: Some(random.tensor(&[out]).times(0.125).array(DTYPE)?),
         })
     };
-    Ok(Layer {
+    let attention = Attention {
+        heads: Heads {
+            queries: heads as i32,
+            keys: heads as i32,
+            dim: (HIDDEN / heads) as i32,
+        },
+        scale: ((HIDDEN / heads) as f32).sqrt().recip(),
         qkv: Joined::new(vec![linear(3 * HIDDEN, HIDDEN)?], DTYPE)?,
+        qk_norms: None,
+        rope: None,
+        reach: Reach::All,
         out: linear(HIDDEN, HIDDEN)?,
-        up: linear(2 * HIDDEN, HIDDEN)?,
+        norms: attention_norms,
+    };
+    let mlp = Mlp {
+        up: Joined::new(vec![linear(2 * HIDDEN, HIDDEN)?], DTYPE)?,
+        is_gated: false,
+        activation: match has_tanh_gelu {
+            true => EncoderActivation::GeluTanh,
+            false => EncoderActivation::Gelu,
+        },
         down: linear(HIDDEN, 2 * HIDDEN)?,
-        heads,
-        attention_norm,
-        mlp_norm,
-        has_tanh_gelu,
-    })
+        norms: mlp_norms,
+    };
+    Ok(Layer { attention, mlp })
 }

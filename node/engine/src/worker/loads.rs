@@ -189,7 +189,7 @@ impl Loads {
         let folder = ModelFolder::open(Path::new(&load.folder))?;
         let backend = self.backend_for(&folder, options.kv_bits)?;
         let cost = match &folder.encoder {
-            Some(EncoderConfig { bert: Some(_), .. }) => RowCost::from(0),
+            Some(encoder) if encoder.bidirectional.is_some() => RowCost::from(0),
             _ => KvSlabs::of(&folder.config, &backend).cost(),
         };
         let mut bytes = folder.weight_bytes();

@@ -1,8 +1,12 @@
 //! Folds the files of sentence-transformers into one section of `config.json`.
 
-use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
-use super::{SECTION, class_name, is_bert};
+use serde_json::{Map, Value, json};
+
+use super::dense::DenseLayer;
+use super::families::Family;
+use super::{SECTION, class_name};
 use crate::SUPPORTED_MODELS_HINT;
 
 /// The files beside `config.json`; `Null` for an absent one.
@@ -12,6 +16,8 @@ pub(crate) struct Sidecars {
     pub(crate) modules: Value,
     /// `1_Pooling/config.json`.
     pub(crate) pooling: Value,
+    /// `config.json` of the `Dense` modules, by their folders.
+    pub(crate) dense: BTreeMap<String, Value>,
     /// `sentence_bert_config.json`.
     pub(crate) transformer: Value,
     /// `config_sentence_transformers.json`.
@@ -29,6 +35,15 @@ impl Sidecars {
             .collect()
     }
 
+    /// Folders of the `Dense` modules, in order.
+    pub(crate) fn dense_folders(&self) -> Vec<&str> {
+        let modules = self.modules.as_array().into_iter().flatten();
+        let dense = modules.filter(|module| module["type"].as_str().map(class_name) == Some("Dense"));
+        dense
+            .map(|module| module["path"].as_str().unwrap_or_default())
+            .collect()
+    }
+
     pub(super) fn max_tokens(&self) -> Option<u32> {
         // Tokenizers without a limit name 1e30.
         let tokens = |value: &Value| u32::try_from(value.as_u64()?).ok();
@@ -38,32 +53,34 @@ impl Sidecars {
 
 /// Returns the configuration with its section; `None` for a decoder without pooling, and if the section is there already.
 pub(crate) fn fold(mut config: Value, files: &Sidecars) -> Result<Option<Value>, String> {
-    let modules = files.module_names();
+    let family = Family::of(&config);
+    let mut modules = files.module_names();
+    if modules.is_empty() && family == Some(Family::EmbeddingGemma) {
+        modules = vec!["Pooling", "Dense", "Dense", "Normalize"];
+    }
     let has_pooling = modules.contains(&"Pooling");
-    let is_encoder = has_pooling || is_bert(&config);
+    let is_encoder = has_pooling || family.is_some();
     if !is_encoder || !config.is_object() || config.get(SECTION).is_some() {
         return Ok(None);
     }
-    let known = ["Transformer", "Pooling", "Normalize"];
-    if let Some(other) = modules.iter().find(|module| !known.contains(module)) {
-        return Err(format!(
-            "module `{other}` of modules.json is not supported: {SUPPORTED_MODELS_HINT}"
-        ));
-    }
+    check_modules(&modules)?;
     let prefix = default_prompt(&files.model)?;
-    if !prefix.is_empty() && files.pooling["include_prompt"] == false {
+    let pools_prompt = files.pooling["include_prompt"] != false;
+    if !prefix.is_empty() && !pools_prompt {
         return Err("pooling that leaves out the default prompt (include_prompt) is not supported".into());
     }
     let pooling = match (has_pooling, files.pooling.is_null()) {
         (false, _) => None,
         (true, false) => Some(pooling_of(&files.pooling)?),
-        // Conversions to MLX drop subfolders. In a decoder only the last token has seen the whole text.
-        (true, true) if !is_bert(&config) => Some("last"),
-        (true, true) => {
-            return Err("1_Pooling/config.json is missing: copy it from the original model".into());
-        }
+        (true, true) => Some(pooling_of_conversion(&config, family)?),
     };
-    config[SECTION] = json!({
+    let dense = match modules.iter().filter(|module| **module == "Dense").count() {
+        2 if files.dense.is_empty() && family == Some(Family::EmbeddingGemma) => {
+            DenseLayer::of_embedding_gemma(&config)
+        }
+        _ => dense_layers(files)?,
+    };
+    let mut section = json!({
         "pooling": pooling,
         "normalize": modules.contains(&"Normalize"),
         "max_tokens": files.max_tokens(),
@@ -71,7 +88,64 @@ pub(crate) fn fold(mut config: Value, files: &Sidecars) -> Result<Option<Value>,
         "prefix": prefix,
         "activation": files.model["activation_fn"].as_str(),
     });
+    if !dense.is_empty() {
+        section["pooling_before_dense"] = section["pooling"].take();
+        section["dense"] = json!(dense);
+    }
+    // Older nodes would compute another digest of the template, and so refuse copies of a model that they can run.
+    let runs_on_older_nodes = dense.is_empty() && matches!(family, None | Some(Family::Bert));
+    if pools_prompt
+        && !runs_on_older_nodes
+        && let Some(prompts) = named_prompts(&files.model)
+    {
+        section["prompts"] = prompts.clone().into();
+    }
+    config[SECTION] = section;
     Ok(Some(config))
+}
+
+fn check_modules(modules: &[&str]) -> Result<(), String> {
+    let known = ["Transformer", "Pooling", "Dense", "Normalize"];
+    if let Some(other) = modules.iter().find(|module| !known.contains(module)) {
+        return Err(format!(
+            "module `{other}` of modules.json is not supported: {SUPPORTED_MODELS_HINT}"
+        ));
+    }
+    let is_misplaced = |pair: &[&str]| pair[1] == "Dense" && !matches!(pair[0], "Pooling" | "Dense");
+    match modules.windows(2).any(is_misplaced) {
+        true => Err("module `Dense` of modules.json is supported only right after the pooling".into()),
+        false => Ok(()),
+    }
+}
+
+fn dense_layers(files: &Sidecars) -> Result<Vec<DenseLayer>, String> {
+    let layer = |folder: &str| {
+        let config = files.dense.get(folder);
+        let config = config.ok_or_else(|| "its config.json is missing".to_owned());
+        let layer = config.and_then(DenseLayer::of_config);
+        layer.map_err(|problem| format!("module `Dense` in `{folder}`: {problem}"))
+    };
+    files.dense_folders().into_iter().map(layer).collect()
+}
+
+/// Conversions to MLX drop subfolders, and with them the pooling's file.
+fn pooling_of_conversion(config: &Value, family: Option<Family>) -> Result<&'static str, String> {
+    match family {
+        // In a decoder only the last token has seen the whole text.
+        None => Ok("last"),
+        // As mlx-embeddings runs them.
+        Some(Family::ModernBert) if config["classifier_pooling"] == "cls" => Ok("cls"),
+        Some(Family::ModernBert | Family::NomicBert | Family::EmbeddingGemma) => Ok("mean"),
+        Some(Family::Bert | Family::Mpnet) => {
+            Err("1_Pooling/config.json is missing: copy it from the original model".into())
+        }
+    }
+}
+
+/// Returns `None` if all are empty, as sentence-transformers saves them for a model without prompts.
+fn named_prompts(model: &Value) -> Option<&Map<String, Value>> {
+    let prompts = model["prompts"].as_object()?;
+    prompts.values().any(|prompt| prompt != "").then_some(prompts)
 }
 
 pub(super) fn default_prompt(model: &Value) -> Result<&str, String> {
