@@ -8,7 +8,7 @@ use mlx_rs::ops::concatenate;
 use mlx_rs::{Array, Dtype};
 use pomona_common::machine::selftest::FastPath;
 use pomona_store::config::RopeConfig;
-use pomona_store::{DecoderConfig, RopeScaling};
+use pomona_store::{DecoderConfig, LayerKind, RopeScaling};
 
 use crate::backend::Backend;
 use crate::ops;
@@ -102,7 +102,26 @@ impl Rope {
             let heads = of_heads(config.num_key_value_heads, config.head_dim);
             Self::new(heads, theta, RopeScaling::None, None, backend)
         });
-        std::iter::once(all).chain(own).collect()
+        let of_lightning = config.layer_kinds.iter().find_map(|kind| {
+            let LayerKind::Lightning(lightning) = kind else {
+                return None;
+            };
+            // It is given only queries and keys, and only their dimensions that turn.
+            let turning = 2 * lightning.heads as usize;
+            let heads = Heads {
+                turning,
+                all: turning,
+                ..of_heads(0, lightning.rotary_dim)
+            };
+            Some(Self::new(
+                heads,
+                config.rope_theta,
+                RopeScaling::None,
+                None,
+                backend,
+            ))
+        });
+        std::iter::once(all).chain(own).chain(of_lightning).collect()
     }
 
     fn of_listed_layers(config: &DecoderConfig, factors: Option<&[f32]>, backend: &Backend) -> Vec<Self> {
