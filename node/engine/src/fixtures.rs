@@ -15,6 +15,9 @@ pub(crate) const FURTHER_FAMILIES: &[&str] = &[
     "laguna_q4",
     "flint_q4",
     "lfm2_moe_q4",
+    "nemotron_q4",
+    "ling3_q4",
+    "ling2_q4",
 ];
 
 /// The name under which tests load a model.

@@ -49,7 +49,14 @@ fn assert_close(got: &[f32], want: &[f32], case: &str) {
 #[test]
 fn rejected_drafts_leave_no_trace() {
     let tokens = text(100);
-    for tiny in ["untied_biased", "qwen3_5", "lfm2_q4", "gemma3"] {
+    for tiny in [
+        "untied_biased",
+        "qwen3_5",
+        "lfm2_q4",
+        "gemma3",
+        "nemotron_q4",
+        "ling2_q4",
+    ] {
         let mut model = load(tiny);
         for len in [40, 41, 44, 100] {
             let followed = first_logits(&mut model, 0, &tokens[..len]);

@@ -164,6 +164,8 @@ fn stages_give_the_kv_of_one_pass_in_every_family() {
         "minimax_q4",
         "muse_glimmer_q4",
         "laguna_q4",
+        "nemotron_q4",
+        "ling3_q4",
     ] {
         for (mut engine, backend) in engines(&tiny_path(tiny), None) {
             assert_stages_add_up(&mut engine, &format!("{tiny}, {backend}"));
