@@ -18,6 +18,8 @@ pub(crate) const FURTHER_FAMILIES: &[&str] = &[
     "nemotron_q4",
     "ling3_q4",
     "ling2_q4",
+    "glm4_moe_lite_q4",
+    "bonsai2_q2",
 ];
 
 /// The name under which tests load a model.

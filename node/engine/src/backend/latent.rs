@@ -64,8 +64,8 @@ pub(super) fn prefill_cost(
     heads: u64,
     backend: &Backend,
 ) -> PrefillCost {
-    // Queries and outputs of a head in both spaces, each with its copies by joining, scaling and transposing.
-    let head = 6 * latent.stored_dim() + 3 * (latent.key_dim() + latent.value_dim);
+    // Queries and outputs of a head in either form, with their copies by joining, scaling and transposing.
+    let head = (6 * latent.stored_dim()).max(4 * (latent.key_dim() + latent.value_dim));
     PrefillCost {
         token_bytes: usual.token_bytes + heads * u64::from(head) * backend.kv_number_bytes(),
         pair_bytes: backend.pair_bytes(1),

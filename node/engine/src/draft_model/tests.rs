@@ -53,6 +53,7 @@ fn rejected_drafts_leave_no_trace() {
         "untied_biased",
         "qwen3_5",
         "lfm2_q4",
+        "glm4_moe_lite",
         "gemma3",
         "nemotron_q4",
         "ling2_q4",

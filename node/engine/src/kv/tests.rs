@@ -49,6 +49,40 @@ fn gemma4_31b() -> DecoderConfig {
     )
 }
 
+fn granite_8b() -> DecoderConfig {
+    parse(
+        r#"{"model_type":"granite","hidden_size":4096,"num_hidden_layers":40,"intermediate_size":12800,
+        "num_attention_heads":32,"num_key_value_heads":8,"vocab_size":49159,"max_position_embeddings":131072}"#,
+    )
+}
+
+fn glm_flash() -> DecoderConfig {
+    parse(r#"{"model_type":"glm4_moe_lite"}"#)
+}
+
+/// It is published without an MTP head.
+fn bonsai_27b() -> DecoderConfig {
+    DecoderConfig {
+        supports_mtp_head: false,
+        ..qwen35(64, 48, 4)
+    }
+}
+
+/// A family whose defaults are its published shape.
+fn with_windows(model_type: &str, layers: u32, is_full: fn(u32) -> bool) -> DecoderConfig {
+    let name = |layer| {
+        if is_full(layer) {
+            "full_attention"
+        } else {
+            "sliding_attention"
+        }
+    };
+    let types: Vec<&str> = (0..layers).map(name).collect();
+    parse(&format!(
+        r#"{{"model_type":"{model_type}","layer_types":{types:?}}}"#
+    ))
+}
+
 /// Usable context on a Mac whose GPU may take `gpu_limit` bytes, with weights of 4.5 bits for each parameter.
 fn context(cost: RowCost, billions: f64, memory: u64, gpu_limit: u64) -> u32 {
     let weights = (billions * 1e9 * 4.5 / 8.0) as u64;
@@ -100,22 +134,44 @@ fn layouts_differ_by_bits_type_and_layers() {
     assert!(layouts.contains(&KvSlabs::new(&config, Dtype::Bfloat16).layout()));
 }
 
-#[test]
-fn usable_contexts_match_the_manual() {
-    let manual = include_str!("../../../../docs/models.md");
-    let mut missing = Vec::new();
-    let plain = [
+/// The manual's rows, each with its billions of parameters.
+fn models_of_the_manual() -> Vec<(&'static str, DecoderConfig, f64)> {
+    vec![
         ("Qwen3.5-9B", qwen35(32, 32, 4), 9.0),
         ("Qwen3.5-27B", qwen35(64, 48, 4), 26.9),
         ("Qwen3.5-35B-A3B", qwen35(40, 32, 2), 34.7),
         ("Qwen3-Coder-30B-A3B", coder_30b(), 30.5),
         ("Gemma 4 31B", gemma4_31b(), 30.7),
-    ];
-    let quantized = [
+        ("Granite 3.3 8B", granite_8b(), 8.2),
+        (
+            "Muse-Glimmer 30B",
+            parse(r#"{"model_type":"muse_glimmer"}"#),
+            27.9,
+        ),
+        (
+            "Laguna XS 2.1",
+            with_windows("laguna", 40, |layer| layer.is_multiple_of(4)),
+            33.4,
+        ),
+        (
+            "Flint",
+            with_windows("flint", 49, |layer| layer == 0 || layer % 4 == 1 || layer == 48),
+            39.8,
+        ),
+        ("GLM-4.7-Flash", glm_flash(), 29.9),
+        // Its parameters take half the bits.
+        ("Bonsai 2 27B, in 2 bits", bonsai_27b(), 26.9 / 2.0),
         ("Qwen3.5-27B, KV in 8 bits", qwen35(64, 48, 4), 26.9),
         ("Qwen3-Coder-30B-A3B, KV in 8 bits", coder_30b(), 30.5),
-    ];
-    for (name, config, billions) in plain.into_iter().chain(quantized) {
+        ("GLM-4.7-Flash, KV in 8 bits", glm_flash(), 29.9),
+    ]
+}
+
+#[test]
+fn usable_contexts_match_the_manual() {
+    let manual = include_str!("../../../../docs/models.md");
+    let mut missing = Vec::new();
+    for (name, config, billions) in models_of_the_manual() {
         // A head is about one more layer.
         let heads = [false, config.supports_mtp_head].map(|has_mtp_head| {
             let head = f64::from(has_mtp_head) * billions / f64::from(config.num_hidden_layers);
@@ -127,7 +183,7 @@ fn usable_contexts_match_the_manual() {
             let [without, with] = heads
                 .map(|(cost, billions)| context(cost, billions, memory * GIB, memory * GIB * twelfths / 12));
             let has_head = is_worth_its_memory(with, without);
-            let tokens = if has_head { with } else { without };
+            let tokens = if has_head { with } else { without }.min(config.context);
             match tokens / 1000 {
                 0 => "–".to_owned(),
                 thousands => format!("{thousands}k"),

@@ -1,5 +1,8 @@
 //! Weights whose inputs get a Hadamard rotation.
 
+#[cfg(test)]
+mod tests;
+
 use mlx_rs::Dtype;
 
 use super::{LoadError, Source, check_shape};

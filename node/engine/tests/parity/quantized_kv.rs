@@ -12,6 +12,7 @@ const MODELS: [&str; 7] = [
     "wide256_gemma3",
     "wide256_qwen3_5",
     "gemma4_small",
+    "glm4_moe_lite_q4",
     "laguna_q4",
 ];
 

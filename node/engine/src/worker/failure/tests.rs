@@ -57,6 +57,7 @@ fn nan_or_infinity_in_any_kind_of_layer_fails_the_answer_and_caches_nothing() {
         ("qwen3_5", "lm_head.weight"),
         ("gemma3", "layers.0.self_attn.k_proj.weight"),
         ("lfm2_q4", "layers.0.conv.conv.weight"),
+        ("glm4_moe_lite", "layers.1.self_attn.kv_a_layernorm.weight"),
         ("nemotron_q4", "layers.0.mixer.conv1d.weight"),
         ("ling3_q4", "layers.0.attention.k_conv1d.weight"),
         ("qwen3_moe_q4", "layers.0.mlp.switch_mlp.down_proj.scales"),

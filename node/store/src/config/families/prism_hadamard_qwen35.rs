@@ -167,6 +167,21 @@ mod tests {
     }
 
     #[test]
+    fn its_vision_tower_is_that_of_its_base_model() -> Result<(), String> {
+        let fixture = include_str!("../../../../engine/tests/vision/qwen3_5/config.json");
+        let mut config: Value = serde_json::from_str(fixture).map_err(|error| error.to_string())?;
+        for key in ["model_type", "quantization"] {
+            config[key] = published()[key].clone();
+        }
+        config["modules"] = json!([{ "path": "model.layers.0.linear_attn.out_proj", "block": 0, "embedding": false, "dtype": "float16" }]);
+        let spec =
+            |json: &str| crate::vision::parse(json.as_bytes()).map(|tower| tower.map(|(spec, _)| spec));
+        let got = spec(&config.to_string())?;
+        assert!(got.is_some() && got == spec(fixture)?, "{got:?}");
+        Ok(())
+    }
+
+    #[test]
     fn a_manifest_that_cannot_be_followed_is_refused_by_name() {
         for (pointer, value, word) in [
             ("/schema_version", json!(3), "schema_version 3"),

@@ -161,6 +161,7 @@ fn stages_give_the_kv_of_one_pass_in_every_family() {
         "gemma4_small",
         "gpt_oss_mxfp4",
         "glm4_moe_q4",
+        "glm4_moe_lite",
         "minimax_q4",
         "muse_glimmer_q4",
         "laguna_q4",
@@ -175,7 +176,7 @@ fn stages_give_the_kv_of_one_pass_in_every_family() {
 
 #[test]
 fn stages_give_the_kv_of_one_pass_in_8_bits() {
-    for tiny in ["wide128_llama", "wide256_qwen3_5"] {
+    for tiny in ["wide128_llama", "wide256_qwen3_5", "glm4_moe_lite_q4"] {
         for (mut engine, backend) in engines(&tiny_path(tiny), Some(8)) {
             assert_stages_add_up(&mut engine, &format!("{tiny}, {backend}"));
         }
