@@ -84,6 +84,12 @@ fn long_real_engines_share_the_prefill_of_every_family() {
         ("minimax_q4", 3),
         ("ministral3_q4", 3),
         ("lfm2_q4", 4),
+        ("muse_glimmer_q4", 3),
+        ("laguna_q4", 3),
+        ("flint_q4", 3),
+        ("lfm2_moe_q4", 3),
+        ("ling3_q4", 3),
+        ("nemotron_q4", 5),
     ] {
         assert_three_nodes_share(family, layers);
     }

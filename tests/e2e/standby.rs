@@ -1,5 +1,6 @@
 //! Standby copies between real engines, on tiny models with random weights.
 
+mod families;
 mod long;
 
 use pomona_tests::batches::{CHAT, Client};
@@ -112,7 +113,8 @@ fn kill_maker(answer: &Value, coordinator: &Machine, nodes: &mut [Node]) {
 
 /// Asks at the coordinator, and compares with the same request under a new key, whose caches are empty.
 fn ask_cached(coordinator: &Machine, body: &Value) -> Value {
-    let (port, key) = (coordinator.coordinator, &create_key(coordinator, "cold"));
+    let name = format!("cold-{}", body["messages"].as_array().unwrap().len());
+    let (port, key) = (coordinator.coordinator, &create_key(coordinator, &name));
     let cached = ask(port, body);
     assert!(share(&cached, "cached_tokens") >= MIN_CACHED_SHARE, "{cached}");
     let cold = Client { port, key }.ok("POST", CHAT, body);

@@ -11,11 +11,22 @@ const TEMPLATE: &str = "{% for m in messages %}({{ m.role }}){{ m.content }}{% e
 
 /// A machine that stores the folder `tiny` of `node/engine/tests/tiny` as `name`, after `change`.
 pub(crate) fn machine(name: &str, tiny: &str, device: &str, change: impl FnOnce(&Path)) -> Machine {
+    let mut machine = Machine::empty();
+    machine.set("POMONA_ENGINE_DEVICE", device);
+    machine.set("POMONA_DISK_CACHE_MIN_FREE_MIB", "0");
+    pull(&machine, name, tiny, change);
+    machine
+}
+
+pub(crate) fn pull(machine: &Machine, name: &str, tiny: &str, change: impl FnOnce(&Path)) {
     let folder = tempfile::tempdir().unwrap();
     let (folder, tiny) = (folder.path(), root().join("node/engine/tests/tiny").join(tiny));
     fs::copy(tiny.join("model.safetensors"), folder.join("model.safetensors")).unwrap();
     let mut config: Value = serde_json::from_slice(&fs::read(tiny.join("config.json")).unwrap()).unwrap();
     config["max_position_embeddings"] = 32_768.into();
+    if let Some(text) = config.get_mut("text_config") {
+        text["max_position_embeddings"] = 32_768.into();
+    }
     for (file, content) in [
         ("config.json", config),
         ("tokenizer.json", tokenizer()),
@@ -27,12 +38,8 @@ pub(crate) fn machine(name: &str, tiny: &str, device: &str, change: impl FnOnce(
         fs::write(folder.join(file), content.to_string()).unwrap();
     }
     change(folder);
-    let mut machine = Machine::empty();
-    machine.set("POMONA_ENGINE_DEVICE", device);
-    machine.set("POMONA_DISK_CACHE_MIN_FREE_MIB", "0");
     let (is_stored, _, why) = machine.pomona(&["model", "pull", "--name", name, &folder.to_string_lossy()]);
     assert!(is_stored, "{why}");
-    machine
 }
 
 /// A token for each printable character of ASCII; `a` is 64.

@@ -43,6 +43,8 @@ pub(crate) enum Kind {
     KvMove,
     /// Shared prefills of every family and under every fault, and standby copies after the idle minute.
     Rack,
+    /// Caches, restarts, moves and drafts of the families that the usual tests leave out, also on Metal's paths.
+    Families,
     /// Two thousand clients at three nodes with real engines.
     Crowd,
     /// Batch jobs at full size, while coordinators and nodes are killed.
@@ -66,7 +68,7 @@ pub(crate) enum Kind {
 }
 
 /// Tests that only their own kind runs.
-const LONG_TESTS: [(Group, &str); 9] = [
+const LONG_TESTS: [(Group, &str); 10] = [
     (selection::INSTALL, "install"),
     (selection::AGENT, "agent"),
     (selection::ACCEPT, "accept"),
@@ -76,6 +78,7 @@ const LONG_TESTS: [(Group, &str); 9] = [
     (selection::CLIENTS, "clients"),
     (selection::MODELS, "models"),
     (selection::RACK, "rack"),
+    (selection::FAMILIES, "families"),
 ];
 const DEVICE_VARIABLE: &str = "POMONA_ENGINE_DEVICE";
 const METAL_ON_CPU: &str = "metal-on-cpu";
@@ -103,6 +106,7 @@ pub(crate) fn test(kind: Option<Kind>, seeds: &SequenceOptions, report: &mut Rep
         None => return all(&built, false, report),
         Some(Kind::Full) => return all(&built, true, report),
         Some(Kind::Metal) => return metals_paths(&built, true, report),
+        Some(Kind::Families) => return families(&built, report),
         Some(Kind::Cluster) => return cluster(&built, report),
         Some(Kind::Offload) => return measure_product("offload", report),
         Some(Kind::KvMove) => return measure_product("kv_move", report),
@@ -148,7 +152,10 @@ fn all(built: &Built, full: bool, report: &mut Report) -> anyhow::Result<()> {
 
 /// The engine's tests and the short agent scenario, with the decisions that the engine takes on a Mac.
 fn metals_paths(built: &Built, with_long: bool, report: &mut Report) -> anyhow::Result<()> {
-    let skipped = Vec::from_iter((!with_long).then_some(selection::LONG_ON_METALS_PATHS));
+    let skipped = match with_long {
+        true => Vec::new(),
+        false => vec![selection::LONG_ON_METALS_PATHS, selection::FAMILIES],
+    };
     for group in &skipped {
         report.skip(group.name, "long; `cargo xtask test metal` runs it");
     }
@@ -160,6 +167,18 @@ fn metals_paths(built: &Built, with_long: bool, report: &mut Report) -> anyhow::
     report.step("agent's prefills on Metal's paths", || {
         bench::agent::check_counts(&built.programs, METAL_ON_CPU)
     })
+}
+
+fn families(built: &Built, report: &mut Report) -> anyhow::Result<()> {
+    let all = selection::FAMILIES.filterset;
+    let mut usual = built.tests(all);
+    usual.env("OPENBLAS_NUM_THREADS", "1");
+    report.step("tests", || run("nextest", &mut usual))?;
+    let mut metal = built.tests(&format!("{ON_METALS_PATHS} and {all}"));
+    metal
+        .env(DEVICE_VARIABLE, METAL_ON_CPU)
+        .env("OPENBLAS_NUM_THREADS", "1");
+    report.step("tests on Metal's paths", || run("nextest", &mut metal))
 }
 
 /// References compute on the CPU, so that a Mac's GPU runs nothing but the kernels.

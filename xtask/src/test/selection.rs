@@ -42,6 +42,10 @@ pub(super) const RACK: Group = Group {
     name: "shared prefills of every family and under every fault, and standby copies after the idle minute",
     filterset: "binary(=e2e) and test(/^stages::.*long_|^standby::long::/)",
 };
+pub(super) const FAMILIES: Group = Group {
+    name: "caches, moves and drafts of further families",
+    filterset: "test(/further_families_/)",
+};
 pub(super) const SERVERS: Group = Group {
     name: "mlx-lm, vllm-mlx, llama-server, Ollama and LiteLLM",
     filterset: "binary(=e2e) and test(/^litellm::|^fill::|^adopted::.*_is_adopted$|a_live_mlx_lm/)",
