@@ -24,3 +24,10 @@ else:
 if not settings.get("chat_template"):
     settings["chat_template"] = "{{ bos_token }}{% for message in messages %}{{ message.content }}{% endfor %}"
 settings_file.write_text(json.dumps(settings))
+
+config_file = target / "config.json"
+config = json.loads(config_file.read_text())
+# transformers loads no tokenizer beside a configuration that has an integer here.
+if isinstance(config.get("kda_lower_bound"), int):
+    config["kda_lower_bound"] = float(config["kda_lower_bound"])
+    config_file.write_text(json.dumps(config))
