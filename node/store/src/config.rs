@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 pub use self::attention::{AttentionConfig, LayerAttention, OutputGate, RopeConfig};
 pub use self::experts::{ExpertsConfig, Routing};
 pub use self::images::BidirectionalLayers;
-pub(crate) use self::keys::check as check_keys;
+pub(crate) use self::keys::{check as check_keys, unknown_keys};
 pub(crate) use self::nearest::with_nearest_model;
 pub use self::norms::NormsConfig;
 pub(crate) use self::parse::text_section;

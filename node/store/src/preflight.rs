@@ -21,19 +21,12 @@ pub struct Preflight {
 /// Why it cannot run.
 pub fn of_config(json: &[u8]) -> Result<Preflight, String> {
     let json = &python_json::to_standard(json.to_vec());
-    judge(json).map_err(|problem| with_way_out(json, problem))
-}
-
-/// Refuses keys that would change answers and that the engine does not read.
-pub(crate) fn of_keys(json: &[u8]) -> Result<(), String> {
-    check_keys(json).map_err(|problem| with_way_out(json, problem))
-}
-
-fn with_way_out(json: &[u8], problem: String) -> String {
-    match serde_json::from_slice::<serde_json::Value>(json) {
-        Ok(config) => encoder::refusal(&config, problem),
-        Err(_) => problem,
-    }
+    judge(json).map_err(
+        |problem| match serde_json::from_slice::<serde_json::Value>(json) {
+            Ok(config) => encoder::refusal(&config, problem),
+            Err(_) => problem,
+        },
+    )
 }
 
 fn judge(json: &[u8]) -> Result<Preflight, String> {

@@ -1,10 +1,8 @@
 //! Checks for models that come into a store, beyond those for opening one. Stored models are not checked again.
 
-use pomona_common::ModelTask;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::encoder::tensors::is_of_bert;
 use crate::folder::{JSON_LIMIT, ModelFolder};
 use crate::layer_kind::LayerKind;
 use crate::limited::read_limited;
@@ -21,7 +19,7 @@ impl ModelFolder {
     /// The file and what is wrong with it.
     pub fn vet(&self) -> Result<(), StoreError> {
         let config = self.path.join("config.json");
-        preflight::of_keys(&read_limited(&config, JSON_LIMIT)?)
+        preflight::of_config(&read_limited(&config, JSON_LIMIT)?)
             .map_err(|problem| StoreError::invalid(&config, problem))?;
         let is_of_head = |name: &String| mtp::tensor_name(name) == mtp::HIDDEN_NORM;
         for file in &self.files {
@@ -63,14 +61,12 @@ impl ModelFolder {
 
     /// Whether the engine reads a tensor, or can do without it.
     fn takes(&self, name: &str) -> bool {
-        match self.encoder.as_ref().and_then(|encoder| encoder.bert) {
-            Some(_) => is_of_bert(
-                name,
-                self.config.num_hidden_layers,
-                self.task() == ModelTask::Rerank,
-            ),
-            None => self.takes_of_decoder(name),
-        }
+        let layers = self.config.num_hidden_layers;
+        let of_encoder = self
+            .encoder
+            .as_ref()
+            .and_then(|encoder| encoder.takes(name, layers));
+        of_encoder.unwrap_or_else(|| self.takes_of_decoder(name))
     }
 
     fn takes_of_decoder(&self, name: &str) -> bool {

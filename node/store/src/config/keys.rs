@@ -81,6 +81,14 @@ pub(crate) fn check(json: &[u8]) -> Result<(), String> {
     ))
 }
 
+/// The keys that speak of the computation, are not off, and are neither shared nor among `known`.
+pub(crate) fn unknown_keys<'a>(text: &'a Map<String, Value>, known: &str) -> Vec<&'a str> {
+    let unknown = text.iter().filter(|(key, value)| {
+        is_computing(key) && !is_off(key, value) && !is_among(key, SHARED_KEYS) && !is_among(key, known)
+    });
+    unknown.map(|(key, _)| key.as_str()).collect()
+}
+
 /// A family's own keys and values take the place of the shared ones.
 fn other_than_fixed(text: &Map<String, Value>, family: &Family) -> Vec<String> {
     let is_own = |key: &str| family.keys.contains(&key) || is_fixed(key, family.fixed);
