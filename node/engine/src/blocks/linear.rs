@@ -157,7 +157,7 @@ impl Weight {
     /// Applies a matrix for each head, `[heads, out, in]`, to `[N, heads, in]`, giving `[N, heads, out]`.
     pub(crate) fn apply_by_head(&self, x: &Array, backend: &Backend) -> Result<Array, Exception> {
         let y = self.product(
-            &x.swap_axes(0, 1)?,
+            &x.swap_axes(0, 1)?.contiguous()?,
             x.dim(0) as usize,
             backend,
             |x, weight| x.matmul(weight.swap_axes(-1, -2)?),

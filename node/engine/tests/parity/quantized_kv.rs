@@ -4,8 +4,8 @@ use pomona_engine::emulation::Emulation;
 
 use super::*;
 
-/// Heads of 32 to 256, sinks, windows, recurrent layers, layers that share their keys, and heads that differ by layer.
-const MODELS: [&str; 7] = [
+/// Heads of 32 to 256, sinks, windows, recurrent layers, shared keys, latent attention, and heads that differ by layer.
+const MODELS: [&str; 8] = [
     "wide64_qwen3",
     "wide64_gpt_oss",
     "wide128_llama",

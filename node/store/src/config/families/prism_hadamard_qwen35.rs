@@ -23,6 +23,7 @@ pub(super) const FAMILY: Family = Family {
         "hadamard_config",
     ],
     fixed: &[
+        ("attn_output_gate", "true"),
         ("gdn_activation_layout", r#""grouped""#),
         ("base_model_type", r#""qwen3_5""#),
     ],
