@@ -1,13 +1,10 @@
 //! `config.json` from the metadata of a GGUF file. Every key of the architecture either has its place here or refuses the file:
 //! one that is not understood changes the arithmetic.
 
-use std::collections::BTreeMap;
-
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::gguf::{Gguf, MetaValue};
-use crate::quants::GROUP;
-use crate::{SUPPORTED_MODELS_HINT, StoreError, with_working_encoders};
+use crate::{SUPPORTED_MODELS_HINT, with_working_encoders};
 
 /// Keys that are read below, or that say nothing of the arithmetic.
 const KNOWN_KEYS: [&str; 25] = [
@@ -62,27 +59,21 @@ const NEUTRAL_VALUES: [(&str, &[f64]); 11] = [
     ("nextn_predict_layers", &[0.0]),
 ];
 
-/// Builds `config.json`. `quantized` maps each quantised layer to its bits per weight.
-pub(crate) fn config(
-    gguf: &Gguf,
-    architecture: &str,
-    eos: Option<u32>,
-    quantized: &BTreeMap<String, u32>,
-) -> Result<Value, StoreError> {
-    let metadata = Metadata { gguf, architecture };
-    let mut config = metadata
-        .config(eos)
-        .map_err(|problem| StoreError::invalid(&gguf.path, problem))?;
-    if let Some(bits) = quantized.values().copied().min() {
-        config["quantization"] = quantization(bits, quantized);
-    }
-    Ok(config)
-}
+/// Keys that [`Metadata::rope`] reads beyond [`KNOWN_KEYS`], with their names in `config.json`.
+const YARN_KEYS: [(&str, &str); 3] = [
+    ("rope.scaling.yarn_beta_fast", "beta_fast"),
+    ("rope.scaling.yarn_beta_slow", "beta_slow"),
+    ("rope.scaling.yarn_truncate", "truncate"),
+];
+
+/// Bound of sizes and counts, so that the product of two cannot overflow.
+const MAX_COUNT: f64 = 16_777_216.0;
+const MAX_LAYERS: u64 = 1024;
 
 /// The metadata of a file, with keys relative to its architecture.
-struct Metadata<'a> {
-    gguf: &'a Gguf,
-    architecture: &'a str,
+pub(crate) struct Metadata<'a> {
+    pub(crate) gguf: &'a Gguf,
+    pub(crate) architecture: &'a str,
 }
 
 #[derive(Clone, Copy)]
@@ -93,12 +84,16 @@ struct Dimensions {
 }
 
 impl Metadata<'_> {
-    fn config(&self, eos: Option<u32>) -> Result<Value, String> {
-        self.check_keys()?;
+    /// Builds `config.json` of Llama, Qwen 2, Qwen 3 and Gemma 3, without end token and quantisation.
+    pub(crate) fn config(&self) -> Result<Value, String> {
+        self.check_keys(match self.architecture {
+            "gemma3" => &GEMMA3_KEYS[..],
+            _ => &[],
+        })?;
         self.check_features()?;
         let vocab = self.vocab_size()?;
         let dimensions = self.dimensions()?;
-        let mut config = self.common_fields(dimensions, vocab, eos)?;
+        let mut config = self.common_fields(dimensions, vocab)?;
         match self.architecture {
             "qwen3moe" => self.add_expert_fields(&mut config)?,
             "gemma3" => self.add_gemma3_fields(&mut config, dimensions),
@@ -119,22 +114,154 @@ impl Metadata<'_> {
         Ok(config)
     }
 
-    fn optional(&self, key: &str) -> Option<f64> {
+    pub(crate) fn optional(&self, key: &str) -> Option<f64> {
         self.gguf.number(&format!("{}.{key}", self.architecture))
     }
 
-    fn required(&self, key: &str) -> Result<f64, String> {
+    pub(crate) fn required(&self, key: &str) -> Result<f64, String> {
         let architecture = self.architecture;
         self.optional(key)
             .ok_or_else(|| format!("metadata `{architecture}.{key}` is missing or not a single number"))
     }
 
-    /// Refuses keys of the architecture that are not understood.
-    fn check_keys(&self) -> Result<(), String> {
+    /// Returns a size or count of at least 1.
+    pub(crate) fn count(&self, key: &str) -> Result<u64, String> {
+        self.in_range(key, self.required(key)?)
+    }
+
+    fn in_range(&self, key: &str, count: f64) -> Result<u64, String> {
+        match (1.0..=MAX_COUNT).contains(&count) {
+            true => Ok(count as u64),
+            false => Err(format!(
+                "metadata `{}.{key}` is {count}, expected 1 to {MAX_COUNT}",
+                self.architecture
+            )),
+        }
+    }
+
+    pub(crate) fn layers(&self) -> Result<usize, String> {
+        match self.count("block_count")? {
+            layers @ ..=MAX_LAYERS => Ok(layers as usize),
+            layers => Err(format!("it has {layers} layers, more than {MAX_LAYERS}")),
+        }
+    }
+
+    pub(crate) fn list(&self, key: &str) -> Option<&[f64]> {
+        match self.gguf.meta.get(&format!("{}.{key}", self.architecture)) {
+            Some(MetaValue::Numbers(numbers)) => Some(numbers),
+            _ => None,
+        }
+    }
+
+    /// Returns a count, or the largest of a list of them.
+    pub(crate) fn largest(&self, key: &str) -> Result<u64, String> {
+        match self.list(key) {
+            Some(counts) => self.in_range(key, counts.iter().copied().fold(0.0, f64::max)),
+            None => self.count(key),
+        }
+    }
+
+    /// Returns a count, or the one that a list has for all of these layers.
+    pub(crate) fn common_to(&self, key: &str, layers: impl Iterator<Item = usize>) -> Result<u64, String> {
+        let Some(counts) = self.list(key) else {
+            return self.count(key);
+        };
+        let mut counts = layers.map(|layer| counts.get(layer).copied().unwrap_or(0.0));
+        let Some(first) = counts.next() else {
+            return self.largest(key);
+        };
+        match counts.all(|count| count == first) {
+            true => self.in_range(key, first),
+            false => Err(format!(
+                "`{}.{key}` differs between layers of one kind: not supported",
+                self.architecture
+            )),
+        }
+    }
+
+    /// Returns the width of keys and values, by the keys that end in `suffix`.
+    pub(crate) fn head_dim(&self, suffix: &str) -> Result<u64, String> {
+        let head_dim = self.count(&format!("attention.key_length{suffix}"))?;
+        self.check_equals(&format!("attention.value_length{suffix}"), head_dim)?;
+        Ok(head_dim)
+    }
+
+    /// Refuses a key that is there and differs from the width of a head.
+    pub(crate) fn check_equals(&self, key: &str, head_dim: u64) -> Result<(), String> {
+        match self.optional(key).filter(|value| *value != head_dim as f64) {
+            None => Ok(()),
+            Some(other) => Err(format!(
+                "`{}.{key}` is {other} with heads of {head_dim}: not supported",
+                self.architecture
+            )),
+        }
+    }
+
+    /// Builds `rope_parameters`. `usual` is the type of a scaling that has only a factor.
+    pub(crate) fn rope(&self, usual: Option<&str>) -> Result<Value, String> {
+        let mut rope = json!({ "rope_type": "default", "rope_theta": self.required("rope.freq_base")? });
+        let named = self
+            .gguf
+            .text(&format!("{}.rope.scaling.type", self.architecture));
+        if named.or(usual) != Some("yarn") {
+            if let Some(factor) = linear_scaling(self.gguf, self.architecture)? {
+                rope["rope_type"] = json!("linear");
+                rope["factor"] = json!(factor);
+            }
+            return Ok(rope);
+        }
+        let Some(factor) = self
+            .optional("rope.scaling.factor")
+            .filter(|factor| *factor > 0.0)
+        else {
+            return Ok(rope);
+        };
+        let original = self.optional("rope.scaling.original_context_length");
+        let original = match original.filter(|tokens| *tokens > 0.0) {
+            Some(tokens) => tokens,
+            // gpt-oss names its stretched context, and Qwen the one that it was trained on.
+            None if usual.is_some() => self.required("context_length")? / factor,
+            None => self.required("context_length")?,
+        };
+        rope["rope_type"] = json!("yarn");
+        rope["factor"] = json!(factor);
+        rope["original_max_position_embeddings"] = json!(original as u64);
+        for (key, name) in YARN_KEYS {
+            match self.optional(key) {
+                Some(flag) if name == "truncate" => rope[name] = json!(flag != 0.0),
+                Some(value) => rope[name] = json!(value),
+                None => {}
+            }
+        }
+        Ok(rope)
+    }
+
+    /// Adds the fields that every chat model has to those of its family.
+    pub(crate) fn decoder_config(&self, mut config: Value) -> Result<Value, String> {
+        config["hidden_size"] = json!(self.count("embedding_length")?);
+        config["num_attention_heads"] = json!(self.count("attention.head_count")?);
+        config["max_position_embeddings"] = json!(self.count("context_length")?);
+        config["rms_norm_eps"] = json!(self.required("attention.layer_norm_rms_epsilon")?);
+        config["tie_word_embeddings"] = json!(!self.gguf.tensors.contains_key("output.weight"));
+        config["vocab_size"] = json!(self.vocab_size()?);
+        Ok(config)
+    }
+
+    /// As [`Metadata::check_keys`], for a causal model whose configuration has [`Metadata::rope`].
+    pub(crate) fn check_chat_keys(&self, own_keys: &[&str]) -> Result<(), String> {
+        self.check_keys(&[own_keys, &YARN_KEYS.map(|(key, _)| key)[..]].concat())?;
+        self.check_causal()
+    }
+
+    /// Refuses keys of the architecture that are neither usual nor among `own_keys`.
+    pub(crate) fn check_keys(&self, own_keys: &[&str]) -> Result<(), String> {
         let architecture = self.architecture;
-        // Text does not need the vision encoder.
-        let is_of_vision = |rest: &str| rest.starts_with("vision.") || rest.starts_with("mm.");
-        let is_of_gemma = |rest: &str| architecture == "gemma3" && GEMMA3_KEYS.contains(&rest);
+        // Text does not need the towers.
+        let is_of_tower = |rest: &str| {
+            ["vision.", "audio.", "mm."]
+                .iter()
+                .any(|tower| rest.starts_with(tower))
+        };
         let is_off = |rest: &str| {
             let neutral = NEUTRAL_VALUES.iter().find(|(key, _)| *key == rest);
             neutral
@@ -145,7 +272,10 @@ impl Metadata<'_> {
             key.strip_prefix(architecture)
                 .and_then(|rest| rest.strip_prefix('.'))
                 .is_none_or(|rest| {
-                    KNOWN_KEYS.contains(&rest) || is_of_gemma(rest) || is_of_vision(rest) || is_off(rest)
+                    KNOWN_KEYS.contains(&rest)
+                        || own_keys.contains(&rest)
+                        || is_of_tower(rest)
+                        || is_off(rest)
                 })
         };
         if let Some(unknown) = self.gguf.meta.keys().find(|key| !known(key)) {
@@ -165,16 +295,20 @@ impl Metadata<'_> {
                 "`{architecture}` with a mixture of experts is not supported: {SUPPORTED_MODELS_HINT}"
             ));
         }
+        self.check_causal()
+    }
+
+    fn check_causal(&self) -> Result<(), String> {
         if self.optional("attention.causal") == Some(0.0) {
             return Err(with_working_encoders(
-                "it is an embedding model (non-causal attention), which is not read from GGUF",
+                "it is an embedding model (non-causal attention) that is not read from GGUF",
             ));
         }
         Ok(())
     }
 
     /// Returns the number of rows of the embedding, which must cover the tokenizer.
-    fn vocab_size(&self) -> Result<u64, String> {
+    pub(crate) fn vocab_size(&self) -> Result<u64, String> {
         let embedding = self.gguf.tensors.get("token_embd.weight");
         let vocab = embedding.ok_or("tensor `token_embd.weight` is missing")?.shape[0];
         let tokens = match self.gguf.meta.get("tokenizer.ggml.tokens") {
@@ -211,7 +345,7 @@ impl Metadata<'_> {
     }
 
     /// Builds the fields that every architecture has.
-    fn common_fields(&self, dimensions: Dimensions, vocab: u64, eos: Option<u32>) -> Result<Value, String> {
+    fn common_fields(&self, dimensions: Dimensions, vocab: u64) -> Result<Value, String> {
         let architecture = self.architecture;
         let Dimensions {
             hidden,
@@ -248,7 +382,8 @@ impl Metadata<'_> {
             "rope_traditional": architecture == "llama",
             "tie_word_embeddings": !self.gguf.tensors.contains_key("output.weight"),
             "vocab_size": vocab,
-            "eos_token_id": eos,
+            // The import fills it in; its place here keeps the digests of earlier imports.
+            "eos_token_id": null,
         }))
     }
 
@@ -296,24 +431,15 @@ fn linear_scaling(gguf: &Gguf, architecture: &str) -> Result<Option<f64>, String
         // Without a type it is this one.
         None | Some("linear") => Ok(factor.filter(|factor| *factor != 0.0 && *factor != 1.0)),
         Some(other) => Err(format!(
-            "rope scaling of type `{other}` is not supported, only `linear`"
+            "rope scaling of type `{other}` is not supported for this architecture"
         )),
     }
 }
 
-/// Builds the `quantization` field, which lists only the layers that differ from `default_bits`.
-fn quantization(default_bits: u32, quantized: &BTreeMap<String, u32>) -> Value {
-    let mut map = Map::new();
-    map.insert("group_size".into(), GROUP.into());
-    map.insert("bits".into(), default_bits.into());
-    for (layer, bits) in quantized.iter().filter(|(_, bits)| **bits != default_bits) {
-        map.insert(layer.clone(), json!({ "group_size": GROUP, "bits": bits }));
-    }
-    Value::Object(map)
-}
-
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
     use crate::gguf::{GgufTensor, GgufType};
 
@@ -348,8 +474,8 @@ mod tests {
             bytes: 0,
         };
         let tensors = BTreeMap::from([("token_embd.weight".to_owned(), embedding)]);
-        config(&Gguf::of(meta, tensors), architecture, Some(2), &BTreeMap::new())
-            .map_err(|error| error.to_string())
+        let gguf = &Gguf::of(meta, tensors);
+        Metadata { gguf, architecture }.config()
     }
 
     #[test]

@@ -6,6 +6,7 @@ mod parts;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufReader, Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use crate::StoreError;
@@ -121,13 +122,27 @@ impl Gguf {
     /// # Errors
     /// The file cannot be read.
     pub fn data(&self, tensor: &GgufTensor) -> Result<Vec<u8>, StoreError> {
+        self.data_in(tensor, 0..tensor.bytes)
+    }
+
+    /// Reads a range of a tensor's bytes.
+    pub(crate) fn data_in(&self, tensor: &GgufTensor, range: Range<u64>) -> Result<Vec<u8>, StoreError> {
         let path = &self.files[tensor.file];
         let mut file = File::open(path).map_err(StoreError::io(path))?;
-        file.seek(SeekFrom::Start(tensor.offset))
+        file.seek(SeekFrom::Start(tensor.offset + range.start))
             .map_err(StoreError::io(path))?;
-        let mut bytes = vec![0; tensor.bytes as usize];
+        let mut bytes = vec![0; (range.end - range.start) as usize];
         file.read_exact(&mut bytes).map_err(StoreError::io(path))?;
         Ok(bytes)
+    }
+
+    /// Whether tensors can be read, which a header alone does not allow.
+    pub(crate) fn has_data(&self) -> bool {
+        !self.files.is_empty()
+    }
+
+    pub(crate) fn architecture(&self) -> &str {
+        self.text("general.architecture").unwrap_or("unknown")
     }
 
     /// A text of the metadata.

@@ -1,7 +1,7 @@
 //! How GGUF stores numbers, and their blocks as MLX's affine quantisation holds them.
 //! Layouts: `ggml-common.h` and `ggml-quants.c` of the ggml project.
 
-use half::f16;
+use half::{bf16, f16};
 
 /// Weights that share a scale and a bias after the import: the block of ggml's plain types, and the
 /// smallest group that MLX multiplies.
@@ -33,10 +33,14 @@ pub enum GgufType {
     Q5_K,
     /// Blocks of 256: sixteen groups of 6-bit values, with 8-bit scales.
     Q6_K,
+    /// Blocks of 32: a power of two as scale, 4-bit floats.
+    MXFP4,
+    /// As `MXFP4`, with neighbours in one byte as OpenAI has them. Only Ollama's gpt-oss has this type.
+    MXFP4_InOrder,
 }
 
 /// Types of ggml that are not imported, by their numbers.
-const UNSUPPORTED_TYPES: [(u32, &str); 23] = [
+const UNSUPPORTED_TYPES: [(u32, &str); 22] = [
     (9, "Q8_1"),
     (10, "Q2_K"),
     (11, "Q3_K"),
@@ -57,7 +61,6 @@ const UNSUPPORTED_TYPES: [(u32, &str); 23] = [
     (29, "IQ1_M"),
     (34, "TQ1_0"),
     (35, "TQ2_0"),
-    (39, "MXFP4"),
     (40, "NVFP4"),
     (41, "Q1_0"),
 ];
@@ -69,6 +72,7 @@ impl GgufType {
             1 => GgufType::F16,
             2 => GgufType::Q4_0,
             3 => GgufType::Q4_1,
+            4 => GgufType::MXFP4_InOrder,
             6 => GgufType::Q5_0,
             7 => GgufType::Q5_1,
             8 => GgufType::Q8_0,
@@ -76,6 +80,7 @@ impl GgufType {
             13 => GgufType::Q5_K,
             14 => GgufType::Q6_K,
             30 => GgufType::BF16,
+            39 => GgufType::MXFP4,
             other => {
                 let name = UNSUPPORTED_TYPES.iter().find(|(code, _)| *code == other);
                 let name = name.map_or_else(|| format!("type {other}"), |(_, name)| (*name).to_owned());
@@ -99,6 +104,7 @@ impl GgufType {
             GgufType::Q4_K => (256, 144),
             GgufType::Q5_K => (256, 176),
             GgufType::Q6_K => (256, 210),
+            GgufType::MXFP4 | GgufType::MXFP4_InOrder => (32, 17),
         }
     }
 
@@ -107,6 +113,7 @@ impl GgufType {
         match self {
             GgufType::F32 | GgufType::F16 | GgufType::BF16 => None,
             GgufType::Q4_0 | GgufType::Q4_1 | GgufType::Q4_K => Some(4),
+            GgufType::MXFP4 | GgufType::MXFP4_InOrder => Some(4),
             GgufType::Q5_0 | GgufType::Q5_1 | GgufType::Q5_K => Some(5),
             // Its groups of 16 are none that MLX has: two of them become one of 8 bits.
             GgufType::Q6_K | GgufType::Q8_0 => Some(8),
@@ -116,21 +123,72 @@ impl GgufType {
 
 /// A group as MLX holds it: value = scale · code + bias.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct Group {
-    pub(crate) scale: f16,
-    pub(crate) bias: f16,
-    pub(crate) codes: [u8; GROUP],
+struct Group {
+    scale: f16,
+    bias: f16,
+    codes: [u8; GROUP],
 }
 
-/// Calls `take` with each group of a quantised tensor, in order.
+/// Converts blocks of whole numbers into MLX's packed weights, scales and biases.
+pub(crate) fn affine_parts(kind: GgufType, bits: u32, bytes: &[u8]) -> [Vec<u8>; 3] {
+    let (mut packed, mut scales, mut biases) = (Vec::with_capacity(bytes.len()), Vec::new(), Vec::new());
+    groups(kind, bytes, |group| {
+        pack(&group.codes, bits, &mut packed);
+        scales.extend(group.scale.to_le_bytes());
+        biases.extend(group.bias.to_le_bytes());
+    });
+    [packed, scales, biases]
+}
+
+/// Converts blocks of MXFP4 into MLX's packed weights and scales, without loss.
+pub(crate) fn mxfp4_parts(kind: GgufType, bytes: &[u8]) -> [Vec<u8>; 2] {
+    let (mut packed, mut scales) = (Vec::with_capacity(bytes.len()), Vec::new());
+    for [scale, nibbles @ ..] in bytes.as_chunks::<17>().0 {
+        scales.push(*scale);
+        match kind {
+            GgufType::MXFP4_InOrder => packed.extend_from_slice(nibbles),
+            _ => pack(&codes(None, nibbles), 4, &mut packed),
+        }
+    }
+    [packed, scales]
+}
+
+/// Returns the numbers of whole blocks.
+pub(crate) fn floats(kind: GgufType, bytes: &[u8]) -> Vec<f32> {
+    const MAGNITUDES: [f32; 8] = [0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0];
+    let halves = bytes.as_chunks::<2>().0.iter();
+    let mut numbers = Vec::new();
+    match kind {
+        GgufType::F32 => numbers.extend(bytes.as_chunks::<4>().0.iter().map(|x| f32::from_le_bytes(*x))),
+        GgufType::F16 => numbers.extend(halves.map(|x| f16::from_le_bytes(*x).to_f32())),
+        GgufType::BF16 => numbers.extend(halves.map(|x| bf16::from_le_bytes(*x).to_f32())),
+        GgufType::MXFP4 | GgufType::MXFP4_InOrder => {
+            let [packed, scales] = mxfp4_parts(kind, bytes);
+            for (pairs, scale) in packed.chunks_exact(GROUP / 2).zip(scales) {
+                let scale = (f32::from(scale) - 127.0).exp2();
+                for code in pairs.iter().flat_map(|pair| [pair & 15, pair >> 4]) {
+                    let magnitude = scale * MAGNITUDES[usize::from(code & 7)];
+                    numbers.push(if code < 8 { magnitude } else { -magnitude });
+                }
+            }
+        }
+        _ => groups(kind, bytes, |group| {
+            let (scale, bias) = (group.scale.to_f32(), group.bias.to_f32());
+            numbers.extend(group.codes.map(|code| scale * f32::from(code) + bias));
+        }),
+    }
+    numbers
+}
+
+/// Calls `take` with each group of a tensor of whole numbers, in order.
 ///
 /// All types keep their codes, and of their scales what an f16 holds, except Q6_K: its values are quantised anew
 /// to 8 bits, which moves them by at most an eighth of a step of the original.
-pub(crate) fn groups(kind: GgufType, bytes: &[u8], mut take: impl FnMut(&Group)) {
+fn groups(kind: GgufType, bytes: &[u8], mut take: impl FnMut(&Group)) {
     let (_, block) = kind.block();
     for block in bytes.chunks_exact(block as usize) {
         match kind {
-            GgufType::F32 | GgufType::F16 | GgufType::BF16 => {}
+            GgufType::F32 | GgufType::F16 | GgufType::BF16 | GgufType::MXFP4 | GgufType::MXFP4_InOrder => {}
             GgufType::Q4_0 => take(&plain(block, None, -8, &block[2..])),
             GgufType::Q4_1 => take(&with_minimum(block, None, &block[4..])),
             GgufType::Q5_0 => take(&plain(block, Some(&block[2..6]), -16, &block[6..])),
@@ -253,7 +311,7 @@ fn requantised(values: &[f32]) -> Group {
 }
 
 /// Appends codes as MLX packs them: in order, the first in the lowest bits of little-endian words.
-pub(crate) fn pack(codes: &[u8; GROUP], bits: u32, out: &mut Vec<u8>) {
+fn pack(codes: &[u8; GROUP], bits: u32, out: &mut Vec<u8>) {
     let (mut word, mut filled) = (0u64, 0);
     for code in codes {
         word |= u64::from(*code) << filled;
@@ -287,16 +345,12 @@ mod tests {
     fn dequantised_blocks_match_the_reference() -> Result<(), Box<dyn std::error::Error>> {
         let blocks: Value = serde_json::from_str(include_str!("../tests/blocks.json"))?;
         let blocks = blocks.as_object().ok_or("no blocks")?;
-        assert_eq!(blocks.len(), 8);
+        assert_eq!(blocks.len(), 9);
         for (name, block) in blocks {
             let kind = GgufType::from_code(u32::deserialize(&block["code"])?)?;
             assert_eq!(format!("{kind:?}"), *name);
             let expected = Vec::<f32>::deserialize(&block["values"])?;
-            let mut got = Vec::new();
-            groups(kind, &Vec::<u8>::deserialize(&block["bytes"])?, |group| {
-                let value = |code: &u8| group.scale.to_f32() * f32::from(*code) + group.bias.to_f32();
-                got.extend(group.codes.iter().map(value));
-            });
+            let got = floats(kind, &Vec::<u8>::deserialize(&block["bytes"])?);
             assert_eq!(got.len(), expected.len(), "{name}");
             for (expected, got) in expected.chunks(GROUP).zip(got.chunks(GROUP)) {
                 // Of Q6_K the larger step of the two halves.

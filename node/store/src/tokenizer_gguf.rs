@@ -1,8 +1,10 @@
 //! Builds `tokenizer.json` and `tokenizer_config.json` from the metadata of a GGUF file.
 
 mod ends;
+mod gemma4;
 mod pre;
 mod sentencepiece;
+mod templates;
 
 use std::collections::BTreeSet;
 
@@ -16,9 +18,6 @@ const NORMAL: f64 = 1.0;
 const CONTROL: f64 = 3.0;
 const USER_DEFINED: f64 = 4.0;
 
-/// Gemma 3's format of turns, for Ollama's files: it keeps their template elsewhere.
-const GEMMA3_TEMPLATE: &str = include_str!("tokenizer_gguf/gemma3.jinja");
-
 pub(crate) struct Tokenizer {
     pub(crate) tokenizer: Value,
     pub(crate) config: Value,
@@ -29,13 +28,13 @@ pub(crate) struct Tokenizer {
 }
 
 /// The tokens of a file, by id.
-struct Tokens<'a> {
-    texts: &'a [String],
+pub(crate) struct Tokens<'a> {
+    pub(crate) texts: &'a [String],
     types: &'a [f64],
 }
 
 impl<'a> Tokens<'a> {
-    fn of(gguf: &'a Gguf) -> Result<Self, StoreError> {
+    pub(crate) fn of(gguf: &'a Gguf) -> Result<Self, StoreError> {
         Ok(Self {
             texts: texts(gguf, "tokenizer.ggml.tokens")?,
             types: match gguf.meta.get("tokenizer.ggml.token_type") {
@@ -45,26 +44,28 @@ impl<'a> Tokens<'a> {
         })
     }
 
-    fn kind(&self, id: usize) -> f64 {
+    pub(crate) fn kind(&self, id: usize) -> f64 {
         self.types.get(id).copied().unwrap_or(NORMAL)
     }
 
     /// Entries of `added_tokens`: those that are matched as a whole in text.
-    fn added(&self) -> Vec<Value> {
+    pub(crate) fn added(&self) -> Vec<Value> {
         let added = |(id, token): (usize, &String)| {
             let special = self.kind(id) == CONTROL;
-            (special || self.kind(id) == USER_DEFINED).then(|| {
-                json!({ "id": id, "content": token, "single_word": false, "lstrip": false,
-                    "rstrip": false, "normalized": false, "special": special })
-            })
+            (special || self.kind(id) == USER_DEFINED).then(|| added_token(id, token, special))
         };
         self.texts.iter().enumerate().filter_map(added).collect()
     }
 
-    fn vocab(&self) -> Map<String, Value> {
+    pub(crate) fn vocab(&self) -> Map<String, Value> {
         let tokens = self.texts.iter().enumerate();
         tokens.map(|(id, token)| (token.clone(), id.into())).collect()
     }
+}
+
+fn added_token(id: usize, text: &str, is_special: bool) -> Value {
+    json!({ "id": id, "content": text, "single_word": false, "lstrip": false,
+        "rstrip": false, "normalized": false, "special": is_special })
 }
 
 pub(crate) fn build(gguf: &Gguf) -> Result<Tokenizer, StoreError> {
@@ -75,15 +76,33 @@ pub(crate) fn build(gguf: &Gguf) -> Result<Tokenizer, StoreError> {
     };
     let tokens = Tokens::of(gguf)?;
     let texts = tokens.texts;
+    let declared_bos = gguf
+        .number("tokenizer.ggml.add_bos_token")
+        .map(|adds| adds == 1.0);
     let (tokenizer, adds_bos) = match gguf.text("tokenizer.ggml.model").unwrap_or("none") {
+        // Ollama labels it `llama`, and adds the first token in its own prompt format.
+        "gemma4" | "llama" if gguf.architecture() == "gemma4" => {
+            let merges = self::texts(gguf, "tokenizer.ggml.merges")?;
+            (gemma4::tokenizer(gguf, &tokens, merges), true)
+        }
         "gpt2" => {
-            let name = gguf.text("tokenizer.ggml.pre").unwrap_or("default");
+            let name = match gguf.architecture() {
+                // Ollama's files say `default`.
+                "gptoss" => "gpt-4o",
+                _ => gguf.text("tokenizer.ggml.pre").unwrap_or("default"),
+            };
             let pre = pre::of(name).ok_or_else(|| unsupported("pre-tokenizer", name))?;
             let merges = self::texts(gguf, "tokenizer.ggml.merges")?;
-            (byte_level(&tokens, merges, &pre), pre.adds_bos)
+            (
+                byte_level(&tokens, merges, &pre),
+                declared_bos.unwrap_or(pre.adds_bos),
+            )
         }
         // `llama.cpp` begins texts of these with the token unless the file says otherwise.
-        "llama" => (sentencepiece::tokenizer(gguf, &tokens)?, true),
+        "llama" => (
+            sentencepiece::tokenizer(gguf, &tokens)?,
+            declared_bos.unwrap_or(true),
+        ),
         other => return Err(unsupported("tokenizer", other)),
     };
     let special_id = |key: &str| {
@@ -96,8 +115,8 @@ pub(crate) fn build(gguf: &Gguf) -> Result<Tokenizer, StoreError> {
         "tokenizer_class": "PreTrainedTokenizerFast",
         "bos_token": text(special_id("bos")),
         "eos_token": text(eos),
-        "add_bos_token": gguf.number("tokenizer.ggml.add_bos_token").map_or(adds_bos, |adds| adds == 1.0),
-        "chat_template": chat_template(gguf),
+        "add_bos_token": adds_bos,
+        "chat_template": templates::of(gguf),
         "clean_up_tokenization_spaces": false,
     });
     let named = ["eos", "eot", "eom"].into_iter().filter_map(special_id);
@@ -105,16 +124,8 @@ pub(crate) fn build(gguf: &Gguf) -> Result<Tokenizer, StoreError> {
         tokenizer,
         config,
         eos,
-        ends: named.chain(ends::by_text(&tokens)).collect(),
+        ends: named.chain(ends::by_text(&tokens, gguf.architecture())).collect(),
     })
-}
-
-fn chat_template(gguf: &Gguf) -> Option<&str> {
-    let own = gguf.text("tokenizer.chat_template");
-    match gguf.text("general.architecture") {
-        Some("gemma3") if own.is_none_or(str::is_empty) => Some(GEMMA3_TEMPLATE),
-        _ => own,
-    }
 }
 
 /// Cuts the vocabulary to `rows` tokens if only markers follow: ordinary tokens there are of another model.
@@ -147,9 +158,8 @@ fn texts<'a>(gguf: &'a Gguf, key: &str) -> Result<&'a [String], StoreError> {
     }
 }
 
-fn byte_level(tokens: &Tokens<'_>, merges: &[String], pre: &pre::Pre) -> Value {
-    let vocab = tokens.vocab();
-    // Others lead nowhere, and no tokenizer can be made with them.
+/// Returns the merges whose parts and result are tokens: no tokenizer can be made with others.
+fn sound_merges<'a>(vocab: &Map<String, Value>, merges: &'a [String]) -> Vec<&'a String> {
     let is_sound = |merge: &&String| {
         let parts = merge.split_once(' ');
         parts.is_some_and(|(left, right)| {
@@ -159,7 +169,12 @@ fn byte_level(tokens: &Tokens<'_>, merges: &[String], pre: &pre::Pre) -> Value {
                 .all(|part| vocab.contains_key(*part))
         })
     };
-    let merges: Vec<&String> = merges.iter().filter(is_sound).collect();
+    merges.iter().filter(is_sound).collect()
+}
+
+fn byte_level(tokens: &Tokens<'_>, merges: &[String], pre: &pre::Pre) -> Value {
+    let vocab = tokens.vocab();
+    let merges = sound_merges(&vocab, merges);
     json!({
         "version": "1.0",
         "truncation": null,

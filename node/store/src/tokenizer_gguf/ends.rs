@@ -33,10 +33,17 @@ const END_TOKENS: [&str; 26] = [
     "<|file_sep|>",
 ];
 
-pub(super) fn by_text(tokens: &Tokens<'_>) -> impl Iterator<Item = u32> {
-    let is_end = move |(id, text): &(usize, &String)| {
+pub(super) fn by_text(tokens: &Tokens<'_>, architecture: &str) -> impl Iterator<Item = u32> {
+    let own = match architecture {
+        "gemma4" => Some(["<eos>", "<turn|>", "<|tool_response>"]),
+        // Its `<|end|>` only ends the reasoning.
+        "gpt-oss" | "gptoss" => Some(["<|return|>", "<|call|>", "<|endoftext|>"]),
+        _ => None,
+    };
+    let is_end = move |(id, text): &(usize, &String)| match own {
+        Some(own) => own.contains(&text.as_str()),
         // Vocabularies may have `</s>` as ordinary text, but not `<|im_end|>`.
-        END_TOKENS.contains(&text.as_str()) && (tokens.kind(*id) != NORMAL || text.starts_with("<|"))
+        None => END_TOKENS.contains(&text.as_str()) && (tokens.kind(*id) != NORMAL || text.starts_with("<|")),
     };
     tokens
         .texts
