@@ -4,6 +4,8 @@
 
 #[path = "../src/fixtures.rs"]
 mod fixtures;
+#[path = "parity/gguf.rs"]
+mod gguf;
 #[path = "parity/layouts.rs"]
 mod layouts;
 #[path = "harness/precision.rs"]

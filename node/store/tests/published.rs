@@ -1,6 +1,9 @@
 //! Untidy layouts of published folders and GGUF files, all of which come into a store.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+#[path = "published/gguf.rs"]
+mod converted;
+
 use std::fs;
 use std::path::Path;
 
