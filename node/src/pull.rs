@@ -241,17 +241,16 @@ impl Puller {
         let subfiles = ENCODER_SUBFILES.map(|(file, _)| file.to_owned());
         let subfiles = subfiles.into_iter().filter(|file| folder.join(file).exists());
         let mut files: Vec<String> = names.chain(subfiles).filter(|name| wanted(name)).collect();
-        files.extend(model.mtp_head_file.map(|_| mtp::FILE.to_owned()));
         files.extend(tower::published(|path| folder.join(path).is_file()).map(str::to_owned));
-        check_disk(
-            &self.models,
-            files.iter().map(|file| length(&folder.join(file))).sum(),
-        )?;
+        let named = files.iter().map(|file| (folder.join(file), stored_name(file)));
+        let head = mtp_head::in_folder(folder, &model).map(|file| (file, mtp::FILE));
+        let copies: Vec<_> = named.chain(head).collect();
+        check_disk(&self.models, copies.iter().map(|(from, _)| length(from)).sum())?;
         Staging::run(&self.models, name, |staging| {
             staging.retain(|_| false)?;
-            for file in &files {
-                let to = staging.path.join(stored_name(file));
-                fs::copy(folder.join(file), &to).map_err(io_error(&to))?;
+            for (from, stored) in &copies {
+                let to = staging.path.join(stored);
+                fs::copy(from, &to).map_err(io_error(&to))?;
             }
             normalize_encoder(&staging.path, &Provenance::of_path(folder, name.as_str()))?;
             self.settle(name, staging, None, progress)

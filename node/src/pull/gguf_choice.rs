@@ -57,13 +57,12 @@ pub(super) fn stem(path: &str) -> &str {
     }
 }
 
-/// Groups files into models, none of them empty. Vision projectors and importance matrices are not models.
+/// Groups files into models, none of them empty.
 fn models<'a>(paths: &[&'a str]) -> Vec<Vec<&'a str>> {
     let mut models: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for path in paths.iter().copied().filter(|path| is_gguf(path)) {
         let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
-        let lower = stem(name).to_ascii_lowercase();
-        if !lower.contains("mmproj") && !lower.starts_with("imatrix") && !lower.ends_with("imatrix") {
+        if !is_sidecar(stem(name)) {
             models
                 .entry((folder, stem(name), part(name).is_some()))
                 .or_default()
@@ -71,6 +70,15 @@ fn models<'a>(paths: &[&'a str]) -> Vec<Vec<&'a str>> {
         }
     }
     models.into_values().collect()
+}
+
+/// Vision projectors, importance matrices and MTP heads, which llama.cpp's converter names `mtp-MODEL`.
+fn is_sidecar(stem: &str) -> bool {
+    let stem = stem.to_ascii_lowercase();
+    stem.contains("mmproj")
+        || stem.starts_with("imatrix")
+        || stem.ends_with("imatrix")
+        || stem.starts_with("mtp-")
 }
 
 fn with_quantization<'a, 'b>(models: &'a [Vec<&'b str>], tag: &str) -> Vec<&'a Vec<&'b str>> {

@@ -73,7 +73,8 @@ pub(super) fn part(name: &str) -> Option<u32> {
     (is_number(number) && is_number(after.split('.').next()?)).then(|| number.parse().ok())?
 }
 
-/// The one model of a folder as LM Studio keeps them: of a split one the first part, and without what reads images.
+/// The one model of a folder as LM Studio keeps them: of a split one the first part, and without projectors
+/// and MTP heads.
 fn only_gguf(folder: &Path) -> Result<PathBuf, PullError> {
     let entries = fs::read_dir(folder).map_err(io_error(folder))?;
     let mut models: Vec<PathBuf> = entries
@@ -86,7 +87,8 @@ fn only_gguf(folder: &Path) -> Result<PathBuf, PullError> {
                 .unwrap_or_default()
                 .to_string_lossy()
                 .to_lowercase();
-            !name.starts_with("mmproj") && part(&name).is_none_or(|part| part == 1) && Gguf::is_at(path)
+            let is_sidecar = name.starts_with("mmproj") || name.starts_with("mtp-");
+            !is_sidecar && part(&name).is_none_or(|part| part == 1) && Gguf::is_at(path)
         })
         .collect();
     models.sort();
@@ -240,6 +242,7 @@ mod tests {
                 .contains("neither")
         );
         write("mmproj-x.gguf", b"GGUF");
+        write("mtp-x.gguf", b"GGUF");
         write("Mixture-of-Agents.txt", b"text");
         write("x-00002-of-00002.GGUF", b"GGUF");
         write("x-00001-of-00002.GGUF", b"GGUF");

@@ -1,7 +1,9 @@
-//! Finds a model's MTP head at the hub. mlx-community publishes it in a repository of its own.
+//! Finds a model's MTP head, in a folder or at the hub. mlx-community publishes it in a repository of its own.
+
+use std::path::{Path, PathBuf};
 
 use pomona_common::ModelName;
-use pomona_store::mtp;
+use pomona_store::{ModelFolder, mtp};
 use serde_json::Value;
 
 use super::PullError;
@@ -11,11 +13,18 @@ const HEAD_MODEL_TYPE: &str = "qwen3_5_mtp";
 /// Parts of names that describe a conversion, beside `4bit` and its like. Any other marks a fine-tuned model.
 const CONVERSIONS: [&str; 7] = ["mlx", "bf16", "mxfp4", "mxfp8", "nvfp4", "dwq", "optiq"];
 
+/// The first file in a published folder that is a head for its model.
+pub(super) fn in_folder(folder: &Path, model: &ModelFolder) -> Option<PathBuf> {
+    let mut files = mtp::PUBLISHED_FILES.iter().map(|path| folder.join(path));
+    files.find(|file| model.takes_mtp_file() && mtp::check(file, &model.config).is_ok())
+}
+
 impl Hub {
     /// The head in the model's repository, or in its owner's repository for heads. A model runs without one, so a
     /// failure is only logged.
     pub(super) fn mtp_head(&self, model: &Listing) -> Option<HubFile> {
-        let found = match model.entry(mtp::FILE) {
+        let own = mtp::PUBLISHED_FILES.iter().find_map(|path| model.entry(path));
+        let found = match own {
             Some(entry) => self.file(model, entry).map(Some),
             None => self.separate_head(head_repository(&model.repository)?),
         };

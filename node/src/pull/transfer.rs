@@ -110,7 +110,10 @@ impl Transfer<'_> {
             staging.retain(|name| !is_listed(name))?;
         }
         tower::remove_if_unusable(&staging.path)?;
-        self.add_mtp_head(has_same_weights)?;
+        // A GGUF file brings its own.
+        if gguf.is_none() {
+            self.add_mtp_head(has_same_weights)?;
+        }
         let provenance = Provenance::of_repository(snapshot.repository.as_str(), name.as_str());
         normalize_encoder(&staging.path, &provenance)?;
         let cancel = Some(&snapshot.downloads.cancel);

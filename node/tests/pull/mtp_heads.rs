@@ -129,24 +129,38 @@ fn a_whole_model_under_the_heads_name_is_not_downloaded() {
 
 #[test]
 fn a_head_in_the_models_repository_or_folder_is_taken_if_it_is_one() {
-    for (mut source, is_head) in [(head(), true), (model(), false)] {
+    let heads = mtp::PUBLISHED_FILES.map(|path| (path, head(), true));
+    for (path, mut source, is_head) in heads.into_iter().chain([(mtp::FILE, model(), false)]) {
         let mut files = model();
-        files.insert(mtp::FILE.to_owned(), source.remove(WEIGHTS).unwrap());
+        files.insert(path.to_owned(), source.remove(WEIGHTS).unwrap());
         let mut site = qwen_site(files.clone());
         site.pull("").unwrap();
-        assert_eq!(has_head(&site), is_head);
+        assert_eq!(has_head(&site), is_head, "{path} of the hub");
 
         let folder = tempfile::tempdir().unwrap();
-        for name in ["config.json", "tokenizer.json", WEIGHTS, mtp::FILE] {
-            fs::write(folder.path().join(name), &files[name]).unwrap();
+        for name in ["config.json", "tokenizer.json", WEIGHTS, path] {
+            let file = folder.path().join(name);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, &files[name]).unwrap();
         }
         let site = qwen_site(Files::new());
         let imported = site
             .puller()
             .import(&QWEN.parse().unwrap(), folder.path(), &mut |_| {});
         imported.unwrap();
-        assert_eq!(has_head(&site), is_head);
+        assert_eq!(has_head(&site), is_head, "{path} of a folder");
     }
+}
+
+#[test]
+fn a_gguf_file_of_the_hub_brings_its_head() {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("engine/tests/gguf/qwen3_5_q4.gguf");
+    let mut site = qwen_site(Files::from([
+        ("Qwen3.5-9B-Q4_0.gguf".to_owned(), fs::read(fixture).unwrap()),
+        ("mtp-Qwen3.5-9B-Q4_0.gguf".to_owned(), b"GGUF".to_vec()),
+    ]));
+    site.pull("").unwrap();
+    assert!(has_head(&site));
 }
 
 #[test]
