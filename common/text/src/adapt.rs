@@ -117,6 +117,21 @@ impl Adapter {
         prompt.is_some_and(|prompt| prompt.contains(&rules::marker(0)))
     }
 
+    /// Whether `enable_thinking` changes earlier turns, and leaves `open` at the prompt's end if it is set.
+    pub(crate) fn thinking_changes_history(&self, open: &str) -> bool {
+        let (messages, tools) = (rules::conversation("suau"), [rules::tool()]);
+        let render = |is_on: bool, add_generation_prompt: bool| {
+            let input = Input {
+                messages: &messages,
+                tools: &tools,
+                variables: &Map::from_iter([("enable_thinking".to_owned(), Value::from(is_on))]),
+                add_generation_prompt,
+            };
+            self.render_as_is(input, PROBE_FUEL).unwrap_or_default()
+        };
+        render(true, false) != render(false, false) && render(true, true).trim_end().ends_with(open)
+    }
+
     /// Adapts and renders. An error is the template's first one.
     pub(crate) fn render(&self, input: Input<'_>) -> Result<String, TemplateError> {
         let takes = |variables: &Map<String, Value>| self.takes(&[], variables, PROBE_FUEL);

@@ -21,6 +21,8 @@ pub(crate) struct Template {
     pub(crate) reasoning: Option<Tags>,
     /// Whether tags of reasoning and calls are text for the model. Grammars hold no special tokens.
     pub(crate) tags_are_text: bool,
+    /// Reasoning is closed by its tag, because `enable_thinking` would cost the cached prefix (Ling, Laguna).
+    keeps_thinking: bool,
 }
 
 impl Template {
@@ -32,8 +34,11 @@ impl Template {
         let knows_tools = bundle.chat_template.contains("tools");
         let calls = CallFormat::of(&bundle.chat_template, knows_tools, special);
         let reasoning = Tags::of(&bundle.chat_template).or(Tags::of_special(special));
+        let adapter = Adapter::new(bundle, knows_tools, calls)?;
         Ok(Self {
-            adapter: Adapter::new(bundle, knows_tools, calls)?,
+            keeps_thinking: calls == CallFormat::KeyValue
+                && reasoning.is_some_and(|tags| adapter.thinking_changes_history(tags.open)),
+            adapter,
             calls,
             marks: calls.marks(&bundle.chat_template, special),
             reasoning,
@@ -122,7 +127,7 @@ impl Template {
         add_generation_prompt: bool,
     ) -> Result<String, TemplateError> {
         let mut variables = Cow::Borrowed(conversation.variables);
-        if !self.can_reason(conversation) {
+        if !self.can_reason(conversation) && !self.keeps_thinking {
             variables
                 .to_mut()
                 .insert("enable_thinking".to_owned(), false.into());

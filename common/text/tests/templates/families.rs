@@ -238,7 +238,7 @@ fn forced_calls_have_the_format_of_the_template() {
         let answer = model.own_answer(&messages, end).1.replace('\'', "\"");
         let free = model.render(&messages[..2], &thinking(false), None).text;
         for required in [RequiredTool::Any, RequiredTool::Named("read".into())] {
-            let prompt = model.render(&messages[..2], &json!({}), Some(&required));
+            let prompt = model.render(&messages[..2], &thinking(false), Some(&required));
             let opening = prompt.text.strip_prefix(&free).unwrap();
             assert!(answer.contains(opening), "{name}: {opening} in {answer}");
             let (_, rest) = answer.rsplit_once(opening).unwrap();
@@ -251,6 +251,23 @@ fn forced_calls_have_the_format_of_the_template() {
             let wrong = model.allowed(&prompt, &rest.replace("735", "many"));
             assert!(!wrong.contains("many"), "{name}: {wrong}");
         }
+    }
+}
+
+#[test]
+#[ignore = "needs published templates: `cargo xtask test`"]
+fn a_forced_call_keeps_the_cached_prefix() {
+    let messages = messages();
+    for (name, _) in FAMILIES {
+        let model = Model::new(name, &MARKS);
+        let free = model.render(&messages, &thinking(true), None).text;
+        let forced = model
+            .render(&messages, &thinking(true), Some(&RequiredTool::Any))
+            .text;
+        let (history, _) = free.rsplit_once("Sure?").unwrap();
+        let rest = forced.strip_prefix(history);
+        let is_closed = |rest: &str| rest.contains("</think>") || !rest.contains("<think>");
+        assert!(rest.is_some_and(is_closed), "{name}: {forced}");
     }
 }
 
