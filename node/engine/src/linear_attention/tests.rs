@@ -1,9 +1,14 @@
-use mlx_rs::Array;
 use mlx_rs::ops::zeros_dtype;
+use mlx_rs::{Array, Dtype};
+use pomona_sched::{KvOp, KvSlot};
+use pomona_store::ModelFolder;
 
 use super::Lightning;
 use super::channel_delta::DeltaRule;
 use super::scan::Scan;
+use crate::backend::Backend;
+use crate::fixtures::tiny_path;
+use crate::pass::Feed;
 
 const ROWS: usize = 2;
 const HEADS: usize = 4;
@@ -96,7 +101,7 @@ impl Case {
     fn assert_matches_steps(&self, min_log_decay: f32, what: &str) {
         crate::device::select_for_test();
         let shape = [ROWS, HEADS, KEY_DIM, VALUE_DIM].map(|dim| dim as i32);
-        let mut state = zeros_dtype(&shape, mlx_rs::Dtype::Float32).unwrap();
+        let mut state = zeros_dtype(&shape, Dtype::Float32).unwrap();
         let mut exact = vec![0.0; state.size()];
         for _ in 0..2 {
             let (output, next) = self.run(min_log_decay, &state);
@@ -182,5 +187,53 @@ fn lightning_decays_by_alibis_slopes_less_in_later_layers() {
             pairs.all(|(got, want)| (got / want - 1.0).abs() < 1e-4),
             "{got:?}, not {want:?}"
         );
+    }
+}
+
+/// A step checks five drafts, of which the first `kept - 1` are right. The next token must not see the others.
+#[test]
+fn states_go_back_to_the_last_accepted_draft() {
+    let backend = Backend {
+        dtype: Dtype::Float32,
+        ..Backend::detect()
+    };
+    let slot = KvSlot::shared(256, 0);
+    let feed = |start: u32, tokens: &[u32]| {
+        vec![Feed {
+            slot,
+            start,
+            tokens: tokens.to_vec(),
+            wants_logits: true,
+        }]
+    };
+    let text: Vec<u32> = (0..26).map(|nth| nth * nth % 89).collect();
+    for tiny in ["nemotron", "ling3", "ling2_q4"] {
+        let decoder = crate::loader::load(&ModelFolder::open(&tiny_path(tiny)).unwrap(), &backend).unwrap();
+        let after = |tokens: &[u32]| {
+            let mut kv = decoder.new_slabs();
+            let (slab, capacity) = (slot.slab, slot.capacity);
+            kv.apply(KvOp::Resize {
+                slab,
+                rows: 1,
+                capacity,
+            })
+            .unwrap();
+            decoder.step(feed(0, tokens), &mut kv).unwrap();
+            kv
+        };
+        for kept in [1, 4, 6] {
+            let mut drafted = after(&text[..20]);
+            let mut pass = decoder.begin(feed(20, &text[20..])).unwrap();
+            pass.has_drafts = true;
+            decoder
+                .advance(&mut pass, &mut drafted, decoder.layer_count())
+                .unwrap();
+            decoder.commit_first(&mut pass, &mut drafted, &[kept]).unwrap();
+            let [got, want] = [drafted, after(&text[..20 + kept as usize])]
+                .map(|mut kv| decoder.step(feed(20 + kept, &[7]), &mut kv).unwrap().unwrap());
+            let error = got.subtract(want).unwrap().abs().unwrap().max(None).unwrap();
+            let error = error.item_exact::<f32>();
+            assert!(error < 1e-3, "{tiny}, {kept} tokens kept: {error}");
+        }
     }
 }

@@ -221,3 +221,74 @@ fn experts(fields: &Fields<'_>, keys: &Keys, is_version_3: bool) -> Result<Exper
         ..routed
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::preflight;
+
+    /// The shape of Ling-3.0-tiny, with some keys changed.
+    fn parse(mut changes: Value) -> Result<DecoderConfig, String> {
+        let tiny = r#"{"model_type":"bailing_hybrid","architectures":["BailingMoeV3ForCausalLM"],"hidden_size":1536,
+            "vocab_size":157184,"num_hidden_layers":24,"layer_group_size":4,"num_attention_heads":16,"head_dim":128,
+            "short_conv_kernel_size":4,"kda_lower_bound":-5,"kda_safe_gate":true,"no_kda_lora":true,"linear_silu":true,
+            "group_norm_size":1,"use_qk_norm":true,"q_lora_rank":256,"kv_lora_rank":512,"qk_nope_head_dim":128,
+            "qk_rope_head_dim":64,"qk_head_dim":192,"v_head_dim":128,"rotary_dim":64,"partial_rotary_factor":0.5,
+            "rope_interleave":true,"gated_attention_proj_granularity_type":"head_wise","rms_norm_eps":1e-6,
+            "intermediate_size":4608,"first_k_dense_replace":1,"num_experts":128,"num_experts_per_tok":8,"n_group":8,
+            "topk_group":4,"moe_intermediate_size":512,"num_shared_experts":1,"moe_shared_expert_intermediate_size":512,
+            "routed_scaling_factor":2.5,"moe_router_enable_expert_bias":true,"score_function":"sigmoid",
+            "topk_method":"noaux_tc","router_dtype":"fp32","expert_swiglu_limit_list":null}"#;
+        set_defaults(
+            &mut changes,
+            serde_json::from_str(tiny).map_err(|error| error.to_string())?,
+        );
+        let judged = preflight::of_config(changes.to_string().as_bytes())?;
+        judged.config.ok_or_else(|| "no configuration".to_owned())
+    }
+
+    #[test]
+    fn latent_attention_closes_each_group_and_follows_the_last() -> Result<(), String> {
+        assert_eq!(parse(json!({}))?.kv_numbers_per_token(), 6 * (512 + 64));
+        let config = parse(json!({ "num_hidden_layers": 10 }))?;
+        let attending: Vec<u32> = (0..10)
+            .filter(|layer| config.layer_kind(*layer).attends())
+            .collect();
+        assert_eq!(attending, [3, 7, 8, 9]);
+        Ok(())
+    }
+
+    #[test]
+    fn the_version_decides_between_the_delta_rule_and_lightning_attention() -> Result<(), String> {
+        let first = |changes: Value| parse(changes).map(|config| config.layer_kind(0));
+        let of_transformers = json!({ "architectures": null, "head_dim": 64, "linear_head_dim": 128 });
+        assert!(matches!(first(json!({}))?, LayerKind::ChannelDelta(_)));
+        assert_eq!(first(of_transformers)?, first(json!({}))?);
+        let earlier = json!({ "architectures": null, "kda_safe_gate": null, "linear_silu": false });
+        assert!(matches!(first(earlier)?, LayerKind::Lightning(_)));
+        Ok(())
+    }
+
+    #[test]
+    fn what_no_block_computes_is_refused_by_name() {
+        for (key, value) in [
+            ("expert_swiglu_limit_list", json!([0, 4])),
+            ("gated_attention_proj_granularity_type", json!("element_wise")),
+            ("kda_lower_bound", json!(-100)),
+            ("kda_lower_bound", json!(0)),
+            ("kda_safe_gate", json!(false)),
+            ("linear_silu", json!(false)),
+            ("no_kda_lora", json!(false)),
+            ("num_kv_heads_for_linear_attn", json!(4)),
+            ("score_function", json!("softmax")),
+            ("use_mla_nope", json!(true)),
+            ("value_norm", json!(true)),
+        ] {
+            let refused = parse(json!({ key: value }));
+            assert!(
+                refused.as_ref().is_err_and(|why| why.contains(key)),
+                "{key}: {refused:?}"
+            );
+        }
+    }
+}

@@ -209,3 +209,90 @@ fn experts(fields: &Fields<'_>, keys: &Keys, blocks: &[Block]) -> Result<Experts
         ..routed
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ModelFolder, preflight};
+
+    /// Nemotron 3 Nano 30B-A3B without its list of blocks. A later key replaces an earlier one.
+    fn parse(further: &str) -> Result<DecoderConfig, String> {
+        let json = format!(
+            r#"{{"model_type":"nemotron_h","hidden_size":2688,"vocab_size":131072,"max_position_embeddings":262144,
+            "num_attention_heads":32,"num_key_value_heads":2,"head_dim":128,"rope_theta":10000,"layer_norm_epsilon":1e-5,
+            "mamba_num_heads":64,"mamba_head_dim":64,"n_groups":8,"ssm_state_size":128,"conv_kernel":4,"chunk_size":128,
+            "mamba_hidden_act":"silu","mamba_ssm_cache_dtype":"float32","use_conv_bias":true,"use_mamba_kernels":true,
+            "time_step_min":0.001,"time_step_max":0.1,"rescale_prenorm_residual":true,"intermediate_size":1856,
+            "mlp_hidden_act":"relu2","n_routed_experts":128,"num_experts_per_tok":6,"moe_intermediate_size":1856,
+            "n_shared_experts":1,"moe_shared_expert_intermediate_size":3712,"n_group":1,"topk_group":1,
+            "norm_topk_prob":true,"routed_scaling_factor":2.5,{further}}}"#
+        );
+        let judged = preflight::of_config(json.as_bytes())?;
+        judged.config.ok_or_else(|| "no configuration".to_owned())
+    }
+
+    #[test]
+    fn only_six_layers_of_nemotron_3_nano_keep_keys_and_values() -> Result<(), String> {
+        let config =
+            parse(r#""hybrid_override_pattern":"MEMEM*EMEMEM*EMEMEM*EMEMEM*EMEMEM*EMEMEMEM*EMEMEMEME""#)?;
+        let with_experts = (0..52).filter(|layer| config.experts_of(*layer).is_some());
+        assert_eq!((config.num_hidden_layers, with_experts.count()), (52, 23));
+        assert_eq!(config.kv_numbers_per_token(), 6 * 2 * 2 * 128);
+        Ok(())
+    }
+
+    #[test]
+    fn each_way_to_list_blocks_and_to_write_infinity_gives_the_same_model() -> Result<(), String> {
+        let expected = parse(r#""hybrid_override_pattern":"M*E-""#)?;
+        for written in [
+            r#""hybrid_override_pattern":["M","*","E","-"],"time_step_limit":[0.0,Infinity]"#,
+            r#""layers_block_type":["mamba","attention","moe","mlp"],"time_step_limit":[0.0,null]"#,
+            r#""layers_block_type":["linear_attention","full_attention","moe","mlp"],
+            "time_step_limit":[0.0,{"__float__":"Infinity"}]"#,
+        ] {
+            assert_eq!(parse(written)?, expected, "{written}");
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn a_folder_with_pythons_infinity_opens() -> Result<(), Box<dyn std::error::Error>> {
+        let tiny = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../engine/tests/tiny/nemotron_q4");
+        let folder = tempfile::tempdir()?;
+        std::fs::copy(
+            tiny.join("model.safetensors"),
+            folder.path().join("model.safetensors"),
+        )?;
+        let config = std::fs::read_to_string(tiny.join("config.json"))?;
+        let config = config.replacen('{', r#"{"time_step_limit":[0.0,Infinity],"#, 1);
+        std::fs::write(folder.path().join("config.json"), config)?;
+        let opened = ModelFolder::open_published(folder.path())?;
+        assert_eq!(opened.config, ModelFolder::open(&tiny)?.config);
+        assert!(crate::vision_spec(folder.path())?.is_none());
+        Ok(())
+    }
+
+    #[test]
+    fn what_no_block_computes_is_refused_by_name() {
+        for (written, name) in [
+            (r#""hybrid_override_pattern":"M*W""#, "`W`"),
+            (r#""hybrid_override_pattern":"M-""#, "attention"),
+            (r#""layers_block_type":[3]"#, "`3`"),
+            (r#""n_groups":7"#, "n_groups"),
+            (r#""conv_kernel":1"#, "conv_kernel"),
+            (r#""time_step_limit":[1.0,0.5]"#, "time_step_limit"),
+            (r#""mlp_bias":true"#, "mlp_bias"),
+            (r#""mlp_hidden_act":"silu""#, "hidden_act"),
+            (r#""mamba_hidden_act":"gelu""#, "mamba_hidden_act"),
+            (r#""block_configs":[{"block_type":"moe"}]"#, "block_configs"),
+        ] {
+            let refused = parse(&format!(
+                r#""layers_block_type":["mamba","attention","moe"],{written}"#
+            ));
+            assert!(
+                refused.as_ref().is_err_and(|why| why.contains(name)),
+                "{written}: {refused:?}"
+            );
+        }
+    }
+}
