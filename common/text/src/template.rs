@@ -7,10 +7,13 @@ use pomona_grammar::{after_reasoning, after_text, either};
 
 use crate::adapt::{Adapter, Input};
 use crate::call_format::{self, CallFormat};
+use crate::calls::tags::KEY_VALUE;
 use crate::channels::Channels;
 use crate::conversation::{AnswerStart, Conversation, Message, Rendered};
 use crate::jinja::TemplateError;
 use crate::reasoning::Tags;
+
+const THINKING: &str = "enable_thinking";
 
 #[derive(Debug)]
 pub(crate) struct Template {
@@ -23,6 +26,8 @@ pub(crate) struct Template {
     pub(crate) tags_are_text: bool,
     /// Reasoning is closed by its tag, because `enable_thinking` would cost the cached prefix (Ling, Laguna).
     keeps_thinking: bool,
+    /// The model reasons unless its answer begins with empty reasoning, which its template never writes (Flint).
+    needs_empty_reasoning: bool,
 }
 
 impl Template {
@@ -38,6 +43,8 @@ impl Template {
         Ok(Self {
             keeps_thinking: calls == CallFormat::KeyValue
                 && reasoning.is_some_and(|tags| adapter.thinking_changes_history(tags.open)),
+            needs_empty_reasoning: bundle.chat_template.contains(KEY_VALUE[0])
+                && !bundle.chat_template.contains(THINKING),
             adapter,
             calls,
             marks: calls.marks(&bundle.chat_template, special),
@@ -86,6 +93,10 @@ impl Template {
         if let Some(tags) = tags.filter(|_| is_reasoning && !can_reason) {
             text.push_str(&format!("\n{}\n\n", tags.close));
             is_reasoning = false;
+        } else if let Some(tags) = tags.filter(|_| self.needs_empty_reasoning && !is_reasoning)
+            && (!can_reason || is_thinking_off(conversation))
+        {
+            text.extend([tags.open, tags.close]);
         }
         let grammar = match (grammar, tags) {
             (Some(grammar), Some(tags)) if can_reason => {
@@ -109,8 +120,7 @@ impl Template {
 
     /// Whether an answer on channels has neither reasoning nor calls. Muse-Glimmer's template cannot turn reasoning off.
     fn begins_with_text(&self, conversation: &Conversation<'_>) -> bool {
-        let thinks = conversation.variables.get("enable_thinking");
-        let is_off = self.calls == CallFormat::Recipients && thinks.is_some_and(|thinks| *thinks == false);
+        let is_off = self.calls == CallFormat::Recipients && is_thinking_off(conversation);
         conversation.tools.is_empty() && (conversation.grammar.is_some() || is_off)
     }
 
@@ -128,9 +138,7 @@ impl Template {
     ) -> Result<String, TemplateError> {
         let mut variables = Cow::Borrowed(conversation.variables);
         if !self.can_reason(conversation) && !self.keeps_thinking {
-            variables
-                .to_mut()
-                .insert("enable_thinking".to_owned(), false.into());
+            variables.to_mut().insert(THINKING.to_owned(), false.into());
         }
         self.adapter.render(Input {
             messages,
@@ -139,6 +147,10 @@ impl Template {
             add_generation_prompt,
         })
     }
+}
+
+fn is_thinking_off(conversation: &Conversation<'_>) -> bool {
+    conversation.variables.get(THINKING) == Some(&serde_json::Value::Bool(false))
 }
 
 /// Whether the client wants arguments that match the tool's schema.

@@ -184,6 +184,35 @@ fn structured_output_uses_the_final_channel() -> Result<(), Box<dyn std::error::
     Ok(())
 }
 
+/// As Flint's template has them: key tags and reasoning, but no switch for that.
+#[test]
+fn empty_reasoning_turns_it_off_where_the_template_cannot() -> Result<(), TemplateError> {
+    let source = "{# tools <tool_call><arg_key></think> #}<|assistant|>";
+    let tools = [serde_json::json!({ "type": "function", "function": { "name": "read" } })];
+    let any = RequiredTool::Any;
+    for (special, thinks, required, end) in [
+        (None, true, None, ""),
+        (None, false, None, "<think></think>"),
+        (None, true, Some(&any), "<think></think><tool_call>"),
+        (
+            Some("<arg_key>"),
+            true,
+            Some(&any),
+            "<think></think><tool_call>\n{\"name\": \"",
+        ),
+    ] {
+        let rendered = template(source, special.as_slice())?.render(&Conversation {
+            messages: &hello(),
+            tools: &tools,
+            required,
+            variables: &Map::from_iter([(THINKING.to_owned(), serde_json::Value::Bool(thinks))]),
+            grammar: None,
+        })?;
+        assert_eq!(rendered.text, format!("<|assistant|>{end}"));
+    }
+    Ok(())
+}
+
 #[test]
 fn generation_tags_are_ignored() -> Result<(), TemplateError> {
     let source =
