@@ -10,6 +10,7 @@ mod inputs;
 mod instruction;
 mod options;
 mod parts;
+mod prompt;
 mod ranking;
 mod request;
 mod rerank;

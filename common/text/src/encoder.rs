@@ -1,5 +1,6 @@
 //! Tokenises the inputs of embedding and rerank models.
 
+mod prompts;
 #[cfg(test)]
 mod tests;
 pub(crate) mod yes_no;

@@ -1,6 +1,7 @@
 //! Embeddings and reranking, through the router, against a backend whose vectors reveal their inputs.
 
 mod forms;
+mod prompts;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -29,7 +30,7 @@ const MAX_TOKENS: u32 = 512;
 const WIDE: u32 = 2048;
 const ADOPTED_ANSWER: &str = r#"{"data":[{"index":0,"embedding":[3,4],"relevance_score":0.5}],"more":1}"#;
 
-/// Its models are `embedding`, `wide`, `rerank`, `chat` and `adopted`. Each `a` is a token, and there are no special ones.
+/// Its models are `embedding`, `wide`, `prompted`, `rerank`, `chat` and `adopted`. Each `a` is a token, and there are no special ones.
 struct Encoders {
     base: Base,
     requests: Mutex<Vec<Request>>,
@@ -74,7 +75,7 @@ impl Fake for Encoders {
 
     fn weights_digest(model: &str) -> String {
         match model {
-            "embedding" | "wide" => ModelDigests::of_weights(ModelTask::Embedding, "00"),
+            "embedding" | "wide" | "prompted" => ModelDigests::of_weights(ModelTask::Embedding, "00"),
             "rerank" => ModelDigests::of_weights(ModelTask::Rerank, "00"),
             "adopted" => "adopted:00".to_owned(),
             _ => String::new(),
@@ -98,7 +99,11 @@ impl Fake for Encoders {
             has_sigmoid: true,
             ..EncoderSpec::default()
         };
-        bundle(TOKENIZER, &spec.as_template(), 1)
+        let mut template = spec.as_template();
+        if model.name.as_str() == "prompted" {
+            template += &prompts::in_template();
+        }
+        bundle(TOKENIZER, &template, 1)
     }
 
     fn start(&self, request: Request, may_spill: bool) -> Result<Events, Failure> {

@@ -25,6 +25,8 @@ pub(super) fn tokenize(
     let query = request.query().map(|query| bounded("query", query, truncate));
     let query = query.transpose()?;
     let instruction = super::instruction::checked(&request.completion, text.encoder())?;
+    let prompt = selected_prompt(text, request)?;
+    let prefix = instruction.or(prompt.as_deref());
     let field = if query.is_some() { "documents" } else { "input" };
     let mut inputs = Vec::new();
     for (index, input) in request.inputs().iter().enumerate() {
@@ -33,7 +35,7 @@ pub(super) fn tokenize(
             Value::String(input) if input.is_empty() && !options.allows_empty_texts => Err(InputError::Empty),
             Value::String(input) => {
                 let kept = bounded(&name, input, truncate)?;
-                let fitted = fitted_text(text, instruction, (query, kept), options, truncate);
+                let fitted = fitted_text(text, prefix, (query, kept), options, truncate);
                 fitted.map(|tokens| mark_cut(tokens, kept, input))
             }
             Value::Array(ids) => fitted_ids(text, token_ids(&name, ids, text.vocab())?, options, truncate),
@@ -44,9 +46,24 @@ pub(super) fn tokenize(
     Ok(inputs)
 }
 
+fn selected_prompt(text: &ModelText, request: &EncodeRequest) -> Result<Option<String>, Failure> {
+    let Some(choice) = &request.prompt else {
+        return Ok(None);
+    };
+    let prompt = choice.among(&text.prompts())?;
+    match request.inputs().iter().any(Value::is_array) {
+        true => Err(out_of_range(
+            choice.field(),
+            "left out with token ids, which get no prefix",
+        )),
+        false => Ok(prompt),
+    }
+}
+
+/// `prefix` replaces the model's default: a reranker's instruction, or an embedding model's prompt.
 fn fitted_text(
     text: &ModelText,
-    instruction: Option<&str>,
+    prefix: Option<&str>,
     (query, input): (Option<&str>, &str),
     options: Options,
     truncate: bool,
@@ -55,10 +72,11 @@ fn fitted_text(
         Some(tokens) => text.first_tokens(input, tokens)?,
         None => input,
     };
-    let tokens = match (query, options.context) {
-        (Some(query), _) => text.encode_instructed_pair(instruction, query, kept, truncate),
-        (None, Some(context)) => text.encode_input_within(kept, context, truncate),
-        (None, None) => text.encode_input(kept, truncate),
+    let tokens = match (query, prefix, options.context) {
+        (Some(query), ..) => text.encode_instructed_pair(prefix, query, kept, truncate),
+        (None, Some(prompt), context) => text.encode_prompted_input(prompt, kept, context, truncate),
+        (None, None, Some(context)) => text.encode_input_within(kept, context, truncate),
+        (None, None, None) => text.encode_input(kept, truncate),
     };
     Ok(mark_cut(tokens?, kept, input))
 }

@@ -6,6 +6,7 @@ use serde_json::{Map, Value};
 use super::answer::Writer;
 use super::form::VectorForm;
 use super::options::Options;
+use super::prompt::PromptChoice;
 use crate::protocols::adopted_embeddings;
 use crate::request::completion::{CompletionRequest, Prompt};
 use crate::request::fields::object;
@@ -33,6 +34,7 @@ pub(super) struct EncodeRequest {
     pub(super) completion: CompletionRequest,
     /// An error counts only for the cluster's engines: an adopted server judges these fields, or never sees them.
     pub(super) options: Result<Options, Failure>,
+    pub(super) prompt: Option<PromptChoice>,
     /// Whether the request names no model, and means the cluster's reranker.
     pub(super) is_model_implied: bool,
 }
@@ -94,10 +96,16 @@ pub(super) fn bulk_class(classified: (Class, ClassReason), alias: Option<Class>)
 }
 
 pub(super) fn parse_embeddings(body: &[u8]) -> Result<(EncodeRequest, Writer), Failure> {
-    let fields = object(body)?;
+    let mut fields = object(body)?;
+    let completion = adopted_embeddings::from_fields(&fields)?;
+    let (prompt, options) = match PromptChoice::take(&mut fields) {
+        Ok(prompt) => (prompt, Options::parse(&fields)),
+        Err(failure) => (None, Err(failure)),
+    };
     let request = EncodeRequest {
-        completion: adopted_embeddings::from_fields(&fields)?,
-        options: Options::parse(&fields),
+        completion,
+        options,
+        prompt,
         is_model_implied: false,
     };
     let is_base64 = fields.get("encoding_format").and_then(Value::as_str) == Some("base64");
@@ -114,6 +122,7 @@ pub(super) fn translated(sent: EmbedRequest) -> Result<(EncodeRequest, Writer), 
     let request = EncodeRequest {
         completion: adopted_embeddings::from_fields(&sent.fields)?,
         options,
+        prompt: None,
         is_model_implied: false,
     };
     Ok((request, Writer::Vectors(sent.form)))

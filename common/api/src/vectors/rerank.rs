@@ -71,6 +71,7 @@ fn parse_form(mut fields: Map<String, Value>, form: Form) -> Result<(EncodeReque
     let request = EncodeRequest {
         completion,
         options: Ok(options(&mut fields, form)?),
+        prompt: None,
         is_model_implied,
     };
     check_repetition(&request)?;
