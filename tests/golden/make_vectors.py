@@ -8,7 +8,11 @@ import sys
 
 from sentence_transformers import CrossEncoder, SentenceTransformer
 
-EMBEDDERS = ["sentence-transformers/all-MiniLM-L6-v2", "intfloat/e5-small-v2"]
+EMBEDDERS = [
+    "sentence-transformers/all-MiniLM-L6-v2",
+    "intfloat/e5-small-v2",
+    "sentence-transformers/all-mpnet-base-v2",
+]
 RERANKERS = ["cross-encoder/ms-marco-MiniLM-L6-v2"]
 QUERY = "How do I read a file line by line in Python?"
 DOCUMENTS = [

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use self::bidirectional::BidirectionalConfig;
 pub use self::dense::DenseLayer;
 use self::families::Family;
-use crate::config::DecoderConfig;
+use crate::config::{DecoderConfig, with_nearest_model};
 use crate::{SUPPORTED_MODELS_HINT, with_working_encoders};
 
 /// Key of the settings that an import folds into `config.json`, where digests and copies cover them.
@@ -189,7 +189,7 @@ pub(crate) fn refusal(json: &Value, problem: String) -> String {
         || heads.iter().any(|head| architecture.ends_with(head));
     match is_encoder {
         true => with_working_encoders(&problem),
-        false => problem,
+        false => with_nearest_model(json, problem),
     }
 }
 

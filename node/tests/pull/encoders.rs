@@ -6,7 +6,7 @@ use std::path::Path;
 use pomona_common::{EncoderSpec, ModelRecord, ModelTask};
 use pomona_node::pull::{HubSource, Puller};
 use pomona_node::store::write_record;
-use pomona_store::ModelFolder;
+use pomona_store::{ENCODER_SUBFILES, ModelFolder};
 use serde_json::{Value, json};
 
 use super::mock::{Files, response};
@@ -46,7 +46,9 @@ fn bert(last_module: &str, pooling: &str) -> Files {
 
 fn folder_of(files: &Files) -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
-    fs::create_dir(folder.path().join("1_Pooling")).unwrap();
+    for module in ["1_Pooling", "2_Dense", "3_Dense"] {
+        fs::create_dir(folder.path().join(module)).unwrap();
+    }
     for (name, bytes) in files.iter().filter(|(name, _)| !name.starts_with('.')) {
         fs::write(folder.path().join(name), bytes).unwrap();
     }
@@ -82,11 +84,45 @@ fn hub_and_folder_give_one_model_whose_digest_covers_its_pooling() {
     assert_ne!(imported(&bert("Normalize", "cls")).digests, record.digests);
 }
 
+fn embedding_gemma() -> Files {
+    let tiny = Path::new(env!("CARGO_MANIFEST_DIR")).join("engine/tests/embedders/embedding_gemma");
+    let at_top = [
+        "config.json",
+        "config_sentence_transformers.json",
+        "modules.json",
+        "tokenizer.json",
+        WEIGHTS,
+    ];
+    let names = at_top
+        .into_iter()
+        .chain(ENCODER_SUBFILES.map(|(published, _)| published));
+    names
+        .filter_map(|name| Some((name.to_owned(), fs::read(tiny.join(name)).ok()?)))
+        .collect()
+}
+
+#[test]
+fn dense_modules_and_prompts_are_stored_and_the_digest_covers_them() {
+    let mut files = embedding_gemma();
+    let mut site = Site::new(files.clone());
+    let record = site.pull("").unwrap();
+    assert_eq!(site.pull("").unwrap(), record);
+    assert_eq!(imported(&files).digests, record.digests);
+    let stored = ModelFolder::open(&site.file("")).unwrap();
+    assert_eq!(stored.dtype("dense.1.weight"), Some("F32"));
+    let text = pomona_text::ModelText::new(stored.text().unwrap()).unwrap();
+    assert_eq!(text.prompts()["query"], "task: search result | query: ");
+
+    let weights = files.get_mut("3_Dense/model.safetensors").unwrap();
+    *weights.last_mut().unwrap() ^= 1;
+    assert_ne!(imported(&files).digests.weights, record.digests.weights);
+}
+
 #[test]
 fn unsupported_module_is_refused_before_the_weights_are_downloaded() {
-    let mut site = Site::new(bert("Dense", "mean"));
+    let mut site = Site::new(bert("LayerNorm", "mean"));
     let refusal = site.refusal("");
-    assert!(refusal.contains("`Dense`"), "{refusal}");
+    assert!(refusal.contains("`LayerNorm`"), "{refusal}");
     assert!(site.received[WEIGHTS] < weights::LARGE_BYTES as u64);
 }
 
@@ -178,13 +214,16 @@ fn refusals_of_embedding_models_name_one_that_works() {
         );
         files
     };
-    let gguf = Files::from([("model.gguf".to_owned(), weights::gguf("nomic-bert", 128, 0))]);
+    let gguf = Files::from([("model.gguf".to_owned(), weights::gguf("jina-bert-v2", 128, 0))]);
     for (files, cause, is_encoder) in [
-        (of_family("nomic_bert", "NomicBertModel"), "`nomic_bert`", true),
-        (of_family("mpnet", "MPNetForMaskedLM"), "`mpnet`", true),
+        (
+            of_family("distilbert", "DistilBertForMaskedLM"),
+            "`distilbert`",
+            true,
+        ),
         (of_family("t5", "T5EncoderModel"), "`t5`", true),
-        (bert("Dense", "mean"), "`Dense`", true),
-        (gguf, "`nomic-bert`", true),
+        (bert("LayerNorm", "mean"), "`LayerNorm`", true),
+        (gguf, "`jina-bert-v2`", true),
         (of_family("gpt2", "GPT2LMHeadModel"), "`gpt2`", false),
     ] {
         let refusal = Site::new(files).refusal("");

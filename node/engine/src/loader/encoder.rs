@@ -42,8 +42,8 @@ impl EncoderLoading {
             layers: Vec::new(),
             total: folder.weight_bytes(),
         };
-        // `Backend::of_model` knows only the names of BERT's tensors.
-        if blocks.position_table.is_none() {
+        // `Backend::of_model` knows the type of an encoder only by this tensor.
+        if folder.dtype("embeddings.LayerNorm.weight").is_none() {
             loading.source.backend.dtype = loading.dtype(folder, backend);
         }
         Ok(Some(loading))

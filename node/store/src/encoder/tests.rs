@@ -1,7 +1,6 @@
 //! Configurations in the shapes that the hub has.
 
 use super::modules::{Sidecars, fold};
-use super::tensors::is_of_bert;
 use super::*;
 
 fn bert(extra: &Value) -> Value {
@@ -34,6 +33,16 @@ fn sidecars(modules: &[&str], pooling: Value) -> Sidecars {
 
 fn pooled(mode: &str) -> Sidecars {
     sidecars(&["Transformer", "Pooling"], json!({ "pooling_mode": mode }))
+}
+
+fn with_dense(config: Value) -> Sidecars {
+    let mut files = sidecars(
+        &["Transformer", "Pooling", "Dense"],
+        json!({ "pooling_mode": "cls" }),
+    );
+    files.modules[2]["path"] = "2_Dense".into();
+    files.dense.insert("2_Dense".to_owned(), config);
+    files
 }
 
 fn imported(config: Value, files: &Sidecars) -> Result<EncoderConfig, String> {
@@ -81,9 +90,13 @@ fn xlm_roberta_counts_positions_from_behind_its_padding() {
         ..pooled("cls")
     };
     let EncoderConfig {
-        bert, pooling, spec, ..
+        bidirectional,
+        pooling,
+        spec,
+        ..
     } = imported(bert(&config), &files).unwrap();
-    assert_eq!((bert.unwrap().first_position, pooling), (2, Pooling::Cls));
+    let table = bidirectional.unwrap().position_table.unwrap();
+    assert_eq!((table.first, pooling), (2, Pooling::Cls));
     assert_eq!(spec.max_tokens, 8192);
     assert!(!spec.has_segments && !spec.is_normalized);
 }
@@ -116,7 +129,7 @@ fn reranker_has_a_sigmoid_unless_its_files_name_the_identity() {
 fn modules_make_qwen3_an_embedder_only_with_pooling() {
     for pooling in [json!({ "pooling_mode_lasttoken": true }), Value::Null] {
         let encoder = imported(qwen3(), &sidecars(&["Transformer", "Pooling"], pooling)).unwrap();
-        assert_eq!((encoder.bert, encoder.pooling), (None, Pooling::Last));
+        assert_eq!((encoder.bidirectional, encoder.pooling), (None, Pooling::Last));
     }
     for modules in [&[][..], &["Transformer", "LogitScore"]] {
         assert_eq!(fold(qwen3(), &sidecars(modules, Value::Null)), Ok(None));
@@ -132,7 +145,21 @@ fn unsupported_sidecars_are_refused_by_name() {
         ..sidecars(&["Pooling"], json!({ "include_prompt": false }))
     };
     for (files, word) in [
-        (sidecars(&["Pooling", "Dense"], Value::Null), "`Dense`"),
+        (sidecars(&["Pooling", "LayerNorm"], Value::Null), "`LayerNorm`"),
+        (
+            sidecars(&["Pooling", "Normalize", "Dense"], Value::Null),
+            "right after",
+        ),
+        (
+            sidecars(&["Pooling", "Dense"], json!({ "pooling_mode": "cls" })),
+            "config.json is missing",
+        ),
+        (
+            with_dense(json!({ "activation_function": "torch.nn.ReLU" })),
+            "`ReLU`",
+        ),
+        (with_dense(json!({ "use_residual": true })), "use_residual"),
+        (with_dense(json!({ "out_features": 0 })), "out_features"),
         (sidecars(&["Pooling"], Value::Null), "1_Pooling/config.json"),
         (sidecars(&["Pooling"], both), "cls_token+mean_tokens"),
         (pooled("max"), "`max`"),
@@ -164,7 +191,7 @@ fn unsupported_or_contradictory_config_is_refused_by_name() {
         (json!({ "max_position_embeddings": 2 }), "2 tokens"),
         (json!({ "type_vocab_size": 0 }), "type_vocab_size"),
         (json!({ "layer_norm_eps": 0 }), "layer_norm_eps"),
-        (json!({ "model_type": "modernbert" }), "`modernbert`"),
+        (json!({ "model_type": "distilbert" }), "`distilbert`"),
         (json!({ "model_type": "qwen2", "rms_norm_eps": 1e-6 }), "`qwen2`"),
     ] {
         let error = imported(bert(&extra), &pooled("mean")).unwrap_err();
@@ -173,15 +200,98 @@ fn unsupported_or_contradictory_config_is_refused_by_name() {
 }
 
 #[test]
-fn tensors_that_the_engine_would_ignore_are_not_of_bert() {
-    assert!(is_of_bert("encoder.layer.5.output.dense.scales", 6, false));
-    assert!(is_of_bert("classifier.out_proj.bias", 6, true));
+fn tensors_that_the_engine_would_ignore_are_not_taken() {
+    let takes = |config: Value, name: &str| imported(config, &pooled("mean")).unwrap().takes(name, 6);
+    assert_eq!(
+        takes(bert(&json!({})), "encoder.layer.5.output.dense.scales"),
+        Some(true)
+    );
+    assert_eq!(takes(reranker(), "classifier.out_proj.bias"), Some(true));
     for name in [
         "encoder.layer.6.output.dense.weight",
         "encoder.layer.0.attention.self.distance_embedding.weight",
+        "encoder.relative_attention_bias.weight",
         "classifier.weight",
+        "dense.0.weight",
         "pooler.dense.lora_a",
     ] {
-        assert!(!is_of_bert(name, 6, false), "{name}");
+        assert_eq!(takes(bert(&json!({})), name), Some(false), "{name}");
+    }
+}
+
+#[test]
+fn older_releases_find_no_pooling_in_a_model_with_dense_modules() {
+    let files = with_dense(json!({ "out_features": 128 }));
+    let folded = fold(bert(&json!({})), &files).unwrap().unwrap();
+    assert_eq!(folded[SECTION]["pooling"], Value::Null);
+    let encoder = imported(bert(&json!({})), &files).unwrap();
+    assert_eq!((encoder.pooling, encoder.spec.width), (Pooling::Cls, 128));
+}
+
+#[test]
+fn named_prompts_leave_the_template_of_a_model_that_older_releases_run() {
+    let files = Sidecars {
+        model: json!({ "prompts": { "query": "query: " } }),
+        ..pooled("mean")
+    };
+    for (model_type, has_prompts) in [("bert", false), ("mpnet", true)] {
+        let encoder = imported(bert(&json!({ "model_type": model_type })), &files).unwrap();
+        let template = encoder.as_template();
+        assert_eq!(template != encoder.spec.as_template(), has_prompts, "{template}");
+        assert_eq!(EncoderSpec::of_template(&template), Some(encoder.spec));
+    }
+}
+
+#[test]
+fn nomic_is_read_from_the_keys_of_its_makers() {
+    let config = json!({
+        "model_type": "nomic_bert", "activation_function": "swiglu", "n_embd": 768, "n_head": 12, "n_inner": 3072,
+        "n_layer": 12, "n_positions": 8192, "layer_norm_epsilon": 1e-6, "rotary_emb_base": 2000,
+        "rotary_emb_fraction": 1.0, "rotary_scaling_factor": 2, "scale_attn_weights": true, "vocab_size": 30528,
+    });
+    let config = bert_shape(config.to_string().as_bytes()).unwrap().unwrap();
+    assert_eq!(
+        (config.num_hidden_layers, config.head_dim, config.context),
+        (12, 64, 2048)
+    );
+    assert_eq!((config.rope_theta, config.rms_norm_eps), (2000.0, 1e-6));
+}
+
+#[test]
+fn modernbert_is_read_from_the_keys_of_older_releases() {
+    let config = bert(&json!({
+        "model_type": "modernbert", "global_attn_every_n_layers": 3, "global_rope_theta": 80_000.0,
+        "local_attention": 128, "local_rope_theta": 20_000.0, "position_embedding_type": "absolute",
+    }));
+    let config = bert_shape(config.to_string().as_bytes()).unwrap().unwrap();
+    let has_window = [0, 1, 2, 3].map(|layer| config.layer_kind(layer).window().is_some());
+    assert_eq!(has_window, [false, true, true, false]);
+    let window = config.window().unwrap();
+    assert_eq!(
+        (window.tokens, window.rope_theta, config.rope_theta),
+        (128, Some(20_000.0), 80_000.0)
+    );
+}
+
+#[test]
+fn keys_that_would_change_the_vectors_are_refused_before_the_download() {
+    for (model_type, key, value) in [
+        ("nomic_bert", "moe_every_n_layers", json!(2)),
+        ("nomic_bert", "prenorm", json!(true)),
+        ("nomic_bert", "rotary_emb_fraction", json!(0.5)),
+        ("nomic_bert", "activation_function", json!("gelu")),
+        ("modernbert", "classifier_pooling", json!("max")),
+        ("modernbert", "attention_multiplier", json!(0.5)),
+        ("mpnet", "relative_attention_num_buckets", json!(64)),
+        ("gemma3_text", "attn_logit_softcapping", json!(50.0)),
+    ] {
+        let mut config = bert(&json!({ "model_type": model_type }));
+        if model_type == "gemma3_text" {
+            config["use_bidirectional_attention"] = true.into();
+        }
+        crate::preflight::of_config(config.to_string().as_bytes()).unwrap();
+        config[key] = value;
+        let refusal = crate::preflight::of_config(config.to_string().as_bytes()).unwrap_err();
+        assert!(refusal.contains(key), "{key}: {refusal}");
     }
 }

@@ -1,7 +1,10 @@
 //! Tiny encoders in a worker, against the results of transformers that `tests/make_encoders.py` has saved, and
 //! those of mlx-lm from `tests/make_rerankers.py`.
 
+mod published;
+
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
 
@@ -46,6 +49,7 @@ struct Engine {
     worker: Worker,
     events: Receiver<EngineEvent>,
     goldens: Vec<Golden>,
+    tolerance: f32,
 }
 
 /// Slices of one layer, and no wait for other requests.
@@ -65,6 +69,16 @@ fn in_f32() -> Backend {
     }
 }
 
+/// Metal's code, as far as a CPU can run it.
+fn metal_in_f32() -> Backend {
+    let metal = Backend {
+        dtype: Dtype::Float32,
+        has_kernels: false,
+        ..Backend::metal()
+    };
+    metal.without([FastPath::CompiledActivations])
+}
+
 fn plain() -> Request {
     Request {
         class_reason: ClassReason::Default,
@@ -75,7 +89,12 @@ fn plain() -> Request {
 impl Engine {
     fn new(name: &'static str, backend: Backend) -> Self {
         let folder = format!("{}/tests/encoders/{name}", env!("CARGO_MANIFEST_DIR"));
-        let goldens = std::fs::read(format!("{folder}/golden.json")).unwrap();
+        Self::of_folder(name, Path::new(&folder), Path::new(&folder), backend)
+    }
+
+    /// `original` is the folder with the expected results.
+    fn of_folder(name: &'static str, folder: &Path, original: &Path, backend: Backend) -> Self {
+        let goldens = std::fs::read(original.join("golden.json")).unwrap();
         let goldens: Vec<serde_json::Value> = serde_json::from_slice(&goldens).unwrap();
         let golden = |mut json: serde_json::Value| Golden {
             tokens: serde_json::from_value(json["tokens"].take()).unwrap(),
@@ -89,9 +108,11 @@ impl Engine {
             worker: Worker::new(backend, sender),
             events,
             goldens,
+            // A GPU multiplies f32 with fewer bits, unless the program switches that off.
+            tolerance: if Backend::detect().is_gpu() { 1e-2 } else { 3e-5 },
         };
         engine.command(EngineCommand::Knobs(knobs()));
-        engine.load("tiny", folder);
+        engine.load("tiny", folder.display().to_string());
         engine
     }
 
@@ -176,13 +197,11 @@ impl Engine {
         assert_eq!((reason, counts), (&FinishReason::Stop, (tokens as u32, 0, 0)));
         let shape = (vectors.rows().count(), vectors.width as usize);
         assert_eq!(shape, (goldens.len(), goldens[0].vector.len()), "{name}");
-        // A GPU multiplies f32 with fewer bits, unless the program switches that off.
-        let tolerance = if Backend::detect().is_gpu() { 1e-2 } else { 3e-5 };
         for (row, golden) in vectors.rows().zip(goldens) {
             let is_near = row
                 .iter()
                 .zip(&golden.vector)
-                .all(|(a, b)| (a - b).abs() < tolerance);
+                .all(|(a, b)| (a - b).abs() < self.tolerance);
             assert!(
                 is_near,
                 "{name}, {} tokens: {row:?} is not {:?}",
@@ -195,13 +214,7 @@ impl Engine {
 
 #[test]
 fn vectors_match_transformers_alone_and_in_ragged_batches() {
-    // Metal's code, as far as a CPU can run it.
-    let metal = Backend {
-        dtype: Dtype::Float32,
-        has_kernels: false,
-        ..Backend::metal()
-    };
-    for backend in [in_f32(), metal.without([FastPath::CompiledActivations])] {
+    for backend in [in_f32(), metal_in_f32()] {
         for name in MODELS {
             let mut engine = Engine::new(name, backend.clone());
             let count = engine.goldens.len();
