@@ -56,6 +56,23 @@ fn granite_8b() -> DecoderConfig {
     )
 }
 
+fn nemotron_30b() -> DecoderConfig {
+    parse(
+        r#"{"model_type":"nemotron_h","hidden_size":2688,"intermediate_size":1856,"vocab_size":131072,
+        "hybrid_override_pattern":"MEMEM*EMEMEM*EMEMEM*EMEMEM*EMEMEM*EMEMEMEM*EMEMEMEME","layer_norm_epsilon":1e-5,
+        "num_attention_heads":32,"num_key_value_heads":2,"head_dim":128,"mamba_num_heads":64,"mamba_head_dim":64,
+        "n_groups":8,"ssm_state_size":128,"conv_kernel":4,"n_routed_experts":128,"num_experts_per_tok":6,
+        "moe_intermediate_size":1856,"max_position_embeddings":262144}"#,
+    )
+}
+
+fn ling_tiny() -> DecoderConfig {
+    parse(
+        r#"{"model_type":"bailing_hybrid","kda_safe_gate":true,"hidden_size":1536,"intermediate_size":4608,
+        "num_hidden_layers":24,"num_attention_heads":16,"num_experts":128,"moe_intermediate_size":512,"vocab_size":157184}"#,
+    )
+}
+
 fn glm_flash() -> DecoderConfig {
     parse(r#"{"model_type":"glm4_moe_lite"}"#)
 }
@@ -158,6 +175,8 @@ fn models_of_the_manual() -> Vec<(&'static str, DecoderConfig, f64)> {
             with_windows("flint", 49, |layer| layer == 0 || layer % 4 == 1 || layer == 48),
             39.8,
         ),
+        ("Nemotron 3 Nano 30B-A3B", nemotron_30b(), 31.6),
+        ("Ling 3.0 Tiny", ling_tiny(), 7.9),
         ("GLM-4.7-Flash", glm_flash(), 29.9),
         // Its parameters take half the bits.
         ("Bonsai 2 27B, in 2 bits", bonsai_27b(), 26.9 / 2.0),
