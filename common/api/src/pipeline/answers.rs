@@ -227,23 +227,7 @@ impl Answers {
                 let deltas = choice.reader.push(&text);
                 self.advance(index, deltas, Vec::new(), None);
             }
-            Some(GenerationEvent::Part(part)) => {
-                self.running.tally.took(1);
-                choice.tokens += 1;
-                let part = match part {
-                    TextPart::Reasoning(text) => {
-                        choice.reasoning_tokens += 1;
-                        Part::Reasoning(text)
-                    }
-                    // Invalid JSON reaches the client unchanged.
-                    TextPart::Call { name, arguments } => Part::Call(Call {
-                        name,
-                        arguments: arguments_of(&arguments.into()),
-                    }),
-                };
-                let deltas = choice.reader.push_part(part);
-                self.advance(index, deltas, Vec::new(), None);
-            }
+            Some(GenerationEvent::Part(part)) => self.on_part(index, part),
             // Only an encoding has vectors.
             Some(GenerationEvent::Vectors(_)) => self.fail(Failure::NodeLost),
             Some(GenerationEvent::Chunk(chunk)) => self.on_chunk(index, chunk),
@@ -270,6 +254,24 @@ impl Answers {
             }
             None => self.fail(Failure::NodeLost),
         }
+    }
+
+    fn on_part(&mut self, index: usize, part: TextPart) {
+        let choice = &mut self.choices[index];
+        self.running.tally.took(1);
+        choice.tokens += 1;
+        let part = match part {
+            TextPart::Reasoning(text) => {
+                choice.reasoning_tokens += 1;
+                Part::Reasoning(text)
+            }
+            // Invalid JSON reaches the client unchanged.
+            TextPart::Call { name, arguments } => {
+                Part::Call(Call { name, arguments: arguments_of(&arguments.into()) })
+            }
+        };
+        let deltas = choice.reader.push_part(part);
+        self.advance(index, deltas, Vec::new(), None);
     }
 
     /// Notes an answer that is shorter than its request and its model allow, and is no loop.
