@@ -266,9 +266,10 @@ impl Answers {
                 Part::Reasoning(text)
             }
             // Invalid JSON reaches the client unchanged.
-            TextPart::Call { name, arguments } => {
-                Part::Call(Call { name, arguments: arguments_of(&arguments.into()) })
-            }
+            TextPart::Call { name, arguments } => Part::Call(Call {
+                name,
+                arguments: arguments_of(&arguments.into()),
+            }),
         };
         let deltas = choice.reader.push_part(part);
         self.advance(index, deltas, Vec::new(), None);
