@@ -1,6 +1,6 @@
 //! One connected node: its session, its hello, and its latest reports.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -17,13 +17,18 @@ use pomona_common::policy::spending::Batch;
 use pomona_common::protocol::control::VISION_SINCE;
 use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::{KnobSet, MachineRole, ModelDigests, ModelName, ModelRecord, Request, limits};
+use pomona_common::{Class, KnobSet, MachineRole, ModelDigests, ModelName, ModelRecord, Request, limits};
 use pomona_decide::{Presence, presence};
 use pomona_link::Session;
 use pomona_routing::ReportAge;
 
 /// Longest silence of a live node: two reports, and some slack.
 const LIVENESS_TIMEOUT: Duration = Duration::from_millis(2500);
+
+/// Time for which a node's report may still count a request that has ended.
+const REPORT_LAG: Duration = Duration::from_secs(2);
+/// More ends than this would outnumber any report's sequences.
+const MAX_RECENT_ENDS: usize = 64;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_PROGRESS_ENTRIES: usize = 16;
@@ -88,6 +93,8 @@ struct SoftState {
     slept_ms: Option<u64>,
     /// KV that it may fetch for requests in flight.
     kv_requests: Vec<Arc<KvRequest>>,
+    /// When this coordinator's latest requests other than batch ended there.
+    ends: VecDeque<Instant>,
 }
 
 impl Connected {
@@ -383,6 +390,19 @@ impl Connected {
         index.map(|index| requests.swap_remove(index)).is_some()
     }
 
+    /// Requests other than batch that have ended there, and that its report may still count.
+    pub(crate) fn just_ended(&self) -> u32 {
+        let ends = &mut self.soft().ends;
+        ends.retain(|at| at.elapsed() < REPORT_LAG);
+        ends.len() as u32
+    }
+
+    fn note_end(&self) {
+        let ends = &mut self.soft().ends;
+        ends.truncate(MAX_RECENT_ENDS - 1);
+        ends.push_front(Instant::now());
+    }
+
     /// Whether its last report is so recent that it is certainly connected.
     pub(crate) fn is_alive(&self) -> bool {
         self.session.is_open() && self.heard_ago() < LIVENESS_TIMEOUT
@@ -402,6 +422,8 @@ impl Connected {
 pub(crate) struct InFlight {
     connected: Arc<Connected>,
     kv_request: Option<Arc<KvRequest>>,
+    /// Whether the node has granted it, and it is no batch.
+    is_rival: bool,
 }
 
 impl InFlight {
@@ -410,7 +432,13 @@ impl InFlight {
         Self {
             connected,
             kv_request: None,
+            is_rival: false,
         }
+    }
+
+    pub(crate) fn granted(mut self, class: Class) -> Self {
+        self.is_rival = class != Class::Batch;
+        self
     }
 
     /// Lets the node fetch a request's KV while it runs.
@@ -424,6 +452,9 @@ impl InFlight {
 impl Drop for InFlight {
     fn drop(&mut self) {
         self.connected.in_flight.fetch_sub(1, Ordering::Relaxed);
+        if self.is_rival {
+            self.connected.note_end();
+        }
         if let Some(request) = &self.kv_request {
             // By identity: a warm-up and the answer that follows it ask for the same KV.
             self.connected

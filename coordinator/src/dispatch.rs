@@ -222,6 +222,7 @@ impl Dispatcher {
                     report,
                     report_age: connected.report_age(),
                     in_flight: connected.in_flight.load(Ordering::Relaxed),
+                    just_ended: connected.just_ended(),
                     context: connected.capacity().and_then(|capacity| capacity.context(model)),
                     speed: connected.model_speed(model),
                     protocol: connected.protocol(),
@@ -330,6 +331,7 @@ impl Targets for Dispatcher {
                     self.affinity
                         .lock()
                         .note(&hashes, route.node, self.began.elapsed());
+                    let in_flight = in_flight.granted(request.class);
                     // The maker is the node that was asked, whatever it reports.
                     let granted = granted.made_by(route.node).holding(in_flight).with_stages(stages);
                     return Ok((route.node, granted));

@@ -92,7 +92,7 @@ impl Cluster<'_> {
             report_age: node.report_age,
             queued: loaded.running + loaded.waiting,
             in_flight: node.in_flight,
-            rivals: rivals(engine, node.in_flight),
+            rivals: rivals(engine, node),
             draining: state.availability(node.id, self.now_s).is_draining()
                 || state.gates.relocates(node.id, &request.model, self.now_s),
             is_shedding: shed_level.sheds(request.class),
@@ -128,13 +128,15 @@ fn sequences_of_class(request: &Request, engine: &EngineReport) -> u32 {
 }
 
 /// Sequences other than batch, by the report or by this coordinator's newer count.
-fn rivals(engine: &EngineReport, in_flight: u32) -> u32 {
+fn rivals(engine: &EngineReport, node: &NodeSnapshot) -> u32 {
     let count = |class| {
         let report = engine.classes.get(&class);
         report.map_or(0, |report| report.running.saturating_add(report.waiting))
     };
     let reported = count(Class::Interactive).saturating_add(count(Class::Background));
-    reported.max(in_flight.saturating_sub(count(Class::Batch)))
+    // After a quick tool call, an agent's previous turn would be its rival.
+    let running = reported.saturating_sub(node.just_ended);
+    running.max(node.in_flight.saturating_sub(count(Class::Batch)))
 }
 
 /// Requests at a node that hold no slot and no memory by its last report.

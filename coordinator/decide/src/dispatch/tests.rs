@@ -103,6 +103,7 @@ impl Scene {
                 report: Some(report.clone()),
                 report_age: ReportAge::NOW,
                 in_flight: 0,
+                just_ended: 0,
                 context: None,
                 speed: None,
                 protocol: PROTOCOL,

@@ -46,6 +46,7 @@ impl View<'_> {
                 report: connected.report.as_ref().map(|(_, report)| report.clone()),
                 report_age: connected.report_age(awake),
                 in_flight: in_flight.iter().filter(|target| *target == id).count() as u32,
+                just_ended: 0,
                 context: connected.capacity.context(&request.model),
                 speed: connected.model_speeds.get(&request.model).copied(),
                 protocol: if is_by_load {

@@ -143,3 +143,16 @@ fn the_bound_counts_the_way_of_the_context() {
     ];
     check(Scene::bounded_to_ten_seconds, Scene::tries, cases);
 }
+
+#[test]
+fn answers_that_have_ended_since_the_report_are_no_rivals() {
+    let first = |just_ended, in_flight| {
+        let mut scene = Scene::mixed_chips();
+        let classes = &mut scene.engine(SPARE).classes;
+        classes.entry(Class::Background).or_default().running = 5;
+        scene.node(SPARE).just_ended = just_ended;
+        scene.node(SPARE).in_flight = in_flight;
+        scene.tries()[0]
+    };
+    assert_eq!([first(0, 0), first(5, 0), first(5, 5)], [RACK, SPARE, RACK]);
+}
