@@ -69,22 +69,22 @@ pub fn stage_ends(lacking: Range<u32>, needs_tail: bool, checkpoints: &[u32]) ->
 /// capped, so that a stall late in a long prompt is noticed too. `prefill_time` is that of this engine alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StageDeadline {
-    at: Duration,
+    began: Duration,
+    /// `None` until the first block, since an engine that has just loaded the model learns its speed meanwhile.
+    at: Option<Duration>,
     /// Position up to which blocks are there.
     arrived: u32,
     end: u32,
 }
 
 impl StageDeadline {
-    /// Stages start at the first token, whatever the row has.
-    pub fn new(lacking: Range<u32>, now: Duration, prefill_time: impl Fn(Range<u32>) -> Duration) -> Self {
-        let mut deadline = Self {
-            at: now,
+    pub fn new(lacking: Range<u32>, now: Duration) -> Self {
+        Self {
+            began: now,
+            at: None,
             arrived: lacking.start,
             end: lacking.end,
-        };
-        deadline.at += deadline.max_wait(0, prefill_time);
-        deadline
+        }
     }
 
     /// Notes the block that ends at `arrived`. A prefill would start at `reached`.
@@ -95,13 +95,19 @@ impl StageDeadline {
         now: Duration,
         prefill_time: impl Fn(Range<u32>) -> Duration,
     ) {
-        let saved = prefill_time(self.arrived..arrived);
+        let extended = self.due(&prefill_time) + prefill_time(self.arrived..arrived);
         self.arrived = arrived;
-        self.at = (self.at + saved).min(now + self.max_wait(reached, prefill_time));
+        self.at = Some(extended.min(now + self.max_wait(reached, prefill_time)));
     }
 
-    pub fn has_passed(&self, now: Duration) -> bool {
-        now >= self.at
+    pub fn has_passed(&self, now: Duration, prefill_time: impl Fn(Range<u32>) -> Duration) -> bool {
+        now >= self.due(prefill_time)
+    }
+
+    fn due(&self, prefill_time: impl Fn(Range<u32>) -> Duration) -> Duration {
+        // Stages start at the first token, whatever the row has.
+        self.at
+            .unwrap_or_else(|| self.began + self.max_wait(0, prefill_time))
     }
 
     fn max_wait(&self, from: u32, prefill_time: impl Fn(Range<u32>) -> Duration) -> Duration {
@@ -127,10 +133,10 @@ mod tests {
     fn given_up_at(cached_blocks: u32, seconds_for_block: impl Fn(u32) -> u64) -> Option<u32> {
         let prefill_time = |tokens: Range<u32>| Duration::from_secs(tokens.len() as u64) / 128;
         let (lacking, mut now) = (cached_blocks * BLOCK_TOKENS..200 * BLOCK_TOKENS, Duration::ZERO);
-        let mut deadline = StageDeadline::new(lacking, now, prefill_time);
+        let mut deadline = StageDeadline::new(lacking, now);
         for block in 0..200 {
             now += Duration::from_secs(seconds_for_block(block));
-            if deadline.has_passed(now) {
+            if deadline.has_passed(now, prefill_time) {
                 return Some(block);
             }
             if block >= cached_blocks {
@@ -147,6 +153,16 @@ mod tests {
         // The first block that the row lacks takes minutes.
         assert_eq!(given_up_at(60, |_| 3), None);
         assert_eq!(given_up_at(0, |block| if block == 100 { 40 } else { 1 }), None);
+    }
+
+    #[test]
+    fn the_wait_for_the_first_block_follows_the_speed_that_is_learned_meanwhile() {
+        let deadline = StageDeadline::new(13_000..40_000, Duration::ZERO);
+        let has_passed = |tokens_per_s: u32| {
+            let prefill_time = |tokens: Range<u32>| Duration::from_secs(tokens.len() as u64) / tokens_per_s;
+            deadline.has_passed(Duration::from_secs(125), prefill_time)
+        };
+        assert_eq!([300, 54].map(has_passed), [true, false]);
     }
 
     #[test]

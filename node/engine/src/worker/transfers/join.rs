@@ -55,11 +55,7 @@ impl Join {
         let join = Self {
             layers: Some(download.read(MAX_STAGES * LAYERS_BYTES, Box::new(are_consecutive))),
             download,
-            deadline: StageDeadline::new(
-                lacking.clone(),
-                now,
-                prefill_time(&request.model, lane, scheduler),
-            ),
+            deadline: StageDeadline::new(lacking.clone(), now),
             lacking,
         };
         Some((join, extents))
@@ -87,8 +83,16 @@ impl Join {
     }
 
     /// Whether to wait for the next block instead of prefilling.
-    pub(super) fn should_continue(&self, now: Duration) -> bool {
-        let is_late = self.deadline.has_passed(now);
+    pub(super) fn should_continue(
+        &self,
+        model: &ModelName,
+        lane: &Lane,
+        scheduler: &Scheduler,
+        now: Duration,
+    ) -> bool {
+        let is_late = self
+            .deadline
+            .has_passed(now, prefill_time(model, lane, scheduler));
         if is_late {
             tracing::info!("the stages are slower than this engine alone, so the rest is prefilled here");
         }

@@ -353,7 +353,7 @@ impl Restores {
         else {
             let keeps_waiting = match &restore.source {
                 Source::Disk(_) => self.waits_for_disk(restore, now),
-                Source::Stages(join) => join.should_continue(now),
+                Source::Stages(join) => join.should_continue(model, lane, scheduler, now),
                 Source::Peer(fetch) => {
                     let others = self.running.values().filter(|other| !other.is_from_disk());
                     fetch.should_continue(
