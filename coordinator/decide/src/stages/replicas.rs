@@ -9,6 +9,11 @@ use pomona_common::{Class, Hints, Line, MachineRole, NodeId, Request, Task};
 use super::split::{MIN_SHARED_TOKENS, StageNode, StagePlan, StagePrompt, Unshared, plan_stages};
 use crate::dispatch::{Cluster, NodeSnapshot, Search};
 
+/// An engine keeps this part of its KV budget for short prompts.
+const SHORT_ROWS_DIVISOR: u64 = 16;
+/// A long row is rounded up, and reserves room for its answer.
+const ROW_SLACK_TOKENS: u64 = 3072;
+
 /// The checks that need no snapshot of the cluster.
 ///
 /// # Errors
@@ -110,7 +115,8 @@ impl Cluster<'_> {
             cached: 0,
         };
         let plan = plan_stages(mode, prompt, &last, &idle)?;
-        if decoder_bytes(&plan, &last, prompt.tokens) > kv_budget_bytes {
+        if decoder_bytes(&plan, &last, prompt.tokens) > kv_budget_bytes - kv_budget_bytes / SHORT_ROWS_DIVISOR
+        {
             return Err(Unshared::NoMemory);
         }
         Ok(plan)
@@ -143,7 +149,9 @@ fn decoder_bytes(plan: &StagePlan, decoder: &StageNode, tokens: u32) -> u64 {
     let (Some(staging), Some((_, own))) = (decoder.speed.staging, plan.stages.last()) else {
         return 0;
     };
-    let row = staging.kv_bytes_per_token.saturating_mul(tokens.into());
+    let row = staging
+        .kv_bytes_per_token
+        .saturating_mul(u64::from(tokens) + ROW_SLACK_TOKENS);
     let share = own.layers().len() as f64 / f64::from(staging.layers);
     row.saturating_add((row as f64 * share) as u64)
 }

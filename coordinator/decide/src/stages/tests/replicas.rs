@@ -14,7 +14,7 @@ use crate::records::placement::Availability;
 use crate::state::{ClusterState, NodeRecord};
 
 const TOKENS: u32 = 32_000;
-const ROW_BYTES: u64 = TOKENS as u64 * STAGING.kv_bytes_per_token;
+const ROW_BYTES: u64 = (TOKENS as u64 + 3072) * STAGING.kv_bytes_per_token;
 const DECODER: NodeId = NodeId::from_bits(0);
 const HELPER: NodeId = NodeId::from_bits(1);
 
@@ -66,6 +66,7 @@ impl Scene {
                 report: Some(report.clone()),
                 report_age: ReportAge::NOW,
                 in_flight: 0,
+                just_ended: 0,
                 context: None,
                 speed: Some(MINI),
                 protocol: STAGES_SINCE,
@@ -183,12 +184,12 @@ fn the_decoder_has_to_be_an_idle_rack_machine_with_memory() {
         }),
     ];
     check(cases, Err(Unshared::DecoderUnfit));
-    let small: &[Case] = &[("1.3 rows", |s| {
-        s.engine(0).knobs.kv_budget_bytes = ROW_BYTES * 13 / 10
+    let small: &[Case] = &[("1.4 rows", |s| {
+        s.engine(0).knobs.kv_budget_bytes = ROW_BYTES * 14 / 10
     })];
     check(small, Err(Unshared::NoMemory));
-    let enough: &[Case] = &[("1.4 rows", |s| {
-        s.engine(0).knobs.kv_budget_bytes = ROW_BYTES * 14 / 10
+    let enough: &[Case] = &[("1.5 rows", |s| {
+        s.engine(0).knobs.kv_budget_bytes = ROW_BYTES * 15 / 10
     })];
     check(enough, Ok(&[1, 2, 0]));
 }
