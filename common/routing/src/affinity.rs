@@ -93,6 +93,8 @@ struct PrefixRecord {
     nodes: Vec<(NodeId, Duration)>,
     /// Hashes that followed, at most [`SHARED_PREFIX_BRANCHES`].
     next: Vec<u64>,
+    /// Node with the latest standby copy.
+    standby: Option<NodeId>,
 }
 
 impl PrefixRecord {
@@ -155,7 +157,7 @@ impl Affinity {
 
     /// As [`kv_sources`](Self::kv_sources), with the replicas as guesses if no live node is known to have most of the
     /// prompt. The guesses come first if they could save more: after a restart, the system prompt of another
-    /// conversation must not hide this one.
+    /// conversation must not hide this one. A known standby copy is always among them, as a target may have lost its KV.
     pub fn kv_sources_among(
         &self,
         (request, hashes): (&Request, &PrefixHashes),
@@ -164,7 +166,10 @@ impl Affinity {
         now: Duration,
     ) -> Vec<NodeId> {
         let (at_target, mut known) = self.known_holders((request, hashes), Some(target), now);
-        known.retain(|(node, _)| (holders.is_live)(*node));
+        let warm = self.warm(hashes, now);
+        // A source sees the prompt, which an old hit justifies only at a rack machine.
+        let is_trusted = |node: &NodeId| warm.contains_key(node) || holders.replicas.contains(node);
+        known.retain(|(node, _)| (holders.is_live)(*node) && is_trusted(node));
         let longest = known.first().map_or(at_target, |(_, tokens)| *tokens);
         let prompt = request.prompt.len();
         let missing = prompt.saturating_sub(longest);
@@ -172,14 +177,27 @@ impl Affinity {
         let is_guessed = request.class != Class::Batch
             && request.has_long_context()
             && missing >= limits::KV_TRANSFER_TOKENS.max(prompt / USUAL_GROWTH_DIVISOR);
-        let mut sources: Vec<NodeId> = known.into_iter().map(|(node, _)| node).collect();
-        if is_guessed && missing > longest - at_target {
-            sources = [holders.replicas, sources.as_slice()].concat();
-        } else if is_guessed {
-            sources.extend(holders.replicas);
-        }
+        let standby = self
+            .standby(hashes)
+            .filter(|node| holders.replicas.contains(node));
+        let replicas = holders.replicas.iter().copied().filter(|_| is_guessed);
+        let guesses: Vec<NodeId> = standby.into_iter().chain(replicas).collect();
+        let known: Vec<NodeId> = known.into_iter().map(|(node, _)| node).collect();
+        let sources = match is_guessed && missing > longest - at_target {
+            true => [guesses, known].concat(),
+            false => [known, guesses].concat(),
+        };
         let sources = request.hints.kv_source.into_iter().chain(sources);
         sources.filter(|node| *node != target).collect()
+    }
+
+    /// The node whose standby copy has the longest prefix that is worth a transfer.
+    fn standby(&self, hashes: &PrefixHashes) -> Option<NodeId> {
+        let long = hashes
+            .hashes
+            .iter()
+            .skip(limits::KV_TRANSFER_TOKENS / BLOCK_TOKENS - 1);
+        long.rev().find_map(|mark| self.seen.get(mark)?.standby)
     }
 
     /// Tokens that the target has, and the nodes with no fewer that are worth asking, best first.
@@ -195,7 +213,7 @@ impl Affinity {
         let (stored, warm) = (self.hits(request.class, hashes, now), self.warm(hashes, now));
         let at_target = target.and_then(|target| stored.get(&target));
         let at_target = at_target.map_or(0, |hit| hit.tokens as usize);
-        // A source sees the prompt, so one that had only its system prompt days ago is not asked.
+        // Only a recent node is worth asking without more than the target has.
         let least = |node: &NodeId| match warm.get(node) == stored.get(node) {
             true => at_target.max(limits::KV_TRANSFER_TOKENS),
             false => at_target + limits::KV_TRANSFER_TOKENS,
@@ -235,6 +253,15 @@ impl Affinity {
         }
         if self.seen.len() > MAX_HASHES {
             self.forget();
+        }
+    }
+
+    /// A node has stored a standby copy of a noted prompt. That draws no turn to it.
+    pub fn note_standby(&mut self, hashes: &PrefixHashes, node: NodeId) {
+        for mark in &hashes.hashes {
+            if let Some(seen) = self.seen.get_mut(mark) {
+                seen.standby = Some(node);
+            }
         }
     }
 

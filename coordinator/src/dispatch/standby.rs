@@ -11,6 +11,7 @@ use pomona_common::failure::InvalidCode;
 use pomona_common::{
     Accounting, AnswerSource, Failure, FinishReason, GenerationEvent, MachineRole, NodeId, Request, Task,
 };
+use pomona_routing::PrefixHashes;
 use pomona_routing::standby::{CopyOutcome, CopyQueue, DueCopy, NoCopy, Turn, refuses_copy};
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -114,7 +115,18 @@ impl Dispatcher {
         self.snapshot(&state, &turn.request).standby_targets(turn)
     }
 
-    /// Copies to the first target that has a disk cache.
+    fn note_copy(&self, turn: &Turn, target: NodeId) {
+        let hashes = PrefixHashes::of(&turn.request);
+        let is_of_laptop = self.replica.known().is_personal(turn.holder);
+        let mut affinity = self.affinity.lock();
+        // A turn that leaves its laptop is best continued where its copy is.
+        if is_of_laptop {
+            affinity.note(&hashes, target, self.began.elapsed());
+        }
+        affinity.note_standby(&hashes, target);
+    }
+
+    /// Copies to the first target whose disk cache has room.
     async fn copy_to_first(&self, copy: &DueCopy, targets: Vec<NodeId>) -> CopyOutcome {
         let (request, from, is_final) = (copy.turn.request.id, copy.turn.holder, copy.is_final);
         for to in targets {
@@ -126,6 +138,7 @@ impl Dispatcher {
                 Ok((FinishReason::Stop, accounting)) => {
                     let (tokens, seconds) = (accounting.cached_tokens, began.elapsed().as_secs_f32());
                     tracing::info!(%request, %from, %to, tokens, seconds, is_final, "made a standby copy");
+                    self.note_copy(&copy.turn, to);
                     return CopyOutcome::Done;
                 }
                 Ok((FinishReason::Length | FinishReason::Cancelled, _)) => {

@@ -278,3 +278,32 @@ fn a_holder_is_remembered_after_a_night_but_not_for_its_system_prompt() {
         [Some(96_000), None]
     );
 }
+
+#[test]
+fn a_standby_copy_is_a_source_for_its_holder_and_draws_no_turn() {
+    let mut affinity = Affinity::default();
+    let turn = PrefixHashes::of(&agent_turn(1, 96_000));
+    affinity.note(&turn, node(9), SECOND);
+    affinity.note_standby(&turn, node(8));
+    let next = agent_turn(1, 100_000);
+    assert_eq!(sources_among(&affinity, &next), [8]);
+    let hits = affinity.hits(next.class, &PrefixHashes::of(&next), SECOND);
+    assert_eq!(Vec::from_iter(hits.into_keys()), [node(9)]);
+    assert_eq!(sources_among(&affinity, &agent_turn(1, 200_000)), [8, 7, 8]);
+}
+
+#[test]
+fn an_old_system_prompt_makes_only_rack_machines_sources() {
+    let mut affinity = Affinity::default();
+    for bits in [1, 8] {
+        affinity.note(&PrefixHashes::of(&agent_turn(1, 20_000)), node(bits), SECOND);
+    }
+    let holders = Holders {
+        replicas: &[node(8), node(9)],
+        is_live: &|_| true,
+    };
+    let other = agent_turn(2, 13_000);
+    let sources = |now| affinity.kv_sources_among((&other, &PrefixHashes::of(&other)), node(9), holders, now);
+    assert_eq!(sources(SECOND), [node(8), node(1)]);
+    assert_eq!(sources(NIGHT), [node(8)]);
+}

@@ -2,6 +2,7 @@
 
 use pomona_common::protocol::control::STAGES_SINCE;
 use pomona_common::protocol::kv_permit::KvRequest;
+use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{MachineRole, NodeId, Pools, Request, Seek};
 use pomona_routing::{Rendezvous, ReportAge};
 
@@ -21,7 +22,7 @@ pub struct KvSource {
 
 impl Cluster<'_> {
     /// The rack nodes that may hold a request's KV, in its conversation's order. The first one that is not the holder
-    /// gets the standby copy, so the first one always has the conversation. Nodes too old for copies come last.
+    /// gets the standby copy, so the first one always has the conversation. Nodes too old or small for copies come last.
     pub fn rendezvous_order(&self, request: &Request) -> Vec<NodeId> {
         let state = self.state;
         let may_hold = |node: &&NodeSnapshot| {
@@ -32,7 +33,10 @@ impl Cluster<'_> {
         };
         let rendezvous = Rendezvous::of(request);
         let mut nodes: Vec<&NodeSnapshot> = self.nodes.iter().filter(may_hold).collect();
-        nodes.sort_by_key(|node| (node.protocol < STAGES_SINCE, rendezvous.key(node.id)));
+        nodes.sort_by_key(|node| {
+            let is_small = ContextFit::of(request, node.context).refusal().is_some();
+            (node.protocol < STAGES_SINCE, is_small, rendezvous.key(node.id))
+        });
         nodes.into_iter().map(|node| node.id).collect()
     }
 }

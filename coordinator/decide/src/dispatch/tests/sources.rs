@@ -86,3 +86,12 @@ fn equal_nodes_are_asked_in_the_order_and_the_first_two_need_no_copy() {
         assert_eq!(asked(&scene), [Some(order[0]), Some(order[1])]);
     }
 }
+
+#[test]
+fn a_rack_node_without_room_for_the_context_is_last_in_the_order() {
+    let mut scene = Scene::new();
+    scene.request.prompt = (0..30_000).collect();
+    let usual = order(&scene);
+    scene.node(usual[0]).context = Some(20_000);
+    assert_eq!(order(&scene), [usual[1], usual[0]]);
+}

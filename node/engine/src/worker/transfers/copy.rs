@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::task::Poll;
 use std::time::Duration;
 
+use pomona_common::failure::InvalidCode;
 use pomona_common::protocol::engine::EngineEvent;
 use pomona_common::{Accounting, Failure, FinishReason, GenerationEvent, ModelName, Request};
 use pomona_sched::SequenceId;
@@ -173,7 +174,12 @@ fn failure(problem: Problem) -> Failure {
     match problem {
         Problem::NotOffered | Problem::Broken | Problem::Stalled => Failure::NodeLost,
         Problem::NoDiskCache => overloaded("this node has no disk cache for the key"),
-        Problem::NoRoom => overloaded("the disk cache takes no more copies: see `pomona cache`"),
+        // The coordinator then tries the next rack machine.
+        Problem::NoRoom => Failure::invalid(
+            "",
+            InvalidCode::Unsupported,
+            "the disk cache takes no more copies: see `pomona cache`",
+        ),
     }
 }
 

@@ -259,7 +259,7 @@ fn a_copy_beyond_half_of_the_daily_writes_is_refused() {
         }
         pair.target.worker.handle_command(command).unwrap();
         let ending = pair.copy(&request);
-        let is_refused = matches!(ending, Err(Failure::Overloaded { .. }));
+        let is_refused = matches!(ending, Err(Failure::Invalid { .. }));
         assert_eq!((is_refused, pair.files()), (files == 0, files), "{ending:?}");
     }
 }
