@@ -23,7 +23,12 @@ import torch
 import transformers as hf
 from safetensors.torch import load_file, save_file
 from sentence_transformers import SentenceTransformer
-from sentence_transformers.sentence_transformer.modules import Dense, Normalize, Pooling, Transformer
+from sentence_transformers.sentence_transformer.modules import (
+    Dense,
+    Normalize,
+    Pooling,
+    Transformer,
+)
 
 OUT = Path(sys.argv[1])
 HIDDEN = 32
@@ -174,7 +179,7 @@ def gemma(name: str, **changes: int) -> Path:
 
 def sentence_pieces(path: Path, **options: object) -> sentencepiece.SentencePieceProcessor:
     numbers = random.Random(0)
-    words = "the two spaces and a fine ligature reading cafe naive The Caf".split()
+    words = ["the", "two", "spaces", "and", "a", "fine", "ligature", "reading", "cafe", "naive", "The", "Caf"]
     lines = [" ".join(numbers.choices(words, k=8)) for _ in range(200)]
     model = io.BytesIO()
     sentencepiece.SentencePieceTrainer.train(
