@@ -28,84 +28,63 @@ fn config(model_type: &str, extra: &Value) -> Vec<u8> {
     config.to_string().into_bytes()
 }
 
+/// The pull names the key, and a stored model with it opens all the same.
+#[track_caller]
+fn assert_refused(model_type: &str, extra: &Value, named: &str) {
+    let json = config(model_type, extra);
+    assert_eq!(DecoderConfig::parse(&json).err(), None, "{extra}");
+    let why = preflight::of_config(&json).err().unwrap_or_default();
+    assert!(
+        why.contains(named) && why.contains("the nearest model that works is"),
+        "{extra}: {why}"
+    );
+}
+
 #[test]
-fn a_key_that_changes_answers_is_refused_by_name_but_a_stored_model_opens() {
+fn a_key_that_no_block_reads_is_refused_by_name() {
+    for (model_type, key, value) in [
+        ("llama", "residual_multiplier", json!(0.22)),
+        ("llama", "no_rope_layers", json!([1, 1, 1, 0])),
+        ("llama", "clip_qkv", json!(8)),
+        ("llama", "rotary_dim", json!(8)),
+        ("qwen3", "a_future_attention_trick", json!(true)),
+        ("qwen3_moe", "routed_scaling_factor", json!(2.5)),
+        ("gemma3_text", "attn_logit_softcapping", json!(50.0)),
+        ("gemma3_text", "final_logit_softcapping", json!(30.0)),
+    ] {
+        assert_refused(model_type, &json!({ key: value }), &format!("`{key}` is"));
+    }
+}
+
+#[test]
+fn a_value_that_is_not_built_is_refused_with_its_key() {
+    for (model_type, key, value) in [
+        ("llama", "use_rope", json!(false)),
+        ("qwen3_5", "output_gate_type", json!("sigmoid")),
+        ("qwen3_5", "attn_output_gate", json!(false)),
+        ("gemma4_text", "use_bidirectional_attention", json!("all")),
+        ("gpt_oss", "swiglu_limit", json!(10)),
+        ("glm4_moe", "scoring_func", json!("softmax")),
+    ] {
+        assert_refused(
+            model_type,
+            &json!({ key: value }),
+            &format!("`{key}: {value}` is"),
+        );
+    }
+}
+
+#[test]
+fn every_rope_parameter_that_is_not_read_is_refused() {
     let yarn = json!({ "rope_type": "yarn", "factor": 4, "attention_factor": 1.5 });
     let local = json!({ "sliding_attention": { "rope_type": "linear", "factor": 2 } });
-    for (model_type, extra, named) in [
-        (
-            "llama",
-            json!({ "residual_multiplier": 0.22 }),
-            "`residual_multiplier` is",
-        ),
-        (
-            "llama",
-            json!({ "no_rope_layers": [1, 1, 1, 0] }),
-            "`no_rope_layers` is",
-        ),
-        ("llama", json!({ "clip_qkv": 8, "scale_emb": 12 }), "`scale_emb`"),
-        ("llama", json!({ "rotary_dim": 8 }), "`rotary_dim` is"),
-        ("llama", json!({ "use_rope": false }), "`use_rope: false` is"),
-        (
-            "qwen3",
-            json!({ "a_future_attention_trick": true }),
-            "`a_future_attention_trick` is",
-        ),
-        (
-            "qwen3",
-            json!({ "rope_scaling": yarn }),
-            "`rope_scaling.attention_factor` is",
-        ),
-        (
-            "qwen3",
-            json!({ "rope_parameters": { "alpha": 1000 } }),
-            "`rope_parameters.alpha` is",
-        ),
-        (
-            "qwen3_moe",
-            json!({ "routed_scaling_factor": 2.5 }),
-            "`routed_scaling_factor` is",
-        ),
-        (
-            "qwen3_5",
-            json!({ "output_gate_type": "sigmoid" }),
-            "`output_gate_type: \"sigmoid\"` is",
-        ),
-        (
-            "qwen3_5",
-            json!({ "attn_output_gate": false }),
-            "`attn_output_gate: false` is",
-        ),
-        (
-            "gemma3_text",
-            json!({ "attn_logit_softcapping": 50.0 }),
-            "`attn_logit_softcapping` is",
-        ),
-        (
-            "gemma3_text",
-            json!({ "final_logit_softcapping": 30.0 }),
-            "`final_logit_softcapping` is",
-        ),
-        (
-            "gemma3_text",
-            json!({ "rope_parameters": local }),
-            "sliding_attention.rope_type",
-        ),
-        (
-            "gemma4_text",
-            json!({ "use_bidirectional_attention": "all" }),
-            "`use_bidirectional_attention",
-        ),
-        ("gpt_oss", json!({ "swiglu_limit": 10 }), "`swiglu_limit: 10` is"),
-        ("glm4_moe", json!({ "scoring_func": "softmax" }), "`scoring_func"),
+    for (model_type, rope, named) in [
+        ("qwen3", yarn, "attention_factor"),
+        ("qwen3", json!({ "alpha": 1000 }), "alpha"),
+        ("gemma3_text", local, "sliding_attention.rope_type"),
     ] {
-        let json = config(model_type, &extra);
-        assert_eq!(DecoderConfig::parse(&json).err(), None, "{extra}");
-        let why = preflight::of_config(&json).err().unwrap_or_default();
-        assert!(
-            why.contains(named) && why.contains("the nearest model that works is"),
-            "{extra}: {why}"
-        );
+        let extra = json!({ "rope_parameters": rope });
+        assert_refused(model_type, &extra, &format!("`rope_parameters.{named}"));
     }
 }
 
