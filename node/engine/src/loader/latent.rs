@@ -46,8 +46,8 @@ impl Source {
         let projections = match self.tensors.contains_key(&of("kv_b_proj.weight")) {
             true => self.split_projections(&of("kv_b_proj"), &config)?,
             false => Projections {
-                keys: self.by_head(&of("embed_q"), config.rank, config.nope_dim)?,
-                values: self.by_head(&of("unembed_out"), config.value_dim, config.rank)?,
+                keys: self.head_matrices(&of("embed_q"), config.rank, config.nope_dim)?,
+                values: self.head_matrices(&of("unembed_out"), config.value_dim, config.rank)?,
             },
         };
         Ok(LatentAttention {
@@ -94,7 +94,7 @@ impl Source {
     }
 
     /// A matrix for each head, `[heads, out, input]`.
-    fn by_head(&mut self, path: &str, out: u32, input: u32) -> Result<Weight, LoadError> {
+    fn head_matrices(&mut self, path: &str, out: u32, input: u32) -> Result<Weight, LoadError> {
         let heads = self.config.num_attention_heads;
         let want = [heads as i32, out as i32];
         for name in ["weight", "scales", "biases"].map(|part| format!("{path}.{part}")) {
