@@ -312,7 +312,7 @@ impl Decoder {
     /// The activations of a pass after one more layer.
     fn apply_layer(&self, layer: &Layer, pass: &Pass, states: &mut States<'_>) -> Result<Array, Exception> {
         let norms = layer.output_norms.as_ref();
-        let attended = self.mix(layer, pass, states)?;
+        let attended = self.mix(layer, &pass.x, pass, states)?;
         let x = self.add_output(&pass.x, attended, norms.map(|[norm, _]| norm))?;
         let mut x = self.add_output(&x, self.mlp(layer, &x)?, norms.map(|[_, norm]| norm))?;
         if let (Some(own), Some(inputs)) = (&layer.per_layer_input, &pass.per_layer_embeddings) {
@@ -444,9 +444,15 @@ impl Decoder {
     }
 
     /// The output of a layer's mixer, if it has one.
-    fn mix(&self, layer: &Layer, pass: &Pass, states: &mut States<'_>) -> Result<Option<Array>, Exception> {
+    fn mix(
+        &self,
+        layer: &Layer,
+        input: &Array,
+        pass: &Pass,
+        states: &mut States<'_>,
+    ) -> Result<Option<Array>, Exception> {
         let (ropes, backend) = (&self.ropes, &self.backend);
-        let x = || rms_norm(&pass.x, Some(&layer.input_norm), self.config.rms_norm_eps);
+        let x = || rms_norm(input, Some(&layer.input_norm), self.config.rms_norm_eps);
         let output = match &layer.mixer {
             Mixer::Attention(attention) => attention.apply(&x()?, pass, states, ropes, backend),
             Mixer::Latent(latent) => latent.apply(&x()?, pass, states, &ropes[0], backend),

@@ -96,9 +96,8 @@ impl Decoder {
             before.push(past_after(&all, 0, group.len)?.reshape(&[tokens, width])?);
         }
         let x = head.combine(&embeddings, &concatenate(&before, 0)?, eps, &self.backend)?;
-        let normed = rms_norm(x, Some(&head.layer.input_norm), eps)?;
         // MLX is lazy: without its result, the attention only writes keys and values.
-        self.mix(&head.layer, &normed, pass, &mut states)?;
+        self.mix(&head.layer, &x, pass, &mut states)?;
         pass.mtp_stored = states.stored;
         pass.deferred = deferred;
         Ok(())
