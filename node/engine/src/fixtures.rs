@@ -46,6 +46,9 @@ pub(crate) fn with_long_context(tiny: &str) -> tempfile::TempDir {
     let config = std::fs::read(source.join("config.json")).unwrap();
     let mut config: serde_json::Value = serde_json::from_slice(&config).unwrap();
     config["max_position_embeddings"] = 8192.into();
+    if let Some(text) = config.get_mut("text_config") {
+        text["max_position_embeddings"] = 8192.into();
+    }
     std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
     folder
 }
