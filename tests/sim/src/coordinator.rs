@@ -41,6 +41,9 @@ const ROUND_INTERVAL_MS: u64 = 500;
 /// Milliseconds to wait for a model that is loading.
 const LOAD_TIMEOUT_MS: u64 = 5_000;
 
+/// Milliseconds for which a report may still count an answer that has ended.
+const REPORT_LAG_MS: u64 = 2_000;
+
 pub struct Connected {
     end: End,
     stored: Vec<ModelRecord>,
@@ -87,6 +90,8 @@ pub struct Coordinator {
     /// Answers that a node's own endpoint asked for.
     asked_by: BTreeMap<u64, NodeId>,
     affinity: Affinity,
+    /// When answers other than batch ended lately, and where.
+    ends: Vec<(u64, NodeId)>,
     errands: Errands,
     /// The earlier rule, if it replaces routing by finishing time.
     pub by_load: Option<ByLoad>,
@@ -113,6 +118,7 @@ impl Coordinator {
             answers: Answers::default(),
             asked_by: BTreeMap::new(),
             affinity: Affinity::default(),
+            ends: Vec::new(),
             errands: Errands::default(),
             by_load: None,
             router: None,

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{NodeId, Request};
+use pomona_common::{Class, NodeId, Request};
 use pomona_routing::PrefixHashes;
 use pomona_routing::standby::{CopyOutcome, NoCopy, Turn};
 
 use super::errands::{Errands, Order};
-use super::{Coordinator, Effect};
+use super::{Coordinator, Effect, REPORT_LAG_MS};
 
 impl Coordinator {
     pub(super) fn on_event(
@@ -38,6 +38,10 @@ impl Coordinator {
                 let is_whole = self.answers.is_whole(number, accounting);
                 if let Some(by_load) = self.by_load.as_mut().filter(|_| is_whole) {
                     by_load.note(asked, accounting, at);
+                }
+                if asked.class != Class::Batch {
+                    self.ends.retain(|(ended, _)| now < ended + REPORT_LAG_MS);
+                    self.ends.push((now, node));
                 }
                 let (turn, ingress) = (asked.clone(), self.asked_by.get(&number).copied());
                 self.queue_copy(turn, node, ingress, now);

@@ -12,7 +12,7 @@ use pomona_decide::stages::stage_request;
 use pomona_routing::{Holders, PrefixHashes, PrefixHit};
 
 use super::errands::StageRequests;
-use super::{Connected, Coordinator};
+use super::{Connected, Coordinator, REPORT_LAG_MS};
 use crate::answers::Targets;
 use crate::policy::{Seen, by_load};
 
@@ -35,6 +35,11 @@ impl View<'_> {
         self.coordinator.affinity.warm(&PrefixHashes::of(request), now)
     }
 
+    fn just_ended(&self, node: NodeId) -> u32 {
+        let is_recent = |(at, place): &&(u64, NodeId)| *place == node && self.now < at + REPORT_LAG_MS;
+        self.coordinator.ends.iter().filter(is_recent).count() as u32
+    }
+
     pub(super) fn snapshot(&self, request: &Request) -> Cluster<'_> {
         let is_by_load = self.coordinator.by_load.is_some();
         let awake = self.coordinator.machine.awake(self.now);
@@ -46,7 +51,7 @@ impl View<'_> {
                 report: connected.report.as_ref().map(|(_, report)| report.clone()),
                 report_age: connected.report_age(awake),
                 in_flight: in_flight.iter().filter(|target| *target == id).count() as u32,
-                just_ended: 0,
+                just_ended: self.just_ended(*id),
                 context: connected.capacity.context(&request.model),
                 speed: connected.model_speeds.get(&request.model).copied(),
                 protocol: if is_by_load {
