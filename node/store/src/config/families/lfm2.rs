@@ -23,6 +23,8 @@ pub(super) const FAMILY: Family = Family {
 pub(super) fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
     let usual = fields.decoder()?;
     Ok(DecoderConfig {
+        // mlx-lm saves no head for this family, whatever the key says.
+        tie_word_embeddings: fields.raw.tie_word_embeddings.filter(|is_tied| *is_tied),
         intermediate_size: mlp_width(fields.raw, usual.intermediate_size),
         rope_theta: fields.rope_theta(1e6),
         qk_norm: true,

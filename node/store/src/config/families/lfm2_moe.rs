@@ -53,3 +53,25 @@ fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
         ..usual
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ModelFolder;
+
+    #[test]
+    fn a_folder_without_a_head_is_tied_whatever_its_key_says() -> Result<(), Box<dyn std::error::Error>> {
+        let tiny = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../engine/tests/tiny/lfm2_moe_q4");
+        let folder = tempfile::tempdir()?;
+        std::fs::copy(
+            tiny.join("model.safetensors"),
+            folder.path().join("model.safetensors"),
+        )?;
+        let mut config: Value = serde_json::from_slice(&std::fs::read(tiny.join("config.json"))?)?;
+        config["tie_word_embeddings"] = json!(false);
+        config["tie_embedding"] = json!(false);
+        std::fs::write(folder.path().join("config.json"), config.to_string())?;
+        assert!(ModelFolder::open_published(folder.path())?.is_tied());
+        Ok(())
+    }
+}
