@@ -182,7 +182,9 @@ impl<R: Read> Reader<R> {
     fn fill(&mut self, bytes: &mut [u8], what: &str) -> Result<(), String> {
         if self.inner.read_exact(bytes).is_err() {
             self.has_ended = true;
-            return Err(format!("ends inside {what}"));
+            return Err(format!(
+                "truncated: the file ends inside {what}; download it again"
+            ));
         }
         self.at += bytes.len() as u64;
         Ok(())

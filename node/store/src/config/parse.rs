@@ -17,7 +17,12 @@ pub(super) fn config(json: &[u8]) -> Result<DecoderConfig, String> {
     let raw = Raw::deserialize(&text).map_err(|error| error.to_string())?;
     let activation = raw.hidden_activation.as_deref().or(raw.hidden_act.as_deref());
     if let Some(other) = activation.filter(|named| !family.activations.contains(named)) {
-        return Err(format!("hidden_act `{other}` is not supported"));
+        // Nemotron's key is copied to the usual one.
+        let key = match text["mlp_hidden_act"] == other {
+            true => "mlp_hidden_act",
+            false => "hidden_act",
+        };
+        return Err(format!("{key} `{other}` is not supported"));
     }
     (family.resolve)(&Fields {
         json: &text,

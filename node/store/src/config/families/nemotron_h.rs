@@ -282,7 +282,7 @@ mod tests {
             (r#""conv_kernel":1"#, "conv_kernel"),
             (r#""time_step_limit":[1.0,0.5]"#, "time_step_limit"),
             (r#""mlp_bias":true"#, "mlp_bias"),
-            (r#""mlp_hidden_act":"silu""#, "hidden_act"),
+            (r#""mlp_hidden_act":"silu""#, "mlp_hidden_act"),
             (r#""mamba_hidden_act":"gelu""#, "mamba_hidden_act"),
             (r#""block_configs":[{"block_type":"moe"}]"#, "block_configs"),
         ] {
