@@ -8,11 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import mlx.core as mx
-from make_tiny import PROMPT, draw, logits_in
 from mlx import nn
 from mlx.utils import tree_flatten, tree_map_with_path
 from mlx_lm.models import glm4_moe_lite, prism_hadamard_qwen35
 from mlx_lm.utils import load_model
+
+from make_tiny import PROMPT, draw, logits_in
 
 Config = dict[str, Any]
 Weights = dict[str, mx.array]

@@ -3,6 +3,7 @@ transformers writes each in f32, with the makers' tensor names, and mlx-lm or ml
 mlx-lm writes each in 4 bits; mlx-vlm does for Flint.
 usage: python3 node/engine/tests/make_plain_families.py node/engine/tests/tiny [NAME...]
 mlx, mlx-cpu and mlx-lm 0.32.2, mlx-vlm 0.8.6, transformers 5.27.1 with torch."""
+
 import copy
 import importlib
 import json
@@ -11,43 +12,113 @@ import statistics
 import sys
 from pathlib import Path
 from typing import Any
+
 import mlx.core as mx
-import mlx.nn as nn
 import mlx_lm.utils
 import mlx_vlm.utils
 import torch
 import transformers
+from mlx import nn
 from mlx.utils import tree_flatten, tree_map_with_path
+
 from make_tiny import PROMPT, logits_in
 
 Config = dict[str, Any]
 
 SLIDING, FULL = "sliding_attention", "full_attention"
 # Windows that the prompt crosses, and chunks do too.
-BASE: Config = dict(hidden_size=32, intermediate_size=64, num_hidden_layers=3, num_attention_heads=4, num_key_value_heads=2,
-                    vocab_size=96, max_position_embeddings=512, bos_token_id=None, eos_token_id=None, pad_token_id=None)
+BASE: Config = {
+    "hidden_size": 32,
+    "intermediate_size": 64,
+    "num_hidden_layers": 3,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "vocab_size": 96,
+    "max_position_embeddings": 512,
+    "bos_token_id": None,
+    "eos_token_id": None,
+    "pad_token_id": None,
+}
 ATTENTION: Config = dict(BASE, head_dim=16, sliding_window=16, rms_norm_eps=1e-5, tie_word_embeddings=False)
 # Wide enough for routers in groups of 64, and for KV in 8 bits.
-WIDE: Config = dict(hidden_size=64, head_dim=32)
-EXPERTS: Config = dict(num_experts=6, num_experts_per_tok=2, moe_intermediate_size=32)
-ROPE: Config = dict(rope_type="default", rope_theta=10000.0)
-YARN: Config = dict(rope_type="yarn", rope_theta=500000.0, factor=8.0, original_max_position_embeddings=64, beta_fast=64.0, beta_slow=1.0)
+WIDE: Config = {"hidden_size": 64, "head_dim": 32}
+EXPERTS: Config = {"num_experts": 6, "num_experts_per_tok": 2, "moe_intermediate_size": 32}
+ROPE: Config = {"rope_type": "default", "rope_theta": 10000.0}
+YARN: Config = {
+    "rope_type": "yarn",
+    "rope_theta": 500000.0,
+    "factor": 8.0,
+    "original_max_position_embeddings": 64,
+    "beta_fast": 64.0,
+    "beta_slow": 1.0,
+}
 
 # An epsilon large enough to show in the logits.
-MUSE: Config = dict(ATTENTION, model_type="muse_glimmer_text", layer_types=[SLIDING, FULL, SLIDING], layer_rope_theta=[10000.0, 0, 10000.0],
-                    rope_parameters=ROPE, post_norm_eps=0.01, qk_scale_factor=1.7, output_multiplier=0.8, final_logit_softcapping=4.0)
-TOWER: Config = dict(hidden_size=16, intermediate_size=16, num_hidden_layers=1, num_attention_heads=2, patch_size=2,
-                     pos_emb_height=2, pos_emb_width=2)
-LAGUNA: Config = dict(ATTENTION, **EXPERTS, model_type="laguna", layer_types=[FULL, SLIDING, FULL], num_attention_heads_per_layer=[4, 6, 4],
-                      mlp_layer_types=["dense", "sparse", "sparse"], shared_expert_intermediate_size=32, moe_routed_scaling_factor=2.5,
-                      rope_parameters={FULL: dict(YARN, partial_rotary_factor=0.5), SLIDING: dict(ROPE, partial_rotary_factor=1.0)})
-FLINT: Config = dict(ATTENTION, **EXPERTS, model_type="flint", layer_types=[FULL, SLIDING, FULL], no_rope_layer_indices=[0, 2],
-                     mlp_only_layers=[0], shared_expert_intermediate_size=64, sliding_window=17, rope_parameters=ROPE)
-LFM2: Config = dict(BASE, **EXPERTS, model_type="lfm2_moe", layer_types=["conv", FULL, "conv"], num_dense_layers=1, use_expert_bias=True,
-                    norm_topk_prob=True, routed_scaling_factor=1.5, norm_eps=1e-5, conv_bias=False, conv_L_cache=3, rope_parameters=ROPE)
+MUSE: Config = dict(
+    ATTENTION,
+    model_type="muse_glimmer_text",
+    layer_types=[SLIDING, FULL, SLIDING],
+    layer_rope_theta=[10000.0, 0, 10000.0],
+    rope_parameters=ROPE,
+    post_norm_eps=0.01,
+    qk_scale_factor=1.7,
+    output_multiplier=0.8,
+    final_logit_softcapping=4.0,
+)
+TOWER: Config = {
+    "hidden_size": 16,
+    "intermediate_size": 16,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 2,
+    "patch_size": 2,
+    "pos_emb_height": 2,
+    "pos_emb_width": 2,
+}
+LAGUNA: Config = dict(
+    ATTENTION,
+    **EXPERTS,
+    model_type="laguna",
+    layer_types=[FULL, SLIDING, FULL],
+    num_attention_heads_per_layer=[4, 6, 4],
+    mlp_layer_types=["dense", "sparse", "sparse"],
+    shared_expert_intermediate_size=32,
+    moe_routed_scaling_factor=2.5,
+    rope_parameters={FULL: dict(YARN, partial_rotary_factor=0.5), SLIDING: dict(ROPE, partial_rotary_factor=1.0)},
+)
+FLINT: Config = dict(
+    ATTENTION,
+    **EXPERTS,
+    model_type="flint",
+    layer_types=[FULL, SLIDING, FULL],
+    no_rope_layer_indices=[0, 2],
+    mlp_only_layers=[0],
+    shared_expert_intermediate_size=64,
+    sliding_window=17,
+    rope_parameters=ROPE,
+)
+LFM2: Config = dict(
+    BASE,
+    **EXPERTS,
+    model_type="lfm2_moe",
+    layer_types=["conv", FULL, "conv"],
+    num_dense_layers=1,
+    use_expert_bias=True,
+    norm_topk_prob=True,
+    routed_scaling_factor=1.5,
+    norm_eps=1e-5,
+    conv_bias=False,
+    conv_L_cache=3,
+    rope_parameters=ROPE,
+)
 
 IN_F32: dict[str, Config] = {
-    "muse_glimmer": dict(model_type="muse_glimmer", text_config=MUSE, vision_config=TOWER, out_hidden_size=64, projector_hidden_size=16),
+    "muse_glimmer": {
+        "model_type": "muse_glimmer",
+        "text_config": MUSE,
+        "vision_config": TOWER,
+        "out_hidden_size": 64,
+        "projector_hidden_size": 16,
+    },
     "laguna": dict(LAGUNA, gating="per-element", moe_router_logit_softcapping=1.0),
     "flint": FLINT,
     "lfm2_moe": LFM2,
@@ -109,7 +180,11 @@ def write_in_f32(folder: Path, config: Config) -> None:
 
 def as_flints_makers_export(weights: dict[str, mx.array], config: Config) -> dict[str, mx.array]:
     """Packed words as bytes, and the embedding's bits outside `quantization`."""
-    config["mlx_export"] = dict(bits=4, routed_expert_bits=4, embedding_bits=config["quantization"].pop("model.embed_tokens")["bits"])
+    config["mlx_export"] = {
+        "bits": 4,
+        "routed_expert_bits": 4,
+        "embedding_bits": config["quantization"].pop("model.embed_tokens")["bits"],
+    }
     return {path: tensor.view(mx.uint8) if tensor.dtype == mx.uint32 else tensor for path, tensor in weights.items()}
 
 
@@ -125,7 +200,7 @@ def write_in_4_bits(folder: Path, config: Config) -> None:
     model.update(tree_map_with_path(lambda path, p: mx.random.normal(p.shape) * 0.15 + centre(config, path), model.parameters()))
 
     def of_flint(path: str, _: nn.Module) -> bool | Config:
-        return dict(bits=8, group_size=32) if path == "model.embed_tokens" else not path.endswith("mlp.gate")
+        return {"bits": 8, "group_size": 32} if path == "model.embed_tokens" else not path.endswith("mlp.gate")
 
     _, config = mlx_lm.utils.quantize_model(model, config, 32, 4, quant_predicate=of_flint if is_flint else None)
     del config["quantization_config"]
