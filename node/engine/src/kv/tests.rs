@@ -56,6 +56,14 @@ fn granite_8b() -> DecoderConfig {
     )
 }
 
+fn lfm2_8b() -> DecoderConfig {
+    parse(
+        r#"{"model_type":"lfm2_moe","hidden_size":2048,"num_hidden_layers":24,"intermediate_size":7168,
+        "full_attn_idxs":[2,6,10,14,18,21],"num_attention_heads":32,"num_key_value_heads":8,"vocab_size":65536,
+        "num_experts":32,"num_experts_per_tok":4,"moe_intermediate_size":1792,"max_position_embeddings":128000}"#,
+    )
+}
+
 fn nemotron_30b() -> DecoderConfig {
     parse(
         r#"{"model_type":"nemotron_h","hidden_size":2688,"intermediate_size":1856,"vocab_size":131072,
@@ -159,6 +167,7 @@ fn models_of_the_manual() -> Vec<(&'static str, DecoderConfig, f64)> {
         ("Qwen3.5-35B-A3B", qwen35(40, 32, 2), 34.7),
         ("Qwen3-Coder-30B-A3B", coder_30b(), 30.5),
         ("Gemma 4 31B", gemma4_31b(), 30.7),
+        ("LFM2-8B-A1B", lfm2_8b(), 8.3),
         ("Granite 3.3 8B", granite_8b(), 8.2),
         (
             "Muse-Glimmer 30B",
