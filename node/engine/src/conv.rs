@@ -7,7 +7,7 @@ use mlx_rs::ops::concatenate;
 use crate::backend::Backend;
 use crate::blocks::Linear;
 use crate::ops;
-use crate::pass::{Group, Pass};
+use crate::pass::{Group, Pass, by_group, columns_of};
 use crate::state_write::StateInputs;
 use crate::states::States;
 
@@ -34,18 +34,10 @@ impl ShortConv {
         let all = self.input.apply(x, backend)?;
         let part = |nth: i32| ops::slice(&all, &[0, nth * hidden], &[count, (nth + 1) * hidden]);
         let mixed = part(0)?.multiply(part(2)?)?;
-        let mut outputs = Vec::with_capacity(pass.groups.len());
-        for group in &pass.groups {
-            let tokens = group.rows * group.len;
-            let its = ops::slice(&mixed, &[group.first, 0], &[group.first + tokens, hidden])?;
-            let its = its.reshape(&[group.rows, group.len, hidden])?;
-            let all = after_past(&its, group, states)?;
-            outputs.push(convolve(&self.weights, &all)?.reshape(&[tokens, hidden])?);
-        }
-        let output = match &outputs[..] {
-            [one] => one.clone(),
-            many => concatenate(many, 0)?,
-        };
+        let output = by_group(pass, |group| {
+            let all = after_past(&columns_of(&mixed, group, 0..hidden)?, group, states)?;
+            convolve(&self.weights, &all)
+        })?;
         self.out.apply(&part(1)?.multiply(output)?, backend)
     }
 

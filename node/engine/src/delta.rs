@@ -12,7 +12,6 @@ use std::rc::Rc;
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use mlx_rs::fast::rms_norm;
-use mlx_rs::ops::concatenate;
 use pomona_common::machine::selftest::FastPath;
 use pomona_store::DecoderConfig;
 use pomona_store::config::DeltaConfig;
@@ -24,7 +23,7 @@ use crate::blocks::linear::Joined;
 use crate::conv::{after_past, convolve};
 use crate::kernel::Launcher;
 use crate::ops;
-use crate::pass::Pass;
+use crate::pass::{Pass, by_group, columns_of};
 use crate::state_write::StateInputs;
 use crate::states::States;
 
@@ -148,25 +147,18 @@ impl GatedDelta {
         let (count, channels) = (x.dim(0), config.channels() as i32);
         let gate_end = channels + heads * dim;
         let all = self.input.apply(x, backend)?;
-        let mut outputs = Vec::with_capacity(pass.groups.len());
-        for group in &pass.groups {
-            let tokens = group.rows * group.len;
-            let part = |from: i32, to: i32| {
-                ops::slice(&all, &[group.first, from], &[group.first + tokens, to])?
-                    .reshape(&[group.rows, group.len, -1])
-            };
-            let mixed = after_past(&part(0, channels)?, group, states)?;
+        let output = by_group(pass, |group| {
+            let mixed = after_past(&columns_of(&all, group, 0..channels)?, group, states)?;
             let mixed = silu(&convolve(&self.conv, &mixed)?, backend)?;
-            let (rates, state) = (part(gate_end, gate_end + 2 * heads)?, states.read(group, 1)?);
-            let (output, state) = self.recurrence.apply(&mixed, &rates, &state, backend)?;
+            let rates = columns_of(&all, group, gate_end..gate_end + 2 * heads)?;
+            let (output, state) = self
+                .recurrence
+                .apply(&mixed, &rates, &states.read(group, 1)?, backend)?;
             states.write(group, 1, state, StateInputs::Recurrence { mixed, rates })?;
-            outputs.push(output.reshape(&[tokens, heads, dim])?);
-        }
-        let output = match &outputs[..] {
-            [one] => one.clone(),
-            many => concatenate(many, 0)?,
-        };
-        let normed = rms_norm(output, Some(&self.norm), self.norm_eps)?.reshape(&[count, heads * dim])?;
+            Ok(output)
+        })?;
+        let by_head = output.reshape(&[count, heads, dim])?;
+        let normed = rms_norm(by_head, Some(&self.norm), self.norm_eps)?.reshape(&[count, heads * dim])?;
         let gate = ops::slice(&all, &[0, channels], &[count, gate_end])?;
         self.out.apply(&precise_swiglu(&gate, &normed, backend)?, backend)
     }

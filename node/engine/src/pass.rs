@@ -1,5 +1,6 @@
 //! One pass of some tokens through a model's layers: what is fed, and how far it is.
 
+mod by_group;
 mod group;
 pub mod layout;
 
@@ -15,6 +16,7 @@ use crate::backend::Backend;
 use crate::blocks::rope::{Rope, Rotation};
 use crate::kv::KvSlabs;
 use crate::state_write::{Overlay, StateWrite};
+pub(crate) use by_group::{by_group, columns_of};
 pub(crate) use group::Group;
 use group::groups;
 

@@ -6,14 +6,14 @@ use mlx_rs::ops::{addmm, concatenate, sigmoid, zeros_dtype};
 use mlx_rs::{Array, Dtype};
 use pomona_store::config::ChannelDeltaConfig;
 
-use super::chunks::{by_group, columns_of, cut, join, mask};
+use super::chunks::{cut, join, mask};
 use crate::backend::Backend;
 use crate::blocks::Linear;
 use crate::blocks::activation::silu;
 use crate::blocks::linear::Joined;
 use crate::conv::{after_past, convolve};
 use crate::ops;
-use crate::pass::Pass;
+use crate::pass::{Pass, by_group, columns_of};
 use crate::state_write::StateInputs;
 use crate::states::States;
 

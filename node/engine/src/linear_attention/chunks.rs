@@ -1,31 +1,10 @@
-//! Splits the tokens of a pass into its groups, and those of a group into chunks of one length.
-
-use std::ops::Range;
+//! Splits the tokens of a group into chunks of one length.
 
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use mlx_rs::ops::{concatenate, zeros_dtype};
 
 use crate::ops;
-use crate::pass::{Group, Pass};
-
-/// Joins the outputs `[rows, len, …]` of all groups to `[N, width]`.
-pub(super) fn by_group(
-    pass: &Pass,
-    mut output_of: impl FnMut(&Group) -> Result<Array, Exception>,
-) -> Result<Array, Exception> {
-    let mut outputs = Vec::with_capacity(pass.groups.len());
-    for group in &pass.groups {
-        outputs.push(output_of(group)?.reshape(&[group.rows * group.len, -1])?);
-    }
-    concatenate(&outputs, 0)
-}
-
-/// Some columns of a group's tokens in `[N, width]`, as `[rows, len, columns]`.
-pub(super) fn columns_of(all: &Array, group: &Group, columns: Range<i32>) -> Result<Array, Exception> {
-    let end = group.first + group.rows * group.len;
-    ops::slice(all, &[group.first, columns.start], &[end, columns.end])?.reshape(&[group.rows, group.len, -1])
-}
 
 /// Cuts `[rows, len, heads, width]` into `[count, rows, heads, chunk_len, width]`. The last chunk is filled with zeros,
 /// which neither write to a state nor decay it.

@@ -6,13 +6,12 @@ use mlx_rs::ops::{broadcast_to, concatenate, sigmoid};
 use mlx_rs::{Array, Dtype};
 use pomona_store::config::LightningConfig;
 
-use super::chunks::{by_group, columns_of};
 use super::scan::Scan;
 use crate::backend::Backend;
 use crate::blocks::linear::Joined;
 use crate::blocks::{Linear, Rope};
 use crate::ops;
-use crate::pass::Pass;
+use crate::pass::{Pass, by_group, columns_of};
 use crate::state_write::StateInputs;
 use crate::states::States;
 

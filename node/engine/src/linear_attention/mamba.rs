@@ -6,14 +6,13 @@ use mlx_rs::ops::{logaddexp, maximum, minimum};
 use mlx_rs::{Array, Dtype};
 use pomona_store::config::MambaConfig;
 
-use super::chunks::{by_group, columns_of};
 use super::scan::Scan;
 use crate::backend::Backend;
 use crate::blocks::Linear;
 use crate::blocks::activation::{precise_swiglu, silu};
 use crate::conv::{after_past, convolve};
 use crate::ops;
-use crate::pass::Pass;
+use crate::pass::{Pass, by_group, columns_of};
 use crate::state_write::StateInputs;
 use crate::states::States;
 
