@@ -149,7 +149,7 @@ impl Affinity {
         target: Option<NodeId>,
         now: Duration,
     ) -> Vec<NodeId> {
-        let (_, known) = self.known_holders((request, hashes), target, now);
+        let (_, known) = self.known_holders((request, hashes), target, |_| true, now);
         let known = known.into_iter().map(|(node, _)| node);
         let sources = request.hints.kv_source.into_iter().chain(known);
         sources.filter(|node| Some(*node) != target).collect()
@@ -165,11 +165,10 @@ impl Affinity {
         holders: Holders<'_>,
         now: Duration,
     ) -> Vec<NodeId> {
-        let (at_target, mut known) = self.known_holders((request, hashes), Some(target), now);
-        let warm = self.warm(hashes, now);
         // A source sees the prompt, which an old hit justifies only at a rack machine.
-        let is_trusted = |node: &NodeId| warm.contains_key(node) || holders.replicas.contains(node);
-        known.retain(|(node, _)| (holders.is_live)(*node) && is_trusted(node));
+        let is_rack = |node| holders.replicas.contains(&node);
+        let (at_target, mut known) = self.known_holders((request, hashes), Some(target), is_rack, now);
+        known.retain(|(node, _)| (holders.is_live)(*node));
         let longest = known.first().map_or(at_target, |(_, tokens)| *tokens);
         let prompt = request.prompt.len();
         let missing = prompt.saturating_sub(longest);
@@ -177,9 +176,7 @@ impl Affinity {
         let is_guessed = request.class != Class::Batch
             && request.has_long_context()
             && missing >= limits::KV_TRANSFER_TOKENS.max(prompt / USUAL_GROWTH_DIVISOR);
-        let standby = self
-            .standby(hashes)
-            .filter(|node| holders.replicas.contains(node));
+        let standby = self.standby(hashes).filter(|node| is_rack(*node));
         let replicas = holders.replicas.iter().copied().filter(|_| is_guessed);
         let guesses: Vec<NodeId> = standby.into_iter().chain(replicas).collect();
         let known: Vec<NodeId> = known.into_iter().map(|(node, _)| node).collect();
@@ -200,11 +197,13 @@ impl Affinity {
         long.rev().find_map(|mark| self.seen.get(mark)?.standby)
     }
 
-    /// Tokens that the target has, and the nodes with no fewer that are worth asking, best first.
+    /// Tokens that the target has, and the nodes with no fewer that are worth asking, best first. A node without a
+    /// recent hit counts only if it `may_be_old`.
     fn known_holders(
         &self,
         (request, hashes): (&Request, &PrefixHashes),
         target: Option<NodeId>,
+        may_be_old: impl Fn(NodeId) -> bool,
         now: Duration,
     ) -> (usize, Vec<(NodeId, usize)>) {
         if !request.has_long_context() {
@@ -222,6 +221,7 @@ impl Affinity {
             .iter()
             .map(|(node, hit)| (*node, hit.tokens as usize))
             .filter(|(node, tokens)| *tokens >= least(node))
+            .filter(|(node, _)| warm.contains_key(node) || may_be_old(*node))
             .collect();
         holders.sort_by_key(|(node, tokens)| {
             let record = self.seen.get(&hashes.hashes[tokens / BLOCK_TOKENS - 1]);
