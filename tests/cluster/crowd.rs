@@ -1,5 +1,5 @@
 //! A crowd of batch clients arrives within a second at nodes with real engines, while a person and a health check keep
-//! asking the first node. Runs with the default queues, then with those of docs/routing.md that refuse quickly.
+//! asking the first node. Runs with the default queues, then with those of docs/concepts/routing.md that refuse quickly.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -12,7 +12,7 @@ const RERANKER: &str = "cross-encoder/ms-marco-MiniLM-L6-v2";
 
 /// The lines of the manual's first block for Open WebUI, which is also what the dashboard shows.
 fn recipe() -> Vec<String> {
-    let manual = fs::read_to_string(root().join("docs/clients.md")).unwrap();
+    let manual = fs::read_to_string(root().join("docs/guides/clients.md")).unwrap();
     let (_, section) = manual.split_once("\n## Open WebUI\n").unwrap();
     let block = section.split("```").nth(1).unwrap();
     block.lines().map(str::to_owned).collect()

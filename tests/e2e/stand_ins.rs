@@ -1,5 +1,5 @@
 //! Stand-ins for servers that do not run here, adopted: mlx-batch-server and macMLX, as far as what they speak is
-//! documented. docs/platforms.md says that neither was the real one. The stand-in for Ollama follows 0.24.0's answers.
+//! documented. docs/reference/platforms.md says that neither was the real one. The stand-in for Ollama follows 0.24.0's answers.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};

@@ -1,4 +1,4 @@
-//! Runs the commands of `docs/guide.md` on machines in network namespaces. After each section all machines restart, and
+//! Runs the commands of `docs/start/guide.md` on machines in network namespaces. After each section all machines restart, and
 //! all checks so far run again. `cargo xtask test journeys` uses real engines, and holds times to their limit.
 #![allow(
     clippy::unwrap_used,
@@ -52,7 +52,7 @@ fn main() -> ExitCode {
 }
 
 fn follow_the_guide() {
-    let page = std::fs::read_to_string(root().join("docs/guide.md")).unwrap();
+    let page = std::fs::read_to_string(root().join("docs/start/guide.md")).unwrap();
     let sections = transcript::sections(&page);
     let headings = Vec::from_iter(sections.iter().map(|section| section.heading.as_str()));
     assert_eq!(headings, STEPS.map(|(heading, _)| heading));
@@ -90,7 +90,7 @@ fn follow_the_guide() {
 
     assert!(
         mismatches.is_empty(),
-        "docs/guide.md differs:\n\n{}",
+        "docs/start/guide.md differs:\n\n{}",
         mismatches.join("\n")
     );
     // The short form shares its machine, and only notices a timer that is missing or far too long.

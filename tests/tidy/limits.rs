@@ -43,7 +43,7 @@ fn limits_table_matches_the_code() {
             format!("{} s", limits::BODY_READ_TIMEOUT.as_secs()),
         ),
     ];
-    let page = std::fs::read_to_string(root().join("docs/api.md")).unwrap();
+    let page = std::fs::read_to_string(root().join("docs/reference/api.md")).unwrap();
     let (_, section) = page.split_once("\n## Limits\n").unwrap();
     let lines = section.lines().skip_while(|line| !line.starts_with("|---"));
     let rows = lines.skip(1).take_while(|line| line.starts_with('|'));

@@ -313,9 +313,12 @@ fn no_todo_markers_remain() {
 
 #[test]
 fn every_variable_that_is_read_is_documented() {
-    let page = fs::read_to_string(root().join("docs/configuration.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/reference/configuration.md")).unwrap();
     for (name, _) in pomona_cluster_config::VARIABLES {
-        assert!(page.contains(name), "{name} is not in docs/configuration.md");
+        assert!(
+            page.contains(name),
+            "{name} is not in docs/reference/configuration.md"
+        );
     }
 }
 
@@ -363,7 +366,7 @@ fn manual_links_resolve() {
 
 #[test]
 fn every_route_is_documented_with_its_access() {
-    let page = fs::read_to_string(root().join("docs/api.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/reference/api.md")).unwrap();
     for row in pomona_api::ROUTES {
         let path = row
             .path
@@ -372,7 +375,7 @@ fn every_route_is_documented_with_its_access() {
             .replace("{class}", "CLASS")
             .replace("{key}", "KEY")
             .replace("{node}", "NODE");
-        assert!(page.contains(&path), "{path} is not in docs/api.md");
+        assert!(page.contains(&path), "{path} is not in docs/reference/api.md");
         assert!(
             matches!(row.open_to, "everybody" | "loopback" | "operator"),
             "{path}"
@@ -392,7 +395,7 @@ fn every_route_is_documented_with_its_access() {
 
 #[test]
 fn the_manual_lists_exactly_the_admin_routes_with_their_access() {
-    let page = fs::read_to_string(root().join("docs/admin-api.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/reference/admin-api.md")).unwrap();
     let rows = page
         .lines()
         .filter(|line| line.contains(" /admin/v1/") && line.starts_with("| `"));

@@ -1,5 +1,5 @@
 //! `cargo xtask bench`: ratios against a named peer in one run. Raw samples are kept beside the
-//! table in `docs/benchmarks/`; the last line is one JSON object with every figure.
+//! table in `docs/reference/benchmarks/`; the last line is one JSON object with every figure.
 
 pub(crate) mod agent;
 mod before;
@@ -70,7 +70,7 @@ pub(crate) enum Kind {
     /// 4-bit models at real size against mlx-lm on an NVIDIA GPU. Without one, packs a folder that measures on another machine, without
     /// network and Rust.
     Gpu,
-    /// Rewrite docs/benchmarks.md and README's figures from the results in docs/benchmarks, such as those of another machine.
+    /// Rewrite docs/reference/benchmarks.md and README's figures from the results in docs/reference/benchmarks, such as those of another machine.
     Page,
     /// Latency that coordinator and QUIC add, with the echo engine, and requests per second that one
     /// coordinator core handles.

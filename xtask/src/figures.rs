@@ -1,4 +1,4 @@
-//! Stores the results of benchmarks in `docs/benchmarks/`, and formats their figures.
+//! Stores the results of benchmarks in `docs/reference/benchmarks/`, and formats their figures.
 
 mod page;
 mod readme;
@@ -21,7 +21,7 @@ type Row<'a> = (&'a str, &'a str, &'a Value);
 
 /// Keeps a result with its raw samples, and writes the page and README's table anew.
 pub(crate) fn keep(name: &str, notes: &[&str], figures: &Value, raw: &Value) -> anyhow::Result<()> {
-    let folder = crate::root().join("docs/benchmarks");
+    let folder = crate::root().join("docs/reference/benchmarks");
     fs::create_dir_all(&folder)?;
     write(&folder.join(format!("{name}.json")), name, notes, figures, raw)?;
     write_page()
@@ -29,7 +29,7 @@ pub(crate) fn keep(name: &str, notes: &[&str], figures: &Value, raw: &Value) -> 
 
 /// Writes the page and README's table from what is kept.
 pub(crate) fn write_page() -> anyhow::Result<()> {
-    fs::write(crate::root().join("docs/benchmarks.md"), page::page()?)?;
+    fs::write(crate::root().join("docs/reference/benchmarks.md"), page::page()?)?;
     let path = crate::root().join("README.md");
     let text = fs::read_to_string(&path).context("cannot read README.md")?;
     Ok(fs::write(path, readme::update(&text)?)?)

@@ -77,7 +77,7 @@ enum Command {
     CheckDarwin,
     /// Format the sources of Rust and of the page.
     Fix,
-    /// Run a benchmark, and write its results to `docs/benchmarks`.
+    /// Run a benchmark, and write its results to `docs/reference/benchmarks`.
     Bench {
         /// The benchmark to run.
         kind: bench::Kind,

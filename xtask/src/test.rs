@@ -328,9 +328,10 @@ fn install(built: &Built, report: &mut Report) -> anyhow::Result<()> {
 
 fn page_with_pictures(built: &Built) -> anyhow::Result<Command> {
     let mut command = alone(built, selection::PAGE.filterset)?;
-    command
-        .envs(page::test_variables(page::browser()?)?)
-        .env("POMONA_TEST_SCREENSHOTS", crate::root().join("docs/page"));
+    command.envs(page::test_variables(page::browser()?)?).env(
+        "POMONA_TEST_SCREENSHOTS",
+        crate::root().join("docs/guides/dashboard"),
+    );
     Ok(command)
 }
 

@@ -42,7 +42,7 @@ pub(crate) struct Candidate {
     value_heads: u64,
 }
 
-/// Best first. docs/models.md has the sources of the sizes.
+/// Best first. docs/reference/models.md has the sources of the sizes.
 static CANDIDATES: [Candidate; 4] = [
     Candidate {
         name: "mlx-community/Qwen3.8-27B-4bit",

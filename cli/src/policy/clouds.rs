@@ -75,7 +75,7 @@ fn tokens_of(text: &str) -> anyhow::Result<u64> {
 fn show(listed: &Clouds) {
     if listed.clouds.is_empty() {
         tables::say(
-            "No cloud is configured: add [cloud.NAME] to the configuration of coordinators (docs/clouds.md).",
+            "No cloud is configured: add [cloud.NAME] to the configuration of coordinators (docs/guides/clouds.md).",
         );
     } else {
         let rows = listed.clouds.iter().map(row).collect();

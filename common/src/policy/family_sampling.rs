@@ -1,5 +1,5 @@
 //! Sampling that makers recommend for a model family, for models whose files have none.
-//! docs/models.md has the sources.
+//! docs/reference/models.md has the sources.
 
 use crate::policy::sampling_defaults::SamplingDefaults;
 
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn recommendations_are_valid_and_in_the_manual() {
-        let manual = include_str!("../../../docs/models.md");
+        let manual = include_str!("../../../docs/reference/models.md");
         for family in FamilySampling::ALL {
             let values = family.values();
             let setting = |(field, _): &(&str, f64)| format!("{field}={}", values.get(field).unwrap());

@@ -47,7 +47,7 @@ pub use text::text_bundle;
 pub use vision::{VisionFolder, vision_spec};
 
 /// What to do about a model that the engine cannot follow.
-const SUPPORTED_MODELS_HINT: &str = "docs/models.md lists the supported models";
+const SUPPORTED_MODELS_HINT: &str = "docs/reference/models.md lists the supported models";
 
 /// Adds the way out to the refusal of an embedding model or reranker.
 fn with_working_encoders(problem: &str) -> String {

@@ -1,4 +1,4 @@
-//! The simulated models and their costs. Sizes are those of docs/models.md.
+//! The simulated models and their costs. Sizes are those of docs/reference/models.md.
 
 use clap::ValueEnum;
 use pomona_common::machine::speed::Staging;

@@ -106,7 +106,7 @@ fn selected(selection: Option<&str>) -> anyhow::Result<Vec<&str>> {
 
 /// The stored figures and samples. Each model's samples get the conditions of their own run.
 fn stored() -> anyhow::Result<(Value, Value)> {
-    let file = fs::read(crate::root().join("docs/benchmarks/families.json"))?;
+    let file = fs::read(crate::root().join("docs/reference/benchmarks/families.json"))?;
     let mut result: Value = serde_json::from_slice(&file)?;
     let (mut figures, mut raw) = (result["figures"].take(), result["raw"].take());
     if let Some(figures) = figures.as_object_mut() {

@@ -83,7 +83,7 @@ pub(super) fn gpu(options: &Options, rounds: usize) -> anyhow::Result<()> {
     if figures::gpu().is_none() {
         println!(
             "There is no NVIDIA GPU here. Copy {} to a machine that has one, with CUDA 13 and Python {} with \
-             transformers. Run `./xtask bench gpu` in it there, bring its gpu*.json to docs/benchmarks, and run \
+             transformers. Run `./xtask bench gpu` in it there, bring its gpu*.json to docs/reference/benchmarks, and run \
              `cargo xtask bench page`.",
             packed.display(),
             folder::PYTHON
@@ -95,7 +95,10 @@ pub(super) fn gpu(options: &Options, rounds: usize) -> anyhow::Result<()> {
     for (part, file) in [(Part::Comparison, "gpu.json"), (Part::Steps, steps::FILE)] {
         let results = packed.join(file);
         if options.parts.contains(&part) && options.out.is_none() && results.exists() {
-            fs::copy(results, crate::root().join("docs/benchmarks").join(file))?;
+            fs::copy(
+                results,
+                crate::root().join("docs/reference/benchmarks").join(file),
+            )?;
             figures::write_page()?;
         }
     }

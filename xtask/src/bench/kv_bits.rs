@@ -12,7 +12,7 @@ use super::{DISK_CACHE_OFF, SPECULATION_OFF, work_folder};
 use crate::{load, model};
 
 /// Prose that is newer than the models.
-const TEXT: &str = "docs/laptops.md";
+const TEXT: &str = "docs/concepts/laptops.md";
 /// Characters of the prompt whose prefill is timed, about 1,500 tokens.
 const TIMED_CHARS: usize = 5_500;
 const DECODED_TOKENS: u32 = 48;

@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn the_page_matches_the_stored_results() {
-        let written = fs::read_to_string(crate::root().join("docs/benchmarks.md")).unwrap();
+        let written = fs::read_to_string(crate::root().join("docs/reference/benchmarks.md")).unwrap();
         assert!(written == page().unwrap(), "run `cargo xtask bench page`");
     }
 }

@@ -34,7 +34,7 @@ pub(super) fn load(template: &str) -> anyhow::Result<(&str, Vec<Section<'_>>)> {
         let (name, template) = part
             .split_once(" -->\n")
             .context("an unclosed comment in a template")?;
-        let path = crate::root().join(format!("docs/benchmarks/{name}.json"));
+        let path = crate::root().join(format!("docs/reference/benchmarks/{name}.json"));
         if !path.exists() {
             continue;
         }

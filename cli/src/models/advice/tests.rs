@@ -1,7 +1,7 @@
 use super::*;
 
 const GIB: u64 = 1 << 30;
-const MANUAL: &str = include_str!("../../../../docs/models.md");
+const MANUAL: &str = include_str!("../../../../docs/reference/models.md");
 const MACS_HEADER: &str = "| chip | memory, GB | model | first token after | fits, but is too slow |";
 const NEW_OS: &str = "Darwin 26.2 25C56";
 /// The manual's names of [`CANDIDATES`].

@@ -197,7 +197,7 @@ fn models_of_the_manual() -> Vec<(&'static str, DecoderConfig, f64)> {
 
 #[test]
 fn usable_contexts_match_the_manual() {
-    let manual = include_str!("../../../../docs/models.md");
+    let manual = include_str!("../../../../docs/reference/models.md");
     let mut missing = Vec::new();
     for (name, config, billions) in models_of_the_manual() {
         // A head is about one more layer.
@@ -222,7 +222,7 @@ fn usable_contexts_match_the_manual() {
     }
     assert!(
         missing.is_empty(),
-        "docs/models.md lacks:\n{}",
+        "docs/reference/models.md lacks:\n{}",
         missing.join("\n")
     );
 }

@@ -140,7 +140,7 @@ mod tests {
 
     use super::*;
 
-    /// The 4-bit weights are those of docs/models.md. The GPU may use three quarters of the memory.
+    /// The 4-bit weights are those of docs/reference/models.md. The GPU may use three quarters of the memory.
     #[test]
     fn budgets_match_a_32_gb_mac() {
         let budget =

@@ -132,7 +132,7 @@ pub(super) fn cluster(facts: &Facts) -> Vec<Finding> {
             }
             all.extend(only_coordinator(status));
             all.extend(models(status));
-            let advice = "update one machine after the other: see docs/upgrading.md";
+            let advice = "update one machine after the other: see docs/guides/upgrading.md";
             let others = crate::inspect::versions::others(status);
             all.extend(others.map(|others| finding(Level::Warning, "versions", others, advice)));
         }

@@ -42,7 +42,10 @@ const FILES: &[(&str, &str)] = &[
     embed!("views/timeline.js"),
     embed!("views/usage.js"),
     // The page shows the manual's own settings for each tool.
-    ("clients.md", include_str!("../../../../../docs/clients.md")),
+    (
+        "clients.md",
+        include_str!("../../../../../docs/guides/clients.md"),
+    ),
 ];
 
 pub(crate) async fn index() -> Response {
