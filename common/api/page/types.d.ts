@@ -3,7 +3,7 @@
 /** One event of `common/api/src/endpoint/page/events.rs`. */
 interface PageEvent {
   endpoint: Endpoint;
-  cluster: { nodes?: Mac[]; moves?: Move[]; former?: Record<string, string>; error?: string } | null;
+  cluster: { nodes?: Mac[]; moves?: Move[]; flows?: Flow[]; former?: Record<string, string>; error?: string } | null;
 }
 
 interface Endpoint {
@@ -50,6 +50,8 @@ interface Totals {
 interface UsageRecord {
   request: string;
   at_ms: number;
+  /** The id of its API key; `keys` of the admin API has the name. */
+  key?: string | null;
   model: string;
   class: string;
   class_reason: string;
@@ -146,6 +148,10 @@ interface Mac {
   shed: { level: string; since_s: number; reason: string } | null;
   stalled: { requests: number; reason: string; next: string } | null;
   comfort_watts: number | null;
+  /** Null while it is not connected, like `address`. */
+  version?: string | null;
+  /** The IP address from which it is connected. */
+  address?: string | null;
   report: Readings | null;
   progress?: (Progress & { model: string; is_copy: boolean })[] | null;
 }
@@ -162,7 +168,11 @@ interface Readings {
   memory_available: number | null;
   swap: number | null;
   blocked: string | null;
+  /** Bytes free on the disk with its models. */
+  disk_free?: number | null;
   models: number;
+  /** Names of the loaded models. */
+  loaded?: string[];
   slots: number | null;
   classes: { class: string; running: number; waiting: number; tokens: number }[];
 }
@@ -174,6 +184,50 @@ interface Move {
   from: string;
   to: string;
   tokens: number;
+}
+
+/** Answers that run now. Local ones have `from === to`. */
+interface Flow {
+  /** The node whose endpoint the client called; null for a coordinator's endpoint and for batch jobs. */
+  from: string | null;
+  /** The node that generates them. */
+  to: string;
+  class: string;
+  requests: number;
+}
+
+/** Usage in the step that begins at `at_s`. TTFT leaves batch out. */
+interface Bucket {
+  at_s: number;
+  requests: number;
+  /** Includes `cached_tokens`. */
+  prompt_tokens: number;
+  cached_tokens: number;
+  completion_tokens: number;
+  ttft_p50_ms: number | null;
+  ttft_p95_ms: number | null;
+  joules: number | null;
+}
+
+/** Every step from the start until now, oldest first, empty ones included. */
+interface UsageSeries {
+  step_s: number;
+  total: Bucket;
+  buckets: Bucket[];
+}
+
+/** An item of `admin/src/attention.rs`. Commands in its texts are in backticks. */
+interface AttentionItem {
+  severity: "bad" | "warn";
+  node: string | null;
+  problem: string;
+  remedy: string;
+}
+
+/** An answer of `admin/src/history.rs`. */
+interface NodeHistories {
+  series: string;
+  nodes: Record<string, [age_s: number, step_s: number, mean: number, max: number][]>;
 }
 
 interface PlannedModel {
@@ -192,6 +246,7 @@ interface GateEvent {
 
 /** Answers of the admin API, by path. */
 interface AdminData {
+  "attention": { items: AttentionItem[] };
   "batches": BatchJob[];
   "clouds": {
     clouds: { name: string; month: { money: string; requests: number }; approval: { monthly_money: string } | null }[];
@@ -212,6 +267,10 @@ interface AdminData {
   "usage": { latest: UsageRecord[]; month: Totals[] };
   "plan": { models: PlannedModel[] };
   "plan/moves": { history: { at_s: number; moves: { model: string; name: string; do: string; reason: string }[] }[] };
+  /** The start and the step are in seconds, and multiples of 900. */
+  [path: `usage/series/${number}/${number}`]: UsageSeries;
+  [path: `history/${string}/${number}`]: NodeHistories;
+  [path: `nodes/${string}/history/${string}/${number}`]: NodeHistories;
   [path: `plan/explain/${string}`]: { nodes: { node: string; name: string; why: string }[] };
 }
 
