@@ -2,12 +2,28 @@
 
 const WHOLE = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const PRECISE = new Intl.NumberFormat("en", { maximumSignificantDigits: 2 });
+const COMPACT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 const TIME = new Intl.DateTimeFormat(undefined, { timeStyle: "medium" });
 const DATE = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "short" });
 
 /** @param {number | null | undefined} value */
 export const number = (value, unit = "") =>
   value == null ? "–" : `${(value < 10 ? PRECISE : WHOLE).format(value)}${unit && "\u00a0"}${unit}`;
+
+/** @param {number} value */
+export const compact = (value) => COMPACT.format(value);
+
+/** @param {number | null | undefined} ms */
+export const latency = (ms) => ms != null && ms >= 1000 ? number(ms / 1000, "s") : number(ms, "ms");
+
+/** @param {number} amount @param {string} noun One whose plural ends in s. */
+export const count = (amount, noun) => `${number(amount)} ${noun}${amount === 1 ? "" : "s"}`;
+
+/** The local midnight that began the day of `atS`, or one of the days before. @param {number} atS */
+export function midnight(atS, daysBefore = 0) {
+  const at = new Date(1000 * atS);
+  return new Date(at.getFullYear(), at.getMonth(), at.getDate() - daysBefore).getTime() / 1000;
+}
 
 /** @param {number | null} bytes */
 export function size(bytes) {

@@ -4,32 +4,25 @@ import { identity } from "./access.js";
 import { credentials, events, messageOf, PREFIX, Refusal, request, setCredentials } from "./api.js";
 import { h, patch } from "./dom.js";
 import { changed, loadHistory, receive, report, state } from "./state.js";
-import { batches } from "./views/batches.js";
+import { activity } from "./views/activity.js";
 import { chat } from "./views/chat.js";
-import { connect } from "./views/connect.js";
 import { keys } from "./views/keys.js";
 import { macs } from "./views/macs.js";
 import { models } from "./views/models.js";
-import { rented } from "./views/rented.js";
-import { requests } from "./views/requests.js";
-import { running } from "./views/running.js";
-import { timeline } from "./views/timeline.js";
-import { usage } from "./views/usage.js";
-import { badge, field, form, hint } from "./widgets.js";
+import { overview } from "./views/overview.js";
+import { badge, field, form, hint, panel, primary } from "./widgets.js";
 
-const VIEWS = Object.entries({
-  connect,
-  macs,
-  running,
-  requests,
-  batches,
-  models,
-  timeline,
-  rented,
-  keys,
-  usage,
-  chat,
-});
+const VIEWS = Object.entries({ overview, macs, models, chat, activity, keys });
+/** Where bookmarks of released versions lead. */
+const FORMER_VIEWS = new Map([
+  ["#connect", "#overview"],
+  ["#running", "#overview"],
+  ["#rented", "#macs"],
+  ["#batches", "#activity/jobs"],
+  ["#requests", "#activity/requests"],
+  ["#timeline", "#activity/events"],
+  ["#usage", "#keys"],
+]);
 /** @type {Record<string, string>} */
 const ROLE_LABELS = { "": "signed in", node: "node", rented: "rented node" };
 const RECONNECT_DELAY_MS = 2000;
@@ -62,6 +55,8 @@ follow();
 
 async function navigate() {
   state.notice = "";
+  const successor = FORMER_VIEWS.get(location.hash);
+  if (successor) history.replaceState(null, "", successor);
   const secret = new URLSearchParams(location.hash.slice(1)).get("secret");
   if (secret) {
     history.replaceState(null, "", `${PREFIX}/`);
@@ -133,7 +128,8 @@ function draw() {
   const role = identity()?.role ?? "";
   // A rented Mac is always refused the overview, which is no outage.
   const problem = role === "rented" && state.isConnected ? "" : state.problem;
-  const [current, view] = VIEWS.find(([name]) => location.hash === `#${name}`) ?? VIEWS[0];
+  const [chosen, subpath] = route();
+  const [current, view] = VIEWS.find(([name]) => name === chosen) ?? VIEWS[0];
   const links = VIEWS.map(([name, { label }]) =>
     h("a", { href: `#${name}`, "aria-current": name === current && "page" }, label)
   );
@@ -151,14 +147,24 @@ function draw() {
     ),
     h(
       "main",
-      { key: current },
-      h("h1", {}, view.question),
+      { key: `${current}/${subpath}`, class: `view-${current}` },
+      h("h1", {}, view.title?.(subpath) ?? view.label),
       h("p", { role: "alert" }, problem),
       h("p", { role: "status" }, notice),
-      endpoint && isOpen ? view.render(endpoint) : signInForm(view),
+      endpoint && isOpen ? view.render(endpoint, subpath) : signInForm(view),
     ),
   ]);
   if (wasAtEnd) page.scrollTop = page.scrollHeight;
+}
+
+/** The view's name in the address, and what follows it. */
+function route() {
+  const [name, ...rest] = location.hash.slice(1).split("/");
+  try {
+    return [name, decodeURIComponent(rest.join("/"))];
+  } catch {
+    return [name, rest.join("/")];
+  }
 }
 
 /** @param {View} view */
@@ -170,11 +176,11 @@ function signInForm(view) {
     pattern: "\\s*sk-pomona-[!-~]+\\s*",
     title: "sk-pomona-…",
   });
-  return h(
-    "section",
-    { class: "card", key: "sign-in" },
+  const ways = panel(
+    "Sign in",
     hint("To sign in, run ", h("code", {}, "pomona page"), " on a coordinator's machine or an operator's Mac."),
     view.openTo !== "operator" &&
-      form(({ key }) => signIn({ authorization: `Bearer ${key}` }), key, h("button", {}, "Sign in")),
+      form(({ key }) => signIn({ authorization: `Bearer ${key}` }), key, primary("Sign in", null)),
   );
+  return h("div", { key: "sign-in" }, ways);
 }

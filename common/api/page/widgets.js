@@ -12,9 +12,48 @@ export const noModel = () => hint("There is no model yet: ", h("a", { href: "#mo
 /** @param {string} word @param {string} tone */
 export const badge = (word, tone) => h("span", { class: `badge ${tone}` }, word);
 
-/** @param {string} text @param {() => unknown} onclick @param {string} [subject] */
-export const button = (text, onclick, subject) =>
-  h("button", { type: "button", onclick, "aria-label": subject && `${text} ${subject}` }, text);
+/**
+ * @param {string} [kind]
+ * @returns {(text: string, onclick: (() => unknown) | null, subject?: string) => VNode} Without `onclick` it submits.
+ */
+const buttonOf = (kind) => (text, onclick, subject) =>
+  h("button", { class: kind, type: onclick && "button", onclick, "aria-label": subject && `${text} ${subject}` }, text);
+
+export const button = buttonOf();
+export const primary = buttonOf("primary");
+export const danger = buttonOf("danger");
+
+/** @param {string} title @param {...Child} children */
+export const panel = (title, ...children) =>
+  h("section", { class: "card", "aria-label": title }, h("h2", {}, title), children);
+
+/** @param {string} title @param {...Child} children */
+export const empty = (title, ...children) => h("div", { class: "empty" }, h("strong", {}, title), children);
+
+/** @param {string} label @param {Child} value @param {Child} [detail] */
+export const stat = (label, value, detail) =>
+  h("p", { class: "stat" }, h("span", {}, label), " ", h("b", {}, value), " ", h("small", {}, detail));
+
+/** @param {Record<string, Child>} values */
+export const facts = (values) =>
+  h("dl", {}, Object.entries(values).map(([name, value]) => value && [h("dt", {}, name), h("dd", {}, value)]));
+
+/**
+ * A bar below a label, which has to state the values. The bar stays empty while either is unknown.
+ * @param {Child} label @param {number | null | undefined} used @param {number | null | undefined} total
+ */
+export function gauge(label, used, total, tone = "") {
+  const percent = used && total ? Math.min(100, Math.ceil(100 * used / total)) : 0;
+  return h(
+    "div",
+    { class: "gauge" },
+    h("span", {}, label),
+    h("svg", { class: tone, "aria-hidden": "true" }, h("rect", { width: `${percent}%`, height: "100%" })),
+  );
+}
+
+/** A message of the API, with the commands that it quotes in backticks as code. @param {string} message */
+export const withCode = (message) => message.split("`").map((part, nth) => nth % 2 ? h("code", {}, part) : part);
 
 /** @param {string} text @param {string} subject */
 export const submit = (text, subject) => h("button", { "aria-label": `${text} ${subject}` }, text);
