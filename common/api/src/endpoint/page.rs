@@ -3,6 +3,7 @@
 mod admin;
 mod events;
 mod files;
+mod markdown;
 mod pull;
 
 use std::path::{Path, PathBuf};
@@ -47,6 +48,7 @@ struct Page<B> {
     admin: Router,
     viewers: Arc<Semaphore>,
     operators: Arc<Semaphore>,
+    markdown_threads: Arc<Semaphore>,
     pull: watch::Sender<pull::Pull>,
 }
 
@@ -56,6 +58,7 @@ pub(crate) fn routes<B: Backend>(backend: Arc<B>, state: &Path, admin: Router) -
         .route("/page/session", post(sign_in::<B>))
         .route("/page/pulls/{*id}", post(pull::start::<B>))
         .route("/page/pulls", delete(pull::cancel::<B>))
+        .route("/page/markdown", post(markdown::parse::<B>))
         .route("/page/events", get(events::events::<B>));
     for row in ROUTES.iter().filter(|row| row.path.starts_with(admin::PREFIX)) {
         if let Ok(Ok(method)) = row.method.parse::<Method>().map(MethodFilter::try_from) {
@@ -68,6 +71,7 @@ pub(crate) fn routes<B: Backend>(backend: Arc<B>, state: &Path, admin: Router) -
         admin,
         viewers: Arc::new(Semaphore::new(MAX_VIEWERS)),
         operators: Arc::new(Semaphore::new(MAX_OPERATORS)),
+        markdown_threads: Arc::new(Semaphore::new(markdown::THREADS)),
         pull: watch::Sender::default(),
     }))
 }

@@ -105,6 +105,7 @@ pub const ROUTES: &[RouteRow] = &[
     row("GET", "/page/files/{*id}", EVERYBODY, "none"),
     row("POST", "/page/session", EVERYBODY, "redeems a secret"),
     row("GET", "/page/events", LOOPBACK, "none"),
+    row("POST", "/page/markdown", LOOPBACK, "none"),
     row("GET", "/page/admin/batches", OPERATOR, "none"),
     row("GET", "/page/admin/clouds", OPERATOR, "none"),
     row("GET", "/page/admin/gates", OPERATOR, "none"),

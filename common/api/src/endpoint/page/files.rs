@@ -7,7 +7,7 @@ use axum::response::{IntoResponse, Response};
 /// Allows nothing from other origins, and no way to turn text into markup or code. The hash is of the script in
 /// `index.html`.
 const POLICY: &str = "default-src 'none'; script-src 'self' 'sha256-f8WfsotXFeBiB3H1YIlrAkCVDiyiCyZQPuxwlbf/2TU='; \
-    style-src 'self'; img-src 'self'; connect-src 'self'; \
+    style-src 'self'; img-src 'self' data:; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 macro_rules! embed {
