@@ -99,6 +99,7 @@ impl Caller {
             command if self.role(state) == Role::Operator => Ok(command),
             // A node revokes itself when it leaves.
             Command::SetComfort { node, .. } | Command::RevokeNode { node, .. } if node == own => Ok(command),
+            Command::StopModel { node, .. } if node == Some(own) => Ok(command),
             Command::SetAvailability { node, availability } if node == own => {
                 let until_s = match availability {
                     Availability::Open => None,

@@ -32,6 +32,12 @@ pub const HOLDINGS: Endpoint<(), NodeHoldings, 1> =
 /// Forgets that a node's engine was killed with a model.
 pub const FORGIVE_KILLS: Endpoint<(), Changed, 2> =
     Endpoint::delete("/admin/v1/nodes/{node}/kills/{*model}", Access::Operator);
+/// Unloads a model from a node when its answers there have ended, until a request needs it.
+pub const STOP_ON_NODE: Endpoint<(), Changed, 2> =
+    Endpoint::put("/admin/v1/nodes/{node}/stops/{*name}", Access::OwnNode);
+/// The same on every node.
+pub const STOP_EVERYWHERE: Endpoint<(), Changed, 1> =
+    Endpoint::put("/admin/v1/stops/{*name}", Access::Operator);
 
 pub(crate) const ROUTES: &[Route] = &[
     PLAN.route,
@@ -42,6 +48,8 @@ pub(crate) const ROUTES: &[Route] = &[
     SET_AVAILABILITY.route,
     HOLDINGS.route,
     FORGIVE_KILLS.route,
+    STOP_ON_NODE.route,
+    STOP_EVERYWHERE.route,
 ];
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -58,6 +58,8 @@ pub fn unavailable_models(
                 "no node stores it".to_owned(),
                 format!("`pomona model pull {model}`, or change the alias"),
             ),
+            // The next request ends the stop.
+            None if state.stops.contains_key(model) => return None,
             None => match absent_holder(state, model) {
                 Some(node) => (
                     format!("{node} holds it and is not connected"),

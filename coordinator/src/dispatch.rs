@@ -2,6 +2,7 @@
 
 mod stages;
 mod standby;
+mod stops;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -242,6 +243,7 @@ impl Dispatcher {
         if let Some(candidates) = self.worth_asking_now(search, hashes) {
             return candidates;
         }
+        self.resume_if_unserved(&search.request.model).await;
         self.expect_replica(&search.request.model).await;
         let state = self.replica.known();
         self.snapshot(&state, search.request).planned(search.request)
@@ -308,6 +310,7 @@ impl Targets for Dispatcher {
             avoid,
             ingress: self.ingress,
         };
+        self.resume_at_ingress(request).await;
         let hashes = PrefixHashes::of(request);
         let candidates = self.worth_asking(search, &hashes).await;
         // Nodes that cannot hold the prompt are not asked, and count as having refused.
@@ -350,6 +353,7 @@ impl Targets for Dispatcher {
     async fn expects_model(&self, request: &Request) -> bool {
         // Reports lag behind: the model may just have been unloaded, or the node learns of its new target after this
         // request.
+        self.resume_if_unserved(&request.model).await;
         self.expect_replica(&request.model).await;
         let state = self.replica.known();
         !self.snapshot(&state, request).planned(request).is_empty()

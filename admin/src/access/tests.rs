@@ -25,6 +25,7 @@ const OWN_NODE: &[&str] = &[
     "POST nodes/{node}/departure",
     "PUT nodes/{node}/availability",
     "PUT nodes/{node}/comfort",
+    "PUT nodes/{node}/stops/{*name}",
 ];
 /// The areas that laptop and rack nodes could read in 0.2.0, `copies`, which `plan` shows too, and those of later versions.
 const READABLE: &[&str] = &[

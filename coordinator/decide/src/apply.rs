@@ -11,6 +11,7 @@ mod membership;
 mod offload;
 mod operators;
 mod placement;
+mod stops;
 mod token_uses;
 mod tokens;
 
@@ -94,6 +95,8 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
         BeginEpoch { now_s } => begin_epoch(state, *now_s),
         NoOp => Reply::Done,
         Batch(command) => batches::apply(state, command),
+        StopModel { model, node, now_s } => stops::stop(state, model, *node, *now_s),
+        ResumeModel { model, node, now_s } => stops::resume(state, model, *node, *now_s),
         UseModels { models, now_s } => placement::use_models(state, models, *now_s),
     }
 }

@@ -300,6 +300,18 @@ pub enum Command {
         role: MachineRole,
         now_s: u64,
     },
+    /// Unloads a model from a node, or with `None` from all, until it is requested again.
+    StopModel {
+        model: ModelName,
+        node: Option<NodeId>,
+        now_s: u64,
+    },
+    /// Ends a model's stop on a node, or with `None` on all, because a request needs it.
+    ResumeModel {
+        model: ModelName,
+        node: Option<NodeId>,
+        now_s: u64,
+    },
 }
 
 impl From<BatchCommand> for Command {

@@ -120,6 +120,9 @@ impl<'a> Planning<'a> {
             for name in targets.flat_map(|target| target.models.keys()) {
                 let why = match self.state.catalogue.get(name) {
                     None => "no longer in the catalogue".to_owned(),
+                    Some(_) if site.is_stopped(name) && !site.node.busy.contains(name) => {
+                        Rejected::Stopped.to_string()
+                    }
                     Some(model) => match site.may_hold(model) {
                         Ok(()) => continue,
                         // Its running answers finish while the new version is copied.

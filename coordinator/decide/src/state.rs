@@ -93,6 +93,8 @@ pub struct ClusterState {
     pub truncation: Sets<Truncation>,
     /// Time of the last restore or recovery, in seconds since 1970; 0 before the first. A count would be set back too.
     pub epoch: u64,
+    /// The nodes on which a model is stopped, with the time of the stop in seconds since 1970. No entry is empty.
+    pub stops: BTreeMap<ModelName, BTreeMap<NodeId, u64>>,
 }
 
 /// A node as the cluster knows it.
@@ -182,6 +184,13 @@ impl ClusterState {
     pub fn is_replaced(&self, model: &ModelName, digests: &ModelDigests) -> bool {
         let history = self.versions.get(model);
         history.is_some_and(|history| history.replaced.contains(digests))
+    }
+
+    /// Whether `pomona stop` keeps a model off a node.
+    pub fn is_stopped_on(&self, model: &ModelName, node: NodeId) -> bool {
+        self.stops
+            .get(model)
+            .is_some_and(|nodes| nodes.contains_key(&node))
     }
 
     /// The service level of a class.

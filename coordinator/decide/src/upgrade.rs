@@ -78,6 +78,7 @@ impl Command {
             | Command::ReadmitNode { .. }
             | Command::RetireCoordinator { .. }
             | Command::GiveBatchesToCoordinator(_) => 19,
+            Command::StopModel { .. } | Command::ResumeModel { .. } => 20,
             Command::Audited(audited) => audited.command.since(),
         }
     }
@@ -93,7 +94,9 @@ impl Command {
 impl ClusterState {
     /// Version that is needed to read it.
     pub fn since(&self) -> u8 {
-        if !self.versions.is_empty()
+        if !self.stops.is_empty() {
+            20
+        } else if !self.versions.is_empty()
             || !self.former_coordinators.is_empty()
             || self.truncation != Sets::default()
             || self.epoch > 0

@@ -5,6 +5,8 @@
 mod copies;
 #[path = "planner/own_copies.rs"]
 mod own_copies;
+#[path = "planner/stops.rs"]
+mod stops;
 
 use std::collections::BTreeSet;
 

@@ -22,7 +22,7 @@ use crate::{TypeConfig, journal};
 /// gates, the three of the keys, the audit log, the sets of fallbacks, the six collections of the clouds with their
 /// log, the sets of service levels, those of aliases, those of sampling overrides, the three collections of
 /// `Operators`, the two collections and the counter of `BatchBook`, the uses of tokens with the
-/// addresses to dial, and the versions of models, former coordinators, sets of truncation and epoch.
+/// addresses to dial, the versions of models, former coordinators, sets of truncation and epoch, and the stops.
 const ADDED: Added<'static> = &[
     (4, &[0; 4]),
     (5, &[0; 2]),
@@ -39,6 +39,7 @@ const ADDED: Added<'static> = &[
     (17, &[0; 3]),
     (18, &[0; 2]),
     (19, &[0; 4]),
+    (20, &[0]),
 ];
 
 /// Encodes a state in the oldest released version that can hold its contents.
@@ -403,6 +404,7 @@ mod tests {
                 ClusterState::default().truncation,
                 ClusterState::default().epoch,
             ))?,
+            encode(&ClusterState::default().stops)?,
         ];
         for ((version, added), empty) in ADDED.iter().zip(empty) {
             assert_eq!(**added, empty[1..], "what version {version} added");

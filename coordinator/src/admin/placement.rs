@@ -27,6 +27,8 @@ pub(super) fn routes() -> Routes {
         .add(&api::CHANGE_POLICY, change_policy)
         .add(&api::SET_PRIVATE, set_private)
         .add(&api::FORGIVE_KILLS, forgive_kills)
+        .add(&api::STOP_ON_NODE, stop_on_node)
+        .add(&api::STOP_EVERYWHERE, stop_everywhere)
 }
 
 /// Finds a model among the `known` ones. The error has the nearest name.
@@ -205,6 +207,38 @@ fn keeps_private(
         )),
         false => Ok(()),
     }
+}
+
+async fn stop_on_node(admin: AdminCaller, [node, name]: [String; 2], (): ()) -> Result<Changed, AdminError> {
+    let node = find(&admin, &node).await?;
+    stop(&admin, &name, Some(node)).await
+}
+
+async fn stop_everywhere(admin: AdminCaller, [name]: [String; 1], (): ()) -> Result<Changed, AdminError> {
+    stop(&admin, &name, None).await
+}
+
+async fn stop(admin: &AdminCaller, name: &str, node: Option<NodeId>) -> Result<Changed, AdminError> {
+    let state = current(admin).await?;
+    // A rented node learns nothing of the models of others.
+    let is_visible = |model: &&ModelName| {
+        admin
+            .rented_node()
+            .is_none_or(|own| state.is_planned_on(model, own))
+    };
+    let known: Vec<&ModelName> = state.catalogue.keys().filter(is_visible).collect();
+    let model = model_named(known.into_iter(), name).map_err(not_found)?;
+    if state
+        .catalogue
+        .get(&model)
+        .is_some_and(|record| record.digests.is_adopted())
+    {
+        return Err(conflict(format!(
+            "`{model}` is in the memory of an adopted server: unload it with that server's own command"
+        )));
+    }
+    let now_s = wall_s();
+    write(admin, Command::StopModel { model, node, now_s }).await
 }
 
 async fn forgive_kills(admin: AdminCaller, [node, name]: [String; 2], (): ()) -> Result<Changed, AdminError> {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use pomona_common::policy::plan::NodeTarget;
 use pomona_common::{ModelName, NodeId, limits};
 
+use super::stops;
 use crate::records::placement::{Availability, Keep, ModelPolicy, PlanMoves, PlanStep};
 use crate::records::reply::Reply;
 use crate::state::ClusterState;
@@ -30,7 +31,8 @@ pub(super) fn set_policy(state: &mut ClusterState, model: &ModelName, policy: &M
         return Reply::Refused("a time to live must be between 1 second and 1 year".into());
     }
     let before = state.placement.policy(model);
-    if before == *policy {
+    let was_stopped = state.stops.remove(model).is_some();
+    if before == *policy && !was_stopped {
         return Reply::Unchanged;
     }
     state.placement.policies.insert(model.clone(), policy.clone());
@@ -53,7 +55,11 @@ pub(super) fn set_availability(state: &mut ClusterState, node: NodeId, availabil
 
 pub(super) fn use_models(state: &mut ClusterState, models: &[ModelName], now_s: u64) -> Reply {
     let mut changed = false;
-    for model in models.iter().filter(|model| state.catalogue.contains_key(model)) {
+    for model in models {
+        if !state.catalogue.contains_key(model) {
+            continue;
+        }
+        changed |= stops::end_outlasted(state, model, now_s);
         let used_s = state.placement.used_s.entry(model.clone()).or_default();
         changed |= *used_s < now_s;
         *used_s = now_s.max(*used_s);
@@ -104,6 +110,7 @@ pub(super) fn advance(state: &mut ClusterState, step: &PlanStep, now_s: u64) -> 
 /// Forgets what concerns a node that is gone.
 pub(super) fn forget_node(state: &mut ClusterState, node: NodeId) {
     state.placement.availability.remove(&node);
+    stops::forget_node(state, node);
     for policy in state.placement.policies.values_mut() {
         policy.pins.remove(&node);
     }
@@ -113,4 +120,5 @@ pub(super) fn forget_node(state: &mut ClusterState, node: NodeId) {
 pub(super) fn forget_model(state: &mut ClusterState, model: &ModelName) {
     state.placement.policies.remove(model);
     state.placement.used_s.remove(model);
+    state.stops.remove(model);
 }

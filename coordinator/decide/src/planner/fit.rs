@@ -219,6 +219,11 @@ impl<'a> Site<'a> {
         self.record.role == MachineRole::Rented && self.state.clouds.is_private(&model.name)
     }
 
+    /// Whether `pomona stop` keeps a model off it.
+    pub(crate) fn is_stopped(&self, model: &ModelName) -> bool {
+        self.state.is_stopped_on(model, self.id)
+    }
+
     /// Whether the engine was killed with a model too often.
     pub(crate) fn quarantines(&self, model: &ModelName) -> bool {
         self.state.gates.quarantines(self.id, model)
@@ -412,6 +417,9 @@ impl<'a> Site<'a> {
         }
         if !policy.is_in_pool(self.record.role) && !pinned {
             return Err(Rejected::OtherPool(self.record.role));
+        }
+        if self.is_stopped(&model.name) {
+            return Err(Rejected::Stopped);
         }
         if self.node.report_age.is_late() {
             return Err(Rejected::Suspected);

@@ -80,6 +80,8 @@ pub enum Rejected {
     CrowdsContext,
     /// The system is short of memory.
     Pressure(f32),
+    /// `pomona stop` has unloaded it.
+    Stopped,
 }
 
 impl fmt::Display for Rejected {
@@ -144,6 +146,7 @@ impl fmt::Display for Rejected {
             Rejected::NoMemoryNow { need, available } => {
                 write!(f, "needs {}, {} available now", Gib(*need), Gib(*available))
             }
+            Rejected::Stopped => f.write_str("stopped with `pomona stop`, until a request needs it"),
             Rejected::Pressure(percent) => write!(f, "memory pressure {percent:.0} %"),
         }
     }
@@ -179,5 +182,6 @@ pub(crate) fn rank(rejected: &Rejected) -> u8 {
         | Rejected::Pressure(_)
         | Rejected::ShortensContext
         | Rejected::CrowdsContext => 7,
+        Rejected::Stopped => 8,
     }
 }
