@@ -15,6 +15,8 @@ export const state = {
   macs: [],
   /** @type {Move[]} */
   moves: [],
+  /** @type {Flow[]} */
+  flows: [],
   /** Names of machines that were removed. @type {Record<string, string>} */
   former: {},
   /** @type {Map<string, Point[]>} */
@@ -54,6 +56,7 @@ export function receive({ endpoint, cluster }) {
   if (cluster?.error) return changed();
   state.former = cluster?.former ?? {};
   state.moves = cluster?.moves ?? [];
+  state.flows = cluster?.flows ?? [];
   state.macs = (cluster?.nodes ?? []).sort((a, b) => byName.compare(a.role + a.name, b.role + b.name));
   for (const { id, report } of state.macs) {
     if (report?.watts != null) noteWatts(id, [endpoint.now_s, report.watts]);

@@ -287,9 +287,10 @@ type Child = VNode | string | number | false | null | undefined | Child[];
 
 interface View {
   label: string;
-  question: string;
+  /** The heading, where it is not the label. */
+  title?(subpath: string): string;
   openTo: "all" | "key" | "operator";
   /** Scrolls with what it adds, unless the reader has scrolled up. */
   followsEnd?: boolean;
-  render(endpoint: Endpoint): Child;
+  render(endpoint: Endpoint, subpath: string): Child;
 }

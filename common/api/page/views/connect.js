@@ -1,6 +1,8 @@
+// The URLs for tools, and the settings of one tool at a time.
+
 import { PREFIX } from "../api.js";
 import { h } from "../dom.js";
-import { clusterStatus, warnings } from "../status.js";
+import { clusterStatus } from "../status.js";
 import { changed, state } from "../state.js";
 import { badge, choice, copyable, hint, noModel } from "../widgets.js";
 
@@ -18,60 +20,55 @@ const TOOLS = manual.split("\n## ").map((section) => ({
   code: section.match(/```\w*\n(.*?)\n```/s)?.[1].replace(/ +# .*/g, "") ?? "",
 })).filter(({ note, code }) => note || code.includes(MANUAL_ADDRESS));
 
-let chosen = "";
+const chosen = { tool: "", model: "" };
 
-/** @type {View} */
-export const connect = {
-  label: "Connect",
-  question: "Where do I point my tool?",
-  openTo: "all",
-  render(endpoint) {
-    const { models, not_ready, is_operator } = endpoint;
-    const model = models.includes(chosen) ? chosen : models[0] ?? "my-model";
-    const { label, origin, needsKey } = forTools(endpoint);
-    const port = new URL(origin).port || (origin.startsWith("https:") ? "443" : "80");
-    /** @param {string} code */
-    const filled = (code) =>
-      code.replaceAll(MANUAL_ADDRESS, origin)
-        .replace(MANUAL_PORT, PREFIX ? `URL: ${origin}` : `Port: ${port}`)
-        .replace(/\bnone\b/g, needsKey ? "YOUR_KEY" : "none")
-        .replaceAll("my-model", () => model);
-    const readiness = not_ready.length ? badge("not ready", "bad") : badge("ready", "good");
-    return [
-      // An endpoint is ready once any model answers, so it does not know of the others.
-      is_operator && not_ready.length === 0 && warnings(),
-      h(
-        "section",
-        { class: "card" },
-        h("h2", {}, label, state.isConnected ? readiness : badge("unreachable", "bad")),
-        h("div", {}, not_ready.map((reason) => h("p", {}, reason))),
-        copyable(`${origin}/v1`, "the base URL"),
-        label === "This Mac" && hint("For editors and agents: their requests run on this Mac first."),
-        hint(
-          needsKey
-            ? "Every tool needs an API key. An operator creates one under Keys."
-            : "No API key is needed on this machine.",
-        ),
-        models.length > 0 ? choice("Model", { onchange }, models, model) : noModel(),
-      ),
-      team(endpoint),
-      h(
-        "div",
-        { class: "grid wide" },
-        TOOLS.map(({ name, note, file, code }) =>
-          h(
-            "section",
-            { class: "card" },
-            h("h2", {}, name),
-            note && hint(note),
-            file && hint(file),
-            copyable(filled(code), `settings for ${name}`),
-          )
-        ),
-      ),
-    ];
-  },
-};
+/** @param {Endpoint} endpoint */
+export function connect(endpoint) {
+  const { not_ready } = endpoint;
+  const { label, origin, needsKey } = forTools(endpoint);
+  const readiness = not_ready.length ? badge("not ready", "bad") : badge("ready", "good");
+  const own = h(
+    "section",
+    { class: "card" },
+    h("h3", {}, label, " ", state.isConnected ? readiness : badge("unreachable", "bad")),
+    h("div", {}, not_ready.map((reason) => h("p", {}, reason))),
+    copyable(`${origin}/v1`, "the base URL"),
+    hint(
+      label === "This Mac" && "For editors and agents: their requests run on this Mac first. ",
+      needsKey ? "Every tool needs an API key. An operator creates one under Keys." : "No API key is needed here.",
+    ),
+  );
+  return h(
+    "div",
+    { key: "connect" },
+    h("h2", {}, "Connect a tool"),
+    h("div", { class: "grid wide" }, h("div", {}, own, team(endpoint)), settings(endpoint.models, origin, needsKey)),
+  );
+}
+
+/** @param {string[]} models @param {string} origin @param {boolean} needsKey */
+function settings(models, origin, needsKey) {
+  const model = models.includes(chosen.model) ? chosen.model : models[0] ?? "my-model";
+  const { name, note, file, code } = TOOLS.find((tool) => tool.name === chosen.tool) ?? TOOLS[0];
+  const port = new URL(origin).port || (origin.startsWith("https:") ? "443" : "80");
+  const filled = code.replaceAll(MANUAL_ADDRESS, origin)
+    .replace(MANUAL_PORT, PREFIX ? `URL: ${origin}` : `Port: ${port}`)
+    .replace(/\bnone\b/g, needsKey ? "YOUR_KEY" : "none")
+    .replaceAll("my-model", () => model);
+  return h(
+    "section",
+    { class: "card", "aria-label": "Settings" },
+    h(
+      "div",
+      { class: "actions" },
+      choice("Tool", { name: "tool", onchange }, TOOLS.map((tool) => tool.name), name),
+      models.length > 0 ? choice("Model", { name: "model", onchange }, models, model) : noModel(),
+    ),
+    hint(note),
+    hint(file),
+    copyable(filled, `settings for ${name}`),
+  );
+}
 
 /**
  * The endpoint for the viewer's tools: this Mac's node, else the one that serves the page.
@@ -94,7 +91,7 @@ function team({ is_node, is_operator }) {
   return h(
     "section",
     { class: "card" },
-    h("h2", {}, "The team"),
+    h("h3", {}, "The team"),
     known?.url ? copyable(known.url, "the team's URL") : false,
     known?.url ? hint("For machines without Pomona. Every tool needs an API key there.") : known
       ? hint(
@@ -110,6 +107,7 @@ function team({ is_node, is_operator }) {
 
 /** @param {Event} event */
 function onchange(event) {
-  chosen = /** @type {HTMLSelectElement} */ (event.target).value;
+  const { name, value } = /** @type {HTMLSelectElement} */ (event.target);
+  Object.assign(chosen, { [name]: value });
   changed();
 }

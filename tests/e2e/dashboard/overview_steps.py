@@ -1,0 +1,136 @@
+"""The overview: next steps, the live map, today's charts, what needs attention, and the settings of tools."""
+
+import os
+import re
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from harness import LAST_COPY, MARKUP, MODEL, ORIGIN, PICTURES, SETUP, audit, complete, open_page, pomona, show
+from playwright.sync_api import Browser, Page, expect
+
+STREAMS = 6
+# Of 20 ms each: the answers outlast the looks at them.
+STREAM_TOKENS = 2000
+MAX_FRAME_MS = 50
+FRAME_TIMER = """async () => {
+  const { state, receive } = await import("/page/files/state.js");
+  Object.defineProperty(document, "hidden", { value: true, configurable: true });
+  document.dispatchEvent(new Event("visibilitychange"));
+  const [mac] = state.macs, frames = [], ids = [...Array(200).keys()];
+  for (let nth = 0; nth < 100; nth++) {
+    const classes = (id) => [{ class: "batch", running: (id + nth) % 3, waiting: 0, tokens: id * nth }];
+    const report = (id) => ({ ...mac.report, watts: (id + nth) % 60, at_ms: 50 * nth, classes: classes(id) });
+    const role = (id) => id % 2 ? "rack" : "laptop";
+    const nodes = ids.map((id) => ({ ...mac, id: `${id}`, name: `mac-${id}`, role: role(id), report: report(id) }));
+    const flows = ids.map((id) => ({ from: `${id}`, to: `${(id + 2 * nth + 1) % 200}`, class: "batch", requests: 1 }));
+    const endpoint = { ...state.endpoint, now_s: state.endpoint.now_s + 5 };
+    const pause = new Promise((done) => setTimeout(done, 50));
+    const began = new Promise((done) => requestAnimationFrame(() => done(performance.now())));
+    receive({ endpoint, cluster: { nodes, flows } });
+    const start = await began;
+    await new Promise((done) => setTimeout(done));
+    frames.push(performance.now() - start);
+    await pause;
+  }
+  return frames.sort((a, b) => a - b);
+}"""
+
+
+def an_empty_cluster_shows_the_next_step(browser: Browser) -> None:
+    page = open_page(browser, pomona("page", on="empty")["link"])
+    step = page.get_by_role("region", name="Next step")
+    expect(step).to_contain_text("add a Mac")
+    audit(page)
+    step.get_by_role("link", name="Add another Mac").click()
+    page.get_by_label("Name").fill("mini-1")
+    page.keyboard.press("Enter")
+    pomona(*page.locator("pre", has_text="pomona join").inner_text().split()[1:-1], on="first")
+    command = [SETUP["pomona"], "node"]
+    with subprocess.Popen(command, env=os.environ | SETUP["first"], stderr=subprocess.DEVNULL) as node:
+        try:
+            show(page, "Overview")
+            step.get_by_role("link", name="Choose a model").click()
+            expect(page).to_have_title("Models · Pomona")
+        finally:
+            node.terminate()
+    page.close()
+
+
+def tools_get_their_settings(page: Page) -> None:
+    expect(page.get_by_role("banner").get_by_role("link")).to_have_count(6)
+    expect(page.get_by_text("ready", exact=True)).to_be_visible()
+    chats = ("Claude Code", "Codex", "OpenCode", "Continue", "aider", "SDKs", "Zed", "VS Code", "Neovim with llama.vim")
+    expected = {tool: [ORIGIN, MODEL] for tool in chats} | {
+        "Continue's completion": [ORIGIN, "alias qwen2.5-coder"],
+        "Neovim with minuet": [ORIGIN, "alias qwen2.5-coder"],
+        "Xcode": [f"Port: {ORIGIN.rsplit(':', 1)[1]}"],
+        "Cursor": [MODEL, "cannot stay on your laptop"],
+        "Open WebUI": [ORIGIN],
+    }
+    settings = page.get_by_role("region", name="Settings")
+    for tool, texts in expected.items():
+        settings.get_by_role("combobox", name="Tool").select_option(tool)
+        expect(settings.get_by_role("button", name=f"Copy settings for {tool}", exact=True)).to_be_visible()
+        for text in texts:
+            expect(settings.locator("pre, p", has_text=text).first).to_be_visible()
+
+
+def old_bookmarks_lead_to_their_content(page: Page) -> None:
+    for bookmark, view in (("batches", "Activity"), ("rented", "Macs"), ("usage", "Keys"), ("running", "Overview")):
+        page.goto(f"{ORIGIN}/#{bookmark}")
+        expect(page).to_have_title(f"{view} · Pomona")
+
+
+def a_hot_laptop_hands_over(page: Page) -> None:
+    pomona("fallback", "set", "batch=laptop,rack")
+    view = show(page, "Overview")
+    complete(300, tier="priority")
+    expect(view.get_by_role("region", name="Today")).to_contain_text(re.compile(r"in [1-9]\d* request.*\d\sm?s median"))
+    expect(view.get_by_role("img", name="Tokens each half hour: at most")).to_be_visible()
+    laptop, mini = (view.locator("article", has_text=name) for name in ("laptop-4", "mini-7"))
+    with ThreadPoolExecutor(STREAMS) as clients:
+        answers = clients.map(complete, [STREAM_TOKENS] * STREAMS)
+        expect(laptop).to_contain_text(f"{STREAMS} batch")
+        expect(view.get_by_role("img", name=f"{STREAMS} batch from the team's endpoint to laptop-4")).to_be_visible()
+        Path(SETUP["readings"]).write_text('{"power_watts": 60}')
+        # First, because the arrows of moves fade.
+        expect(view.get_by_role("img", name=f"{STREAMS} batch moved from laptop-4 to mini-7")).to_be_visible()
+        expect(mini).to_contain_text(re.compile(rf"{MODEL}{STREAMS} batch\d+\stok/s"))
+        expect(laptop).to_contain_text(re.compile(r"shedding60\sW of 45\sW.*No requests"))
+        audit(page, "overview")
+        Path(SETUP["readings"]).write_text('{"power_watts": 14}')
+        list(answers)
+
+
+def a_problem_comes_with_its_remedy(page: Page) -> None:
+    view = show(page, "Overview")
+    attention = view.get_by_role("region", name="Needs attention")
+    pomona("node", "lease", "mini-7", "50m")
+    expect(attention.get_by_role("listitem").filter(has_text="lease").locator("code").first).to_contain_text("pomona")
+    audit(page)
+    pomona("node", "lease", "mini-7", "--none")
+    expect(attention).to_have_count(0)
+
+
+def an_older_coordinator_shows_its_warnings(operator: Page) -> None:
+    page = operator.context.new_page()
+    page.route(re.compile("/admin/(attention|usage/series)"), lambda route: route.fulfill(status=404))
+    status = {"not_ready": ["`coder` cannot answer"], "last_copies": [LAST_COPY]}
+    page.route("**/admin/status", lambda route: route.fulfill(json=status))
+    page.goto(ORIGIN)
+    expect(page.get_by_role("region", name="Warnings")).to_contain_text(
+        f"not ready coder cannot answer.at risk The last copy of {MARKUP} (5 GiB) is on mini-9"
+    )
+    page.close()
+
+
+def time_frames(page: Page) -> None:
+    """Feeds the page 20 events a second about 200 copies of a real node, and times script, layout and paint."""
+    for view in ("Overview", "Macs"):
+        show(page, view)
+        frames = page.evaluate(FRAME_TIMER)
+        expect(page.locator(".mac")).to_have_count(200)
+        print(f"{view} with 200 nodes: a frame takes {frames[50]:.0f} ms, {frames[95]:.0f} ms at p95")
+        # Beside other tests the time says nothing.
+        assert frames[95] <= MAX_FRAME_MS or not PICTURES
