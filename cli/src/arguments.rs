@@ -25,6 +25,7 @@ mod node_add;
 mod operators;
 mod slo;
 mod tls;
+mod unload;
 mod upkeep;
 
 pub(crate) use accept::Accept;
@@ -50,6 +51,7 @@ pub(crate) use node_add::AddNode;
 pub(crate) use operators::OperatorCommand;
 pub(crate) use slo::SloCommand;
 pub(crate) use tls::TlsCommand;
+pub(crate) use unload::{Rm, Stop};
 pub(crate) use upkeep::{Uninstall, Update};
 
 use std::path::PathBuf;
@@ -62,7 +64,7 @@ use pomona_common::policy::timeouts::ProgressTimeouts;
 /// `pomona up` starts a whole cluster on this machine: one OpenAI-compatible endpoint for
 /// clients at http://127.0.0.1:7711/v1, and the node's own at http://127.0.0.1:7710/v1.
 #[derive(Debug, Parser)]
-#[command(version, max_term_width = 100, after_long_help = environment_help())]
+#[command(version, max_term_width = 100)]
 pub(crate) struct Arguments {
     /// Configuration file, instead of config.toml in the state folder; the environment overrides it.
     #[arg(long, global = true, env = "POMONA_CONFIG")]
@@ -183,6 +185,15 @@ pub(crate) enum Command {
     Pull(PullArguments),
     /// Chat with a model, and pull it first if the cluster lacks it.
     Run(Run),
+    /// Unload a model to free its memory; the next request loads it again.
+    ///
+    /// Running answers end first. Pins and other placement settings stay as they are. The model returns with the next
+    /// request at this machine's node, or the next one that no other machine can answer; after an hour, with any request.
+    Stop(Stop),
+    /// Delete models from this machine's disk, or from other machines.
+    ///
+    /// As `model remove`, but for several models, and an unknown name is an error that deletes nothing.
+    Rm(Rm),
     /// Show which model is on which node, what changed, and why.
     Plan {
         #[command(subcommand)]
@@ -363,12 +374,4 @@ pub(crate) struct ChatOptions {
     /// Longest answer, in tokens.
     #[arg(long, default_value_t = 1024)]
     pub(crate) max_tokens: u32,
-}
-
-fn environment_help() -> String {
-    let variables: Vec<String> = pomona_cluster_config::VARIABLES
-        .iter()
-        .map(|(name, meaning)| format!("  {name:36} {meaning}"))
-        .collect();
-    format!("Environment:\n{}", variables.join("\n"))
 }

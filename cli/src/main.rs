@@ -30,7 +30,7 @@ use inference::{batch, chat, launch};
 use inspect::{doctor, logs, nodes, page, selftest, status, why};
 use lifecycle::{backup, join, leave, run, uninstall, up_service, update};
 use measure::{accept, bench, report, tickets};
-use models::{aliases, plan, sampling, store, truncate};
+use models::{aliases, plan, sampling, stop, store, truncate};
 use policy::{audit, clouds, fallback, gates, keys, knobs, operators, slo};
 use terminal::progress::Progress;
 use terminal::tables;
@@ -165,6 +165,8 @@ fn dispatch(config: &Config, arguments: Arguments, progress: &Progress) -> anyho
         Command::Model { command } => dispatch_model(config, command, json, progress),
         Command::Pull(pull) => store::pull(config, &pull, json, progress),
         Command::Run(run) => chat::run(config, &run, progress),
+        Command::Stop(options) => stop::run(config, &options, json),
+        Command::Rm(options) => store::rm(config, &options, json),
         Command::Chat(chat) => chat::chat(config, &chat),
         Command::Completions { shell } => {
             tables::put(&help::completions(shell));

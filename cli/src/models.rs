@@ -5,5 +5,6 @@ pub(crate) mod aliases;
 pub(crate) mod first_model;
 pub(crate) mod plan;
 pub(crate) mod sampling;
+pub(crate) mod stop;
 pub(crate) mod store;
 pub(crate) mod truncate;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use pomona_tests::{MODEL, Machine, SOON, eventually, gguf, programs, root};
+use pomona_tests::{MODEL, Machine, SOON, eventually, gguf, manual, programs, root};
 use serde_json::{Value, json};
 
 use crate::offload::node;
@@ -13,16 +13,8 @@ const ECHO: &str = "echo:1";
 
 /// The shortest command that begins like this in the fenced blocks of the manual, without its comment.
 fn documented(beginning: &str) -> String {
-    let pages = fs::read_dir(root().join("docs")).unwrap();
-    let mut pages: Vec<_> = pages.map(|page| page.unwrap().path()).collect();
-    pages.push(root().join("README.md"));
-    pages.retain(|page| page.extension().is_some_and(|end| end == "md"));
-    let text: String = pages
-        .iter()
-        .map(|page| fs::read_to_string(page).unwrap())
-        .collect();
-    let blocks = text.split("```").skip(1).step_by(2);
-    let commands = blocks.flat_map(str::lines).map(|line| {
+    let lines = manual::commands(&root());
+    let commands = lines.iter().map(|line| {
         let command = line.split(" #").next().unwrap_or_default().trim();
         command.strip_prefix("target/release/").unwrap_or(command)
     });

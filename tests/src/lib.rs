@@ -24,6 +24,7 @@ pub mod images;
 pub mod lan;
 pub mod linear;
 mod machine;
+pub mod manual;
 pub mod mdns_forger;
 pub mod memory_group;
 pub mod model_folder;

@@ -1,12 +1,34 @@
-//! The first level of the command line: `--help` in groups, and no trace of hidden commands.
+//! The first level of the command line: a short help for the first day, all commands in groups, and no trace of
+//! hidden ones.
 
 use std::ffi::OsString;
 use std::fmt::Write;
+use std::path::{Path, PathBuf};
 
 use clap::error::ErrorKind;
 use clap::{Command, CommandFactory, FromArgMatches};
 
 use crate::arguments::Arguments;
+
+/// The commands of the short help, with summaries that fit one line.
+const FIRST_DAY: [(&str, &str); 12] = [
+    ("up", "Start Pomona on this machine"),
+    ("down", "Stop Pomona on this machine"),
+    ("status", "Show the machines, the models and the URLs for clients"),
+    ("page", "Open the dashboard in a browser"),
+    ("pull", "Download a model"),
+    ("run", "Chat with a model, and download it first if needed"),
+    ("launch", "Start Claude Code, Codex or OpenCode with a model"),
+    ("list", "List the models"),
+    ("ps", "List the loaded models"),
+    ("stop", "Unload a model until its next request"),
+    ("rm", "Delete models"),
+    ("doctor", "Find what does not work, and say how to fix it"),
+];
+
+const EXAMPLE: &str = "  pomona up --service       # start, also after a reboot
+  pomona model search       # find a model that fits this machine
+  pomona run MODEL Hello    # download it, and ask it";
 
 const GROUPS: [(&str, &[&str]); 8] = [
     (
@@ -18,7 +40,8 @@ const GROUPS: [(&str, &[&str]); 8] = [
     (
         "Models",
         &[
-            "run", "chat", "batch", "pull", "list", "ps", "models", "model", "plan", "engine", "cache",
+            "run", "chat", "batch", "pull", "list", "ps", "stop", "rm", "models", "model", "plan", "engine",
+            "cache",
         ],
     ),
     (
@@ -52,8 +75,21 @@ pub(crate) fn parse() -> Arguments {
 
 fn try_parse(words: &[OsString]) -> Result<Arguments, clap::Error> {
     let command = Arguments::command();
-    let template = grouped_help(&command);
-    match command.help_template(template).try_get_matches_from(words) {
+    let parsed = if asks_for_all(words) {
+        let template = grouped_help(&command);
+        let footer = format!(
+            "Settings and variables: docs/reference/configuration.md\n{}",
+            manual_line()
+        );
+        command
+            .help_template(template)
+            .after_help(footer)
+            .try_get_matches_from(["pomona", "--help"])
+    } else {
+        let help = short_help(&command);
+        command.override_help(help).try_get_matches_from(words)
+    };
+    match parsed {
         Ok(matches) => Arguments::from_arg_matches(&matches),
         // clap suggests hidden commands too.
         Err(error) if error.kind() == ErrorKind::InvalidSubcommand => Err(without_hidden()
@@ -62,6 +98,46 @@ fn try_parse(words: &[OsString]) -> Result<Arguments, clap::Error> {
             .unwrap_or(error)),
         Err(error) => Err(error),
     }
+}
+
+/// Recognises `help --all`, because clap's `help` takes no options.
+fn asks_for_all(words: &[OsString]) -> bool {
+    let words = words.iter().skip(1).map(|word| word.to_str().unwrap_or_default());
+    let words = Vec::from_iter(words.filter(|word| *word != "--json"));
+    matches!(
+        words.as_slice(),
+        ["help" | "--help" | "-h", "--all"] | ["--all", "--help" | "-h"]
+    )
+}
+
+fn short_help(command: &Command) -> String {
+    let styles = command.get_styles();
+    let (header, literal) = (styles.get_header(), styles.get_literal());
+    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    let mut help = format!("{about}\n\n{header}Usage:{header:#} pomona [--json] COMMAND\n\n");
+    for (name, summary) in FIRST_DAY {
+        let _ = writeln!(help, "  {literal}{name:8}{literal:#}{summary}");
+    }
+    let _ = writeln!(help, "\n{header}Example:{header:#}\n{EXAMPLE}\n");
+    help.push_str("`pomona help --all` lists every command; `pomona help COMMAND` explains one.\n");
+    help + &manual_line()
+}
+
+/// Says where the `docs/` of messages is.
+fn manual_line() -> String {
+    let program = std::env::current_exe().and_then(std::fs::canonicalize).ok();
+    match program.as_deref().and_then(manual_of) {
+        Some(index) => format!("Manual: {}", index.display()),
+        None => "Manual: docs/README.md of the package, or of the source tree".to_owned(),
+    }
+}
+
+/// The manual's first page, for a program in a package's `libexec/pomona` or a source tree's `target`.
+fn manual_of(program: &Path) -> Option<PathBuf> {
+    let roots = program.ancestors().skip(1).take(3);
+    let folders = roots.flat_map(|root| [root.join("share/doc/pomona/docs"), root.join("docs")]);
+    let mut manuals = folders.filter(|folder| folder.join("start/guide.md").is_file());
+    manuals.next().map(|folder| folder.join("README.md"))
 }
 
 pub(crate) fn completions(shell: clap_complete::Shell) -> String {
@@ -103,83 +179,4 @@ fn grouped_help(command: &Command) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn refusal(line: &str) -> String {
-        let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-        try_parse(&words).unwrap_err().to_string()
-    }
-
-    #[test]
-    fn every_visible_command_is_in_exactly_one_group() {
-        let command = without_hidden();
-        let mut visible: Vec<&str> = command.get_subcommands().map(Command::get_name).collect();
-        let mut grouped: Vec<&str> = GROUPS
-            .iter()
-            .flat_map(|(_, names)| names.iter().copied())
-            .collect();
-        visible.sort_unstable();
-        grouped.sort_unstable();
-        assert_eq!(visible, grouped);
-    }
-
-    #[test]
-    fn help_lists_commands_under_their_headings() {
-        let help = refusal("pomona --help");
-        let parts = [
-            "Start:",
-            "\n  up ",
-            "Models:",
-            "\n  pull ",
-            "Machines:",
-            "Options:",
-            "Environment:",
-        ];
-        let positions = parts.map(|part| help.find(part));
-        assert!(positions[0].is_some() && positions.is_sorted(), "{help}");
-        assert!(!help.contains("echo-engine"), "{help}");
-    }
-
-    /// A trailing `--help` lets clap check every word before it, also in commands with placeholders.
-    #[test]
-    fn commands_in_the_manual_parse() {
-        let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let pages = std::fs::read_dir(root.join("docs")).unwrap();
-        let pages = pages.map(|page| page.unwrap().path());
-        let manual: String = pages
-            .chain([root.join("README.md")])
-            .filter(|page| page.extension().is_some_and(|extension| extension == "md"))
-            .map(|page| std::fs::read_to_string(page).unwrap())
-            .collect();
-        let lines = manual.split("```").skip(1).step_by(2).flat_map(str::lines);
-        let commands: Vec<&str> = lines.filter(|line| line.starts_with("pomona ")).collect();
-        assert!(commands.len() > 50, "{commands:?}");
-        for command in commands {
-            let words = command
-                .split('\'')
-                .enumerate()
-                .flat_map(|(index, part)| match index % 2 {
-                    0 => Vec::from_iter(part.split_whitespace()),
-                    _ => vec![part],
-                });
-            let words = words.take_while(|word| !matches!(*word, "#" | ">" | "--"));
-            let words = words.chain(["--help"]);
-            let error = try_parse(&Vec::from_iter(words.map(OsString::from))).unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::DisplayHelp, "`{command}`: {error}");
-        }
-    }
-
-    #[test]
-    fn hidden_commands_work_but_are_never_suggested() {
-        assert!(try_parse(&["pomona", "echo-engine"].map(OsString::from)).is_ok());
-        for (line, hidden) in [
-            ("pomona pull-for", "pull-for-page"),
-            ("pomona --json man-page", "man-pages"),
-            ("pomona echo-engin", "echo-engine"),
-        ] {
-            assert!(!refusal(line).contains(hidden), "{line}");
-        }
-        assert!(!completions(clap_complete::Shell::Bash).contains("echo-engine"));
-    }
-}
+mod tests;

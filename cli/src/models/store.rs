@@ -4,6 +4,7 @@ mod own_copy;
 mod prune;
 mod remote;
 mod remove;
+mod rm;
 mod show;
 mod update;
 
@@ -21,6 +22,7 @@ use serde_json::json;
 pub(crate) use self::own_copy::{copy_here, would_copy};
 pub(crate) use self::prune::prune;
 pub(crate) use self::remove::remove;
+pub(crate) use self::rm::rm;
 pub(crate) use self::show::show;
 use crate::arguments::PullArguments;
 use crate::client::admin;

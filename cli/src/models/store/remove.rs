@@ -17,17 +17,22 @@ use crate::terminal::{format, tables};
 /// Nodes scan their store every two seconds; until then the cluster counts a deleted copy.
 const RESCAN_TIME: Duration = Duration::from_millis(2500);
 
-pub(crate) fn remove(config: &Config, arguments: &RemoveArguments, json: bool) -> anyhow::Result<()> {
-    let text = &arguments.name;
+/// The stored name that a text means. A revision is allowed only for a partial download.
+pub(super) fn stored_name(text: &str, is_partial: bool) -> anyhow::Result<ModelName> {
     let at_hub = HubSource::parse(text, &hub().endpoint);
     let has_revision = at_hub.is_ok_and(|source| source.has_revision() || text.contains('@'));
     let name = text
         .parse::<ModelName>()
         .or_else(|error| default_name(text).ok_or(error))?;
     ensure!(
-        arguments.partial || !has_revision,
+        is_partial || !has_revision,
         "models are not stored by revision: `pomona model remove {name}` removes the stored one, and --partial only a download"
     );
+    Ok(name)
+}
+
+pub(crate) fn remove(config: &Config, arguments: &RemoveArguments, json: bool) -> anyhow::Result<()> {
+    let name = stored_name(&arguments.name, arguments.partial)?;
     if arguments.all {
         remove_in_cluster(config, &name, &RemovalScope::All, json)
     } else if !arguments.nodes.is_empty() {
