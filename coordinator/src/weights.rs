@@ -243,7 +243,7 @@ impl WeightsRelay {
     ) -> Result<(), LinkError> {
         let refused = |why: &str| LinkError::Closed(why.to_owned());
         if ticket.target != asker {
-            return Err(refused("the ticket for KV is another node's"));
+            return Err(refused("the permit for KV is another node's"));
         }
         let slot = self.kv_slots.try_acquire();
         let _slot = slot.map_err(|_| refused("too many transfers of KV are running"))?;

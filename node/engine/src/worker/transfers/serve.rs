@@ -83,7 +83,7 @@ impl Serves {
                         arrived: now,
                     });
                 }
-                Some(_) => tracing::info!("another node asked for a stage that its ticket does not cover"),
+                Some(_) => tracing::info!("another node asked for a stage that its permit does not cover"),
                 None => self.0.push_back(serve),
             }
         }
