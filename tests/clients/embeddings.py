@@ -17,7 +17,7 @@ from langchain_text_splitters import RecursiveCharacterTextSplitter
 
 step, origin = sys.argv[1:]
 EMBEDDER = "all-MiniLM-L6-v2"
-PAGES = sorted((Path(__file__).parents[2] / "docs").glob("*.md"))
+PAGES = sorted((Path(__file__).parents[2] / "docs").rglob("*.md"))
 SENTENCE = "This is an example sentence"
 # The first values of its vector in sentence-transformers.
 REFERENCE = [0.0677, 0.0635, 0.0487, 0.0793]

@@ -80,6 +80,20 @@ fn assert_chats(machine: &Machine) {
     assert!(answer.contains("Paris"), "{answer}{errors}");
 }
 
+/// `--help` names the installed manual, and its links resolve there.
+fn assert_manual_is_whole(prefix: &Path) {
+    let documents = prefix.join("share/doc/pomona").canonicalize().unwrap();
+    let help = std::process::Command::new(prefix.join("bin/pomona"))
+        .arg("--help")
+        .output()
+        .unwrap();
+    let help = String::from_utf8_lossy(&help.stdout);
+    let line = format!("Manual: {}", documents.join("docs/README.md").display());
+    assert!(help.contains(&line), "{help}");
+    let broken = pomona_tests::links::problems_of_manual(&documents);
+    assert!(broken.is_empty(), "{broken:#?}");
+}
+
 #[test]
 fn the_archive_is_installed_updated_and_removed() {
     let home = tempfile::Builder::new().prefix("a home ").tempdir().unwrap();
@@ -99,6 +113,7 @@ fn the_archive_is_installed_updated_and_removed() {
             "{file}"
         );
     }
+    assert_manual_is_whole(&prefix);
     let mut machine = first_start(&prefix);
 
     let cut = install(home, &["--from", &format!("{url}/cut")]);

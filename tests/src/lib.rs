@@ -23,6 +23,7 @@ mod host;
 pub mod images;
 pub mod lan;
 pub mod linear;
+pub mod links;
 mod machine;
 pub mod manual;
 pub mod mdns_forger;

@@ -3,6 +3,7 @@
 
 mod circles;
 mod limits;
+mod manual;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -90,8 +91,13 @@ fn transitive(name: &str) -> BTreeSet<String> {
 }
 
 fn sources() -> Vec<PathBuf> {
+    tracked(&["*.rs"])
+}
+
+fn tracked(patterns: &[&str]) -> Vec<PathBuf> {
     let output = Command::new("git")
-        .args(["ls-files", "*.rs"])
+        .arg("ls-files")
+        .args(patterns)
         .current_dir(root())
         .output()
         .expect("git");
@@ -319,48 +325,6 @@ fn every_variable_that_is_read_is_documented() {
             page.contains(name),
             "{name} is not in docs/reference/configuration.md"
         );
-    }
-}
-
-/// Pages of the manual with their text, without fenced blocks.
-fn manual() -> Vec<(PathBuf, String)> {
-    let pages = fs::read_dir(root().join("docs")).unwrap();
-    let mut pages: Vec<PathBuf> = pages.map(|page| page.unwrap().path()).collect();
-    pages.extend(["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md"].map(|page| root().join(page)));
-    pages.retain(|page| page.extension().is_some_and(|end| end == "md"));
-    let prose = |path: PathBuf| {
-        let text = fs::read_to_string(&path).unwrap();
-        let prose = text.split("```").step_by(2).collect();
-        (path, prose)
-    };
-    pages.into_iter().map(prose).collect()
-}
-
-#[test]
-fn manual_links_resolve() {
-    let anchor = |heading: &str| {
-        let kept = heading
-            .chars()
-            .filter(|sign| sign.is_alphanumeric() || matches!(sign, ' ' | '-'));
-        kept.collect::<String>().trim().replace(' ', "-").to_lowercase()
-    };
-    for (path, text) in manual() {
-        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
-        for link in links.filter(|link| !link.starts_with("http")) {
-            let (page, heading) = link.split_once('#').unwrap_or((link, ""));
-            let target = match page {
-                "" => path.clone(),
-                page => path.with_file_name(page),
-            };
-            let said = format!("{}: {link}", path.display());
-            let bytes = fs::read(target).expect(&said);
-            let text = String::from_utf8_lossy(&bytes);
-            let mut headings = text.lines().filter(|line| line.starts_with('#')).map(anchor);
-            assert!(
-                heading.is_empty() || headings.any(|other| other == heading),
-                "{said}"
-            );
-        }
     }
 }
 
