@@ -83,6 +83,7 @@ mod standby;
 mod status;
 mod step_failure;
 mod sticky;
+mod stop;
 mod telemetry;
 mod tiny;
 mod tls;

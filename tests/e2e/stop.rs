@@ -1,0 +1,127 @@
+//! `pomona stop` and `pomona rm`, as their users type them.
+
+use pomona_tests::{MODEL, Machine, SOON, eventually, greedy, hold_stream, post_to};
+use serde_json::json;
+
+const ECHO: &str = "echo:20";
+
+/// The nodes that have a model in memory.
+fn loaded(at: &Machine) -> Vec<String> {
+    let (_, listed, _) = at.pomona(&["--json", "ps"]);
+    let listed: Vec<serde_json::Value> = serde_json::from_str(&listed).unwrap_or_default();
+    listed
+        .iter()
+        .map(|one| one["node"].as_str().unwrap().to_owned())
+        .collect()
+}
+
+#[track_caller]
+fn assert_answers(port: u16) {
+    let (status, answer) = post_to(port, "/v1/chat/completions", &greedy("Hi", 2));
+    assert_eq!(status, 200, "{answer}");
+}
+
+#[track_caller]
+fn assert_fails(at: &Machine, arguments: &[&str], expected: &str) {
+    let (ok, _, errors) = at.pomona(arguments);
+    assert!(!ok && errors.contains(expected), "{arguments:?}: {errors}");
+}
+
+fn is_stopped_in_plan(at: &Machine) -> bool {
+    at.pomona(&["plan", "explain", MODEL]).1.contains("stopped")
+}
+
+#[test]
+fn stopped_model_stays_unloaded_over_a_restart_until_a_request() {
+    let mut home = Machine::empty();
+    home.pull_model();
+    home.start_up(ECHO);
+    eventually("it is loaded", SOON, || loaded(&home).len() == 1);
+    let typo = MODEL.replace("instruct", "instrcut");
+    assert_fails(&home, &["stop", &typo], &format!("did you mean `{MODEL}`?"));
+    assert_fails(
+        &home,
+        &["stop", MODEL, "--node", "nowhere"],
+        "no node is named `nowhere`",
+    );
+
+    assert!(home.pomona(&["model", "place", MODEL, "--keep", "always"]).0);
+    let policy = home.json(&["plan", "show"])["models"][0]["policy"].clone();
+    assert_eq!(home.json(&["stop", MODEL])["model"], MODEL);
+    eventually("it is unloaded", SOON, || loaded(&home).is_empty());
+    assert_eq!(
+        home.pomona(&["stop", MODEL]).1,
+        format!("{MODEL} is not loaded.\n")
+    );
+
+    home.stop();
+    home.start_up(ECHO);
+    eventually("the node is back, without it", SOON, || is_stopped_in_plan(&home));
+    assert!(loaded(&home).is_empty());
+    assert_answers(home.node);
+    assert_eq!(home.json(&["plan", "show"])["models"][0]["policy"], policy);
+
+    // The command does not return before the answer ends, or its own wait.
+    let answer = hold_stream(home.coordinator, "Count");
+    eventually("the answer is reported", SOON, || {
+        home.json(&["ps"])[0]["running"] == 1
+    });
+    std::thread::scope(|scope| {
+        scope.spawn(|| home.json(&["stop", MODEL]));
+        eventually("the stop is recorded", SOON, || {
+            home.pomona(&["audit"]).1.matches("model.stop").count() == 2
+        });
+        assert_eq!(loaded(&home).len(), 1);
+        drop(answer);
+    });
+    eventually("it is unloaded after the answer", SOON, || {
+        loaded(&home).is_empty()
+    });
+    assert_eq!(home.json(&["status"])["unavailable"], json!([]));
+    assert_answers(home.coordinator);
+}
+
+#[test]
+fn owner_without_a_grant_stops_and_removes_only_the_laptops_copy() {
+    let mut rack = Machine::empty();
+    rack.pull_model();
+    rack.start_up(ECHO);
+    eventually("the rack has it", SOON, || loaded(&rack).len() == 1);
+    let others = loaded(&rack);
+    let mut laptop = Machine::empty();
+    laptop.pull_model();
+    laptop.join(
+        &rack,
+        &["token", "create", "--role", "laptop", "--name", "laptop"],
+    );
+    laptop.start_node(ECHO);
+    eventually("both have it", SOON, || loaded(&laptop).len() == 2);
+
+    assert_fails(&laptop, &["stop", MODEL, "--all"], "operator");
+    assert_fails(&laptop, &["stop", MODEL, "--node", &others[0]], "operator");
+    assert_eq!(laptop.json(&["stop", MODEL])["elsewhere"], json!(others));
+    eventually("the laptop has unloaded it", SOON, || loaded(&rack) == others);
+    assert_answers(rack.coordinator);
+    assert!(is_stopped_in_plan(&rack), "the team's request leaves the stop");
+    assert_answers(laptop.node);
+    eventually("the owner's request brings it back", SOON, || {
+        loaded(&rack).len() == 2
+    });
+
+    let is_stored = || laptop.pomona(&["model", "list"]).1.contains(MODEL);
+    assert_fails(
+        &laptop,
+        &["rm", MODEL, "smollm2"],
+        &format!("did you mean `{MODEL}`?"),
+    );
+    assert!(is_stored(), "an unknown name deletes nothing");
+    assert_eq!(laptop.json(&["rm", MODEL, MODEL]).as_array().unwrap().len(), 1);
+    assert!(!is_stored());
+    eventually("only the rack stores it", SOON, || {
+        let (ok, _, errors) = laptop.pomona(&["rm", MODEL]);
+        !ok && errors.contains(&format!("but on {}: add --node", others[0]))
+    });
+    let removed = rack.json(&["rm", MODEL, "--all"]);
+    assert_eq!(removed[0]["model"], MODEL);
+    assert!(!rack.pomona(&["model", "list"]).1.contains(MODEL));
+}
