@@ -83,7 +83,7 @@ fn assert_chats(machine: &Machine) {
 /// `--help` names the installed manual, and its links resolve there.
 fn assert_manual_is_whole(prefix: &Path) {
     let documents = prefix.join("share/doc/pomona").canonicalize().unwrap();
-    let help = std::process::Command::new(prefix.join("bin/pomona"))
+    let help = Command::new(prefix.join("bin/pomona"))
         .arg("--help")
         .output()
         .unwrap();

@@ -103,8 +103,8 @@ fn owner_without_a_grant_stops_and_removes_only_the_laptops_copy() {
     eventually("the laptop has unloaded it", SOON, || loaded(&rack) == others);
     assert_answers(rack.coordinator);
     assert!(is_stopped_in_plan(&rack), "the team's request leaves the stop");
-    assert_answers(laptop.node);
     eventually("the owner's request brings it back", SOON, || {
+        assert_answers(laptop.node);
         loaded(&rack).len() == 2
     });
 
