@@ -76,7 +76,14 @@ interface UsageRecord {
 interface Key {
   id: string;
   name: string;
-  terms: { limits: Record<string, number | null> };
+  terms: {
+    class: string | null;
+    classes: string[];
+    models: string[];
+    pools: string[];
+    private: boolean;
+    limits: Record<string, number | null>;
+  };
   spent: Record<"minute" | "day", { requests: number; tokens: number }>;
 }
 
@@ -84,13 +91,6 @@ interface Key {
 interface ListedKey extends Key {
   expires_s: number | null;
   grace_until_s: number | null;
-  terms: Key["terms"] & {
-    class: string | null;
-    classes: string[];
-    models: string[];
-    pools: string[];
-    private: boolean;
-  };
 }
 
 /** A job of `admin/src/batches.rs`. */
@@ -259,7 +259,7 @@ interface AdminData {
   "status": {
     not_ready?: string[];
     last_copies?: LastCopy[];
-    nodes: Omit<Mac, "report">[];
+    nodes: (Omit<Mac, "report"> & { words?: string | null })[];
     team?: { url: string | null } | null;
   };
   "whoami": Identity;
