@@ -11,7 +11,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 pub use losses::{Losses, LossesByDay, MAX_LOSS_DAYS};
-pub use pages::{PAGE_BYTES, Page, for_each_line, read_after};
+pub use pages::{PAGE_BYTES, Page, can_resume, for_each_line, read_after};
 
 /// End of the names of the files, which are numbers that count up.
 const FILE_EXTENSION: &str = "jsonl";

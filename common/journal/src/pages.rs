@@ -42,7 +42,7 @@ impl Page {
 /// A file cannot be read.
 pub fn read_after(folder: &Path, cursor: &str) -> io::Result<Page> {
     let numbers = numbers(folder)?;
-    let parts: Vec<u64> = cursor.split(':').map_while(|part| part.parse().ok()).collect();
+    let parts = parts(cursor);
     let (first, first_offset) = resume(folder, &parts).unwrap_or_default();
     let mut page = Page {
         cursor: cursor.to_owned(),
@@ -81,6 +81,15 @@ pub fn for_each_line(folder: &Path, mut visit: impl FnMut(String)) -> io::Result
         page = read_after(folder, &page.cursor)?;
     }
     Ok(())
+}
+
+/// Whether [`read_after`] would go on after this cursor, and not from the start.
+pub fn can_resume(folder: &Path, cursor: &str) -> bool {
+    resume(folder, &parts(cursor)).is_some()
+}
+
+fn parts(cursor: &str) -> Vec<u64> {
+    cursor.split(':').map_while(|part| part.parse().ok()).collect()
 }
 
 /// File and offset after the cursor's line, if that is unchanged.

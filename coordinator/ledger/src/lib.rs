@@ -5,8 +5,10 @@
 #![forbid(unsafe_code)]
 
 mod context;
+mod latest;
 mod month;
 mod records;
+mod series;
 mod store;
 mod summary;
 #[cfg(test)]
@@ -15,6 +17,7 @@ mod totals;
 
 pub use month::Month;
 pub use records::{Fact, Record};
+pub use series::{Bucket, SeriesIndex, Steps, UsageSeries};
 pub use store::{Book, Cursors, Ledger, Origin, Source};
 pub use summary::{Machine, Summary, SummaryBuilder};
 pub use totals::{Tokens, Totals};

@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::latest::Latest;
 use crate::month::Month;
 use crate::records::{Fact, Record};
 use crate::summary::{Summary, SummaryBuilder};
@@ -26,7 +27,6 @@ const ONE_FILE: Bounds = Bounds {
 };
 /// Each open book has a hash of every line in memory.
 const MAX_OPEN_BOOKS: usize = 4;
-const LATEST_RECORDS: usize = 50;
 /// The name of an endpoint's only cursor.
 const USAGE: &str = "usage";
 
@@ -72,8 +72,7 @@ pub struct Ledger {
     folder: PathBuf,
     /// The most recently used one first.
     open: Arc<Mutex<Vec<OpenBook>>>,
-    /// By the time of their arrival at an endpoint.
-    latest: Arc<Mutex<BTreeSet<(u64, String)>>>,
+    latest: Arc<Mutex<Latest>>,
 }
 
 #[derive(Debug)]
@@ -266,8 +265,11 @@ impl Ledger {
         let mut damaged = 0_u64;
         for_each_line(
             &self.path(Book::Usage(month)),
-            |line| match serde_json::from_str(&line) {
-                Ok(record) => builder.add(&record),
+            |line| match serde_json::from_str::<Record>(&line) {
+                Ok(record) => {
+                    builder.add(&record);
+                    self.latest.lock().add(&record, line);
+                }
                 // The record of a torn write is fetched and stored again.
                 Err(error) => damaged += u64::from(!error.is_eof()),
             },
@@ -289,23 +291,15 @@ impl Ledger {
         self.parsed(Book::Steps)
     }
 
-    /// The newest usage records among those added since the start.
+    /// The newest usage records of each class, among those added or summed up since the start.
     pub fn latest(&self) -> Vec<Value> {
-        self.latest
-            .lock()
-            .iter()
-            .filter_map(|(_, line)| serde_json::from_str(line).ok())
-            .collect()
+        self.latest.lock().records()
     }
 
     fn note_latest(&self, lines: &[&String]) {
-        let mut latest = self.latest.lock();
-        for &line in lines.iter().rev().take(LATEST_RECORDS) {
+        for &line in lines {
             if let Ok(record) = serde_json::from_str::<Record>(line) {
-                latest.insert((record.at_ms, line.clone()));
-            }
-            if latest.len() > LATEST_RECORDS {
-                latest.pop_first();
+                self.latest.lock().add(&record, line.clone());
             }
         }
     }
@@ -354,7 +348,7 @@ impl Ledger {
             .sum())
     }
 
-    fn path(&self, book: Book) -> PathBuf {
+    pub(crate) fn path(&self, book: Book) -> PathBuf {
         self.folder.join(book.name())
     }
 }

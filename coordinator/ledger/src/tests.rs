@@ -272,3 +272,21 @@ fn a_damaged_line_is_reported_and_a_torn_write_is_not() {
     ledger.add(book, &[whole.replace(':', ";")]).unwrap();
     assert_eq!(december(&ledger).incomplete, ["the ledger has corrupt lines (1)"]);
 }
+
+#[test]
+fn the_latest_records_outlast_a_batch_job_and_a_restart() {
+    let root = tempfile::tempdir().unwrap();
+    let mut chat = record(DECEMBER_S, 1);
+    chat["class"] = "interactive".into();
+    let job = (1..=200).map(|nth| record(DECEMBER_S + nth, 1));
+    let lines = [chat.clone()].into_iter().chain(job).map(|line| line.to_string());
+    let before = open(root.path().join("ledger"));
+    before.add_records(lines.collect()).unwrap();
+    let after = open(root.path().join("ledger"));
+    december(&after);
+    for latest in [before.latest(), after.latest()] {
+        assert_eq!(latest.len(), 1 + crate::latest::RECORDS_OF_CLASS);
+        assert_eq!(latest[0], chat);
+        assert_eq!(latest.last(), Some(&record(DECEMBER_S + 200, 1)));
+    }
+}

@@ -60,6 +60,11 @@ impl Record {
         sum.totals
     }
 
+    /// False for a record that stands for all refusals of its minute.
+    pub(crate) fn is_request(&self) -> bool {
+        self.outcome != "refused"
+    }
+
     /// The node that a report counts the request for.
     pub fn node(&self) -> Option<NodeId> {
         let answer = self.answers.first();
@@ -90,8 +95,7 @@ impl Default for Accumulator {
 impl Accumulator {
     pub(crate) fn add_request(&mut self, record: &Record) {
         let has_failed = !matches!(record.outcome.as_str(), "finished" | "left");
-        // Such a record stands for all refusals of its minute.
-        if record.outcome != "refused" {
+        if record.is_request() {
             self.totals.requests += 1;
             self.totals.failed += u64::from(has_failed);
         }
