@@ -21,6 +21,9 @@ pub const OF_NODE: Endpoint<(), BatchData, 1> =
 
 pub(crate) const ROUTES: &[Route] = &[LIST.route, CANCEL.route, OF_NODE.route];
 
+/// Key of a job's metadata under which `pomona batch run` names the file that it converted and uploaded.
+pub const FILE_NAME_KEY: &str = "pomona_file";
+
 /// The response to the removal of a key, a node or a coordinator. Released coordinators send only `changed`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Removal {
@@ -68,7 +71,7 @@ pub struct ListedJob {
     pub endpoint: String,
     /// `None` unless all lines name the same model.
     pub model: Option<ModelName>,
-    /// The name of the input file, while that exists.
+    /// The name of the file given to `pomona batch run`, or else of the uploaded input while that exists.
     pub input: Option<String>,
     pub status: String,
     /// Why an unfinished job makes no progress.
@@ -111,6 +114,7 @@ pub fn list(state: &ClusterState, waiting: impl Fn(&JobRecord) -> Option<String>
 pub fn listed(state: &ClusterState, id: BatchId, job: &JobRecord, waiting: Option<String>) -> ListedJob {
     let (spec, totals) = (&job.spec, &job.totals);
     let input = spec.input_file.and_then(|id| state.batches.files.get(&id));
+    let input = spec.metadata.get(FILE_NAME_KEY).or(input.map(|file| &file.name));
     let error = job.errors.first().map(|error| match error.line {
         Some(line) => format!("line {line}: {}", error.message),
         None => error.message.clone(),
@@ -121,7 +125,7 @@ pub fn listed(state: &ClusterState, id: BatchId, job: &JobRecord, waiting: Optio
         has_key: spec.owner.key().is_some(),
         endpoint: spec.endpoint.path().to_owned(),
         model: spec.model.clone(),
-        input: input.map(|file| file.name.clone()),
+        input: input.cloned(),
         status: job.status.as_str().to_owned(),
         waiting,
         error,
@@ -189,7 +193,7 @@ mod tests {
                 input_file: None,
                 lines: 10,
                 model: None,
-                metadata: BTreeMap::new(),
+                metadata: BTreeMap::from([(FILE_NAME_KEY.to_owned(), "reviews.csv".to_owned())]),
                 created_s: now_s,
                 expires_s: 90,
                 output_expires_after_s: None,
@@ -223,6 +227,7 @@ mod tests {
         let jobs = serde_json::to_value(list(&state, |_| None)).unwrap();
         for (pointer, expected) in [
             ("/0/id", json!(format!("msgbatch_{:032x}", 1))),
+            ("/0/input", json!("reviews.csv")),
             ("/0/owner", json!("laptop")),
             ("/0/machines/0/name", json!("mini")),
             ("/0/joules", json!(null)),

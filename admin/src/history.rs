@@ -10,8 +10,11 @@ use crate::{Access, Endpoint, Route};
 /// One series of every node over the last `span_s` seconds.
 pub const HISTORY: Endpoint<(), History, 2> =
     Endpoint::get("/admin/v1/history/{series}/{span_s}", Access::Member);
+/// The same for one node.
+pub const OF_NODE: Endpoint<(), History, 3> =
+    Endpoint::get("/admin/v1/nodes/{node}/history/{series}/{span_s}", Access::Member);
 
-pub(crate) const ROUTES: &[Route] = &[HISTORY.route];
+pub(crate) const ROUTES: &[Route] = &[HISTORY.route, OF_NODE.route];
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]

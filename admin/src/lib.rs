@@ -4,6 +4,7 @@
 pub mod acceptance;
 pub mod access;
 pub mod aliases;
+pub mod attention;
 pub mod audit;
 pub mod backup;
 pub mod batches;
@@ -58,6 +59,7 @@ pub fn routes() -> impl Iterator<Item = &'static Route> {
         &[PING.route],
         acceptance::ROUTES,
         aliases::ROUTES,
+        attention::ROUTES,
         audit::ROUTES,
         backup::ROUTES,
         batches::ROUTES,

@@ -1,10 +1,11 @@
 //! What the page polls every second. The status has whole reports with histograms, which are many times as large.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use pomona_common::machine::conditions::Supply;
 use pomona_common::machine::report::{ModelProgress, NodeReport, Thermal};
-use pomona_common::{Bytes, Class, MachineRole, NodeId, Percent, ShedLevel, Watts};
+use pomona_common::{Bytes, Class, MachineRole, ModelName, NodeId, Percent, ShedLevel, Watts};
 use pomona_decide::{Availability, Lease, Presence};
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +13,7 @@ use crate::node_state::{NodeState, Stalled};
 use crate::status::NodeStatus;
 use crate::{Access, Endpoint, Route};
 
-/// A summary of each node, and the latest migrated requests.
+/// A summary of each node, the running answers, and the latest migrated requests.
 pub const OVERVIEW: Endpoint<(), Overview> = Endpoint::get("/admin/v1/overview", Access::Member);
 /// The latest changes of shed levels, newest first.
 pub const SHEDDING: Endpoint<(), Vec<ShedStep>> = Endpoint::get("/admin/v1/shedding", Access::Member);
@@ -24,9 +25,22 @@ pub(crate) const ROUTES: &[Route] = &[OVERVIEW.route, SHEDDING.route];
 pub struct Overview {
     /// Newest first.
     pub moves: Vec<Migration>,
+    /// The busiest first.
+    pub flows: Vec<Flow>,
     pub nodes: Vec<NodeOverview>,
     /// Names of recently removed nodes, which the latest requests may still mention.
     pub former: BTreeMap<NodeId, String>,
+}
+
+/// Answers that run now. Local ones have the same node at both ends.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Flow {
+    /// The node whose endpoint the client called; `None` for a coordinator's endpoint and for batch jobs.
+    pub from: Option<NodeId>,
+    /// The node that generates them.
+    pub to: NodeId,
+    pub class: Class,
+    pub requests: u32,
 }
 
 /// A running request that moved between nodes through this coordinator.
@@ -64,6 +78,9 @@ pub struct NodeOverview {
     pub progress: Option<Vec<ModelProgress>>,
     pub stalled: Option<Stalled>,
     pub comfort_watts: Option<Watts>,
+    /// `None` while it is not connected, like its address.
+    pub version: Option<String>,
+    pub address: Option<IpAddr>,
     pub report: Option<Readings>,
     /// Released coordinators send none.
     pub state: Option<NodeState>,
@@ -91,8 +108,12 @@ pub struct Readings {
     pub memory_available: Option<Bytes>,
     pub swap: Option<Bytes>,
     pub blocked: Option<String>,
+    /// Of the disk with its models.
+    pub disk_free: Option<Bytes>,
     /// Number of loaded models.
     pub models: usize,
+    #[serde(default)]
+    pub loaded: Vec<ModelName>,
     pub slots: Option<u32>,
     pub classes: Vec<ClassLoad>,
 }
@@ -113,6 +134,7 @@ impl NodeOverview {
             since_s: shed.since_s,
             reason: shed.reason,
         });
+        let disk_free = node.disk_free_bytes.map(Bytes);
         Self {
             id: node.id,
             name: node.name,
@@ -126,15 +148,17 @@ impl NodeOverview {
             progress,
             stalled: node.stalled,
             comfort_watts: node.comfort_watts,
-            report: node.report.as_deref().map(Readings::from),
+            version: node.version,
+            address: node.address.map(|address| address.ip().to_canonical()),
+            report: node.report.map(|report| Readings::new(&report, disk_free)),
             state: node.state,
             state_reason: node.state_reason,
         }
     }
 }
 
-impl From<&NodeReport> for Readings {
-    fn from(report: &NodeReport) -> Self {
+impl Readings {
+    fn new(report: &NodeReport, disk_free: Option<Bytes>) -> Self {
         let (machine, engine) = (&report.machine, report.engine.as_ref());
         let classes = report.engine.iter().flat_map(|engine| &engine.classes);
         let classes = classes.map(|(class, counts)| ClassLoad {
@@ -155,7 +179,9 @@ impl From<&NodeReport> for Readings {
             memory_available: machine.memory_available.value(),
             swap: machine.swap_used.value(),
             blocked: report.blocked.clone(),
+            disk_free,
             models: engine.map_or(0, |engine| engine.models.len()),
+            loaded: engine.map_or_else(Vec::new, |engine| engine.models.keys().cloned().collect()),
             slots: engine.map(|engine| engine.knobs.total_slots),
             classes: classes.collect(),
         }

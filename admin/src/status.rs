@@ -149,6 +149,12 @@ impl Status {
             .find(|model| model.record.name.as_str() == name)
     }
 
+    /// Whether the cluster lacks nothing but its first model.
+    pub fn is_fresh(&self) -> bool {
+        let is_connected = self.nodes.iter().any(|node| node.connected);
+        is_connected && self.models.is_empty() && self.unavailable.is_empty()
+    }
+
     /// The view of a rented machine: its own node and the models placed on it.
     pub fn restricted_to(self, id: NodeId) -> Self {
         let mut own = self.nodes.into_iter().find(|node| node.id == id);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pomona_ledger::{Summary, Totals};
+use pomona_ledger::{Summary, Totals, UsageSeries};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -17,12 +17,15 @@ pub const CURRENT: Endpoint<(), CurrentUsage> =
 /// Fetches new records from all machines, and sums up a month such as `2026-12`.
 pub const MONTH: Endpoint<(), Summary, 1> =
     Endpoint::get("/admin/v1/usage/{month}", Access::Operator).timeout(SUMMARY_TIMEOUT);
+/// Sums of the whole cluster in steps, from the ledger as it is. They name no key, model or node.
+pub const SERIES: Endpoint<(), UsageSeries, 2> =
+    Endpoint::get("/admin/v1/usage/series/{since_s}/{step_s}", Access::Member).timeout(SUMMARY_TIMEOUT);
 
-pub(crate) const ROUTES: &[Route] = &[CURRENT.route, MONTH.route];
+pub(crate) const ROUTES: &[Route] = &[CURRENT.route, MONTH.route, SERIES.route];
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CurrentUsage {
     pub month: Vec<Totals>,
-    /// The newest usage records, as their endpoints wrote them.
+    /// The newest usage records of each class, as their endpoints wrote them.
     pub latest: Vec<Value>,
 }

@@ -7,6 +7,5 @@ pub(crate) mod page;
 pub(crate) mod selftest;
 pub(crate) mod status;
 pub(crate) mod urls;
-mod versions;
 pub(crate) mod voters;
 pub(crate) mod why;

@@ -2,6 +2,7 @@
 
 mod acceptance;
 mod aliases;
+mod attention;
 pub(crate) mod audit;
 mod backup;
 mod batches;
@@ -73,6 +74,7 @@ pub(crate) struct Admin {
     /// Log of requests sent to clouds.
     pub(crate) spills: Chain,
     pub(crate) listening: crate::listening::Listening,
+    pub(crate) tls: pomona_cluster_config::TlsConfig,
 }
 
 fn routes() -> Routes {
@@ -80,6 +82,7 @@ fn routes() -> Routes {
         .add(&PING, |_, [], ()| async { Ok(Empty {}) })
         .merge(acceptance::routes())
         .merge(aliases::routes())
+        .merge(attention::routes())
         .merge(audit::routes())
         .merge(backup::routes())
         .merge(batches::routes())

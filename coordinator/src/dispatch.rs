@@ -335,9 +335,13 @@ impl Targets for Dispatcher {
                         .lock()
                         .note(&hashes, route.node, self.began.elapsed());
                     let in_flight = in_flight.granted(request.class);
+                    let flow = self
+                        .sessions
+                        .flows
+                        .begin((self.ingress, route.node, request.class));
                     // The maker is the node that was asked, whatever it reports.
-                    let granted = granted.made_by(route.node).holding(in_flight).with_stages(stages);
-                    return Ok((route.node, granted));
+                    let granted = granted.made_by(route.node).holding((in_flight, flow));
+                    return Ok((route.node, granted.with_stages(stages)));
                 }
                 Err(failure) => {
                     if fails_everywhere(&failure) {

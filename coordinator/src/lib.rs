@@ -21,6 +21,7 @@ mod dispatch;
 mod duplicate;
 mod epoch;
 mod error;
+mod flows;
 mod former_node;
 mod gather;
 mod inventory;
@@ -216,7 +217,11 @@ impl Coordinator {
     }
 
     /// Builds the backend of `/v1`, and starts the tasks that keep its API keys and their usage in sync.
-    fn start_backend(&mut self, config: &Config) -> Result<Arc<CoordinatorBackend>, CoordinatorError> {
+    fn start_backend(
+        &mut self,
+        config: &Config,
+        peers: &Peers,
+    ) -> Result<Arc<CoordinatorBackend>, CoordinatorError> {
         let (replica, stop) = (&self.replica, &self.stop);
         let tasks = &mut self.tasks;
         let access = Access::new(config.needs_keys(config.coordinator_http), random()? as u64);
@@ -231,7 +236,7 @@ impl Coordinator {
         let clouds = Arc::new(Clouds::open(&config.clouds, replica.clone()));
         Ok(Arc::new(CoordinatorBackend::new(
             replica.clone(),
-            Arc::new(Sessions::new(config.copy_on_demand)),
+            Arc::new(Sessions::new(config.copy_on_demand, peers.flows().clone())),
             (access, usage),
             clouds,
             config,
@@ -298,7 +303,7 @@ impl Coordinator {
         announcement: Announcement,
         (port, quic): (HttpPort, watch::Sender<SocketAddr>),
     ) -> Result<(), CoordinatorError> {
-        let backend = self.start_backend(config)?;
+        let backend = self.start_backend(config, &peers)?;
         self.start_membership(config, &peers, announcement);
         let sessions = backend.sessions.clone();
         self.start_link_upkeep(&authority, &sessions, &peers);
@@ -356,6 +361,7 @@ impl Coordinator {
             authority_folder: authority_folder(config),
             peers,
             listening,
+            tls: config.tls.clone(),
         };
         admin::serve(&self.socket, admin, tasks, stop.clone()).map_err(state_error(&self.socket))
     }

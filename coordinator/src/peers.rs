@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::flows::Flows;
 use crate::job_waits::JobWaits;
 use crate::ledger::AsyncLedger;
 use crate::{duplicate, raft_link};
@@ -34,6 +35,7 @@ struct Inner {
     ledger: AsyncLedger,
     blobs: BlobFolder,
     job_waits: JobWaits,
+    flows: Flows,
     began: Instant,
     table: Mutex<PeerTable>,
     wake_dialer: Notify,
@@ -73,6 +75,7 @@ impl Peers {
             ledger: AsyncLedger::new(ledger),
             blobs,
             job_waits: JobWaits::default(),
+            flows: Flows::default(),
             began: Instant::now(),
             table: Mutex::new(table),
             wake_dialer: Notify::new(),
@@ -96,6 +99,11 @@ impl Peers {
     /// The reasons of waiting jobs, as this coordinator's peers read them.
     pub(crate) fn job_waits(&self) -> &JobWaits {
         &self.0.job_waits
+    }
+
+    /// The answers that this coordinator has dispatched, which its peers read.
+    pub(crate) fn flows(&self) -> &Flows {
+        &self.0.flows
     }
 
     /// Ends all sessions; they are dialled anew.
@@ -229,7 +237,7 @@ impl Peers {
             tracing::info!(peer, address = %session.remote_address(), "coordinator connected");
         }
         tokio::select! {
-            () = raft_link::serve(&session, replica, &self.0.ledger, &self.0.blobs, &self.0.job_waits) => {}
+            () = raft_link::serve(&session, replica, &self.0.ledger, &self.0.blobs, &self.0.job_waits, &self.0.flows) => {}
             () = removed(replica, peer) => {
                 session.close("this coordinator was removed from the cluster");
             }

@@ -13,6 +13,7 @@ use pomona_raft::{Replica, RpcKind};
 use tokio::task::JoinSet;
 use tokio::time::timeout_at;
 
+use crate::flows::Flows;
 use crate::job_waits::JobWaits;
 use crate::ledger::AsyncLedger;
 
@@ -27,6 +28,8 @@ pub(crate) const LEDGER_CODE: u8 = 64;
 pub(crate) const RECORDS_CODE: u8 = 80;
 /// Reads the reasons for which batch jobs wait.
 pub(crate) const JOB_WAITS_CODE: u8 = 83;
+/// Reads the counts of the answers that a coordinator has dispatched.
+pub(crate) const FLOWS_CODE: u8 = 84;
 
 /// Calls the coordinator at the other end.
 pub(crate) async fn call(session: &Session, code: u8, body: &[u8]) -> Result<Vec<u8>, LinkError> {
@@ -49,6 +52,7 @@ pub(crate) async fn serve(
     ledger: &AsyncLedger,
     folder: &BlobFolder,
     waits: &JobWaits,
+    flows: &Flows,
 ) {
     let mut calls = JoinSet::new();
     loop {
@@ -56,9 +60,10 @@ pub(crate) async fn serve(
             stream = session.accept() => match stream {
                 Ok((send, receive)) => {
                     let (replica, ledger, folder) = (replica.clone(), ledger.clone(), folder.clone());
-                    let waits = waits.clone();
+                    let (waits, flows) = (waits.clone(), flows.clone());
                     calls.spawn(async move {
-                        if let Err(error) = answer(send, receive, replica, ledger, folder, waits).await {
+                        let answered = answer(send, receive, replica, ledger, folder, waits, flows);
+                        if let Err(error) = answered.await {
                             tracing::debug!(%error, "raft call failed");
                         }
                     });
@@ -77,6 +82,7 @@ async fn answer(
     ledger: AsyncLedger,
     folder: BlobFolder,
     waits: JobWaits,
+    flows: Flows,
 ) -> Result<(), LinkError> {
     let deadline = tokio::time::Instant::now() + CALL_TIMEOUT;
     let late = |_| LinkError::Deadline(CALL_TIMEOUT);
@@ -103,6 +109,7 @@ async fn answer(
             .await
             .map_err(|error| error.to_string()),
         JOB_WAITS_CODE => serde_json::to_vec(&waits.all()).map_err(|error| error.to_string()),
+        FLOWS_CODE => serde_json::to_vec(&flows.dispatched()).map_err(|error| error.to_string()),
         code => replica
             .serve(kind(code).ok_or_else(bad)?, &body)
             .await

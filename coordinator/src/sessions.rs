@@ -10,6 +10,7 @@ use pomona_link::LinkError;
 use pomona_raft::Replica;
 
 use crate::connected::Connected;
+use crate::flows::Flows;
 use crate::last_copy_orders::LastCopyOrders;
 use crate::model_updates::VersionOrders;
 use crate::telemetry::Collector;
@@ -21,6 +22,8 @@ pub(crate) struct Sessions {
     contexts: Mutex<Arc<BTreeMap<ModelName, u32>>>,
     /// History of the nodes' reports.
     pub(crate) collector: Collector,
+    /// The answers that this coordinator has dispatched.
+    pub(crate) flows: Flows,
     /// Notified when the planner has something new to consider.
     pub(crate) changed: tokio::sync::Notify,
     /// Whether models in demand are copied to nodes without a policy.
@@ -30,8 +33,9 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
-    pub(crate) fn new(copy_on_demand: bool) -> Self {
+    pub(crate) fn new(copy_on_demand: bool, flows: Flows) -> Self {
         Self {
+            flows,
             copy_on_demand,
             ..Self::default()
         }

@@ -43,6 +43,12 @@ impl Collector {
         })
     }
 
+    /// The same for one node.
+    pub(crate) fn points_of(&self, node: NodeId, series: Series, span_s: u64) -> Vec<Point> {
+        let now_s = self.began.elapsed().as_secs();
+        self.with(|telemetry| telemetry.points(node, series, now_s, span_s))
+    }
+
     /// Recent energy per token on a node.
     pub(crate) fn joules_per_token(&self, node: NodeId) -> Option<f32> {
         let now_s = self.began.elapsed().as_secs();

@@ -59,6 +59,7 @@ mod node_add;
 mod offload;
 mod ollama_clients;
 mod operators;
+mod overview;
 mod own_models;
 mod page;
 mod placement;

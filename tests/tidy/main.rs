@@ -332,13 +332,17 @@ fn every_variable_that_is_read_is_documented() {
 fn every_route_is_documented_with_its_access() {
     let page = fs::read_to_string(root().join("docs/reference/api.md")).unwrap();
     for row in pomona_api::ROUTES {
+        // The manual lists these as routes of the admin API.
+        if let Some(rest) = row.path.strip_prefix("/page/admin/") {
+            let forwarded = pomona_admin::Route::find(row.method, &format!("/admin/v1/{rest}"));
+            assert!(forwarded.is_some() && row.open_to == "operator", "{row:?}");
+            continue;
+        }
         let path = row
             .path
             .replace("{*id}", "NAME")
             .replace("{id}", "ID")
-            .replace("{class}", "CLASS")
-            .replace("{key}", "KEY")
-            .replace("{node}", "NODE");
+            .replace("{class}", "CLASS");
         assert!(page.contains(&path), "{path} is not in docs/reference/api.md");
         assert!(
             matches!(row.open_to, "everybody" | "loopback" | "operator"),

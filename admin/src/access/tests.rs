@@ -31,6 +31,7 @@ const OWN_NODE: &[&str] = &[
 const READABLE: &[&str] = &[
     "acceptance",
     "aliases",
+    "attention",
     "coordinators",
     "copies",
     "fallback",
@@ -45,6 +46,11 @@ const READABLE: &[&str] = &[
     "tls",
     "truncation",
     "updates",
+];
+/// Routes that they may read in other areas.
+const READABLE_ROUTES: &[&str] = &[
+    "GET nodes/{node}/history/{series}/{span_s}",
+    "GET usage/series/{since_s}/{step_s}",
 ];
 
 fn token(admits: Admits) -> TokenRecord {
@@ -152,6 +158,7 @@ fn every_route_admits_exactly_its_callers() {
         let label = format!("{} {path}", route.method.as_str());
         let listed = |list: &[&str]| list.contains(&label.as_str());
         let is_readable = label.starts_with("GET ") && READABLE.contains(&path.split('/').next().unwrap());
+        let is_readable = is_readable || listed(READABLE_ROUTES);
         let (any, own) = (listed(ANY_NODE), listed(OWN_NODE));
         for (caller, target, expected) in [
             (OPERATOR, "other", !listed(LOCAL_ONLY)),
@@ -183,7 +190,7 @@ fn every_route_admits_exactly_its_callers() {
         );
         labels.push(label);
     }
-    for expected in [LOCAL_ONLY, ANY_NODE, OWN_NODE].concat() {
+    for expected in [LOCAL_ONLY, ANY_NODE, OWN_NODE, READABLE_ROUTES].concat() {
         assert!(
             labels.iter().any(|label| label == expected),
             "{expected} is no route"

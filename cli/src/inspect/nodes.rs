@@ -3,6 +3,7 @@
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
+use pomona_admin::attention::cluster::mixed_versions;
 use pomona_admin::history::{HISTORY, History, HistoryPoint};
 use pomona_admin::node_state::NodeState;
 use pomona_admin::status::{NodeStatus, STATUS, Status};
@@ -13,7 +14,6 @@ use pomona_common::machine::report::MachineReport;
 use pomona_common::unit::Reading;
 
 use crate::client::admin;
-use crate::inspect::versions;
 use crate::terminal::format::{gib, or_dash, until};
 use crate::terminal::tables;
 
@@ -91,7 +91,7 @@ fn listed(status: &Status, power: Option<&History>) -> String {
     let header: Vec<&str> = columns.iter().map(|(name, _)| *name).collect();
     let mut parts = vec![tables::laid_out(&header, rows)];
     parts.extend(status.nodes.iter().filter_map(explanation));
-    parts.extend(versions::others(status));
+    parts.extend(mixed_versions(status).map(|item| item.problem));
     parts.join("\n")
 }
 

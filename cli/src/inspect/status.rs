@@ -107,16 +107,10 @@ fn raft(raft: &RaftStatus) -> String {
     )
 }
 
-/// Whether the cluster lacks nothing but its first model.
-pub(crate) fn is_fresh(status: &Status) -> bool {
-    let is_connected = status.nodes.iter().any(|node| node.connected);
-    is_connected && status.models.is_empty() && status.unavailable.is_empty()
-}
-
 fn readiness(status: &Status, url: &str) -> String {
     if status.not_ready.is_empty() {
         format!("yes: {url}")
-    } else if is_fresh(status) {
+    } else if status.is_fresh() {
         format!("no model yet: `pomona model pull` adds one, then {url} answers")
     } else {
         format!("no: {}", status.not_ready.join("\n              "))

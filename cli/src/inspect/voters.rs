@@ -1,29 +1,7 @@
 //! Warnings about the coordinators: their quorum, their machines, and distances beyond Raft's time limits.
 
+use pomona_admin::attention::cluster::distant_coordinators;
 use pomona_admin::coordinators::CoordinatorStatus;
-use pomona_common::limits::COORDINATOR_ROUND_TRIP_MS;
-
-pub(crate) const ADVICE: &str = "use a faster line, or keep the coordinators at one site: `pomona coordinator move` on a distant machine takes the cluster off it";
-
-/// Describes each coordinator that is too far from the one that answered.
-pub(crate) fn too_far(coordinators: &[CoordinatorStatus]) -> Vec<String> {
-    let origin = match coordinators.iter().find(|one| one.this) {
-        Some(this) => format!("from coordinator {}", this.number),
-        None => "away".to_owned(),
-    };
-    let mut causes = Vec::new();
-    for coordinator in coordinators {
-        if let Some(round_trip_ms) = coordinator.round_trip_ms
-            && round_trip_ms > COORDINATOR_ROUND_TRIP_MS
-        {
-            causes.push(format!(
-                "coordinator {} is {round_trip_ms} ms {origin}: above a round trip of {COORDINATOR_ROUND_TRIP_MS} ms, changes are slow and the quorum can be lost",
-                coordinator.number
-            ));
-        }
-    }
-    causes
-}
 
 /// Warnings about the number, the machines and the distances of the voters.
 pub(crate) fn warnings(coordinators: &[CoordinatorStatus]) -> Vec<String> {
@@ -39,8 +17,8 @@ pub(crate) fn warnings(coordinators: &[CoordinatorStatus]) -> Vec<String> {
     } else if voters.len() > 1 && reachable == quorum {
         warnings.push("warning: the loss of one more coordinator stops all changes".to_owned());
     }
-    for cause in too_far(coordinators) {
-        warnings.push(format!("warning: {cause}; {}", ADVICE));
+    for item in distant_coordinators(coordinators) {
+        warnings.push(format!("warning: {}; {}", item.problem, item.remedy));
     }
     for laptop in voters.iter().filter(|one| one.laptop) {
         warnings.push(format!(
@@ -49,23 +27,4 @@ pub(crate) fn warnings(coordinators: &[CoordinatorStatus]) -> Vec<String> {
         ));
     }
     warnings
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_round_trips_above_the_limit_are_named() {
-        let coordinator = |(number, round_trip_ms): (u64, Option<u64>)| CoordinatorStatus {
-            number,
-            round_trip_ms,
-            this: number == 1,
-            ..CoordinatorStatus::default()
-        };
-        let all = [(1, None), (2, Some(250)), (3, Some(251)), (4, None)].map(coordinator);
-        let causes = too_far(&all);
-        assert_eq!(causes.len(), 1);
-        assert!(causes[0].starts_with("coordinator 3 is 251 ms from coordinator 1"));
-    }
 }

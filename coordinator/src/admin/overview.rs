@@ -1,14 +1,22 @@
 //! What the page shows of each node every second.
 
+use std::collections::BTreeMap;
 use std::future::{Ready, ready};
+use std::time::Duration;
 
-use pomona_admin::overview::{self as api, NodeOverview, Overview, ShedStep};
+use futures_util::future::join_all;
+use pomona_admin::overview::{self as api, Flow, NodeOverview, Overview, ShedStep};
 use pomona_clocks::wall_s;
+use pomona_link::Session;
 
-use super::{AdminCaller, AdminError, Routes, status};
+use super::{Admin, AdminCaller, AdminError, Routes, status};
+use crate::flows::{Dispatched, merge};
+use crate::raft_link;
 
 /// How long the latest requests may name a machine that was removed.
 const FORMER_NAME_S: u64 = 7 * 86_400;
+/// Twice the longest round trip between coordinators, and less than the time between two polls.
+const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -21,7 +29,8 @@ fn shedding(admin: AdminCaller, []: [String; 0], (): ()) -> Ready<Result<Vec<She
     ready(Ok(steps.into()))
 }
 
-fn overview(admin: AdminCaller, []: [String; 0], (): ()) -> Ready<Result<Overview, AdminError>> {
+async fn overview(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Overview, AdminError> {
+    let flows = flows(&admin).await;
     let (backend, now_s) = (&admin.backend, wall_s());
     let state = backend.replica.known();
     let nodes = status::nodes(&state, &backend.sessions, now_s)
@@ -37,9 +46,41 @@ fn overview(admin: AdminCaller, []: [String; 0], (): ()) -> Ready<Result<Overvie
         .revoked
         .iter()
         .filter(|(_, node)| node.revoked_s + FORMER_NAME_S > now_s);
-    ready(Ok(Overview {
+    Ok(Overview {
         moves: backend.dispatcher.moves.newest_first().into(),
+        flows,
         nodes: nodes.collect(),
         former: former.map(|(id, node)| (*id, node.name.clone())).collect(),
-    }))
+    })
+}
+
+/// The running answers of the whole cluster.
+async fn flows(admin: &Admin) -> Vec<Flow> {
+    let state = admin.backend.replica.known();
+    let others = state
+        .coordinators
+        .keys()
+        .filter(|number| **number != admin.peers.number());
+    let sessions = Vec::from_iter(others.filter_map(|number| admin.peers.session(*number)));
+    let of_peers = join_all(sessions.into_iter().map(dispatched_by)).await;
+    let mut reported = BTreeMap::new();
+    // Without the counts of a slow or older peer, its answers would pass for local ones.
+    if of_peers.iter().all(Option::is_some) {
+        for (id, connected) in admin.backend.sessions.all() {
+            let report = connected.report().filter(|_| connected.is_alive());
+            let engine = report.as_ref().and_then(|(_, report)| report.engine.as_ref());
+            for (class, load) in engine.into_iter().flat_map(|engine| &engine.classes) {
+                reported.insert((id, *class), load.running.saturating_add(load.waiting));
+            }
+        }
+    }
+    let mut dispatched = admin.peers.flows().dispatched();
+    dispatched.extend(of_peers.into_iter().flatten().flatten());
+    merge(&dispatched, reported)
+}
+
+async fn dispatched_by(peer: Session) -> Option<Vec<Dispatched>> {
+    let call = raft_link::call(&peer, raft_link::FLOWS_CODE, &[]);
+    let answer = tokio::time::timeout(PEER_TIMEOUT, call).await.ok()?.ok()?;
+    serde_json::from_slice(&answer).ok()
 }

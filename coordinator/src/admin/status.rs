@@ -13,7 +13,7 @@ use pomona_decide::{
     ClusterState, DialTarget, NodeRecord, NodeSignals, Verdict, explain, plan, presence, standing,
 };
 
-use super::{AdminCaller, AdminError, Routes, coordinators, last_copies};
+use super::{Admin, AdminCaller, AdminError, Routes, coordinators, last_copies};
 use crate::address::reachable;
 use crate::inventory::{inventory, signals};
 use crate::sessions::Sessions;
@@ -23,6 +23,15 @@ pub(super) fn routes() -> Routes {
 }
 
 async fn status(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Status, AdminError> {
+    let status = whole(&admin).await;
+    Ok(match admin.rented_node() {
+        Some(node) => status.restricted_to(node),
+        None => status,
+    })
+}
+
+/// The status with all nodes, which a rented one must not get.
+pub(super) async fn whole(admin: &Admin) -> Status {
     let backend = &admin.backend;
     let (replica, sessions) = (&backend.replica, &backend.sessions);
     let summary = replica.summary();
@@ -47,7 +56,7 @@ async fn status(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Status, A
         trained_context: Some(model.context),
         usable_context: backend.usable_context(model),
     });
-    let status = Status {
+    Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         cluster: state.cluster,
         raft,
@@ -58,15 +67,11 @@ async fn status(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Status, A
         loaded: backend.loaded(),
         not_ready,
         unavailable,
-        last_copies: last_copies::at_risk(&admin),
+        last_copies: last_copies::at_risk(admin),
         restricted: false,
         team: Some(team_endpoint(admin.listening.http())),
         length_refusals: backend.length_refusals(),
-    };
-    Ok(match admin.rented_node() {
-        Some(node) => status.restricted_to(node),
-        None => status,
-    })
+    }
 }
 
 fn team_endpoint((listens, has_tls): (SocketAddr, bool)) -> TeamEndpoint {

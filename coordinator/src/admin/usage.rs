@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use pomona_admin::usage::{self as api, CurrentUsage};
 use pomona_clocks::wall_s;
-use pomona_ledger::{Month, Summary, Totals};
+use pomona_ledger::{Month, SeriesIndex, Steps, Summary, Totals, UsageSeries};
 use tokio::sync::Mutex;
 
 use super::{Admin, AdminCaller, AdminError, Routes, bad_request, unavailable};
@@ -19,9 +19,13 @@ type Cache = Arc<Mutex<(Vec<Totals>, Option<Instant>)>>;
 
 pub(super) fn routes() -> Routes {
     let cache = Cache::default();
+    let index = Arc::<Mutex<SeriesIndex>>::default();
     Routes::new()
         .add(&api::CURRENT, move |admin, [], ()| present(admin, cache.clone()))
         .add(&api::MONTH, month)
+        .add(&api::SERIES, move |admin, parameters, ()| {
+            series(admin, parameters, index.clone())
+        })
 }
 
 async fn month(admin: AdminCaller, [month]: [String; 1], (): ()) -> Result<Summary, AdminError> {
@@ -47,6 +51,29 @@ async fn present(admin: AdminCaller, cache: Cache) -> Result<CurrentUsage, Admin
         month: totals.clone(),
         latest: admin.peers.ledger().latest(),
     })
+}
+
+async fn series(
+    admin: AdminCaller,
+    [since_s, step_s]: [String; 2],
+    index: Arc<Mutex<SeriesIndex>>,
+) -> Result<UsageSeries, AdminError> {
+    let seconds = |text: &str| {
+        let invalid = |_| {
+            bad_request(format!(
+                "invalid time `{text:.32}`: use a whole number of seconds"
+            ))
+        };
+        text.parse::<u64>().map_err(invalid)
+    };
+    let steps = Steps::new(seconds(&since_s)?, seconds(&step_s)?, wall_s()).map_err(bad_request)?;
+    // Callers wait here while a month is read for the first time, and not on the ledger's few threads.
+    let mut index = index.lock_owned().await;
+    let series = admin
+        .peers
+        .ledger()
+        .call(move |ledger| index.series(ledger, steps));
+    series.await.map_err(unavailable)
 }
 
 async fn summarise(admin: &Admin, month: Month) -> Result<Summary, AdminError> {

@@ -253,6 +253,7 @@ async fn coordinators_exchange_blobs_on_their_raft_session() {
             peers.ledger(),
             peers.blobs(),
             peers.job_waits(),
+            peers.flows(),
         )
         .await
     });

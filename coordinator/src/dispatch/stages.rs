@@ -32,7 +32,8 @@ impl Dispatcher {
         plan.announce(search.request, sent);
         let mut grants: Vec<StageGrant> = Vec::new();
         for (node, stage) in &plan.stages {
-            let grant = ask_stage(self.sessions.clone(), *node, stage_request(sent, *stage), decoder);
+            let request = stage_request(sent, *stage);
+            let grant = ask_stage(self.sessions.clone(), self.ingress, *node, request, decoder);
             grants.push((*node, Box::pin(grant)));
         }
         let (dispatcher, tokens) = (self.clone(), sent.prompt.len());
@@ -69,6 +70,7 @@ impl Dispatcher {
 
 async fn ask_stage(
     sessions: Arc<Sessions>,
+    ingress: Option<NodeId>,
     node: NodeId,
     request: Request,
     decoder: NodeId,
@@ -81,8 +83,8 @@ async fn ask_stage(
             retry_after_s: 1,
         });
     }
-    let in_flight = InFlight::new(connected.clone());
+    let (in_flight, class) = (InFlight::new(connected.clone()), request.class);
     let granted =
         pomona_dispatch::request_from_node(&connected.session, node, request, GRANT_TIMEOUT).await?;
-    Ok(granted.holding(in_flight))
+    Ok(granted.holding((in_flight, sessions.flows.begin((ingress, node, class)))))
 }

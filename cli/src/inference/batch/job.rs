@@ -1,6 +1,7 @@
 //! A job as `/v1/batches` describes it, and the texts about it.
 
 use anyhow::{Context, bail};
+use pomona_admin::batches::FILE_NAME_KEY;
 use pomona_report::document::printable;
 use pomona_report::prices::PriceList;
 use serde::Deserialize;
@@ -60,7 +61,7 @@ impl Job {
 
     /// The metadata that [`Self::file_name`] and [`Self::rows_file`] read.
     pub(super) fn metadata(file_name: &str, rows_file: Option<&str>) -> Value {
-        let pairs = [("pomona_file", Some(file_name)), ("pomona_rows", rows_file)];
+        let pairs = [(FILE_NAME_KEY, Some(file_name)), ("pomona_rows", rows_file)];
         pairs
             .into_iter()
             .filter_map(|(key, value)| Some((key, value?)))
@@ -68,7 +69,7 @@ impl Job {
     }
 
     pub(super) fn file_name(&self) -> Option<&str> {
-        self.object["metadata"]["pomona_file"].as_str()
+        self.object["metadata"][FILE_NAME_KEY].as_str()
     }
 
     pub(super) fn rows_file(&self) -> Option<&str> {

@@ -6,8 +6,9 @@ mod tuning;
 
 use std::fmt;
 use std::path::PathBuf;
-use std::time::Duration;
 
+use pomona_admin::attention::Severity;
+use pomona_admin::attention::machines::{CERTIFICATE_LOW, low_disk};
 use pomona_common::machine::selftest::FastPath;
 use pomona_node::engine_check::Outcome;
 use serde::{Serialize, Serializer};
@@ -16,14 +17,8 @@ use self::cluster::{cluster, coordinators, discovery};
 use super::facts::{COORDINATOR_PORT, Facts, ModelProblem, Port, VersionProblem};
 use crate::terminal::format::counted;
 
-/// A model of a useful size, with something to spare.
-const DISK_LOW: u64 = 10 << 30;
-/// With less, the cluster's log soon cannot be written.
-const DISK_EMPTY: u64 = 1 << 30;
 /// With fewer, the system resets connections that come in a burst.
 const BACKLOG_LOW: u32 = 1024;
-/// A certificate with less time left has missed its renewal.
-const CERTIFICATE_LOW: Duration = Duration::from_secs(3 * 24 * 3600);
 
 /// Severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -36,6 +31,15 @@ pub(super) enum Level {
     /// It does not work.
     #[serde(rename = "broken")]
     Bad,
+}
+
+impl From<Severity> for Level {
+    fn from(severity: Severity) -> Self {
+        match severity {
+            Severity::Bad => Level::Bad,
+            Severity::Warn => Level::Warning,
+        }
+    }
 }
 
 impl fmt::Display for Level {
@@ -165,20 +169,9 @@ fn disk(facts: &Facts) -> Finding {
         );
     };
     let found = format!("{:.1} GiB free", free as f64 / (1u64 << 30) as f64);
-    match free {
-        _ if free < DISK_EMPTY => finding(
-            Level::Bad,
-            what,
-            found,
-            "make room: a coordinator stops when it cannot write; `pomona model list` shows what is stored",
-        ),
-        _ if free < DISK_LOW => finding(
-            Level::Warning,
-            what,
-            found,
-            "models need more disk space: make room before pulling one",
-        ),
-        _ => good(what, found),
+    match low_disk(free) {
+        Some((severity, advice)) => finding(severity.into(), what, found, advice),
+        None => good(what, found),
     }
 }
 

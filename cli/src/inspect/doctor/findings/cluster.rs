@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
+use pomona_admin::attention::{Item, cluster as rules};
 use pomona_admin::status::Status;
-use pomona_common::MachineRole;
 
 use super::{CLUSTER, COORDINATOR_HERE, Finding, Level, finding, good};
 use crate::inspect::doctor::facts::Facts;
-use crate::inspect::voters;
 
 /// A coordinator on the LAN answers sooner.
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(30);
@@ -132,9 +131,7 @@ pub(super) fn cluster(facts: &Facts) -> Vec<Finding> {
             }
             all.extend(only_coordinator(status));
             all.extend(models(status));
-            let advice = "update one machine after the other: see docs/guides/upgrading.md";
-            let others = crate::inspect::versions::others(status);
-            all.extend(others.map(|others| finding(Level::Warning, "versions", others, advice)));
+            all.extend(rules::mixed_versions(status).map(|item| of_item("versions", item)));
         }
         // `dialled` reports it.
         Some(Err(_)) if facts.dial_back.is_some() => {}
@@ -157,27 +154,12 @@ pub(super) fn cluster(facts: &Facts) -> Vec<Finding> {
     all
 }
 
+fn of_item(what: &'static str, item: Item) -> Finding {
+    finding(item.severity.into(), what, item.problem, item.remedy)
+}
+
 fn raft(facts: &Facts, what: &'static str, status: &Status) -> Vec<Finding> {
-    let mut all = Vec::new();
-    if let Some(why) = &status.raft.stopped {
-        all.push(finding(
-            Level::Bad,
-            what,
-            format!("coordinator {} has stopped writing: {why}", status.raft.number),
-            "check its disk for free space and errors, and restart it",
-        ));
-    }
-    for cause in voters::too_far(&status.coordinators) {
-        all.push(finding(Level::Warning, what, cause, voters::ADVICE));
-    }
-    if status.raft.leader.is_none() {
-        all.push(finding(
-            Level::Bad,
-            what,
-            "the cluster has no leader: requests are answered, but nothing can be changed",
-            "start the coordinators that `pomona coordinator list` shows as unreachable; more than half must run",
-        ));
-    }
+    let mut all = Vec::from_iter(rules::raft(status).into_iter().map(|item| of_item(what, item)));
     if facts.is_coordinator && facts.is_laptop && status.coordinators.len() > 1 {
         all.push(finding(
             Level::Warning,
@@ -208,35 +190,14 @@ pub(super) fn models(status: &Status) -> Vec<Finding> {
     if status.restricted {
         return Vec::new();
     }
-    if crate::inspect::status::is_fresh(status) {
+    if status.is_fresh() {
         return vec![good(what, "none yet: `pomona model pull` adds one")];
     }
-    let advice = "`pomona nodes` and `pomona plan show` say why";
-    let mut all = Vec::from_iter(status.unavailable.iter().map(|model| {
-        let found = format!(
-            "{} ({}) cannot answer: {}",
-            model.model, model.expected, model.cause
-        );
-        finding(Level::Warning, what, found, &model.advice)
-    }));
-    if all.is_empty() && !status.not_ready.is_empty() {
-        all.push(finding(Level::Warning, what, status.not_ready.join("; "), advice));
-    }
-    all.extend(status.last_copies.iter().map(|copy| {
-        // Other nodes keep their weights through a drain.
-        let mut holders = status.nodes.iter().filter(|node| copy.nodes.contains(&node.name));
-        let is_rented = holders.all(|node| node.role == MachineRole::Rented);
-        let (level, advice) = match copy.blocked {
-            Some(_) => (
-                if is_rented { Level::Bad } else { Level::Warning },
-                "make room on a node that stays, or keep the departing node",
-            ),
-            None => (
-                Level::Warning,
-                "keep the departing node running until the copy is complete",
-            ),
-        };
-        finding(level, what, copy.to_string(), advice)
-    }));
-    all
+    // A model that cannot answer does not make this machine broken.
+    let not_ready = rules::not_ready(status).into_iter();
+    let not_ready = not_ready.map(|item| finding(Level::Warning, what, item.problem, item.remedy));
+    let last_copies = rules::last_copies(status).into_iter();
+    not_ready
+        .chain(last_copies.map(|item| of_item(what, item)))
+        .collect()
 }

@@ -1,4 +1,5 @@
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use pomona_admin::placement::LastCopy;
 use pomona_admin::readiness::UnavailableModel;

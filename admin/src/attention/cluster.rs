@@ -1,0 +1,148 @@
+//! Problems of the cluster as a whole: its coordinators, its models and its versions.
+
+use pomona_common::limits::COORDINATOR_ROUND_TRIP_MS;
+use pomona_common::{MachineRole, ModelName};
+
+use super::Item;
+use super::Severity::{Bad, Warn};
+use crate::coordinators::CoordinatorStatus;
+use crate::placement::LastCopy;
+use crate::readiness::UnavailableModel;
+use crate::status::{NodeStatus, Status};
+
+/// A coordinator that cannot write, distances beyond Raft's time limits, and the lack of a leader.
+pub fn raft(status: &Status) -> Vec<Item> {
+    let mut items = Vec::new();
+    if let Some(why) = &status.raft.stopped {
+        items.push(Item::new(
+            Bad,
+            format!("coordinator {} has stopped writing: {why}", status.raft.number),
+            "check its disk for free space and errors, and restart it",
+        ));
+    }
+    items.extend(distant_coordinators(&status.coordinators));
+    if status.raft.leader.is_none() {
+        items.push(Item::new(
+            Bad,
+            "the cluster has no leader: requests are answered, but nothing can be changed",
+            "start the coordinators that `pomona coordinator list` shows as unreachable; more than half must run",
+        ));
+    }
+    items
+}
+
+/// The coordinators that are too far from the one that answered.
+pub fn distant_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
+    let origin = match coordinators.iter().find(|one| one.this) {
+        Some(this) => format!("from coordinator {}", this.number),
+        None => "away".to_owned(),
+    };
+    let item = |coordinator: &CoordinatorStatus| {
+        let round_trip_ms = coordinator
+            .round_trip_ms
+            .filter(|ms| *ms > COORDINATOR_ROUND_TRIP_MS)?;
+        Some(Item::new(
+            Warn,
+            format!(
+                "coordinator {} is {round_trip_ms} ms {origin}: above a round trip of {COORDINATOR_ROUND_TRIP_MS} ms, changes are slow and the quorum can be lost",
+                coordinator.number
+            ),
+            "use a faster line, or keep the coordinators at one site: `pomona coordinator move` on a distant machine takes the cluster off it",
+        ))
+    };
+    coordinators.iter().filter_map(item).collect()
+}
+
+/// The voters that the answering coordinator does not reach.
+pub(super) fn missing_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
+    let voters = coordinators.iter().filter(|one| one.votes);
+    let (reached, missing): (Vec<_>, Vec<_>) = voters.partition(|one| one.this || one.connected);
+    let (severity, effect) = match reached.len() > missing.len() {
+        true => (Warn, ""),
+        false => (Bad, ", so there is no quorum"),
+    };
+    let item = |CoordinatorStatus { number, name, .. }: &CoordinatorStatus| {
+        Item::new(
+            severity,
+            format!("coordinator {number} ({name}) is unreachable{effect}"),
+            format!("start it, or run `pomona doctor` on {name}"),
+        )
+    };
+    missing.into_iter().map(item).collect()
+}
+
+/// Why the cluster is not ready. One that only lacks its first model has no problem.
+pub fn not_ready(status: &Status) -> Vec<Item> {
+    if status.is_fresh() {
+        return Vec::new();
+    }
+    let item = |model: &UnavailableModel| {
+        let is_on_its_way = status.nodes.iter().any(|node| prepares(node, &model.model));
+        let problem = format!(
+            "{} ({}) cannot answer: {}",
+            model.model, model.expected, model.cause
+        );
+        Item::new(if is_on_its_way { Warn } else { Bad }, problem, &model.advice)
+    };
+    let mut items = Vec::from_iter(status.unavailable.iter().map(item));
+    if items.is_empty() && !status.not_ready.is_empty() {
+        // A connected node may still load a model on demand.
+        let has_node = status.nodes.iter().any(|node| node.connected);
+        items.push(Item::new(
+            if has_node { Warn } else { Bad },
+            status.not_ready.join("; "),
+            "`pomona nodes` and `pomona plan show` say why",
+        ));
+    }
+    items
+}
+
+/// Whether a connected node is planned to hold a model, and has not failed at it.
+fn prepares(node: &NodeStatus, model: &ModelName) -> bool {
+    let is_planned = node.target.iter().any(|target| target.models.contains_key(model));
+    is_planned && node.report.iter().any(|report| !report.failed.contains(model))
+}
+
+/// The models that only departing nodes store.
+pub fn last_copies(status: &Status) -> Vec<Item> {
+    let item = |copy: &LastCopy| {
+        // Other nodes keep their weights through a drain.
+        let mut holders = status.nodes.iter().filter(|node| copy.nodes.contains(&node.name));
+        let is_rented = holders.all(|node| node.role == MachineRole::Rented);
+        let (severity, remedy) = match copy.blocked {
+            Some(_) => (
+                if is_rented { Bad } else { Warn },
+                "make room on a node that stays, or keep the departing node",
+            ),
+            None => (Warn, "keep the departing node running until the copy is complete"),
+        };
+        Item::new(severity, copy.to_string(), remedy)
+    };
+    status.last_copies.iter().map(item).collect()
+}
+
+/// The machines of another version than the coordinator that answered.
+pub fn mixed_versions(status: &Status) -> Option<Item> {
+    let here = &status.version;
+    let nodes = status.nodes.iter().filter_map(|node| {
+        let version = node.version.as_ref().filter(|version| *version != here)?;
+        Some(format!("{} ({version})", node.name))
+    });
+    let own = status.coordinators.iter().find(|one| one.this);
+    let own = own.and_then(|own| own.stored_version);
+    let coordinators = status.coordinators.iter();
+    let coordinators = coordinators.filter(|one| one.stored_version.is_some() && one.stored_version != own);
+    let coordinators = coordinators.map(|one| format!("coordinator {}", one.number));
+    let others: Vec<String> = coordinators.chain(nodes).collect();
+    let run = if others.len() == 1 { "runs" } else { "run" };
+    (!others.is_empty()).then(|| {
+        Item::new(
+            Warn,
+            format!(
+                "{} {run} another version than this coordinator ({here})",
+                others.join(", ")
+            ),
+            "update one machine after the other: see docs/guides/upgrading.md",
+        )
+    })
+}

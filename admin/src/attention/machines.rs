@@ -1,0 +1,113 @@
+//! Problems of single machines: their states, leases, disks, tickets and certificates.
+
+use std::time::Duration;
+
+use pomona_decide::gates::Ticket;
+
+use super::Severity::{Bad, Warn};
+use super::{Item, Severity};
+use crate::node_state::NodeState;
+use crate::status::{NodeStatus, Status};
+
+/// A model of a useful size, with something to spare.
+const DISK_LOW: u64 = 10 << 30;
+/// With less, the cluster's log soon cannot be written.
+const DISK_EMPTY: u64 = 1 << 30;
+/// Time before a lease's end from which it is pointed out.
+const LEASE_NOTICE_S: u64 = 3600;
+
+/// A certificate with less time left has missed its renewal.
+pub const CERTIFICATE_LOW: Duration = Duration::from_secs(3 * 24 * 3600);
+
+/// Severity and remedy, if so few bytes are too few.
+pub fn low_disk(free_bytes: u64) -> Option<(Severity, &'static str)> {
+    match free_bytes {
+        ..DISK_EMPTY => Some((
+            Bad,
+            "make room: a coordinator stops when it cannot write; `pomona model list` shows what is stored",
+        )),
+        DISK_EMPTY..DISK_LOW => Some((Warn, "models need more disk space: make room before pulling one")),
+        _ => None,
+    }
+}
+
+pub(super) fn of_node(node: &NodeStatus, now_s: u64) -> impl Iterator<Item = Item> {
+    let items = [of_state(node), of_lease(node, now_s), of_disk(node)];
+    items.into_iter().flatten().map(move |item| item.on(node.id))
+}
+
+/// States that pass by themselves, or that an operator has chosen, are no problem.
+fn of_state(node: &NodeStatus) -> Option<Item> {
+    let (name, state, reason) = (&node.name, node.state(), node.state_reason());
+    match state {
+        NodeState::Unapproved | NodeState::NotStarted | NodeState::Lost => {
+            // These reasons end with their remedy.
+            let (cause, remedy) = reason.split_once(": ")?;
+            let is_missed = state == NodeState::Lost && !node.availability.is_draining();
+            let severity = if is_missed { Bad } else { Warn };
+            Some(Item::new(severity, format!("{name} is {state}: {cause}"), remedy))
+        }
+        NodeState::Degraded => {
+            let cause = reason.split(": `pomona").next()?;
+            let remedy = format!("see `pomona logs` on {name}");
+            Some(Item::new(Warn, format!("{name} is {state}: {cause}"), remedy))
+        }
+        NodeState::Stalled => {
+            let stalled = node.stalled.as_ref()?;
+            let problem = format!("{name}: {} been paused: {}", stalled.subject(), stalled.reason);
+            Some(Item::new(Warn, problem, &stalled.next))
+        }
+        _ => None,
+    }
+}
+
+fn of_lease(node: &NodeStatus, now_s: u64) -> Option<Item> {
+    let lease = node.lease.filter(|lease| !lease.evicting)?;
+    let (name, left_s) = (&node.name, lease.ends_s.saturating_sub(now_s));
+    (1..=LEASE_NOTICE_S).contains(&left_s).then(|| {
+        Item::new(
+            Warn,
+            format!("the lease of {name} ends in {} min", left_s.div_ceil(60)),
+            format!("to keep the machine, run `pomona node lease {name} --hours 24`"),
+        )
+    })
+}
+
+fn of_disk(node: &NodeStatus) -> Option<Item> {
+    let free_bytes = node.disk_free_bytes?;
+    let (severity, remedy) = low_disk(free_bytes)?;
+    let gib = free_bytes as f64 / (1u64 << 30) as f64;
+    let problem = format!("{} has only {gib:.1} GiB of free disk", node.name);
+    Some(Item::new(severity, problem, remedy))
+}
+
+pub(super) fn of_ticket(ticket: &Ticket, status: &Status) -> Item {
+    let Ticket {
+        number, reason, text, ..
+    } = ticket;
+    let name = status
+        .node(ticket.node)
+        .map_or("a removed node", |node| node.name.as_str());
+    let problem = format!("ticket {number} on {name} is open: {reason}");
+    Item::new(
+        Warn,
+        problem,
+        format!("{text}; `pomona gates close {number}` closes the ticket"),
+    )
+    .on(ticket.node)
+}
+
+pub(super) fn of_certificate(expires_s: u64, now_s: u64) -> Option<Item> {
+    let (severity, state) = match expires_s.saturating_sub(now_s) {
+        0 => (Bad, "has expired".to_owned()),
+        left_s if left_s < CERTIFICATE_LOW.as_secs() => {
+            (Warn, format!("expires in {} h", left_s.div_ceil(3600)))
+        }
+        _ => return None,
+    };
+    Some(Item::new(
+        severity,
+        format!("the TLS certificate of the coordinator's endpoint {state}"),
+        "replace the files of `tls.certificate` and `tls.key`",
+    ))
+}

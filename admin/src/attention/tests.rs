@@ -1,0 +1,269 @@
+use std::sync::Arc;
+
+use pomona_common::MachineRole;
+use pomona_common::machine::report::NodeReport;
+use pomona_common::policy::gate::Gate;
+use pomona_decide::{Availability, Lease, Presence};
+use serde_json::json;
+
+use super::Severity::{Bad, Warn};
+use super::*;
+use crate::coordinators::CoordinatorStatus;
+use crate::node_state::Stalled;
+use crate::readiness::UnavailableModel;
+use crate::status::{NodeStatus, RaftStatus};
+
+const NOW_S: u64 = 1_000_000;
+const MINI: NodeId = NodeId::from_bits(1);
+
+/// A connected node that is planned to hold `coder`.
+fn node(id: NodeId, name: &str) -> NodeStatus {
+    let target = json!({ "generation": 1, "models": { "coder": "" } });
+    NodeStatus {
+        connected: true,
+        version: Some("0.4.0".into()),
+        report: Some(Arc::default()),
+        target: Some(serde_json::from_value(target).unwrap()),
+        disk_free_bytes: Some(10 << 30),
+        ..NodeStatus::without_session(id, name.into(), MachineRole::Rack)
+    }
+}
+
+fn healthy() -> Status {
+    let coordinator = |number| CoordinatorStatus {
+        number,
+        name: format!("studio-{number}"),
+        votes: true,
+        connected: true,
+        this: number == 1,
+        stored_version: Some(19),
+        ..CoordinatorStatus::default()
+    };
+    Status {
+        version: "0.4.0".into(),
+        raft: RaftStatus {
+            leader: Some(1),
+            ..RaftStatus::default()
+        },
+        coordinators: [1, 2, 3].map(coordinator).into(),
+        nodes: vec![node(MINI, "mini")],
+        ..Status::default()
+    }
+}
+
+fn facts(status: &Status) -> Facts<'_> {
+    Facts {
+        status,
+        tickets: &[],
+        certificate_expires_s: None,
+        now_s: NOW_S,
+    }
+}
+
+fn items_after(change: impl FnOnce(&mut Status)) -> Vec<Item> {
+    let mut status = healthy();
+    change(&mut status);
+    Attention::of(facts(&status)).items
+}
+
+fn items_of_node(change: impl FnOnce(&mut NodeStatus)) -> Vec<Item> {
+    items_after(|status| change(&mut status.nodes[0]))
+}
+
+fn severities(items: &[Item]) -> Vec<Severity> {
+    items.iter().map(|item| item.severity).collect()
+}
+
+#[test]
+fn sleeping_laptops_drains_and_a_fresh_cluster_need_no_attention() {
+    assert_eq!(items_after(|_| ()), []);
+    assert_eq!(items_of_node(|node| node.presence = Presence::Away), []);
+    assert_eq!(
+        items_of_node(|node| node.availability = Availability::Cordoned),
+        []
+    );
+    assert_eq!(
+        items_after(|status| status.not_ready.push("no model is loaded yet".into())),
+        []
+    );
+}
+
+#[test]
+fn a_lost_node_is_bad_unless_it_was_drained() {
+    let expected = Item::new(
+        Bad,
+        "mini is lost: it is not connected to this coordinator",
+        "run `pomona doctor` there",
+    );
+    assert_eq!(
+        items_of_node(|node| node.presence = Presence::Lost),
+        [expected.on(MINI)]
+    );
+    let drained = items_of_node(|node| {
+        node.presence = Presence::Lost;
+        node.availability = Availability::Draining { until_s: 1 };
+    });
+    assert_eq!(severities(&drained), [Warn]);
+}
+
+#[test]
+fn states_of_nodes_come_with_their_remedies() {
+    let remedy = |change: fn(&mut NodeStatus)| items_of_node(change).remove(0).remedy;
+    assert_eq!(remedy(|node| node.approved = false), "`pomona node approve mini`");
+    assert_eq!(
+        remedy(|node| (node.presence, node.target) = (Presence::Lost, None)),
+        "run `pomona node` there"
+    );
+    let stalled = items_of_node(|node| {
+        node.stalled = Some(Stalled {
+            requests: 2,
+            reason: "it is hot".into(),
+            next: "they wait".into(),
+        });
+    });
+    let expected = Item::new(
+        Warn,
+        "mini: 2 batch requests have been paused: it is hot",
+        "they wait",
+    );
+    assert_eq!(stalled, [expected.on(MINI)]);
+    let degraded = items_of_node(|node| {
+        node.report = Some(Arc::new(NodeReport {
+            failed: vec!["coder".parse().unwrap()],
+            ..NodeReport::default()
+        }));
+    });
+    assert_eq!(degraded[0].problem, "mini is degraded: it failed to copy coder");
+}
+
+#[test]
+fn leases_disks_and_certificates_are_named_from_their_thresholds() {
+    let lease = |left_s| items_of_node(|node| node.lease = Some(Lease::until(NOW_S + left_s, 600)));
+    assert_eq!(lease(3601), []);
+    assert_eq!(lease(3600)[0].problem, "the lease of mini ends in 60 min");
+    let disk = |bytes| severities(&items_of_node(|node| node.disk_free_bytes = Some(bytes)));
+    assert_eq!((disk(1 << 30), disk((1 << 30) - 1)), (vec![Warn], vec![Bad]));
+    let status = healthy();
+    let certificate = |expires_s| {
+        let facts = Facts {
+            certificate_expires_s: Some(expires_s),
+            ..facts(&status)
+        };
+        severities(&Attention::of(facts).items)
+    };
+    assert!(certificate(NOW_S + 3 * 86_400).is_empty());
+    assert_eq!(
+        (certificate(NOW_S + 1), certificate(NOW_S - 1)),
+        (vec![Warn], vec![Bad])
+    );
+}
+
+#[test]
+fn missing_coordinators_are_bad_once_the_quorum_is_lost() {
+    let without = |count: usize| {
+        items_after(|status| {
+            for coordinator in &mut status.coordinators[3 - count..] {
+                coordinator.connected = false;
+            }
+        })
+    };
+    assert_eq!(without(1)[0].problem, "coordinator 3 (studio-3) is unreachable");
+    assert_eq!(
+        (severities(&without(1)), severities(&without(2))),
+        (vec![Warn], vec![Bad, Bad])
+    );
+    assert_eq!(
+        severities(&items_after(|status| status.raft.leader = None)),
+        [Bad]
+    );
+}
+
+#[test]
+fn only_round_trips_above_the_limit_are_named() {
+    let items = items_after(|status| {
+        status.coordinators[1].round_trip_ms = Some(250);
+        status.coordinators[2].round_trip_ms = Some(251);
+    });
+    assert_eq!(items.len(), 1);
+    assert!(
+        items[0]
+            .problem
+            .starts_with("coordinator 3 is 251 ms from coordinator 1")
+    );
+}
+
+#[test]
+fn an_unavailable_model_is_bad_unless_a_node_is_loading_it() {
+    let unavailable = |model: &str| {
+        items_after(|status| {
+            status.not_ready.push("it cannot answer".into());
+            status.unavailable.push(UnavailableModel {
+                model: model.parse().unwrap(),
+                expected: "pinned".into(),
+                cause: "no room".into(),
+                advice: "add a Mac".into(),
+            });
+        })
+    };
+    let expected = Item::new(Bad, "large (pinned) cannot answer: no room", "add a Mac");
+    assert_eq!(unavailable("large"), [expected]);
+    assert_eq!(severities(&unavailable("coder")), [Warn]);
+}
+
+#[test]
+fn machines_of_another_version_are_named() {
+    let items = items_after(|status| {
+        status.nodes[0].version = Some("0.3.0".into());
+        status.nodes.push(node(NodeId::from_bits(2), "current"));
+        status.nodes.push(NodeStatus {
+            version: None,
+            ..node(NodeId::from_bits(3), "away")
+        });
+        status.coordinators[1].stored_version = Some(17);
+        status.coordinators[2].stored_version = None;
+    });
+    let expected = "coordinator 2, mini (0.3.0) run another version than this coordinator (0.4.0)";
+    assert_eq!((items.len(), items[0].problem.as_str()), (1, expected));
+}
+
+#[test]
+fn only_open_tickets_are_listed() {
+    let ticket = |(number, closed)| Ticket {
+        number,
+        node: MINI,
+        subject: (Gate::Kills, None),
+        opened_s: 1,
+        closed,
+        text: "add a Mac".into(),
+        reason: "2 kills".into(),
+        samples: Vec::new(),
+    };
+    let (status, tickets) = (healthy(), [(6, true), (7, false)].map(ticket));
+    let attention = Attention::of(Facts {
+        tickets: &tickets,
+        ..facts(&status)
+    });
+    let expected = Item::new(
+        Warn,
+        "ticket 7 on mini is open: 2 kills",
+        "add a Mac; `pomona gates close 7` closes the ticket",
+    );
+    assert_eq!(attention.items, [expected.on(MINI)]);
+}
+
+#[test]
+fn a_long_list_keeps_the_worst_and_counts_the_rest() {
+    let items = items_after(|status| {
+        let unapproved = |bits| NodeStatus {
+            approved: false,
+            ..node(NodeId::from_bits(bits), "new")
+        };
+        status.nodes = (1..=200).map(unapproved).collect();
+        (status.nodes[199].approved, status.nodes[199].presence) = (true, Presence::Lost);
+    });
+    assert_eq!(
+        (items.len(), items[0].node),
+        (MAX_ITEMS, Some(NodeId::from_bits(200)))
+    );
+    assert_eq!(items[MAX_ITEMS - 1].problem, "161 more problems are not listed");
+}
