@@ -25,135 +25,51 @@ impl Environment for BTreeMap<String, String> {
     }
 }
 
-/// Every variable that is read, with its meaning.
-pub const VARIABLES: &[(&str, &str)] = &[
-    ("POMONA_STATE", "folder of all state (default ~/.pomona)"),
-    (
-        "POMONA_COORDINATOR_HTTP",
-        "coordinator's HTTP address (127.0.0.1:7711)",
-    ),
-    ("POMONA_NODE_HTTP", "node's HTTP address (127.0.0.1:7710)"),
-    ("POMONA_QUIC", "coordinator's QUIC address (127.0.0.1:7712)"),
-    (
-        "POMONA_NODE_QUIC",
-        "address at which the node serves weights (127.0.0.1, any port)",
-    ),
-    (
-        "POMONA_COORDINATORS",
-        "names or addresses of coordinators, with commas between them",
-    ),
-    (
-        "POMONA_MDNS",
-        "true or false: find coordinators on the LAN, and be found (true)",
-    ),
-    (
-        "POMONA_REQUIRE_KEYS",
-        "true or false: ask for API keys on loopback as well (false)",
-    ),
-    (
-        "POMONA_ORIGINS",
-        "web pages that may use the endpoints, like http://localhost:3000,app://obsidian.md",
-    ),
-    (
-        "POMONA_TLS_CERTIFICATE",
-        "PEM file with the endpoints' certificate chain",
-    ),
-    ("POMONA_TLS_KEY", "PEM file with its private key"),
-    (
-        "POMONA_TLS_ISSUER",
-        "cluster or none: TLS with a certificate from the cluster (none)",
-    ),
-    ("POMONA_NODE_NAME", "node's name (host name)"),
-    (
-        "POMONA_OFFLOAD",
-        "true or false: agents leave a hot laptop (true)",
-    ),
-    (
-        "POMONA_MAX_SLOWDOWN",
-        "how many times as long their turns may then take (no bound)",
-    ),
-    (
-        "POMONA_PREFER_FASTER",
-        "true or false: agents leave a laptop for a machine twice as fast (false)",
-    ),
-    (
-        "POMONA_STANDBY_COPIES",
-        "true or false: copy the KV of a laptop's agents to the rack (false)",
-    ),
-    (
-        "POMONA_SHARED_PREFILL",
-        "auto, off or always: idle replicas prefill a long prompt together (auto)",
-    ),
-    ("POMONA_ENGINE", "mlx, echo, echo:MILLISECONDS or none (mlx)"),
-    ("POMONA_ENGINE_PROGRAM", "path of pomona-engine"),
-    ("POMONA_ENGINE_DEVICE", "auto or cpu (auto)"),
-    (
-        "POMONA_ENGINE_DISABLE",
-        "fast paths to switch off, separated by commas",
-    ),
-    ("POMONA_ENGINE_FORCE", "variants to use without a trial"),
-    ("POMONA_ENGINE_TRY", "kernels to measure on M5 too"),
-    (
-        "POMONA_FIRST_MODEL",
-        "what `up` pulls for a cluster without models, or none",
-    ),
-    ("POMONA_KV_BUDGET_MIB", "memory for KV caches, or auto (auto)"),
-    (
-        "POMONA_DISK_CACHE_MIB",
-        "size of the KV cache on disk, 0 is off (32768)",
-    ),
-    (
-        "POMONA_DISK_CACHE_MIN_FREE_MIB",
-        "disk space that it leaves free (10240)",
-    ),
-    ("POMONA_SPECULATION", "true or false: speculative decoding (true)"),
-    (
-        "POMONA_LOOP_GUARD",
-        "true or false: end answers that repeat themselves (true)",
-    ),
-    (
-        "POMONA_TUNE",
-        "true or false: tune the engine while it is idle (true)",
-    ),
-    ("POMONA_TOTAL_SLOTS", "sequences that run at once (24)"),
-    (
-        "POMONA_WIRE_WEIGHTS",
-        "true or false: keep large weights in a Mac's memory (true)",
-    ),
-    (
-        "POMONA_PROGRESS_TIMEOUT_S",
-        "time without progress that ends an answer (600)",
-    ),
-    (
-        "POMONA_BATCH_PROGRESS_TIMEOUT_S",
-        "the same for batch answers (3600)",
-    ),
-    (
-        "POMONA_MIN_PREFILL_TOK_S",
-        "slowest prefill of servers that report no progress (25)",
-    ),
-    ("POMONA_PROBE_INTERVAL_MS", "how often sensors are read (1000)"),
-    ("POMONA_PROBE_POWER", "true or false: read power sensors (true)"),
-    (
-        "POMONA_PROBE_SCRIPT",
-        "JSON file of readings, reported as scripted",
-    ),
-    (
-        "POMONA_CLOCK_SCRIPT",
-        "file with a simulated sleep time in seconds, for tests",
-    ),
-    (
-        "MLX_BATCH_BATCH_WINDOW_MS",
-        "batch window, also BATCH_WINDOW_MS (50)",
-    ),
-    (
-        "MLX_BATCH_MAX_BATCH_SIZE",
-        "batch slots, also MAX_BATCH_SIZE (10)",
-    ),
-    (
-        "MLX_BATCH_BATCH_PREFILL_STEP_SIZE",
-        "prompt tokens of the batch class in one step (128)",
-    ),
+/// Every variable that is read. docs/reference/configuration.md#variables explains them.
+pub const VARIABLES: &[&str] = &[
+    "POMONA_STATE",
+    "POMONA_COORDINATOR_HTTP",
+    "POMONA_NODE_HTTP",
+    "POMONA_QUIC",
+    "POMONA_NODE_QUIC",
+    "POMONA_COORDINATORS",
+    "POMONA_MDNS",
+    "POMONA_REQUIRE_KEYS",
+    "POMONA_ORIGINS",
+    "POMONA_TLS_CERTIFICATE",
+    "POMONA_TLS_KEY",
+    "POMONA_TLS_ISSUER",
+    "POMONA_NODE_NAME",
+    "POMONA_OFFLOAD",
+    "POMONA_MAX_SLOWDOWN",
+    "POMONA_PREFER_FASTER",
+    "POMONA_STANDBY_COPIES",
+    "POMONA_SHARED_PREFILL",
+    "POMONA_ENGINE",
+    "POMONA_ENGINE_PROGRAM",
+    "POMONA_ENGINE_DEVICE",
+    "POMONA_ENGINE_DISABLE",
+    "POMONA_ENGINE_FORCE",
+    "POMONA_ENGINE_TRY",
+    "POMONA_FIRST_MODEL",
+    "POMONA_KV_BUDGET_MIB",
+    "POMONA_DISK_CACHE_MIB",
+    "POMONA_DISK_CACHE_MIN_FREE_MIB",
+    "POMONA_SPECULATION",
+    "POMONA_LOOP_GUARD",
+    "POMONA_TUNE",
+    "POMONA_TOTAL_SLOTS",
+    "POMONA_WIRE_WEIGHTS",
+    "POMONA_PROGRESS_TIMEOUT_S",
+    "POMONA_BATCH_PROGRESS_TIMEOUT_S",
+    "POMONA_MIN_PREFILL_TOK_S",
+    "POMONA_PROBE_INTERVAL_MS",
+    "POMONA_PROBE_POWER",
+    "POMONA_PROBE_SCRIPT",
+    "POMONA_CLOCK_SCRIPT",
+    "MLX_BATCH_BATCH_WINDOW_MS",
+    "MLX_BATCH_MAX_BATCH_SIZE",
+    "MLX_BATCH_BATCH_PREFILL_STEP_SIZE",
 ];
 
 /// Applies the variables; problems are added to `problems`.

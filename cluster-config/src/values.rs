@@ -82,7 +82,7 @@ pub fn overriding_variable(key: &str, environment: &dyn Environment) -> Option<&
 
 /// The names of all variables that are read.
 pub fn variable_names() -> impl Iterator<Item = &'static str> {
-    let names = VARIABLES.iter().map(|(name, _)| *name);
+    let names = VARIABLES.iter().copied();
     names.chain(["BATCH_WINDOW_MS", "MAX_BATCH_SIZE"])
 }
 

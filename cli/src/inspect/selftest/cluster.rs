@@ -66,7 +66,7 @@ impl Cluster {
         };
 
         let mut command = Command::new(pomona_api::own_program()?);
-        let own = VARIABLES.iter().map(|(name, _)| *name);
+        let own = VARIABLES.iter().copied();
         for name in own.chain(["POMONA_LOG", "BATCH_WINDOW_MS", "MAX_BATCH_SIZE"]) {
             if !INHERITED.contains(&name) {
                 command.env_remove(name);

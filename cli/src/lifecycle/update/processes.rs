@@ -214,7 +214,7 @@ impl Process {
             .append(true)
             .open(config.state.join(TRIAL_LOG))?;
         let mut command = Command::new(pomona);
-        for name in VARIABLES.iter().map(|(name, _)| *name).chain(["POMONA_CONFIG"]) {
+        for name in VARIABLES.iter().copied().chain(["POMONA_CONFIG"]) {
             command.env_remove(name);
         }
         if let Some(file) = &self.file {
