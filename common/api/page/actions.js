@@ -5,10 +5,24 @@ import { admin } from "./api.js";
 import { h } from "./dom.js";
 import { duration, number, size } from "./format.js";
 import { report } from "./state.js";
-import { button, field, form, submit } from "./widgets.js";
+import { clusterStatus } from "./status.js";
+import { button, danger, field, form, hint, panel, primary } from "./widgets.js";
 
 const DRAIN_S = 600;
 const MAX_WATTS = 65_535;
+
+/** Shows the words of a waiting Mac's key, so that the viewer can compare them first. @param {Mac} mac */
+export function approval({ id, name, approved }) {
+  if (approved || !may("POST", "nodes/{node}/approval")) return null;
+  const words = clusterStatus()?.nodes.find((node) => node.id === id)?.words;
+  const approve = () => report(admin("POST", `nodes/${id}/approval`), `${name} is approved.`);
+  return panel(
+    "Waiting for approval",
+    words && h("p", {}, "Its key reads ", h("b", {}, words), "."),
+    hint("Approve it only if ", h("code", {}, "pomona join"), " printed the same words on that Mac."),
+    h("div", { class: "actions" }, primary("Approve", approve, name)),
+  );
+}
 
 /** Drain, cordon, their undoing, and eviction. @param {Mac} mac @param {number} nowS */
 export function availabilityActions(mac, nowS) {
@@ -30,7 +44,7 @@ export function availabilityActions(mac, nowS) {
     { class: "actions", key: id },
     mayDrain && (isDraining ? button("Undo drain", undoDrain, `of ${name}`) : button("Drain", drain, name)),
     mayCordon && (availability === "Open" ? button("Cordon", cordon, name) : button("Uncordon", uncordon, name)),
-    mayEvict && button("Evict", () => evict(mac), name),
+    mayEvict && danger("Evict", () => evict(mac), name),
   );
 }
 
@@ -56,7 +70,7 @@ export function budgetForm(mac) {
   return may("PUT", "nodes/{node}/comfort", mac) && form(
     ({ watts }) => set({ watts: Number(watts) }, `a power budget of ${number(Number(watts), "W")}`),
     field("Budget (W)", input),
-    submit("Set", `the power budget of ${name}`),
+    primary("Set", null, `the power budget of ${name}`),
     button("Default", () => set("usual", "the default power budget"), `power budget for ${name}`),
     button("None", () => set("off", "no power budget"), `as the power budget of ${name}`),
   );
@@ -73,5 +87,5 @@ export function leaseForm({ id, name, lease }, nowS) {
     return report(extension, `The lease of ${name} ends in ${duration(ends_in_s)}.`);
   };
   const hours = field("Hours to add", { name: "hours", type: "number", min: 1, required: true });
-  return h("div", { key: id }, form(extend, hours, submit("Extend", `the lease of ${name}`)));
+  return h("div", { key: id }, form(extend, hours, primary("Extend", null, `the lease of ${name}`)));
 }

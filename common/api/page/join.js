@@ -3,7 +3,8 @@
 import { admin } from "./api.js";
 import { h } from "./dom.js";
 import { report, state } from "./state.js";
-import { badge, choice, copyable, field, form, hint } from "./widgets.js";
+import { macLink } from "./views/macs/parts.js";
+import { badge, choice, copyable, field, form, hint, panel, primary, withCode } from "./widgets.js";
 
 const TOKEN_TTL_MS = 600_000;
 
@@ -11,18 +12,21 @@ const TOKEN_TTL_MS = 600_000;
 let invitation = null;
 
 export const addMac = () =>
-  h(
-    "section",
-    { class: "card" },
-    h("h2", {}, "Add a Mac"),
+  panel(
+    "Add a Mac",
+    hint("Install Pomona on the new Mac, then create the command with which it joins."),
     form(
       (values) => report(invite(values), ""),
-      field("Name", { name: "name", required: true }),
+      field("Name", { name: "name", required: true, autofocus: true }),
       choice("Role", { name: "role" }, ["rack", "laptop", "rented"]),
       field("Hours, if rented", { name: "hours", type: "number", min: 1 }),
-      h("button", {}, "Create token"),
+      primary("Create token", null),
+      h("a", { class: "button", href: "#macs" }, "Close"),
     ),
-    arrival(),
+    h("div", {}, arrival()),
+    hint(
+      withCode("If you can reach it with ssh, `pomona node add USER@HOST` installs, joins and starts it in one step."),
+    ),
   );
 
 /** @param {Record<string, string>} values */
@@ -43,14 +47,19 @@ function arrival() {
   const { token, coordinator, name, known } = invitation;
   const mac = state.macs.find((mac) => mac.name === name && !known.has(mac.id));
   if (mac) invitation.untilMs = 0;
-  if (mac?.report) return h("p", {}, badge("arrived", "good"), ` ${name} reports to the cluster.`);
-  if (mac) return h("p", {}, badge("joined", "warn"), ` ${name} has not started: run pomona node on it.`);
+  if (mac && !mac.approved) return h("p", {}, badge("joined", "warn"), " ", macLink(mac), " waits for approval.");
+  if (mac?.report) return h("p", {}, badge("arrived", "good"), " ", macLink(mac), " reports to the cluster.");
+  if (mac) {
+    return h("p", {}, badge("joined", "warn"), ` ${name}`, withCode(" has not started: run `pomona node` on it."));
+  }
   if (Date.now() > invitation.untilMs) return null;
   return [
     hint("Paste this on the new Mac within ten minutes. The token admits one machine."),
     copyable(`pomona join ${token} --coordinator ${coordinator} --service`, "the command"),
     coordinator.startsWith("127.") &&
-    hint("This coordinator listens on loopback. Run pomona listen on its machine to let other machines in."),
+    hint(
+      withCode("This coordinator listens on loopback. Run `pomona listen` on its machine to let other machines in."),
+    ),
     h("p", {}, badge("waiting", "warn"), ` ${name} has not reported yet.`),
   ];
 }

@@ -1,85 +1,92 @@
+// The list of all machines, and the way to each one's page.
+
 import { identity, may } from "../access.js";
-import { availabilityActions, budgetForm, leaseForm } from "../actions.js";
 import { h } from "../dom.js";
-import { number, size, words } from "../format.js";
+import { count, duration, number, size } from "../format.js";
 import { addMac } from "../join.js";
 import { visibleMacs, warnings } from "../status.js";
-import { changed, HISTORY_S, state } from "../state.js";
-import { badge, condition, disclosure, hint, sparkline } from "../widgets.js";
+import { badge, condition, empty, hint } from "../widgets.js";
+import { macPage, macTitle } from "./macs/page.js";
+import { areMacsKnown, macLink, memoryGauge, powerGauge } from "./macs/parts.js";
 
+const ADD = "add";
+const COLUMNS = ["Mac", "State", "Power", "Memory", "Free disk", "Version", "Lease left"];
 /** @type {Record<string, string>} */
 const RESTRICTIONS = {
   node: "This Mac has no operator grant: you can drain it and set its power budget. pomona operator add grants more.",
   rented: "A rented Mac sees only itself. You can drain it and set its power budget.",
 };
 
-/** The Mac whose actions are shown. One at a time keeps a large cluster's view light. */
-let managed = "";
+/** @param {string} subpath */
+const isList = (subpath) => subpath === "" || subpath === ADD;
 
 /** @type {View} */
 export const macs = {
   label: "Macs",
-  question: "How are the Macs?",
   openTo: "operator",
-  render: ({ now_s }) => [
-    warnings(),
+  title: (subpath) => isList(subpath) ? "Macs" : macTitle(subpath),
+  render: ({ now_s }, subpath) => [
+    isList(subpath) ? listPage(subpath === ADD, now_s) : macPage(subpath, now_s),
     hint(RESTRICTIONS[identity()?.role ?? ""]),
-    visibleMacs().length
-      ? h("div", { class: "grid" }, visibleMacs().map((mac) => card(mac, now_s)))
-      : hint("No Mac is known here."),
-    may("POST", "tokens") && addMac(),
   ],
 };
 
-/** @param {Mac} mac @param {number} nowS */
-function card(mac, nowS) {
-  const [word, tone, reason] = condition(mac);
-  return h(
-    "article",
-    { class: "card mac" },
-    h("h2", {}, mac.name, badge(word, tone)),
-    hint([mac.role, mac.report?.chip].filter(Boolean).join(" · ")),
-    mac.report && readings(mac, mac.report, nowS),
-    hint(reason),
-    may("PUT", "nodes/{node}/availability", mac) && actions(mac, nowS),
-  );
-}
-
-/** @param {Mac} mac @param {number} nowS */
-function actions(mac, nowS) {
-  const isOpen = managed === mac.id;
-  const toggle = () => {
-    managed = isOpen ? "" : mac.id;
-    changed();
-  };
-  return [
-    disclosure("Manage", isOpen, toggle, mac.name),
-    isOpen && h("div", { key: mac.id }, availabilityActions(mac, nowS), budgetForm(mac), leaseForm(mac, nowS)),
-  ];
-}
-
-/** @param {Mac} mac @param {Readings} report @param {number} endS */
-function readings({ id, comfort_watts: limit }, report, endS) {
-  const budget = report.watts === null
-    ? "power is not measured"
-    : limit === null
-    ? "no power budget"
-    : `of ${number(limit, "W")}`;
-  const facts = {
-    "Battery": number(report.battery, "%") + (report.supply === "Battery" ? ", unplugged" : ""),
-    "Heat": words(report.thermal ?? "–"),
-    "Free memory": `${size(report.memory_available)} of ${size(report.memory_total)}`,
-    "Swap": size(report.swap),
-  };
+/** @param {boolean} isAdding @param {number} nowS */
+function listPage(isAdding, nowS) {
+  const all = visibleMacs();
+  const mayAdd = may("POST", "tokens");
+  const none = areMacsKnown() ? empty("No Mac has joined yet", "Add one to serve models.") : hint("Loading…");
   return [
     h(
-      "p",
-      {},
-      h("b", { class: "big" }, number(report.watts, "W")),
-      budget,
-      report.power_source === "scripted" && " (scripted)",
+      "div",
+      { class: "mac-bar" },
+      hint(summary(all)),
+      mayAdd && !isAdding && h("a", { class: "button primary", href: `#macs/${ADD}` }, "Add a Mac"),
     ),
-    sparkline("Power in the last five minutes", state.watts.get(id) ?? [], { endS, spanS: HISTORY_S, limit }),
-    h("dl", {}, Object.entries(facts).map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)])),
+    warnings(),
+    mayAdd && isAdding && addMac(),
+    all.length > 0 ? list(all, nowS) : h("div", { class: "card", key: "none" }, none),
   ];
+}
+
+/** @param {Mac[]} all */
+function summary(all) {
+  const rented = all.filter((mac) => mac.role === "rented").length;
+  const watts = all.flatMap((mac) => mac.report?.watts ?? []);
+  return [
+    count(all.length, "Mac"),
+    rented > 0 && `${number(rented)} rented`,
+    watts.length > 0 && `${number(watts.reduce((a, b) => a + b), "W")} now`,
+  ].filter(Boolean).join(" · ");
+}
+
+/**
+ * Not a `table` element, whose rows the browser lays out even while they are out of sight.
+ * @param {Mac[]} all @param {number} nowS
+ */
+const list = (all, nowS) =>
+  h(
+    "div",
+    { class: "card mac-list", role: "table", "aria-label": "Macs" },
+    h("div", { role: "row" }, COLUMNS.map((column) => h("div", { role: "columnheader" }, column))),
+    all.map((mac) => row(mac, nowS)),
+  );
+
+/** @param {Mac} mac @param {number} nowS */
+function row(mac, nowS) {
+  const [word, tone, reason] = condition(mac);
+  const cells = [
+    [macLink(mac), hint([mac.role, mac.report?.chip].filter(Boolean).join(" · "))],
+    [badge(word, tone), hint(reason)],
+    powerGauge(mac),
+    memoryGauge(mac),
+    size(mac.report?.disk_free ?? null),
+    mac.version ?? "–",
+    mac.lease ? duration(mac.lease.ends_s - nowS) : mac.role === "rented" ? "no end" : "–",
+  ];
+  return h(
+    "div",
+    { class: "mac", role: "row" },
+    cells.map((cell, nth) => h("div", { role: "cell", "data-column": COLUMNS[nth] }, cell)),
+  );
 }

@@ -1,0 +1,89 @@
+// What the cluster did by itself: shedding, gates, tickets, placements, and answers that moved.
+
+import { may } from "../../access.js";
+import { admin } from "../../api.js";
+import { h } from "../../dom.js";
+import { count, number, sentence, time, words } from "../../format.js";
+import { nameOf, poll, report, state } from "../../state.js";
+import { badge, button, empty, hint, sparkline, table } from "../../widgets.js";
+import { more } from "./more.js";
+
+/** @typedef {{atS: number, names: string[], what: Child, why: Child}} Entry */
+
+/** @param {number} limit @param {Mac} [mac] Leaves out the events of other Macs. */
+export function eventTable(limit, mac) {
+  const [shedding, gates, plans] = [poll("shedding"), poll("gates"), poll("plan/moves")];
+  const entries = [
+    ...(shedding.value ?? []).map(shedStep),
+    ...(gates.value?.transitions ?? []).map(transition),
+    ...(gates.value?.tickets ?? []).map(ticket),
+    ...(plans.value?.history ?? []).flatMap(placements),
+    ...state.moves.map(movedAnswer),
+  ].filter(({ names }) => !mac || names.includes(mac.name)).sort((a, b) => b.atS - a.atS);
+  const rows = entries.slice(0, limit).map(({ atS, names, what, why }) => [time(atS), names.join(" to "), what, why]);
+  const error = shedding.error ?? gates.error ?? plans.error;
+  const none = empty("No event so far", "Shedding, gates, placements and answers that move are listed here.");
+  return h(
+    "div",
+    { class: "events" },
+    error && hint(sentence(error)),
+    rows.length > 0 ? table("Events", ["Time", "Mac", "Event", "Reason"], rows, "") : h("div", { class: "card" }, none),
+    more(limit, entries.length, "events"),
+  );
+}
+
+/** @param {AdminData["shedding"][number]} step @returns {Entry} */
+const shedStep = ({ at_s, name, level, reason }) => ({
+  atS: at_s,
+  names: [name],
+  what: badge(`shedding: ${words(level)}`, level === "normal" ? "good" : "warn"),
+  why: reason,
+});
+
+/** @param {AdminData["gates"]["transitions"][number]} event @returns {Entry} */
+const transition = (event) => ({
+  atS: event.at_s,
+  names: [event.name],
+  what: badge(words(`${event.gate} gate: ${event.to}`), event.to === "clear" ? "good" : "warn"),
+  why: evidence(event),
+});
+
+/** @param {AdminData["gates"]["tickets"][number]} ticket @returns {Entry} */
+function ticket(ticket) {
+  const label = `ticket ${ticket.number}`;
+  const close = () => report(admin("DELETE", `gates/tickets/${ticket.number}`), `Closed ${label}.`);
+  const mayClose = !ticket.closed && may("DELETE", "gates/tickets/{number}");
+  return {
+    atS: ticket.opened_s,
+    names: [ticket.name],
+    what: ticket.closed ? badge(`${label}, closed`, "") : badge(label, "bad"),
+    why: [evidence(ticket), hint(ticket.text), mayClose && button("Close", close, label)],
+  };
+}
+
+/** @param {AdminData["plan/moves"]["history"][number]} plan @returns {Entry[]} */
+const placements = ({ at_s, moves }) =>
+  moves.map((move) => ({
+    atS: at_s,
+    names: [move.name],
+    what: badge(move.do, ""),
+    why: `${move.model}: ${move.reason}`,
+  }));
+
+/** @param {Move} move @returns {Entry} */
+const movedAnswer = (move) => ({
+  atS: move.at_s,
+  names: [nameOf(move.from), nameOf(move.to)],
+  what: badge(`${move.class} answer moved`, move.class),
+  why: `it went on after ${count(move.tokens, "token")}`,
+});
+
+/** @param {GateEvent} event */
+function evidence({ reason, samples }) {
+  const label = `Readings: ${samples.map(({ value }) => number(value)).join(", ")}`;
+  const spanS = Math.max(0, ...samples.map(({ ago_s }) => ago_s));
+  return [
+    reason,
+    spanS > 0 && sparkline(label, samples.map(({ ago_s, value }) => [-ago_s, value]), { endS: 0, spanS }),
+  ];
+}

@@ -1,0 +1,105 @@
+// Creates, rotates and revokes keys, and shows a new secret once.
+
+import { admin } from "../../api.js";
+import { h } from "../../dom.js";
+import { changed, poll, report } from "../../state.js";
+import { button, choice, copyable, danger, field, form, hint, panel, primary, withCode } from "../../widgets.js";
+
+const ANY = "any";
+const DEFAULT_GRACE_HOURS = 24;
+const MAX_GRACE_HOURS = 720;
+
+/** The secret that was just issued. It is kept only in memory, until the viewer leaves the view.
+ * @type {{id: string, name: string, key: string} | null} */
+let issued = null;
+/** The key whose rotation is being prepared. @type {Key | null} */
+let rotating = null;
+
+addEventListener("hashchange", () => issued = rotating = null);
+
+function dismiss() {
+  issued = rotating = null;
+  // The button that has the focus is about to go.
+  /** @type {HTMLElement | null} */ (document.querySelector(".table"))?.focus();
+  changed();
+}
+
+export const secret = () =>
+  issued && h(
+    "section",
+    { class: "card secret", key: issued.key, "aria-label": "New secret", tabindex: -1, autofocus: true },
+    h("h2", {}, `The secret of ${issued.name}`),
+    hint("Copy it now. It is shown only once: the cluster keeps a hash of it."),
+    copyable(issued.key, "the secret"),
+    h("div", { class: "actions" }, button("Done", dismiss)),
+  );
+
+/** @param {string[]} models */
+export const creation = (models) =>
+  panel(
+    "Create a key",
+    form(
+      (values, form) => report(create(values).then(() => form.reset()), ""),
+      field("Name", { name: "name", required: true }),
+      choice("Class", { name: "class" }, [ANY, "interactive", "background", "batch"]),
+      choice("Model", { name: "model" }, [ANY, ...models]),
+      field("Requests a minute", { name: "requests_per_minute", type: "number", min: 1 }),
+      field("Tokens a day", { name: "tokens_per_day", type: "number", min: 1 }),
+      field("Expires in days", { name: "days", type: "number", min: 1, max: 36_500 }),
+      primary("Create key", null),
+    ),
+    hint(withCode("An empty field means no limit. For pools and limits by model, use `pomona key change`.")),
+  );
+
+/** @param {Record<string, string>} values */
+async function create({ name, class: fixedClass, model, days, ...limits }) {
+  const given = Object.entries(limits).filter(([, limit]) => limit).map(([name, limit]) => [name, Number(limit)]);
+  const terms = { class: fixedClass, models: model === ANY ? [] : [model], limits: Object.fromEntries(given) };
+  issued = await admin("POST", "keys", { name, terms, ends_in_s: days ? 86_400 * Number(days) : null });
+}
+
+/** @param {Key} key */
+export function keyActions(key) {
+  const prepare = () => {
+    rotating = key;
+    changed();
+  };
+  const buttons = [button("Rotate", prepare, key.name), danger("Revoke", () => revoke(key), key.name)];
+  return h("div", { class: "actions", key: key.id }, buttons);
+}
+
+export function rotation() {
+  const key = rotating;
+  if (!key) return null;
+  const grace = { name: "hours", type: "number", min: 0, max: MAX_GRACE_HOURS, value: DEFAULT_GRACE_HOURS };
+  const content = panel(
+    `Rotate ${key.name}`,
+    hint("The key gets a new secret. The current one works until the grace period ends; with 0 it stops at once."),
+    form(
+      ({ hours }) => report(rotate(key, Number(hours)), ""),
+      field("Grace period (hours)", { ...grace, required: true, autofocus: true }),
+      primary("Issue new secret", null),
+      button("Cancel", dismiss),
+    ),
+  );
+  return h("div", { key: key.id }, content);
+}
+
+/** @param {Key} key @param {number} hours */
+async function rotate({ id }, hours) {
+  issued = await admin("POST", `keys/${id}/rotation`, { grace_s: 3600 * hours });
+  rotating = null;
+}
+
+/** @param {Key} key */
+function revoke({ id, name }) {
+  // The latest listing serves, so that a revocation never waits for one.
+  const jobs = (poll("batches").value ?? []).filter((job) => job.has_key && job.owner === name);
+  const losses = jobs.map((job) => `\nBatch job ${job.id} (${job.status}) is deleted with its results.`).join("");
+  if (!confirm(`Revoke ${name}? Clients that use it are refused from now on.${losses}`)) return;
+  const forget = () => {
+    if (issued?.id === id) issued = null;
+    if (rotating?.id === id) rotating = null;
+  };
+  report(admin("DELETE", `keys/${id}`).then(forget), `Revoked the key ${name}.`);
+}

@@ -1,0 +1,65 @@
+// A Mac's power, memory and tokens over the last hour or day.
+
+import { may } from "../../access.js";
+import { lineChart } from "../../charts.js";
+import { h } from "../../dom.js";
+import { number, sentence, size } from "../../format.js";
+import { changed, poll } from "../../state.js";
+import { hint } from "../../widgets.js";
+
+const POLL_INTERVAL_MS = 10_000;
+const MIB = 2 ** 20;
+const SPANS = [{ label: "Hour", spanS: 3600, stepS: 30 }, { label: "Day", spanS: 86_400, stepS: 600 }];
+
+let chosen = SPANS[0];
+
+/** @param {Mac} mac @param {number} nowS */
+export function historyCharts({ id, comfort_watts }, nowS) {
+  // An older coordinator only has the history of all nodes at once.
+  const hasOwnRoute = may("GET", "nodes/{node}/history/{series}/{span_s}");
+  if (!hasOwnRoute && !may("GET", "history/{series}/{span_s}")) return null;
+  const { spanS, stepS } = chosen;
+  /** @param {string} title @param {string} series @param {Pick<import("../../charts.js").Axes, "format" | "limit" | "tone">} axes */
+  const chart = (title, series, axes) => {
+    const path = /** @type {const} */ (`history/${series}/${spanS}`);
+    const { value, error } = poll(hasOwnRoute ? `nodes/${id}/${path}` : path, POLL_INTERVAL_MS);
+    const points = averaged(value?.nodes[id] ?? [], nowS);
+    const figure = lineChart(title, points, { startS: nowS - spanS, endS: nowS, stepS, ...axes });
+    return h("div", { class: "card" }, h("h3", {}, title), error ? hint(sentence(error)) : figure);
+  };
+  const power = comfort_watts === null ? "Power" : "Power against its budget";
+  return [
+    h("div", { class: "mac-bar" }, h("h2", {}, "History"), h("div", { class: "actions" }, SPANS.map(spanButton))),
+    h(
+      "div",
+      { class: "grid" },
+      chart(power, "power", { format: (watts) => number(watts, "W"), limit: comfort_watts, tone: "energy" }),
+      chart("Free memory", "memory_available", { format: (mib) => size(mib * MIB), tone: "interactive" }),
+      chart("Tokens a second", "token_rate", { format: (rate) => number(rate, "tok/s") }),
+    ),
+  ];
+}
+
+/** @param {typeof chosen} span */
+function spanButton(span) {
+  const onclick = () => {
+    chosen = span;
+    changed();
+  };
+  return h("button", { type: "button", onclick, "aria-pressed": String(span === chosen) }, span.label);
+}
+
+/**
+ * The means of the chosen span's steps, oldest first.
+ * @param {NodeHistories["nodes"][string]} samples @param {number} nowS @returns {Point[]}
+ */
+function averaged(samples, nowS) {
+  /** @type {Map<number, {sum: number, seconds: number}>} */
+  const steps = new Map();
+  for (const [ageS, seconds, mean] of samples.filter(([ageS]) => ageS <= chosen.spanS)) {
+    const atS = nowS - ageS + ageS % chosen.stepS;
+    const step = steps.get(atS) ?? { sum: 0, seconds: 0 };
+    steps.set(atS, { sum: step.sum + mean * seconds, seconds: step.seconds + seconds });
+  }
+  return [...steps].sort(([a], [b]) => a - b).map(([atS, { sum, seconds }]) => [atS, sum / seconds]);
+}
