@@ -46,7 +46,7 @@ pub(crate) use launch::{Launch, Tool};
 pub(crate) use listen::Listen;
 pub(crate) use machines::{CoordinatorCommand, NodeCommand, ServiceOptions};
 pub(crate) use membership::{CreateToken, DRAIN_MINUTES, Leave, Logs, TokenCommand};
-pub(crate) use models::{ModelCommand, Place, PlanCommand, Prune, PullArguments, RemoveArguments};
+pub(crate) use models::{ModelCommand, Place, PlanCommand, Prune, PullArguments, Purpose, RemoveArguments};
 pub(crate) use node_add::AddNode;
 pub(crate) use operators::OperatorCommand;
 pub(crate) use slo::SloCommand;

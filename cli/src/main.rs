@@ -30,7 +30,7 @@ use inference::{batch, chat, launch};
 use inspect::{doctor, logs, nodes, page, selftest, status, why};
 use lifecycle::{backup, join, leave, run, uninstall, up_service, update};
 use measure::{accept, bench, report, tickets};
-use models::{aliases, plan, sampling, stop, store, truncate};
+use models::{aliases, plan, sampling, search, stop, store, truncate};
 use policy::{audit, clouds, fallback, gates, keys, knobs, operators, slo};
 use terminal::progress::Progress;
 use terminal::tables;
@@ -189,6 +189,7 @@ fn dispatch_model(
     progress: &Progress,
 ) -> anyhow::Result<()> {
     match command {
+        ModelCommand::Search { words, purpose } => search::run(config, &words, purpose, json),
         ModelCommand::Pull(pull) => store::pull(config, &pull, json, progress),
         ModelCommand::Show { name } => store::show(config, &name, json),
         ModelCommand::List { partial } => store::list(config, partial, json),

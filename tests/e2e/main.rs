@@ -53,6 +53,7 @@ mod lease;
 mod litellm;
 mod main_job;
 mod metal_paths;
+mod model_search;
 mod model_settings;
 mod monitoring;
 mod node_add;

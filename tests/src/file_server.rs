@@ -12,7 +12,9 @@ use crate::{MODEL, Machine};
 
 /// The first argument of a test program that is to [`run`] a server.
 pub const ARGUMENT: &str = "serve-files";
-const MAX_REQUESTS: usize = 100;
+const MAX_REQUESTS: usize = 1000;
+/// In a hub's folder: the entries of its search, one a line.
+const SEARCH_INDEX: &str = "search.jsonl";
 
 /// Returns the base URL.
 pub fn serve(folder: &Path) -> String {
@@ -45,7 +47,10 @@ fn answer(mut client: &TcpStream, folder: &Path) -> io::Result<()> {
         client.set_read_timeout(Some(Duration::from_secs(60)))?;
         return client.peek(&mut [0]).map(drop);
     }
-    let file = fs::read(folder.join(path.trim_start_matches("/cut").trim_start_matches('/')));
+    let file = match path {
+        "/api/models" => search(folder, head.split([' ', '?']).nth(2).unwrap_or_default()),
+        _ => fs::read(folder.join(path.trim_start_matches("/cut").trim_start_matches('/'))),
+    };
     let (status, body) = file.map_or((404, Vec::new()), |body| (200, body));
     let length = body.len();
     write!(
@@ -56,20 +61,84 @@ fn answer(mut client: &TcpStream, folder: &Path) -> io::Result<()> {
     client.write_all(&body[..if is_cut { length / 2 } else { length }])
 }
 
+/// Answers a query with the parameters `search`, `filter` and `limit`.
+fn search(folder: &Path, query: &str) -> io::Result<Vec<u8>> {
+    let parameter = |name: &str| {
+        query
+            .split('&')
+            .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
+    };
+    let words = parameter("search").unwrap_or_default().to_lowercase();
+    let matches = |entry: &Value| {
+        let id = entry["id"].as_str().unwrap_or_default().to_lowercase();
+        let has_tag = |tag: &str| {
+            entry["tags"]
+                .as_array()
+                .is_some_and(|tags| tags.contains(&json!(tag)))
+        };
+        words.split('+').all(|word| id.contains(word)) && parameter("filter").is_none_or(has_tag)
+    };
+    let index = fs::read_to_string(folder.join(SEARCH_INDEX))?;
+    let entries = index.lines().filter_map(|line| serde_json::from_str(line).ok());
+    let limit = parameter("limit").and_then(|limit| limit.parse().ok());
+    let found = entries.filter(matches).take(limit.unwrap_or(usize::MAX));
+    Ok(Value::from_iter(found).to_string().into_bytes())
+}
+
 /// A model hub that has the default model's files, and lists them without sizes as mirrors do.
 pub struct Hub {
     pub url: String,
-    _folder: tempfile::TempDir,
+    folder: tempfile::TempDir,
 }
 
 impl Hub {
     pub fn with_model(name: &str) -> Self {
         let folder = tempfile::tempdir().expect("a temporary folder");
         publish_model(folder.path(), name);
-        Self {
+        let hub = Self {
             url: serve(folder.path()),
-            _folder: folder,
+            folder,
+        };
+        hub.list(name, "mlx");
+        hub
+    }
+
+    /// Adds a model of which only the configuration can be downloaded.
+    pub fn describe(&self, name: &str, config: &Value, weight_bytes: u64) {
+        let config = config.to_string();
+        let siblings = json!([
+            { "rfilename": "config.json", "size": config.len() },
+            { "rfilename": "tokenizer.json", "size": 0 },
+            { "rfilename": "model.safetensors", "size": weight_bytes },
+        ]);
+        let summary = json!({ "siblings": siblings }).to_string();
+        for (path, text) in [
+            (format!("{name}/resolve/main/config.json"), config),
+            (format!("api/models/{name}/revision/main"), summary),
+        ] {
+            let path = self.folder.path().join(path);
+            fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
+            fs::write(path, text).expect("a file");
         }
+        self.list(name, "transformers");
+    }
+
+    /// Adds `team/markup`, whose refusal quotes markup and an escape sequence, and a name that has both.
+    pub fn add_markup(&self) {
+        let markup = "<script>alert(1)</script>\u{1b}[2J";
+        self.describe("team/markup", &json!({ "model_type": markup }), 1 << 30);
+        self.list(&format!("team/{markup}"), "mlx");
+    }
+
+    /// Adds an entry to the search, with the fields that `ModelInfo` of huggingface_hub reads.
+    fn list(&self, id: &str, library: &str) {
+        let entry = json!({
+            "id": id, "private": false, "downloads": 1200, "likes": 3, "library_name": library,
+            "tags": [library, "safetensors", "text-generation"], "pipeline_tag": "text-generation",
+        });
+        let path = self.folder.path().join(SEARCH_INDEX);
+        let index = fs::read_to_string(&path).unwrap_or_default();
+        fs::write(path, format!("{index}{entry}\n")).expect("a file");
     }
 }
 

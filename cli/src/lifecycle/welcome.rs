@@ -10,8 +10,9 @@ use pomona_common::machine::capacity::{GpuLimit, NodeCapacity};
 use crate::client::admin;
 use crate::host::store_node;
 use crate::inspect::urls::{endpoint_lines, endpoints, node_origin};
-use crate::models::advice::{self, FIRST_PROMPT_TOKENS, Hardware, MAX_FIRST_WAIT, MacSpeed, Recommendation};
+use crate::models::advice::{self, MAX_FIRST_WAIT, Recommendation};
 use crate::models::first_model;
+use crate::models::fit::{FIRST_PROMPT_TOKENS, Hardware, MacSpeed};
 use crate::terminal::progress::Progress;
 use crate::terminal::tables;
 
@@ -117,7 +118,7 @@ fn device(config: &Config, capacity: Option<&NodeCapacity>) -> Device {
     let (chip, os) = pomona_probe::chip_and_os();
     Device::Gpu(Hardware {
         memory,
-        gpu,
+        gpu: Some(gpu),
         kv_budget: (!config.automatic_kv_budget).then_some(config.knobs.kv_budget_bytes),
         speed: MacSpeed::of(&chip, &os, memory),
     })
@@ -239,7 +240,7 @@ mod tests {
 
     const MAC_16_GB: Hardware = Hardware {
         memory: 16 << 30,
-        gpu: GpuLimit::Unified(12 << 30),
+        gpu: Some(GpuLimit::Unified(12 << 30)),
         kv_budget: None,
         speed: None,
     };
@@ -308,7 +309,7 @@ mod tests {
     fn advice_for_32_gb(chip: &str, os: &str) -> String {
         let hardware = Hardware {
             memory: 32 << 30,
-            gpu: GpuLimit::Unified(24 << 30),
+            gpu: Some(GpuLimit::Unified(24 << 30)),
             kv_budget: None,
             speed: MacSpeed::of(chip, os, 32 << 30),
         };
@@ -347,7 +348,7 @@ mod tests {
     #[test]
     fn a_machine_that_cannot_serve_agents_gets_the_reason_and_no_model() {
         let small = Hardware {
-            gpu: GpuLimit::Dedicated(4 << 30),
+            gpu: Some(GpuLimit::Dedicated(4 << 30)),
             ..MAC_16_GB
         };
         let configured = Hardware {

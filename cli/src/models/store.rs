@@ -1,6 +1,7 @@
 //! Pulls and lists the models of this machine's store.
 
 mod own_copy;
+mod page_pull;
 mod prune;
 mod remote;
 mod remove;
@@ -20,13 +21,13 @@ use pomona_node::pull::{self, Homes, Hub, HubSource, Index, PullError, Puller, S
 use serde_json::json;
 
 pub(crate) use self::own_copy::{copy_here, would_copy};
+pub(crate) use self::page_pull::pull_for_page;
 pub(crate) use self::prune::prune;
 pub(crate) use self::remove::remove;
 pub(crate) use self::rm::rm;
 pub(crate) use self::show::show;
 use crate::arguments::PullArguments;
 use crate::client::admin;
-use crate::host::settings::running_config;
 use crate::terminal::progress::Progress;
 use crate::terminal::{format, tables};
 
@@ -245,25 +246,6 @@ pub(crate) fn report(config: &Config, record: &ModelRecord, json: bool) -> anyho
         };
         tables::say(&format!("{} is stored ({size}); {next}", record.name));
     }
-    Ok(())
-}
-
-pub(crate) fn pull_for_page(config: &Config, model: &ModelName) -> anyhow::Result<()> {
-    std::thread::spawn(|| {
-        let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-        #[expect(
-            clippy::exit,
-            clippy::disallowed_methods,
-            reason = "the page cancels by closing the input"
-        )]
-        std::process::exit(1);
-    });
-    let mut print = |pull::Progress { file, done, total }| {
-        tables::say(&json!({ "file": file, "done": done, "total": total }).to_string());
-    };
-    let config = running_config(&running_config(config, "coordinator"), "node");
-    let snapshot = hub().snapshot(&model.clone().into())?;
-    puller(&config)?.pull(&snapshot, model, &mut print)?;
     Ok(())
 }
 

@@ -40,3 +40,11 @@ pub(crate) fn counted(count: impl std::fmt::Display, noun: &str) -> String {
 pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
+
+/// Another server's text as one short line, without the characters that steer a terminal or reverse the line.
+pub(crate) fn printable(text: &str) -> String {
+    const MAX_CHARS: usize = 400;
+    let steers = |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let chars = text.chars().take(MAX_CHARS);
+    chars.map(|c| if steers(c) { ' ' } else { c }).collect()
+}

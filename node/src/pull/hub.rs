@@ -21,7 +21,7 @@ const PAGE_FILES: usize = 1000;
 const MAX_PAGES: usize = 100;
 /// Snapshots of a model in the hub's cache that are searched for a file.
 const MAX_SNAPSHOTS: usize = 16;
-const GATED: &str =
+pub(super) const GATED: &str =
     "the model is gated or private: accept its terms on the hub, and run `hf auth login` or set HF_TOKEN";
 
 pub struct Hub {
@@ -57,7 +57,7 @@ pub(super) struct Listing {
     revision: String,
     /// The client that was given the list.
     pub(super) downloads: Downloads,
-    entries: Vec<Entry>,
+    pub(super) entries: Vec<Entry>,
 }
 
 impl Listing {
@@ -268,7 +268,7 @@ impl Hub {
         self.url(path.chain([route, revision]))
     }
 
-    fn url<'a>(&self, segments: impl Iterator<Item = &'a str>) -> Result<Url, PullError> {
+    pub(super) fn url<'a>(&self, segments: impl Iterator<Item = &'a str>) -> Result<Url, PullError> {
         let invalid = || {
             PullError::at(
                 &self.endpoint,
@@ -324,7 +324,7 @@ fn entry(file: &Value) -> Option<Entry> {
 }
 
 /// Takes safetensors, unless there are none or the source names a GGUF file.
-fn select<'a>(entries: &'a [Entry], source: &HubSource) -> Result<Vec<&'a Entry>, String> {
+pub(super) fn select<'a>(entries: &'a [Entry], source: &HubSource) -> Result<Vec<&'a Entry>, String> {
     let paths: Vec<&str> = entries.iter().map(|entry| entry.path.as_str()).collect();
     let has_safetensors = paths.iter().any(|path| is_safetensors(path));
     if source.gguf.is_some() || !has_safetensors && paths.iter().any(|path| is_gguf(path)) {

@@ -1,23 +1,17 @@
+use pomona_common::machine::capacity::GpuLimit;
+
 use super::*;
+use crate::models::fit::MacSpeed;
+use crate::models::fit::tests::mac;
 
 const GIB: u64 = 1 << 30;
 const MANUAL: &str = include_str!("../../../../docs/reference/models.md");
 const MACS_HEADER: &str = "| chip | memory, GB | model | first token after | fits, but is too slow |";
-const NEW_OS: &str = "Darwin 26.2 25C56";
-/// The manual's names of [`CANDIDATES`].
+/// The manual's names of the advised models.
 const SIZES: [&str; 4] = ["27B", "35B-A3B", "9B", "4B"];
 
-fn mac(chip: &str, memory_gib: u64, gpu_twelfths: u64) -> Hardware {
-    Hardware {
-        memory: memory_gib * GIB,
-        gpu: GpuLimit::Unified(memory_gib * GIB * gpu_twelfths / 12),
-        kv_budget: None,
-        speed: MacSpeed::of(chip, NEW_OS, memory_gib * GIB),
-    }
-}
-
 fn size(choice: Choice) -> &'static str {
-    SIZES[CANDIDATES.iter().position(|model| model == choice.model).unwrap()]
+    SIZES[BUILT_IN.iter().position(|model| model == choice.model).unwrap()]
 }
 
 fn selected(hardware: Hardware) -> Option<&'static str> {
@@ -51,31 +45,6 @@ fn every_mac_of_the_manual_gets_its_model_and_wait() {
 }
 
 #[test]
-fn the_manual_lists_every_candidate() {
-    for (size, model) in SIZES.iter().zip(&CANDIDATES) {
-        let gb = model.download_bytes as f64 / 1e9;
-        let row = format!("| {size} | `{}` | {gb:.1} GB |", model.name);
-        assert!(MANUAL.contains(&row), "{row}");
-    }
-}
-
-/// The engine's tests derive the same rows from the models' configurations.
-#[test]
-fn contexts_equal_those_of_the_engine() {
-    for (size, model) in SIZES.iter().zip(&CANDIDATES).take(3) {
-        let macs = [(16, 9), (24, 9), (32, 8), (32, 9), (48, 9), (64, 9)];
-        let cells = macs.map(
-            |(gib, twelfths)| match model.context(mac("", gib, twelfths)) / 1000 {
-                0 => "–".to_owned(),
-                thousands => format!("{thousands}k"),
-            },
-        );
-        let row = format!("| Qwen3.5-{size} | {} |", cells.join(" | "));
-        assert!(MANUAL.contains(&row), "{row}");
-    }
-}
-
-#[test]
 fn an_m5_is_judged_without_its_accelerators_before_macos_26_2() {
     for (chip, os, needs_os_update, expected) in [
         ("Apple M5", "Darwin 26.1 25B78", true, "35B-A3B"),
@@ -98,7 +67,7 @@ fn an_m5_is_judged_without_its_accelerators_before_macos_26_2() {
 #[test]
 fn a_cuda_device_is_judged_by_its_own_memory() {
     let with_card = |gib| Hardware {
-        gpu: GpuLimit::Dedicated(gib * GIB),
+        gpu: Some(GpuLimit::Dedicated(gib * GIB)),
         ..mac("AMD EPYC 9654 96-Core Processor", 256, 9)
     };
     assert_eq!(selected(with_card(80)), Some("27B"));

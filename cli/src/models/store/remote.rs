@@ -133,7 +133,7 @@ fn start(config: &Config, request: &PullRequest) -> anyhow::Result<Pull> {
 }
 
 /// Waits until the cluster offers exactly what was imported.
-fn wait_for_catalogue(config: &Config, record: &ModelRecord) -> anyhow::Result<()> {
+pub(super) fn wait_for_catalogue(config: &Config, record: &ModelRecord) -> anyhow::Result<()> {
     let name = &record.name;
     let late = format!(
         "{name} is stored here, but this machine does not offer it to the cluster: see `pomona doctor`"

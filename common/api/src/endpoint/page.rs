@@ -5,6 +5,7 @@ mod events;
 mod files;
 mod markdown;
 mod pull;
+mod search;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -49,6 +50,7 @@ struct Page<B> {
     viewers: Arc<Semaphore>,
     operators: Arc<Semaphore>,
     markdown_threads: Arc<Semaphore>,
+    searches: Semaphore,
     pull: watch::Sender<pull::Pull>,
 }
 
@@ -58,6 +60,7 @@ pub(crate) fn routes<B: Backend>(backend: Arc<B>, state: &Path, admin: Router) -
         .route("/page/session", post(sign_in::<B>))
         .route("/page/pulls/{*id}", post(pull::start::<B>))
         .route("/page/pulls", delete(pull::cancel::<B>))
+        .route("/page/search", post(search::search::<B>))
         .route("/page/markdown", post(markdown::parse::<B>))
         .route("/page/events", get(events::events::<B>));
     for row in ROUTES.iter().filter(|row| row.path.starts_with(admin::PREFIX)) {
@@ -72,6 +75,7 @@ pub(crate) fn routes<B: Backend>(backend: Arc<B>, state: &Path, admin: Router) -
         viewers: Arc::new(Semaphore::new(MAX_VIEWERS)),
         operators: Arc::new(Semaphore::new(MAX_OPERATORS)),
         markdown_threads: Arc::new(Semaphore::new(markdown::THREADS)),
+        searches: Semaphore::new(search::MAX_SEARCHES),
         pull: watch::Sender::default(),
     }))
 }

@@ -106,6 +106,7 @@ pub const ROUTES: &[RouteRow] = &[
     row("POST", "/page/session", EVERYBODY, "redeems a secret"),
     row("GET", "/page/events", LOOPBACK, "none"),
     row("POST", "/page/markdown", LOOPBACK, "none"),
+    row("GET", "/page/admin/aliases", OPERATOR, "none"),
     row("GET", "/page/admin/attention", OPERATOR, "none"),
     row("GET", "/page/admin/batches", OPERATOR, "none"),
     row("GET", "/page/admin/clouds", OPERATOR, "none"),
@@ -134,6 +135,10 @@ pub const ROUTES: &[RouteRow] = &[
     row("GET", "/page/admin/whoami", OPERATOR, "none"),
     row("POST", "/page/pulls/{*id}", OPERATOR, "downloads"),
     row("DELETE", "/page/pulls", OPERATOR, "none"),
+    row("POST", "/page/search", OPERATOR, "none"),
+    row("PATCH", "/page/admin/aliases", OPERATOR, "changes"),
+    row("DELETE", "/page/admin/copies/{*id}", OPERATOR, "deletes"),
+    row("PUT", "/page/admin/stops/{*id}", OPERATOR, "changes"),
     row(
         "POST",
         "/page/admin/batches/{id}/cancellation",

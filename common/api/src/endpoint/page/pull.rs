@@ -1,7 +1,7 @@
-//! Pulls a model of the hub onto this machine, one at a time. A child process does it, which keeps downloads and their
+//! Pulls a model of the hub onto a machine that it fits, one at a time. A child process does it, which keeps downloads and their
 //! parsers out of the server.
 
-use std::io::{self, BufRead, BufReader, PipeReader, PipeWriter};
+use std::io::{self, BufRead, BufReader, PipeReader, PipeWriter, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -24,6 +24,7 @@ use crate::http::error::json_response;
 pub(super) struct Pull {
     model: Option<ModelName>,
     is_running: bool,
+    is_cancelled: bool,
     progress: Value,
     error: Option<String>,
     /// The child ends when this is closed, so also with this process.
@@ -76,7 +77,13 @@ pub(super) async fn cancel<B: Backend>(
     Extension(operator): Extension<Option<Operator>>,
 ) -> Result<Response, NotOperator> {
     operator.ok_or(NotOperator::NoSession)?;
-    page.pull.send_modify(|pull| pull.input = None);
+    page.pull.send_modify(|pull| {
+        if let Some(mut input) = pull.input.take().filter(|_| pull.is_running) {
+            // The line tells a cancellation from the end of this process.
+            let _ = input.write_all(b"\n");
+            pull.is_cancelled = true;
+        }
+    });
     Ok(json_response(StatusCode::ACCEPTED, &json!({})))
 }
 
@@ -99,9 +106,11 @@ fn run(state: &Path, model: &ModelName, input: PipeReader, shown: &watch::Sender
         return Ok(());
     }
     let errors = String::from_utf8_lossy(&ended.stderr);
-    let why = errors
-        .trim()
-        .strip_prefix("error: ")
-        .unwrap_or("the pull was interrupted: pull again to resume it");
-    Err(io::Error::other(why))
+    match errors.trim().strip_prefix("error: ") {
+        Some(why) => Err(io::Error::other(why)),
+        None if shown.borrow().is_cancelled => Ok(()),
+        None => Err(io::Error::other(
+            "the pull was interrupted: pull again to resume it",
+        )),
+    }
 }

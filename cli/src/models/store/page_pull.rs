@@ -1,0 +1,143 @@
+//! `pull-for-page`: brings a model of the hub to the machine that suits it, with progress as lines of JSON.
+
+use std::io::Read;
+use std::sync::Arc;
+
+use anyhow::{Context, bail};
+use parking_lot::Mutex;
+use pomona_admin::models::{
+    self as api, NodeProgress, PULL_POLL_INTERVAL, Pull, PullRequest, PullWatch, RemovalScope, Stage,
+};
+use pomona_cluster_config::Config;
+use pomona_common::protocol::store::HubToken;
+use pomona_common::{ModelName, ModelRecord};
+use pomona_node::pull::{Hit, Progress};
+use serde_json::json;
+
+use super::remote::{describe, wait_for_catalogue};
+use super::{hub, puller};
+use crate::client::admin;
+use crate::host::settings::running_config;
+use crate::models::{fleet, hub_search};
+use crate::terminal::tables;
+
+/// The start of the error of a node without access to the hub.
+const UNREACHABLE: &str = "cannot reach ";
+
+/// The other node that a cancellation has to stop.
+type Downloader = Arc<Mutex<Option<String>>>;
+
+pub(crate) fn pull_for_page(config: &Config, model: &ModelName) -> anyhow::Result<()> {
+    let config = &running_config(&running_config(config, "coordinator"), "node");
+    let downloader = Downloader::default();
+    end_with_input(config.clone(), model.clone(), downloader.clone());
+    let Some(node) = other_destination(config, model)? else {
+        return store_here(config, model).map(drop);
+    };
+    let hub = hub();
+    let copy = PullRequest {
+        model: model.clone(),
+        source: None,
+        token: None,
+        nodes: vec![node.clone()],
+        pools: Vec::new(),
+        dry_run: false,
+    };
+    let download = PullRequest {
+        source: Some(model.to_string()),
+        token: hub.token.map(|secret| HubToken {
+            endpoint: hub.endpoint,
+            secret,
+        }),
+        ..copy.clone()
+    };
+    // The lock keeps a cancellation from overtaking the start.
+    let mut stopped_on = downloader.lock();
+    let started = admin::call(config, &api::PULL, [], &download);
+    *stopped_on = started.is_ok().then(|| node.clone());
+    drop(stopped_on);
+    if let Ok(pull) = started {
+        let stage = follow(config, &pull);
+        *downloader.lock() = None;
+        match stage? {
+            Stage::Failed { reason } if reason.starts_with(UNREACHABLE) => {}
+            stage => return outcome(&node, &stage),
+        }
+    }
+    // That node is too old to download or has no way to the hub, so it copies the model from here.
+    wait_for_catalogue(config, &store_here(config, model)?)?;
+    let pull = admin::call(config, &api::PULL, [], &copy)
+        .with_context(|| format!("{model} is stored on this machine, but not copied to {node}"))?;
+    outcome(&node, &follow(config, &pull)?)
+}
+
+/// Ends this process with its input. A line before that is a cancellation; without one the server has ended, and
+/// another node's download goes on.
+fn end_with_input(config: Config, model: ModelName, downloader: Downloader) {
+    std::thread::spawn(move || {
+        let is_cancelled = std::io::stdin().read_exact(&mut [0]).is_ok();
+        let mut downloader = downloader.lock();
+        if let Some(node) = downloader.take().filter(|_| is_cancelled) {
+            let scope = RemovalScope::Nodes(vec![node]);
+            if let Err(error) = admin::call(&config, &api::REMOVE_COPIES, [&model], &scope) {
+                tables::complain(&error.context("the download could not be stopped"));
+            }
+        }
+        #[expect(
+            clippy::exit,
+            clippy::disallowed_methods,
+            reason = "a download blocks the main thread"
+        )]
+        std::process::exit(1);
+    });
+}
+
+/// Returns `None` if the model belongs on this machine, fits none, or is an update, which only this machine can offer.
+fn other_destination(config: &Config, model: &ModelName) -> anyhow::Result<Option<String>> {
+    let status = admin::status(config).unwrap_or_default();
+    let groups = fleet::of_cluster(&status, admin::own_node(config).ok().as_deref());
+    let mut members = groups.iter().flat_map(|group| &group.members);
+    if status.model(model.as_str()).is_some() || members.all(|member| member.is_own) {
+        return Ok(None);
+    }
+    let hit = Hit {
+        name: model.clone(),
+        downloads: None,
+        pipeline: None,
+    };
+    let shape = hub_search::judge(&hit, &hub().preview(model)?).shape;
+    let member = shape.and_then(|shape| fleet::destination(&shape, &groups));
+    Ok(member
+        .filter(|member| !member.is_own)
+        .map(|member| member.name.clone()))
+}
+
+fn store_here(config: &Config, model: &ModelName) -> anyhow::Result<ModelRecord> {
+    let mut print = |Progress { file, done, total }| {
+        tables::say(&json!(Stage::Downloading { file, done, total }).to_string());
+    };
+    let snapshot = hub().snapshot(&model.clone().into())?;
+    Ok(puller(config)?.pull(&snapshot, model, &mut print)?)
+}
+
+/// Prints the progress of a pull to one node, and returns its last stage.
+fn follow(config: &Config, pull: &Pull) -> anyhow::Result<Stage> {
+    let mut watch = PullWatch::default();
+    loop {
+        let nodes: Vec<NodeProgress> = admin::call(config, &api::PULL_PROGRESS, [], pull)
+            .context("cannot read the progress; pull again to resume")?;
+        let node = nodes.first().context("the node has left the cluster")?;
+        tables::say(&json!(node).to_string());
+        if watch.has_ended(&nodes) {
+            return Ok(node.stage.clone());
+        }
+        std::thread::sleep(PULL_POLL_INTERVAL);
+    }
+}
+
+fn outcome(node: &str, stage: &Stage) -> anyhow::Result<()> {
+    match stage {
+        Stage::Ready | Stage::Stored { .. } => Ok(()),
+        stage => bail!("{node}: {}", describe(stage)),
+    }
+}

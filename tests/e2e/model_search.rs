@@ -1,0 +1,110 @@
+//! `pomona model search` with and without a hub, and the page's pulls to the machine that it names.
+
+use std::process::Stdio;
+
+use pomona_tests::file_server::Hub;
+use pomona_tests::{Machine, SOON, eventually, free_port};
+use serde_json::{Value, json};
+
+const AT_HUB: &str = "team/small";
+
+fn with_hub(url: &str) -> Machine {
+    let mut machine = Machine::empty();
+    machine.set("HF_ENDPOINT", url);
+    machine.set("no_proxy", "127.0.0.1");
+    machine
+}
+
+fn without_hub() -> Machine {
+    with_hub(&format!("http://127.0.0.1:{}", free_port()))
+}
+
+fn names(results: &Value) -> Vec<&str> {
+    let models = results["models"].as_array().unwrap().iter();
+    models.map(|model| model["name"].as_str().unwrap()).collect()
+}
+
+#[test]
+fn without_the_hub_the_built_in_list_works_and_says_so() {
+    let machine = without_hub();
+    let (ok, out, errors) = machine.pomona(&["model", "search", "qwen", "9B"]);
+    assert!(ok && errors.contains("The hub cannot be searched"), "{errors}");
+    assert!(out.contains("Qwen3.5-9B-4bit") && !out.contains("27B"), "{out}");
+
+    let listed = machine.json(&["model", "search", "--for", "embeddings"]);
+    assert_eq!(
+        (&listed["hub_error"], &listed["is_cluster"]),
+        (&json!(null), &json!(false))
+    );
+    assert_eq!(listed["machines"][0]["names"], json!(["this machine"]));
+    let listed = names(&listed).join(" ");
+    assert!(
+        listed.contains("all-MiniLM-L6-v2") && !listed.contains("Qwen"),
+        "{listed}"
+    );
+
+    let (ok, _, errors) = machine.pomona(&["model", "search", "--for", "music"]);
+    assert!(!ok && errors.contains("embeddings"), "{errors}");
+    let (ok, _, errors) = machine.pomona(&["model", "search", &"a".repeat(201)]);
+    assert!(!ok && errors.contains("at most 200"), "{errors}");
+}
+
+#[test]
+fn hits_have_a_size_and_a_verdict_and_the_hubs_text_cannot_steer_the_terminal() {
+    let hub = Hub::with_model(AT_HUB);
+    hub.add_markup();
+    let llama = json!({
+        "model_type": "llama", "hidden_size": 8192, "intermediate_size": 28_672, "num_hidden_layers": 80,
+        "num_attention_heads": 64, "vocab_size": 128_256, "rms_norm_eps": 1e-5,
+    });
+    hub.describe("team/huge", &llama, 1 << 50);
+    let machine = with_hub(&hub.url);
+
+    let results = machine.json(&["model", "search", "team"]);
+    assert_eq!(names(&results), [AT_HUB, "team/huge", "team/markup"]);
+    let [small, huge, markup] = [0, 1, 2].map(|nth| &results["models"][nth]);
+    assert!(small["bytes"].as_u64() > Some(50_000_000), "{small}");
+    assert!(small["fits"][0]["context"].as_u64() > Some(1000), "{small}");
+    assert_eq!((&huge["runs"], &huge["fits"]), (&json!(true), &json!([])));
+    assert_eq!(markup["runs"], false);
+
+    let (ok, out, errors) = machine.pomona(&["model", "search", "team"]);
+    assert!(
+        ok && out.contains("<script>") && !out.contains('\u{1b}'),
+        "{out}{errors}"
+    );
+    assert!(out.contains("too large") && out.contains("cannot run"), "{out}");
+}
+
+#[test]
+fn the_page_of_a_bare_coordinator_pulls_to_a_node_also_if_that_has_no_hub() {
+    let hub = Hub::with_model(AT_HUB);
+    for (mut mini, copies_here) in [(with_hub(&hub.url), 0), (without_hub(), 1)] {
+        let mut coordinator = with_hub(&hub.url);
+        coordinator.start_coordinator();
+        eventually("it leads", SOON, || crate::coordinators::leads(&coordinator));
+        mini.join(
+            &coordinator,
+            &["token", "create", "--name", "mini-1", "--role", "rack"],
+        );
+        mini.start_node("echo");
+        let found = || coordinator.json(&["model", "search", AT_HUB.rsplit('/').next().unwrap()]);
+        eventually("the node is judged", SOON, || {
+            found()["models"][0]["destination"] == "mini-1"
+        });
+
+        let mut pull = coordinator.command(&["pull-for-page", AT_HUB]);
+        let mut child = pull.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let _open_input = child.stdin.take();
+        let output = child.wait_with_output().unwrap();
+        let lines = String::from_utf8(output.stdout).unwrap();
+        let last: Value = serde_json::from_str(lines.lines().last().unwrap()).unwrap();
+        assert_eq!(last, json!({ "node": "mini-1", "stage": "ready" }));
+        assert!(output.status.success());
+        assert_eq!(
+            coordinator.json(&["model", "list"]).as_array().unwrap().len(),
+            copies_here
+        );
+        assert_eq!(found()["models"][0]["in_cluster"], true);
+    }
+}
