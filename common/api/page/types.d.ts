@@ -33,7 +33,9 @@ interface Progress {
 interface Pull {
   model: string | null;
   is_running: boolean;
-  progress: Progress & { file: string } | null;
+  is_cancelled?: boolean;
+  /** A stage of `admin/src/models.rs`, without `node` while the endpoint's own machine downloads. */
+  progress: Partial<Progress> & { stage?: string; node?: string; file?: string; reason?: string } | null;
   error: string | null;
 }
 
@@ -246,6 +248,7 @@ interface GateEvent {
 
 /** Answers of the admin API, by path. */
 interface AdminData {
+  "aliases": { aliases: Record<string, string> };
   "attention": { items: AttentionItem[] };
   "batches": BatchJob[];
   "clouds": {
@@ -259,6 +262,13 @@ interface AdminData {
   "status": {
     not_ready?: string[];
     last_copies?: LastCopy[];
+    models?: {
+      name: string;
+      task?: string | null;
+      weight_bytes: number;
+      context: number;
+      usable_context?: number | null;
+    }[];
     nodes: (Omit<Mac, "report"> & { words?: string | null })[];
     team?: { url: string | null } | null;
   };

@@ -1,0 +1,51 @@
+// The pull that this endpoint runs: its start, its progress and its outcome.
+
+import { request } from "../../api.js";
+import { h } from "../../dom.js";
+import { number, size } from "../../format.js";
+import { report } from "../../state.js";
+import { badge, button, withCode } from "../../widgets.js";
+
+/** A context as the manual writes it. @param {number} amount */
+export const tokens = (amount) => amount < 10_000 ? number(amount) : `${number(Math.floor(amount / 1000))}k`;
+
+/** @param {string} model */
+export const start = (model) => report(request("POST", `page/pulls/${encodeURIComponent(model)}`), "");
+
+/** @param {string} label @param {Partial<Progress>} progress */
+export const bar = (label, { done = 0, total }) =>
+  h(
+    "label",
+    { class: "bar" },
+    total ? `${label}, ${size(done)} of ${size(total)}` : label,
+    h("progress", total ? { max: total, value: done } : {}),
+  );
+
+/** @param {Pull} pull @param {string[]} known The cluster's models. */
+export function pullState(pull, known) {
+  const content = pull.is_running ? running(pull) : h("p", {}, outcome(pull, known));
+  return h("div", { class: "pull", role: "group", "aria-label": "Pull" }, content);
+}
+
+/** @param {Pull} pull */
+function running({ model, progress, is_cancelled }) {
+  const { stage, file, reason, node } = progress ?? {};
+  const doing = reason ? `waiting (${reason})` : `${stage ?? "downloading"} ${file ?? ""}`.trim();
+  const label = progress ? `${model}${node ? ` on ${node}` : ""}: ${doing}` : `Asking the hub for ${model}…`;
+  return [
+    bar(is_cancelled ? `Cancelling the pull of ${model}…` : label, progress ?? {}),
+    !is_cancelled && button("Cancel", () => report(request("DELETE", "page/pulls"), ""), "the pull"),
+  ];
+}
+
+/** @param {Pull} pull @param {string[]} known */
+function outcome({ model, progress, error, is_cancelled }, known) {
+  if (error) return [badge("failed", "bad"), " ", withCode(error)];
+  if (is_cancelled) return [badge("cancelled", ""), ` The pull of ${model} has stopped.`];
+  if (progress?.stage === "ready") return [badge("ready", "good"), ` ${model} was pulled to ${progress.node}.`];
+  if (progress?.reason) {
+    return [badge("stored", "warn"), ` ${model} is on ${progress.node}, not loaded: `, withCode(progress.reason)];
+  }
+  const next = known.includes(model ?? "") ? "" : " It is listed once a node offers it.";
+  return [badge("stored", "good"), ` ${model} was pulled to the machine that serves this page.${next}`];
+}
