@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from harness import LAST_COPY, MARKUP, MODEL, ORIGIN, PICTURES, SETUP, audit, complete, open_page, pomona, show
+from macs_steps import a_hot_mac_shows_its_power
 from playwright.sync_api import Browser, Page, expect
 
 STREAMS = 6
@@ -99,6 +100,7 @@ def a_hot_laptop_hands_over(page: Page) -> None:
         expect(mini).to_contain_text(re.compile(rf"{MODEL}{STREAMS} batch\d+\stok/s"))
         expect(laptop).to_contain_text(re.compile(r"shedding60\sW of 45\sW.*No requests"))
         audit(page, "overview")
+        a_hot_mac_shows_its_power(page)
         Path(SETUP["readings"]).write_text('{"power_watts": 14}')
         list(answers)
 
@@ -106,7 +108,7 @@ def a_hot_laptop_hands_over(page: Page) -> None:
 def a_problem_comes_with_its_remedy(page: Page) -> None:
     view = show(page, "Overview")
     attention = view.get_by_role("region", name="Needs attention")
-    pomona("node", "lease", "mini-7", "50m")
+    pomona("node", "lease", "mini-7", "--hours", "1")
     expect(attention.get_by_role("listitem").filter(has_text="lease").locator("code").first).to_contain_text("pomona")
     audit(page)
     pomona("node", "lease", "mini-7", "--none")

@@ -1,0 +1,42 @@
+"""Uses the page as each kind of viewer does. `page.rs` starts the machines; later steps build on earlier ones."""
+
+import shutil
+
+import access_steps as access
+import activity_steps as activity
+import keys_steps as keys
+import macs_steps as macs
+import models_steps as models
+import overview_steps as overview
+from chat_steps import chat_steps
+from harness import SETUP, TIMEOUT_S, open_page, pomona, problems
+from playwright.sync_api import expect, sync_playwright
+
+with sync_playwright() as playwright:
+    expect.set_options(timeout=1000 * TIMEOUT_S)
+    chromium = playwright.chromium.launch(executable_path=shutil.which(SETUP["browser"]), args=["--no-proxy-server"])
+    overview.an_empty_cluster_shows_the_next_step(chromium)
+    invitation = pomona("page")["link"]
+    tab = open_page(chromium, invitation)
+    overview.tools_get_their_settings(tab)
+    overview.old_bookmarks_lead_to_their_content(tab)
+    overview.a_hot_laptop_hands_over(tab)
+    activity.moved_answers_are_listed(tab, overview.STREAMS)
+    activity.requests_are_filtered(tab, overview.STREAMS)
+    macs.a_macs_page_has_its_details(tab)
+    models.a_model_is_pinned(tab)
+    activity.a_running_job_is_cancelled(tab)
+    activity.a_job_shows_its_progress_and_cost(tab)
+    macs.a_rented_mac_comes_and_goes(tab)
+    keys.a_key_sees_its_own_part(chromium, tab)
+    keys.markup_in_a_keys_name_stays_text(tab)
+    chat_steps(chromium, tab)
+    access.other_ways_in_are_refused(chromium, tab, invitation)
+    macs.a_node_manages_itself_until_it_gets_a_grant(chromium)
+    macs.a_second_tab_shares_the_session(tab)
+    overview.an_older_coordinator_shows_its_warnings(tab)
+    overview.a_problem_comes_with_its_remedy(tab)
+    models.a_model_is_found_pulled_and_removed(tab)
+    activity.events_keep_what_is_over(tab)
+    overview.time_frames(tab)
+    assert problems == []
