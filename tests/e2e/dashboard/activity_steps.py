@@ -1,0 +1,110 @@
+"""Jobs, requests and events."""
+
+import json
+import re
+
+from harness import MODEL, ORIGIN, TIMEOUT_S, audit, complete, press, show
+from playwright.sync_api import FilePayload, Locator, Page, Route, expect
+
+UNKNOWN = "\N{EN DASH}"
+
+
+def section(page: Page, title: str) -> Locator:
+    view = show(page, "Activity")
+    tab = view.get_by_role("navigation").get_by_role("link", name=title)
+    tab.press("Enter")
+    expect(tab).to_have_attribute("aria-current", "page")
+    return view
+
+
+def submit_job(page: Page, name: str, lines: int, tokens: int) -> str:
+    body = {"model": MODEL, "prompt": "Chapter one", "max_tokens": tokens}
+    line = {"method": "POST", "url": "/v1/completions", "body": body}
+    text = "\n".join(json.dumps(line | {"custom_id": str(nth)}) for nth in range(lines))
+    file: FilePayload = {"name": name, "mimeType": "text/plain", "buffer": text.encode()}
+    uploaded = page.request.post(f"{ORIGIN}/v1/files", multipart={"purpose": "batch", "file": file})
+    assert uploaded.ok, uploaded.text()
+    job = {"input_file_id": uploaded.json()["id"], "endpoint": "/v1/completions", "completion_window": "24h"}
+    created = page.request.post(f"{ORIGIN}/v1/batches", data=job)
+    assert created.ok, created.text()
+    return str(created.json()["id"])
+
+
+def moved_answers_are_listed(page: Page, moved: int) -> None:
+    """Needs that many finished answers to have moved from laptop-4 to mini-7."""
+    expect(section(page, "Requests").get_by_role("row", name="mini-7 moved from laptop-4")).to_have_count(moved)
+    view = section(page, "Events")
+    expect(view.get_by_role("row", name="laptop-4 to mini-7 batch answer moved")).to_have_count(moved)
+    expect(view.get_by_role("row", name="laptop-4 shedding").filter(has_text="batch gets no time").first).to_be_visible()
+    audit(page)
+
+
+def requests_are_filtered(page: Page, moved: int) -> None:
+    """Needs the moved answers to be the only batch requests so far."""
+    complete(3, tier="priority")
+    view = section(page, "Requests")
+    rows = view.locator("tbody tr")
+    view.get_by_role("combobox", name="Class").select_option("interactive")
+    expect(rows.filter(has_text="batch")).to_have_count(0)
+    expect(rows.first).to_contain_text(f"no key{MODEL}")
+    view.get_by_role("combobox", name="Class").select_option("batch")
+    view.get_by_role("combobox", name="Mac").select_option("laptop-4")
+    view.get_by_label("Search").fill("MINI-7 smollm")
+    expect(rows).to_have_count(moved)
+    view.get_by_label("Search").fill("<img src=x>")
+    expect(view).to_contain_text("No request matches")
+    audit(page)
+    press(page, "Clear filters")
+    expect(rows.filter(has_text="batch")).to_have_count(moved)
+    expect(rows.filter(has_text="interactive").first).to_be_visible()
+    expect(view.get_by_label("Search")).to_have_value("")
+    expect(view.get_by_role("combobox", name="Class")).to_have_value("")
+
+
+def a_running_job_is_cancelled(page: Page) -> None:
+    """Needs a cluster without jobs."""
+    view = section(page, "Jobs")
+    expect(view).to_contain_text("No job yet")
+    # Each line ends soon, and the job outlasts the test.
+    job = submit_job(page, "summaries.jsonl", lines=2000, tokens=400)
+    row = show(page, "Activity").get_by_role("row", name="summaries.jsonl")
+    expect(row).to_contain_text("in progress")
+    expect(row.get_by_role("button", name="Cancel")).to_have_class("danger")
+    audit(page, "activity")
+    with page.expect_event("dialog") as question:
+        press(page, "Cancel summaries.jsonl")
+    assert question.value.message.startswith("Cancel summaries.jsonl?")
+    expect(row.get_by_text("cancelled", exact=True)).to_be_visible()
+    expect(row.get_by_role("button")).to_have_count(0)
+    assert page.request.get(f"{ORIGIN}/v1/batches/{job}").json()["status"] == "cancelled"
+
+
+def a_job_shows_its_progress_and_cost(page: Page) -> None:
+    view = section(page, "Jobs")
+    name = "<img src=x>.jsonl"
+    submit_job(page, name, lines=3, tokens=3)
+    cells = view.get_by_role("row", name=name).get_by_role("cell")
+    expect(cells.nth(1)).to_contain_text("completed")
+    # Scripted readings are no measurement.
+    machine = re.compile(r"(mini-7|laptop-4): \d")
+    expect(cells).to_contain_text(["no key", "completed", "3 of 3", machine, "9 generated", UNKNOWN, UNKNOWN])
+    expect(view.locator("img")).to_have_count(0)
+    audit(page)
+
+    def measured(route: Route) -> None:
+        usage = {"joules": 9e6, "own_joules": 7.2e6, "metered_tokens": 1}
+        route.fulfill(json=[job | usage for job in route.fetch().json()])
+
+    page.route("**/admin/batches", measured)
+    expect(cells.nth(5)).to_contain_text(re.compile(r"2,500\sWhfor \d+ % of the tokens"))
+    expect(cells.nth(6)).to_have_text(UNKNOWN)
+    view.get_by_label("Price of a kWh").fill("0.3")
+    page.keyboard.press("Enter")
+    expect(cells.nth(6)).to_have_text("0.60")
+    page.unroute_all(behavior="wait")
+
+
+def events_keep_what_is_over(page: Page) -> None:
+    steps = section(page, "Events").get_by_role("row", name="laptop-4 shedding")
+    expect(steps.first).to_contain_text("shedding: normal", timeout=3000 * TIMEOUT_S)
+    expect(steps.filter(has_text="batch gets no time").first).to_be_visible()
