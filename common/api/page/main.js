@@ -3,7 +3,7 @@
 import { identity } from "./access.js";
 import { credentials, events, messageOf, PREFIX, Refusal, request, setCredentials } from "./api.js";
 import { h, patch } from "./dom.js";
-import { changed, loadHistory, receive, report, state } from "./state.js";
+import { changed, receive, report, state } from "./state.js";
 import { activity } from "./views/activity.js";
 import { chat } from "./views/chat.js";
 import { keys } from "./views/keys.js";
@@ -84,12 +84,8 @@ async function follow() {
   clearTimeout(timer);
   if (document.hidden) return;
   const { signal } = connection = new AbortController();
-  let hasHistory = false;
   try {
     for await (const event of events(await request("GET", "page/events", undefined, signal))) {
-      // Without a history the lines begin now.
-      if (event.cluster?.nodes && !hasHistory) loadHistory(event.endpoint.now_s).catch(() => {});
-      hasHistory = Boolean(event.cluster?.nodes);
       receive(event);
       reconnectIn(SILENCE_TIMEOUT_MS);
     }

@@ -2,8 +2,6 @@
 
 import { admin, messageOf, Refusal } from "./api.js";
 
-export const HISTORY_S = 300;
-const HISTORY_STEP_S = 5;
 const POLL_INTERVAL_MS = 2000;
 /** For responses that are large or rarely change. */
 export const SLOW_POLL_INTERVAL_MS = 5000;
@@ -19,8 +17,6 @@ export const state = {
   flows: [],
   /** Names of machines that were removed. @type {Record<string, string>} */
   former: {},
-  /** @type {Map<string, Point[]>} */
-  watts: new Map(),
   /** @type {Map<string, number>} */
   tokenRates: new Map(),
   /** Whether the endpoint itself answers. */
@@ -59,7 +55,6 @@ export function receive({ endpoint, cluster }) {
   state.flows = cluster?.flows ?? [];
   state.macs = (cluster?.nodes ?? []).sort((a, b) => byName.compare(a.role + a.name, b.role + b.name));
   for (const { id, report } of state.macs) {
-    if (report?.watts != null) noteWatts(id, [endpoint.now_s, report.watts]);
     const last = before.get(id);
     if (!report) state.tokenRates.delete(id);
     else if (last && report.at_ms > last.at_ms) {
@@ -69,24 +64,6 @@ export function receive({ endpoint, cluster }) {
     }
   }
   changed();
-}
-
-/** @param {number} nowS */
-export async function loadHistory(nowS) {
-  /** @type {{nodes: Record<string, number[][]>}} */
-  const { nodes } = await admin("GET", `history/power/${HISTORY_S}`);
-  state.watts.clear();
-  for (const [id, points] of Object.entries(nodes)) {
-    const steps = points.filter(([ageS, stepS]) => ageS % HISTORY_STEP_S < stepS).sort((a, b) => b[0] - a[0]);
-    state.watts.set(id, steps.map(([ageS, , mean]) => [nowS - ageS, mean]));
-  }
-}
-
-/** @param {string} id @param {Point} point */
-function noteWatts(id, point) {
-  const step = Math.floor(point[0] / HISTORY_STEP_S) * HISTORY_STEP_S;
-  const earlier = (state.watts.get(id) ?? []).filter(([atS]) => atS > point[0] - HISTORY_S && atS < step);
-  state.watts.set(id, [...earlier, point]);
 }
 
 /**
