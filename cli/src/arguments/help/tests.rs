@@ -66,6 +66,23 @@ fn commands_outside_the_short_help_have_help_suggestions_and_completions() {
     }
 }
 
+/// Each line of the file is a command with its flags. Lines and flags may be added, and never removed.
+#[test]
+fn every_promised_command_and_flag_is_still_accepted() {
+    for line in include_str!("promised.txt").lines() {
+        let (flags, command): (Vec<&str>, Vec<&str>) =
+            line.split(' ').partition(|word| word.starts_with('-'));
+        assert_parses(&command.join(" "));
+        for flag in flags {
+            let words = command.iter().copied().chain([flag]);
+            // It may lack a value or another argument, but is not unknown.
+            let refused = try_parse(&Vec::from_iter(words.map(OsString::from))).err();
+            let kind = refused.map(|error| error.kind());
+            assert_ne!(kind, Some(ErrorKind::UnknownArgument), "{command:?} {flag}");
+        }
+    }
+}
+
 #[test]
 fn the_manual_is_found_beside_an_installed_or_a_built_program() {
     let prefix = tempfile::tempdir().unwrap();
