@@ -155,9 +155,9 @@ fn rented_mini_is_added_remotely_and_leaves_without_model_loss() {
     mini_is_listed_by_name(&laptop, &coordinator);
 
     let file = gguf();
-    let pull = documented("pomona model pull ./model.Q4_K_M.gguf");
+    let pull = documented("pomona model pull ./model.gguf");
     let examples = [
-        ("./model.Q4_K_M.gguf", file.to_str().unwrap()),
+        ("./model.gguf", file.to_str().unwrap()),
         ("my-model", "only-on-mini"),
     ];
     enter(&mini, &filled(&pull, &examples));

@@ -121,7 +121,8 @@ fn assert_parses(command: &str) {
 fn commands_in_the_manual_parse() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut commands = manual::commands(&root);
-    commands.retain(|command| command.starts_with("pomona "));
+    // The drawing of the architecture has `pomona (cli/)`.
+    commands.retain(|command| command.starts_with("pomona ") && !command.starts_with("pomona ("));
     assert!(commands.len() > 50, "{commands:?}");
     for command in commands {
         assert_parses(&command);
