@@ -3,14 +3,25 @@
 import { request } from "../../api.js";
 import { h } from "../../dom.js";
 import { number, size } from "../../format.js";
-import { report } from "../../state.js";
+import { changed, report } from "../../state.js";
 import { badge, button, withCode } from "../../widgets.js";
 
 /** A context as the manual writes it. @param {number} amount */
 export const tokens = (amount) => amount < 10_000 ? number(amount) : `${number(Math.floor(amount / 1000))}k`;
 
+/** The endpoint keeps its last pull for good, so a success is shown only by a page that started it or saw it run. */
+let isWatched = false;
+
 /** @param {string} model */
-export const start = (model) => report(request("POST", `page/pulls/${encodeURIComponent(model)}`), "");
+export function start(model) {
+  const started = request("POST", `page/pulls/${encodeURIComponent(model)}`);
+  report(started.then(() => isWatched = true), "");
+}
+
+function dismiss() {
+  isWatched = false;
+  changed();
+}
 
 /** @param {string} label @param {Partial<Progress>} progress */
 export const bar = (label, { done = 0, total }) =>
@@ -23,7 +34,12 @@ export const bar = (label, { done = 0, total }) =>
 
 /** @param {Pull} pull @param {string[]} known The cluster's models. */
 export function pullState(pull, known) {
-  const content = pull.is_running ? running(pull) : h("p", {}, outcome(pull, known));
+  isWatched ||= pull.is_running;
+  // A failure also concerns a viewer who comes back later.
+  if (!isWatched && !pull.error) return null;
+  const content = pull.is_running
+    ? running(pull)
+    : [h("p", {}, outcome(pull, known)), !pull.error && button("Dismiss", dismiss)];
   return h("div", { class: "pull", role: "group", "aria-label": "Pull" }, content);
 }
 
