@@ -119,7 +119,7 @@ def viewers_have_chats_of_their_own(browser: Browser) -> None:
     ask(page, "A guest's question")
     press(page, "Stop")
     guest_prompt = page.locator(".prompt", has_text="A guest's question")
-    key = {"authorization": "Bearer " + pomona("key", "create", "chat")["secret"]}
+    key = {"authorization": "Bearer " + pomona("key", "create", "chat")["key"]}
     wait_until(page, "the key is known", lambda: page.request.get(f"{ORIGIN}/v1/models", headers=key).ok)
     for credentials, prompts in ((key, 0), ({}, 1)):
         page.evaluate("(text) => sessionStorage.credentials = text", json.dumps(credentials))
