@@ -10,6 +10,7 @@ from typing import Any
 
 from harness import (
     MARKUP,
+    MODEL,
     ORIGIN,
     SETUP,
     TIMEOUT_S,
@@ -95,6 +96,7 @@ def pasted(page: Page) -> str:
 def chat_names_the_machine(page: Page) -> None:
     """On the echo engine, whose answers outlast these steps."""
     view = show(page, "Chat")
+    view.get_by_label("Model").select_option(MODEL)
     answer = ask(page, MARKUP + "\n." * 40)
     expect(answer).to_be_in_viewport()
     expect(answer.locator(".markdown")).to_contain_text(re.compile(r".{20}", re.DOTALL))
@@ -116,6 +118,7 @@ def chat_names_the_machine(page: Page) -> None:
 
 def viewers_have_chats_of_their_own(browser: Browser) -> None:
     page = open_page(browser, f"{ORIGIN}/#chat")
+    page.get_by_label("Model").select_option(MODEL)
     ask(page, "A guest's question")
     press(page, "Stop")
     guest_prompt = page.locator(".prompt", has_text="A guest's question")
