@@ -17,7 +17,7 @@ export const addMac = () =>
     hint("Install Pomona on the new Mac, then create the command with which it joins."),
     form(
       (values) => report(invite(values), ""),
-      field("Name", { name: "name", required: true, autofocus: true }),
+      field("Name", { name: "name", required: true }),
       choice("Role", { name: "role" }, ["rack", "laptop", "rented"]),
       field("Hours, if rented", { name: "hours", type: "number", min: 1 }),
       primary("Create token", null),

@@ -66,9 +66,10 @@ def a_running_job_is_cancelled(page: Page) -> None:
     view = section(page, "Jobs")
     expect(view).to_contain_text("No job yet")
     # Each line ends soon, and the job outlasts the test.
-    job = submit_job(page, "summaries.jsonl", lines=2000, tokens=400)
+    job = submit_job(page, "summaries.jsonl", lines=10_000, tokens=100)
     row = show(page, "Activity").get_by_role("row", name="summaries.jsonl")
     expect(row).to_contain_text("in progress")
+    expect(row.get_by_role("cell").nth(2)).to_contain_text(re.compile(r"^[1-9][\d,]* of 10,000"))
     expect(row.get_by_role("button", name="Cancel")).to_have_class("danger")
     audit(page, "activity")
     with page.expect_event("dialog") as question:

@@ -24,7 +24,7 @@ def a_key_is_created_and_rotated(page: Page) -> str:
     expect(view.get_by_role("region", name="New secret")).to_be_focused()
     first = view.locator("pre").inner_text()
     press(page, "Rotate ci")
-    expect(view.get_by_label("Grace period")).to_be_focused()
+    expect(view.get_by_role("region", name="Rotation")).to_be_focused()
     audit(page)
     view.get_by_label("Grace period").fill("0")
     press(page, "Issue new secret")

@@ -77,7 +77,7 @@ function row(mac, nowS) {
   const [word, tone, reason] = condition(mac);
   const cells = [
     [macLink(mac), hint([mac.role, mac.report?.chip].filter(Boolean).join(" · "))],
-    [badge(word, tone), hint(reason)],
+    [badge(word, tone), tone !== "good" && hint(reason)],
     powerGauge(mac),
     memoryGauge(mac),
     size(mac.report?.disk_free ?? null),

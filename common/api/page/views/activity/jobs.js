@@ -58,8 +58,8 @@ function row(job, nowS, price) {
       failed > 0 && hint(`${number(failed)} failed`),
       mayCancel && h("div", { key: job.id }, danger("Cancel", () => cancel(job), titleOf(job))),
     ],
-    job.machines.map(({ name, lines }) => h("div", {}, `${name}: ${number(lines)}`)),
-    [number(allTokens), hint(`${number(tokens.completion)} generated, ${number(tokens.cached)} cached`)],
+    job.machines.length > 0 ? job.machines.map(({ name, lines }) => h("div", {}, `${name}: ${number(lines)}`)) : "–",
+    [number(allTokens), hint(`${number(tokens.completion)} generated`), hint(`${number(tokens.cached)} cached`)],
     [energy(joules), isPartlyMetered && hint(`for ${Math.floor(100 * metered_tokens / allTokens)} % of the tokens`)],
     cost(job.own_joules, price),
   ];

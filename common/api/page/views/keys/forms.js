@@ -72,17 +72,18 @@ export function rotation() {
   const key = rotating;
   if (!key) return null;
   const grace = { name: "hours", type: "number", min: 0, max: MAX_GRACE_HOURS, value: DEFAULT_GRACE_HOURS };
-  const content = panel(
-    `Rotate ${key.name}`,
+  return h(
+    "section",
+    { class: "card", key: key.id, "aria-label": "Rotation", tabindex: -1, autofocus: true },
+    h("h2", {}, `Rotate ${key.name}`),
     hint("The key gets a new secret. The current one works until the grace period ends; with 0 it stops at once."),
     form(
       ({ hours }) => report(rotate(key, Number(hours)), ""),
-      field("Grace period (hours)", { ...grace, required: true, autofocus: true }),
+      field("Grace period (hours)", { ...grace, required: true }),
       primary("Issue new secret", null),
       button("Cancel", dismiss),
     ),
   );
-  return h("div", { key: key.id }, content);
 }
 
 /** @param {Key} key @param {number} hours */

@@ -9,7 +9,11 @@ import { hint } from "../../widgets.js";
 
 const POLL_INTERVAL_MS = 10_000;
 const MIB = 2 ** 20;
-const SPANS = [{ label: "Hour", spanS: 3600, stepS: 30 }, { label: "Day", spanS: 86_400, stepS: 600 }];
+const SPANS = [{ label: "Hour", spanS: 3600 }, { label: "Day", spanS: 86_400 }];
+const MIN_SPAN_S = 120;
+/** Longer than the pause between two reports, which would otherwise break the line. */
+const MIN_STEP_S = 5;
+const MAX_POINTS = 144;
 
 let chosen = SPANS[0];
 
@@ -18,13 +22,15 @@ export function historyCharts({ id, comfort_watts }, nowS) {
   // An older coordinator only has the history of all nodes at once.
   const hasOwnRoute = may("GET", "nodes/{node}/history/{series}/{span_s}");
   if (!hasOwnRoute && !may("GET", "history/{series}/{span_s}")) return null;
-  const { spanS, stepS } = chosen;
-  /** @param {string} title @param {string} series @param {Pick<import("../../charts.js").Axes, "format" | "limit" | "tone">} axes */
+  /**
+   * @param {string} title @param {string} series
+   * @param {Pick<import("../../charts.js").Axes, "format" | "limit" | "tone">} axes
+   */
   const chart = (title, series, axes) => {
-    const path = /** @type {const} */ (`history/${series}/${spanS}`);
+    const path = /** @type {const} */ (`history/${series}/${chosen.spanS}`);
     const { value, error } = poll(hasOwnRoute ? `nodes/${id}/${path}` : path, POLL_INTERVAL_MS);
-    const points = averaged(value?.nodes[id] ?? [], nowS);
-    const figure = lineChart(title, points, { startS: nowS - spanS, endS: nowS, stepS, ...axes });
+    const { points, startS, stepS } = averaged(value?.nodes[id] ?? [], nowS);
+    const figure = lineChart(title, points, { startS, endS: nowS, stepS, ...axes });
     return h("div", { class: "card" }, h("h3", {}, title), error ? hint(sentence(error)) : figure);
   };
   const power = comfort_watts === null ? "Power" : "Power against its budget";
@@ -50,16 +56,21 @@ function spanButton(span) {
 }
 
 /**
- * The means of the chosen span's steps, oldest first.
- * @param {NodeHistories["nodes"][string]} samples @param {number} nowS @returns {Point[]}
+ * Reduces a history to means, oldest first. One that is shorter than the span fills the chart all the same.
+ * @param {NodeHistories["nodes"][string]} samples @param {number} nowS
  */
 function averaged(samples, nowS) {
+  const spanS = Math.max(MIN_SPAN_S, ...samples.map(([ageS]) => ageS));
+  const coarsestS = Math.max(MIN_STEP_S, ...samples.map(([, seconds]) => seconds));
+  const stepS = coarsestS * Math.ceil(spanS / MAX_POINTS / coarsestS);
   /** @type {Map<number, {sum: number, seconds: number}>} */
   const steps = new Map();
-  for (const [ageS, seconds, mean] of samples.filter(([ageS]) => ageS <= chosen.spanS)) {
-    const atS = nowS - ageS + ageS % chosen.stepS;
+  for (const [ageS, seconds, mean] of samples) {
+    const atS = nowS - ageS + ageS % stepS;
     const step = steps.get(atS) ?? { sum: 0, seconds: 0 };
     steps.set(atS, { sum: step.sum + mean * seconds, seconds: step.seconds + seconds });
   }
-  return [...steps].sort(([a], [b]) => a - b).map(([atS, { sum, seconds }]) => [atS, sum / seconds]);
+  /** @type {Point[]} */
+  const points = [...steps].map(([atS, { sum, seconds }]) => [atS, sum / seconds]);
+  return { points: points.sort(([a], [b]) => a - b), startS: nowS - spanS, stepS };
 }
