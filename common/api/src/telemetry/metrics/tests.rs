@@ -8,7 +8,7 @@ use super::*;
 
 #[test]
 fn the_manual_lists_exactly_the_metrics() {
-    let manual = include_str!("../../../../../docs/guides/monitoring.md");
+    let manual = include_str!("../../../../../docs/reference/metrics.md");
     let documented: Vec<&str> = manual
         .lines()
         .filter(|line| line.starts_with("| `pomona_"))
