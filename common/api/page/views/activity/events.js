@@ -22,12 +22,14 @@ export function eventTable(limit, mac) {
   ].filter(({ names }) => !mac || names.includes(mac.name)).sort((a, b) => b.atS - a.atS);
   const rows = entries.slice(0, limit).map(({ atS, names, what, why }) => [time(atS), names.join(" to "), what, why]);
   const error = shedding.error ?? gates.error ?? plans.error;
-  const none = empty("No event so far", "Shedding, gates, placements and answers that move are listed here.");
+  const none = !error && empty("No event so far", "Shedding, gates, placements and answers that move are listed here.");
   return h(
     "div",
     { class: "events" },
     error && hint(sentence(error)),
-    rows.length > 0 ? table("Events", ["Time", "Mac", "Event", "Reason"], rows, "") : h("div", { class: "card" }, none),
+    rows.length > 0
+      ? table("Events", ["Time", "Mac", "Event", "Reason"], rows, "")
+      : none && h("div", { class: "card" }, none),
     more(limit, entries.length, "events"),
   );
 }

@@ -79,6 +79,7 @@ function readings(mac) {
 /** @param {Mac} mac */
 function models({ id, report, progress }) {
   const plan = may("GET", "plan") ? poll("plan", SLOW_POLL_INTERVAL_MS).value : undefined;
+  if (!plan && !report) return null;
   /** @type {Map<string, Child>} */
   const states = new Map();
   for (const { name, holders } of plan?.models ?? []) {
@@ -96,7 +97,7 @@ function models({ id, report, progress }) {
   const load = `${number(total(report, "running"))} running · ${number(total(report, "waiting"))} waiting`;
   return panel(
     "Models",
-    items.length > 0 ? h("ul", { class: "mac-models" }, items) : hint("No model is loaded here."),
+    items.length > 0 ? h("ul", { class: "mac-models" }, items) : hint("No model is placed here."),
     report && hint(`${load} · ${number(state.tokenRates.get(id), "tok/s")}`),
   );
 }
