@@ -10,7 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::gate_counters::{GateCounters, Speeds};
 use pomona_common::machine::plausible::{keep_plausible_capacity, keep_short};
-use pomona_common::machine::report::{ModelProgress, NodeReport};
+use pomona_common::machine::report::{ModelProgress, NodeReport, REPORT_LAG};
 use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds};
 use pomona_common::model_versions::{ModelVersions, TestLoad};
 use pomona_common::policy::spending::Batch;
@@ -25,8 +25,6 @@ use pomona_routing::ReportAge;
 /// Longest silence of a live node: two reports, and some slack.
 const LIVENESS_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// Time for which a node's report may still count a request that has ended.
-const REPORT_LAG: Duration = Duration::from_secs(2);
 /// More ends than this would outnumber any report's sequences.
 const MAX_RECENT_ENDS: usize = 64;
 

@@ -9,11 +9,10 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use pomona_admin::overview::Flow;
+use pomona_common::machine::report::REPORT_LAG;
 use pomona_common::{Class, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// Time for which a node's report may still count an answer that has ended.
-const REPORT_LAG: Duration = Duration::from_secs(3);
 /// The page gets the busiest ones.
 const MAX_FLOWS: usize = 1024;
 

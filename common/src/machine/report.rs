@@ -1,6 +1,7 @@
 //! State of a node, reported every second.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +14,8 @@ use crate::unit::{Bytes, Percent, Reading, Watts};
 
 /// Version of the report's meaning, apart from the frame's.
 pub const REPORT_VERSION: u16 = 2;
+/// Time for which a report and its sensors may still show a request that has ended.
+pub const REPORT_LAG: Duration = Duration::from_secs(2);
 
 /// The state of a node at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

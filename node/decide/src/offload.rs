@@ -22,7 +22,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use pomona_common::machine::report::EngineReport;
+use pomona_common::machine::report::{EngineReport, REPORT_LAG};
 use pomona_common::machine::speed::ModelSpeed;
 use pomona_common::{Class, NodeId, Request, RequestId, ShedLevel};
 use pomona_routing::{PromptMemory, Work};
@@ -35,8 +35,6 @@ pub use slowdown::{SpeedRules, TurnEstimate};
 /// Unmarked requests that a laptop keeps while it sheds work: one agent and its helper.
 pub const UNMARKED_SLOTS: usize = 2;
 
-/// Time for which sensors and the engine's report may still show a request that has ended.
-const REPORT_LAG: Duration = Duration::from_secs(2);
 const MAX_JUST_ENDED: usize = 64;
 
 /// An answer: its request, and its index among the request's answers.

@@ -14,7 +14,7 @@ use pomona_clocks::SleepWatch;
 use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::gate_counters::{GateCounters, Speeds};
 use pomona_common::machine::plausible::keep_plausible;
-use pomona_common::machine::report::NodeReport;
+use pomona_common::machine::report::{NodeReport, REPORT_LAG};
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::policy::spending::{Batch, Charged, IngressId};
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
@@ -42,7 +42,7 @@ const ROUND_INTERVAL_MS: u64 = 500;
 const LOAD_TIMEOUT_MS: u64 = 5_000;
 
 /// Milliseconds for which a report may still count an answer that has ended.
-const REPORT_LAG_MS: u64 = 2_000;
+const REPORT_LAG_MS: u64 = REPORT_LAG.as_millis() as u64;
 
 pub struct Connected {
     end: End,
