@@ -75,9 +75,11 @@ def set_look(page: Page, look: Look) -> None:
 def audit(page: Page, picture: str = "") -> None:
     """Checks the view on a dark phone and a light desktop; one that has a picture also the other way round."""
     if picture and PICTURES:
+        page.evaluate("document.activeElement.closest('nav') && document.activeElement.blur()")
         page.screenshot(path=Path(PICTURES, f"{picture}.png"))
     for look in ALL_LOOKS if picture else TWO_LOOKS:
         set_look(page, look)
-        found = Axe().run(page)
+        # Its preload would fetch imported style sheets from the wrong folder.
+        found = Axe().run(page, options={"resultTypes": ["violations"], "preload": False})
         assert found.violations_count == 0, found.generate_report()
         assert page.evaluate("document.documentElement.scrollWidth") <= look[0], page.title()

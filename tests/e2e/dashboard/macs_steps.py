@@ -35,7 +35,7 @@ def a_hot_mac_shows_its_power(page: Page) -> None:
     """Needs laptop-4 to shed batch work at 60 W."""
     row = show(page, "Macs").locator(".mac", has_text="laptop-4")
     expect(row).to_contain_text(re.compile(r"shedding.*60\sW of 45\sW \(scripted\)"))
-    audit(page, "macs")
+    audit(page)
 
 
 def a_macs_page_has_its_details(page: Page) -> None:
