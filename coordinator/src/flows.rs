@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use pomona_admin::overview::Flow;
@@ -119,6 +119,8 @@ pub(crate) fn merge(dispatched: &[Dispatched], mut reported: BTreeMap<(NodeId, C
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     const LAPTOP: NodeId = NodeId::from_bits(1);
