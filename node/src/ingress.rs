@@ -1,6 +1,7 @@
 //! Answers requests to the node's own endpoint: from the local engine, or from any other node through a coordinator,
 //! with failover between them.
 
+mod alone;
 mod fetches;
 mod kv_sources;
 mod models;
@@ -408,6 +409,7 @@ impl Targets for Ingress {
         if is_search && !self.offload.wait_for_shorter(request).await {
             return Err(self.not_answered(request));
         }
+        self.load_if_alone(request).await?;
         let (entry, here) = self.register(request);
         for _ in 0..COORDINATOR_ROUNDS {
             let sessions = self.coordinators.session_ids();

@@ -15,6 +15,7 @@
 //! | `settings` | knobs, service levels, pace, features, the permission to tune |
 
 mod actor;
+mod alone;
 mod engine;
 mod health;
 mod kills;
@@ -45,7 +46,7 @@ use pomona_common::protocol::control::PROTOCOL;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Accounting, Failure, ModelName, Request, Slo, limits};
 use pomona_node_decide::Strain;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -155,6 +156,13 @@ impl Supervisor {
     pub(crate) async fn set_target(&self, generation: u64, models: BTreeSet<ModelName>) {
         // Fails only when the node is stopping.
         let _ = self.messages.send(Message::Target { generation, models }).await;
+    }
+
+    /// Adds a stored model to the target until a coordinator sends one, or says why not.
+    pub(crate) async fn load_alone(&self, model: ModelName) -> Result<(), &'static str> {
+        let (verdict, received) = oneshot::channel();
+        let _ = self.messages.send(Message::LoadAlone { model, verdict }).await;
+        received.await.unwrap_or(Err("this node is stopping"))
     }
 
     /// Follows the target that coordinators have set for this node.

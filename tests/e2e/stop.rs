@@ -1,6 +1,6 @@
 //! `pomona stop` and `pomona rm`, as their users type them.
 
-use pomona_tests::{MODEL, Machine, SOON, eventually, greedy, hold_stream, post_to};
+use pomona_tests::{MODEL, Machine, SOON, eventually, greedy, hold_stream, post_to, try_stream};
 use serde_json::json;
 
 const ECHO: &str = "echo:20";
@@ -79,6 +79,40 @@ fn stopped_model_stays_unloaded_over_a_restart_until_a_request() {
     });
     assert_eq!(home.json(&["status"])["unavailable"], json!([]));
     assert_answers(home.coordinator);
+}
+
+#[test]
+fn laptop_away_from_its_coordinator_loads_a_stopped_model() {
+    let mut office = Machine::empty();
+    office.start_coordinator();
+    eventually("it leads", SOON, || office.pomona(&["status"]).0);
+    let mut laptop = Machine::empty();
+    laptop.pull_model();
+    laptop.join(
+        &office,
+        &["token", "create", "--role", "laptop", "--name", "laptop"],
+    );
+    laptop.start_node(ECHO);
+    eventually("it is loaded", SOON, || loaded(&laptop).len() == 1);
+    laptop.json(&["stop", MODEL]);
+    eventually("it is unloaded", SOON, || loaded(&office).is_empty());
+
+    office.stop();
+    let answers = |laptop: &Machine| {
+        let mut body = greedy("Hi", 2);
+        body["stream"] = true.into();
+        try_stream(laptop.node, &body).is_ok_and(|answer| answer.error.is_none())
+    };
+    eventually("it answers alone", SOON, || answers(&laptop));
+    laptop.stop();
+    laptop.start_node(ECHO);
+    eventually("it answers alone after a restart", SOON, || answers(&laptop));
+
+    office.start_coordinator();
+    eventually("the plan counts again", SOON, || {
+        is_stopped_in_plan(&office) && loaded(&office).is_empty()
+    });
+    assert_answers(laptop.node);
 }
 
 #[test]

@@ -59,10 +59,6 @@ pub(crate) fn run(config: &Config, options: &Stop, json: bool) -> anyhow::Result
         true => tables::print_json(&outcome),
         false => tables::say(&describe(&outcome)),
     }
-    let is_own = !options.all && options.nodes.is_empty();
-    if is_own && !holders.is_empty() && admin::is_member(config) {
-        tables::inform("This machine loads it again only while it reaches a coordinator.");
-    }
     Ok(())
 }
 

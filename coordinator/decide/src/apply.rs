@@ -27,6 +27,7 @@ use crate::state::ClusterState;
 const MAX_KILLS_PER_NODE: usize = 32;
 
 #[rustfmt::skip] // A dispatch table: rustfmt would give each field of a pattern its own line.
+#[expect(clippy::too_many_lines, reason = "one line for each command")]
 pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
     use Command::*;
     match command {

@@ -3,6 +3,7 @@
 //! Time and readings are parameters.
 #![forbid(unsafe_code)]
 
+pub mod alone;
 pub mod disk_cache;
 pub mod ingress;
 pub mod offload;

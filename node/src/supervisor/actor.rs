@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_api::StopSignal;
-use pomona_common::Request;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::request::context_fit::ContextFit;
+use pomona_common::{ModelName, Request};
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -161,6 +161,9 @@ impl Actor {
                     self.publish();
                 }
             }
+            Message::LoadAlone { model, verdict } => {
+                let _ = verdict.send(self.load_alone(&model));
+            }
             Message::KillExplained { model, nth, cause } => {
                 let is_latest = self.kills.explain(model, nth, &cause);
                 if is_latest {
@@ -172,6 +175,21 @@ impl Actor {
                 self.publish();
             }
         }
+    }
+
+    fn load_alone(&mut self, model: &ModelName) -> Result<(), &'static str> {
+        if self.models.target().contains(model) {
+            return Ok(());
+        }
+        let stored = self.models.stored_models();
+        super::alone::check(&self.shared.view.borrow(), &self.shared.machine, &stored, model)?;
+        if !self.models.add_to_target(model.clone()) {
+            return Err("it is not placed on this node");
+        }
+        tracing::info!(%model, "loading a requested model without a coordinator");
+        self.reconcile();
+        self.publish();
+        Ok(())
     }
 
     fn start_sequence(

@@ -6,7 +6,7 @@ use pomona_api::StopSignal;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{ModelName, Request};
 use pomona_probe::KillCause;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 #[derive(Debug)]
 pub(super) enum Message {
@@ -18,6 +18,11 @@ pub(super) enum Message {
     Target {
         generation: u64,
         models: BTreeSet<ModelName>,
+    },
+    /// A request needs a stored model, and no coordinator is in reach.
+    LoadAlone {
+        model: ModelName,
+        verdict: oneshot::Sender<Result<(), &'static str>>,
     },
     /// The system killed the engine of an earlier process of this node.
     KilledBefore { model: ModelName, cause: KillCause },

@@ -67,6 +67,11 @@ impl Models {
         true
     }
 
+    /// Adds a model until the next target, which may have the same generation. False before the first target.
+    pub(super) fn add_to_target(&mut self, model: ModelName) -> bool {
+        self.target_generation.is_some() && self.target.insert(model)
+    }
+
     pub(super) fn loaded(&self) -> &BTreeSet<ModelName> {
         self.loads.loaded()
     }

@@ -1,0 +1,33 @@
+//! Loads a stored model for a request while no coordinator can plan it, as on a laptop that has left after `pomona stop`.
+
+use pomona_common::{Failure, MachineRole, Request};
+
+use super::{Ingress, not_loaded};
+
+impl Ingress {
+    /// Does nothing for a request that this node could not answer anyway: the refusal that follows says why.
+    pub(super) async fn load_if_alone(&self, request: &Request) -> Result<(), Failure> {
+        let model = &request.model;
+        if self.coordinators.any() || !self.may_load_for(request) {
+            return Ok(());
+        }
+        let verdict = self.supervisor.load_alone(model.clone()).await;
+        verdict.map_err(|why| not_loaded(model, &format!("{why}, and no coordinator is reachable")))
+    }
+
+    fn may_load_for(&self, request: &Request) -> bool {
+        let is_wanted = self.supervisor.view().borrow().wanted.contains(&request.model);
+        let is_draining = self.instructions.borrow().is_draining;
+        let is_teams = self.keys.role() != Some(MachineRole::Rented) && !self.coordinators.is_revoked();
+        let is_target = self.list(request.class).local().is_some()
+            && self.keys.is_in(&request.pools)
+            && !request.hints.excluded.contains(&self.id);
+        !is_wanted
+            && !is_draining
+            && is_teams
+            && is_target
+            && !request.seek.is_optional()
+            && self.supervisor.killed_before.as_ref() != Some(&request.model)
+            && self.check_digests(request).is_ok()
+    }
+}
