@@ -121,8 +121,6 @@ pub(crate) fn merge(dispatched: &[Dispatched], mut reported: BTreeMap<(NodeId, C
 mod tests {
     use std::time::Duration;
 
-    use std::time::Duration;
-
     use super::*;
 
     const LAPTOP: NodeId = NodeId::from_bits(1);
