@@ -159,7 +159,7 @@ pub(crate) static BUILT_IN: [BuiltIn; 16] = [
         layout: Layout::Decoder(
             r#"{"model_type":"qwen3_moe","hidden_size":2048,"num_hidden_layers":48,
                 "num_attention_heads":32,"num_key_value_heads":4,"head_dim":128,
-                "intermediate_size":6144,"num_experts":128,"num_experts_per_tok":8,
+                "intermediate_size":5472,"num_experts":128,"num_experts_per_tok":8,
                 "moe_intermediate_size":768,"vocab_size":151936,"tie_word_embeddings":false,
                 "rms_norm_eps":1e-6,"max_position_embeddings":262144}"#,
         ),
@@ -235,7 +235,7 @@ pub(crate) static BUILT_IN: [BuiltIn; 16] = [
         name: "mlx-community/Qwen2.5-Coder-1.5B-4bit",
         summary: "Inline completion beside a larger model",
         purposes: &[Completion],
-        download_bytes: 870_000_000,
+        download_bytes: 880_000_000,
         layout: Layout::Decoder(
             r#"{"model_type":"qwen2","hidden_size":1536,"num_hidden_layers":28,
                 "num_attention_heads":12,"num_key_value_heads":2,"intermediate_size":8960,
