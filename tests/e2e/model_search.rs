@@ -57,15 +57,22 @@ fn hits_have_a_size_and_a_verdict_and_the_hubs_text_cannot_steer_the_terminal() 
         "model_type": "llama", "hidden_size": 8192, "intermediate_size": 28_672, "num_hidden_layers": 80,
         "num_attention_heads": 64, "vocab_size": 128_256, "rms_norm_eps": 1e-5,
     });
-    hub.describe("team/huge", &llama, 1 << 50);
+    for name in ["team/rare", "team/huge", "team/gated"] {
+        hub.describe(name, &llama, 1 << 50);
+    }
     let machine = with_hub(&hub.url);
 
     let results = machine.json(&["model", "search", "team"]);
-    assert_eq!(names(&results), [AT_HUB, "team/huge", "team/markup"]);
-    let [small, huge, markup] = [0, 1, 2].map(|nth| &results["models"][nth]);
+    assert_eq!(
+        names(&results),
+        [AT_HUB, "team/huge", "team/rare", "team/gated", "team/markup"]
+    );
+    let [small, huge, gated, markup] = [0, 1, 3, 4].map(|nth| &results["models"][nth]);
     assert!(small["bytes"].as_u64() > Some(50_000_000), "{small}");
     assert!(small["fits"][0]["context"].as_u64() > Some(1000), "{small}");
     assert_eq!((&huge["runs"], &huge["fits"]), (&json!(true), &json!([])));
+    assert!(gated["runs"].is_null() && gated["bytes"].is_u64(), "{gated}");
+    assert!(gated["note"].as_str().unwrap().contains("HF_TOKEN"), "{gated}");
     assert_eq!(markup["runs"], false);
 
     let (ok, out, errors) = machine.pomona(&["model", "search", "team"]);

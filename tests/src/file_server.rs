@@ -1,5 +1,7 @@
 //! A folder over HTTP on loopback. Below `/cut`, long bodies break off half-way; a path with `/stalled/` gets no answer.
+//! The files of a model named `gated` are refused.
 
+use std::cmp::Reverse;
 use std::fs;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -51,7 +53,11 @@ fn answer(mut client: &TcpStream, folder: &Path) -> io::Result<()> {
         "/api/models" => search(folder, head.split([' ', '?']).nth(2).unwrap_or_default()),
         _ => fs::read(folder.join(path.trim_start_matches("/cut").trim_start_matches('/'))),
     };
-    let (status, body) = file.map_or((404, Vec::new()), |body| (200, body));
+    let (status, body) = match file {
+        _ if path.contains("/gated/resolve/") => (401, Vec::new()),
+        Ok(body) => (200, body),
+        Err(_) => (404, Vec::new()),
+    };
     let length = body.len();
     write!(
         client,
@@ -61,7 +67,7 @@ fn answer(mut client: &TcpStream, folder: &Path) -> io::Result<()> {
     client.write_all(&body[..if is_cut { length / 2 } else { length }])
 }
 
-/// Answers a query with the parameters `search`, `filter` and `limit`.
+/// Answers a query with the parameters `search`, `filter`, `sort` and `limit`.
 fn search(folder: &Path, query: &str) -> io::Result<Vec<u8>> {
     let parameter = |name: &str| {
         query
@@ -81,8 +87,12 @@ fn search(folder: &Path, query: &str) -> io::Result<Vec<u8>> {
     let index = fs::read_to_string(folder.join(SEARCH_INDEX))?;
     let entries = index.lines().filter_map(|line| serde_json::from_str(line).ok());
     let limit = parameter("limit").and_then(|limit| limit.parse().ok());
-    let found = entries.filter(matches).take(limit.unwrap_or(usize::MAX));
-    Ok(Value::from_iter(found).to_string().into_bytes())
+    let mut found: Vec<Value> = entries.filter(matches).collect();
+    if parameter("sort") == Some("downloads") {
+        found.sort_by_key(|entry| Reverse(entry["downloads"].as_u64()));
+    }
+    found.truncate(limit.unwrap_or(usize::MAX));
+    Ok(Value::Array(found).to_string().into_bytes())
 }
 
 /// A model hub that has the default model's files, and lists them without sizes as mirrors do.
@@ -131,13 +141,15 @@ impl Hub {
     }
 
     /// Adds an entry to the search, with the fields that `ModelInfo` of huggingface_hub reads.
+    /// Later entries have more downloads.
     fn list(&self, id: &str, library: &str) {
-        let entry = json!({
-            "id": id, "private": false, "downloads": 1200, "likes": 3, "library_name": library,
-            "tags": [library, "safetensors", "text-generation"], "pipeline_tag": "text-generation",
-        });
         let path = self.folder.path().join(SEARCH_INDEX);
         let index = fs::read_to_string(&path).unwrap_or_default();
+        let downloads = 1200 + index.lines().count();
+        let entry = json!({
+            "id": id, "private": false, "downloads": downloads, "likes": 3, "library_name": library,
+            "tags": [library, "safetensors", "text-generation"], "pipeline_tag": "text-generation",
+        });
         fs::write(path, format!("{index}{entry}\n")).expect("a file");
     }
 }
