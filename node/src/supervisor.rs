@@ -158,7 +158,7 @@ impl Supervisor {
         let _ = self.messages.send(Message::Target { generation, models }).await;
     }
 
-    /// Adds a stored model to the target until a coordinator sends one, or says why not.
+    /// Adds a stored model to the target until a coordinator sends one and its answers have ended, or says why not.
     pub(crate) async fn load_alone(&self, model: ModelName) -> Result<(), &'static str> {
         let (verdict, received) = oneshot::channel();
         let _ = self.messages.send(Message::LoadAlone { model, verdict }).await;

@@ -326,6 +326,7 @@ impl Actor {
 
     /// Loads and unloads models to match the target and the store.
     fn reconcile(&mut self) {
+        self.models.release_idle(|model| self.sequences.uses(model));
         let stored = self.models.stored_models();
         if let Some(engine) = self.engine.process() {
             self.models

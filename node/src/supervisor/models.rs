@@ -30,6 +30,10 @@ pub(super) struct Models {
     target: BTreeSet<ModelName>,
     /// `None` before the first target.
     target_generation: Option<u64>,
+    /// Models that were added to the target since a coordinator last sent one.
+    added: BTreeSet<ModelName>,
+    /// Added models that a coordinator's target lacks. Its planner did not see their answers, so they stay until idle.
+    leaving: BTreeSet<ModelName>,
     loads: Loads,
     changes: VersionChanges,
 }
@@ -47,6 +51,8 @@ impl Models {
         Self {
             target: BTreeSet::new(),
             target_generation: None,
+            added: BTreeSet::new(),
+            leaving: BTreeSet::new(),
             loads: Loads::new(store, settings),
             changes: VersionChanges::default(),
         }
@@ -62,14 +68,29 @@ impl Models {
             return false;
         }
         self.target_generation = Some(generation);
+        self.leaving.append(&mut self.added);
+        self.leaving.retain(|model| !models.contains(model));
         self.target = models;
+        self.target.extend(self.leaving.iter().cloned());
         self.forget_failures();
         true
     }
 
-    /// Adds a model until the next target, which may have the same generation. False before the first target.
+    /// Adds a model until it is idle after the next target, which may have the same generation. False before the first
+    /// target.
     pub(super) fn add_to_target(&mut self, model: ModelName) -> bool {
-        self.target_generation.is_some() && self.target.insert(model)
+        if self.target_generation.is_none() {
+            return false;
+        }
+        self.added.insert(model.clone());
+        self.target.insert(model)
+    }
+
+    /// Takes the models out of the target that only their sequences have kept in it.
+    pub(super) fn release_idle(&mut self, is_busy: impl Fn(&ModelName) -> bool) {
+        self.target
+            .retain(|model| !self.leaving.contains(model) || is_busy(model));
+        self.leaving.retain(|model| self.target.contains(model));
     }
 
     pub(super) fn loaded(&self) -> &BTreeSet<ModelName> {

@@ -67,6 +67,11 @@ impl Sequences {
         self.active.is_empty()
     }
 
+    /// Whether a sequence, parked or not, is of this model.
+    pub(super) fn uses(&self, model: &ModelName) -> bool {
+        self.active.values().any(|active| active.request.model == *model)
+    }
+
     /// The requests that the engine computes. A copy runs no step, and may end with its model.
     pub(super) fn with_engine(&self) -> impl Iterator<Item = &Request> {
         let submitted = self.active.values().filter(|active| !active.is_parked());
