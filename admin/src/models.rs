@@ -12,6 +12,8 @@ use crate::{Access, Changed, Endpoint, Route};
 pub const REMOVE: Endpoint<(), Changed, 1> = Endpoint::delete("/admin/v1/models/{*name}", Access::Operator);
 /// Starts to bring a model to nodes. The cluster finishes without the caller.
 pub const PULL: Endpoint<PullRequest, Pull> = Endpoint::post("/admin/v1/pulls", Access::Operator);
+/// Part of the conflict with which [`PULL`] refuses a download by a node that can only copy.
+pub const TOO_OLD_TO_DOWNLOAD: &str = "is too old to download on request";
 /// The progress of a pull on each of its nodes.
 pub const PULL_PROGRESS: Endpoint<Pull, Vec<NodeProgress>> =
     Endpoint::post("/admin/v1/pulls/progress", Access::Operator);

@@ -14,3 +14,8 @@ mod shape;
 pub(crate) mod stop;
 pub(crate) mod store;
 pub(crate) mod truncate;
+
+/// A name without the tag with which Ollama's tools list every model; `None` if it has none.
+fn untagged(text: &str) -> Option<&str> {
+    text.strip_suffix(":latest")
+}

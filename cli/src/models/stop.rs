@@ -10,6 +10,7 @@ use pomona_cluster_config::Config;
 use pomona_common::{ModelName, NodeId};
 use serde::Serialize;
 
+use super::untagged;
 use crate::arguments::Stop;
 use crate::client::admin;
 use crate::terminal::tables;
@@ -63,10 +64,7 @@ pub(crate) fn run(config: &Config, options: &Stop, json: bool) -> anyhow::Result
 }
 
 fn model_named(status: &Status, text: &str) -> anyhow::Result<ModelName> {
-    // Ollama's tools list every model with this tag.
-    let found = status
-        .model(text)
-        .or_else(|| status.model(text.strip_suffix(":latest")?));
+    let found = status.model(text).or_else(|| status.model(untagged(text)?));
     let known = status.models.iter().map(|model| model.record.name.as_str());
     let found = found.with_context(|| unknown_name("model", text, known))?;
     Ok(found.record.name.clone())

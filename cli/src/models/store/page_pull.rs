@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use parking_lot::Mutex;
+use pomona_admin::ErrorCode;
 use pomona_admin::models::{
     self as api, NodeProgress, PULL_POLL_INTERVAL, Pull, PullRequest, PullWatch, RemovalScope, Stage,
 };
@@ -26,6 +27,13 @@ const UNREACHABLE: &str = "cannot reach ";
 
 /// The other node that a cancellation has to stop.
 type Downloader = Arc<Mutex<Option<String>>>;
+
+/// What replaces a download that another node cannot be asked for.
+#[derive(Debug, PartialEq, Eq)]
+enum Detour {
+    StoreHere,
+    CopyFromHere,
+}
 
 pub(crate) fn pull_for_page(config: &Config, model: &ModelName) -> anyhow::Result<()> {
     let config = &running_config(&running_config(config, "coordinator"), "node");
@@ -56,19 +64,36 @@ pub(crate) fn pull_for_page(config: &Config, model: &ModelName) -> anyhow::Resul
     let started = admin::call(config, &api::PULL, [], &download);
     *stopped_on = started.is_ok().then(|| node.clone());
     drop(stopped_on);
-    if let Ok(pull) = started {
-        let stage = follow(config, &pull);
-        *downloader.lock() = None;
-        match stage? {
-            Stage::Failed { reason } if reason.starts_with(UNREACHABLE) => {}
-            stage => return outcome(&node, &stage),
+    match started {
+        Ok(pull) => {
+            let stage = follow(config, &pull);
+            *downloader.lock() = None;
+            match stage? {
+                Stage::Failed { reason } if reason.starts_with(UNREACHABLE) => {}
+                stage => return outcome(&node, &stage),
+            }
         }
+        Err(error) => match detour(&error) {
+            Some(Detour::StoreHere) => return store_here(config, model).map(drop),
+            Some(Detour::CopyFromHere) => {}
+            None => return Err(error),
+        },
     }
     // That node is too old to download or has no way to the hub, so it copies the model from here.
     wait_for_catalogue(config, &store_here(config, model)?)?;
     let pull = admin::call(config, &api::PULL, [], &copy)
         .with_context(|| format!("{model} is stored on this machine, but not copied to {node}"))?;
     outcome(&node, &follow(config, &pull)?)
+}
+
+fn detour(refusal: &anyhow::Error) -> Option<Detour> {
+    let code = admin::code(refusal)?;
+    // Without a grant, or with an old coordinator, a copy cannot be asked for either.
+    if matches!(code, ErrorCode::Forbidden | ErrorCode::UnknownRoute) {
+        return Some(Detour::StoreHere);
+    }
+    let is_too_old = code == ErrorCode::Conflict && refusal.to_string().contains(api::TOO_OLD_TO_DOWNLOAD);
+    is_too_old.then_some(Detour::CopyFromHere)
 }
 
 /// Ends this process with its input. A line before that is a cancellation; without one the server has ended, and
@@ -139,5 +164,28 @@ fn outcome(node: &str, stage: &Stage) -> anyhow::Result<()> {
     match stage {
         Stage::Ready | Stage::Stored { .. } => Ok(()),
         stage => bail!("{node}: {}", describe(stage)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pomona_admin::AdminError;
+
+    use super::*;
+
+    #[test]
+    fn only_old_versions_and_viewers_download_on_this_machine() {
+        let too_old = "Pomona on mini-1 is too old to download on request: update it";
+        for (code, message, expected) in [
+            (ErrorCode::Conflict, too_old, Some(Detour::CopyFromHere)),
+            (ErrorCode::UnknownRoute, "", Some(Detour::StoreHere)),
+            (ErrorCode::Forbidden, "", Some(Detour::StoreHere)),
+            (ErrorCode::Conflict, "mini-1 cannot take the model", None),
+            (ErrorCode::Unavailable, "16 pulls are running", None),
+            (ErrorCode::NoQuorum, "", None),
+        ] {
+            let refusal = anyhow::Error::from(AdminError::new(code, message));
+            assert_eq!(detour(&refusal), expected, "{code:?}: {message}");
+        }
     }
 }

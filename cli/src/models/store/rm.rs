@@ -14,6 +14,7 @@ use super::folder;
 use super::remove::{remove, stored_name};
 use crate::arguments::{RemoveArguments, Rm};
 use crate::client::admin;
+use crate::models::untagged;
 use crate::terminal::tables;
 
 #[derive(Debug, Serialize)]
@@ -44,7 +45,7 @@ pub(crate) fn rm(config: &Config, options: &Rm, json: bool) -> anyhow::Result<()
     Ok(())
 }
 
-/// The models without repetitions, if each one has something to delete.
+/// The models without repetitions, if each one may have something to delete.
 fn checked_names(config: &Config, options: &Rm) -> anyhow::Result<Vec<ModelName>> {
     let store = folder(config);
     let is_local = !options.all && options.nodes.is_empty();
@@ -65,17 +66,15 @@ fn checked_names(config: &Config, options: &Rm) -> anyhow::Result<Vec<ModelName>
     let is_known = |name: &ModelName| is_here(name) || listed.contains(name);
     let mut names = Vec::new();
     for text in &options.models {
-        // Ollama's tools list every model with this tag.
-        let untagged = text
-            .strip_suffix(":latest")
-            .and_then(|text| text.parse::<ModelName>().ok());
-        let name = match (stored_name(text, false), untagged) {
+        let plain = untagged(text).and_then(|text| text.parse::<ModelName>().ok());
+        let name = match (stored_name(text, false), plain) {
             (Ok(name), _) if is_known(&name) => name,
             (_, Some(name)) => name,
             (name, None) => name?,
         };
         let known = here.iter().chain(&listed).map(ModelName::as_str);
-        ensure!(is_known(&name), unknown_name("model", text, known));
+        // Only the coordinator can find another node's first download.
+        ensure!(!is_local || is_known(&name), unknown_name("model", text, known));
         if is_local
             && !is_here(&name)
             && let Some(copies) = copies(config, &name)
@@ -90,6 +89,8 @@ fn checked_names(config: &Config, options: &Rm) -> anyhow::Result<Vec<ModelName>
             names.push(name);
         }
     }
+    // The coordinator then refuses a typo before any stored model is deleted.
+    names.sort_by_key(is_known);
     Ok(names)
 }
 

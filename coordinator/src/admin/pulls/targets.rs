@@ -1,7 +1,7 @@
 //! Selects the nodes of a pull, and the one that downloads.
 
 use futures_util::future::join_all;
-use pomona_admin::models::NodeProblem;
+use pomona_admin::models::{NodeProblem, TOO_OLD_TO_DOWNLOAD};
 use pomona_clocks::wall_s;
 use pomona_common::protocol::store::{HubToken, STORE_REQUESTS_SINCE, StoreReply, StoreRequest};
 use pomona_common::{MachineRole, ModelName, NodeId};
@@ -125,7 +125,7 @@ pub(super) fn downloader<'a>(targets: &[&'a Candidate], has_token: bool) -> Resu
         let names = Vec::from_iter(targets.iter().map(|node| node.name.as_str())).join(", ");
         match targets.iter().all(|node| node.is_outdated) {
             true => format!(
-                "Pomona on {names} is too old to download on request: update it, or pull the model without --node and --pool first, so that it is copied"
+                "Pomona on {names} {TOO_OLD_TO_DOWNLOAD}: update it, or pull the model without --node and --pool first, so that it is copied"
             ),
             false => format!("no answer from {names}: see `pomona nodes`, and pull again"),
         }
