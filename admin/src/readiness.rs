@@ -52,15 +52,15 @@ pub fn unavailable_models(
         Some((*model, expectation(state, model, now_s).or(alias)?))
     });
     let examine = |(model, expected): (&ModelName, String)| {
+        // A request ends the stop, and then needs no absent node.
+        let is_stopped_in_reach = connected.iter().any(|(id, _)| state.is_stopped_on(model, *id));
         let (cause, advice) = match pending_load(state, connected, model) {
             Some(pending) => pending,
             None if !state.catalogue.contains_key(model) => (
                 "no node stores it".to_owned(),
                 format!("`pomona model pull {model}`, or change the alias"),
             ),
-            // The next request ends the stop.
-            None if state.stops.contains_key(model) => return None,
-            None => match absent_holder(state, model) {
+            None => match absent_holder(state, model).filter(|_| !is_stopped_in_reach) {
                 Some(node) => (
                     format!("{node} holds it and is not connected"),
                     format!("start {node}, or pull the model on another node"),
@@ -220,6 +220,22 @@ mod tests {
     fn model_that_loads_on_demand_is_available() {
         let state = with_policy(Replicas::Count(1), &[], 0);
         assert_eq!(unavailable_models(&state, &[], NOW_S, |_| None), []);
+    }
+
+    #[test]
+    fn stop_on_an_absent_node_hides_no_outage() {
+        let mut state = with_policy(Replicas::Count(1), &[], 0);
+        let laptop = NodeId::from_bits(2);
+        state.stops.entry(coder()).or_default().insert(laptop, NOW_S);
+        assert!(lines(&state, &[])[0].contains("no room"));
+        let target = state.plan.nodes.entry(MINI).or_default();
+        target.models.insert(coder(), String::new());
+        assert!(lines(&state, &[])[0].contains("start mini-9"));
+        let report = NodeReport::default();
+        assert_eq!(
+            unavailable_models(&state, &[(laptop, &report)], NOW_S, |_| None),
+            []
+        );
     }
 
     #[test]

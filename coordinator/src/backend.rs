@@ -127,7 +127,8 @@ impl CoordinatorBackend {
 
     /// Fetches what tokenising for a model needs, from a node that stores it.
     pub(crate) async fn fetch_text(&self, model: &ModelRecord) -> Result<TextBundle, Failure> {
-        self.dispatcher.expect_replica(&model.name).await;
+        let is_stored = || !self.holders(model).is_empty();
+        self.dispatcher.expect_copy(&model.name, is_stored).await;
         for (connected, name) in self.holders(model) {
             match pomona_dispatch::fetch_text(&connected.session, &name).await {
                 Ok(bundle) => return Ok(bundle),
@@ -150,6 +151,16 @@ impl CoordinatorBackend {
             }
         }
         holders
+    }
+
+    /// Whether a connected node stores a model that is stopped there, which the next request loads.
+    fn has_stopped_copy(&self) -> bool {
+        let state = self.replica.known();
+        state.stops.iter().any(|(model, nodes)| {
+            let mut connected = nodes.keys().filter_map(|id| self.sessions.get(*id));
+            let record = state.catalogue.get(model);
+            record.is_some_and(|record| connected.any(|node| node.stores(record)))
+        })
     }
 
     /// Refusals of long inputs at any endpoint, of the models that would still refuse.
@@ -329,7 +340,8 @@ impl Backend for CoordinatorBackend {
             failing.push("no node is connected".to_owned());
         } else if self.loaded().is_empty() {
             let blocked = nodes.values().find_map(|node| node.report()?.1.blocked.clone());
-            failing.push(blocked.unwrap_or_else(|| "no model is loaded yet".to_owned()));
+            let unloaded = (!self.has_stopped_copy()).then(|| "no model is loaded yet".to_owned());
+            failing.extend(blocked.or(unloaded));
         }
         failing
     }

@@ -34,7 +34,7 @@ const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Longest time that requests wait for nodes to connect. After a restart of the coordinator they dial within about a
 /// second.
-const REPLICA_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const REPLICA_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for a new plan: the leader plans every half second.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which the reasons of unplaced models are cached.
@@ -138,13 +138,7 @@ impl Dispatcher {
         } else {
             asked
         };
-        let wait = async {
-            while !self.is_expected(model) {
-                tokio::time::sleep(REPLICA_POLL_INTERVAL).await;
-            }
-        };
-        // The refusal that follows says what is missing.
-        let _ = tokio::time::timeout(timeout, wait).await;
+        wait_until(timeout, || self.is_expected(model)).await;
     }
 
     /// Whether a connected node is planned to have the model.
@@ -240,10 +234,17 @@ impl Dispatcher {
     }
 
     async fn worth_asking(&self, search: Search<'_>, hashes: &PrefixHashes) -> Vec<Candidate> {
-        if let Some(candidates) = self.worth_asking_now(search, hashes) {
+        let mut found = self.worth_asking_now(search, hashes);
+        let fits = found
+            .iter()
+            .flatten()
+            .any(|candidate| candidate.context.refusal().is_none());
+        if !fits && self.resume_if_unserved(search.request).await {
+            found = self.worth_asking_now(search, hashes);
+        }
+        if let Some(candidates) = found {
             return candidates;
         }
-        self.resume_if_unserved(&search.request.model).await;
         self.expect_replica(&search.request.model).await;
         let state = self.replica.known();
         self.snapshot(&state, search.request).planned(search.request)
@@ -298,6 +299,14 @@ impl Dispatcher {
             protocol: connected.session.version(),
             report_age: connected.report_age(),
         })
+    }
+}
+
+/// Also returns after the timeout: the refusal that follows says what is missing.
+async fn wait_until(timeout: Duration, is_done: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !is_done() && began.elapsed() < timeout {
+        tokio::time::sleep(REPLICA_POLL_INTERVAL).await;
     }
 }
 
@@ -357,7 +366,7 @@ impl Targets for Dispatcher {
     async fn expects_model(&self, request: &Request) -> bool {
         // Reports lag behind: the model may just have been unloaded, or the node learns of its new target after this
         // request.
-        self.resume_if_unserved(&request.model).await;
+        self.resume_if_unserved(request).await;
         self.expect_replica(&request.model).await;
         let state = self.replica.known();
         !self.snapshot(&state, request).planned(request).is_empty()

@@ -15,6 +15,22 @@ fn loaded(at: &Machine) -> Vec<String> {
         .collect()
 }
 
+/// The answers that a node is reported to generate.
+fn running(at: &Machine, node: &str) -> u64 {
+    let listed = at.json(&["ps"]);
+    let found = listed.as_array().unwrap().iter().find(|one| one["node"] == node);
+    found.and_then(|one| one["running"].as_u64()).unwrap_or(0)
+}
+
+/// A running node that stores the model.
+fn member(at: &Machine, role: &str, name: &str) -> Machine {
+    let mut machine = Machine::empty();
+    machine.pull_model();
+    machine.join(at, &["token", "create", "--role", role, "--name", name]);
+    machine.start_node(ECHO);
+    machine
+}
+
 #[track_caller]
 fn assert_answers(port: u16) {
     let (status, answer) = post_to(port, "/v1/chat/completions", &greedy("Hi", 2));
@@ -72,13 +88,36 @@ fn stopped_model_stays_unloaded_over_a_restart_until_a_request() {
             home.pomona(&["audit"]).1.matches("model.stop").count() == 2
         });
         assert_eq!(loaded(&home).len(), 1);
+        assert_answers(home.coordinator);
         drop(answer);
     });
     eventually("it is unloaded after the answer", SOON, || {
         loaded(&home).is_empty()
     });
-    assert_eq!(home.json(&["status"])["unavailable"], json!([]));
+    assert_eq!(home.json(&["status"])["not_ready"], json!([]));
     assert_answers(home.coordinator);
+}
+
+#[test]
+fn busy_stopped_node_gets_no_request_that_another_can_answer() {
+    let mut office = Machine::empty();
+    office.start_coordinator();
+    eventually("it leads", SOON, || office.pomona(&["status"]).0);
+    let mini = member(&office, "rack", "mini-1");
+    let _laptop = member(&office, "laptop", "laptop");
+    eventually("both have it", SOON, || loaded(&office).len() == 2);
+
+    let first = hold_stream(mini.node, "Count");
+    eventually("the answer is reported", SOON, || running(&office, "mini-1") == 1);
+    // The command would wait for the answer.
+    let path = format!("/admin/v1/nodes/mini-1/stops/{MODEL}");
+    assert_eq!(office.admin("PUT", &path, &json!(null)).unwrap().0, 200);
+    let _second = hold_stream(office.coordinator, "Count again");
+    drop(first);
+    eventually("it is unloaded", SOON, || loaded(&office) == ["laptop"]);
+
+    assert!(office.pomona(&["model", "place", MODEL, "--keep", "always"]).0);
+    eventually("placing ends the stop", SOON, || loaded(&office).len() == 2);
 }
 
 #[test]
@@ -86,13 +125,7 @@ fn laptop_away_from_its_coordinator_loads_a_stopped_model() {
     let mut office = Machine::empty();
     office.start_coordinator();
     eventually("it leads", SOON, || office.pomona(&["status"]).0);
-    let mut laptop = Machine::empty();
-    laptop.pull_model();
-    laptop.join(
-        &office,
-        &["token", "create", "--role", "laptop", "--name", "laptop"],
-    );
-    laptop.start_node(ECHO);
+    let mut laptop = member(&office, "laptop", "laptop");
     eventually("it is loaded", SOON, || loaded(&laptop).len() == 1);
     laptop.json(&["stop", MODEL]);
     eventually("it is unloaded", SOON, || loaded(&office).is_empty());
@@ -108,7 +141,15 @@ fn laptop_away_from_its_coordinator_loads_a_stopped_model() {
     laptop.start_node(ECHO);
     eventually("it answers alone after a restart", SOON, || answers(&laptop));
 
+    let answer = hold_stream(laptop.node, "Count");
     office.start_coordinator();
+    eventually("it reports again", SOON, || loaded(&office).len() == 1);
+    let reports = || office.json(&["nodes"])[0]["report"]["sequence"].as_u64().unwrap();
+    let before = reports();
+    eventually("its target has arrived", SOON, || reports() >= before + 2);
+    assert_eq!(running(&office, "laptop"), 1, "the answer goes on");
+    assert!(is_stopped_in_plan(&office), "it has not been asked for again");
+    drop(answer);
     eventually("the plan counts again", SOON, || {
         is_stopped_in_plan(&office) && loaded(&office).is_empty()
     });
@@ -122,13 +163,7 @@ fn owner_without_a_grant_stops_and_removes_only_the_laptops_copy() {
     rack.start_up(ECHO);
     eventually("the rack has it", SOON, || loaded(&rack).len() == 1);
     let others = loaded(&rack);
-    let mut laptop = Machine::empty();
-    laptop.pull_model();
-    laptop.join(
-        &rack,
-        &["token", "create", "--role", "laptop", "--name", "laptop"],
-    );
-    laptop.start_node(ECHO);
+    let laptop = member(&rack, "laptop", "laptop");
     eventually("both have it", SOON, || loaded(&laptop).len() == 2);
 
     assert_fails(&laptop, &["stop", MODEL, "--all"], "operator");
@@ -155,6 +190,13 @@ fn owner_without_a_grant_stops_and_removes_only_the_laptops_copy() {
         let (ok, _, errors) = laptop.pomona(&["rm", MODEL]);
         !ok && errors.contains(&format!("but on {}: add --node", others[0]))
     });
+    // The coordinator judges a name that is not in the catalogue, which may be a first download.
+    assert_fails(
+        &rack,
+        &["rm", MODEL, "smollm2", "--all"],
+        "no model is named `smollm2`",
+    );
+    assert!(rack.pomona(&["model", "list"]).1.contains(MODEL));
     let removed = rack.json(&["rm", MODEL, "--all"]);
     assert_eq!(removed[0]["model"], MODEL);
     assert!(!rack.pomona(&["model", "list"]).1.contains(MODEL));

@@ -3,6 +3,7 @@
 //! | step | function |
 //! |---|---|
 //! | describe the nodes that have the model loaded | [`Cluster::candidates`] |
+//! | if none can take the request, end the stops that are in its way | [`Cluster::stops_in_the_way`] |
 //! | if there are none, wait for one | [`waits_for_replica`] |
 //! | keep the acceptable ones, or add those that will have the model | [`Cluster::worth_asking`] |
 //! | order them | [`Search::tries`] |
@@ -19,6 +20,7 @@ mod kv_source;
 mod not_loaded;
 mod search;
 mod standby;
+mod stops;
 #[cfg(test)]
 mod tests;
 

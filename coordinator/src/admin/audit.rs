@@ -91,6 +91,7 @@ fn describe(state: &ClusterState, command: &Command) -> Description {
         RemoveModel(name) => ("model.remove", name.to_string(), none()),
         SetPolicy { model, policy } => ("model.place", model.to_string(), text(policy)),
         StopModel { model, node: id, .. } => ("model.stop", model.to_string(), id.as_ref().map_or_else(none, node)),
+        ResumeModel { model, .. } => ("model.resume", model.to_string(), none()),
         SetKnobs(made) => ("knobs.set", version(&made.set), text(made)),
         SetFallbacks(made) => ("fallback.set", version(&made.set), text(made)),
         SetSlos(made) => ("slo.set", version(&made.set), text(made)),
@@ -118,7 +119,7 @@ fn describe(state: &ClusterState, command: &Command) -> Description {
         SetOwnDrain { node: id, until_s } => ("node.availability", node(id), own_drain(*until_s)),
         // Operators do not send these.
         Found(_) | AdmitNode { .. } | MakeToken { .. } | ConsumeToken { .. } | AddModel(_) | UpdateModel(_) | SetPlan(_)
-        | RecordKills { .. } | AnnounceCoordinator { .. } | Replan { .. } | UseModels { .. } | ResumeModel { .. }
+        | RecordKills { .. } | AnnounceCoordinator { .. } | Replan { .. } | UseModels { .. }
         | EndLease { .. } | DoubtNode(_) | TrustNode(_) | Shed { .. } | Unload { .. } | PassGate(_)
         | CountKills { .. } | ChargeKeys { .. } | ReserveSpill(_) | SettleSpill { .. }
         | NoOp | GiveBatchesToCoordinator(_) | BeginEpoch { .. } | ReadmitNode { .. } | Audited(_) => ("other", none(), none()),

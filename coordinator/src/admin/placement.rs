@@ -152,7 +152,16 @@ async fn change_policy(
     // Released versions answer 409 for an unknown model.
     let model = model_named(state.catalogue.keys(), &name).map_err(conflict)?;
     let policy = changed(&state, &model, change).map_err(bad_request)?;
-    write(&admin, Command::SetPolicy { model, policy }).await
+    let resume = state.stops.contains_key(&model).then(|| Command::ResumeModel {
+        model: model.clone(),
+        node: None,
+        now_s: wall_s(),
+    });
+    let mut outcome = write(&admin, Command::SetPolicy { model, policy }).await?;
+    if let Some(resume) = resume {
+        outcome.changed |= write(&admin, resume).await?.changed;
+    }
+    Ok(outcome)
 }
 
 fn changed(state: &ClusterState, model: &ModelName, change: PolicyChange) -> Result<ModelPolicy, String> {

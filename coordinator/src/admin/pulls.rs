@@ -180,6 +180,13 @@ async fn finish(caller: AdminCaller, pull: &Pull) -> Result<(), AdminError> {
         },
     )
     .await?;
+    let stopped = Vec::from_iter(
+        pull.nodes
+            .iter()
+            .copied()
+            .filter(|id| state.is_stopped_on(model, *id)),
+    );
+    admin.backend.dispatcher.resume(model, &stopped).await;
 
     let copied = async {
         let mut watch = PullWatch::default();

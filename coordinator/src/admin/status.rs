@@ -188,6 +188,8 @@ fn unavailable(
         let (requested, inventory) = trial.get_or_insert_with(|| (state.clone(), inventory(sessions)));
         requested.placement.used_s.clone_from(&state.placement.used_s);
         requested.placement.used_s.insert(model.clone(), now_s);
+        requested.stops.clone_from(&state.stops);
+        requested.stops.remove(model);
         plan(requested, inventory, now_s).unplaced.remove(model)
     })
 }

@@ -31,8 +31,7 @@ pub(super) fn set_policy(state: &mut ClusterState, model: &ModelName, policy: &M
         return Reply::Refused("a time to live must be between 1 second and 1 year".into());
     }
     let before = state.placement.policy(model);
-    let was_stopped = state.stops.remove(model).is_some();
-    if before == *policy && !was_stopped {
+    if before == *policy {
         return Reply::Unchanged;
     }
     state.placement.policies.insert(model.clone(), policy.clone());

@@ -42,7 +42,7 @@ impl Cluster<'_> {
                     queued: 0,
                     in_flight: 0,
                     rivals: 0,
-                    draining: state.availability(node.id, self.now_s).is_draining(),
+                    draining: self.is_leaving(request, node),
                     is_shedding: state.shedding(node.id).shed_level.sheds(request.class),
                     rank,
                     is_personal: state.is_personal(node.id),
@@ -93,7 +93,7 @@ impl Cluster<'_> {
             queued: loaded.running + loaded.waiting,
             in_flight: node.in_flight,
             rivals: rivals(engine, node),
-            draining: state.availability(node.id, self.now_s).is_draining()
+            draining: self.is_leaving(request, node)
                 || state.gates.relocates(node.id, &request.model, self.now_s),
             is_shedding: shed_level.sheds(request.class),
             rank,
@@ -110,8 +110,14 @@ impl Cluster<'_> {
         Some(candidate)
     }
 
+    /// A stopped model is unloaded only when it is idle, so its node gets work like a draining one.
+    fn is_leaving(&self, request: &Request, node: &NodeSnapshot) -> bool {
+        self.state.availability(node.id, self.now_s).is_draining()
+            || self.state.is_stopped_on(&request.model, node.id)
+    }
+
     /// A node's position in the fallback list; `None` if it must not be asked.
-    fn rank(&self, request: &Request, list: &Fallback, node: &NodeSnapshot) -> Option<usize> {
+    pub(super) fn rank(&self, request: &Request, list: &Fallback, node: &NodeSnapshot) -> Option<usize> {
         if node.is_outdated || node.is_blind || request.hints.excluded.contains(&node.id) {
             return None;
         }

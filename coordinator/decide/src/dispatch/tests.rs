@@ -5,6 +5,7 @@ mod requests;
 mod sources;
 mod speeds;
 mod standby;
+mod stops;
 mod tries;
 
 use std::collections::BTreeMap;
@@ -162,6 +163,10 @@ impl Scene {
     fn drain(&mut self, id: NodeId) {
         let draining = Availability::Draining { until_s: 60 };
         self.state.placement.availability.insert(id, draining);
+    }
+
+    fn stop(&mut self, id: NodeId) {
+        self.state.stops.entry(model()).or_default().insert(id, 0);
     }
 
     /// Has a node shed load, and asks for this class.

@@ -67,9 +67,18 @@ fn stop_overrides_a_pin_and_time_alone_does_not_end_it() {
     });
     assert_eq!(world.holders(0), [1]);
     assert_eq!(world.state.placement.policy(&name(0)), policy);
+
+    // Pulls and removals change the pins too.
+    let pins = BTreeSet::new();
     world.commit_and_settle(&Command::SetPolicy {
         model: name(0),
-        policy,
+        policy: ModelPolicy { pins, ..policy },
+    });
+    assert_eq!(world.holders(0), [1]);
+    world.commit_and_settle(&Command::ResumeModel {
+        model: name(0),
+        node: None,
+        now_s,
     });
     assert_eq!(world.holders(0), [0, 1]);
 }

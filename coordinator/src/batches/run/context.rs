@@ -119,6 +119,13 @@ impl Context {
         }
     }
 
+    /// Ends the stops that keep a line of so many tokens waiting.
+    pub(super) async fn resume_for(&self, model: &ModelName, room: &Room, tokens: u32) {
+        let state = self.replica().known();
+        let nodes = room.stops_in_the_way(tokens, |node| state.is_stopped_on(model, node));
+        self.backend.dispatcher.resume(model, &nodes).await;
+    }
+
     /// Changes the shares, and wakes the job whose turn it is then.
     pub(super) fn with_shares<T>(&self, change: impl FnOnce(&mut Shares) -> T) -> T {
         let mut shares = self.shares.lock();

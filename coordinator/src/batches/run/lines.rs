@@ -1,5 +1,6 @@
 //! Keeps a job's lines in flight until it has none left or has to stop.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use super::schedule::{due_outcome, job_error};
 use super::stall::{self, Signs};
 use super::window;
 use crate::batches::waiting;
+use crate::dispatch::REPLICA_TIMEOUT;
 
 /// Interval at which a job notices new slots, the end of a back-off, a cancellation and its expiry.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -320,8 +322,20 @@ impl Lines {
                 self.queue.restore(model, |_| false);
                 continue;
             };
-            if self.queue.restore(model, |line| room.must_wait(line.min_context)) > 0 {
+            let shortest = Cell::new(u32::MAX);
+            let waiting = self.queue.restore(model, |line| {
+                let waits = room.must_wait(line.min_context);
+                if waits {
+                    shortest.set(shortest.get().min(line.min_context));
+                }
+                waits
+            });
+            if waiting > 0 {
                 set_aside = room.wait_reason(&name);
+                // After a restart, members that are not stopped may be about to connect.
+                if !room.has_absent_holder() || self.began.elapsed() >= REPLICA_TIMEOUT {
+                    self.context.resume_for(&name, &room, shortest.get()).await;
+                }
                 wanted.push(name);
             }
         }

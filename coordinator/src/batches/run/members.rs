@@ -59,6 +59,8 @@ pub(super) struct Room {
     largest: Option<Holder>,
     /// Of all members; 0 if unknown.
     contexts: BTreeMap<NodeId, u32>,
+    /// The largest one that each present member may have that has not loaded the model.
+    unloaded: Vec<(NodeId, u32)>,
     has_absent: bool,
 }
 
@@ -160,6 +162,7 @@ impl Room {
             possible: 0,
             largest: None,
             contexts: BTreeMap::new(),
+            unloaded: Vec::new(),
             has_absent: holders.iter().any(|holder| holder.state == HolderState::Absent),
         };
         for holder in holders {
@@ -170,6 +173,9 @@ impl Room {
             if possible > room.possible {
                 room.possible = possible;
                 room.largest = Some(holder.clone());
+            }
+            if holder.state == HolderState::NotLoaded {
+                room.unloaded.push((holder.node, possible));
             }
             let context = holder.context.unwrap_or(0);
             if holder.state == HolderState::Open {
@@ -197,6 +203,16 @@ impl Room {
         }
         let smaller = self.contexts.iter().filter(|(_, context)| **context < tokens);
         smaller.map(|(node, _)| *node).collect()
+    }
+
+    /// The present members that may hold a waiting line of so many tokens, if the model is stopped on all of them.
+    pub(super) fn stops_in_the_way(&self, tokens: u32, is_stopped: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+        let large = self.unloaded.iter().filter(|(_, possible)| *possible >= tokens);
+        let nodes = Vec::from_iter(large.map(|(node, _)| *node));
+        match nodes.iter().copied().all(is_stopped) {
+            true => nodes,
+            false => Vec::new(),
+        }
     }
 
     pub(super) fn has_absent_holder(&self) -> bool {
@@ -269,6 +285,16 @@ mod tests {
             let reason = room.wait_reason(&"m".parse().unwrap());
             assert!(!waits || reason.unwrap().contains("studio"));
         }
+    }
+
+    #[test]
+    fn a_waiting_line_ends_the_stop_of_a_present_member_that_may_hold_it() {
+        let room = beside_small(NotLoaded, Some(200_000), Some(30));
+        assert_eq!(room.stops_in_the_way(LINE, |_| true), [NodeId::from_bits(2)]);
+        assert!(room.stops_in_the_way(LINE, |_| false).is_empty());
+        assert!(room.stops_in_the_way(200_001, |_| true).is_empty());
+        let room = beside_small(Absent, Some(200_000), Some(30));
+        assert!(room.stops_in_the_way(LINE, |_| true).is_empty());
     }
 
     #[test]

@@ -39,6 +39,7 @@ fn the_three_best_permitted_nodes_are_tried() {
         ("too small", |scene| scene.node(RACK).context = Some(1), OTHERS),
         ("full", |scene| scene.fill_slots(RACK), OTHERS),
         ("drained", |scene| scene.drain(RACK), OTHERS),
+        ("stopped", |scene| scene.stop(RACK), OTHERS),
         ("shedding", |scene| scene.shed(RACK, Class::Background), OTHERS),
     ];
     check(Scene::new, Scene::tries, cases);
@@ -50,6 +51,7 @@ fn planned_nodes_are_tried_only_if_no_loaded_one_is_expected_to_grant() {
     let cases: &[Case<&[NodeId]>] = &[
         ("idle", |_| {}, &[RACK]),
         ("full", |scene| scene.fill_slots(RACK), &[RACK]),
+        ("stopped", |scene| scene.stop(RACK), &[RACK]),
         (
             "sheds background",
             |scene| scene.shed(RACK, Class::Background),
