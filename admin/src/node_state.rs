@@ -95,6 +95,10 @@ impl From<StalledBatch> for Stalled {
 }
 
 impl Stalled {
+    pub(crate) fn is_moving(&self) -> bool {
+        self.next == StalledBatch::MOVING
+    }
+
     /// Subject and verb of a sentence about them.
     pub(crate) fn subject(&self) -> String {
         match self.requests {

@@ -53,9 +53,10 @@ fn of_state(node: &NodeStatus) -> Option<Item> {
             Some(Item::new(Warn, format!("{name} is {state}: {cause}"), remedy))
         }
         NodeState::Stalled => {
-            let stalled = node.stalled.as_ref()?;
+            let stalled = node.stalled.as_ref().filter(|stalled| !stalled.is_moving())?;
             let problem = format!("{name}: {} been paused: {}", stalled.subject(), stalled.reason);
-            Some(Item::new(Warn, problem, &stalled.next))
+            let remedy = format!("{}; `pomona node add` adds a machine for them", stalled.next);
+            Some(Item::new(Warn, problem, remedy))
         }
         _ => None,
     }

@@ -114,19 +114,22 @@ fn states_of_nodes_come_with_their_remedies() {
         remedy(|node| (node.presence, node.target) = (Presence::Lost, None)),
         "run `pomona node` there"
     );
-    let stalled = items_of_node(|node| {
-        node.stalled = Some(Stalled {
-            requests: 2,
-            reason: "it is hot".into(),
-            next: "they wait".into(),
-        });
-    });
+    let stalled = |next: &str| {
+        items_of_node(|node| {
+            node.stalled = Some(Stalled {
+                requests: 2,
+                reason: "it is hot".into(),
+                next: next.into(),
+            });
+        })
+    };
     let expected = Item::new(
         Warn,
         "mini: 2 batch requests have been paused: it is hot",
-        "they wait",
+        "they wait; `pomona node add` adds a machine for them",
     );
-    assert_eq!(stalled, [expected.on(MINI)]);
+    assert_eq!(stalled("they wait"), [expected.on(MINI)]);
+    assert_eq!(stalled("they go to other nodes now"), []);
     let degraded = items_of_node(|node| {
         node.report = Some(Arc::new(NodeReport {
             failed: vec!["coder".parse().unwrap()],

@@ -5,6 +5,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 import urllib.request
 from pathlib import Path
 from typing import Any, Literal
@@ -21,6 +22,8 @@ TIMEOUT_S = 90
 LAST_COPY = {"model": MARKUP, "bytes": 5 << 30, "nodes": ["mini-9"], "copying_to": None, "blocked": "no room"}
 PICTURES = os.environ.get("POMONA_TEST_SCREENSHOTS")
 DESKTOP_PX, PHONE_PX, HEIGHT_PX = 1280, 360, 860
+# The browser's clock shows about noon, so that "today" outlasts the test.
+TIME_ZONE = f"Etc/GMT{time.gmtime().tm_hour - 12:+d}"
 
 Look = tuple[int, Literal["light", "dark"]]
 # Each ends with the look in which the steps run.
@@ -44,7 +47,7 @@ def complete(tokens: int, key: str = "none", tier: str = "flex") -> None:
 
 
 def open_page(browser: Browser, link: str) -> Page:
-    page = browser.new_context(viewport={"width": DESKTOP_PX, "height": HEIGHT_PX}).new_page()
+    page = browser.new_context(viewport={"width": DESKTOP_PX, "height": HEIGHT_PX}, timezone_id=TIME_ZONE).new_page()
     page.context.set_default_timeout(1000 * TIMEOUT_S)
     own = (link.split("#")[0], "blob:", "data:")
     page.on("request", lambda sent: None if sent.url.startswith(own) else problems.append(sent.url))

@@ -15,7 +15,7 @@ from playwright.sync_api import expect, sync_playwright
 with sync_playwright() as playwright:
     expect.set_options(timeout=1000 * TIMEOUT_S)
     chromium = playwright.chromium.launch(executable_path=shutil.which(SETUP["browser"]), args=["--no-proxy-server"])
-    overview.an_empty_cluster_shows_the_next_step(chromium)
+    overview.a_new_cluster_shows_next_steps_and_remedies(chromium)
     invitation = pomona("page")["link"]
     tab = open_page(chromium, invitation)
     overview.tools_get_their_settings(tab)
@@ -35,7 +35,6 @@ with sync_playwright() as playwright:
     macs.a_node_manages_itself_until_it_gets_a_grant(chromium)
     macs.a_second_tab_shares_the_session(tab)
     overview.an_older_coordinator_shows_its_warnings(tab)
-    overview.a_problem_comes_with_its_remedy(tab)
     models.a_model_is_found_pulled_and_removed(tab)
     activity.events_keep_what_is_over(tab)
     overview.time_frames(tab)

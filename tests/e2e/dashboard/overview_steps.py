@@ -38,7 +38,7 @@ FRAME_TIMER = """async () => {
 }"""
 
 
-def an_empty_cluster_shows_the_next_step(browser: Browser) -> None:
+def a_new_cluster_shows_next_steps_and_remedies(browser: Browser) -> None:
     page = open_page(browser, pomona("page", on="empty")["link"])
     step = page.get_by_role("region", name="Next step")
     expect(step).to_contain_text("add a Mac")
@@ -55,6 +55,9 @@ def an_empty_cluster_shows_the_next_step(browser: Browser) -> None:
             expect(page).to_have_title("Models · Pomona")
         finally:
             node.terminate()
+    lost = show(page, "Overview").get_by_role("region", name="Needs attention").get_by_role("listitem")
+    expect(lost.filter(has_text="mini-1 is lost").locator("code")).to_contain_text("pomona")
+    audit(page)
     page.close()
 
 
@@ -86,7 +89,7 @@ def old_bookmarks_lead_to_their_content(page: Page) -> None:
 def a_hot_laptop_hands_over(page: Page) -> None:
     pomona("fallback", "set", "batch=laptop,rack")
     view = show(page, "Overview")
-    complete(300, tier="priority")
+    complete(50, tier="priority")
     expect(view.get_by_role("region", name="Today")).to_contain_text(re.compile(r"in [1-9]\d* request.*\d\sm?s median"))
     expect(view.get_by_role("img", name="Tokens each half hour: at most")).to_be_visible()
     laptop, mini = (view.locator("article", has_text=name) for name in ("laptop-4", "mini-7"))
@@ -98,21 +101,11 @@ def a_hot_laptop_hands_over(page: Page) -> None:
         # First, because the arrows of moves fade.
         expect(view.get_by_role("img", name=f"{STREAMS} batch moved from laptop-4 to mini-7")).to_be_visible()
         expect(mini).to_contain_text(re.compile(rf"{MODEL}{STREAMS} batch\d+\stok/s"))
-        expect(laptop).to_contain_text(re.compile(r"shedding60\sW of 45\sW.*No requests"))
+        expect(laptop).to_contain_text(re.compile(r"shedding.*60\sW of 45\sW.*No requests"))
         audit(page, "overview")
         a_hot_mac_shows_its_power(page)
         Path(SETUP["readings"]).write_text('{"power_watts": 14}')
         list(answers)
-
-
-def a_problem_comes_with_its_remedy(page: Page) -> None:
-    view = show(page, "Overview")
-    attention = view.get_by_role("region", name="Needs attention")
-    pomona("node", "lease", "mini-7", "--hours", "1")
-    expect(attention.get_by_role("listitem").filter(has_text="lease").locator("code").first).to_contain_text("pomona")
-    audit(page)
-    pomona("node", "lease", "mini-7", "--none")
-    expect(attention).to_have_count(0)
 
 
 def an_older_coordinator_shows_its_warnings(operator: Page) -> None:

@@ -17,8 +17,8 @@ export const overview = {
     return [
       seesCluster && !state.problem && nextStep(endpoint),
       hasMacs && attention(),
-      h("div", {}, hasMacs && today(endpoint.now_s)),
       hasMacs && map(endpoint.now_s),
+      hasMacs && today(endpoint.now_s),
       connect(endpoint),
       !endpoint.is_operator &&
       hint("To see the Macs, run ", h("code", {}, "pomona page"), " on a Mac of the cluster."),

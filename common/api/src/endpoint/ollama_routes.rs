@@ -29,10 +29,8 @@ const VERSION: &str = "0.24.0";
 /// Longest body that is checked for having no input, and so is parsed twice.
 const EMPTY_REQUEST_BYTES: usize = 2048;
 
-const PULL: &str = "use `pomona model pull OWNER/MODEL`, or `pomona model pull ollama:NAME` for a chat model that \
-                    Ollama has on this machine. Its embedding models cannot be imported: \
-                    `pomona model pull sentence-transformers/all-MiniLM-L6-v2` gets one that works. \
-                    `pomona models` lists what this cluster serves";
+const PULL: &str = "use `pomona model pull OWNER/MODEL`, or `pomona model pull ollama:NAME` for a model that \
+                    Ollama has on this machine. `pomona models` lists what this cluster serves";
 const CREATE: &str =
     "use `pomona model pull FILE --name NAME`, and `pomona model sampling` for its parameters";
 /// Routes that manage models, with the command to use instead.

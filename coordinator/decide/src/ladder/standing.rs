@@ -20,6 +20,11 @@ pub struct StalledBatch {
     pub next: &'static str,
 }
 
+impl StalledBatch {
+    /// The next step if other nodes have room.
+    pub const MOVING: &str = "they go to other nodes now";
+}
+
 pub fn standing(
     id: NodeId,
     signals: &BTreeMap<NodeId, NodeSignals>,
@@ -49,7 +54,7 @@ pub fn standing(
         requests: node.batch(),
         reason,
         next: if room(id, node, state, signals, now_s) >= node.batch() {
-            "they go to other nodes now"
+            StalledBatch::MOVING
         } else {
             "other nodes lack room for all of them: they resume here later, or move elsewhere one by one"
         },

@@ -4,6 +4,7 @@ import { h } from "../../dom.js";
 import { macOf, poll, SLOW_POLL_INTERVAL_MS } from "../../state.js";
 import { warnings } from "../../status.js";
 import { badge, panel, withCode } from "../../widgets.js";
+import { macLink } from "../macs/parts.js";
 
 /** More would push the map off the first screen. */
 const UNFOLDED_ITEMS = 3;
@@ -32,6 +33,6 @@ function row({ severity, node, problem, remedy }) {
     {},
     badge(severity === "bad" ? "urgent" : "warning", severity),
     h("div", {}, h("b", {}, withCode(problem)), h("p", { class: "hint" }, withCode(remedy))),
-    mac && h("a", { href: `#macs/${mac.id}` }, mac.name),
+    mac && macLink(mac),
   );
 }

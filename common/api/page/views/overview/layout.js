@@ -1,7 +1,7 @@
 // Where each Mac and each arrow of the map goes. Rows have a fixed height, so nothing is measured.
 
 /** The map's row and gap in overview.css. */
-const ROW_PX = 152;
+const ROW_PX = 160;
 const GAP_PX = 12;
 /** Macs beyond this share one row of their column. */
 const MAX_CARDS = 4;

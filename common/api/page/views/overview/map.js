@@ -2,9 +2,10 @@
 
 import { may } from "../../access.js";
 import { h } from "../../dom.js";
-import { count, number, size } from "../../format.js";
+import { count, number } from "../../format.js";
 import { changed, nameOf, state, total } from "../../state.js";
-import { badge, condition, gauge, hint } from "../../widgets.js";
+import { badge, condition, hint } from "../../widgets.js";
+import { macLink, memoryGauge, powerGauge } from "../macs/parts.js";
 import { arrows, column, heightOf, rowsOf, TEAM } from "./layout.js";
 
 const CLASSES = ["interactive", "background", "batch"];
@@ -83,7 +84,7 @@ const cards = ({ cards, rest }, noun) => [cards.map(card), rest.length > 0 && cr
 
 /** @param {Mac} mac */
 function card(mac) {
-  const { id, name, role, report } = mac;
+  const { id, role, report } = mac;
   const [word, tone, reason] = condition(mac);
   return h(
     "article",
@@ -92,7 +93,7 @@ function card(mac) {
       "h3",
       {},
       h("i", { class: `device ${role === "laptop" ? "laptop" : "mini"}` }),
-      h("a", { href: `#macs/${id}` }, name),
+      macLink(mac),
       h("small", {}, [role, report?.chip].filter(Boolean).join(" · ")),
       badge(word, tone),
     ),
@@ -101,12 +102,7 @@ function card(mac) {
 }
 
 /** @param {Mac} mac @param {Readings} report */
-function readings({ id, comfort_watts: budget }, report) {
-  const { watts, memory_total, memory_available } = report;
-  const used = memory_total !== null && memory_available !== null ? memory_total - memory_available : null;
-  const power = watts === null
-    ? "Power not measured"
-    : [h("b", {}, number(watts, "W")), budget === null ? ", no budget" : ` of ${number(budget, "W")}`];
+function readings(mac, report) {
   const load = report.classes.filter((of) => of.running + of.waiting > 0).map((of) =>
     badge(`${of.running} ${of.class}${of.waiting ? `, ${of.waiting} waiting` : ""}`, of.class)
   );
@@ -114,11 +110,11 @@ function readings({ id, comfort_watts: budget }, report) {
     h(
       "div",
       { class: "gauges" },
-      gauge(power, watts, budget, budget !== null && (watts ?? 0) > budget ? "bad" : "energy"),
-      gauge([h("b", {}, size(used)), ` of ${size(memory_total)}`], used, memory_total),
+      h("div", {}, hint("Power"), powerGauge(mac)),
+      h("div", {}, hint("Memory"), memoryGauge(mac)),
     ),
     hint(report.models === 0 ? "No model loaded" : report.loaded?.join(", ") || count(report.models, "model")),
-    h("p", { class: "load" }, load.length > 0 ? [load, number(state.tokenRates.get(id), "tok/s")] : "No requests"),
+    h("p", { class: "load" }, load.length > 0 ? [load, number(state.tokenRates.get(mac.id), "tok/s")] : "No requests"),
   ];
 }
 
@@ -167,7 +163,7 @@ function arrow({ start, end, isMove, requests, class: tone }, width) {
   const turn = start.side === end.side ? Math.abs(fromX - Math.min(width, GUTTER_PX / 2)) : width / 2;
   const head = end.side === "left" ? 7 : -7;
   const label = isMove && !narrow.matches ? `${requests} moved` : number(requests);
-  const half = 6 + 3.6 * label.length;
+  const half = 8 + 3.6 * label.length;
   // The middle of the curve.
   const at = `translate(${(fromX + toX + 6 * turn) / 8} ${(start.y + end.y) / 2})`;
   return h(
