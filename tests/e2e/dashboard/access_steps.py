@@ -2,8 +2,9 @@
 
 import json
 
-from harness import ORIGIN, open_page
 from playwright.sync_api import Browser, Page, expect
+
+from harness import ORIGIN, open_page
 
 
 def other_ways_in_are_refused(browser: Browser, operator: Page, used_link: str) -> None:

@@ -3,8 +3,9 @@
 import json
 import re
 
-from harness import MODEL, ORIGIN, TIMEOUT_S, audit, complete, press, show
 from playwright.sync_api import FilePayload, Locator, Page, Route, expect
+
+from harness import MODEL, ORIGIN, TIMEOUT_S, audit, complete, press, show
 
 UNKNOWN = "\N{EN DASH}"
 

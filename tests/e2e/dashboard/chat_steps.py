@@ -8,6 +8,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from playwright.sync_api import Browser, Locator, Page, Route, expect
+
 from harness import (
     MARKUP,
     MODEL,
@@ -20,7 +22,6 @@ from harness import (
     press,
     show,
 )
-from playwright.sync_api import Browser, Locator, Page, Route, expect
 
 SCRIPT = json.loads(Path(__file__).with_name("chat_script.json").read_text())
 PICTURE = Path(__file__).parents[3] / "node/engine/tests/vision/qwen3_5_mlx/a.png"

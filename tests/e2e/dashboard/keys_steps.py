@@ -3,8 +3,9 @@
 import re
 import time
 
-from harness import MARKUP, ORIGIN, TIMEOUT_S, audit, complete, open_page, press, show
 from playwright.sync_api import Browser, Page, expect
+
+from harness import MARKUP, ORIGIN, TIMEOUT_S, audit, complete, open_page, press, show
 
 
 def await_status(page: Page, key: str, status: int) -> None:

@@ -4,6 +4,8 @@ import os
 import re
 import subprocess
 
+from playwright.sync_api import Browser, Locator, Page, expect
+
 from harness import (
     LAST_COPY,
     MARKUP,
@@ -15,7 +17,6 @@ from harness import (
     press,
     show,
 )
-from playwright.sync_api import Browser, Locator, Page, expect
 
 SIZE = re.compile(r"\d\s[GM]iB")
 

@@ -2,6 +2,8 @@
 
 import shutil
 
+from playwright.sync_api import expect, sync_playwright
+
 import access_steps as access
 import activity_steps as activity
 import keys_steps as keys
@@ -10,7 +12,6 @@ import models_steps as models
 import overview_steps as overview
 from chat_steps import chat_steps
 from harness import SETUP, TIMEOUT_S, open_page, pomona, problems
-from playwright.sync_api import expect, sync_playwright
 
 with sync_playwright() as playwright:
     expect.set_options(timeout=1000 * TIMEOUT_S)

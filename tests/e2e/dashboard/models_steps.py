@@ -1,7 +1,8 @@
 """The Models view: placement, and a model's way from the search to its removal."""
 
-from harness import MARKUP, MODEL, ORIGIN, audit, pomona, press, show
 from playwright.sync_api import Locator, Page, expect
+
+from harness import MARKUP, MODEL, ORIGIN, audit, pomona, press, show
 
 AT_HUB = "team/pulled"
 

@@ -6,9 +6,22 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from harness import LAST_COPY, MARKUP, MODEL, ORIGIN, PICTURES, SETUP, audit, complete, open_page, pomona, show
-from macs_steps import a_hot_mac_shows_its_power
 from playwright.sync_api import Browser, Page, expect
+
+from harness import (
+    LAST_COPY,
+    MARKUP,
+    MODEL,
+    ORIGIN,
+    PICTURES,
+    SETUP,
+    audit,
+    complete,
+    open_page,
+    pomona,
+    show,
+)
+from macs_steps import a_hot_mac_shows_its_power
 
 STREAMS = 6
 # Of 20 ms each: the answers outlast the looks at them.
