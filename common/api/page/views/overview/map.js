@@ -24,9 +24,9 @@ export function map(nowS) {
   /** @param {Mac} mac */
   const rank = (mac) => (moving.has(mac.id) ? 4 : 0) + (needsALook(mac) ? 2 : 0) + Number(running(mac) > 0);
   const laptops = column(state.macs.filter((mac) => mac.role === "laptop"), rank);
-  const servers = column(state.macs.filter((mac) => mac.role !== "laptop"), rank);
+  const rack = column(state.macs.filter((mac) => mac.role !== "laptop"), rank);
   const sources = [...rowsOf(laptops), [TEAM]];
-  const [left, right] = narrow.matches ? [[], [...sources, ...rowsOf(servers)]] : [sources, rowsOf(servers)];
+  const [left, right] = narrow.matches ? [[], [...sources, ...rowsOf(rack)]] : [sources, rowsOf(rack)];
   const width = narrow.matches ? NARROW_GUTTER_PX : GUTTER_PX;
   const drawn = arrows(links, left, right);
   const gutter = { width, height: heightOf(Math.max(left.length, right.length)), role: "img" };
@@ -39,7 +39,7 @@ export function map(nowS) {
       { class: "map" },
       h("div", {}, cards(laptops, "laptop"), teamCard()),
       h("svg", { ...gutter, "aria-label": describe(drawn) }, drawn.map((one) => arrow(one, width))),
-      h("div", {}, cards(servers, "server"), servers.cards.length === 0 && vacancy()),
+      h("div", {}, cards(rack, "Mac"), rack.cards.length === 0 && vacancy()),
     ),
     h(
       "p",
