@@ -27,7 +27,8 @@ export const heightOf = (rows) => rows * (ROW_PX + GAP_PX) - GAP_PX;
  */
 export function column(macs, rank) {
   if (macs.length <= MAX_CARDS) return { cards: macs, rest: [] };
-  const chosen = new Set(macs.toSorted((a, b) => rank(b) - rank(a)).slice(0, MAX_CARDS - 1));
+  const ranked = macs.map((mac) => ({ mac, rank: rank(mac) })).sort((a, b) => b.rank - a.rank);
+  const chosen = new Set(ranked.slice(0, MAX_CARDS - 1).map(({ mac }) => mac));
   return { cards: macs.filter((mac) => chosen.has(mac)), rest: macs.filter((mac) => !chosen.has(mac)) };
 }
 
@@ -49,7 +50,7 @@ export function arrows(links, left, right) {
     const start = places.get(link.from);
     const end = places.get(link.to);
     if (!start || !end || start === end) continue;
-    const key = JSON.stringify([start, end, link.class, link.isMove]);
+    const key = [start.side, start.y, end.side, end.y, link.class, link.isMove].join();
     merged.set(key, { ...link, start, end, requests: link.requests + (merged.get(key)?.requests ?? 0) });
   }
   const all = [...merged.values()].sort((a, b) => a.start.y + a.end.y - b.start.y - b.end.y);
