@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use pomona_common::machine::capacity::{GpuLimit, MemoryBudget, kv_floor};
+use pomona_common::machine::capacity::{GpuLimit, MemoryBudget, RESERVE_BYTES, kv_floor};
 use pomona_common::machine::chip::{Chip, ChipSpeed};
-use pomona_decide::planner::RESERVE_BYTES;
 use pomona_sched::{RowCost, WindowCost, usable_context};
 
 use super::shape::{Decoding, Shape};

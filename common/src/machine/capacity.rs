@@ -14,6 +14,10 @@ const MAX_SCRATCH_BYTES: u64 = 8192 * MIB;
 /// KV cache that placement keeps free under an automatic budget: 32,768 tokens at 64 KiB a token. It is a constant so
 /// that the needs of a node's models add up.
 const KV_FLOOR_BYTES: u64 = 2048 * MIB;
+/// Memory that no model may take: it is for the system, the node and the owner's programs.
+pub const RESERVE_BYTES: u64 = 2048 * MIB;
+/// Available memory that a load must leave. Those programs use the rest of the reserve already.
+pub const RESERVE_NOW_BYTES: u64 = RESERVE_BYTES / 4;
 
 /// Memory for KV caches and for the temporary arrays of steps, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -27,7 +27,6 @@ use copies::CopyGoal;
 pub use copies::MAX_CONCURRENT_COPIES;
 pub use explain::{Explanation, Verdict, explain};
 pub(crate) use fit::RESERVE_DISK_BYTES;
-pub use fit::{RESERVE_BYTES, RESERVE_NOW_BYTES};
 use fit::{Site, sites};
 pub use inventory::{Inventory, NodeInventory, StoreInventory};
 pub use last_copies::{LastCopy, copy_duration_s, last_copies, last_copies_on};

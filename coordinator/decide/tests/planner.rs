@@ -10,11 +10,11 @@ mod stops;
 
 use std::collections::BTreeSet;
 
-use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget, NodeCapacity};
+use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget, NodeCapacity, RESERVE_BYTES};
 use pomona_common::machine::conditions::Supply;
 use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::{MachineRole, ModelDigests, ModelName, ModelRecord, NodeId};
-use pomona_decide::planner::{MAX_MOVES_PER_PLAN, RESERVE_BYTES};
+use pomona_decide::planner::MAX_MOVES_PER_PLAN;
 use pomona_decide::{
     Availability, ClusterState, Command, Inventory, Keep, Lease, ModelPolicy, Move, NodeInventory,
     PlanOutcome, Replicas, Reply, Transition, Verdict, apply, explain, plan,

@@ -1,9 +1,6 @@
 //! Whether a node that reaches no coordinator has room for a requested model, by the rule of the coordinators' planner.
 
-use pomona_common::machine::capacity::kv_floor;
-
-/// Memory for the system and its user's programs, which the planner leaves too.
-const RESERVE_BYTES: u64 = 2 << 30;
+use pomona_common::machine::capacity::{RESERVE_BYTES, RESERVE_NOW_BYTES, kv_floor};
 
 /// A node's memory, in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -26,7 +23,7 @@ impl Memory {
             .saturating_sub(RESERVE_BYTES)
             .min(self.gpu_limit.unwrap_or(u64::MAX));
         let kv = self.kv_budget.unwrap_or_else(|| kv_floor(self.total));
-        let is_available = |available: u64| weights <= available.saturating_sub(RESERVE_BYTES / 4);
+        let is_available = |available: u64| weights <= available.saturating_sub(RESERVE_NOW_BYTES);
         weights.saturating_add(self.held).saturating_add(kv) <= limit
             && self.available.is_none_or(is_available)
     }

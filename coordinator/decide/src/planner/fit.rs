@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use pomona_common::machine::capacity::{GpuLimit, MemoryBudget};
+use pomona_common::machine::capacity::{GpuLimit, MemoryBudget, RESERVE_BYTES, RESERVE_NOW_BYTES};
 use pomona_common::machine::conditions::PRESSURE_MAX;
 use pomona_common::model_versions::TestLoad;
 use pomona_common::policy::gate::{Gate, Stage};
@@ -15,11 +15,6 @@ use crate::records::lease::Phase;
 use crate::records::placement::{Availability, ModelPolicy, Replicas};
 use crate::state::{ClusterState, NodeRecord};
 
-/// Memory that is never planned for: the system, the agent, and the person's own programs.
-pub const RESERVE_BYTES: u64 = 2 * 1024 * 1024 * 1024;
-/// Of the reserve, what a load must leave of the memory that is to be had at the moment: the rest of it
-/// is in use by those programs already.
-pub const RESERVE_NOW_BYTES: u64 = RESERVE_BYTES / 4;
 /// Room that stays on a disk: the system swaps there, and a Mac whose disk is full stops.
 pub(crate) const RESERVE_DISK_BYTES: u64 = 4 * 1024 * 1024 * 1024;
 /// Further disk that a copy on demand leaves for last copies and pulls, in multiples of the model and at most: nothing
