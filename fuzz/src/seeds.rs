@@ -3,6 +3,7 @@
 
 mod batch_commands;
 mod frames;
+mod stops;
 mod upkeep;
 
 use std::collections::BTreeMap;
@@ -38,6 +39,7 @@ pub fn of(target: &str) -> Vec<(String, Vec<u8>)> {
         "stored" => {
             let mut inputs = states(commands());
             inputs.extend(states(upkeep::commands()).pop());
+            inputs.extend(states(stops::commands()).pop());
             named(inputs)
         }
         "command" => named(vec![
@@ -45,6 +47,7 @@ pub fn of(target: &str) -> Vec<(String, Vec<u8>)> {
             length_prefixed(&sampling_command()),
             batch_commands::all().iter().flat_map(length_prefixed).collect(),
             upkeep::commands().iter().flat_map(length_prefixed).collect(),
+            stops::commands().iter().flat_map(length_prefixed).collect(),
         ]),
         "cloud_events" => texts(&[
             "\u{5}: hello\n\ndata: {\"choices\":[{\"delta\":{\"content\":\"a\"}}]}\n\ndata: {\"choices\":[{\"delta\":{},\"finish_reason\":\"stop\"}],\"usage\":{\"prompt_tokens\":1,\"completion_tokens\":1}}\n\ndata: [DONE]\n\n",

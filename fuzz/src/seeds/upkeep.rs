@@ -1,4 +1,4 @@
-//! Messages of protocol 23 and commands of stored states 19 and 20: updates and stops of models, truncation, and jobs that change hands.
+//! Messages of protocol 23 and commands of stored state 19: updates of models, truncation, and jobs that change hands.
 
 use pomona_common::model_versions::{ModelVersion, ModelVersions, TestLoad};
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
@@ -96,16 +96,6 @@ pub(super) fn commands() -> Vec<Command> {
             by: "anna".into(),
             at_s: 9,
         }),
-        Command::StopModel {
-            model: model().name,
-            node: None,
-            now_s,
-        },
-        Command::ResumeModel {
-            model: model().name,
-            node: Some(node),
-            now_s,
-        },
         BatchCommand::DropSegments(lost).into(),
         Command::GiveBatchesToCoordinator(node),
         Command::RetireCoordinator {
