@@ -84,6 +84,7 @@ async function follow() {
   clearTimeout(timer);
   if (document.hidden) return;
   const { signal } = connection = new AbortController();
+  reconnectIn(SILENCE_TIMEOUT_MS);
   try {
     for await (const event of events(await request("GET", "page/events", undefined, signal))) {
       receive(event);

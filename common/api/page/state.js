@@ -76,7 +76,12 @@ export function poll(path, intervalMs = POLL_INTERVAL_MS) {
   if (!known || known.dueMs <= performance.now()) {
     polled.set(path, { ...known, dueMs: Infinity });
     /** @param {unknown} error */
-    const failure = (error) => ({ error: messageOf(error), status: error instanceof Refusal ? error.status : 0 });
+    const failure = (error) => {
+      const status = error instanceof Refusal ? error.status : 0;
+      // An outage keeps the last answer, and with it what is typed into its forms.
+      const isOutage = status === 0 || status >= 500;
+      return { value: isOutage ? known?.value : undefined, error: messageOf(error), status };
+    };
     admin("GET", path).then((value) => ({ value }), failure).then((outcome) => {
       polled.set(path, { ...outcome, dueMs: performance.now() + intervalMs });
       changed();

@@ -1,8 +1,8 @@
 // Parts that several views use.
 
+import { copyButton } from "./copy.js";
 import { h } from "./dom.js";
 import { sentence, time, words } from "./format.js";
-import { report } from "./state.js";
 
 /** @param {...Child} text */
 export const hint = (...text) => h("p", { class: "hint" }, text);
@@ -55,9 +55,6 @@ export function gauge(label, used, total, tone = "") {
 /** A message of the API, with the commands that it quotes in backticks as code. @param {string} message */
 export const withCode = (message) => message.split("`").map((part, nth) => nth % 2 ? h("code", {}, part) : part);
 
-/** @param {string} text @param {string} subject */
-export const submit = (text, subject) => h("button", { "aria-label": `${text} ${subject}` }, text);
-
 /** @param {string} text @param {boolean} isOpen @param {() => unknown} onclick @param {string} [subject] */
 export const disclosure = (text, isOpen, onclick, subject) =>
   h(
@@ -102,21 +99,8 @@ export function table(label, columns, rows, whenEmpty) {
 }
 
 /** @param {string} text @param {string} subject */
-export function copyable(text, subject) {
-  /** @param {Event} event */
-  const onclick = (event) => {
-    getSelection()?.selectAllChildren(/** @type {Node} */ (/** @type {Node} */ (event.target).previousSibling));
-    // Browsers have no clipboard API on plain HTTP to another machine.
-    const copied = navigator.clipboard?.writeText(text) ?? Promise.reject("Selected: copy it with your keyboard.");
-    report(copied, "Copied.");
-  };
-  return h(
-    "div",
-    { class: "code" },
-    h("pre", {}, text),
-    h("button", { onclick, "aria-label": `Copy ${subject}` }, "Copy"),
-  );
-}
+export const copyable = (text, subject) =>
+  h("div", { class: "code" }, h("pre", {}, text), copyButton(text, subject, subject));
 
 /**
  * Draws the last `spanS` seconds before `endS`, with a dashed line at the limit.

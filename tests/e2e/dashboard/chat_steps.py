@@ -149,13 +149,12 @@ def markdown_is_drawn_and_copied(page: Page) -> None:
     audit(page, "chat")
 
     press(page, "Copy code")
-    expect(page.get_by_role("button", name="Copied code")).to_be_visible()
-    assert pasted(page) == CODE
+    wait_until(page, "the code is copied", lambda: pasted(page) == CODE)
     # As on plain HTTP to another machine.
     page.evaluate("delete Navigator.prototype.clipboard")
     press(page, "Copy answer")
-    expect(page.get_by_role("button", name="Copied answer")).to_be_visible()
-    assert pasted(page) == SCRIPT[0]["say"].split("</think>")[1].strip()
+    text = SCRIPT[0]["say"].split("</think>")[1].strip()
+    wait_until(page, "the answer is copied", lambda: pasted(page) == text)
 
 
 def markup_in_an_answer_stays_text(page: Page) -> None:

@@ -58,9 +58,15 @@ def open_page(browser: Browser, link: str) -> Page:
     return page
 
 
+def await_frame(page: Page) -> None:
+    page.evaluate("new Promise((done) => setTimeout(() => requestAnimationFrame(() => requestAnimationFrame(done))))")
+
+
 def show(page: Page, view: str) -> Locator:
     page.get_by_role("banner").get_by_role("link", name=view).press("Enter")
     expect(page).to_have_title(f"{view} · Pomona")
+    # Within one view the title stays, so it does not show that the view is drawn anew.
+    await_frame(page)
     return page.locator("main")
 
 
@@ -72,7 +78,7 @@ def set_look(page: Page, look: Look) -> None:
     width, scheme = look
     page.emulate_media(color_scheme=scheme)
     page.set_viewport_size({"width": width, "height": HEIGHT_PX})
-    page.evaluate("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))")
+    await_frame(page)
 
 
 def audit(page: Page, picture: str = "") -> None:

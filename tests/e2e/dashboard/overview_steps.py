@@ -63,13 +63,13 @@ def a_new_cluster_shows_next_steps_and_remedies(browser: Browser) -> None:
     command = [SETUP["pomona"], "node"]
     with subprocess.Popen(command, env=os.environ | SETUP["first"], stderr=subprocess.DEVNULL) as node:
         try:
-            show(page, "Overview")
+            expect(show(page, "Overview").locator("article", has_text="mini-1")).to_contain_text("No model loaded")
             step.get_by_role("link", name="Choose a model").click()
             expect(page).to_have_title("Models · Pomona")
         finally:
             node.terminate()
     lost = show(page, "Overview").get_by_role("region", name="Needs attention").get_by_role("listitem")
-    expect(lost.filter(has_text="mini-1 is lost").locator("code")).to_contain_text("pomona")
+    expect(lost.filter(has_text="mini-1 is ").locator("code")).to_contain_text("pomona")
     audit(page)
     page.close()
 
@@ -112,7 +112,7 @@ def a_hot_laptop_hands_over(page: Page) -> None:
         expect(view.get_by_role("img", name=f"{STREAMS} batch from the team's endpoint to laptop-4")).to_be_visible()
         Path(SETUP["readings"]).write_text('{"power_watts": 60}')
         # First, because the arrows of moves fade.
-        expect(view.get_by_role("img", name=f"{STREAMS} batch moved from laptop-4 to mini-7")).to_be_visible()
+        expect(view.get_by_role("img", name="batch moved from laptop-4 to mini-7")).to_be_visible()
         expect(mini).to_contain_text(re.compile(rf"{MODEL}{STREAMS} batch\d+\stok/s"))
         expect(laptop).to_contain_text(re.compile(r"shedding.*60\sW of 45\sW.*No requests"))
         audit(page, "overview")

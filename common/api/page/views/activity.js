@@ -1,6 +1,6 @@
 // Jobs, requests and events: the latest of each, or one section in full.
 
-import { may } from "../access.js";
+import { identity, may } from "../access.js";
 import { h } from "../dom.js";
 import { eventTable } from "./activity/events.js";
 import { jobTable } from "./activity/jobs.js";
@@ -21,7 +21,13 @@ const ROWS_IN_FULL = 100;
 const SECTIONS = [
   { path: "jobs", title: "Jobs", rows: 3, isOpen: () => may("GET", "batches"), render: jobTable },
   { path: "requests", title: "Requests", rows: 10, isOpen: () => true, render: requestTable },
-  { path: "events", title: "Events", rows: 10, isOpen: (at) => at.is_operator, render: (rows) => eventTable(rows) },
+  {
+    path: "events",
+    title: "Events",
+    rows: 10,
+    isOpen: (at) => at.is_operator && identity()?.role !== "rented",
+    render: (rows) => eventTable(rows),
+  },
 ];
 
 /** @type {View} */

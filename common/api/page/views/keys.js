@@ -26,7 +26,7 @@ export const keys = {
     // Each part has an element of its own, so that one that appears moves no form.
     return [
       dailyCharts(now_s),
-      [h("h2", {}, "API keys"), secret(), rotation(), keyTable(now_s)],
+      may("GET", "keys") && [h("h2", {}, "API keys"), secret(), rotation(), keyTable(now_s)],
       may("POST", "keys") && creation([...models, ...encoders]),
       may("GET", "usage") && h("div", { class: "month" }, month()),
       may("GET", "clouds") && clouds(),

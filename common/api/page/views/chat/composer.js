@@ -6,6 +6,8 @@ import { send } from "./answer.js";
 import { commit, modelOf } from "./conversation.js";
 import { attach, IMAGE_TYPES, visionWarning } from "./images.js";
 
+const COMPOSITION_KEY_CODE = 229;
+
 /** @import { Conversation, Settings } from "./conversation.js" */
 
 const MAX_SYSTEM_LENGTH = 500_000;
@@ -66,8 +68,11 @@ export function composer(conversation, models) {
 function messageField(conversation) {
   /** Enter sends, and Shift+Enter breaks the line. @param {Event} event */
   const onkeydown = (event) => {
-    const { key, shiftKey, isComposing } = /** @type {KeyboardEvent} */ (event);
-    if (key !== "Enter" || shiftKey || isComposing) return;
+    const { key, keyCode, shiftKey, isComposing } = /** @type {KeyboardEvent} */ (event);
+    // Safari marks the Enter that ends a composition only by its code.
+    if (key !== "Enter" || shiftKey || isComposing || keyCode === COMPOSITION_KEY_CODE) return;
+    // A phone's keyboard has no other way to break a line.
+    if (matchMedia("(pointer: coarse)").matches) return;
     event.preventDefault();
     fieldOf(event).form?.requestSubmit();
   };

@@ -1,7 +1,7 @@
 // Draws an answer's Markdown. Tags and attributes come from this file, never from the answer.
 
 import { h } from "../../dom.js";
-import { copyButton } from "./copy.js";
+import { copyButton } from "../../copy.js";
 import { parse } from "./parser.js";
 
 /** @import { Branch, Markdown } from "./parser.js" */

@@ -4,7 +4,7 @@ import { h } from "../../dom.js";
 import { count, latency, number, sentence } from "../../format.js";
 import { answerLast } from "./answer.js";
 import { modelOf } from "./conversation.js";
-import { copyButton } from "./copy.js";
+import { copyButton } from "../../copy.js";
 import { markdown } from "./markdown.js";
 
 /** @import { Answer, Conversation, Turn } from "./conversation.js" */

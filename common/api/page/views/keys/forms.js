@@ -95,8 +95,9 @@ async function rotate({ id }, hours) {
 /** @param {Key} key */
 function revoke({ id, name }) {
   // The latest listing serves, so that a revocation never waits for one.
-  const jobs = (poll("batches").value ?? []).filter((job) => job.has_key && job.owner === name);
-  const losses = jobs.map((job) => `\nBatch job ${job.id} (${job.status}) is deleted with its results.`).join("");
+  const jobs = poll("batches").value?.filter((job) => job.has_key && job.owner === name);
+  const losses = jobs?.map((job) => `\nBatch job ${job.id} (${job.status}) is deleted with its results.`).join("") ??
+    "\nIts batch jobs, if any, are deleted with their results.";
   if (!confirm(`Revoke ${name}? Clients that use it are refused from now on.${losses}`)) return;
   const forget = () => {
     if (issued?.id === id) issued = null;

@@ -11,14 +11,19 @@ export const tokens = (amount) => amount < 10_000 ? number(amount) : `${number(M
 
 /** The endpoint keeps its last pull for good, so a success is shown only by a page that started it or saw it run. */
 let isWatched = false;
+/** The outcome that the viewer has dismissed. */
+let dismissed = "";
 
 /** @param {string} model */
 export function start(model) {
   const started = request("POST", `page/pulls/${encodeURIComponent(model)}`);
+  dismissed = "";
   report(started.then(() => isWatched = true), "");
 }
 
-function dismiss() {
+/** @param {Pull} pull */
+function dismiss(pull) {
+  dismissed = JSON.stringify(pull);
   isWatched = false;
   changed();
 }
@@ -36,10 +41,10 @@ export const bar = (label, { done = 0, total }) =>
 export function pullState(pull, known) {
   isWatched ||= pull.is_running;
   // A failure also concerns a viewer who comes back later.
-  if (!isWatched && !pull.error) return null;
+  if (!isWatched && (!pull.error || dismissed === JSON.stringify(pull))) return null;
   const content = pull.is_running
     ? running(pull)
-    : [h("p", {}, outcome(pull, known)), !pull.error && button("Dismiss", dismiss)];
+    : [h("p", {}, outcome(pull, known)), button("Dismiss", () => dismiss(pull))];
   return h("div", { class: "pull", role: "group", "aria-label": "Pull" }, content);
 }
 

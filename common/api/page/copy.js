@@ -1,7 +1,7 @@
 // A button that copies a text, and says so itself.
 
-import { h } from "../../dom.js";
-import { changed } from "../../state.js";
+import { h } from "./dom.js";
+import { changed } from "./state.js";
 
 const FEEDBACK_MS = 2000;
 
@@ -32,7 +32,7 @@ const copy = (text) =>
 function copyBySelection(text) {
   const focused = document.activeElement;
   const field = Object.assign(document.createElement("textarea"), { value: text, readOnly: true });
-  field.className = "chat-clipboard";
+  field.className = "clipboard";
   document.body.append(field);
   field.select();
   const isCopied = document.execCommand("copy");
