@@ -45,12 +45,12 @@ async fn multi_source_fetch_yields_an_identical_model() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_source_is_dropped_and_another_completes() {
     let cluster = Cluster::new();
-    let (damaged, sound, to) = (cluster.site(1), cluster.site(2), cluster.site(3));
+    let (mut damaged, sound, to) = (cluster.site(1), cluster.site(2), cluster.site(3));
     let record = big_model(&damaged, 40 * MIB);
     big_model(&sound, 40 * MIB);
     damaged.has_scanned().await;
     sound.has_scanned().await;
-    damaged.damage();
+    damaged.damage().await;
     // Every attempt fetches something, or reports that no source is left: others are asked then.
     for attempt in 1.. {
         match get(&cluster, &to, &record, &[&damaged]).await {

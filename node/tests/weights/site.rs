@@ -45,8 +45,9 @@ impl Cluster {
         let endpoint = Endpoint::server(([127, 0, 0, 1], 0).into(), self.identity(id)).unwrap();
         let address = endpoint.local_address().unwrap();
         let mut tasks = JoinSet::new();
-        let stop = CancellationToken::new();
-        let store = Store::open(folder.path().to_owned(), &mut tasks, stop.clone());
+        let mut scans = JoinSet::new();
+        let stop_scans = CancellationToken::new();
+        let store = Store::open(folder.path().to_owned(), &mut scans, stop_scans.clone());
         let everybody: BTreeSet<NodeId> = (0..10).map(NodeId::from_bits).collect();
         let (members, reader) = watch::channel(Arc::new(everybody));
         let server = WeightsServer::new(
@@ -55,13 +56,15 @@ impl Cluster {
             TransferThrottle::new(|| false),
             reader,
         );
-        tasks.spawn(Arc::new(server).run(stop));
+        tasks.spawn(Arc::new(server).run(CancellationToken::new()));
         Site {
             folder,
             id,
             address,
             members,
             store,
+            scans,
+            stop_scans,
             _tasks: tasks,
         }
     }
@@ -73,6 +76,8 @@ pub(crate) struct Site {
     pub(crate) address: SocketAddr,
     pub(crate) members: watch::Sender<Arc<BTreeSet<NodeId>>>,
     store: Store,
+    scans: JoinSet<()>,
+    stop_scans: CancellationToken,
     _tasks: JoinSet<()>,
 }
 
@@ -106,8 +111,11 @@ impl Site {
         names.filter(|name| name != "org--big").collect()
     }
 
-    /// Changes a byte of its weights as a bad disk does: its modification time stays the same.
-    pub(crate) fn damage(&self) {
+    /// Changes a byte of its weights as a bad disk does, which its store does not notice.
+    pub(crate) async fn damage(&mut self) {
+        // Unlike a bad disk, a write changes the file's ctime, so the next scan would digest it anew.
+        self.stop_scans.cancel();
+        self.scans.join_next().await.unwrap().unwrap();
         let file = File::options()
             .write(true)
             .open(self.model().join("model-2.safetensors"))
