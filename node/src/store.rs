@@ -25,7 +25,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-pub use self::next_version::next_folder;
+pub use self::next_version::{is_being_promoted, next_folder};
 pub use self::record::recorded;
 use self::record::{MANIFEST, write_manifest};
 
@@ -59,30 +59,40 @@ struct Promotions {
     wake: Notify,
 }
 
+/// The sending ends of what a scan finds.
+#[derive(Debug, Clone, Default)]
+struct ScanResults {
+    models: watch::Sender<Arc<Vec<ModelRecord>>>,
+    versions: watch::Sender<Arc<Versions>>,
+    scanned: watch::Sender<bool>,
+}
+
+impl ScanResults {
+    fn publish(&self, found: Versions) {
+        let records = current_records(&found);
+        publish(&self.versions, found);
+        publish(&self.models, records);
+        self.scanned.send_replace(true);
+    }
+}
+
 impl Store {
     /// Follows a folder until the stop.
     pub fn open(folder: PathBuf, tasks: &mut JoinSet<()>, stopped: CancellationToken) -> Self {
-        let (publish_models, models) = watch::channel(Arc::new(Vec::<ModelRecord>::new()));
-        let (publish_versions, versions) = watch::channel(Arc::new(Versions::new()));
-        let (read_once, scanned) = watch::channel(false);
+        let results = ScanResults::default();
         let store = Self {
             folder: Arc::new(folder),
-            models,
-            versions,
+            models: results.models.subscribe(),
+            versions: results.versions.subscribe(),
             promotions: Arc::default(),
-            scanned,
+            scanned: results.scanned.subscribe(),
             manifests: Arc::default(),
         };
         let scanning = store.clone();
         tasks.spawn(async move {
             loop {
-                let store = scanning.clone();
-                if let Ok(found) = tokio::task::spawn_blocking(move || store.maintain()).await {
-                    let records = current_records(&found);
-                    publish(&publish_versions, found);
-                    publish(&publish_models, records);
-                    read_once.send_replace(true);
-                }
+                let (store, results) = (scanning.clone(), results.clone());
+                let _ = tokio::task::spawn_blocking(move || store.maintain(&results)).await;
                 tokio::select! {
                     () = tokio::time::sleep(RESCAN_INTERVAL) => {}
                     () = scanning.promotions.wake.notified() => {}
@@ -94,7 +104,7 @@ impl Store {
     }
 
     /// Promotes and expires next versions, and scans the folder.
-    fn maintain(&self) -> Versions {
+    fn maintain(&self, results: &ScanResults) {
         let known = self.versions.borrow().clone();
         let promoted = std::mem::take(&mut *self.promotions.requested.lock());
         for (name, versions) in known.iter() {
@@ -114,7 +124,13 @@ impl Store {
                 tracing::warn!(model = %name, %error, "cannot move or delete the model's next version");
             }
         }
-        rescan(&self.folder, &known)
+        results.publish(rescan(&self.folder, &known));
+        // Only now: `is_being_promoted` tells other processes by this folder that requests may get the old version.
+        for name in &promoted {
+            if let Err(error) = next_version::remove_replaced(&self.folder, name) {
+                tracing::warn!(model = %name, %error, "cannot delete the model's replaced version");
+            }
+        }
     }
 
     /// Has a model's next version replace the current one soon.
@@ -416,6 +432,30 @@ mod tests {
             (new, vec![old.digests], None)
         );
         assert_eq!(folder_of_name(models, &name.next_version()), current);
+        assert!(is_being_promoted(models, &name));
+        next_version::remove_replaced(models, &name).unwrap();
         assert_eq!(entries(models).unwrap().len(), 1);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_promotion_ends_on_disk_only_after_the_store_lists_the_new_version() {
+        let models = tempfile::tempdir().unwrap();
+        let (models, name) = (models.path(), "m".parse::<ModelName>().unwrap());
+        let next = next_folder(models, &name);
+        write_tiny_model(&models.join(name.as_folder()));
+        write_tiny_model(&next);
+        replace_weights(&next, true);
+        let mut tasks = JoinSet::new();
+        let store = Store::open(models.to_owned(), &mut tasks, CancellationToken::new());
+        store.scanned.clone().wait_for(|scanned| *scanned).await.unwrap();
+        let new = store.versions().borrow()[&name].next.clone().unwrap().record;
+
+        store.promote(&name);
+        let began = std::time::Instant::now();
+        while next.exists() || is_being_promoted(models, &name) {
+            assert!(began.elapsed() < Duration::from_secs(120), "no promotion");
+            std::thread::yield_now();
+        }
+        assert_eq!(**store.models().borrow(), [new]);
     }
 }

@@ -20,6 +20,21 @@ pub fn next_folder(models: &Path, name: &ModelName) -> PathBuf {
     models.join(name.next_version().as_folder())
 }
 
+/// Where the replaced version lies until the node's endpoint has switched.
+fn replaced_folder(models: &Path, name: &ModelName) -> PathBuf {
+    super::partial_folder(models, &name.next_version())
+}
+
+/// Whether the node may still answer with the old version, although the next one has left its folder.
+pub fn is_being_promoted(models: &Path, name: &ModelName) -> bool {
+    replaced_folder(models, name).exists()
+}
+
+pub(super) fn remove_replaced(models: &Path, name: &ModelName) -> Result<(), StoreError> {
+    let replaced = replaced_folder(models, name);
+    files::remove(&replaced).map_err(StoreError::io(&replaced))
+}
+
 /// Makes the next version the current one. After a crash in between only the next one is left, and is promoted again.
 pub(super) fn promote(models: &Path, name: &ModelName) -> Result<(), StoreError> {
     let (next_folder, place) = (next_folder(models, name), models.join(name.as_folder()));
@@ -32,14 +47,13 @@ pub(super) fn promote(models: &Path, name: &ModelName) -> Result<(), StoreError>
         let created_s = next.record.created_s;
         set_history(&next_folder, next, created_s, replaces)?;
     }
-    let discarded = super::partial_folder(models, &name.next_version());
-    files::remove(&discarded).map_err(StoreError::io(&discarded))?;
+    remove_replaced(models, name)?;
     if place.exists() {
-        fs::rename(&place, &discarded).map_err(StoreError::io(&place))?;
+        fs::rename(&place, replaced_folder(models, name)).map_err(StoreError::io(&place))?;
     }
     fs::rename(&next_folder, &place).map_err(StoreError::io(&place))?;
     tracing::info!(model = %name, "updated the model");
-    files::remove(&discarded).map_err(StoreError::io(&discarded))
+    Ok(())
 }
 
 pub(super) fn has_expired(folder: &Path, version: &ModelVersion) -> bool {

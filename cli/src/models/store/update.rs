@@ -10,7 +10,7 @@ use pomona_admin::operators::WHOAMI;
 use pomona_cluster_config::Config;
 use pomona_common::{ModelRecord, ModelTask};
 use pomona_node::pull::{Served, withdraw_next_version};
-use pomona_node::store::{next_folder, recorded, scan};
+use pomona_node::store::{is_being_promoted, next_folder, recorded, scan};
 
 use super::remote::{describe, follow};
 use super::{folder, wait_until};
@@ -92,7 +92,8 @@ pub(super) fn finish(
         bail!("{name} is not updated, and the old version keeps serving: {why}");
     }
     // A laptop that was not awaited follows by itself.
-    let _ = wait_until("", || Ok(!is_pending(config, new)));
+    let has_switched = || !is_pending(config, new) && !is_being_promoted(&folder(config), name);
+    let _ = wait_until("", || Ok(has_switched()));
     progress.inform(&format!(
         "{name} is updated. Its placement and aliases stay, and other copies follow."
     ));
