@@ -58,6 +58,10 @@ fn check(script: &Script<'_>, tool: &mut Command) -> anyhow::Result<()> {
 
 fn javascript(scripts: &[&Script<'_>]) -> anyhow::Result<()> {
     for script in scripts {
+        // `page::verify` checks these in one run.
+        if Path::new(script.path).starts_with(page::FOLDER) {
+            continue;
+        }
         check(script, page::deno()?.arg("lint"))?;
         if !script.is_test {
             check(script, page::deno()?.args(["check", "--check-js", "--no-lock"]))?;

@@ -8,6 +8,8 @@ use anyhow::bail;
 use crate::commands::{apt_install, exists, run};
 use crate::python;
 
+/// The page's folder, from the repository's root.
+pub(crate) const FOLDER: &str = "common/api/page";
 const BROWSERS: [&str; 3] = [
     "chromium",
     "google-chrome",
@@ -35,7 +37,7 @@ pub(crate) fn test_variables(browser: &str) -> anyhow::Result<Vec<(&'static str,
 pub(crate) fn verify() -> anyhow::Result<()> {
     run("deno", deno()?.args(["fmt", "--check"]))?;
     run("deno", deno()?.arg("lint"))?;
-    run("deno", deno()?.args(["check", "main.js"]))
+    run("deno", deno()?.args(["check", "."]))
 }
 
 pub(crate) fn format() -> anyhow::Result<()> {
@@ -45,7 +47,7 @@ pub(crate) fn format() -> anyhow::Result<()> {
 /// Deno, in the page's folder.
 pub(crate) fn deno() -> anyhow::Result<Command> {
     let mut deno = Command::new(python::install("deno")?.join("bin/deno"));
-    deno.current_dir(crate::root().join("common/api/page"))
+    deno.current_dir(crate::root().join(FOLDER))
         .env("DENO_DIR", crate::target().join("deno"))
         .env("DENO_NO_UPDATE_CHECK", "1");
     Ok(deno)
