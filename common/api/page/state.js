@@ -42,6 +42,15 @@ export const nameOf = (id) => macOf(id)?.name ?? state.endpoint?.names[id] ?? st
 /** @param {Readings | null} report @param {"running" | "waiting" | "tokens"} field */
 export const total = (report, field) => report?.classes.reduce((sum, of) => sum + of[field], 0) ?? 0;
 
+/** @param {Bucket} bucket */
+export const bucketTokens = (bucket) => bucket.prompt_tokens + bucket.completion_tokens;
+
+/** Null if no Mac measures its power. @param {Mac[]} macs */
+export function totalWatts(macs) {
+  const watts = macs.flatMap((mac) => mac.report?.watts ?? []);
+  return watts.length > 0 ? watts.reduce((a, b) => a + b) : null;
+}
+
 /** @param {PageEvent} event */
 export function receive({ endpoint, cluster }) {
   const before = new Map(state.macs.map((mac) => [mac.id, mac.report]));

@@ -4,6 +4,7 @@ import { identity, may } from "../access.js";
 import { h } from "../dom.js";
 import { count, duration, number, size } from "../format.js";
 import { addMac } from "../join.js";
+import { totalWatts } from "../state.js";
 import { visibleMacs, warnings } from "../status.js";
 import { badge, condition, empty, hint } from "../widgets.js";
 import { macPage, macTitle } from "./macs/page.js";
@@ -52,11 +53,11 @@ function listPage(isAdding, nowS) {
 /** @param {Mac[]} all */
 function summary(all) {
   const rented = all.filter((mac) => mac.role === "rented").length;
-  const watts = all.flatMap((mac) => mac.report?.watts ?? []);
+  const watts = totalWatts(all);
   return [
     count(all.length, "Mac"),
     rented > 0 && `${number(rented)} rented`,
-    watts.length > 0 && `${number(watts.reduce((a, b) => a + b), "W")} now`,
+    watts !== null && `${number(watts, "W")} now`,
   ].filter(Boolean).join(" · ");
 }
 

@@ -4,7 +4,7 @@ import { may } from "../../access.js";
 import { barChart } from "../../charts.js";
 import { h } from "../../dom.js";
 import { compact, energy, midnight, number, sentence } from "../../format.js";
-import { poll, SLOW_POLL_INTERVAL_MS } from "../../state.js";
+import { bucketTokens, poll, SLOW_POLL_INTERVAL_MS } from "../../state.js";
 import { gauge, hint, stat, table, withCode } from "../../widgets.js";
 import { keyName } from "./names.js";
 
@@ -43,7 +43,7 @@ export function dailyCharts(nowS) {
   return h(
     "section",
     { class: "grid", "aria-label": `The last ${DAYS} days` },
-    chart("Tokens", (bucket) => bucket.prompt_tokens + bucket.completion_tokens, compact, "accent"),
+    chart("Tokens", bucketTokens, compact, "accent"),
     chart("Requests", (bucket) => bucket.requests, compact, "interactive"),
     chart("Energy", (bucket) => bucket.joules, energy, "energy"),
   );

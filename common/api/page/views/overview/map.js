@@ -3,7 +3,7 @@
 import { may } from "../../access.js";
 import { h } from "../../dom.js";
 import { count, number } from "../../format.js";
-import { changed, nameOf, state, total } from "../../state.js";
+import { changed, nameOf, state, total, totalWatts } from "../../state.js";
 import { badge, condition, hint } from "../../widgets.js";
 import { macLink, memoryGauge, powerGauge } from "../macs/parts.js";
 import { arrows, column, heightOf, rowsOf, TEAM } from "./layout.js";
@@ -69,13 +69,13 @@ const linksAt = (nowS) => [
 function summary() {
   /** @param {(mac: Mac) => number} read */
   const sum = (read) => state.macs.reduce((sum, mac) => sum + read(mac), 0);
-  const isMeasured = state.macs.some((mac) => mac.report?.watts != null);
+  const watts = totalWatts(state.macs);
   return [
     count(state.macs.length, "Mac"),
     `${number(sum(running))} running`,
     `${number(sum((mac) => total(mac.report, "waiting")))} waiting`,
     number(sum((mac) => state.tokenRates.get(mac.id) ?? 0), "tok/s"),
-    ...isMeasured ? [number(sum((mac) => mac.report?.watts ?? 0), "W")] : [],
+    ...watts === null ? [] : [number(watts, "W")],
   ].join(" · ");
 }
 

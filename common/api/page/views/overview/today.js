@@ -3,14 +3,11 @@
 import { barChart, lineChart } from "../../charts.js";
 import { h } from "../../dom.js";
 import { compact, count, energy, latency, midnight } from "../../format.js";
-import { poll } from "../../state.js";
+import { bucketTokens, poll } from "../../state.js";
 import { stat } from "../../widgets.js";
 
 const STEP_S = 1800;
 const POLL_INTERVAL_MS = 10_000;
-
-/** @param {Bucket} bucket */
-const tokensOf = (bucket) => bucket.prompt_tokens + bucket.completion_tokens;
 
 /** @param {number} nowS */
 export function today(nowS) {
@@ -27,8 +24,8 @@ export function today(nowS) {
     });
   const cards = [
     [
-      stat("Tokens today", compact(tokensOf(total)), `in ${count(total.requests, "request")}`),
-      barChart("Tokens each half hour", series(tokensOf), { ...day, format: compact }),
+      stat("Tokens today", compact(bucketTokens(total)), `in ${count(total.requests, "request")}`),
+      barChart("Tokens each half hour", series(bucketTokens), { ...day, format: compact }),
     ],
     [
       stat("Time to first token", latency(total.ttft_p50_ms), `median; p95 ${latency(total.ttft_p95_ms)}`),
