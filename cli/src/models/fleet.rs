@@ -35,9 +35,13 @@ pub(crate) struct Member {
     pub(crate) measured: ModelSpeeds,
 }
 
-/// The GPU of a machine whose engine has not named its limit. Macs commonly allow three quarters of their memory.
-pub(crate) fn assumed_gpu(chip: &str, memory: u64) -> Option<GpuLimit> {
-    Tier::of(chip).map(|_| GpuLimit::Unified(memory / 4 * 3))
+/// The GPU of a machine, with the limit that its engine reports. Without one, a Mac is assumed to allow the common
+/// three quarters of its memory.
+pub(crate) fn gpu_of(chip: &str, memory: u64, limit: Option<u64>) -> Option<GpuLimit> {
+    match Tier::of(chip) {
+        Some(_) => Some(GpuLimit::Unified(limit.unwrap_or(memory / 4 * 3))),
+        None => limit.map(GpuLimit::Dedicated),
+    }
 }
 
 impl Group {
@@ -71,10 +75,8 @@ impl Group {
         let (chip, memory) = (&report.machine.chip, report.machine.memory_total.value()?.get());
         let capacity = node.capacity.as_deref();
         let gpu = match capacity.and_then(|capacity| capacity.gpu_limit) {
-            Some(bytes) if Tier::of(chip).is_some() => Some(GpuLimit::Unified(bytes)),
-            Some(bytes) => Some(GpuLimit::Dedicated(bytes)),
             None if report.dequantizes => None,
-            None => assumed_gpu(chip, memory).or(Some(GpuLimit::Unified(memory))),
+            limit => gpu_of(chip, memory, limit).or(Some(GpuLimit::Unified(memory))),
         };
         let is_automatic = capacity.is_some_and(|capacity| capacity.is_automatic);
         let hardware = Hardware {

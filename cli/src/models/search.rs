@@ -8,7 +8,6 @@ use std::time::Duration;
 use anyhow::ensure;
 use pomona_admin::status::{STATUS, Status};
 use pomona_cluster_config::Config;
-use pomona_common::machine::capacity::GpuLimit;
 use pomona_node::engine_check;
 
 use self::results::{Results, Scope};
@@ -64,11 +63,7 @@ fn this_machine(config: &Config) -> Option<Group> {
         let runtime = runtime::current_thread().ok()?;
         runtime.block_on(engine_check::info(&program)).ok()
     });
-    let gpu = match engine.and_then(|engine| engine.gpu_limit) {
-        Some(bytes) if cfg!(target_os = "macos") => Some(GpuLimit::Unified(bytes)),
-        Some(bytes) => Some(GpuLimit::Dedicated(bytes)),
-        None => fleet::assumed_gpu(&chip, memory),
-    };
+    let gpu = fleet::gpu_of(&chip, memory, engine.and_then(|engine| engine.gpu_limit));
     let hardware = Hardware {
         memory,
         gpu,
