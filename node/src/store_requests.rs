@@ -74,7 +74,8 @@ impl StoreRequests {
     }
 
     fn state(&self, model: &ModelName) -> StoreReply {
-        let Some(download) = self.downloads().get(model).cloned() else {
+        let download = self.downloads().get(model).cloned();
+        let Some(download) = download.filter(|download| !download.cancel.is_cancelled()) else {
             return StoreReply::Idle;
         };
         let is_running = download.is_running();
@@ -90,7 +91,12 @@ impl StoreRequests {
         self.check_writable()?;
         let mut downloads = self.downloads();
         if let Some(running) = downloads.get(&model).filter(|download| download.is_running()) {
-            return Ok(running.state.borrow().clone());
+            return match running.cancel.is_cancelled() {
+                true => {
+                    Err("a cancelled download of it has not ended yet: pull again in a minute".to_owned())
+                }
+                false => Ok(running.state.borrow().clone()),
+            };
         }
         let running = downloads.iter().filter(|(_, download)| download.is_running());
         let running: Vec<&str> = running.map(|(name, _)| name.as_str()).collect();
@@ -111,21 +117,26 @@ impl StoreRequests {
         let (sender, state) = watch::channel(started.clone());
         let cancel = self.stop.child_token();
         let (hub, puller) = (self.hub(token), self.puller.clone());
-        let (name, cancelled) = (model.clone(), cancel.clone());
+        let (name, cancelled, stop) = (model.clone(), cancel.clone(), self.stop.clone());
         let download = move || {
             let mut report = |Progress { file, done, total }| {
                 sender.send_replace(StoreReply::Pulling { file, done, total });
             };
             let pulled = hub.snapshot(&source).and_then(|snapshot| {
-                let snapshot = snapshot.cancelled_by(cancelled)?;
-                puller.pull(&snapshot, &name, &mut report)
+                let snapshot = snapshot.cancelled_by(cancelled.clone())?;
+                let pulled = puller.pull(&snapshot, &name, &mut report);
+                // A stalled connection outlasts the removal's wait. After a shutdown the files stay, to be resumed.
+                if cancelled.is_cancelled() && !stop.is_cancelled() {
+                    pull::remove_partial_downloads(&puller.models, &name)?;
+                }
+                pulled
             });
             let outcome = pulled.map_or_else(
                 |error| StoreReply::Failed(with_causes(&error)),
                 |_| StoreReply::Done,
             );
+            sender.send_replace(outcome.clone());
             tracing::info!(model = %name, ?outcome, "an operator's download ended");
-            sender.send_replace(outcome);
         };
         // Not on the runtime's pool, whose shutdown would wait for a stalled connection.
         let thread = std::thread::Builder::new()
@@ -161,7 +172,7 @@ impl StoreRequests {
 
     /// Replies `Idle` if nothing of the model was here.
     async fn remove(&self, model: ModelName) -> Result<StoreReply, String> {
-        let download = self.downloads().remove(&model);
+        let download = self.downloads().get(&model).cloned();
         let was_running = download.as_ref().is_some_and(Download::is_running);
         if let Some(mut download) = download {
             download.cancel.cancel();
@@ -170,7 +181,12 @@ impl StoreRequests {
         }
         let puller = self.puller.clone();
         let removed = tokio::task::spawn_blocking(move || -> Result<bool, PullError> {
-            let partial = pull::remove_partial_downloads(&puller.models, &model)?;
+            let is_stored = puller.models.join(model.as_folder()).exists();
+            let partial = match pull::remove_partial_downloads(&puller.models, &model) {
+                // The cancelled download deletes its folder when it ends.
+                Err(PullError::UnderWay(_)) if was_running && !is_stored => return Ok(true),
+                partial => partial?,
+            };
             Ok(pull::remove_stored(&puller.models, &model)? || partial.is_some())
         });
         match removed.await.map_err(|error| error.to_string())? {
@@ -249,6 +265,19 @@ mod tests {
         }
         let reply = requests.serve(pull_of("o/c", "o/c")).await;
         assert!(matches!(reply, StoreReply::Failed(why) if why.contains("o/a and o/b")));
+    }
+
+    #[tokio::test]
+    async fn a_pull_does_not_join_a_cancelled_download_that_is_stalled() {
+        let state = tempfile::tempdir().unwrap();
+        let (requests, _hub) = requests(state.path());
+        let model: ModelName = "o/a".parse().unwrap();
+        assert!(is_pulling(&requests.serve(pull_of("o/a", "o/a")).await));
+        let removed = requests.serve(StoreRequest::Remove(model.clone())).await;
+        assert_eq!(removed, StoreReply::Done);
+        assert_eq!(requests.state(&model), StoreReply::Idle);
+        let reply = requests.serve(pull_of("o/a", "o/a")).await;
+        assert!(matches!(reply, StoreReply::Failed(why) if why.contains("has not ended yet")));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! `pomona model search` with and without a hub, and the page's pulls to the machine that it names.
 
-use std::process::Stdio;
+use std::io::Write;
+use std::process::{Child, ChildStdin, Stdio};
 
 use pomona_tests::file_server::Hub;
 use pomona_tests::{Machine, SOON, eventually, free_port};
@@ -83,35 +84,90 @@ fn hits_have_a_size_and_a_verdict_and_the_hubs_text_cannot_steer_the_terminal() 
     assert!(out.contains("too large") && out.contains("cannot run"), "{out}");
 }
 
+/// Starts a coordinator without a node, and `mini` as the node that it pulls to.
+fn coordinator_of(mini: &mut Machine, hub: &Hub) -> Machine {
+    let mut coordinator = with_hub(&hub.url);
+    coordinator.start_coordinator();
+    eventually("it leads", SOON, || crate::coordinators::leads(&coordinator));
+    mini.join(
+        &coordinator,
+        &["token", "create", "--name", "mini-1", "--role", "rack"],
+    );
+    mini.start_node("echo");
+    eventually("the node is judged", SOON, || {
+        first_hit(&coordinator)["destination"] == "mini-1"
+    });
+    coordinator
+}
+
+fn first_hit(machine: &Machine) -> Value {
+    machine.json(&["model", "search", AT_HUB.rsplit('/').next().unwrap()])["models"][0].clone()
+}
+
+/// Starts a pull as the page does. It ends when its input is closed.
+fn start_pull(machine: &Machine) -> (Child, ChildStdin) {
+    let mut pull = machine.command(&["pull-for-page", AT_HUB]);
+    pull.stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let mut child = pull.spawn().unwrap();
+    let input = child.stdin.take().unwrap();
+    (child, input)
+}
+
+fn assert_pulls_to_mini(machine: &Machine) {
+    let (child, _open_input) = start_pull(machine);
+    let output = child.wait_with_output().unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let lines = String::from_utf8(output.stdout).unwrap();
+    let last: Value = serde_json::from_str(lines.lines().last().unwrap()).unwrap();
+    assert_eq!(last, json!({ "node": "mini-1", "stage": "ready" }));
+}
+
 #[test]
 fn the_page_of_a_bare_coordinator_pulls_to_a_node_also_if_that_has_no_hub() {
     let hub = Hub::with_model(AT_HUB);
     for (mut mini, copies_here) in [(with_hub(&hub.url), 0), (without_hub(), 1)] {
-        let mut coordinator = with_hub(&hub.url);
-        coordinator.start_coordinator();
-        eventually("it leads", SOON, || crate::coordinators::leads(&coordinator));
-        mini.join(
-            &coordinator,
-            &["token", "create", "--name", "mini-1", "--role", "rack"],
-        );
-        mini.start_node("echo");
-        let found = || coordinator.json(&["model", "search", AT_HUB.rsplit('/').next().unwrap()]);
-        eventually("the node is judged", SOON, || {
-            found()["models"][0]["destination"] == "mini-1"
-        });
-
-        let mut pull = coordinator.command(&["pull-for-page", AT_HUB]);
-        let mut child = pull.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let _open_input = child.stdin.take();
-        let output = child.wait_with_output().unwrap();
-        let lines = String::from_utf8(output.stdout).unwrap();
-        let last: Value = serde_json::from_str(lines.lines().last().unwrap()).unwrap();
-        assert_eq!(last, json!({ "node": "mini-1", "stage": "ready" }));
-        assert!(output.status.success());
+        let coordinator = coordinator_of(&mut mini, &hub);
+        assert_pulls_to_mini(&coordinator);
         assert_eq!(
             coordinator.json(&["model", "list"]).as_array().unwrap().len(),
             copies_here
         );
-        assert_eq!(found()["models"][0]["in_cluster"], true);
+        assert_eq!(first_hit(&coordinator)["in_cluster"], true);
     }
+}
+
+#[test]
+fn cancelling_a_stalled_pull_on_another_node_deletes_its_partial_download() {
+    let hub = Hub::with_model(AT_HUB);
+    let mut mini = with_hub(&hub.url);
+    let coordinator = coordinator_of(&mut mini, &hub);
+    let held_at = hub.hold_weights(AT_HUB);
+    let (child, mut input) = start_pull(&coordinator);
+    let partial = mini.path("node/models/team--small.partial");
+    eventually("the node has all that the hub sends", SOON, || {
+        let weights = partial.join("model.safetensors").metadata();
+        weights.is_ok_and(|weights| weights.len() == held_at)
+    });
+
+    input.write_all(b"\n").unwrap();
+    let output = child.wait_with_output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        !output.status.success() && !errors.contains("error: "),
+        "{errors}"
+    );
+
+    hub.release_weights();
+    eventually("the download ends", SOON, || {
+        mini.log().contains("download ended")
+    });
+    eventually("the partial download is deleted", SOON, || !partial.exists());
+    assert!(!mini.path("node/models/team--small").exists());
+    assert_pulls_to_mini(&coordinator);
 }

@@ -10,13 +10,15 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::{MODEL, Machine};
+use crate::{MODEL, Machine, SOON, eventually};
 
 /// The first argument of a test program that is to [`run`] a server.
 pub const ARGUMENT: &str = "serve-files";
 const MAX_REQUESTS: usize = 1000;
 /// In a hub's folder: the entries of its search, one a line.
 const SEARCH_INDEX: &str = "search.jsonl";
+/// While a folder has this file, weights stop half-way.
+const HOLD: &str = "hold";
 
 /// Returns the base URL.
 pub fn serve(folder: &Path) -> String {
@@ -63,6 +65,13 @@ fn answer(mut client: &TcpStream, folder: &Path) -> io::Result<()> {
         client,
         "HTTP/1.1 {status} -\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n"
     )?;
+    let hold = folder.join(HOLD);
+    if path.ends_with(".safetensors") && hold.exists() {
+        // A client that only reads the header disconnects here, and is not held.
+        client.write_all(&body[..length / 2])?;
+        eventually("the weights are released", SOON, || !hold.exists());
+        return client.write_all(&body[length / 2..]);
+    }
     let is_cut = path.starts_with("/cut") && length > 1000;
     client.write_all(&body[..if is_cut { length / 2 } else { length }])
 }
@@ -111,6 +120,19 @@ impl Hub {
         };
         hub.list(name, "mlx");
         hub
+    }
+
+    /// Stops downloads of weights half-way, and returns how many bytes of this model's arrive. The hub answers no other
+    /// request while it holds one.
+    pub fn hold_weights(&self, name: &str) -> u64 {
+        let folder = self.folder.path();
+        fs::write(folder.join(HOLD), "").expect("a file");
+        let weights = folder.join(name).join("resolve/main/model.safetensors");
+        fs::metadata(weights).expect("weights").len() / 2
+    }
+
+    pub fn release_weights(&self) {
+        fs::remove_file(self.folder.path().join(HOLD)).expect("held weights");
     }
 
     /// Adds a model of which only the configuration can be downloaded.

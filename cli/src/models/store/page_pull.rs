@@ -102,11 +102,10 @@ fn end_with_input(config: Config, model: ModelName, downloader: Downloader) {
     std::thread::spawn(move || {
         let is_cancelled = std::io::stdin().read_exact(&mut [0]).is_ok();
         let mut downloader = downloader.lock();
-        if let Some(node) = downloader.take().filter(|_| is_cancelled) {
-            let scope = RemovalScope::Nodes(vec![node]);
-            if let Err(error) = admin::call(&config, &api::REMOVE_COPIES, [&model], &scope) {
-                tables::complain(&error.context("the download could not be stopped"));
-            }
+        if let Some(node) = downloader.take().filter(|_| is_cancelled)
+            && let Err(error) = cancel_download(&config, &model, node)
+        {
+            tables::complain(&error.context("the download could not be stopped"));
         }
         #[expect(
             clippy::exit,
@@ -115,6 +114,15 @@ fn end_with_input(config: Config, model: ModelName, downloader: Downloader) {
         )]
         std::process::exit(1);
     });
+}
+
+fn cancel_download(config: &Config, model: &ModelName, node: String) -> anyhow::Result<()> {
+    let scope = RemovalScope::Nodes(vec![node]);
+    let removal: api::Removal = admin::call(config, &api::REMOVE_COPIES, [model], &scope)?;
+    match removal.failed.first() {
+        Some(problem) => bail!("{}: {}", problem.node, problem.reason),
+        None => Ok(()),
+    }
 }
 
 /// Returns `None` if the model belongs on this machine, fits none, or is an update, which only this machine can offer.
