@@ -67,6 +67,7 @@ fn update_from(released: &Path) -> Value {
             }
             if nth < 2 && released != programs() {
                 refuses_multi_use_tokens(&coordinators[nth]);
+                refuses_stop(&coordinators, nth);
             }
             if nth < 2 && lacks_batches(released) {
                 refuses_batches(&coordinators[nth]);
@@ -100,6 +101,7 @@ fn update_from(released: &Path) -> Value {
     });
     keeps_what_was_stored(&coordinators, &key);
     runs_a_batch(&nodes[0], &key);
+    stops_until_a_request(&coordinators[0], entry);
     let silence = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
     let silence = silence.map(|answer| answer.longest_silence.as_secs_f64());
     json!({
@@ -118,6 +120,25 @@ fn lacks_batches(released: &Path) -> bool {
 fn refuses_multi_use_tokens(coordinator: &Machine) {
     let (ok, _, errors) = coordinator.pomona(&["token", "create", "--uses", "2"]);
     assert!(!ok && errors.contains("older"), "{errors}");
+}
+
+/// At the updated coordinator `nth`, while another one is not.
+fn refuses_stop(coordinators: &[Machine], nth: usize) {
+    let (ok, _, errors) = coordinators[nth].pomona(&["stop", MODEL, "--all"]);
+    assert!(!ok && errors.contains("older program"), "{errors}");
+    for machine in coordinators {
+        eventually("the coordinators stay whole", SOON, || is_whole(machine, 3));
+    }
+    eventually("the model stays loaded", SOON, || {
+        holders(&coordinators[0], MODEL) == 3
+    });
+}
+
+fn stops_until_a_request(coordinator: &Machine, entry: u16) {
+    coordinator.json(&["stop", MODEL, "--all"]);
+    eventually("the model is unloaded", SOON, || holders(coordinator, MODEL) == 0);
+    let answer = ask(entry, 1).expect("an answer");
+    assert!(answer.done && answer.error.is_none(), "{:?}", answer.error);
 }
 
 /// At an updated coordinator, while another one is not.
