@@ -13,6 +13,8 @@ use crate::terminal::tables;
 
 const NO_COORDINATOR: &str = "this machine has no coordinator, and nodes need no open port: run `pomona listen` on the coordinator's machine";
 const NODE_TLS: &str = "this machine has no coordinator: for TLS at its node's endpoint, run `pomona config set tls.issuer cluster`, and restart";
+const NO_ADDRESS: &str =
+    "This machine has no network address, so no other can reach it yet: connect it to a network";
 const NODE_RESTART: &str = "The node's endpoint serves plain HTTP from its next start.";
 
 pub(crate) fn run(config: &Config, options: &Listen, json: bool) -> anyhow::Result<()> {
@@ -133,7 +135,22 @@ fn outcome(config: &Config, request: ListenRequest, address: Option<SocketAddr>)
         Some(TlsSource::Files { .. }) => "Plain HTTP works only on this machine.",
         None => "Traffic is not encrypted: `pomona listen --http --tls` turns TLS on.",
     };
+    describe(request, address, scheme, encryption)
+}
+
+/// An open port has a loopback `address` if the coordinator found no other.
+fn describe(request: ListenRequest, address: SocketAddr, scheme: &str, encryption: &str) -> String {
+    let (port, is_offline) = (address.port(), address.ip().is_loopback());
     match (request.listener, request.network) {
+        (Listener::Quic, true) if is_offline => format!(
+            "UDP port {port} is open, also after a restart. `pomona listen --off` undoes it.\n\
+             {NO_ADDRESS}, then run `pomona listen` again to see the address."
+        ),
+        (Listener::Http, true) if is_offline => format!(
+            "TCP port {port} is open, also after a restart. `pomona listen --http --off` undoes it.\n\
+             {NO_ADDRESS}, then run `pomona listen --http` again to see the address.\n\
+             Every request needs an API key now. {encryption}"
+        ),
         (Listener::Quic, true) => format!(
             "Machines join at {address} (UDP), also after a restart. `pomona listen --off` undoes it."
         ),
@@ -145,5 +162,30 @@ fn outcome(config: &Config, request: ListenRequest, address: Option<SocketAddr>)
             format!("The coordinator listens on {address}. Other machines cannot connect.")
         }
         (Listener::Http, false) => format!("Only this machine reaches http://{address}/v1."),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_machines_are_never_sent_to_loopback() {
+        for listener in [Listener::Quic, Listener::Http] {
+            let request = ListenRequest {
+                listener,
+                network: true,
+                tls: None,
+            };
+            for (address, is_reachable) in [
+                ("192.168.1.20:4242", true),
+                ("127.0.0.1:4242", false),
+                ("[::1]:4242", false),
+            ] {
+                let text = describe(request, address.parse().unwrap(), "http", "");
+                assert_eq!(text.contains(address), is_reachable, "{text}");
+                assert_eq!(text.contains(NO_ADDRESS), !is_reachable, "{text}");
+            }
+        }
     }
 }
