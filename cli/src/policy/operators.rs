@@ -73,17 +73,43 @@ fn show(list: &OperatorList) {
 }
 
 fn describe(identity: &Identity) -> String {
-    let permissions = match identity.role {
+    format!("{}\n{}", identity.name, permissions(identity.role))
+}
+
+fn permissions(role: Role) -> &'static str {
+    match role {
         Role::Local => "This machine runs a coordinator, so every command works here.",
         Role::Operator => {
-            "This machine has an operator grant. Only backups and adding coordinators need a coordinator's machine."
+            "This machine has an operator grant. Only `pomona backup`, `pomona coordinator add` and `pomona listen` \
+             need a coordinator's machine."
         }
         Role::Node => {
-            "This machine has no operator grant. It may view the cluster, set its own power budget and drain itself."
+            "This machine has no operator grant. It may view nodes, models and settings, set its own power budget, \
+             copy, prune and stop models on itself, drain itself and leave."
         }
         Role::Rented => {
-            "This machine is rented. It may see its own state, set its own power budget and drain itself."
+            "This machine is rented. It may see its own state, set its own power budget, copy, prune and stop \
+             models on itself, drain itself and leave."
         }
-    };
-    format!("{}\n{permissions}", identity.name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pomona_admin::status::OWN_STATUS;
+
+    use super::*;
+
+    #[test]
+    fn an_operator_is_told_every_command_that_the_grant_does_not_cover() {
+        // A node answers `OWN_STATUS` itself.
+        let refused = pomona_admin::routes()
+            .filter(|route| !Role::Operator.allows(route.access) && route.path != OWN_STATUS.route.path);
+        let commands = Vec::from_iter(refused.map(|route| route.path.trim_start_matches("/admin/v1/")));
+        assert!(!commands.is_empty());
+        for command in commands {
+            let named = format!("`pomona {command}`");
+            assert!(permissions(Role::Operator).contains(&named), "{named}");
+        }
+    }
 }
