@@ -208,19 +208,24 @@ pub(crate) fn set_private(config: &Config, model: &str, private: bool) -> anyhow
     Ok(())
 }
 
-/// Names the rented Macs that store a private model.
+/// Says what becomes of a private model's copies on rented Macs. `holders` are the connected nodes that store it.
 fn rented_copies<'a>(
     model: &str,
     holders: &[String],
     nodes: impl IntoIterator<Item = (&'a str, MachineRole)>,
 ) -> Vec<String> {
-    nodes
+    let (rented, own): (Vec<_>, Vec<_>) = nodes
         .into_iter()
-        .filter(|(name, role)| *role == MachineRole::Rented && holders.iter().any(|holder| holder == name))
-        .map(|(name, _)| {
-            format!("{name} is rented and still stores its weights. They are deleted once a connected machine of yours stores {model}.")
-        })
-        .collect()
+        .filter(|(name, _)| holders.iter().any(|holder| holder == name))
+        .partition(|(_, role)| *role == MachineRole::Rented);
+    let note = |name: &str| match own.is_empty() {
+        true => format!(
+            "{name} is rented and keeps its copy, which answers nothing, until a connected machine of yours \
+             stores one: run `pomona pull {model}` there."
+        ),
+        false => format!("{name} is rented and now deletes its copy, unless its version is before 0.3.0."),
+    };
+    rented.into_iter().map(|(name, _)| note(name)).collect()
 }
 
 /// Runs `pomona gates forgive`.
@@ -280,6 +285,12 @@ mod tests {
         ];
         let notes = rented_copies("coder", &["rack".into(), "mini-9".into()], nodes);
         assert_eq!(notes.len(), 1, "{notes:?}");
-        assert!(notes[0].starts_with("mini-9 is rented"));
+        assert!(
+            notes[0].starts_with("mini-9 is rented and now deletes"),
+            "{notes:?}"
+        );
+        let notes = rented_copies("coder", &["mini-8".into(), "mini-9".into()], nodes);
+        assert_eq!(notes.len(), 2, "{notes:?}");
+        assert!(notes[0].starts_with("mini-8 is rented and keeps"), "{notes:?}");
     }
 }
