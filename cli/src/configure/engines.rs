@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use self::inspect::{Limits, SLOTS_MAX, candidates, inspect, limits};
 use crate::arguments::EngineCommand;
+use crate::host::settings::Settings;
 use crate::terminal::{format, tables};
 
 pub(crate) fn run(config: &Config, command: &EngineCommand, json: bool) -> anyhow::Result<()> {
@@ -76,7 +77,9 @@ pub(crate) fn run(config: &Config, command: &EngineCommand, json: bool) -> anyho
                 record["context_from"] = limits.context_from.into();
                 tables::print_json(&record);
             } else {
-                say_adopted(&server.name, &adopted, &limits);
+                let has_running_node = Settings::of_running(&config.state, "node").is_some();
+                tables::say(&describe_adoption(&server.name, &adopted.url, has_running_node));
+                tables::say(&describe_limits(&limits, adopted.is_ollama));
             }
             Ok(())
         }
@@ -180,22 +183,29 @@ fn memory(port: u16) -> Memory {
     Memory { of_server, total }
 }
 
-fn say_adopted(name: &ModelName, adopted: &Adopted, limits: &Limits) {
-    tables::say(&format!(
-        "`{name}` is answered by {} from now on, as soon as a node runs here. `pomona engine release` undoes it.",
-        adopted.url
-    ));
-    let origin = match limits.context_from {
-        "guess" => "That context is a guess, since the server reports none: adopt it again with --context.",
-        _ if adopted.is_ollama => {
-            "For a longer context, start Ollama with OLLAMA_CONTEXT_LENGTH and adopt it again."
+fn describe_adoption(name: &ModelName, url: &str, has_running_node: bool) -> String {
+    let when = match has_running_node {
+        true => "from now on",
+        false => "once a node runs here",
+    };
+    format!(
+        "`{name}` is answered by {url} {when}. The node's own engine and its models are off until `pomona engine release`."
+    )
+}
+
+fn describe_limits(limits: &Limits, is_ollama: bool) -> String {
+    let advice = match limits.context_from {
+        "guess" => {
+            "That context is a guess, since the server reports none: repeat this command with --context."
         }
+        "option" => "That context comes from --context: repeat this command to change it.",
+        _ if is_ollama => "For a longer context, start Ollama with OLLAMA_CONTEXT_LENGTH and adopt it again.",
         _ => "After changing these at the server, adopt it again.",
     };
-    tables::say(&format!(
-        "Context: {} tokens. Slots: {}. {origin}",
+    format!(
+        "Context: {} tokens. Slots: {}. {advice}",
         limits.context, limits.slots
-    ));
+    )
 }
 
 /// Fails unless the server leaves the system enough memory.
@@ -302,6 +312,35 @@ mod tests {
         let stored = "http://127.0.0.1:4242";
         assert!(is_same_server(stored, "http://127.0.0.1:4242/v1"));
         assert!(!is_same_server(stored, "http://127.0.0.1:4243"));
+    }
+
+    #[test]
+    fn adoption_waits_for_a_node_only_if_none_runs() {
+        let name: ModelName = "large".parse().unwrap();
+        for has_running_node in [true, false] {
+            let text = describe_adoption(&name, "http://127.0.0.1:4242/v1", has_running_node);
+            assert_eq!(text.contains("from now on"), has_running_node, "{text}");
+            assert_eq!(text.contains("a node runs"), !has_running_node, "{text}");
+        }
+    }
+
+    #[test]
+    fn the_advice_on_the_context_names_where_it_is_set() {
+        for (context_from, is_ollama, expected) in [
+            ("guess", false, "is a guess"),
+            ("option", false, "from --context"),
+            ("option", true, "from --context"),
+            ("server", true, "OLLAMA_CONTEXT_LENGTH"),
+            ("server", false, "at the server"),
+        ] {
+            let limits = Limits {
+                context: 8192,
+                context_from,
+                slots: 2,
+            };
+            let text = describe_limits(&limits, is_ollama);
+            assert!(text.contains(expected), "{text}");
+        }
     }
 
     #[test]
