@@ -409,10 +409,13 @@ fn unused_path(folder: &Path, input: &str) -> PathBuf {
 }
 
 fn summary(status: &str, written: &Written, path: &Path) -> String {
+    let target = match path == Path::new("-") {
+        true => "standard output".to_owned(),
+        false => path.display().to_string(),
+    };
     let mut lines = vec![format!(
-        "Wrote {} to {}. Job {status}.",
-        counted(written.rows, "row"),
-        path.display()
+        "Wrote {} to {target}. Job {status}.",
+        counted(written.rows, "row")
     )];
     if let Some(first) = &written.first_error {
         lines.push(format!(

@@ -317,3 +317,17 @@ fn default_output_is_a_new_file_in_the_folder() {
         File::create_new(path).unwrap();
     }
 }
+
+#[test]
+fn the_summary_names_the_file_or_standard_output() {
+    let written = Written {
+        rows: 3,
+        ..Written::default()
+    };
+    for (out, target) in [("-", "standard output"), ("a.csv", "a.csv")] {
+        assert_eq!(
+            summary("completed", &written, Path::new(out)),
+            format!("Wrote 3 rows to {target}. Job completed.")
+        );
+    }
+}
