@@ -18,8 +18,8 @@ use super::{Admin, AdminCaller, AdminError, Routes, bad_request, conflict, curre
 use crate::connected::Connected;
 
 const MAX_REPLY_BYTES: usize = 16 << 10;
-/// Nodes scan their store every two seconds.
-const RESCAN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Nodes scan their store every two seconds, and later on a busy machine.
+const RESCAN_TIMEOUT: Duration = Duration::from_secs(10);
 const RESCAN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time for a node's new store to reach the leader, which would otherwise add the model again.
 const LEADER_LAG: Duration = Duration::from_millis(500);

@@ -9,13 +9,15 @@ use pomona_cluster_config::Config;
 use pomona_common::ModelName;
 use pomona_node::pull::{self, HubSource};
 
-use super::{default_name, folder, hub};
+use super::{default_name, folder, hub, wait_until};
 use crate::arguments::RemoveArguments;
 use crate::client::admin;
 use crate::terminal::{format, tables};
 
 /// Nodes scan their store every two seconds; until then the cluster counts a deleted copy.
-const RESCAN_TIME: Duration = Duration::from_millis(2500);
+const RESCAN_TIME: Duration = Duration::from_secs(2);
+/// Time for a node's new store to reach the leader, which would otherwise add the model again.
+const LEADER_LAG: Duration = Duration::from_millis(500);
 
 /// The stored name that a text means. A revision is allowed only for a partial download.
 pub(super) fn stored_name(text: &str, is_partial: bool) -> anyhow::Result<ModelName> {
@@ -102,7 +104,7 @@ fn remove_here(config: &Config, name: &ModelName) -> anyhow::Result<()> {
     // A frozen coordinator is found before the wait, and not after it.
     let before = admin::call(config, &api::COPIES, [name], &());
     if before.err().and_then(|error| admin::code(&error)) != Some(ErrorCode::Unreachable) {
-        std::thread::sleep(RESCAN_TIME);
+        wait_for_rescan(config, name);
     }
     match admin::call(config, &api::COPIES, [name], &()) {
         Ok(mut copies) => {
@@ -121,6 +123,27 @@ fn remove_here(config: &Config, name: &ModelName) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Waits until the cluster no longer counts this machine's deleted copy. On a busy machine a scan comes late.
+fn wait_for_rescan(config: &Config, name: &ModelName) {
+    // A scan from just before the deletion may not be reported yet.
+    std::thread::sleep(RESCAN_TIME);
+    if let Some(own) = own_name(config) {
+        let _ = wait_until("", || {
+            let is_copied_back = folder(config).join(name.as_folder()).exists();
+            let copies = admin::call(config, &api::COPIES, [name], &())?;
+            Ok(is_copied_back || !copies.nodes.contains(&own))
+        });
+    }
+    std::thread::sleep(LEADER_LAG);
+}
+
+fn own_name(config: &Config) -> Option<String> {
+    let id = admin::own_node(config).ok()?;
+    let nodes = admin::status(config).ok()?.nodes;
+    let own = nodes.into_iter().find(|node| node.id.to_string() == id)?;
+    Some(own.name)
 }
 
 /// Removes what is left of a model that this machine does not store: a partial download, or the catalogue's entry.
