@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pomona_common::{ClusterId, ModelRecord, NodeId};
+use pomona_common::{ClusterId, ModelName, ModelRecord, NodeId};
 use pomona_link::{Authority, Endpoint, Identity, Role, TransferThrottle};
-use pomona_node::store::{Store, write_record};
+use pomona_node::store::{Store, partial_folder, write_record};
 use pomona_node::weights::WeightsServer;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -129,7 +129,9 @@ impl Site {
 /// The tiny model with a second shard of `bytes` that look random.
 pub(crate) fn big_model(site: &Site, bytes: usize) -> ModelRecord {
     let tiny = Path::new(env!("CARGO_MANIFEST_DIR")).join("engine/tests/tiny/q4");
-    let folder = site.model();
+    let name: ModelName = MODEL.parse().unwrap();
+    // As in a pull: a scan would otherwise record a model that is half written.
+    let folder = partial_folder(site.models(), &name);
     fs::create_dir_all(&folder).unwrap();
     fs::copy(tiny.join("config.json"), folder.join("config.json")).unwrap();
     fs::copy(tiny.join("model.safetensors"), folder.join("model-1.safetensors")).unwrap();
@@ -152,5 +154,7 @@ pub(crate) fn big_model(site: &Site, bytes: usize) -> ModelRecord {
     }
     out.flush().unwrap();
     drop(out);
-    write_record(&folder, MODEL.parse().unwrap(), &mut |_| ()).unwrap()
+    let record = write_record(&folder, name, &mut |_| ()).unwrap();
+    fs::rename(&folder, site.model()).unwrap();
+    record
 }
