@@ -5,7 +5,7 @@ use std::time::Duration;
 use pomona_tests::model_folder;
 
 use crate::expected::Expected;
-use crate::failure::{Outcome, fail};
+use crate::failure::{Outcome, fail, wait_for};
 use crate::step::{Kind, MODELS, Step, key_name, machine_name};
 use crate::world::World;
 use crate::{chats, checks, jobs, refusals};
@@ -187,13 +187,16 @@ fn signal(world: &mut World, expected: &Expected, step: &Step) {
 }
 
 fn cancel(world: &mut World, expected: &Expected, step: &Step) -> Outcome {
-    let listed = world.run(step.at, "--json batch list --all")?;
-    for &job in expected.jobs.keys() {
-        if !listed.contains(world.job_ids[job].as_str()) {
-            let detail = format!("{} is not in {listed}", world.job_ids[job]);
-            return fail("an operator lists every job", detail);
+    // The list comes from one coordinator's state, which may lag behind the leader's.
+    wait_for("an operator lists every job", || {
+        let listed = world.query(step.at, "batch list --all")?.to_string();
+        for &job in expected.jobs.keys() {
+            if !listed.contains(world.job_ids[job].as_str()) {
+                return Err(format!("{} is not in {listed}", world.job_ids[job]));
+            }
         }
-    }
+        Ok(())
+    })?;
     let line = format!("batch cancel {}", world.job_ids[step.subject]);
     let ended = world.try_run(step.at, &line)?;
     if ended.status != Some(0) && !ended.errors.contains("has ended") {
