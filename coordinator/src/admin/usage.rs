@@ -1,7 +1,7 @@
 //! Usage of the whole cluster: a month for `pomona report`, and the present for the page.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use pomona_admin::usage::{self as api, CurrentUsage};
 use pomona_clocks::wall_s;
@@ -14,11 +14,29 @@ use crate::gather::facts;
 /// The page's summary lasts this many times as long as it took, which bounds its share of a core.
 const CACHE_FACTOR: u32 = 200;
 
-/// Totals by key, and when they expire.
-type Cache = Arc<Mutex<(Vec<Totals>, Option<Instant>)>>;
+/// This month's totals by key.
+#[derive(Default)]
+struct Cache {
+    totals: Vec<Totals>,
+    expires: Option<Instant>,
+    last_duration: Duration,
+}
+
+impl Cache {
+    fn is_expired(&self, now: Instant) -> bool {
+        self.expires <= Some(now)
+    }
+
+    /// The faster of the last two summaries counts, or one stall of 5 s would freeze the totals for 17 minutes.
+    fn renew(&mut self, totals: Vec<Totals>, began: Instant, duration: Duration) {
+        self.totals = totals;
+        self.expires = Some(began + duration.min(self.last_duration) * CACHE_FACTOR);
+        self.last_duration = duration;
+    }
+}
 
 pub(super) fn routes() -> Routes {
-    let cache = Cache::default();
+    let cache = Arc::<Mutex<Cache>>::default();
     let index = Arc::<Mutex<SeriesIndex>>::default();
     Routes::new()
         .add(&api::CURRENT, move |admin, [], ()| present(admin, cache.clone()))
@@ -40,15 +58,15 @@ async fn month(admin: AdminCaller, [month]: [String; 1], (): ()) -> Result<Summa
     Ok(summary)
 }
 
-async fn present(admin: AdminCaller, cache: Cache) -> Result<CurrentUsage, AdminError> {
-    let (totals, expires) = &mut *cache.lock().await;
+async fn present(admin: AdminCaller, cache: Arc<Mutex<Cache>>) -> Result<CurrentUsage, AdminError> {
+    let mut cache = cache.lock().await;
     let began = Instant::now();
-    if *expires <= Some(began) {
-        *totals = summarise(&admin, Month::of(wall_s())).await?.keys;
-        *expires = Some(began + began.elapsed() * CACHE_FACTOR);
+    if cache.is_expired(began) {
+        let totals = summarise(&admin, Month::of(wall_s())).await?.keys;
+        cache.renew(totals, began, began.elapsed());
     }
     Ok(CurrentUsage {
-        month: totals.clone(),
+        month: cache.totals.clone(),
         latest: admin.peers.ledger().latest(),
     })
 }
@@ -92,4 +110,21 @@ async fn summarise(admin: &Admin, month: Month) -> Result<Summary, AdminError> {
         .ledger()
         .call(move |ledger| ledger.summary(month, facts, prices, wall_s()));
     summary.await.map_err(unavailable)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_repeated_slow_summaries_are_cached_for_long() {
+        let (mut cache, began) = (Cache::default(), Instant::now());
+        assert!(cache.is_expired(began));
+        for (duration_ms, lifetime_s) in [(5000, 0), (10, 2), (5000, 2), (5000, 1000), (10, 2)] {
+            cache.renew(Vec::new(), began, Duration::from_millis(duration_ms));
+            let end = began + Duration::from_secs(lifetime_s);
+            assert_eq!(cache.expires, Some(end));
+            assert_eq!(cache.is_expired(began), lifetime_s == 0);
+        }
+    }
 }
