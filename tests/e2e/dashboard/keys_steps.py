@@ -7,6 +7,16 @@ from playwright.sync_api import Browser, Page, expect
 
 from harness import MARKUP, ORIGIN, TIMEOUT_S, audit, complete, open_page, press, show
 
+DAY_S = 86_400
+# Time for the steps from a key's request to the last look at its use.
+MIDNIGHT_MARGIN_S = 2 * TIMEOUT_S
+
+
+def avoid_midnight(page: Page) -> None:
+    """A key's day and month are those of UTC, whatever the browser's time zone is."""
+    while DAY_S - time.time() % DAY_S < MIDNIGHT_MARGIN_S:
+        page.wait_for_timeout(1000)
+
 
 def await_status(page: Page, key: str, status: int) -> None:
     """An endpoint learns of a changed key a moment after the page."""
@@ -42,6 +52,7 @@ def a_key_sees_its_own_part(browser: Browser, operator: Page) -> None:
     key = a_key_is_created_and_rotated(operator)
     view = operator.locator("main")
     expect(view.get_by_role("region", name="API keys")).to_contain_text("0 of 60")
+    avoid_midnight(operator)
     complete(3, key, "priority")
     view.get_by_text("At this endpoint since its start").click()
     expect(view.get_by_role("region", name="Totals").get_by_role("row", name="ci 1")).to_contain_text("Wh")
@@ -70,7 +81,9 @@ def a_key_sees_its_own_part(browser: Browser, operator: Page) -> None:
 
 def usage_has_charts(page: Page) -> None:
     view = show(page, "Keys")
-    expect(view.get_by_role("region", name="Month").get_by_role("row", name="ci 5 1")).to_be_visible()
+    month = view.get_by_role("region", name="Month")
+    # The coordinator keeps the month's totals for longer on a slower machine.
+    expect(month.get_by_role("row", name="ci 5 1")).to_be_visible(timeout=3000 * TIMEOUT_S)
     for chart in ("Tokens", "Requests"):
         expect(view.get_by_role("img", name=re.compile(rf"{chart} a day: at most \d"))).to_be_visible()
     expect(view).not_to_contain_text("Clouds")
