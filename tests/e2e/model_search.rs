@@ -20,6 +20,19 @@ fn without_hub() -> Machine {
     with_hub(&format!("http://127.0.0.1:{}", free_port()))
 }
 
+/// The output of a search for `team`, repeated if a time limit of a few seconds has cut it short.
+fn search_team(machine: &Machine, flags: &[&str]) -> String {
+    let mut output = String::new();
+    eventually("the hub answers in time", SOON, || {
+        let (ok, out, errors) = machine.pomona(&[flags, &["model", "search", "team"]].concat());
+        assert!(ok, "{out}{errors}");
+        output = out;
+        let has_all = [AT_HUB, "team/huge"].iter().all(|name| output.contains(name));
+        has_all && !output.contains("did not describe it in time")
+    });
+    output
+}
+
 fn names(results: &Value) -> Vec<&str> {
     let models = results["models"].as_array().unwrap().iter();
     models.map(|model| model["name"].as_str().unwrap()).collect()
@@ -63,7 +76,7 @@ fn hits_have_a_size_and_a_verdict_and_the_hubs_text_cannot_steer_the_terminal() 
     }
     let machine = with_hub(&hub.url);
 
-    let results = machine.json(&["model", "search", "team"]);
+    let results: Value = serde_json::from_str(&search_team(&machine, &["--json"])).unwrap();
     assert_eq!(
         names(&results),
         [AT_HUB, "team/huge", "team/rare", "team/gated", "team/markup"]
@@ -76,11 +89,8 @@ fn hits_have_a_size_and_a_verdict_and_the_hubs_text_cannot_steer_the_terminal() 
     assert!(gated["note"].as_str().unwrap().contains("HF_TOKEN"), "{gated}");
     assert_eq!(markup["runs"], false);
 
-    let (ok, out, errors) = machine.pomona(&["model", "search", "team"]);
-    assert!(
-        ok && out.contains("<script>") && !out.contains('\u{1b}'),
-        "{out}{errors}"
-    );
+    let out = search_team(&machine, &[]);
+    assert!(out.contains("<script>") && !out.contains('\u{1b}'), "{out}");
     assert!(out.contains("too large") && out.contains("cannot run"), "{out}");
 }
 
@@ -138,7 +148,10 @@ fn the_page_of_a_bare_coordinator_pulls_to_a_node_also_if_that_has_no_hub() {
             coordinator.json(&["model", "list"]).as_array().unwrap().len(),
             copies_here
         );
-        assert_eq!(first_hit(&coordinator)["in_cluster"], true);
+        // A search does without a hub or a cluster that takes more than 5 s.
+        eventually("the search finds it in the cluster", SOON, || {
+            first_hit(&coordinator)["in_cluster"] == true
+        });
     }
 }
 

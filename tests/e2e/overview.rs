@@ -28,9 +28,13 @@ fn assert_node_is_described(coordinator: &Machine, id: &str) {
                 && node["report"]["loaded"] == json!([MODEL])
         })
     });
-    let history = get(coordinator, "nodes/mini/history/running/3600");
+    // Of several reports in one second, only the first reaches the hour's history.
+    let mut history = Value::Null;
+    eventually("its history has a point", SOON, || {
+        history = get(coordinator, "nodes/mini/history/running/3600");
+        !list(&history["nodes"][id]).is_empty()
+    });
     assert_eq!(history["nodes"].as_object().unwrap().len(), 1, "{history}");
-    assert!(!list(&history["nodes"][id]).is_empty(), "{history}");
     assert_eq!(
         get(coordinator, "nodes/other/history/running/3600")["code"],
         "not_found"
