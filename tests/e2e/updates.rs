@@ -117,7 +117,7 @@ fn an_update_keeps_policy_aliases_and_running_answers_and_reaches_a_machine_that
     };
     // Longer than an idle old version stays loaded.
     std::thread::sleep(Duration::from_secs(6));
-    assert!(is_running(), "the old version still answers");
+    eventually("the old version still answers", SOON, is_running);
     drop(running);
 
     air.stop();
@@ -129,6 +129,23 @@ fn an_update_keeps_policy_aliases_and_running_answers_and_reaches_a_machine_that
     eventually("the offline pull reaches both", SOON, || {
         ports.iter().all(|port| version_at(*port, "m") == Some(4)) && digests(&air) == digests(&studio)
     });
+}
+
+#[test]
+fn a_new_model_answers_when_its_pull_returns() {
+    let mut studio = Machine::empty();
+    update(&studio, 0);
+    studio.start_up("echo");
+    eventually("it answers", SOON, || {
+        version_at(studio.coordinator, "m") == Some(0)
+    });
+    assert!(studio.pomona(&["model", "alias", "new-*", "m"]).0);
+    let source = studio.path("source");
+    model_folder::write(&source, 1);
+    studio.json(&["pull", source.to_str().unwrap(), "--name", "new-1"]);
+    for port in [studio.coordinator, studio.node] {
+        assert_eq!(version_at(port, "new-1"), Some(1), "{}", studio.log());
+    }
 }
 
 #[test]

@@ -28,6 +28,7 @@ pub(crate) use self::rm::rm;
 pub(crate) use self::show::show;
 use crate::arguments::PullArguments;
 use crate::client::admin;
+use crate::client::endpoint::Endpoint;
 use crate::terminal::progress::Progress;
 use crate::terminal::{format, tables};
 
@@ -35,6 +36,8 @@ use crate::terminal::{format, tables};
 const WORKING_MEMORY_BYTES: u64 = 1_000_000_000;
 /// Time for a stored model to reach the catalogue: a scan of the store, and perhaps the start of a node.
 const CATALOGUE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Short, because the models of a node with an adopted server are never listed.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 const CATALOGUE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 enum Source {
@@ -110,7 +113,25 @@ pub(crate) fn pull(
         return Ok(());
     }
     let record = store(config, &arguments.source, arguments.name.as_deref(), progress)?;
+    await_listing(config, &record.name);
     report(config, &record, json)
+}
+
+/// Gives a running node time to find a new model, so that a script's next request gets no 404.
+fn await_listing(config: &Config, name: &ModelName) {
+    if !update::has_running_node(config) {
+        return;
+    }
+    let endpoint = Endpoint::new(config);
+    // Not `has_model`, which an alias with a pattern satisfies.
+    let is_missing = || {
+        let listed = endpoint.models();
+        listed.is_ok_and(|listed| !listed.contains(&name.to_string()))
+    };
+    let began = Instant::now();
+    while is_missing() && began.elapsed() < LISTING_TIMEOUT {
+        std::thread::sleep(CATALOGUE_POLL_INTERVAL);
+    }
 }
 
 /// Pulls a model to this machine.
