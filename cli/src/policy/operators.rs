@@ -105,7 +105,7 @@ mod tests {
         // A node answers `OWN_STATUS` itself.
         let refused = pomona_admin::routes()
             .filter(|route| !Role::Operator.allows(route.access) && route.path != OWN_STATUS.route.path);
-        let commands = Vec::from_iter(refused.map(|route| route.path.trim_start_matches("/admin/v1/")));
+        let commands = Vec::from_iter(refused.filter_map(|route| route.path.rsplit('/').next()));
         assert!(!commands.is_empty());
         for command in commands {
             let named = format!("`pomona {command}`");
