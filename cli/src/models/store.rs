@@ -36,7 +36,7 @@ use crate::terminal::{format, tables};
 const WORKING_MEMORY_BYTES: u64 = 1_000_000_000;
 /// Time for a stored model to reach the catalogue: a scan of the store, and perhaps the start of a node.
 const CATALOGUE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Short, because the models of a node with an adopted server are never listed.
+/// Short, because a coordinator without a quorum lists no new model.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 const CATALOGUE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -122,14 +122,15 @@ fn await_listing(config: &Config, name: &ModelName) {
     if !update::has_running_node(config) {
         return;
     }
-    let endpoint = Endpoint::new(config);
+    // The node's endpoint, and the coordinator's where one runs beside it.
+    let endpoints = [Endpoint::for_tools(config).0, Endpoint::new(config)];
     // Not `has_model`, which an alias with a pattern satisfies.
-    let is_missing = || {
+    let lacks_it = |endpoint: &Endpoint| {
         let listed = endpoint.models();
         listed.is_ok_and(|listed| !listed.contains(&name.to_string()))
     };
     let began = Instant::now();
-    while is_missing() && began.elapsed() < LISTING_TIMEOUT {
+    while endpoints.iter().any(lacks_it) && began.elapsed() < LISTING_TIMEOUT {
         std::thread::sleep(CATALOGUE_POLL_INTERVAL);
     }
 }
