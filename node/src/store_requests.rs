@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::pull::{self, Hub, HubSource, Progress, PullError, Puller};
+use crate::store::partial_folder;
 use crate::vault::{State, Vault};
 
 /// More downloads would only share the link.
@@ -127,7 +128,7 @@ impl StoreRequests {
                 let pulled = puller.pull(&snapshot, &name, &mut report);
                 // A stalled connection outlasts the removal's wait. After a shutdown the files stay, to be resumed.
                 if cancelled.is_cancelled() && !stop.is_cancelled() {
-                    pull::remove_partial_downloads(&puller.models, &name)?;
+                    let _ = std::fs::remove_dir_all(partial_folder(&puller.models, &name));
                 }
                 pulled
             });
