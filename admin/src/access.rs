@@ -146,7 +146,7 @@ fn needs_operator(state: &ClusterState, node: NodeId, what: &str) -> AdminError 
     let (name, machines) = (state.node_name(node), coordinator_machines(state));
     let message = match Caller::Node(node).role(state) {
         Role::Rented => format!(
-            "{what} is not allowed on a rented Mac: run it on {machines}. {name} may only see its own state, set its power budget, copy and prune its models, and drain itself"
+            "{what} is not allowed on a rented Mac: run it on {machines}. {name} may only see its own state, set its power budget, copy, prune and stop its models, drain itself and leave"
         ),
         _ => {
             // The command has to survive a shell.
