@@ -51,6 +51,8 @@ pub(crate) const ROUTES: &[Route] = &[
 
 /// Interval at which a pull's progress is read.
 pub const PULL_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Time for a node's new store to reach the leader, which would otherwise add the model again.
+pub const LEADER_LAG: Duration = Duration::from_millis(500);
 /// Polls without any active node after which a pull has ended: 20 s, longer than a new leader takes to plan.
 const MAX_IDLE_POLLS: u32 = 40;
 

@@ -129,10 +129,7 @@ fn await_listing(config: &Config, name: &ModelName) {
         let listed = endpoint.models();
         listed.is_ok_and(|listed| !listed.contains(&name.to_string()))
     };
-    let began = Instant::now();
-    while endpoints.iter().any(lacks_it) && began.elapsed() < LISTING_TIMEOUT {
-        std::thread::sleep(CATALOGUE_POLL_INTERVAL);
-    }
+    let _ = wait_within(LISTING_TIMEOUT, "", || Ok(!endpoints.iter().any(lacks_it)));
 }
 
 /// Pulls a model to this machine.
@@ -177,13 +174,18 @@ pub(crate) fn default_name(source: &str) -> Option<ModelName> {
 }
 
 /// Polls until a new model is known, or fails with `late`.
-pub(crate) fn wait_until(
+pub(crate) fn wait_until(late: &str, is_known: impl FnMut() -> anyhow::Result<bool>) -> anyhow::Result<()> {
+    wait_within(CATALOGUE_TIMEOUT, late, is_known)
+}
+
+fn wait_within(
+    timeout: Duration,
     late: &str,
     mut is_known: impl FnMut() -> anyhow::Result<bool>,
 ) -> anyhow::Result<()> {
     let began = Instant::now();
     while !is_known()? {
-        ensure!(began.elapsed() < CATALOGUE_TIMEOUT, "{late}");
+        ensure!(began.elapsed() < timeout, "{late}");
         std::thread::sleep(CATALOGUE_POLL_INTERVAL);
     }
     Ok(())

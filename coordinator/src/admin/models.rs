@@ -21,8 +21,6 @@ const MAX_REPLY_BYTES: usize = 16 << 10;
 /// Nodes scan their store every two seconds, and later on a busy machine.
 const RESCAN_TIMEOUT: Duration = Duration::from_secs(10);
 const RESCAN_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Time for a node's new store to reach the leader, which would otherwise add the model again.
-const LEADER_LAG: Duration = Duration::from_millis(500);
 
 type Nodes = BTreeMap<NodeId, Arc<Connected>>;
 
@@ -186,7 +184,7 @@ async fn update_catalogue(
     }
     wait_for_rescan(admin, model, cleared).await;
     if holders(admin, model).is_empty() {
-        tokio::time::sleep(LEADER_LAG).await;
+        tokio::time::sleep(api::LEADER_LAG).await;
         write(admin, Command::RemoveModel(model.clone())).await?;
     }
     Ok(())

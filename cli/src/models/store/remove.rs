@@ -16,8 +16,6 @@ use crate::terminal::{format, tables};
 
 /// Nodes scan their store every two seconds; until then the cluster counts a deleted copy.
 const RESCAN_TIME: Duration = Duration::from_secs(2);
-/// Time for a node's new store to reach the leader, which would otherwise add the model again.
-const LEADER_LAG: Duration = Duration::from_millis(500);
 
 /// The stored name that a text means. A revision is allowed only for a partial download.
 pub(super) fn stored_name(text: &str, is_partial: bool) -> anyhow::Result<ModelName> {
@@ -136,7 +134,7 @@ fn wait_for_rescan(config: &Config, name: &ModelName) {
             Ok(is_copied_back || !copies.nodes.contains(&own))
         });
     }
-    std::thread::sleep(LEADER_LAG);
+    std::thread::sleep(api::LEADER_LAG);
 }
 
 fn own_name(config: &Config) -> Option<String> {
