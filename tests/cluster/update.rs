@@ -65,7 +65,7 @@ fn update_from(released: &Path) -> Value {
             for machine in &coordinators {
                 eventually("the coordinators are whole", SOON, || is_whole(machine, 3));
             }
-            if nth < 2 && released != programs() {
+            if nth < 2 && lacks_stop(released) {
                 refuses_multi_use_tokens(&coordinators[nth]);
                 refuses_stop(&coordinators, nth);
             }
@@ -108,6 +108,10 @@ fn update_from(released: &Path) -> Value {
         "machines": pauses.len(), "answers": answers.len(), "moved": moved, "lost": 0,
         "longest_silence_s": silence.fold(0.0, f64::max), "longest_stop_s": pauses.into_iter().fold(0.0, f64::max),
     })
+}
+
+fn lacks_stop(released: &Path) -> bool {
+    lacks_batches(released) || released.ends_with("9e36af6a")
 }
 
 fn lacks_batches(released: &Path) -> bool {
