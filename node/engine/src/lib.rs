@@ -96,6 +96,7 @@ pub mod pass;
 mod pooling;
 mod recovery;
 mod row_error;
+mod running_sum;
 pub mod sampler;
 mod self_attention;
 pub mod selftest;

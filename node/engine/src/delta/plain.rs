@@ -7,6 +7,7 @@ use mlx_rs::{Array, Dtype};
 
 use super::Recurrence;
 use crate::ops;
+use crate::running_sum::{Terms, running_sum};
 
 /// Tokens that are computed together. With 32 or more, keys that are alike make the products overflow.
 const CHUNK_TOKENS: i32 = 16;
@@ -127,7 +128,7 @@ impl Inputs {
         };
         let (queries, keys, values) = (cut(&self.queries)?, cut(&self.keys)?, cut(&self.values)?);
         let beta = cut(&self.beta)?;
-        let total_log_decay = cut(&self.log_decay)?.cumsum(-2, None, None)?;
+        let total_log_decay = running_sum(&cut(&self.log_decay)?, -2, Terms::UpToOwn)?;
         let transposed = |array: &Array| array.swap_axes(-1, -2);
         // Decay of the state between each two tokens.
         let left = total_log_decay

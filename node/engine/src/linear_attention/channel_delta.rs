@@ -14,6 +14,7 @@ use crate::blocks::linear::Joined;
 use crate::conv::{after_past, convolve};
 use crate::ops;
 use crate::pass::{Pass, by_group, columns_of};
+use crate::running_sum::{Terms, running_sum};
 use crate::state_write::StateInputs;
 use crate::states::States;
 
@@ -144,7 +145,7 @@ impl DeltaRule {
     fn chunks(&self, chunk_len: i32, state: &Array) -> Result<(Array, Array), Exception> {
         let cut = |array: &Array| cut(array, chunk_len);
         let (queries, keys, beta) = (cut(&self.queries)?, cut(&self.keys)?, cut(&self.beta)?);
-        let since_start = cut(&self.log_decay)?.cumsum(-2, None, None)?;
+        let since_start = running_sum(&cut(&self.log_decay)?, -2, Terms::UpToOwn)?;
         let [_, whole] = ops::split(&since_start, 3, chunk_len - 1)?;
         // Counted from half of the chunk's decay, neither factor leaves the range of f32.
         let centred = since_start.subtract(whole.multiply(Array::from_f32(0.5))?)?;

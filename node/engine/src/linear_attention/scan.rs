@@ -6,6 +6,7 @@ use mlx_rs::error::Exception;
 use mlx_rs::ops::{addmm, concatenate};
 
 use super::chunks::{cut, join, mask};
+use crate::running_sum::{Terms, running_sum};
 
 /// Tokens that are computed together. Each chunk holds a state, and for each head a square of this size.
 const CHUNK_TOKENS: i32 = 64;
@@ -55,15 +56,13 @@ impl Scan {
         let keys = grouped(&self.keys)?.swap_axes(-1, -2)?;
         let log_decay = grouped(&self.log_decay)?;
         // Each span is summed by itself: a difference of two large sums would lose a small decay after a large one.
-        let between = log_decay
-            .multiply(mask(chunk_len, |row, column| column < row))?
-            .cumsum(-2, None, None)?
-            .exp()?;
+        let spans = log_decay.multiply(mask(chunk_len, |row, column| column < row))?;
+        let between = running_sum(&spans, -2, Terms::UpToOwn)?.exp()?;
         let scores = queries
             .matmul(&keys)?
             .multiply(mask(chunk_len, |row, column| column <= row))?;
         let within = between.multiply(scores)?.matmul(&values)?;
-        let until_end = log_decay.cumsum(-2, true, false)?.exp()?;
+        let until_end = running_sum(&log_decay, -2, Terms::Later)?.exp()?;
         let written = keys.matmul(values.multiply(until_end)?)?;
         let decays = log_decay.sum_axis(-2, true)?.exp()?.split_equal(count, 0)?;
         let mut state = state.reshape(&[1, rows, groups, -1, key_dim, value_dim])?;
@@ -72,7 +71,7 @@ impl Scan {
             let next = state.multiply(decay)?.add(written)?;
             starts.push(std::mem::replace(&mut state, next));
         }
-        let since_start = log_decay.cumsum(-2, None, None)?.exp()?;
+        let since_start = running_sum(&log_decay, -2, Terms::UpToOwn)?.exp()?;
         let carried = queries.matmul(concatenate(&starts, 0)?)?.multiply(since_start)?;
         let output = within
             .add(carried)?

@@ -9,6 +9,7 @@ use pomona_common::Sampling;
 
 use super::draw::{GAMMA, MIX_ROUNDS, MIX_SHIFT, noise_key};
 use crate::ops;
+use crate::running_sum::{Terms, running_sum};
 
 /// Parameters of one row's draw.
 #[derive(Debug, Clone, Copy)]
@@ -79,7 +80,7 @@ pub(crate) fn sample(logits: &Array, draws: &[Draw]) -> Result<Array, Exception>
     // Rounding must not cut the tail where `top_p` is off.
     let top_p = column(|draw| if draw.top_p < 1.0 { draw.top_p } else { 2.0 });
     let needed = top_p.multiply(weights.sum_axis(-1, true)?)?;
-    let is_kept = is_candidate.logical_and(weights.cumsum(-1, None, false)?.lt(needed)?)?;
+    let is_kept = is_candidate.logical_and(running_sum(&weights, -1, Terms::Earlier)?.lt(needed)?)?;
     let scores = sorted.divide(temperatures)?.add(gumbel(&keys, &tokens)?)?;
     let scores = select(is_kept, scores, Array::from_f32(f32::NEG_INFINITY))?;
     tokens
