@@ -162,7 +162,8 @@ impl Experts {
             let chosen = chosen.reshape(&[choices])?;
             let order = argsort(&chosen)?;
             let token = order.floor_divide(Array::from_slice(&[self.router.active as u32], &[1]))?;
-            let x = x.take_axis(&token, 0)?.expand_dims(1)?;
+            // `expand_dims` would give the rows a stride of 1, which CUDA's sorted product trusts.
+            let x = x.take_axis(&token, 0)?.reshape(&[choices, 1, hidden])?;
             mlp(&x, &chosen.take_axis(&order, 0)?, true)?.take_axis(argsort(&order)?, 0)?
         };
         y.reshape(&[tokens, self.router.active, hidden])
