@@ -321,6 +321,7 @@ impl Source {
         Ok(layer)
     }
 
+    /// Reads arrays, and counts them. None may come here twice.
     fn finish_part(&mut self, arrays: Vec<&Array>) -> Result<(), Exception> {
         self.loaded += arrays.iter().map(|array| array.nbytes() as u64).sum::<u64>();
         if self.reads { eval(arrays) } else { Ok(()) }

@@ -1,4 +1,4 @@
-//! KV memory as MLX counts it. MLX has one counter for the process, so this is one test in a program of its own.
+//! The memory of KV and weights as MLX counts it. MLX has one counter for the process, so this is one test in a program of its own.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 #[path = "../src/fixtures.rs"]
@@ -139,8 +139,32 @@ fn kv_in_8_bits_keeps_to_its_memory() {
     rows_take_what_the_scheduler_counts(&mut model.new_slabs());
 }
 
+/// The count sets the KV budget, and so the usable context.
+fn weights_take_what_the_loader_counts() {
+    // A reused buffer may be larger than its array.
+    mlx_rs::memory::set_cache_limit(0).unwrap();
+    mlx_rs::memory::clear_cache().unwrap();
+    for entry in std::fs::read_dir(tiny_path("")).unwrap() {
+        let folder = ModelFolder::open(&entry.unwrap().path()).unwrap();
+        let empty = settled_memory();
+        let mut loading = loader::Loading::open(&folder, &Backend::detect()).unwrap();
+        let model = std::iter::repeat_with(|| loading.advance().unwrap()).find_map(|model| model);
+        let counted = loading.bytes() as f64;
+        drop(loading);
+        let share = counted / (settled_memory() - empty) as f64;
+        // A GPU's allocator rounds each of these tiny arrays up.
+        let least = if Backend::detect().is_on_gpu() { 0.0 } else { 0.98 };
+        assert!(
+            (least..=1.001).contains(&share),
+            "{share} of {}",
+            folder.path.display()
+        );
+        drop(model);
+    }
+}
+
 #[test]
-fn kv_is_updated_in_place_and_accounted_exactly() {
+fn kv_is_updated_in_place_and_memory_is_accounted_exactly() {
     for tiny in ["plain", "qwen3_5", "gemma3"] {
         let model = loader::load(&tiny_folder(tiny), &Backend::detect()).unwrap();
         if tiny == "plain" {
@@ -149,4 +173,5 @@ fn kv_is_updated_in_place_and_accounted_exactly() {
         rows_take_what_the_scheduler_counts(&mut model.new_slabs());
     }
     kv_in_8_bits_keeps_to_its_memory();
+    weights_take_what_the_loader_counts();
 }

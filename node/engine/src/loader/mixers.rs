@@ -1,5 +1,6 @@
 //! Weights of attention, and of the layers in its place.
 
+use mlx_rs::transforms::eval;
 use mlx_rs::{Array, Dtype};
 use pomona_store::config::{DeltaConfig, LayerKind};
 
@@ -75,7 +76,7 @@ impl Source {
         };
         if self.reads {
             // The check must meet the weights as steps will: evaluated.
-            self.finish_part(delta.arrays())?;
+            eval(delta.arrays())?;
             delta.fuse(&self.delta_kernel, &self.config, &self.backend);
         }
         Ok(delta)
