@@ -9,9 +9,6 @@ use crate::backend::Backend;
 const WIRING_VARIABLE: &str = "POMONA_WIRE_WEIGHTS";
 /// Most bytes of freed buffers that MLX keeps on a CPU, and on a GPU. Its own limit is nearly all memory.
 const MAX_BUFFER_CACHE_BYTES: [u64; 2] = [512 << 20, 2 << 30];
-/// Weights above this part of the GPU's memory, as a divisor, are wired. Near the limit macOS pages them out between
-/// steps, which then take 10 to 40 times as long (mlx-lm#652); small ones are left alone.
-const WIRING_THRESHOLD_DIVISOR: u64 = 2;
 
 /// Source of the KV budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,15 +98,10 @@ impl GpuMemory {
     /// Bytes to wire when weights of this size are loaded. No more than these: with room for more, concurrent work
     /// brought a Mac down (mlx#3186).
     fn wired(self, weights: u64) -> u64 {
-        let is_large = weights > self.bytes / WIRING_THRESHOLD_DIVISOR;
-        if is_large && weights <= self.bytes {
-            weights
-        } else {
-            0
-        }
+        weights.min(self.bytes)
     }
 
-    /// Wires the weights that are loaded now, where that helps.
+    /// Wires the weights that are loaded now. macOS 15 slows others down even far below the GPU's limit (ollama#17367).
     pub(crate) fn wire(self, weights: u64) {
         let is_wanted = std::env::var(WIRING_VARIABLE).map_or(true, |value| value != "false");
         if !self.is_metal || !is_wanted {
@@ -144,10 +136,10 @@ mod tests {
     }
 
     #[test]
-    fn only_large_weights_are_wired() {
+    fn weights_of_any_size_are_wired_within_the_limit() {
         assert_eq!(
             [10, 50, 51, 100, 101].map(|weights| gpu(100, true).wired(weights)),
-            [0, 0, 51, 100, 0]
+            [10, 50, 51, 100, 100]
         );
     }
 
