@@ -38,7 +38,7 @@ pub enum FastPath {
     DraftAttention,
     /// Attention of steps with drafts in plain operations, with the queries of a KV head as one matrix.
     FoldedAttention,
-    /// Weights that are dequantised once for a large prefill chunk.
+    /// No engine has it any more. Settings and records of version 0.4.0 may name it.
     DequantizedPrefill,
     /// Our own attention kernel for steps of 2 to 16 tokens. It goes before `FoldedAttention` where it covers a step.
     AttentionKernel,
@@ -49,7 +49,7 @@ pub enum FastPath {
 }
 
 impl FastPath {
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 15] = [
         Self::FusedAttention,
         Self::FusedRope,
         Self::CompiledActivations,
@@ -62,31 +62,24 @@ impl FastPath {
         Self::F16Products,
         Self::DraftAttention,
         Self::FoldedAttention,
-        Self::DequantizedPrefill,
         Self::AttentionKernel,
         Self::ProductKernel,
         Self::LeanDrafts,
     ];
 
     /// The paths that the engine's tuner measures, the likeliest cause of a NaN first.
-    pub const VARIANTS: [Self; 8] = [
+    pub const VARIANTS: [Self; 7] = [
         Self::AttentionKernel,
         Self::ProductKernel,
         Self::FoldedAttention,
         Self::F16Products,
-        Self::DequantizedPrefill,
         Self::DeltaKernel,
         Self::ForcedAttention,
         Self::JoinedExperts,
     ];
 
     /// The variants that are off on every chip until they have won a trial, and are watched for stalls from then on.
-    pub const ON_PROBATION: [Self; 4] = [
-        Self::AttentionKernel,
-        Self::ProductKernel,
-        Self::FoldedAttention,
-        Self::DequantizedPrefill,
-    ];
+    pub const ON_PROBATION: [Self; 3] = [Self::AttentionKernel, Self::ProductKernel, Self::FoldedAttention];
 
     /// Those of them that are kernels of our own.
     pub const KERNELS: [Self; 2] = [Self::AttentionKernel, Self::ProductKernel];
@@ -137,7 +130,8 @@ impl FastPath {
     /// `kind` is what an error calls the `choices`.
     fn named(name: &str, choices: &[Self], kind: &str) -> Result<Self, String> {
         let choices = choices.iter().copied();
-        let known = choices.clone().find(|path| path.name() == name);
+        let mut accepted = choices.clone().chain([Self::DequantizedPrefill]);
+        let known = accepted.find(|path| path.name() == name);
         known.ok_or_else(|| format!("unknown {kind} `{name}`: choose from {}", Self::list(choices)))
     }
 }
@@ -211,5 +205,18 @@ impl fmt::Display for KernelCheck {
             Some(error) => write!(f, "error {error:.1e}, tolerance {:.1e}", self.tolerance),
             None => f.write_str(self.message.as_deref().unwrap_or("no result")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_removed_name_is_accepted_but_not_suggested() {
+        let removed = Ok([FastPath::DequantizedPrefill].into());
+        assert_eq!(FastPath::parse_list("dequantized-prefill"), removed);
+        assert_eq!(FastPath::parse_variants("dequantized-prefill"), removed);
+        assert!(FastPath::parse_list("other").is_err_and(|why| !why.contains("dequantized")));
     }
 }

@@ -92,7 +92,7 @@ const BF16_GENERATION: u32 = 3;
 const FORCED_GENERATION: u32 = 5;
 /// First generation with tensor units. Kernels like ours won their trials there, and then stalled answers (mlx-dspark).
 const TENSOR_GENERATION: u32 = 5;
-/// Planted faults take longer steps for prefill chunks.
+/// Longest step that has a fault planted in a variant on probation.
 const MAX_PLANTED_DRAFT_TOKENS: i32 = 16;
 /// Tokens from which a product in f16 saves more than converting its scales costs.
 const MIN_F16_TOKENS: usize = 64;
@@ -230,9 +230,8 @@ impl Backend {
             // CUDA's quantised products refuse views, and a CPU's copy them.
             FastPath::QuantizedAttention => self.name == "metal",
             FastPath::F16Products => self.lacks_bf16 && self.dtype == Dtype::Bfloat16,
-            FastPath::FoldedAttention | FastPath::DequantizedPrefill => {
-                self.name == "metal" || self.forced.contains(&path)
-            }
+            FastPath::FoldedAttention => self.name == "metal" || self.forced.contains(&path),
+            FastPath::DequantizedPrefill => false,
             FastPath::AttentionKernel | FastPath::ProductKernel => self.name == "metal" && self.has_kernels,
             FastPath::SortedExperts | FastPath::DeviceSampling | FastPath::LeanDrafts => true,
         };
@@ -285,7 +284,6 @@ impl Backend {
             FastPath::FoldedAttention | FastPath::AttentionKernel | FastPath::ProductKernel => {
                 (2..=MAX_PLANTED_DRAFT_TOKENS).contains(&x.dim(0))
             }
-            FastPath::DequantizedPrefill => x.dim(0) > MAX_PLANTED_DRAFT_TOKENS,
             _ => true,
         };
         let planted = self.emulation.and_then(|emulation| emulation.fault);

@@ -18,7 +18,7 @@ use crate::sampler::draw::mix;
 use crate::{loader, timeline, tuner};
 
 /// The variants in plain operations, which run on any back end.
-const VARIANTS: [FastPath; 2] = [FastPath::FoldedAttention, FastPath::DequantizedPrefill];
+const VARIANTS: [FastPath; 1] = [FastPath::FoldedAttention];
 /// Steps whose median is one round's time.
 const STEPS_PER_ROUND: usize = 3;
 /// The most that the ring of a sliding window takes in one step.
@@ -186,7 +186,7 @@ mod tests {
             rounds: 2,
         };
         let times = steps.run(&Backend::detect()).unwrap();
-        for name in ["plain", "folded-attention", "dequantized-prefill"] {
+        for name in ["plain", "folded-attention"] {
             let times: [[f64; 2]; 4] = serde_json::from_value(times[name].clone()).unwrap();
             assert!(
                 times.as_flattened().iter().all(|ms| *ms > 0.0),

@@ -419,7 +419,7 @@ impl Decoder {
 
     fn logits_of(&self, normed: &Array) -> Result<Array, Exception> {
         let logits = match &self.head {
-            Some(head) => head.as_head(normed, &self.backend)?,
+            Some(head) => head.apply(normed, &self.backend)?,
             None => self.embedding.as_head(normed, &self.backend)?,
         };
         let logits = scaled(logits.as_dtype(Dtype::Float32)?, self.config.logit_scale)?;

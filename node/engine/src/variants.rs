@@ -1,31 +1,28 @@
 //! The variants on probation, as the tuner and the recovery see them: their models, their steps and their checks.
 
 use pomona_common::machine::selftest::FastPath;
-use pomona_sched::PrefillCost;
 use pomona_store::DecoderConfig;
 
 use crate::backend::Backend;
 use crate::blocks::attention::{folded, tiled};
-use crate::blocks::quantized::{dequantized, product_kernel};
+use crate::blocks::quantized::product_kernel;
 
 /// Whether a variant on probation changes how a model of this shape computes.
 pub(crate) fn applies(variant: FastPath, config: &DecoderConfig, backend: &Backend) -> bool {
     match variant {
         FastPath::FoldedAttention => folded::applies(config, backend),
         FastPath::AttentionKernel => tiled::applies(config, backend),
-        FastPath::DequantizedPrefill => dequantized::applies(config, backend),
         FastPath::ProductKernel => product_kernel::applies(config, backend),
         _ => false,
     }
 }
 
 /// The variants on probation that serve a step whose rows have these numbers of tokens, the likeliest to fail first.
-pub(crate) fn serving(rows: &[u32], backend: &Backend) -> Vec<FastPath> {
+pub(crate) fn serving(rows: &[u32]) -> Vec<FastPath> {
     let tokens: u32 = rows.iter().sum();
     let serves = |variant: &FastPath| match variant {
         FastPath::FoldedAttention => rows.iter().any(|len| folded::TOKENS.contains(&(*len as i32))),
         FastPath::AttentionKernel => rows.iter().any(|len| tiled::TOKENS.contains(&(*len as i32))),
-        FastPath::DequantizedPrefill => tokens >= dequantized::min_tokens(backend),
         FastPath::ProductKernel => product_kernel::ROWS.contains(&(tokens as i32)),
         _ => false,
     };
@@ -38,14 +35,5 @@ pub(crate) fn check(variant: FastPath, config: &DecoderConfig, backend: &Backend
         FastPath::AttentionKernel => tiled::check(config, backend),
         FastPath::ProductKernel => product_kernel::check(config, backend),
         _ => Ok(()),
-    }
-}
-
-/// [`Backend::prefill_cost`], with the memory of the variants that the back end uses.
-pub(crate) fn prefill_cost(config: &DecoderConfig, backend: &Backend) -> PrefillCost {
-    let cost = backend.prefill_cost(config);
-    PrefillCost {
-        token_bytes: cost.token_bytes + dequantized::token_bytes(backend),
-        ..cost
     }
 }

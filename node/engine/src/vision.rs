@@ -128,9 +128,7 @@ impl Tower {
 
 /// The back end of a decoder's tower. It never computes in f16, which the activations of SigLIP and Gemma 4 overflow.
 fn tower_backend(of_decoder: &Backend) -> Backend {
-    // No scratch is reserved for dequantised weights of a tower.
-    let unfit = [FastPath::F16Products, FastPath::DequantizedPrefill];
-    let mut backend = of_decoder.clone().without(unfit);
+    let mut backend = of_decoder.clone().without([FastPath::F16Products]);
     if backend.dtype == Dtype::Float16 {
         backend.dtype = Dtype::Bfloat16;
     }

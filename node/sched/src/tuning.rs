@@ -361,7 +361,7 @@ mod tests {
         tuning.conclude(TILED, stalled());
         tuning.force(&[FOLDED, TILED, PRODUCT].into());
         assert_eq!(tuning.record.in_use, [FOLDED, PRODUCT].into());
-        assert_eq!(tuning.record.pending, [FastPath::DequantizedPrefill].into());
+        assert!(tuning.record.pending.is_empty());
         assert!(on_probation(Some(&tuning), "M4", "1").record.in_use.is_empty());
     }
 

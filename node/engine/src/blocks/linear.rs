@@ -7,7 +7,7 @@ use pomona_store::Packing;
 
 use crate::backend::Backend;
 use crate::blocks::hadamard::Hadamard;
-use crate::blocks::quantized::{Quantized, dequantized, product_kernel, products};
+use crate::blocks::quantized::{Quantized, product_kernel, products};
 use crate::{emulation, ops};
 
 /// Experts that most models choose for a token.
@@ -167,26 +167,8 @@ impl Weight {
     }
 
     fn apply(&self, x: &Array, backend: &Backend) -> Result<Array, Exception> {
-        self.apply_by(x, backend, |x, weight| {
-            let y = dequantized::apply(x, weight, backend)?;
-            y.map_or_else(|| products::quantized_matmul(x, weight), Ok)
-        })
-    }
-
-    /// Never dequantises: joining the parts would copy the logits, which are the largest array of a step.
-    fn as_head(&self, x: &Array, backend: &Backend) -> Result<Array, Exception> {
-        self.apply_by(x, backend, products::quantized_matmul)
-    }
-
-    /// `of_quantized` computes what the product kernel does not cover.
-    fn apply_by(
-        &self,
-        x: &Array,
-        backend: &Backend,
-        of_quantized: impl FnOnce(&Array, &Quantized) -> Result<Array, Exception>,
-    ) -> Result<Array, Exception> {
         if let Weight::Rotated(weight, rotation) = self {
-            return weight.apply_by(&rotation.apply(x)?, backend, of_quantized);
+            return weight.apply(&rotation.apply(x)?, backend);
         }
         if let Weight::Quantized(weight) = self
             && let Some(y) = product_kernel::apply(x, weight, backend)?
@@ -198,7 +180,7 @@ impl Weight {
             x.dim(0) as usize,
             backend,
             |x, weight| x.matmul(weight.t()),
-            of_quantized,
+            products::quantized_matmul,
         )
     }
 
@@ -245,18 +227,7 @@ impl Linear {
     /// # Errors
     /// MLX refuses the shapes.
     pub fn apply(&self, x: &Array, backend: &Backend) -> Result<Array, Exception> {
-        self.with_bias(self.weight.apply(x, backend)?)
-    }
-
-    /// As [`Linear::apply`] for an output layer, whose weights stay quantised.
-    ///
-    /// # Errors
-    /// MLX refuses the shapes.
-    pub fn as_head(&self, x: &Array, backend: &Backend) -> Result<Array, Exception> {
-        self.with_bias(self.weight.as_head(x, backend)?)
-    }
-
-    fn with_bias(&self, y: Array) -> Result<Array, Exception> {
+        let y = self.weight.apply(x, backend)?;
         match &self.bias {
             Some(bias) => y.add(bias),
             None => Ok(y),
@@ -441,7 +412,7 @@ impl Embedding {
     /// # Errors
     /// MLX refuses the shapes.
     pub fn as_head(&self, x: &Array, backend: &Backend) -> Result<Array, Exception> {
-        self.weight.as_head(x, backend)
+        self.weight.apply(x, backend)
     }
 }
 

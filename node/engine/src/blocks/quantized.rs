@@ -1,6 +1,5 @@
 //! Matrices of packed numbers.
 
-pub(crate) mod dequantized;
 #[cfg(test)]
 mod fixture;
 pub(crate) mod product_kernel;

@@ -34,7 +34,7 @@ fn logits(format: Format, backend: &Backend) -> Result<f64, Exception> {
     let input = x.array(backend.dtype)?;
     let logits = match backend.uses(FastPath::LeanDrafts) {
         true => PagedHead::new(&layer, &PAGES)?.logits(&input, backend)?,
-        false => layer.as_head(&input, backend)?,
+        false => layer.apply(&input, backend)?,
     };
     let is_kept = |token: &u32| PAGES.contains(&(token / DraftVocabulary::PAGE_TOKENS));
     let tokens: Vec<u32> = (0..SHAPE[0] as u32).filter(is_kept).collect();

@@ -9,7 +9,7 @@ use super::weights::{self, Format, MXFP4, affine, matrix};
 use super::{Case, Size};
 use crate::backend::Backend;
 use crate::blocks::linear::Weight;
-use crate::blocks::quantized::{dequantized, product_kernel};
+use crate::blocks::quantized::product_kernel;
 use crate::blocks::{Embedding, Linear};
 use crate::{kernel, ops};
 
@@ -22,9 +22,6 @@ const SHAPES: [([usize; 3], Size); 4] = [
 ];
 /// For our kernel: one tile of rows and two, with a last threadgroup that is not full.
 const KERNEL_SHAPES: [[usize; 3]; 2] = [[5, 72, 640], [13, 41, 384]];
-/// Outputs and inputs of a matrix that is dequantised, and a limit that cuts it into several parts in every type.
-const DEQUANTIZED_SHAPE: [usize; 2] = [328, 256];
-const PART_BYTES: u64 = 128 << 10;
 /// Input rows repeat after so many, which keeps the reference quick. No kernel's tile is a multiple of it.
 const DISTINCT_ROWS: usize = 13;
 
@@ -47,9 +44,6 @@ pub(super) fn cases() -> Vec<Case> {
 /// Runs each variant that the back end offers, although a model uses it only after it has won a trial.
 pub(super) fn variant_cases(backend: &Backend) -> Vec<Case> {
     let mut cases = Vec::new();
-    if backend.offers(FastPath::DequantizedPrefill) {
-        cases.extend([affine(4, 64), affine(8, 32), affine(6, 128), MXFP4].map(dequantized_case));
-    }
     if backend.offers(FastPath::ProductKernel) {
         let of_bits = |bits| [32, 64, 128].map(|group_size| affine(bits, group_size));
         for format in [4, 8].into_iter().flat_map(of_bits) {
@@ -57,18 +51,6 @@ pub(super) fn variant_cases(backend: &Backend) -> Vec<Case> {
         }
     }
     cases
-}
-
-fn dequantized_case(format: Format) -> Case {
-    let measure = move |backend: &Backend| {
-        let mut backend = backend.clone().forcing([FastPath::DequantizedPrefill]);
-        backend.max_dequantized_bytes = PART_BYTES;
-        let (rows, [out, input]) = (dequantized::min_tokens(&backend) as usize + 3, DEQUANTIZED_SHAPE);
-        product(format, [rows, out, input], as_layer, &backend)
-    };
-    let name = format!("product/dequantised, {}", weights::name(format));
-    let size = Size::short_if(format == affine(4, 64));
-    Case::new(name, size, &[FastPath::DequantizedPrefill], measure)
 }
 
 fn kernel_case(format: Format, shape @ [rows, ..]: [usize; 3]) -> Case {

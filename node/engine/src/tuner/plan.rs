@@ -4,9 +4,7 @@ use pomona_common::machine::selftest::FastPath;
 use pomona_sched::Samples;
 
 use crate::backend::Backend;
-use crate::blocks::quantized::dequantized;
 use crate::decoder::Decoder;
-use crate::variants;
 
 /// New and written tokens of an agent's typical turn (one developer's 29,791 turns, in agent-cost-tracker).
 const TURN_TOKENS: [f64; 2] = [3700.0, 1100.0];
@@ -109,7 +107,9 @@ impl Plan {
         let chunks = |most: u32| {
             let most = most.min(decoder.new_slabs().cost().step());
             let chunk = |backend: &Backend| {
-                variants::prefill_cost(&decoder.config, backend).within_memory(self.context, most, scratch)
+                backend
+                    .prefill_cost(&decoder.config)
+                    .within_memory(self.context, most, scratch)
             };
             let tokens = self.backends.each_ref().map(chunk);
             Workload::new(tokens, false, PREFILL_ROUNDS, TURN_TOKENS[0])
@@ -120,12 +120,6 @@ impl Plan {
         match variant {
             FastPath::FoldedAttention | FastPath::AttentionKernel => ATTENTION_STEPS.map(drafts).into(),
             FastPath::ProductKernel => PRODUCT_STEPS.map(drafts).into(),
-            FastPath::DequantizedPrefill => {
-                let mut sizes = vec![chunks(CHUNK_TOKENS), chunks(LONG_CHUNK_TOKENS)];
-                sizes.dedup_by_key(|size| size.tokens);
-                sizes.retain(|size| size.tokens[1] >= dequantized::min_tokens(&decoder.backend));
-                sizes
-            }
             FastPath::ForcedAttention => vec![chunks(LONG_CHUNK_TOKENS)],
             FastPath::DeltaKernel | FastPath::JoinedExperts => vec![
                 chunks(CHUNK_TOKENS),
@@ -168,7 +162,6 @@ fn checked_steps(variant: FastPath, decoder: &Decoder) -> Vec<u32> {
             vec![CHUNK_TOKENS - 3, MAX_DRAFT_TOKENS, 7, 2]
         }
         FastPath::ProductKernel => vec![MAX_DRAFT_TOKENS, 9, 8, 5],
-        FastPath::DequantizedPrefill => vec![dequantized::min_tokens(&decoder.backend), 1],
         _ => {
             let mut steps = CHECKED_STEPS.to_vec();
             if let Some(experts) = &decoder.config.experts {

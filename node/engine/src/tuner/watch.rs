@@ -14,7 +14,7 @@ use crate::variants;
 impl Tuner {
     /// Records the variants of a step that begins or resumes, in case it never ends.
     pub(crate) fn begin_step(&mut self, step: &Step, backend: &Backend) {
-        let mut variants = self.serving(step, backend);
+        let mut variants = self.serving(step);
         variants.retain(|variant| backend.uses(*variant));
         let shape = self.shapes.get(&step.model).filter(|_| !variants.is_empty());
         let running = shape.cloned().map(|shape| RunningStep { shape, variants });
@@ -66,7 +66,7 @@ impl Tuner {
         let backend = &decoder.backend;
         let times = &self.tuning(&step.model)?.record().step_times;
         let suspended = self.suspended(&step.model);
-        let mut variants = self.serving(step, backend);
+        let mut variants = self.serving(step);
         variants.retain(|variant| {
             times.contains_key(variant) && (backend.uses(*variant) || suspended.contains(variant))
         });
@@ -76,12 +76,12 @@ impl Tuner {
         Some((variants, limit))
     }
 
-    fn serving(&self, step: &Step, backend: &Backend) -> Vec<FastPath> {
+    fn serving(&self, step: &Step) -> Vec<FastPath> {
         let Some(tuning) = self.tuning(&step.model) else {
             return Vec::new();
         };
         let rows: Vec<u32> = step.rows.iter().map(RowWork::fed).collect();
-        let mut variants = variants::serving(&rows, backend);
+        let mut variants = variants::serving(&rows);
         variants.retain(|variant| tuning.record().in_use.contains(variant));
         variants
     }

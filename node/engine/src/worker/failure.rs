@@ -11,7 +11,6 @@ use pomona_common::machine::tuning::Verdict;
 use pomona_common::{Failure, ModelName};
 use pomona_sched::{RowWork, Scheduler, SequenceId, Step};
 
-use crate::backend::Backend;
 use crate::finite::NotFinite;
 use crate::recovery::{Cause, suspects};
 use crate::tuner::Tuner;
@@ -56,8 +55,8 @@ impl FailedStep {
     }
 
     /// The fast paths that may have failed it, the likeliest first.
-    fn suspects(&self, backend: &Backend) -> Vec<FastPath> {
-        let mut paths = variants::serving(&self.rows, backend);
+    fn suspects(&self) -> Vec<FastPath> {
+        let mut paths = variants::serving(&self.rows);
         paths.extend(suspects(self.rows.iter().copied().fold(1, u32::max)));
         paths
     }
@@ -73,10 +72,7 @@ impl FailedStep {
             return BTreeSet::new();
         };
         let backend = &lane.decoder.backend;
-        let suspect = self
-            .suspects(backend)
-            .into_iter()
-            .find(|path| backend.uses(*path));
+        let suspect = self.suspects().into_iter().find(|path| backend.uses(*path));
         lane.recovery.note_failure(ids, cause, suspect)
     }
 

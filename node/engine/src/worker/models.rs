@@ -12,7 +12,6 @@ use pomona_store::EncoderConfig;
 use crate::encoder::Encoder;
 use crate::lane::{EncoderLane, Lane};
 use crate::tuner::Tuner;
-use crate::variants;
 
 #[derive(Debug)]
 pub(crate) enum LoadedModel {
@@ -137,6 +136,6 @@ impl Models {
         if before != FastPath::VARIANTS.map(|variant| decoder.backend.uses(variant)) {
             scheduler.relearn_drafts(model);
         }
-        scheduler.set_prefill_cost(model, variants::prefill_cost(&decoder.config, &decoder.backend));
+        scheduler.set_prefill_cost(model, decoder.backend.prefill_cost(&decoder.config));
     }
 }

@@ -45,7 +45,7 @@ fn lean_drafts_rotate_as_the_whole_head_does() {
     let x = Array::from_iter((0..512).map(|nth| (nth as f32 * 0.37).sin()), &[1, 512]);
     let lean = PagedHead::new(&head, &[1]).unwrap().logits(&x, &model.backend);
     let [lean, whole] =
-        [lean, head.as_head(&x, &model.backend)].map(|logits| logits.unwrap().to_vec_cast::<f32>().unwrap());
+        [lean, head.apply(&x, &model.backend)].map(|logits| logits.unwrap().to_vec_cast::<f32>().unwrap());
     for token in page..2 * page {
         assert!(
             (lean[token] - whole[token]).abs() < 1e-4,

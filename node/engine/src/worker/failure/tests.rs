@@ -225,7 +225,7 @@ fn a_kernel_is_a_suspect_only_if_it_served_the_rows_of_the_step() {
             ids: (0..rows.len() as u64).collect(),
             rows: rows.to_vec(),
         };
-        let suspects = failed.suspects(&Backend::emulated(Emulation::default()));
+        let suspects = failed.suspects();
         FastPath::KERNELS.map(|kernel| suspects.contains(&kernel))
     };
     // Attention runs for each row of several tokens alone, and products for all tokens together.

@@ -8,7 +8,6 @@ use crate::tuner::measure;
 use crate::worker::harness::{Answer, biased, model_name};
 
 const FOLDED: FastPath = FastPath::FoldedAttention;
-const DEQUANTIZED: FastPath = FastPath::DequantizedPrefill;
 /// Both kernels cover it.
 const TINY: &str = "wide64_qwen3";
 
@@ -60,27 +59,25 @@ fn running_step(folder: &Path) -> Option<RunningStep> {
 
 #[test]
 fn a_variant_is_used_only_after_it_was_right_and_faster_in_its_own_steps() {
-    for variant in [FOLDED, DEQUANTIZED] {
-        for fault in [Fault::Fast, Fault::Slow, Fault::Wrong] {
-            let folder = tempfile::tempdir().unwrap();
-            let mut engine = start_on(only(variant, Some(fault)), TINY, folder.path());
-            assert!(!uses(&engine, variant));
-            let before = simulated::variant_runs(variant);
-            let tuned = finish(&mut engine, folder.path());
-            let verdict = &tuned.verdicts[&variant];
-            assert_eq!(
-                (verdict.is_win(), uses(&engine, variant), verdict.is_fault()),
-                (fault == Fault::Fast, fault == Fault::Fast, fault == Fault::Wrong),
-                "{variant}, {fault:?}: {verdict}"
-            );
-            assert_eq!(tuned.step_times.contains_key(&variant), verdict.is_win());
-            assert!(simulated::variant_runs(variant) > before, "{variant}");
-        }
+    for fault in [Fault::Fast, Fault::Slow, Fault::Wrong] {
+        let folder = tempfile::tempdir().unwrap();
+        let mut engine = start_on(only(FOLDED, Some(fault)), TINY, folder.path());
+        assert!(!uses(&engine, FOLDED));
+        let before = simulated::variant_runs(FOLDED);
+        let tuned = finish(&mut engine, folder.path());
+        let verdict = &tuned.verdicts[&FOLDED];
+        assert_eq!(
+            (verdict.is_win(), uses(&engine, FOLDED), verdict.is_fault()),
+            (fault == Fault::Fast, fault == Fault::Fast, fault == Fault::Wrong),
+            "{fault:?}: {verdict}"
+        );
+        assert_eq!(tuned.step_times.contains_key(&FOLDED), verdict.is_win());
+        assert!(simulated::variant_runs(FOLDED) > before);
     }
 }
 
 #[test]
-fn trials_take_the_longest_context_and_the_chunks_that_their_memory_holds() {
+fn trials_take_the_longest_context_that_their_memory_holds() {
     let folder = tempfile::tempdir().unwrap();
     let workloads = |variant: FastPath, scratch: u64| {
         let mut engine = start_on(only(variant, None), TINY, folder.path());
@@ -98,8 +95,6 @@ fn trials_take_the_longest_context_and_the_chunks_that_their_memory_holds() {
     };
     assert_eq!(workloads(FOLDED, 64 << 20), ["3, 5, 8, 16 tokens after 4096"]);
     assert_eq!(workloads(FOLDED, 2 << 20), ["3, 5, 8, 16 tokens after 512"]);
-    assert_eq!(workloads(DEQUANTIZED, 64 << 20), ["512, 1024 tokens after 512"]);
-    assert!(workloads(DEQUANTIZED, 64 << 10).is_empty());
 }
 
 #[test]
@@ -207,7 +202,7 @@ fn an_m5_gets_a_kernel_only_if_a_setting_asks_for_it() {
         let folder = tempfile::tempdir().unwrap();
         start_on(backend, TINY, folder.path());
         let record = record(folder.path());
-        assert_eq!(record.pending, [FOLDED, DEQUANTIZED].into());
+        assert_eq!(record.pending, [FOLDED].into());
         Vec::from_iter(record.verdicts.into_keys())
     };
     assert_eq!(checked(refusing_kernels(4)), FastPath::KERNELS);
@@ -244,19 +239,27 @@ fn a_forced_variant_in_plain_operations_changes_no_answer() {
     };
     for tiny in [TINY, "qwen3_5_moe_q4", "gemma4_q4"] {
         let want = plain_answers(tiny, requests());
-        for variant in [FOLDED, DEQUANTIZED] {
-            let mut engine = Engine::on(only(variant, None).forcing([variant]), true);
-            let model = with_long_context(tiny);
-            engine.load(model.path(), ModelOptions::default()).unwrap();
-            for (nth, (request, want)) in requests().into_iter().zip(&want).enumerate() {
-                let (case, before) = (
-                    format!("{tiny}, {variant}, {nth}"),
-                    simulated::variant_runs(variant),
-                );
-                engine.run(vec![request])[0].assert_equals(want, &case);
-                // Only biased answers are sure to have drafts.
-                assert!(nth == 2 || simulated::variant_runs(variant) > before, "{case}");
-            }
+        let mut engine = Engine::on(only(FOLDED, None).forcing([FOLDED]), true);
+        let model = with_long_context(tiny);
+        engine.load(model.path(), ModelOptions::default()).unwrap();
+        for (nth, (request, want)) in requests().into_iter().zip(&want).enumerate() {
+            let (case, before) = (format!("{tiny}, {nth}"), simulated::variant_runs(FOLDED));
+            engine.run(vec![request])[0].assert_equals(want, &case);
+            // Only biased answers are sure to have drafts.
+            assert!(nth == 2 || simulated::variant_runs(FOLDED) > before, "{case}");
         }
     }
+}
+
+#[test]
+fn a_record_and_a_setting_may_name_the_removed_variant() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut earlier = finish(&mut with_winner(folder.path()), folder.path());
+    let removed = FastPath::DequantizedPrefill;
+    earlier.in_use.insert(removed);
+    earlier.verdicts.insert(removed, Verdict::Faster { speed: 1.1 });
+    fs::write(file(folder.path()), serde_json::to_string(&earlier).unwrap()).unwrap();
+    let engine = start_on(only(FOLDED, None).forcing([removed]), TINY, folder.path());
+    assert!(uses(&engine, FOLDED) && !uses(&engine, removed));
+    assert_eq!(record(folder.path()).in_use, [FOLDED].into());
 }
