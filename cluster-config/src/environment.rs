@@ -50,6 +50,7 @@ pub const VARIABLES: &[&str] = &[
     "POMONA_ENGINE_DEVICE",
     "POMONA_ENGINE_DISABLE",
     "POMONA_ENGINE_FORCE",
+    // Version 0.4.0 reads it, so it is no misspelling.
     "POMONA_ENGINE_TRY",
     "POMONA_FIRST_MODEL",
     "POMONA_KV_BUDGET_MIB",

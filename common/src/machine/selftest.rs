@@ -12,8 +12,6 @@ use crate::machine::report::EngineBuild;
 pub const DISABLE_VARIABLE: &str = "POMONA_ENGINE_DISABLE";
 /// Variable of the engine with the variants to use without a trial, on any chip.
 pub const FORCE_VARIABLE: &str = "POMONA_ENGINE_FORCE";
-/// Variable of the engine with the variants that get a trial also on chips where they are off by default.
-pub const TRY_VARIABLE: &str = "POMONA_ENGINE_TRY";
 
 /// A way to compute that has a slower fallback with the same results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -118,7 +116,7 @@ impl FastPath {
         names(text).map(str::parse).collect()
     }
 
-    /// Like [`FastPath::parse_list`], for [`FORCE_VARIABLE`] and [`TRY_VARIABLE`].
+    /// Like [`FastPath::parse_list`], for [`FORCE_VARIABLE`].
     ///
     /// # Errors
     /// A name is not that of a variant.

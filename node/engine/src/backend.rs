@@ -67,8 +67,6 @@ pub struct Backend {
     pub unused: BTreeSet<FastPath>,
     /// Variants that a setting has switched on without a trial; see [`Backend::forcing`].
     pub forced: BTreeSet<FastPath>,
-    /// Variants that this chip does not get unless a setting asks for them.
-    pub withheld: BTreeSet<FastPath>,
     /// Whether the chip computes bf16 in software, as M1 and M2 do.
     pub lacks_bf16: bool,
     /// Set when Metal's rules run on a CPU.
@@ -90,8 +88,6 @@ const FORCED_HEADS: [u32; 2] = [192, 256];
 /// First generation of Apple's chips with bf16 in hardware, and first whose fused attention is faster for wide heads.
 const BF16_GENERATION: u32 = 3;
 const FORCED_GENERATION: u32 = 5;
-/// First generation with tensor units. Kernels like ours won their trials there, and then stalled answers (mlx-dspark).
-const TENSOR_GENERATION: u32 = 5;
 /// Longest step that has a fault planted in a variant on probation.
 const MAX_PLANTED_DRAFT_TOKENS: i32 = 16;
 /// Tokens from which a product in f16 saves more than converting its scales costs.
@@ -144,11 +140,6 @@ impl Backend {
             max_sorted_choices: i16::MAX.into(),
             lacks_bf16: generation.is_some_and(|generation| generation < BF16_GENERATION),
             unused,
-            // A chip whose name is unknown is probably a newer one.
-            withheld: match generation.is_none_or(|generation| generation >= TENSOR_GENERATION) {
-                true => FastPath::KERNELS.into(),
-                false => BTreeSet::new(),
-            },
             ..Self::gpu("metal")
         }
     }
@@ -185,7 +176,6 @@ impl Backend {
             disabled: BTreeSet::new(),
             unused: FastPath::ON_PROBATION.into(),
             forced: BTreeSet::new(),
-            withheld: BTreeSet::new(),
             lacks_bf16: false,
             emulation: None,
         }
@@ -204,17 +194,7 @@ impl Backend {
     pub fn forcing(mut self, variants: impl IntoIterator<Item = FastPath>) -> Self {
         for variant in variants {
             self.unused.remove(&variant);
-            self.withheld.remove(&variant);
             self.forced.insert(variant);
-        }
-        self
-    }
-
-    /// The same with a trial for these variants, although the chip does not get them by default.
-    #[must_use]
-    pub fn trying(mut self, variants: impl IntoIterator<Item = FastPath>) -> Self {
-        for variant in variants {
-            self.withheld.remove(&variant);
         }
         self
     }
@@ -235,7 +215,7 @@ impl Backend {
             FastPath::AttentionKernel | FastPath::ProductKernel => self.name == "metal" && self.has_kernels,
             FastPath::SortedExperts | FastPath::DeviceSampling | FastPath::LeanDrafts => true,
         };
-        has_path && !self.disabled.contains(&path) && !self.withheld.contains(&path)
+        has_path && !self.disabled.contains(&path)
     }
 
     /// Whether it computes with this fast path.

@@ -10,7 +10,7 @@ use std::sync::mpsc;
 use anyhow::Context;
 use clap::{Parser, Subcommand};
 use mlx_rs::transforms::eval;
-use pomona_common::machine::selftest::{DISABLE_VARIABLE, FORCE_VARIABLE, FastPath, TRY_VARIABLE};
+use pomona_common::machine::selftest::{DISABLE_VARIABLE, FORCE_VARIABLE, FastPath};
 use pomona_common::protocol::engine::{CANNOT_LOAD, EngineEvent};
 use pomona_engine::backend::Backend;
 use pomona_engine::bench;
@@ -148,7 +148,6 @@ fn backend() -> anyhow::Result<Backend> {
     };
     Ok(backend
         .without(paths(DISABLE_VARIABLE, FastPath::parse_list)?)
-        .trying(paths(TRY_VARIABLE, FastPath::parse_variants)?)
         .forcing(paths(FORCE_VARIABLE, FastPath::parse_variants)?))
 }
 

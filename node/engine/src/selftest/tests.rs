@@ -43,7 +43,7 @@ fn every_fallback_matches_its_reference() {
 
 #[test]
 fn short_selftest_covers_every_fast_path() {
-    let backend = Backend::metal().trying(FastPath::KERNELS);
+    let backend = Backend::metal();
     let paths = cases(&backend, Size::Short).flat_map(|case| case.paths.iter().copied());
     // No chip uses products in f16 before the tuner has checked them.
     let paths: BTreeSet<_> = paths.chain([FastPath::F16Products]).collect();
@@ -126,10 +126,7 @@ fn fast_path_is_blamed_after_two_exceptions_or_one_wrong_result() {
 
 #[test]
 fn a_wrong_variant_is_named_before_any_model_uses_it() {
-    let (path, backend) = (
-        FastPath::ProductKernel,
-        Backend::metal().trying(FastPath::KERNELS),
-    );
+    let (path, backend) = (FastPath::ProductKernel, Backend::metal());
     assert!(!backend.uses(path));
     let measure = move |backend: &Backend| Ok(if backend.offers(path) { 1.0 } else { 0.0 });
     let check = Case::new("planted", Size::Short, &[FastPath::ProductKernel], measure).check(&backend);
@@ -137,12 +134,16 @@ fn a_wrong_variant_is_named_before_any_model_uses_it() {
 }
 
 #[test]
-fn kernels_that_a_chip_does_not_get_are_not_launched() {
-    let has_kernel_cases = |generation| {
-        let mut paths = cases(&Backend::metal_on(Some(generation)), Size::Large).flat_map(|case| case.paths);
+fn kernels_that_are_switched_off_are_not_launched() {
+    let has_kernel_cases = |backend: Backend| {
+        let mut paths = cases(&backend, Size::Large).flat_map(|case| case.paths);
         paths.any(|path| FastPath::KERNELS.contains(path))
     };
-    assert_eq!([4, 5].map(has_kernel_cases), [true, false]);
+    let m5 = Backend::metal_on(Some(5));
+    assert_eq!(
+        [m5.clone(), m5.without(FastPath::KERNELS)].map(has_kernel_cases),
+        [true, false]
+    );
 }
 
 #[test]

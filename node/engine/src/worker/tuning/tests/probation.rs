@@ -197,18 +197,13 @@ fn a_kernel_that_is_refused_at_load_costs_one_warning_even_if_it_is_forced() {
 }
 
 #[test]
-fn an_m5_gets_a_kernel_only_if_a_setting_asks_for_it() {
-    let checked = |backend: Backend| {
+fn every_chip_checks_both_kernels() {
+    for generation in [1, 4, 5, 6] {
         let folder = tempfile::tempdir().unwrap();
-        start_on(backend, TINY, folder.path());
-        let record = record(folder.path());
-        assert_eq!(record.pending, [FOLDED].into());
-        Vec::from_iter(record.verdicts.into_keys())
-    };
-    assert_eq!(checked(refusing_kernels(4)), FastPath::KERNELS);
-    assert!(checked(refusing_kernels(5)).is_empty());
-    let product = [FastPath::ProductKernel];
-    assert_eq!(checked(refusing_kernels(5).trying(product)), product);
+        start_on(refusing_kernels(generation), TINY, folder.path());
+        let checked = record(folder.path()).verdicts.into_keys();
+        assert_eq!(Vec::from_iter(checked), FastPath::KERNELS, "M{generation}");
+    }
 }
 
 #[test]
