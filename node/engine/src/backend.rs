@@ -85,6 +85,8 @@ const FORCED_IDLE_SLICES: u32 = 8;
 const MAX_FUSED_HEAD: u32 = 128;
 /// Wider heads for which Metal has a fused kernel when asked.
 const FORCED_HEADS: [u32; 2] = [192, 256];
+/// One more than the longest step with drafts.
+const MIN_FORCED_TOKENS: u32 = 33;
 /// First generation of Apple's chips with bf16 in hardware, and first whose fused attention is faster for wide heads.
 const BF16_GENERATION: u32 = 3;
 const FORCED_GENERATION: u32 = 5;
@@ -188,6 +190,15 @@ impl Backend {
         self
     }
 
+    /// The same for an encoder, a vision tower or a draft model. The tuner checks no variant for them; only the delta
+    /// kernel is checked by every load.
+    #[must_use]
+    pub(crate) fn untuned(&self) -> Self {
+        let variants = FastPath::VARIANTS.into_iter();
+        self.clone()
+            .without(variants.filter(|variant| *variant != FastPath::DeltaKernel))
+    }
+
     /// The same with these variants in use from the start, unless they are switched off or found faulty. Those in plain
     /// operations then run on any back end.
     #[must_use]
@@ -204,7 +215,10 @@ impl Backend {
         let has_path = match path {
             FastPath::FusedAttention => self.fused_attention,
             FastPath::DraftAttention => self.uses(FastPath::FusedAttention),
-            FastPath::ForcedAttention => self.name == "metal" && self.uses(FastPath::FusedAttention),
+            // In f32 the kernel for wide heads needs more threadgroup memory than Metal has (`steel_attention.h`).
+            FastPath::ForcedAttention => {
+                self.name == "metal" && self.dtype != Dtype::Float32 && self.uses(FastPath::FusedAttention)
+            }
             FastPath::FusedRope | FastPath::CompiledActivations | FastPath::JoinedExperts => self.is_gpu(),
             FastPath::DeltaKernel => self.has_kernels,
             // CUDA's quantised products refuse views, and a CPU's copy them.
@@ -230,6 +244,11 @@ impl Backend {
     /// Whether prompts with heads of this width take the fused kernel although MLX would not choose it.
     pub(crate) fn forces_attention(&self, dim: u32) -> bool {
         Self::can_force_attention(dim) && self.uses(FastPath::ForcedAttention)
+    }
+
+    /// The same for a step of `len` tokens. Drafts never do: the trial checks and times only prompts.
+    pub(crate) fn forces_step(&self, dim: u32, len: u32) -> bool {
+        len >= MIN_FORCED_TOKENS && self.forces_attention(dim)
     }
 
     /// Whether a step of `len` tokens takes a fused attention kernel.

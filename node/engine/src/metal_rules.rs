@@ -250,3 +250,27 @@ fn a_lone_prompt_of_a_27b_keeps_chunks_of_1024_on_m5() {
         "score matrices, until the tuner has chosen otherwise"
     );
 }
+
+/// `steel_attention` with heads of 256 in f32 takes 53,760 bytes of threadgroup memory, and Metal has 32,768.
+#[test]
+fn attention_is_forced_only_for_prompts_of_decoders_in_16_bits() {
+    let m5 = Backend::metal_on(Some(5));
+    assert_eq!(
+        [9, 32, 33].map(|len| m5.forces_step(256, len)),
+        [false, false, true]
+    );
+    let in_f32 = Backend {
+        dtype: mlx_rs::Dtype::Float32,
+        ..m5.clone()
+    };
+    assert!(!in_f32.forces_step(256, 1024) && !m5.untuned().forces_step(256, 1024));
+}
+
+#[test]
+fn a_setting_forces_no_variant_on_a_model_that_is_not_tuned() {
+    let backend = Backend::metal_on(Some(1)).forcing(FastPath::VARIANTS).untuned();
+    let used = FastPath::VARIANTS
+        .into_iter()
+        .filter(|variant| backend.uses(*variant));
+    assert_eq!(Vec::from_iter(used), [FastPath::DeltaKernel]);
+}

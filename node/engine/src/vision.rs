@@ -16,7 +16,6 @@ mod tests;
 
 use mlx_rs::error::Exception;
 use mlx_rs::{Array, Dtype};
-use pomona_common::machine::selftest::FastPath;
 use pomona_common::vision::{ImageSize, VisionSpec};
 use pomona_image::Pixels;
 use pomona_store::VisionFolder;
@@ -128,7 +127,7 @@ impl Tower {
 
 /// The back end of a decoder's tower. It never computes in f16, which the activations of SigLIP and Gemma 4 overflow.
 fn tower_backend(of_decoder: &Backend) -> Backend {
-    let mut backend = of_decoder.clone().without([FastPath::F16Products]);
+    let mut backend = of_decoder.untuned();
     if backend.dtype == Dtype::Float16 {
         backend.dtype = Dtype::Bfloat16;
     }

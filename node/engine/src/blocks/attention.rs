@@ -11,7 +11,7 @@ use mlx_rs::{Array, Dtype};
 use pomona_common::machine::selftest::FastPath;
 use pomona_store::{DecoderConfig, LayerKind};
 
-use crate::backend::{Backend, METAL_DECODE_TOKENS};
+use crate::backend::Backend;
 use crate::blocks::activation::exp;
 use crate::blocks::mask::Mask;
 
@@ -112,8 +112,7 @@ pub fn attend(input: &Attend<'_>, scale: f32, backend: &Backend) -> Result<Array
     let queries = input.queries.reshape(&[rows, len, heads, dim])?;
     let queries = backend.widen(&queries.transpose_axes(&[0, 2, 1, 3])?)?;
     let (keys, values) = (backend.widen(input.keys)?, backend.widen(input.values)?);
-    let is_forced =
-        len as u32 > METAL_DECODE_TOKENS && backend.forces_attention(dim as u32) && backend.is_on_gpu();
+    let is_forced = backend.forces_step(dim as u32, len as u32) && backend.is_on_gpu();
     fused::fused_attention(
         [&queries, &keys, &values],
         scale,

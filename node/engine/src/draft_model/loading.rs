@@ -33,7 +33,7 @@ impl DraftLoading {
             ensure!(are_decoders, "an embedding model neither makes nor takes drafts");
             check_vocabularies(&vocabulary(&target.path)?, &vocabulary(path)?)?;
             Ok(Self {
-                loading: Loading::open(&folder, backend)?,
+                loading: Loading::open(&folder, &backend.untuned())?,
                 model: None,
                 bytes: folder.weight_bytes() + kv_bytes(KvSlabs::new(&folder.config, backend.dtype).cost()),
             })

@@ -36,7 +36,7 @@ impl EncoderLoading {
             return Ok(None);
         };
         let mut loading = Self {
-            source: Source::open(folder, backend)?,
+            source: Source::open(folder, &backend.untuned())?,
             config: config.clone(),
             blocks,
             layers: Vec::new(),

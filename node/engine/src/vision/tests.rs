@@ -3,6 +3,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use mlx_rs::ops::quantize;
+use pomona_common::machine::selftest::FastPath;
 use pomona_store::Packing;
 use pomona_store::quantization::Mode;
 use pomona_store::vision::{Inventory, parse};
