@@ -123,6 +123,8 @@ pub enum Verdict {
     NotFaster {
         speed: f64,
     },
+    /// It is used. Its trial has only a check, since it is not expected to lose.
+    Right,
     /// Its results differ, or MLX refuses it.
     Wrong {
         reason: String,
@@ -141,7 +143,7 @@ impl Verdict {
     }
 
     pub fn is_win(&self) -> bool {
-        matches!(self, Self::Faster { .. })
+        matches!(self, Self::Faster { .. } | Self::Right)
     }
 }
 
@@ -150,6 +152,7 @@ impl fmt::Display for Verdict {
         match self {
             Self::Faster { speed } => write!(f, "{speed:.2} times as fast"),
             Self::NotFaster { speed } => write!(f, "not faster ({speed:.2} times the speed)"),
+            Self::Right => f.write_str("right, and not timed"),
             Self::Wrong { reason } => write!(f, "wrong: {reason}"),
             Self::Crashed => f.write_str("crashed the engine"),
             Self::Stalled { reason } => write!(f, "stalled: {reason}"),

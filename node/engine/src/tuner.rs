@@ -1,6 +1,6 @@
 //! Measures variants on this machine while the engine is idle, and keeps the winners for each model shape.
 //!
-//! A trial checks a variant against plain operations layer by layer, and then times both in whole steps of the model. It
+//! A trial checks a variant against plain operations layer by layer, and then times most in whole steps of the model. It
 //! runs in slices of one layer or one decode step. Its record names it meanwhile, so the next engine knows of a crash.
 //! Winners that are on probation stay watched in the steps of requests (`watch.rs`).
 
@@ -108,18 +108,16 @@ impl Tuner {
         watch.into_iter().flat_map(StallWatch::suspended).collect()
     }
 
-    /// The first variant of a model that is not measured, and whose trial fits the memory.
+    /// The first variant of a model that is not measured and whose trial fits the memory, with its bytes of KV.
     pub(crate) fn next_variant(
         &self,
         model: &ModelName,
         decoder: &Decoder,
         memory: Memory,
-    ) -> Option<FastPath> {
-        let fits = |variant: &FastPath| Plan::new(*variant, decoder, memory).fits(decoder, memory);
-        self.tuning(model)
-            .filter(|_| self.folder.is_some())?
-            .due()
-            .find(fits)
+    ) -> Option<(FastPath, u64)> {
+        let due = self.tuning(model).filter(|_| self.folder.is_some())?.due();
+        due.map(|variant| (variant, Plan::new(variant, decoder, memory).kv_bytes(decoder)))
+            .find(|(_, bytes)| *bytes <= memory.free_kv)
     }
 
     /// Runs a slice of a variant's trial. Returns whether the variant has its verdict now.

@@ -259,6 +259,7 @@ impl KvCache {
             return;
         };
         row.used = now;
+        row.is_on_disk = false;
         let least = match row.cost.state {
             0 => MIN_PREFIX_TOKENS,
             _ => MIN_STATE_TOKENS,

@@ -21,6 +21,16 @@ const REST_FACTOR: u32 = 4;
 const MARGIN: f64 = 0.02;
 /// Failed trials after which a variant is blamed. The first may have been a kill, or a shortage of memory.
 const MAX_FAILED_TRIALS: u32 = 2;
+/// The checks of variants that are on come first, then the largest expected gain for a trial's time.
+const TRIAL_ORDER: [FastPath; FastPath::VARIANTS.len()] = [
+    FastPath::DeltaKernel,
+    FastPath::JoinedExperts,
+    FastPath::ProductKernel,
+    FastPath::FoldedAttention,
+    FastPath::AttentionKernel,
+    FastPath::F16Products,
+    FastPath::ForcedAttention,
+];
 
 /// Times at which the tuner may run.
 #[derive(Debug, Clone, Default)]
@@ -157,11 +167,13 @@ impl Tuning {
         self.update();
     }
 
-    /// The variants whose trial may run. The attention kernel waits for its rival, folded attention.
+    /// The variants whose trial may run, in their order. The attention kernel waits for its rival, folded attention.
     pub fn due(&self) -> impl Iterator<Item = FastPath> {
         let pending = &self.record.pending;
         let has_rival = pending.contains(&FastPath::FoldedAttention);
-        let variants = pending.iter().copied();
+        let variants = TRIAL_ORDER
+            .into_iter()
+            .filter(|variant| pending.contains(variant));
         variants.filter(move |variant| *variant != FastPath::AttentionKernel || !has_rival)
     }
 
@@ -341,6 +353,15 @@ mod tests {
         assert!(!is_due(&tuning));
         tuning.conclude(FOLDED, stalled());
         assert!(is_due(&tuning) && tuning.record.in_use.is_empty());
+    }
+
+    #[test]
+    fn the_short_trial_of_the_product_kernel_precedes_those_of_attention() {
+        assert_eq!(BTreeSet::from(TRIAL_ORDER), FastPath::VARIANTS.into());
+        assert_eq!(
+            Vec::from_iter(on_probation(None, "M4", "1").due()),
+            [PRODUCT, FOLDED]
+        );
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub fn measure(decoder: &mut Decoder, kv_budget: u64, scratch: u64, mut each: im
     decoder.backend.max_dequantized_bytes = PrefillCost::max_context_bytes(scratch);
     for (variant, is_default) in candidates(decoder) {
         let plan = Plan::new(variant, decoder, memory);
-        if !plan.fits(decoder, memory) {
+        if plan.kv_bytes(decoder) > kv_budget {
             tracing::warn!(%variant, "too little memory to measure this variant");
             continue;
         }

@@ -10,7 +10,6 @@ use crate::decoder::Decoder;
 const TURN_TOKENS: [f64; 2] = [3700.0, 1100.0];
 /// Steps of each side; an odd number has a median.
 const PREFILL_ROUNDS: usize = 3;
-const DECODE_ROUNDS: usize = 9;
 const DRAFT_ROUNDS: usize = 5;
 /// Context and chunk of steps, unless attention is measured. Every expert of 512 then gets several tokens.
 const SHORT_CONTEXT: u32 = 512;
@@ -34,7 +33,7 @@ const ROW_STEP: u32 = 256;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Memory {
     pub(crate) kv_budget: u64,
-    /// The part of it that no row takes.
+    /// The part of it that no row takes, or one that is also on disk.
     pub(crate) free_kv: u64,
     pub(crate) scratch: u64,
 }
@@ -47,7 +46,7 @@ pub(super) struct Plan {
     pub(super) checked: Vec<u32>,
     /// Tokens before the timed steps.
     pub(super) context: u32,
-    /// Empty if the scratch memory holds no step that the variant serves.
+    /// Empty for a variant that is only checked.
     pub(super) workloads: Vec<Workload>,
 }
 
@@ -121,10 +120,8 @@ impl Plan {
             FastPath::FoldedAttention | FastPath::AttentionKernel => ATTENTION_STEPS.map(drafts).into(),
             FastPath::ProductKernel => PRODUCT_STEPS.map(drafts).into(),
             FastPath::ForcedAttention => vec![chunks(LONG_CHUNK_TOKENS)],
-            FastPath::DeltaKernel | FastPath::JoinedExperts => vec![
-                chunks(CHUNK_TOKENS),
-                Workload::new([1, 1], true, DECODE_ROUNDS, TURN_TOKENS[1]),
-            ],
+            // They do the same work in fewer launches.
+            FastPath::DeltaKernel | FastPath::JoinedExperts => Vec::new(),
             _ => vec![chunks(CHUNK_TOKENS)],
         }
     }
@@ -138,14 +135,21 @@ impl Plan {
         self.context + LONG_CHUNK_TOKENS
     }
 
-    pub(super) fn fits(&self, decoder: &Decoder, memory: Memory) -> bool {
+    /// Bytes of the KV budget that its rows take.
+    pub(super) fn kv_bytes(&self, decoder: &Decoder) -> u64 {
         let cost = decoder.new_slabs().cost();
         let checked = 2 * cost.of(self.checked_capacity().into());
-        !self.workloads.is_empty() && cost.of(self.timed_capacity().into()).max(checked) <= memory.free_kv
+        match self.workloads.is_empty() {
+            true => checked,
+            false => checked.max(cost.of(self.timed_capacity().into())),
+        }
     }
 
     /// The timed steps in words, such as `5, 8, 16 tokens after 512`.
     pub(super) fn describe(&self) -> String {
+        if self.workloads.is_empty() {
+            return "-".to_owned();
+        }
         let tokens = self.workloads.iter().map(|kind| kind.tokens[1].to_string());
         format!(
             "{} tokens after {}",

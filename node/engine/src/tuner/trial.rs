@@ -77,6 +77,9 @@ impl Trial {
             }
             return Ok(None);
         }
+        if self.plan.workloads.is_empty() {
+            return Ok(Some(Verdict::Right));
+        }
         let mut kinds = self.plan.workloads.iter().enumerate();
         let Some((kind, side)) = kinds.find_map(|(kind, workload)| Some((kind, workload.next_side()?)))
         else {

@@ -23,6 +23,8 @@ pub(crate) struct PendingTrial {
     pub(crate) model: ModelName,
     variant: FastPath,
     memory: Memory,
+    /// Bytes of the KV budget that it needs.
+    pub(crate) kv_bytes: u64,
 }
 
 pub(crate) struct EndedTrial {
@@ -37,20 +39,20 @@ impl PendingTrial {
         tuner: &Tuner,
         scheduler: &Scheduler,
     ) -> Option<Self> {
+        let taken = scheduler.kv_allocated() + scheduler.reserve() - scheduler.kv_on_disk();
         let memory = Memory {
             kv_budget: budget.kv,
-            free_kv: budget
-                .kv
-                .saturating_sub(scheduler.kv_allocated() + scheduler.reserve()),
+            free_kv: budget.kv.saturating_sub(taken),
             scratch: budget.scratch,
         };
         models.lanes().find_map(|(model, lane)| {
-            let variant = tuner.next_variant(model, &lane.decoder, memory)?;
+            let (variant, kv_bytes) = tuner.next_variant(model, &lane.decoder, memory)?;
             let model = model.clone();
             Some(Self {
                 model,
                 variant,
                 memory,
+                kv_bytes,
             })
         })
     }

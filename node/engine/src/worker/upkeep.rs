@@ -404,8 +404,9 @@ impl Worker {
             }
             return Ok(wait);
         };
+        self.scheduler.evict_on_disk(trial.kv_bytes);
         // A finished answer may have left a step behind.
-        self.wait_for_device()?;
+        self.settle_rows()?;
         let Some(lane) = self.models.lane_mut(&trial.model) else {
             return Ok(wait);
         };

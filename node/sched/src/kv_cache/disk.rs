@@ -131,6 +131,14 @@ impl KvCache {
             .collect()
     }
 
+    /// Marks the cached rows of a turn that is saved with all its tails.
+    pub(crate) fn note_on_disk(&mut self, plan: &SavePlan) {
+        let prompt = &plan.tokens[..plan.prompt_end as usize];
+        for row in self.rows.values_mut() {
+            row.is_on_disk |= row.is_in_scope(&plan.model, plan.salt) && row.tokens.starts_with(prompt);
+        }
+    }
+
     /// Plans the save of a turn that has ended. The first `prompt_len` of its tokens are the prompt.
     pub(crate) fn plan_save(&self, turn: Prompt<'_>, prompt_len: u32) -> Option<SavePlan> {
         // Without messages it may be a completion from an editor that does not mark its requests.

@@ -61,6 +61,22 @@ impl KvCache {
         }
     }
 
+    /// Bytes of the cached rows that are also on disk, with their checkpoints.
+    pub(crate) fn bytes_on_disk(&self) -> u64 {
+        let rows = self.cached().filter(|(_, row)| row.is_on_disk);
+        rows.map(|(_, row)| row.size().bytes + row.checkpoint_bytes(Rank::Boundary))
+            .sum()
+    }
+
+    /// Frees such rows until `bytes` more fit the budget.
+    pub(crate) fn evict_on_disk(&mut self, bytes: u64, now: Duration) {
+        while self.allocated() + bytes > self.budget
+            && let Some(victim) = self.least_valuable(&|_, row| row.is_on_disk)
+        {
+            self.evict(victim, self.allocated() + bytes - self.budget, now);
+        }
+    }
+
     fn cached(&self) -> impl Iterator<Item = (RowId, &Row)> {
         let cached = self.rows.iter().filter(|(_, row)| !row.is_running);
         cached.map(|(id, row)| (*id, row))

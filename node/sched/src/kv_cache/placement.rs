@@ -55,6 +55,7 @@ impl Prompt<'_> {
             used: now,
             was_continued: false,
             is_superseded: false,
+            is_on_disk: false,
         }
     }
 

@@ -55,6 +55,8 @@ pub(super) struct Row {
     pub(super) was_continued: bool,
     /// Whether its conversation went on in another row.
     pub(super) is_superseded: bool,
+    /// Whether the disk has all that the next turn needs of it.
+    pub(super) is_on_disk: bool,
 }
 
 impl Row {

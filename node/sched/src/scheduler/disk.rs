@@ -118,6 +118,21 @@ impl Scheduler {
         self.saves.spared_until.take().is_some()
     }
 
+    /// Records that a turn is saved with all its tails.
+    pub fn note_on_disk(&mut self, plan: &SavePlan) {
+        self.cache.note_on_disk(plan);
+    }
+
+    /// Bytes of cached rows whose eviction costs their next turn only a read from the disk.
+    pub fn kv_on_disk(&self) -> u64 {
+        self.cache.bytes_on_disk()
+    }
+
+    /// Evicts only such rows, until so many bytes of the KV budget are free.
+    pub fn evict_on_disk(&mut self, bytes: u64) {
+        self.cache.evict_on_disk(bytes, self.now);
+    }
+
     /// Length of the longest prefix of these tokens that another engine could continue from this one's memory.
     pub fn exportable(&self, model: &ModelName, salt: u64, tokens: &[u32]) -> u32 {
         self.cache.exportable(model, salt, tokens)

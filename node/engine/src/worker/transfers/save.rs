@@ -155,6 +155,7 @@ impl Saves {
         }
         if save.defers_tails == Some(false) {
             scheduler.cancel_deferred_save(&save.plan);
+            scheduler.note_on_disk(&save.plan);
         }
     }
 

@@ -91,6 +91,7 @@ fn right_variants_pass_their_check_and_the_record_survives_a_restart() {
         let folder = tempfile::tempdir().unwrap();
         let tuned = finish(&mut start(tiny, folder.path(), 1, None), folder.path());
         assert_eq!(Vec::from_iter(tuned.verdicts.keys().copied()), variants);
+        assert_eq!(tuned.verdicts[&JOINED], Verdict::Right);
         // All steps take equally long here, so the defaults stand.
         assert!(!tuned.verdicts.values().any(Verdict::is_fault), "{tuned:?}");
         assert_eq!(tuned.in_use, [JOINED].into());
@@ -119,20 +120,17 @@ fn forced_attention_wins_by_its_larger_chunks() {
 }
 
 #[test]
-fn a_wrong_slow_or_refused_variant_is_not_chosen() {
-    for fault in [Fault::Wrong, Fault::Nan, Fault::Slow, Fault::Exception] {
+fn a_wrong_or_refused_variant_is_not_chosen() {
+    for fault in [Fault::Wrong, Fault::Nan, Fault::Exception] {
         let folder = tempfile::tempdir().unwrap();
         let mut engine = start("qwen3_moe_q4", folder.path(), 4, Some((JOINED, fault)));
         assert!(uses(&engine, JOINED));
         let tuned = finish(&mut engine, folder.path());
-        let is_expected = match fault {
-            Fault::Slow => matches!(tuned.verdicts[&JOINED], Verdict::NotFaster { speed } if speed < 0.9),
-            _ => matches!(tuned.verdicts[&JOINED], Verdict::Wrong { .. }),
-        };
         assert!(
-            is_expected && tuned.in_use.is_empty() && !uses(&engine, JOINED),
-            "{fault:?}: {tuned:?}"
+            matches!(tuned.verdicts[&JOINED], Verdict::Wrong { .. }),
+            "{tuned:?}"
         );
+        assert!(tuned.in_use.is_empty() && !uses(&engine, JOINED), "{fault:?}");
     }
 }
 

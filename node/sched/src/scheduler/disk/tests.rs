@@ -300,3 +300,23 @@ fn states_are_restored_only_at_a_tail() {
     assert_eq!(restore_target(true, 0, 2048, None), None);
     assert_eq!(restore_target(false, 2000, 2048, Some(2100)), None);
 }
+
+#[test]
+fn only_a_row_that_is_on_disk_makes_room_for_a_trial() {
+    let budget = 3_000_000;
+    let mut scheduler = scheduler(RECURRENT, budget);
+    let plan = run(&mut scheduler, turn(1, 20_000, 2)).unwrap();
+    let allocated = scheduler.kv_allocated();
+    scheduler.evict_on_disk(budget / 2);
+    assert_eq!((scheduler.kv_on_disk(), scheduler.kv_allocated()), (0, allocated));
+
+    scheduler.note_on_disk(&plan);
+    assert_eq!(scheduler.kv_on_disk(), allocated);
+    scheduler.note_saved();
+    let plan = run(&mut scheduler, turn(2, 20_100, 2)).unwrap();
+    assert_eq!(scheduler.kv_on_disk(), 0, "the next turn is not saved yet");
+
+    scheduler.note_on_disk(&plan);
+    scheduler.evict_on_disk(budget / 2);
+    assert!(scheduler.kv_allocated() <= budget / 2);
+}
