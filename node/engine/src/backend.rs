@@ -81,6 +81,9 @@ const GPU_IDLE_SLICES: u32 = 4;
 /// The same with forced attention, whose kernel on M5 wants 1,024 queries: at 100,000 tokens of context a base M5 needs
 /// about five slices for them.
 const FORCED_IDLE_SLICES: u32 = 8;
+/// MLX multiplies a tile of 16 rows once for each expert in it. With 256 experts, chunks of 128 tokens do 3.9 times the
+/// work a token of those of 2,048.
+const EXPERT_CHUNK_TOKENS: u32 = 1024;
 /// Widest head that Metal and CUDA prefill without a whole matrix of scores by themselves.
 const MAX_FUSED_HEAD: u32 = 128;
 /// Wider heads for which Metal has a fused kernel when asked.
@@ -361,6 +364,7 @@ impl Backend {
         });
         let dense = 4 * u64::from(config.intermediate_size) + 16 * hidden;
         let mixers = config.layer_kinds.iter().copied().map(mixer_token_bytes);
+        let recurrent_bytes = mixers.max().unwrap_or(0);
         let is_fused = |dim: u32| dim <= MAX_FUSED_HEAD || self.forces_attention(dim);
         let has_score_matrix = !self.uses(FastPath::FusedAttention) || !head_widths(config).all(is_fused);
         let layers = 0..config.num_hidden_layers;
@@ -371,7 +375,8 @@ impl Backend {
             .map(|kept| u64::from(kept.heads) * self.dequantized_bytes(kept.dim));
         let cost = PrefillCost {
             context_bytes: dequantized.max().unwrap_or(0),
-            token_bytes: (dense + routed) * number + mixers.max().unwrap_or(0) + rotation_bytes(config),
+            token_bytes: (dense + routed) * number + recurrent_bytes + rotation_bytes(config),
+            recurrent_bytes,
             pair_bytes: if has_score_matrix {
                 self.pair_bytes(heads)
             } else {
@@ -392,6 +397,7 @@ impl Backend {
                 true => FORCED_IDLE_SLICES,
                 false => GPU_IDLE_SLICES,
             },
+            expert_chunk: experts.map_or(0, |_| EXPERT_CHUNK_TOKENS),
             ..cost
         }
     }

@@ -23,7 +23,7 @@ use crate::delta::GatedDelta;
 use crate::kv::KvSlabs;
 use crate::latent_attention::LatentAttention;
 use crate::linear_attention::LinearAttention;
-use crate::pass::{Feed, Pass, Span, Window};
+use crate::pass::{Feed, Pass, Pieces, Span, Window};
 use crate::self_attention::SelfAttention;
 use crate::state_write::StateInputs;
 use crate::states::States;
@@ -280,33 +280,53 @@ impl Decoder {
     /// MLX fails.
     pub fn advance(&self, pass: &mut Pass, kv: &mut KvSlabs, layers: usize) -> Result<(), Exception> {
         let until = (pass.layer + layers).min(self.layers.len());
-        let (mut deferred, mut overlay) = (std::mem::take(&mut pass.deferred), pass.overlay.take());
-        for (i, layer) in self.layers.iter().enumerate().take(until).skip(pass.layer) {
-            let mut states = States::new(kv, i, &mut deferred, pass.has_drafts);
-            states.overlay = overlay.as_mut();
-            pass.x = self
-                .backend
-                .with_planted_fault(self.apply_layer(layer, pass, &mut states)?)?;
-            if let Some(features) = pass.deepstack.get(i) {
-                pass.x = pass.x.add(features)?;
-            }
-            pass.last_stored = match layer.mixer {
-                Mixer::Attention(_) | Mixer::Latent(_) | Mixer::Absent => {
-                    states.stored.or(pass.last_stored.take())
-                }
-                Mixer::Delta(_) | Mixer::Linear(_) | Mixer::Conv(_) => Some(pass.x.clone()),
-            };
-            #[cfg(test)]
-            timeline::simulated::note_layer(self.layers.len(), pass.tokens());
-            if !self.backend.is_gpu() && (i + 1).is_multiple_of(LAYERS_PER_EVAL) {
+        while pass.layer < until {
+            self.add_layer(pass, kv, None)?;
+            if !self.backend.is_gpu() && pass.layer.is_multiple_of(LAYERS_PER_EVAL) {
                 timeline::submit([&pass.x])?;
             }
         }
-        (pass.layer, pass.deferred, pass.overlay) = (until, deferred, overlay);
         match until == self.layers.len() {
             true => self.update_mtp_head(pass, kv),
             false => Ok(()),
         }
+    }
+
+    /// Builds the graph of the next layer, and leaves it to the caller to compute the pass's pieces.
+    pub(crate) fn begin_layer(&self, pass: &mut Pass, kv: &mut KvSlabs) -> Result<(), Exception> {
+        let mut pieces = Pieces::default();
+        self.add_layer(pass, kv, Some(&mut pieces))?;
+        pieces.push(&pass.x);
+        pass.pieces = pieces;
+        Ok(())
+    }
+
+    fn add_layer(
+        &self,
+        pass: &mut Pass,
+        kv: &mut KvSlabs,
+        pieces: Option<&mut Pieces>,
+    ) -> Result<(), Exception> {
+        let layer = &self.layers[pass.layer];
+        let (mut deferred, mut overlay) = (std::mem::take(&mut pass.deferred), pass.overlay.take());
+        let mut states = States::new(kv, pass.layer, &mut deferred, pass.has_drafts);
+        (states.overlay, states.pieces) = (overlay.as_mut(), pieces);
+        pass.x = self
+            .backend
+            .with_planted_fault(self.apply_layer(layer, pass, &mut states)?)?;
+        if let Some(features) = pass.deepstack.get(pass.layer) {
+            pass.x = pass.x.add(features)?;
+        }
+        pass.last_stored = match layer.mixer {
+            Mixer::Attention(_) | Mixer::Latent(_) | Mixer::Absent => {
+                states.stored.or(pass.last_stored.take())
+            }
+            Mixer::Delta(_) | Mixer::Linear(_) | Mixer::Conv(_) => Some(pass.x.clone()),
+        };
+        #[cfg(test)]
+        timeline::simulated::note_layer(self.layers.len(), pass.tokens());
+        (pass.layer, pass.deferred, pass.overlay) = (pass.layer + 1, deferred, overlay);
+        Ok(())
     }
 
     /// The activations of a pass after one more layer.
@@ -314,6 +334,9 @@ impl Decoder {
         let norms = layer.output_norms.as_ref();
         let attended = self.mix(layer, &pass.x, pass, states)?;
         let x = self.add_output(&pass.x, attended, norms.map(|[norm, _]| norm))?;
+        if let Some(pieces) = &mut states.pieces {
+            pieces.push(&x);
+        }
         let mut x = self.add_output(&x, self.mlp(layer, &x)?, norms.map(|[_, norm]| norm))?;
         if let (Some(own), Some(inputs)) = (&layer.per_layer_input, &pass.per_layer_embeddings) {
             let input = inputs.take_axis(Array::from_int(states.layer as i32), 1)?;

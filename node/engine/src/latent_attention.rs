@@ -78,20 +78,20 @@ impl LatentAttention {
                 None
             }
         };
-        let mut attended = Vec::with_capacity(pass.groups.len());
-        for group in &pass.groups {
+        let pieces = states.pieces.as_deref_mut();
+        let mut attended = pass.attend_by_group(false, pieces, backend, |group, previous| {
+            let in_turn = |queries: &Array| ops::after_any(tokens_of(queries, group)?, previous);
             let [nope, rotary] = &inputs.queries;
             let step = Step {
-                queries: [tokens_of(nope, group)?, tokens_of(rotary, group)?],
+                queries: [in_turn(nope)?, in_turn(rotary)?],
                 stored: read(group, states.kv, states.layer, backend)?,
                 drafted: drafted.as_ref(),
                 mask: &group.view(false).mask,
                 len: group.len,
                 scale: self.scale,
             };
-            attended.push(step.attend(&self.projections, &self.config, backend)?);
-        }
-        let mut attended = forms::joined(&attended, 0)?;
+            step.attend(&self.projections, &self.config, backend)
+        })?;
         if let Some(gates) = &inputs.gates {
             let gates = sigmoid(gates.as_dtype(Dtype::Float32)?)?.as_dtype(attended.dtype())?;
             attended = attended.multiply(gates.expand_dims(-1)?)?;

@@ -187,12 +187,24 @@ fn scratch_of_27b() -> u64 {
     MemoryBudget::for_machine(memory, Some(GpuLimit::Unified(memory / 3 * 2)), 16_400_000_000).scratch
 }
 
-/// Its chunks of a lone prompt at 32,000 and 100,000 tokens, at a speed without context.
-fn chunks_of_27b(generation: u32, tokens_per_s: f64) -> [u32; 2] {
-    let (config, scratch) = (config_of_27b(), scratch_of_27b());
+/// Qwen3.6-35B-A3B, and its scratch memory on 32 GB.
+fn model_of_35b() -> (DecoderConfig, u64) {
+    let json = r#"{"model_type":"qwen3_5_moe","hidden_size":2048,"num_hidden_layers":40,"intermediate_size":512,
+        "num_attention_heads":16,"num_key_value_heads":2,"head_dim":256,"rms_norm_eps":1e-6,"vocab_size":248320,
+        "max_position_embeddings":262144,"full_attention_interval":4,"linear_num_key_heads":16,
+        "linear_num_value_heads":32,"linear_key_head_dim":128,"linear_value_head_dim":128,"linear_conv_kernel_dim":4,
+        "num_experts":256,"num_experts_per_tok":8,"moe_intermediate_size":512,"shared_expert_intermediate_size":512}"#;
+    let memory = 32 << 30;
+    let budget = MemoryBudget::for_machine(memory, Some(GpuLimit::Unified(memory / 4 * 3)), 20_000_000_000);
+    (DecoderConfig::parse(json.as_bytes()).unwrap(), budget.scratch)
+}
+
+/// The chunks of a lone prompt at 32,000 and 100,000 tokens, each with its queries that attend at once. The speed is
+/// that without context.
+fn chunks((config, scratch): (DecoderConfig, u64), generation: u32, tokens_per_s: f64) -> [[u32; 2]; 2] {
     let backend = Backend::metal_on(Some(generation));
     let cost = backend.prefill_cost(&config);
-    let model: ModelName = "27b".parse().unwrap();
+    let model: ModelName = "m".parse().unwrap();
     // Two thirds of 32 GB give the least scratch memory, but their KV budget ends before 100,000 tokens.
     let mut scheduler = Scheduler::new(backend.knobs(EngineKnobs {
         kv_budget_bytes: 10 << 30,
@@ -223,16 +235,17 @@ fn chunks_of_27b(generation: u32, tokens_per_s: f64) -> [u32; 2] {
                 panic!("the prompt stands still");
             };
             let (len, end) = (step.rows[0].len, step.rows[0].start + step.rows[0].len);
+            let part = scheduler.attention_part(&step).map_or(len, |part| part.min(len));
             let relative = 1.0 + f64::from(end) / f64::from(cost.context_unit);
-            scheduler.note_layer(
-                &step,
-                Duration::from_secs_f64(f64::from(len) * relative / tokens_per_s / 64.0),
-            );
+            let seconds = f64::from(len) * relative / tokens_per_s / f64::from(config.num_hidden_layers);
+            scheduler.note_layer(&step, Duration::from_secs_f64(seconds));
             scheduler.complete(&step, |_| 0);
-            let bytes = u64::from(len) * (cost.token_bytes + cost.pair_bytes * u64::from(end));
+            let scores = u64::from(part) * cost.pair_bytes * u64::from(end);
+            let of_mixer = scores.max(u64::from(len) * cost.recurrent_bytes);
+            let bytes = of_mixer + u64::from(len) * (cost.token_bytes - cost.recurrent_bytes);
             assert!(bytes <= scratch / 2, "{len} tokens before {end}");
             if end > position {
-                break len;
+                break [len, part];
             }
         }
     })
@@ -240,15 +253,28 @@ fn chunks_of_27b(generation: u32, tokens_per_s: f64) -> [u32; 2] {
 
 #[test]
 fn a_lone_prompt_of_a_27b_keeps_chunks_of_1024_on_m5() {
+    let of_27b = |generation, speed| chunks((config_of_27b(), scratch_of_27b()), generation, speed);
     // From below a base M5's speed to an M5 Max's.
     for speed in [150.0, 250.0, 560.0, 1000.0] {
-        assert_eq!(chunks_of_27b(5, speed), [1024, 1024], "{speed} tok/s");
+        assert_eq!(of_27b(5, speed), [[1024; 2]; 2], "{speed} tok/s");
     }
     assert_eq!(
-        chunks_of_27b(4, 130.0),
-        [128, 64],
+        of_27b(4, 130.0),
+        [[512, 128], [256, 64]],
         "score matrices, until the tuner has chosen otherwise"
     );
+}
+
+#[test]
+fn experts_get_chunks_of_1024_at_any_context_on_32_gb() {
+    // From a base M1's speed to an M4 Max's.
+    for speed in [150.0, 700.0, 1400.0] {
+        assert_eq!(
+            chunks(model_of_35b(), 4, speed),
+            [[1024, 128], [1024, 64]],
+            "{speed} tok/s"
+        );
+    }
 }
 
 /// `steel_attention` with heads of 256 in f32 takes 53,760 bytes of threadgroup memory, and Metal has 32,768.

@@ -127,6 +127,14 @@ pub(crate) fn after(a: &Array, earlier: &Array) -> Result<Array, Exception> {
     })
 }
 
+/// The same if there is such an array.
+pub(crate) fn after_any(a: Array, earlier: Option<&Array>) -> Result<Array, Exception> {
+    match earlier {
+        Some(earlier) => after(&a, earlier),
+        None => Ok(a),
+    }
+}
+
 pub(crate) fn bitwise_xor(a: &Array, b: &Array) -> Result<Array, Exception> {
     // SAFETY: both arrays live until the call returns.
     call(|result, stream| unsafe { mlx_sys::mlx_bitwise_xor(result, a.as_ptr(), b.as_ptr(), stream) })

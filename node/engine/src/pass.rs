@@ -3,6 +3,7 @@
 mod by_group;
 mod group;
 pub mod layout;
+mod pieces;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -19,8 +20,9 @@ use crate::state_write::{Overlay, StateWrite};
 pub(crate) use by_group::{by_group, columns_of};
 pub(crate) use group::Group;
 use group::groups;
+pub(crate) use pieces::Pieces;
 
-/// A pass, which may rest between two layers while others run.
+/// A pass, which may rest between two layers, or two pieces of one, while others run.
 #[derive(Debug)]
 pub struct Pass {
     pub(crate) spans: Vec<Span>,
@@ -54,6 +56,10 @@ pub struct Pass {
     pub(crate) window: Option<Window>,
     /// Index of the next layer to run.
     pub(crate) layer: usize,
+    /// Most queries of a chunk that attend at once; `None` for all.
+    pub(crate) attention_part: Option<u32>,
+    /// What is not computed yet of the layer before `layer`.
+    pub(crate) pieces: Pieces,
 }
 
 /// Numbers of tokens that a sliding-window layer sees and stores.
@@ -122,6 +128,8 @@ impl Pass {
             mtp_stored: None,
             window,
             layer: 0,
+            attention_part: None,
+            pieces: Pieces::default(),
             spans,
         })
     }

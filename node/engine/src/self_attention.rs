@@ -11,8 +11,8 @@ use pomona_common::machine::selftest::FastPath;
 use pomona_store::config::KeysAndValues;
 
 use crate::backend::Backend;
-use crate::blocks::attention::attend_step;
 use crate::blocks::attention::folded::InSpans;
+use crate::blocks::attention::{attend, attend_step};
 use crate::blocks::draft_attention::attend_draft;
 use crate::blocks::linear::Joined;
 use crate::blocks::quantized::Quantized;
@@ -100,7 +100,7 @@ impl SelfAttention {
                     self.store(&qkv, pass, states.kv)?;
                     states.stored = Some(qkv);
                 }
-                self.attend(&queries, pass, copies, states.kv, backend)?
+                self.attend(&queries, pass, copies, states, backend)?
             }
         };
         if let Some(gate) = &self.gate {
@@ -114,30 +114,28 @@ impl SelfAttention {
         queries: &Array,
         pass: &Pass,
         mut copies: WindowCopies,
-        kv: &mut KvSlabs,
+        states: &mut States<'_>,
         backend: &Backend,
     ) -> Result<Array, Exception> {
-        let mut attended = Vec::with_capacity(pass.groups.len());
-        for group in &pass.groups {
-            let queries = heads_of(queries, group, 0, self.heads)?;
+        let (kv, pieces) = (&mut *states.kv, states.pieces.as_deref_mut());
+        pass.attend_by_group(self.has_window, pieces, backend, |group, previous| {
+            let queries = ops::after_any(heads_of(queries, group, 0, self.heads)?, previous)?;
             if !pass.blocks_of(group).is_empty() {
                 let copy = copies.remove(&group.feed);
-                attended.push(self.attend_with_blocks(&queries, (pass, group), copy, kv, backend)?);
-                continue;
+                return self.attend_with_blocks(&queries, (pass, group), copy, kv, backend);
             }
-            attended.push(match self.read(group, kv)? {
+            // The variants for drafts are watched by the tokens of whole rows, so a part takes none.
+            let is_part = (group.len as u32) < pass.spans[group.feed].padded_len;
+            let attend_dense = if is_part { attend } else { attend_step };
+            match self.read(group, kv)? {
                 Stored::Dense(stored) => {
-                    attend_step(&self.input(group, &queries, &stored), self.scale, backend)?
+                    attend_dense(&self.input(group, &queries, &stored), self.scale, backend)
                 }
                 Stored::Packed(stored) => {
-                    attend_quantized(&self.input(group, &queries, &stored), self.scale, backend)?
+                    attend_quantized(&self.input(group, &queries, &stored), self.scale, backend)
                 }
-            });
-        }
-        match &attended[..] {
-            [one] => Ok(one.clone()),
-            many => concatenate(many, 0),
-        }
+            }
+        })
     }
 
     fn attend_draft(

@@ -5,7 +5,7 @@ use mlx_rs::error::Exception;
 
 use crate::kv::KvSlabs;
 use crate::ops;
-use crate::pass::Group;
+use crate::pass::{Group, Pieces};
 use crate::state_write::{Overlay, StateInputs, StateWrite, array, bounds, update};
 
 /// The states of one layer during a pass.
@@ -20,6 +20,8 @@ pub(crate) struct States<'a> {
     pub(crate) overlay: Option<&'a mut Overlay>,
     /// Queries, keys and values that the layer's attention has stored, `[tokens, heads, dim]`.
     pub(crate) stored: Option<Array>,
+    /// Takes the results after which a slice may end, if the layer runs in pieces.
+    pub(crate) pieces: Option<&'a mut Pieces>,
 }
 
 impl<'a> States<'a> {
@@ -36,6 +38,7 @@ impl<'a> States<'a> {
             has_drafts,
             overlay: None,
             stored: None,
+            pieces: None,
         }
     }
 

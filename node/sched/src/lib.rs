@@ -13,13 +13,15 @@
 //! than half a chunk left. Chunks are so small that one layer takes no longer than a slice ([`Scheduler::note_layer`]);
 //! on slow processors, those of interactive prompts may. On a GPU, a layer of a lone interactive prompt may take four or
 //! eight slices ([`PrefillCost::idle_slices`]), unless a sequence has arrived beside another within the last minute.
+//! Experts need larger chunks than that, and score matrices would allow only small ones. Such a chunk's queries attend in
+//! parts of the size that time and memory allow ([`Scheduler::attention_part`]), and a slice may end after each.
 //!
 //! **Editors.** For 30 seconds after a request that is marked as interactive, the steps of unmarked requests run in slices
 //! too. Their answers still take part in every step of marked requests on the same model.
 //!
 //! **The bound.** A short interactive request that finds a free slot and memory waits for at most the slice, or the
 //! short interactive step, that is running before its own prompt is worked on; a long one also for the long step that
-//! is interrupted. A slice ends with a layer, so the second request on an idle GPU may wait for those. A prompt whose
+//! is interrupted. A slice ends with a layer or a piece of one, so the second request on an idle GPU may wait for those. A prompt whose
 //! row does not fit waits for running sequences to end, a long one for up to an hour.
 //!
 //! Of long prompts the one with the least left goes first, but none is passed by more tokens than it has left itself.

@@ -10,6 +10,8 @@ pub struct PrefillCost {
     pub context_unit: u32,
     /// Temporary bytes of a layer for each token.
     pub token_bytes: u64,
+    /// The part of them that only layers without attention take.
+    pub recurrent_bytes: u64,
     /// Temporary bytes for each pair of a token and its context; 0 with a fused attention kernel.
     pub pair_bytes: u64,
     /// Temporary bytes of a layer for each token of context, up to [`PrefillCost::max_context_bytes`]; 0 unless KV is
@@ -17,6 +19,8 @@ pub struct PrefillCost {
     pub context_bytes: u64,
     /// Slices that a layer may take while one sequence has the engine to itself.
     pub idle_slices: u32,
+    /// Tokens below which a chunk wastes much of its experts' work; 0 without experts, and on a CPU.
+    pub expert_chunk: u32,
 }
 
 impl Default for PrefillCost {
@@ -25,9 +29,11 @@ impl Default for PrefillCost {
         Self {
             context_unit: 1000,
             token_bytes: 0,
+            recurrent_bytes: 0,
             pair_bytes: 0,
             context_bytes: 0,
             idle_slices: 1,
+            expert_chunk: 0,
         }
     }
 }
@@ -50,6 +56,27 @@ impl PrefillCost {
         let token = self.token_bytes + self.pair_bytes * keys;
         let dequantized = self.dequantized_bytes(keys, scratch);
         most.min(round_down((scratch / 2 - dequantized) / token.max(1)))
+    }
+
+    /// The same for a chunk whose queries attend [in parts](Self::part_within_memory), so that its context does not
+    /// bound it. In a layer with attention, its tokens leave half of the memory to the scores of a part.
+    pub fn within_memory_in_parts(self, context: u32, most: u32, scratch: u64) -> u32 {
+        let keys = u64::from(context) + u64::from(most);
+        let spare = scratch / 2 - self.dequantized_bytes(keys, scratch);
+        let by_attention = spare / 2 / (self.token_bytes - self.recurrent_bytes).max(1);
+        let by_any_layer = scratch / 2 / self.token_bytes.max(1);
+        let in_parts = most.min(round_down(by_attention.min(by_any_layer)));
+        in_parts.max(self.within_memory(context, most, scratch))
+    }
+
+    /// Most queries whose scores fit beside the other arrays of a step with so many `tokens`.
+    pub fn part_within_memory(self, context: u32, tokens: u32, scratch: u64) -> u32 {
+        let keys = u64::from(context) + u64::from(tokens);
+        let of_tokens = u64::from(tokens) * (self.token_bytes - self.recurrent_bytes);
+        let spare = (scratch / 2 - self.dequantized_bytes(keys, scratch)).saturating_sub(of_tokens);
+        spare
+            .checked_div(self.pair_bytes * keys)
+            .map_or(u32::MAX, round_down)
     }
 
     /// Time of a token with this context, in tokens without context.

@@ -85,7 +85,7 @@ impl Step<'_> {
         let queries = concatenate(&[&projected, rotary], 2)?;
         let mask = self.mask.explicit(self.len, seen, backend)?;
         let sums = in_turns(queries.dim(1), heads_at_once, |heads, previous| {
-            let queries = after(part(&queries, 1, heads)?, previous)?;
+            let queries = ops::after_any(part(&queries, 1, heads)?, previous)?;
             match &self.stored {
                 Stored::Packed(entries) => self.weighted_sums(&queries, entries, &mask, backend),
                 Stored::Dense(entries) | Stored::Dequantized(entries) => {
@@ -141,7 +141,7 @@ impl Step<'_> {
             false => self.mask.explicit(self.len, seen, backend)?,
         };
         in_turns(queries.dim(1), heads_at_once, |heads, previous| {
-            let matrices = |all: &Array| after(part(all, 0, heads)?, previous);
+            let matrices = |all: &Array| ops::after_any(part(all, 0, heads)?, previous);
             let nope = latents.matmul(matrices(&of_keys)?)?.as_dtype(dtype)?;
             let rotary = broadcast_to(&rotary, &[1, nope.dim(1), seen, rotary.dim(3)])?;
             let values = latents.matmul(matrices(&of_values)?.swap_axes(-1, -2)?)?;
@@ -176,13 +176,6 @@ fn in_turns(
     all.reshape(&[all.dim(0), heads, -1])
 }
 
-fn after(array: Array, previous: Option<&Array>) -> Result<Array, Exception> {
-    match previous {
-        Some(previous) => ops::after(&array, previous),
-        None => Ok(array),
-    }
-}
-
 /// A view from `first` to `end` of one axis.
 fn part(array: &Array, axis: usize, [first, end]: [i32; 2]) -> Result<Array, Exception> {
     let (mut start, mut stop) = (vec![0; array.ndim()], array.shape().to_vec());
@@ -190,7 +183,7 @@ fn part(array: &Array, axis: usize, [first, end]: [i32; 2]) -> Result<Array, Exc
     ops::slice(array, &start, &stop)
 }
 
-pub(super) fn joined(arrays: &[Array], axis: i32) -> Result<Array, Exception> {
+fn joined(arrays: &[Array], axis: i32) -> Result<Array, Exception> {
     match arrays {
         [one] => Ok(one.clone()),
         many => concatenate(many, axis),

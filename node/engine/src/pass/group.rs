@@ -72,7 +72,7 @@ pub(super) fn groups(
     Ok(groups)
 }
 
-fn group(
+pub(super) fn group(
     members: &[Span],
     feed: usize,
     first: i32,

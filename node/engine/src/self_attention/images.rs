@@ -103,10 +103,7 @@ impl SelfAttention {
         for first in (0..group.len).step_by(step as usize) {
             let len = step.min(group.len - first);
             // A part starts when the one before it is computed, and its scores are freed.
-            let in_turn = |array: &Array| match parts.last() {
-                Some(previous) => ops::after(array, previous),
-                None => Ok(array.clone()),
-            };
+            let in_turn = |array: &Array| ops::after_any(array.clone(), parts.last());
             let stop = [first + len, self.heads, queries.dim(2)];
             let queries = in_turn(&ops::slice(queries, &[first, 0, 0], &stop)?)?;
             let tokens = group.start + first..group.start + first + len;

@@ -54,6 +54,8 @@ pub(super) struct Plan {
 pub(super) struct Workload {
     /// Tokens of a step on each side.
     pub(super) tokens: [u32; 2],
+    /// Queries that attend at once on each side.
+    pub(super) attention_parts: [Option<u32>; 2],
     /// Whether a step yields tokens: it runs in one go, with the logits of all its tokens. Otherwise it is a chunk.
     pub(super) decodes: bool,
     rounds: usize,
@@ -68,6 +70,7 @@ impl Workload {
         };
         Self {
             tokens,
+            attention_parts: [None; 2],
             decodes,
             rounds,
             samples,
@@ -105,13 +108,17 @@ impl Plan {
     fn workloads_of(&self, variant: FastPath, decoder: &Decoder, scratch: u64) -> Vec<Workload> {
         let chunks = |most: u32| {
             let most = most.min(decoder.new_slabs().cost().step());
-            let chunk = |backend: &Backend| {
-                backend
-                    .prefill_cost(&decoder.config)
-                    .within_memory(self.context, most, scratch)
-            };
-            let tokens = self.backends.each_ref().map(chunk);
-            Workload::new(tokens, false, PREFILL_ROUNDS, TURN_TOKENS[0])
+            let costs = self
+                .backends
+                .each_ref()
+                .map(|backend| backend.prefill_cost(&decoder.config));
+            let tokens = costs.map(|cost| cost.within_memory_in_parts(self.context, most, scratch));
+            let part =
+                |side: usize| Some(costs[side].part_within_memory(self.context, tokens[side], scratch));
+            Workload {
+                attention_parts: [0, 1].map(part),
+                ..Workload::new(tokens, false, PREFILL_ROUNDS, TURN_TOKENS[0])
+            }
         };
         let drafts = |(tokens, share): (u32, f64)| {
             Workload::new([tokens; 2], true, DRAFT_ROUNDS, share * TURN_TOKENS[1])

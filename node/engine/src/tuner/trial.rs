@@ -106,6 +106,7 @@ impl Trial {
                 Duration::ZERO,
             ),
         };
+        pass.attention_part = workload.attention_parts[side];
         let is_done = arm.run(&mut pass, row, if decodes { usize::MAX } else { 1 })?;
         let spent = spent + (timeline::now() - began);
         let seconds = spent.as_secs_f64() / f64::from(tokens);

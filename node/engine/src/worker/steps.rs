@@ -2,6 +2,7 @@
 
 mod feeds;
 mod lookahead;
+mod pieces;
 mod stage;
 #[cfg(test)]
 mod tests;
@@ -78,7 +79,7 @@ impl Steps {
         if step.tier == Tier::Stage {
             return self.stage_slice(step, Running::default(), models, sequences, scheduler);
         }
-        let running = if let Some(encoder) = models.encoder(&step.model) {
+        let mut running = if let Some(encoder) = models.encoder(&step.model) {
             encodings::begin_encoder(step, encoder, sequences)?
         } else {
             let lane = models.lane(&step.model).ok_or_else(not_loaded)?;
@@ -87,6 +88,9 @@ impl Steps {
                 None => feeds::begin_decoder(step, lane, sequences, features)?,
             }
         };
+        if let Some(pass) = &mut running.pass {
+            pass.attention_part = scheduler.attention_part(step);
+        }
         self.slice(step, running, models, sequences, scheduler)
     }
 
@@ -132,16 +136,20 @@ impl Steps {
         let Some(pass) = &mut running.pass else {
             return Ok(running.finish(step, Outputs::new(), sequences));
         };
+        let needs_states = running.ids.iter().any(|id| sequences[*id].needs_states());
+        let lane = models.lane_mut(&step.model).ok_or_else(not_loaded)?;
+        let left = lane.decoder.needed_layers(pass, needs_states);
+        if pieces::runs_in_pieces(pass, left, needs_states || pass.wants_logits()) {
+            running.computed += self.run_pieces(step, pass, &lane.decoder, &mut lane.kv, scheduler)?;
+            return Ok(Outcome::Interrupted(Box::new(running)));
+        }
         let emitting = step
             .rows
             .iter()
             .filter(|row| row.emits && running.ids.contains(&row.id));
         let rows: Vec<&RowWork> = emitting.collect();
         let draws = sampling::draws(&rows, 0, sequences, &self.backend);
-        let needs_states = running.ids.iter().any(|id| sequences[*id].needs_states());
         let tokens = pass.tokens();
-        let lane = models.lane_mut(&step.model).ok_or_else(not_loaded)?;
-        let left = lane.decoder.needed_layers(pass, needs_states);
         let layers = self.layers_of_slice(step, tokens, scheduler).min(left);
         let is_first_slice = pass.is_fresh();
         lane.decoder.advance(pass, &mut lane.kv, layers)?;

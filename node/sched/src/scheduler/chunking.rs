@@ -8,7 +8,7 @@ use pomona_common::{Class, ModelName};
 use super::Scheduler;
 use crate::prefill_cost::PrefillCost;
 use crate::sequence::Sequence;
-use crate::step::Step;
+use crate::step::{RowWork, Step};
 
 /// Time after sequences last ran together during which chunks stay small for the next one.
 const CONTENTION_MEMORY: Duration = Duration::from_secs(60);
@@ -53,27 +53,89 @@ impl Scheduler {
         }
     }
 
-    /// Tokens of a sequence's prompt that one step may read.
-    pub(crate) fn chunk(&self, sequence: &Sequence) -> u32 {
-        // A user waits for a stage, and the small chunks of background work are slow.
-        let (class, cap) = match sequence.stage {
-            Some(_) => (Class::Interactive, MAX_STAGE_CHUNK),
-            None => (sequence.class, u32::MAX),
+    /// Most queries of a step that attend at once, if its layers have to run in pieces.
+    pub fn attention_part(&self, step: &Step) -> Option<u32> {
+        let cost = self.chunks.get(&step.model)?.cost;
+        let tokens = step.prefill();
+        let part = |row: &RowWork| {
+            let sequence = self.sequences.get(&row.id)?;
+            let in_memory = cost.part_within_memory(row.start, tokens, self.scratch);
+            (tokens > self.chunk(sequence)).then(|| in_memory.min(self.within_slices(sequence)))
         };
-        let most = self.knobs.class(class).prefill_chunk.min(cap);
+        let prompts = step.rows.iter().filter(|row| row.len > 1);
+        prompts.filter_map(part).min()
+    }
+
+    /// Tokens of a sequence's prompt that a step may read if each layer runs in one go.
+    pub(crate) fn chunk(&self, sequence: &Sequence) -> u32 {
+        let most = self.max_chunk(sequence).min(self.within_slices(sequence));
+        let context = sequence.prefilled().unwrap_or(0);
+        let chunks = self.chunks.get(&sequence.model);
+        chunks.map_or(most, |chunks| {
+            chunks.cost.within_memory(context, most, self.scratch)
+        })
+    }
+
+    /// The same if its layers may run in pieces: the parts of its attention, and its MLP.
+    pub(crate) fn chunk_in_pieces(&self, sequence: &Sequence) -> u32 {
+        let most = self.max_chunk(sequence);
         let Some(chunks) = self.chunks.get(&sequence.model) else {
             return most;
+        };
+        // The experts of a layer are one piece, which only a waiting user justifies beyond a slice.
+        let for_experts = match chunk_class(sequence) {
+            Class::Interactive => chunks.cost.expert_chunk,
+            class => chunks
+                .cost
+                .expert_chunk
+                .min(chunks.within_time(class, 0, self.slice())),
+        };
+        let most = most.min(self.within_slices(sequence).max(for_experts));
+        let context = sequence.prefilled().unwrap_or(0);
+        // The attention of a chunk whose image's tokens see each other is one piece.
+        let mut blocks = sequence
+            .caching
+            .images
+            .iter()
+            .filter(|image| image.unsplit_end == image.end);
+        if blocks.any(|image| context < image.end && image.start < context.saturating_add(most)) {
+            return self.chunk(sequence);
+        }
+        chunks.cost.within_memory_in_parts(context, most, self.scratch)
+    }
+
+    /// The bound of the knobs, and of the rings of sliding windows.
+    fn max_chunk(&self, sequence: &Sequence) -> u32 {
+        let of_knobs = self.knobs.class(chunk_class(sequence)).prefill_chunk;
+        let of_stage = sequence.stage.as_ref().map_or(u32::MAX, |_| MAX_STAGE_CHUNK);
+        of_knobs
+            .min(of_stage)
+            .min(self.cache.cost(&sequence.model).step())
+    }
+
+    /// Next tokens of a sequence's prompt that a layer reads within its slices.
+    fn within_slices(&self, sequence: &Sequence) -> u32 {
+        let Some(chunks) = self.chunks.get(&sequence.model) else {
+            return u32::MAX;
         };
         let is_alone = self.sequences.len() == 1 && self.now >= self.contended_until;
         let slices = match sequence.class {
             Class::Interactive if is_alone => chunks.cost.idle_slices,
             _ => 1,
         };
-        let time = slices * Duration::from_millis(self.knobs.slice_ms.into());
         let context = sequence.prefilled().unwrap_or(0);
-        let most = most
-            .min(chunks.within_time(class, context, time))
-            .min(self.cache.cost(&sequence.model).step());
-        chunks.cost.within_memory(context, most, self.scratch)
+        chunks.within_time(chunk_class(sequence), context, slices * self.slice())
+    }
+
+    fn slice(&self) -> Duration {
+        Duration::from_millis(self.knobs.slice_ms.into())
+    }
+}
+
+/// A user waits for a stage, and the small chunks of background work are slow.
+fn chunk_class(sequence: &Sequence) -> Class {
+    match sequence.stage {
+        Some(_) => Class::Interactive,
+        None => sequence.class,
     }
 }

@@ -59,7 +59,12 @@ fn begin(scheduler: &Scheduler, tier: Tier, model: ModelName, rides: [bool; Tier
             let prompt = Prompt {
                 id: *id,
                 left: s.readable(done).min(s.ready_tokens(done)),
-                chunk: scheduler.chunk(s),
+                chunk: match tier {
+                    Tier::Interactive | Tier::Unmarked => scheduler.chunk(s),
+                    Tier::LongPrompts | Tier::Stage | Tier::Background | Tier::Batch => {
+                        scheduler.chunk_in_pieces(s)
+                    }
+                },
             };
             Some(((s.known() - done).saturating_sub(s.passed), prompt))
         })

@@ -8,8 +8,9 @@ use mlx_rs::error::Exception;
 use pomona_sched::{Scheduler, Step};
 
 use super::Steps;
+use super::pieces::runs_in_pieces;
 use crate::finite::FiniteCheck;
-use crate::pass::Feed;
+use crate::pass::{Feed, Pass};
 use crate::timeline;
 use crate::worker::failure::StepError;
 use crate::worker::models::Models;
@@ -39,9 +40,18 @@ impl Steps {
         let stage = sequence.stage.as_mut().ok_or_else(no_stage)?;
         let mut pass = match running.pass.take() {
             Some(pass) => pass,
-            None => stage.begin_pass(decoder, feed)?,
+            None => Pass {
+                attention_part: scheduler.attention_part(step),
+                ..stage.begin_pass(decoder, feed)?
+            },
         };
+        running.ids = vec![row.id];
         let (tokens, left) = (pass.tokens(), stage.layers().end - pass.layer);
+        if runs_in_pieces(&pass, left, !stage.is_last()) {
+            running.computed += self.run_pieces(step, &mut pass, decoder, &mut stage.kv, scheduler)?;
+            running.pass = Some(pass);
+            return Ok(Outcome::Interrupted(Box::new(running)));
+        }
         let layers = self.layers_of_slice(step, tokens, scheduler).min(left);
         decoder.advance(&mut pass, &mut stage.kv, layers)?;
         let (mut check, mut output) = (None, None);
@@ -58,7 +68,6 @@ impl Steps {
         timeline::wait(pass.written(&stage.kv).chain(x).chain(sums))?;
         let took = timeline::now() - began;
         running.computed += took;
-        running.ids = vec![row.id];
         if layers > usize::from(x.is_none()) {
             self.pace.record(&step.model, tokens, layers, took);
             scheduler.note_layer(step, took / layers as u32);

@@ -102,9 +102,9 @@ fn right_variants_pass_their_check_and_the_record_survives_a_restart() {
 }
 
 #[test]
-fn forced_attention_wins_by_its_larger_chunks() {
+fn forced_attention_is_timed_against_attention_in_parts_and_its_win_is_kept() {
     let folder = tempfile::tempdir().unwrap();
-    let mut engine = start("wide256_qwen3_5", folder.path(), 4, None);
+    let mut engine = start("wide256_qwen3_5", folder.path(), 4, Some((FORCED, Fault::Fast)));
     assert!(!uses(&engine, FORCED));
     let memory = crate::tuner::Memory {
         kv_budget: 16 << 20,
