@@ -1,6 +1,10 @@
 //! The real engine with the decisions that it takes on a Mac, on a tiny Qwen3.5 with experts and an MTP head.
 
+#[cfg(target_os = "linux")]
+mod spoiled;
+
 use std::fs;
+use std::ops::Range;
 use std::path::Path;
 
 use pomona_tests::{Machine, SOON, eventually, get_from, post_to, root};
@@ -10,6 +14,7 @@ use crate::tiny;
 
 const MODEL: &str = "qwen";
 const TINY: &str = "qwen3_5_moe_q4";
+const DAMAGED: &str = "it computes NaN or infinity right after a load";
 
 /// A machine with the model after `change`, on an emulated chip.
 pub(crate) fn machine(device: &str, change: impl FnOnce(&Path)) -> Machine {
@@ -37,15 +42,22 @@ fn user(text: &str) -> Value {
     json!({ "role": "user", "content": text })
 }
 
+/// The place of a tensor of the first layer in the bytes of the model's file.
+fn tensor_range(file: &[u8], name: &str) -> Range<usize> {
+    let data = 8 + u64::from_le_bytes(file[..8].try_into().unwrap()) as usize;
+    let header: Value = serde_json::from_slice(&file[8..data]).unwrap();
+    let offsets = &header[format!("language_model.model.layers.0.{name}")]["data_offsets"];
+    let [start, end] = [0, 1].map(|nth| data + offsets[nth].as_u64().unwrap() as usize);
+    start..end
+}
+
 /// Damages the weights. A planted fault would not do, because the retry on plain operations repairs it.
 fn plant_nan(folder: &Path) {
     let file = folder.join("model.safetensors");
     let mut bytes = fs::read(&file).unwrap();
-    let data = 8 + u64::from_le_bytes(bytes[..8].try_into().unwrap()) as usize;
-    let header: Value = serde_json::from_slice(&bytes[8..data]).unwrap();
-    let tensor = &header["language_model.model.layers.0.linear_attn.dt_bias"];
+    let tensor = tensor_range(&bytes, "linear_attn.dt_bias");
     // All bits set is NaN in every floating-point type.
-    bytes[data + tensor["data_offsets"][0].as_u64().unwrap() as usize..][..4].fill(0xff);
+    bytes[tensor][..4].fill(0xff);
     fs::write(&file, bytes).unwrap();
 }
 
@@ -57,14 +69,22 @@ fn hide_change_from_store(folder: &Path) {
     fs::write(file, record.to_string()).unwrap();
 }
 
+/// Waits until `doctor` and `nodes` name the model with the reason for which it is given up, and its requests get that.
 #[track_caller]
-fn assert_fails_with_nan((status, answer): (u16, Value)) {
-    assert_eq!(
-        (status, &answer["error"]["code"]),
-        (500, &json!("step_failed")),
-        "{answer}"
+fn assert_is_given_up(machine: &Machine, reason: &str) {
+    for command in ["doctor", "nodes"] {
+        eventually(&format!("{command} names the model"), SOON, || {
+            machine
+                .pomona(&[command])
+                .1
+                .contains(&format!("{MODEL}: {reason}"))
+        });
+    }
+    let (status, answer) = chat(machine, &[user("Hi")], 8);
+    assert!(
+        status == 503 && answer.to_string().contains(reason),
+        "{status}: {answer}"
     );
-    assert!(answer.to_string().contains("NaN or infinity"), "{answer}");
 }
 
 #[test]
@@ -111,14 +131,25 @@ fn an_answer_that_repeats_itself_ends_and_says_why() {
 }
 
 #[test]
-fn nan_is_an_error_with_its_cause_and_is_not_saved() {
+fn damaged_files_are_named_and_cost_one_reload_but_no_other_model() {
     let mut machine = machine("metal-on-cpu", plant_nan);
+    tiny::pull(&machine, "other", "plain", |_| {});
     start(&mut machine);
-    for _ in 0..2 {
-        assert_fails_with_nan(chat(&machine, &[user(&"Hi. ".repeat(400))], 8));
-    }
-    machine.stop();
+    let (status, answer) = chat(&machine, &[user(&"Hi. ".repeat(400))], 8);
+    assert!(status >= 500 && answer.to_string().contains(DAMAGED), "{answer}");
+    assert_is_given_up(&machine, DAMAGED);
+    let other = json!({ "model": "other", "messages": [user("Hi")], "max_tokens": 4 });
+    assert_eq!(post_to(machine.node, "/v1/chat/completions", &other).0, 200);
+    assert_eq!(machine.log().matches("loading the model again").count(), 1);
     assert_eq!(machine.json(&["cache"])["files"], 0);
+
+    // The remedy that the error names.
+    let (is_removed, _, why) = machine.pomona(&["rm", MODEL, "--yes"]);
+    assert!(is_removed, "{why}");
+    tiny::pull(&machine, MODEL, TINY, |_| {});
+    eventually("the model answers", SOON, || {
+        chat(&machine, &[user("Hi")], 8).0 == 200
+    });
 }
 
 #[test]
@@ -160,7 +191,7 @@ fn another_node_answers_for_one_that_keeps_computing_nan() {
     assert_eq!(answer["choices"], clean["choices"]);
 
     healthy.stop();
-    assert_fails_with_nan(ask(&broken));
+    assert_is_given_up(&broken, DAMAGED);
 }
 
 #[test]

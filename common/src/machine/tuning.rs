@@ -130,6 +130,8 @@ pub enum Verdict {
         reason: String,
     },
     Crashed,
+    /// Weights had changed after its trial. Either side may be to blame, so the variant's default stands.
+    Spoiled,
     /// It won, and then held up requests. This verdict outlives updates.
     Stalled {
         reason: String,
@@ -139,7 +141,10 @@ pub enum Verdict {
 impl Verdict {
     /// Whether it shows a fault, and not just a slower variant.
     pub fn is_fault(&self) -> bool {
-        matches!(self, Self::Wrong { .. } | Self::Crashed | Self::Stalled { .. })
+        matches!(
+            self,
+            Self::Wrong { .. } | Self::Crashed | Self::Spoiled | Self::Stalled { .. }
+        )
     }
 
     pub fn is_win(&self) -> bool {
@@ -155,6 +160,7 @@ impl fmt::Display for Verdict {
             Self::Right => f.write_str("right, and not timed"),
             Self::Wrong { reason } => write!(f, "wrong: {reason}"),
             Self::Crashed => f.write_str("crashed the engine"),
+            Self::Spoiled => f.write_str("its trial spoiled weights in memory"),
             Self::Stalled { reason } => write!(f, "stalled: {reason}"),
         }
     }

@@ -113,7 +113,7 @@ pub enum EngineEvent {
     },
     /// A model answers from now on.
     Loaded { model: ModelName },
-    /// A model could not be loaded.
+    /// A model could not be loaded. Of one that was loaded, it says that its weights are spoiled, and `Unloaded` follows.
     LoadFailed {
         model: ModelName,
         /// Why, in the user's terms.

@@ -1,6 +1,6 @@
 //! The pure decisions of a node: which targets its ingress asks, which requests leave a laptop, how much time batch
-//! work gets, which KV may be on disk, when its engine may tune itself, and whether it is wedged.
-//! Time and readings are parameters.
+//! work gets, which KV may be on disk, when its engine may tune itself, whether it is wedged, and whether a spoiled
+//! model is loaded again. Time and readings are parameters.
 #![forbid(unsafe_code)]
 
 pub mod alone;
@@ -9,6 +9,7 @@ pub mod ingress;
 pub mod offload;
 pub mod pace;
 pub mod promptness;
+pub mod reload;
 pub mod scarcity;
 pub mod tuning;
 pub mod version_change;

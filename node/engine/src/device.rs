@@ -72,6 +72,13 @@ pub(crate) fn synchronize() {
     unsafe { mlx_sys::mlx_synchronize(stream.as_ptr()) };
 }
 
+/// Whether the GPU itself reported the error, such as a command buffer that macOS ended. Its state is unknown then.
+pub(crate) fn is_device_error(message: &str) -> bool {
+    ["[METAL]", "cuda", "CUDA"]
+        .iter()
+        .any(|mark| message.contains(mark))
+}
+
 /// Whether an array has its values, without waiting for them.
 #[cfg(test)]
 pub(crate) fn is_computed(array: &mlx_rs::Array) -> bool {
@@ -86,6 +93,18 @@ pub(crate) fn is_computed(array: &mlx_rs::Array) -> bool {
 pub(crate) fn data_address(array: &mlx_rs::Array) -> usize {
     // SAFETY: the array is live, and the pointer is not read.
     unsafe { mlx_sys::mlx_array_data_uint8(array.as_ptr()) }.addr()
+}
+
+/// Overwrites a part of a computed array in place, as a kernel that writes out of bounds does.
+#[cfg(test)]
+pub(crate) fn overwrite(array: &mlx_rs::Array, bytes: std::ops::Range<usize>, value: u8) {
+    assert!(is_computed(array) && bytes.end <= array.nbytes());
+    synchronize();
+    // SAFETY: the range lies within the array, which nothing computes with now.
+    unsafe {
+        let data = mlx_sys::mlx_array_data_uint8(array.as_ptr()).cast_mut();
+        data.add(bytes.start).write_bytes(value, bytes.len());
+    }
 }
 
 /// Release of the operating system's kernel, which changes with Metal's compiler.

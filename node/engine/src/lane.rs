@@ -6,6 +6,7 @@ use pomona_common::{Failure, Request};
 use pomona_grammar::{Constraint, GrammarError, Vocabulary};
 use pomona_store::{EncoderConfig, VisionFolder};
 
+use crate::canary::Canary;
 use crate::decoder::Decoder;
 use crate::draft_model::DraftModel;
 use crate::encoder::Encoder;
@@ -28,6 +29,7 @@ pub(crate) struct Lane {
     pub(crate) vision: Option<VisionFolder>,
     pub(crate) drafter: Option<Drafter>,
     pub(crate) recovery: Recovery,
+    pub(crate) canary: Canary,
 }
 
 impl Lane {

@@ -53,6 +53,9 @@
 //! and then continue elsewhere (`recovery.rs`). After an error of the GPU itself the process ends, and the node starts a
 //! new one.
 //!
+//! A canary compares a model with its state at the load: after a trial, after a step that fails on plain operations too,
+//! and before KV goes to disk or to another engine. A model that differs is unloaded, and the node loads it again.
+//!
 //! # Models
 //!
 //! `config.json` becomes a checked `DecoderConfig`, and one decoder follows it layer by layer. `tests/make_tiny.py`
@@ -70,6 +73,7 @@
 pub mod backend;
 pub mod bench;
 pub mod blocks;
+mod canary;
 mod conv;
 pub mod decoder;
 mod delta;
@@ -94,6 +98,7 @@ mod ops;
 pub mod pace;
 pub mod pass;
 mod pooling;
+mod probe;
 mod recovery;
 mod row_error;
 mod running_sum;

@@ -1,12 +1,14 @@
 //! Decides what follows a failed step of one model: a retry on plain operations, and then blame or failure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pomona_common::machine::selftest::FastPath;
 use pomona_sched::SequenceId;
 
 use crate::backend::METAL_DECODE_TOKENS;
 
+/// Retries of one sequence. Each prefills it again, and may gain only one token before the next failure.
+const MAX_RETRIES: u32 = 6;
 /// Suspects after the variants, those that cost least first.
 const OTHER_SUSPECTS: [FastPath; 5] = [
     FastPath::QuantizedAttention,
@@ -27,6 +29,8 @@ pub(crate) enum Cause {
 pub(crate) struct Recovery {
     /// Sequences that have not passed their failed step yet.
     pending: BTreeSet<SequenceId>,
+    /// Failed steps of the sequences that have not ended.
+    failures: BTreeMap<SequenceId, u32>,
     is_plain: bool,
     /// The fast path that is blamed if one of them passes it.
     suspect: Option<(FastPath, Cause)>,
@@ -68,10 +72,15 @@ impl Recovery {
         if std::mem::replace(&mut self.is_plain, true) {
             return ids.clone();
         }
-        let repeated = ids & &self.pending;
+        let mut lost = ids & &self.pending;
+        for id in ids {
+            let failures = self.failures.entry(*id).or_default();
+            *failures += 1;
+            lost.extend((*failures > MAX_RETRIES).then_some(*id));
+        }
         self.pending.extend(ids);
         self.suspect = suspect.map(|path| (path, cause.clone()));
-        repeated
+        lost
     }
 
     /// Records that a sequence has got a token. Returns a fast path that is blamed for its failed step, with the cause.
@@ -93,6 +102,7 @@ impl Recovery {
         is_served: impl Fn(&SequenceId) -> bool,
         is_interrupted: bool,
     ) -> bool {
+        self.failures.retain(|id, _| exists(id));
         self.pending.retain(exists);
         let is_plain = self.pending.iter().any(is_served) && (self.is_plain || !is_interrupted);
         std::mem::replace(&mut self.is_plain, is_plain) != is_plain
@@ -155,6 +165,18 @@ mod tests {
             }
             assert!(recovery.unused().is_empty());
         }
+    }
+
+    #[test]
+    fn a_sequence_that_fails_after_every_repair_ends() {
+        let mut recovery = Recovery::default();
+        for _ in 0..MAX_RETRIES {
+            repair(&mut recovery, &Cause::NotFinite);
+        }
+        assert_eq!(
+            recovery.note_failure(&[1, 2].into(), &Cause::NotFinite, None),
+            [1].into()
+        );
     }
 
     #[test]

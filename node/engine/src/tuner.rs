@@ -43,6 +43,8 @@ pub(crate) struct Tuner {
     /// The shape of each model that was loaded.
     shapes: BTreeMap<ModelName, String>,
     trial: Option<(ModelName, Trial)>,
+    /// The variant whose trial has run since the last canaries.
+    pub(crate) unverified: Option<(ModelName, FastPath)>,
     watches: BTreeMap<ModelName, StallWatch>,
     step_file: StepFile,
     /// Whether a step has run since the engine was idle.
@@ -134,6 +136,7 @@ impl Tuner {
             self.trial = None;
         }
         self.change(model, |tuning| tuning.set_running(Some(variant)));
+        self.unverified = Some((model.clone(), variant));
         let is_default = self
             .tuning(model)
             .is_some_and(|tuning| tuning.is_default(variant));

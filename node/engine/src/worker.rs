@@ -57,13 +57,14 @@ use pomona_common::{EngineKnobs, Failure, GenerationEvent, ModelName, Request, T
 use pomona_sched::{Decision, Scheduler, SequenceId, Step, Tier};
 
 use crate::backend::Backend;
+use crate::device::is_device_error;
 use crate::finite::NotFinite;
 use crate::recovery::Cause;
 use crate::tuner::Tuner;
 use answers::Answers;
 use budget::{Budget, Buffers};
 use events::{Clock, Disconnected, Events};
-use failure::{FailedStep, StepError, is_device_error};
+use failure::{DAMAGED_FILES, FailedStep, StepError};
 pub use images::VerifiedRequest;
 pub use input::{Input, read_commands};
 use loads::Loads;
@@ -269,7 +270,8 @@ impl Worker {
             Ok(sequence) => sequence,
             Err(failure) => return self.events.send_failure(id, failure),
         };
-        if !sequence.is_canary() {
+        let is_request = !sequence.is_canary();
+        if is_request {
             self.tuner.pace.note_request(self.clock.now());
             self.release_tuner();
         }
@@ -281,7 +283,11 @@ impl Worker {
         // Its previous node may have been lost between the last token and the end.
         let now = self.clock.now();
         self.answers
-            .end_if_looping(id, 0, now, &mut self.sequences, &mut self.scheduler, &self.events)
+            .end_if_looping(id, 0, now, &mut self.sequences, &mut self.scheduler, &self.events)?;
+        match is_request {
+            true => self.verify_after_trial(),
+            false => Ok(()),
+        }
     }
 
     fn cancel(&mut self, id: SequenceId) -> Result<(), Disconnected> {
@@ -441,6 +447,9 @@ impl Worker {
             tuning::end_step(&step, took, now, models, &mut self.tuner, &mut self.scheduler);
         }
         failure::blame_if_repaired(&step, models, &mut self.tuner);
+        if let Some(lane) = models.lane_mut(&step.model) {
+            lane.canary.note_step();
+        }
         self.steps
             .complete(&mut step, &finished.outputs, &mut self.scheduler);
         self.answers.count_step(&step, took, &mut self.sequences);
@@ -533,12 +542,24 @@ impl Worker {
             return Ok(());
         }
         tracing::error!(%model, ?cause, "step failed on plain operations");
-        let failure = failed.final_failure(cause, self.reports_failed_steps);
+        // The node starts the sequences of a spoiled model again, once it is reloaded.
+        if !self.verify_now(model)? {
+            return Ok(());
+        }
+        let was_finite = self
+            .models
+            .lane(model)
+            .is_some_and(|lane| lane.canary.was_finite_at_load());
+        let is_damaged = *cause == Cause::NotFinite && !was_finite;
+        let failure = failed.final_failure(cause, is_damaged, self.reports_failed_steps);
         for id in lost {
             self.scheduler.end(id);
             self.sequences.fail(id, failure.clone(), &self.events)?;
         }
-        Ok(())
+        match is_damaged {
+            true => self.reject(model, DAMAGED_FILES),
+            false => Ok(()),
+        }
     }
 
     /// Switches models between plain operations and their fast paths as their retries come and go.

@@ -233,6 +233,7 @@ impl Tuning {
             .collect();
         *in_use = variants
             .filter(|variant| match verdicts.get(variant) {
+                Some(Verdict::Spoiled) => self.candidates[variant],
                 Some(verdict) if self.forced.contains(variant) => !verdict.is_fault(),
                 Some(verdict) => verdict.is_win(),
                 None => self.candidates[variant] || self.forced.contains(variant),

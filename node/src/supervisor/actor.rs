@@ -124,6 +124,7 @@ impl Actor {
                 demand = self.sequences.next_demand() => self.on_demand(demand),
                 changed = self.settings.changed() => self.on_settings_changed(changed),
                 Ok(()) = stored.changed() => {
+                    self.models.forget_outdated_failures();
                     self.reconcile();
                     self.publish();
                 }

@@ -32,7 +32,7 @@ pub(super) struct Engine {
     /// The server that the GPU is lent to.
     lease: Option<GpuLease>,
     process: Option<EngineProcess>,
-    /// The process was told to exit, because the GPU changes hands.
+    /// The process was told to exit.
     is_closing: bool,
     /// The process was killed because it was wedged.
     is_wedged: bool,
@@ -45,7 +45,7 @@ pub(super) struct Engine {
 pub(super) struct Exit {
     pub(super) status: Option<ExitStatus>,
     pub(super) started_at: SystemTime,
-    /// It was told to exit, because the GPU changes hands.
+    /// It was told to exit: the GPU changes hands, or it has spoiled weights.
     pub(super) was_closed: bool,
     pub(super) was_wedged: bool,
     /// It outlived its pipe, so this node killed it.
@@ -175,11 +175,16 @@ impl Engine {
             "the GPU lease changed"
         );
         self.lease = lease;
+        self.close();
+        true
+    }
+
+    /// Tells the process to exit. The next one starts as after any other end.
+    pub(super) fn close(&mut self) {
         if let Some(process) = &mut self.process {
             process.close();
             self.is_closing = true;
         }
-        true
     }
 
     pub(super) fn kill_wedged(&mut self, why: &str) {

@@ -13,6 +13,7 @@ use pomona_common::machine::report::EngineReport;
 use pomona_common::policy::plan::NodeTarget;
 use pomona_common::protocol::engine::EngineEvent;
 use pomona_common::{Failure, ModelName, ModelRecord, Request};
+use pomona_node_decide::reload::Remedy;
 use tokio::sync::watch;
 
 use super::machine_now::MachineNow;
@@ -100,6 +101,10 @@ impl Models {
     /// Whether a model's first version is being loaded.
     pub(super) fn is_loading(&self) -> bool {
         self.loads.is_loading()
+    }
+
+    pub(super) fn is_reloading(&self, model: &ModelName) -> bool {
+        self.loads.is_reloading(model)
     }
 
     pub(super) fn is_loading_second(&self) -> bool {
@@ -261,6 +266,10 @@ impl Models {
 
     pub(super) fn on_load_failed(&mut self, model: ModelName, reason: String) {
         self.loads.on_failed(model, reason);
+    }
+
+    pub(super) fn on_spoiled(&mut self, model: &ModelName) -> Remedy {
+        self.loads.on_spoiled(model)
     }
 
     pub(super) fn on_unloaded(&mut self, model: &ModelName) {

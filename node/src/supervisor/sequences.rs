@@ -237,10 +237,37 @@ impl Sequences {
         }
     }
 
-    /// Parks a sequence if the event is a failure that another attempt may avoid. Returns whether it did.
-    pub(super) fn retry_after(&mut self, sequence: u64, event: &GenerationEvent) -> bool {
-        matches!(event, GenerationEvent::Failed(Failure::EngineLost))
-            && self.active.get_mut(&sequence).is_some_and(Active::retry)
+    /// Submits a sequence again if the event is a failure that another attempt may avoid. Returns whether that has
+    /// dealt with the event.
+    pub(super) fn retry_after(
+        &mut self,
+        sequence: u64,
+        event: &GenerationEvent,
+        models: &mut Models,
+        engine: Option<&EngineProcess>,
+    ) -> bool {
+        let (GenerationEvent::Failed(failure), Some(active)) = (event, self.active.get_mut(&sequence)) else {
+            return false;
+        };
+        let model = &active.request.model;
+        let may_pass = match failure {
+            Failure::EngineLost => true,
+            // It was on its way while the engine dropped a spoiled model.
+            Failure::ModelNotLoaded { .. } => models.is_reloading(model),
+            _ => false,
+        };
+        if !may_pass {
+            return false;
+        }
+        // The model is given up, so its sequences go elsewhere and learn why.
+        if let Some(refusal) = models.refusal(model) {
+            self.deliver(sequence, GenerationEvent::Failed(refusal), engine);
+        } else if active.retry() {
+            self.submit(sequence, models, engine);
+        } else {
+            return false;
+        }
+        true
     }
 
     /// Counts a finished answer, and tells its client the energy that it took.

@@ -3,14 +3,12 @@
 
 use mlx_rs::error::Exception;
 use mlx_rs::{Array, Dtype};
-use pomona_sched::{KvOp, KvSlot, SlabId};
 
 use super::plan::{MAX_DRAFT_TOKENS, Plan};
-use crate::backend::Backend;
 use crate::decoder::Decoder;
 use crate::kv::KvSlabs;
-use crate::pass::{Feed, Pass};
-use crate::sampler::draw::mix;
+use crate::pass::Pass;
+use crate::probe::Probe;
 use crate::timeline;
 
 /// Least tokens whose mean error counts. Rounding selects other experts for a few, so short steps add up layers.
@@ -19,75 +17,6 @@ const MIN_SAMPLES: usize = 16;
 const TOLERANCE: f32 = 0.1;
 /// Share of a layer's output that counts as added, since the sum is rounded to bf16.
 const ROUNDING_FLOOR: f32 = 1.0 / 16.0;
-const SLAB: SlabId = SlabId::Own(0);
-
-/// A model that computes with another back end, until this is dropped.
-pub(super) struct Arm<'a> {
-    decoder: &'a mut Decoder,
-    own: Backend,
-}
-
-impl Drop for Arm<'_> {
-    fn drop(&mut self) {
-        std::mem::swap(&mut self.decoder.backend, &mut self.own);
-    }
-}
-
-impl<'a> Arm<'a> {
-    pub(super) fn new(decoder: &'a mut Decoder, backend: &Backend) -> Self {
-        let own = std::mem::replace(&mut decoder.backend, backend.clone());
-        Self { decoder, own }
-    }
-
-    /// A row of zeros.
-    pub(super) fn new_row(decoder: &Decoder, capacity: u32) -> Result<KvSlabs, Exception> {
-        let mut row = decoder.new_slabs();
-        row.apply(KvOp::Resize {
-            slab: SLAB,
-            rows: 1,
-            capacity,
-        })?;
-        timeline::wait(row.arrays_of(SLAB))?;
-        Ok(row)
-    }
-
-    /// A pass over pseudo-random tokens. If it `decodes`, those after the first are drafts.
-    pub(super) fn begin(
-        &self,
-        capacity: u32,
-        start: u32,
-        len: u32,
-        decodes: bool,
-    ) -> Result<Pass, Exception> {
-        let vocab = u64::from(self.decoder.config.vocab_size);
-        let token = |position: u32| (mix(u64::from(position) + 1) % vocab) as u32;
-        let mut pass = self.decoder.begin(vec![Feed {
-            slot: KvSlot {
-                slab: SLAB,
-                capacity,
-                row: 0,
-            },
-            start,
-            tokens: (start..start + len).map(token).collect(),
-            wants_logits: decodes,
-        }])?;
-        pass.has_drafts = decodes && len > 1;
-        Ok(pass)
-    }
-
-    /// Computes the next layers, and returns whether they were the last.
-    pub(super) fn run(&self, pass: &mut Pass, row: &mut KvSlabs, layers: usize) -> Result<bool, Exception> {
-        let left = self.decoder.layers_left(pass);
-        self.decoder.advance(pass, row, layers.min(left))?;
-        let mut logits = None;
-        if layers >= left {
-            pass.commit(row)?;
-            logits = self.decoder.logits(pass)?;
-        }
-        timeline::wait(pass.written(row).chain([pass.x()]).chain(&logits))?;
-        Ok(layers >= left)
-    }
-}
 
 #[derive(Debug)]
 pub(super) struct Comparison {
@@ -103,7 +32,10 @@ impl Comparison {
     pub(super) fn new(decoder: &Decoder, plan: &Plan) -> Result<Self, Exception> {
         let capacity = plan.checked_capacity();
         Ok(Self {
-            rows: [Arm::new_row(decoder, capacity)?, Arm::new_row(decoder, capacity)?],
+            rows: [
+                Probe::new_row(decoder, capacity)?,
+                Probe::new_row(decoder, capacity)?,
+            ],
             passes: [None, None],
             step: 0,
             errors: Vec::new(),
@@ -118,10 +50,10 @@ impl Comparison {
     ) -> Result<Option<Result<(), String>>, Exception> {
         let (start, len) = (plan.checked[..self.step].iter().sum(), plan.checked[self.step]);
         let mut run = |side: usize| {
-            let arm = Arm::new(decoder, &plan.backends[side]);
+            let probe = Probe::new(decoder, &plan.backends[side]);
             let mut pass = match self.passes[side].take() {
                 Some(pass) => pass,
-                None => arm.begin(
+                None => probe.begin(
                     plan.checked_capacity(),
                     start,
                     len,
@@ -129,7 +61,7 @@ impl Comparison {
                 )?,
             };
             let input = pass.x.clone();
-            let is_last = arm.run(&mut pass, &mut self.rows[side], 1)?;
+            let is_last = probe.run(&mut pass, &mut self.rows[side], 1)?;
             Ok::<_, Exception>((input, pass, is_last))
         };
         let ((input, plain, is_last), (_, mut variant, _)) = (run(0)?, run(1)?);

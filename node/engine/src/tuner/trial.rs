@@ -7,11 +7,12 @@ use pomona_common::machine::selftest::FastPath;
 use pomona_common::machine::tuning::{StepTime, Verdict};
 use pomona_sched::judge;
 
-use super::comparison::{Arm, Comparison};
+use super::comparison::Comparison;
 use super::plan::Plan;
 use crate::decoder::Decoder;
 use crate::kv::KvSlabs;
 use crate::pass::Pass;
+use crate::probe::Probe;
 use crate::timeline;
 
 #[derive(Debug)]
@@ -93,21 +94,21 @@ impl Trial {
     fn time_slice(&mut self, decoder: &mut Decoder, kind: usize, side: usize) -> Result<(), Exception> {
         let capacity = self.plan.timed_capacity();
         let Some(row) = &mut self.row else {
-            self.row = Some(Arm::new_row(decoder, capacity)?);
+            self.row = Some(Probe::new_row(decoder, capacity)?);
             return Ok(());
         };
         let workload = &mut self.plan.workloads[kind];
         let (tokens, decodes) = (workload.tokens[side], workload.decodes);
-        let (arm, began) = (Arm::new(decoder, &self.plan.backends[side]), timeline::now());
+        let (probe, began) = (Probe::new(decoder, &self.plan.backends[side]), timeline::now());
         let (mut pass, spent) = match self.step.take() {
             Some(step) => step,
             None => (
-                arm.begin(capacity, self.plan.context, tokens, decodes)?,
+                probe.begin(capacity, self.plan.context, tokens, decodes)?,
                 Duration::ZERO,
             ),
         };
         pass.attention_part = workload.attention_parts[side];
-        let is_done = arm.run(&mut pass, row, if decodes { usize::MAX } else { 1 })?;
+        let is_done = probe.run(&mut pass, row, if decodes { usize::MAX } else { 1 })?;
         let spent = spent + (timeline::now() - began);
         let seconds = spent.as_secs_f64() / f64::from(tokens);
         match (is_done, side) {

@@ -9,13 +9,13 @@ use pomona_common::{ModelName, Sampling};
 use pomona_sched::{Scheduler, Step};
 
 use crate::backend::Backend;
+use crate::device::is_device_error;
 use crate::draft_model::Text;
 use crate::lane::Drafter;
 use crate::pass::Feed;
 use crate::sampler::penalties::Penalties;
 use crate::sampler::{self, device};
 use crate::timeline;
-use crate::worker::failure::is_device_error;
 use crate::worker::models::Models;
 use crate::worker::sequence::Sequence;
 use crate::worker::sequences::Sequences;

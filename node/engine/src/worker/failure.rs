@@ -18,6 +18,12 @@ use crate::variants;
 use crate::worker::models::Models;
 use crate::worker::sequences::Sequences;
 
+/// Why a model is rejected whose weights have changed.
+pub(crate) const SPOILED_WEIGHTS: &str = "its weights changed in memory after the load";
+/// Why one is rejected whose canary was never finite.
+pub(crate) const DAMAGED_FILES: &str = "it computes NaN or infinity right after a load, so its files are probably \
+    damaged: remove it with `pomona rm`, and pull it again";
+
 /// Why a step has no result.
 #[derive(Debug)]
 pub(crate) enum StepError {
@@ -77,11 +83,17 @@ impl FailedStep {
     }
 
     /// The failure of the sequences that get no retry, in a form that the node knows.
-    pub(crate) fn final_failure(&self, cause: &Cause, node_knows_failed_steps: bool) -> Failure {
+    pub(crate) fn final_failure(
+        &self,
+        cause: &Cause,
+        is_damaged: bool,
+        node_knows_failed_steps: bool,
+    ) -> Failure {
         let model = &self.model;
         let detail = match cause {
+            _ if is_damaged => format!("{model} cannot answer: {DAMAGED_FILES}"),
             Cause::NotFinite => format!(
-                "{model} computed NaN or infinity, also on plain operations: pull it again, or run `pomona selftest`"
+                "{model} computed NaN or infinity for this request, also on plain operations: run `pomona selftest`"
             ),
             Cause::Error(error) => {
                 format!("MLX could not compute {model}, also on plain operations: {error}")
@@ -131,11 +143,4 @@ pub(crate) fn update_retries(
         }
     }
     changed
-}
-
-/// Whether the GPU itself reported the error, such as a command buffer that macOS ended. Its state is unknown then.
-pub(crate) fn is_device_error(message: &str) -> bool {
-    ["[METAL]", "cuda", "CUDA"]
-        .iter()
-        .any(|mark| message.contains(mark))
 }

@@ -103,6 +103,10 @@ impl Engine {
         self.events.try_iter().filter_map(of_sequence).collect()
     }
 
+    pub(super) fn take_all_events(&self) -> Vec<EngineEvent> {
+        self.events.try_iter().collect()
+    }
+
     /// Drops the events up to the first failure, and returns that.
     pub(super) fn take_failure(&self) -> Option<Failure> {
         self.events.try_iter().find_map(|event| match event {

@@ -4,7 +4,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 
 use anyhow::Context;
@@ -15,6 +15,7 @@ use pomona_sched::{RowCost, Scheduler};
 use pomona_store::{EncoderConfig, ModelFolder, VisionFolder};
 
 use crate::backend::Backend;
+use crate::canary::Canary;
 use crate::decoder::Decoder;
 use crate::draft_model::{DraftLoading, DraftModel};
 use crate::encoder::Encoder;
@@ -23,6 +24,7 @@ use crate::lane::{Drafter, EncoderLane, Lane};
 use crate::loader::{EncoderLoading, LoadError, Loading};
 use crate::recovery::Recovery;
 use crate::worker::budget::Room;
+use crate::worker::failure::DAMAGED_FILES;
 use crate::worker::models::LoadedModel;
 use crate::worker::mtp;
 
@@ -35,6 +37,8 @@ pub(crate) struct Loads {
     options: BTreeMap<ModelName, ModelOptions>,
     /// Bytes that the load which has begun is expected to take.
     reserved_bytes: u64,
+    /// Models that were unloaded for wrong numbers, and have not been loaded since.
+    rejected: BTreeSet<ModelName>,
 }
 
 #[derive(Debug)]
@@ -46,6 +50,8 @@ pub(crate) struct Load {
     vision: Option<VisionFolder>,
     /// Its draft model, which is loaded first.
     draft: Option<DraftLoading>,
+    /// The whole model, while its canary runs for the first time.
+    lane: Option<Box<Lane>>,
 }
 
 /// A load that fits the memory, and has read no weights yet.
@@ -128,6 +134,7 @@ impl Loads {
             queue: VecDeque::new(),
             options: BTreeMap::new(),
             reserved_bytes: 0,
+            rejected: BTreeSet::new(),
         }
     }
 
@@ -161,6 +168,7 @@ impl Loads {
                 vocabulary: None,
                 vision: None,
                 draft: None,
+                lane: None,
             });
         }
     }
@@ -181,6 +189,23 @@ impl Loads {
         }
         self.queue.retain(|load| load.model != *model);
         self.options.remove(model);
+    }
+
+    pub(crate) fn note_rejected(&mut self, model: ModelName) {
+        self.rejected.insert(model);
+    }
+
+    /// Refuses a rejected model whose canary is not finite after a new load either. A first load is not judged by it,
+    /// since its random tokens are no request.
+    pub(crate) fn check_reloaded(&mut self, model: &ModelName, loaded: &LoadedModel) -> anyhow::Result<()> {
+        if let LoadedModel::Decoder(lane) = loaded {
+            anyhow::ensure!(
+                lane.canary.was_finite_at_load() || !self.rejected.contains(model),
+                DAMAGED_FILES
+            );
+        }
+        self.rejected.remove(model);
+        Ok(())
     }
 
     /// Checks that a model fits, and decides on its drafter.
@@ -268,24 +293,34 @@ impl Load {
         let Some(begun) = &mut self.begun else {
             return Ok(LoadProgress::NotBegun);
         };
+        if let Some(mut lane) = self.lane.take() {
+            if lane.canary.advance(&mut lane.decoder)?.is_some() {
+                return Ok(LoadProgress::Done(LoadedModel::Decoder(lane)));
+            }
+            let (bytes, (done, total)) = (lane.weight_bytes, begun.progress());
+            self.lane = Some(lane);
+            return Ok(LoadProgress::Partial { bytes, done, total });
+        }
         let model = match self.draft.as_mut().filter(|draft| draft.model.is_none()) {
             Some(draft) => draft.advance().map(|()| None)?,
             None => begun.advance()?,
         };
         let bytes = begun.bytes() + self.draft.as_ref().map_or(0, DraftLoading::loaded_bytes);
-        let Some(model) = model else {
-            let (done, total) = begun.progress();
-            return Ok(LoadProgress::Partial { bytes, done, total });
-        };
-        Ok(LoadProgress::Done(match model {
-            Model::Decoder(decoder, embeds) => {
-                LoadedModel::Decoder(Box::new(self.take_lane(*decoder, embeds, bytes)))
+        let (done, total) = begun.progress();
+        match model {
+            None => {}
+            Some(Model::Decoder(decoder, embeds)) => {
+                self.lane = Some(Box::new(self.take_lane(*decoder, embeds, bytes)));
             }
-            Model::Encoder(encoder) => LoadedModel::Encoder(Box::new(EncoderLane {
-                encoder: *encoder,
-                weight_bytes: bytes,
-            })),
-        }))
+            Some(Model::Encoder(encoder)) => {
+                let lane = EncoderLane {
+                    encoder: *encoder,
+                    weight_bytes: bytes,
+                };
+                return Ok(LoadProgress::Done(LoadedModel::Encoder(Box::new(lane))));
+            }
+        }
+        Ok(LoadProgress::Partial { bytes, done, total })
     }
 
     fn take_lane(&mut self, decoder: Decoder, embeds: Option<EncoderConfig>, bytes: u64) -> Lane {
@@ -296,6 +331,7 @@ impl Load {
             .unwrap_or_else(|| Err(GrammarError::Tokenizer("it was not loaded".to_owned())));
         Lane {
             recovery: Recovery::default(),
+            canary: Canary::default(),
             kv: decoder.new_slabs(),
             weight_bytes: bytes + draft.as_ref().map_or(0, DraftModel::kv_bytes),
             drafter: match draft {

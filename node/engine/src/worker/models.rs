@@ -67,6 +67,17 @@ impl Models {
         self.encoders.get(model).map(|lane| &lane.encoder)
     }
 
+    /// Steps of a decoder since its load.
+    pub(crate) fn steps(&self, model: &ModelName) -> u64 {
+        self.lane(model).map_or(0, |lane| lane.canary.steps())
+    }
+
+    /// Whether the KV of a model's first `steps` may leave the engine. One that is not loaded has only KV on disk.
+    pub(crate) fn has_verified(&self, model: &ModelName, steps: u64) -> bool {
+        self.lane(model)
+            .is_none_or(|lane| lane.canary.has_verified(steps.min(lane.canary.steps())))
+    }
+
     /// How a model makes vectors; `None` for a chat model.
     pub(crate) fn encoder_config(&self, model: &ModelName) -> Option<&EncoderConfig> {
         match self.encoder(model) {

@@ -13,9 +13,9 @@ use pomona_common::machine::tuning::TuningKey;
 use pomona_sched::{Scheduler, Step};
 
 use crate::decoder::Decoder;
+use crate::device::is_device_error;
 use crate::tuner::{Memory, Tuner};
 use crate::worker::events::{Clock, Disconnected};
-use crate::worker::failure::is_device_error;
 use crate::worker::models::Models;
 
 /// A variant of a model that is not measured, and the memory that its trial may take.

@@ -1,5 +1,6 @@
 //! Orders the worker's parts between two steps: loads, the memory budget, transfers of KV and tuning.
 
+mod canary;
 mod images;
 mod stages;
 
@@ -83,7 +84,10 @@ impl Worker {
                 self.events
                     .send_if_room(EngineEvent::Loading { model, done, total });
             }
-            LoadProgress::Done(loaded) => return Ok(Some(loaded)),
+            LoadProgress::Done(loaded) => {
+                self.loads.check_reloaded(load.model(), &loaded)?;
+                return Ok(Some(loaded));
+            }
         }
         Ok(None)
     }
@@ -280,6 +284,9 @@ impl Worker {
             return Ok(Duration::MAX);
         }
         serves.poll(disk, &self.models, &self.tuner, &self.scheduler);
+        if let Some(model) = serves.unverified(&self.models) {
+            return self.verify_part(&model);
+        }
         if !pace.may_export(has_steps, self.clock.now()) {
             return Ok(POLL_INTERVAL);
         }
@@ -315,6 +322,9 @@ impl Worker {
         if self.transfers.saves.is_empty() {
             let may_admit = self.scheduler.note_saved();
             return Ok(if may_admit { Duration::ZERO } else { Duration::MAX });
+        }
+        if let Some(model) = self.transfers.saves.unverified(&self.models) {
+            return self.verify_part(&model);
         }
         let is_awaited = self.scheduler.are_saves_awaited() || self.transfers.saves.has_retired_kv();
         if !is_awaited && !self.transfers.pace.may_export(has_steps, self.clock.now()) {
@@ -352,7 +362,7 @@ impl Worker {
         self.scheduler.release_saves(Some(model), self.clock.now());
         self.transfers
             .queue_saves(&self.models, &self.tuner, &mut self.scheduler);
-        if self.transfers.saves.need_rows_of(model) {
+        if self.transfers.saves.need_rows_of(model) && self.verify_now(model)? {
             let now = self.settle_for_saves()?;
             self.transfers
                 .saves
@@ -402,7 +412,7 @@ impl Worker {
             if self.tuner.pause() {
                 self.buffers.note_unused();
             }
-            return Ok(wait);
+            return self.verify_after_trial().map(|()| wait);
         };
         self.scheduler.evict_on_disk(trial.kv_bytes);
         // A finished answer may have left a step behind.
@@ -414,6 +424,7 @@ impl Worker {
             return Ok(Duration::ZERO);
         };
         self.buffers.note_unused();
+        self.verify_after_trial()?;
         for model in tuning::of_same_shape(&trial.model, &self.models, &self.tuner) {
             self.models.choose_paths(&model, &self.tuner, &mut self.scheduler);
             if ended.has_spoiled_kv {

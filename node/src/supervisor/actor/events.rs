@@ -3,11 +3,13 @@
 use pomona_common::ModelName;
 use pomona_common::protocol::engine::EngineEvent;
 use pomona_common::protocol::generation::GenerationEvent;
+use pomona_node_decide::reload::Remedy;
 
 use super::Actor;
 use crate::supervisor::engine::Exit;
 use crate::supervisor::kills::Suspect;
 use crate::supervisor::models::{SecondOutcome, second_version_in};
+use crate::supervisor::process::EngineProgram;
 use crate::tuning::{blame_last_step, has_running_trial};
 
 impl Actor {
@@ -37,9 +39,12 @@ impl Actor {
             }
             EngineEvent::Loaded { model } => self.on_loaded(&model),
             EngineEvent::LoadFailed { model, reason } => {
-                tracing::error!(%model, reason, "failed to load the model");
-                self.sequences.fail_parked(&model, &reason);
-                self.models.on_load_failed(model, reason);
+                // An adopted server may go away at any time.
+                match self.models.loaded().contains(&model) && self.engine.program() != EngineProgram::Adopted
+                {
+                    true => self.on_spoiled(model, &reason),
+                    false => self.on_load_failed(model, reason),
+                }
                 self.publish();
             }
             EngineEvent::Unloaded(model) => {
@@ -127,6 +132,27 @@ impl Actor {
         }
     }
 
+    fn on_load_failed(&mut self, model: ModelName, reason: String) {
+        tracing::error!(%model, reason, "failed to load the model");
+        self.sequences.fail_parked(&model, &reason);
+        self.models.on_load_failed(model, reason);
+    }
+
+    /// The model's next load follows from the target, once the engine has unloaded it or ended.
+    fn on_spoiled(&mut self, model: ModelName, reason: &str) {
+        match self.models.on_spoiled(&model) {
+            Remedy::Reload => tracing::warn!(%model, reason, "loading the model again"),
+            Remedy::RestartEngine => {
+                tracing::warn!(%model, reason, "loading the model again in a new engine");
+                self.engine.close();
+            }
+            Remedy::GiveUp => {
+                let remedy = "run `pomona selftest`, and restart Pomona there";
+                self.on_load_failed(model, format!("{reason}, also after two reloads: {remedy}"));
+            }
+        }
+    }
+
     fn on_second_event(&mut self, model: &ModelName, event: &EngineEvent) {
         let Some(engine) = self.engine.process() else {
             return;
@@ -146,8 +172,10 @@ impl Actor {
             return;
         }
         let engine = self.engine.process();
-        if self.sequences.retry_after(sequence, &event) {
-            self.sequences.submit(sequence, &mut self.models, engine);
+        if self
+            .sequences
+            .retry_after(sequence, &event, &mut self.models, engine)
+        {
             return;
         }
         if let GenerationEvent::Finished { accounting, .. } = &mut event {

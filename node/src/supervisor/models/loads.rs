@@ -6,6 +6,8 @@ use std::sync::Arc;
 use pomona_common::machine::report::EngineReport;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::{ModelName, ModelRecord};
+use pomona_node_decide::reload::{Reloads, Remedy};
+use tokio::time::Instant;
 
 use super::names::EngineNames;
 use super::options::ModelSettings;
@@ -24,6 +26,9 @@ pub(super) struct Loads {
     loading: BTreeMap<ModelName, (u64, u64)>,
     /// Models that could not be loaded, and why.
     failed: BTreeMap<ModelName, String>,
+    /// Of models whose weights were spoiled, with times since `started`.
+    reloads: BTreeMap<ModelName, Reloads>,
+    started: Instant,
 }
 
 impl Loads {
@@ -36,6 +41,8 @@ impl Loads {
             loaded: BTreeSet::new(),
             loading: BTreeMap::new(),
             failed: BTreeMap::new(),
+            reloads: BTreeMap::new(),
+            started: Instant::now(),
         }
     }
 
@@ -53,6 +60,11 @@ impl Loads {
 
     pub(super) fn is_loading(&self) -> bool {
         !self.loading.is_empty()
+    }
+
+    /// Whether a model is not back yet after its weights were spoiled.
+    pub(super) fn is_reloading(&self, model: &ModelName) -> bool {
+        self.reloads.contains_key(model) && !self.loaded.contains(model)
     }
 
     pub(super) fn failure(&self, model: &ModelName) -> Option<&str> {
@@ -220,6 +232,16 @@ impl Loads {
         self.failed.insert(model, reason);
     }
 
+    /// Holds the requests of a model that the engine is about to unload for its wrong numbers.
+    pub(super) fn on_spoiled(&mut self, model: &ModelName) -> Remedy {
+        self.loaded.remove(model);
+        self.loading.insert(model.clone(), (0, 0));
+        self.reloads
+            .entry(model.clone())
+            .or_default()
+            .note_failure(self.started.elapsed())
+    }
+
     pub(super) fn on_unloaded(&mut self, model: &ModelName) {
         self.loaded.remove(model);
         self.loading.remove(model);
@@ -231,18 +253,23 @@ impl Loads {
         self.names = EngineNames::default();
     }
 
+    /// Keeps those of spoiled models: every new target would otherwise load them again.
     pub(super) fn forget_failures(&mut self) {
-        self.failed.clear();
+        let now = self.started.elapsed();
+        self.reloads.retain(|_, reloads| reloads.has_recent_failure(now));
+        self.failed.retain(|model, _| self.reloads.contains_key(model));
     }
 
     pub(super) fn forget_outdated_failures(&mut self) {
         let stored = self.stored();
-        self.failed.retain(|model, _| {
+        let is_unchanged = |model: &ModelName| {
             let failed = self.requested.get(model);
             stored.iter().any(|record| {
                 record.name == *model && failed.is_none_or(|failed| failed.digests == record.digests)
             })
-        });
+        };
+        self.failed.retain(|model, _| is_unchanged(model));
+        self.reloads.retain(|model, _| is_unchanged(model));
     }
 
     pub(super) fn describe(&self, view: &mut EngineView) {

@@ -28,7 +28,10 @@ pub(super) fn findings(record: &TuningRecord) -> Vec<Finding> {
     }
     let mut all = vec![good(WHAT, summary)];
     for (variant, verdict) in &record.verdicts {
-        if !record.in_use.contains(variant) {
+        if *verdict == Verdict::Spoiled {
+            let found = format!("{models}: {variant} gets no further trial: {verdict}");
+            all.push(finding(Level::Warning, WHAT, found, ADVICE));
+        } else if !record.in_use.contains(variant) {
             all.push(not_chosen(&models, *variant, verdict));
         }
     }
@@ -65,6 +68,7 @@ mod tests {
                 "forced-attention": { "result": "faster", "speed": 1.25 },
                 "joined-experts": { "result": "not-faster", "speed": 0.9 },
                 "f16-products": { "result": "crashed" },
+                "folded-attention": { "result": "spoiled" },
             },
         }))
         .unwrap();
@@ -78,6 +82,7 @@ mod tests {
                 "warning coder: delta-kernel is not used: wrong: NaN; plain operations are used instead",
                 "ok coder: joined-experts is not used: not faster (0.90 times the speed)",
                 "warning coder: f16-products is not used: crashed the engine; plain operations are used instead",
+                "warning coder: folded-attention gets no further trial: its trial spoiled weights in memory",
             ]
         );
     }

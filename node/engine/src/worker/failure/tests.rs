@@ -6,11 +6,11 @@ use pomona_common::{Request, Sampling, Task};
 
 use crate::backend::Backend;
 use crate::decoder::mtp::fixture::with_head;
+use crate::device::is_device_error;
 use crate::emulation::{Emulation, Fault};
 use crate::lane::Lane;
 use crate::timeline::simulated;
 use crate::worker::Worker;
-use crate::worker::failure::is_device_error;
 use crate::worker::harness::{
     Answer, Engine, biased, letters, model_name, replace_first, request, with_long_context, with_number,
     with_tokenizer,
@@ -69,14 +69,6 @@ fn nan_or_infinity_in_any_kind_of_layer_fails_the_answer_and_caches_nothing() {
             engine.worker.scheduler.enable_saves();
             let case = format!("{number} in {tensor} of {tiny}");
             assert_fails_and_caches_nothing(&mut engine, request(&letters(40), sampling), &case);
-            engine.worker.update_retries();
-            assert!(
-                lane(&mut engine.worker)
-                    .decoder
-                    .backend
-                    .uses(FastPath::FusedAttention),
-                "{case}"
-            );
         }
     }
 }
@@ -155,9 +147,17 @@ fn a_prompt_that_gives_nan_does_not_fail_its_neighbour() {
     );
     let sound = request(&letters(30), biased(2.0, 1));
     let want = exact(folder.path(), false).run(vec![sound.clone()]);
-    let got = exact(folder.path(), false).run(vec![sound, request(&[5, 0, 6], biased(2.0, 1))]);
+    let mut engine = exact(folder.path(), false);
+    let got = engine.run(vec![sound, request(&[5, 0, 6], biased(2.0, 1))]);
     got[0].assert_equals(&want[0], "beside NaN");
     assert!(got[1].failure.is_some() && got[1].tokens.is_empty(), "{got:?}");
+    engine.worker.update_retries();
+    assert!(
+        lane(&mut engine.worker)
+            .decoder
+            .backend
+            .uses(FastPath::FusedAttention)
+    );
 }
 
 #[test]

@@ -35,6 +35,8 @@ pub(crate) struct Saves {
 struct Save {
     plan: SavePlan,
     chain: Chain,
+    /// Steps of the model up to its turn. Nothing is written until a canary has followed them.
+    steps: u64,
     /// Blocks that were not written yet, parents first.
     blocks: VecDeque<Block>,
     /// Whether it leaves tails for later; `None` until its turn comes, when earlier saves have stored theirs.
@@ -100,6 +102,7 @@ impl Saves {
                 self.queue.pop_front();
             }
             self.queue.push_back(Save {
+                steps: models.steps(&plan.model),
                 plan,
                 chain,
                 blocks: blocks.into(),
@@ -109,6 +112,12 @@ impl Saves {
             });
         }
         self.queue.retain(|save| disk.allows(save.plan.salt));
+    }
+
+    /// The model whose canary the oldest save waits for.
+    pub(crate) fn unverified(&self, models: &Models) -> Option<ModelName> {
+        let save = self.queue.front().filter(|save| save.retired.is_none())?;
+        (!models.has_verified(&save.plan.model, save.steps)).then(|| save.plan.model.clone())
     }
 
     /// Copies a piece of the oldest save while no step is queued, or a whole batch if something waits for it.

@@ -32,7 +32,9 @@ pub(crate) struct Serve {
     model: ModelName,
     weights: String,
     salt: u64,
-    /// The target's tokens; `None` before its request.
+    /// The target's request, until a canary has followed the model's steps before it.
+    request: Option<(Request, u64)>,
+    /// The target's tokens; `None` before the offer.
     tokens: Option<Vec<u32>>,
     /// Whether the model's rows have the weights and layout that the target asked for.
     uses_rows: bool,
@@ -54,6 +56,7 @@ impl Serves {
                 model,
                 weights,
                 salt,
+                request: None,
                 tokens: None,
                 uses_rows: false,
                 blocks: VecDeque::new(),
@@ -68,6 +71,14 @@ impl Serves {
     pub(crate) fn poll(&mut self, disk: &DiskCache, models: &Models, tuner: &Tuner, scheduler: &Scheduler) {
         self.0
             .retain_mut(|serve| serve.poll(disk, models, tuner, scheduler));
+    }
+
+    /// A model whose canary a request waits for.
+    pub(crate) fn unverified(&self, models: &Models) -> Option<ModelName> {
+        self.0.iter().find_map(|serve| {
+            let (_, steps) = serve.request.as_ref()?;
+            (!models.has_verified(&serve.model, *steps)).then(|| serve.model.clone())
+        })
     }
 
     /// Takes out the transfers whose targets have asked for a stage. Those that are not authorised end.
@@ -145,6 +156,12 @@ impl Serve {
     /// Does what needs no device: answers the request, and queues blocks from disk. Returns whether the transfer goes on.
     fn poll(&mut self, disk: &DiskCache, models: &Models, tuner: &Tuner, scheduler: &Scheduler) -> bool {
         if let Some(request) = self.upload.take_request() {
+            self.request = Some((request, models.steps(&self.model)));
+        }
+        if let Some((request, _)) = self
+            .request
+            .take_if(|(_, steps)| models.has_verified(&self.model, *steps))
+        {
             self.answer_request(request, disk, models, tuner, scheduler);
         }
         while self.has_room()

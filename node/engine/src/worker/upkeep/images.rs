@@ -5,9 +5,9 @@ use std::time::Duration;
 use pomona_common::Failure;
 use pomona_sched::SequenceId;
 
+use crate::device::is_device_error;
 use crate::worker::Worker;
 use crate::worker::events::Disconnected;
-use crate::worker::failure::is_device_error;
 
 impl Worker {
     /// Prepares the scheduler's next decision. Returns the time until there is more to do.

@@ -1,0 +1,84 @@
+//! Orders the runs of canaries, and rejects the models that fail theirs.
+
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use pomona_common::machine::tuning::Verdict;
+use pomona_common::protocol::engine::EngineEvent;
+use pomona_common::{Failure, ModelName};
+
+use crate::canary::Weights;
+use crate::worker::Worker;
+use crate::worker::events::Disconnected;
+use crate::worker::failure::SPOILED_WEIGHTS;
+
+impl Worker {
+    /// Checks all models before they compute again, if a trial has run: a write out of bounds may hit any of them.
+    pub(in crate::worker) fn verify_after_trial(&mut self) -> Result<(), Disconnected> {
+        if self.tuner.unverified.is_none() {
+            return Ok(());
+        }
+        for model in Vec::from_iter(self.models.lanes().map(|(model, _)| model.clone())) {
+            self.verify_now(&model)?;
+        }
+        self.tuner.unverified = None;
+        Ok(())
+    }
+
+    /// Runs a whole canary. Returns whether the model is still loaded.
+    pub(in crate::worker) fn verify_now(&mut self, model: &ModelName) -> Result<bool, Disconnected> {
+        if let Some(lane) = self.models.lane_mut(model) {
+            lane.canary.restart();
+        }
+        self.run_canary(model, Duration::MAX)?;
+        Ok(self.models.contains(model))
+    }
+
+    /// Runs a slice of the canary that a save or another engine waits for.
+    pub(super) fn verify_part(&mut self, model: &ModelName) -> Result<Duration, Disconnected> {
+        self.run_canary(
+            model,
+            Duration::from_millis(self.scheduler.knobs().slice_ms.into()),
+        )?;
+        self.progress += 1;
+        Ok(Duration::ZERO)
+    }
+
+    /// Runs layers of a canary until its end, or for about so much `time`.
+    fn run_canary(&mut self, model: &ModelName, time: Duration) -> Result<(), Disconnected> {
+        self.wait_for_device()?;
+        let began = self.clock.now();
+        while let Some(lane) = self.models.lane_mut(model) {
+            match lane.canary.advance(&mut lane.decoder) {
+                Ok(None) if self.clock.now() - began < time => {}
+                Ok(None | Some(Weights::Unchanged)) => break,
+                Ok(Some(Weights::Spoiled)) => {
+                    if let Some((tuned, variant)) = self.tuner.unverified.clone() {
+                        self.tuner.conclude(&tuned, variant, Verdict::Spoiled);
+                    }
+                    return self.reject(model, SPOILED_WEIGHTS);
+                }
+                Err(error) => {
+                    self.transfers.saves.halt();
+                    return self.fail_model(model, &error);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Unloads a model that computes wrong numbers, and saves none of its KV. The node decides on the next load.
+    pub(in crate::worker) fn reject(&mut self, model: &ModelName, reason: &str) -> Result<(), Disconnected> {
+        tracing::error!(%model, reason, "the model is unloaded");
+        self.loads.note_rejected(model.clone());
+        // This precedes the failures, so that the node holds their sequences for the next load.
+        self.events.send(EngineEvent::LoadFailed {
+            model: model.clone(),
+            reason: reason.to_owned(),
+        })?;
+        self.close_lane(model, &Failure::EngineLost)?;
+        self.unload(model.clone())
+    }
+}
