@@ -9,6 +9,9 @@ use pomona_common::request::stage::{MAX_STAGES, SharedPrefill, Stage};
 
 /// Fewest uncached tokens that are shared. Stages overlap only across chunks.
 pub(super) const MIN_SHARED_TOKENS: u32 = 1024;
+/// Cached share of a prompt from which no mode shares it. Stages start at the first token, so each of four would compute
+/// more than the decoder lacks.
+const MAX_CACHED_SHARE: f64 = 0.75;
 /// Least saving, as a time and as a share, that is worth occupying further machines.
 const MIN_SAVING: Duration = Duration::from_secs(10);
 const MIN_SAVED_SHARE: f64 = 0.3;
@@ -144,7 +147,10 @@ pub fn plan_stages(
     let helpers = helpers.iter().map(timed).collect();
     let (stages, together) = best_split(helpers, last, staging, tokens, is_forced);
     let alone = |cached| time(decoder, cached).unwrap_or_default();
-    let is_worth = |cached| is_forced || saves_enough(alone(cached), together);
+    let is_worth = |cached: u32| {
+        let is_mostly_cached = f64::from(cached) >= f64::from(tokens) * MAX_CACHED_SHARE;
+        !is_mostly_cached && (is_forced || saves_enough(alone(cached), together))
+    };
     if !is_worth(prompt.cached) {
         return Err(Unshared::SmallSaving);
     }

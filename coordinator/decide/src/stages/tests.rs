@@ -141,6 +141,24 @@ fn always_ignores_speeds_and_off_shares_nothing() {
 }
 
 #[test]
+fn no_mode_runs_stages_for_a_prompt_that_is_mostly_restored() {
+    // These helpers are so fast that `auto` would save time on a far longer prefix.
+    let replicas = replicas(&[10.0, 0.1, 0.1, 0.1]);
+    for mode in [SharedPrefill::Always, SharedPrefill::Auto] {
+        let with = |cached| {
+            let prompt = StagePrompt {
+                tokens: 61_071,
+                cached,
+            };
+            plan_stages(mode, prompt, &replicas[0], &replicas[1..])
+        };
+        // The coordinator may take it for cold: the engine then compares what it has restored with this.
+        assert_eq!(with(0).unwrap().worth_below, 45_804, "{mode:?}");
+        assert_eq!(with(60_007), Err(Unshared::SmallSaving), "{mode:?}");
+    }
+}
+
+#[test]
 fn absurd_reports_do_not_panic() {
     for nanoseconds in [0, 1, u64::MAX] {
         let mut replicas = replicas(&[1.0; 3]);
