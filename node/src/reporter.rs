@@ -127,7 +127,7 @@ fn report(
 ) -> NodeReport {
     let view = engine.borrow();
     let backend = view.report.as_ref().map(|report| report.build.backend.as_str());
-    let has_gpu = cfg!(target_os = "macos") || matches!(backend, Some("metal" | "cuda"));
+    let has_gpu = cfg!(target_os = "macos") || view.capacity.has_gpu(backend);
     NodeReport {
         version: REPORT_VERSION,
         wall_ms: pomona_clocks::wall_ms(),

@@ -114,6 +114,15 @@ pub struct NodeCapacity {
 }
 
 impl NodeCapacity {
+    /// Whether weights are held as they are stored, and not in f32. `backend` is that of the engine, if one runs.
+    pub fn has_gpu(&self, backend: Option<&str>) -> bool {
+        match backend {
+            Some(backend) => matches!(backend, "metal" | "cuda"),
+            // An engine starts only once a model is placed, so placement cannot wait for its report.
+            None => self.gpu_limit.is_some(),
+        }
+    }
+
     /// Usable context of a loaded model, in tokens.
     pub fn context(&self, model: &ModelName) -> Option<u32> {
         self.engine.as_ref()?.contexts.get(model).copied()
@@ -130,6 +139,17 @@ mod tests {
     use super::*;
 
     const GIB: u64 = 1 << 30;
+
+    #[test]
+    fn a_gpu_counts_before_its_engine_runs() {
+        let probed = NodeCapacity {
+            gpu_limit: Some(139 * GIB),
+            ..NodeCapacity::default()
+        };
+        assert!(probed.has_gpu(None) && !probed.has_gpu(Some("cpu")));
+        let unprobed = NodeCapacity::default();
+        assert!(!unprobed.has_gpu(None) && unprobed.has_gpu(Some("cuda")));
+    }
 
     #[test]
     fn large_model_keeps_the_minimum_kv_budget() {

@@ -22,7 +22,7 @@ pub(super) fn check(
     let total = pomona_probe::usable_memory().ok_or("this machine's memory is unknown")?;
     let is_mac = cfg!(target_os = "macos");
     let backend = view.report.as_ref().map(|report| report.build.backend.as_str());
-    let has_gpu = is_mac || matches!(backend, Some("metal" | "cuda"));
+    let has_gpu = is_mac || view.capacity.has_gpu(backend);
     let bytes = |name: &ModelName| match stored.iter().find(|record| record.name == *name) {
         Some(record) if has_gpu => record.weight_bytes,
         Some(record) => record.dequantized_bytes,

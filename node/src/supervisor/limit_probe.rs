@@ -1,5 +1,6 @@
 //! Asks the engine's program for the GPU's limit.
 
+use std::path::Path;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
@@ -9,15 +10,17 @@ use crate::engine_check;
 
 /// Longest delay of a node's start by the engine's `info`. A later answer goes out with the next report.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
+/// Devices of NVIDIA's driver, on Linux and under WSL.
+const CUDA_DEVICES: [&str; 2] = ["/dev/nvidiactl", "/dev/dxg"];
 
-/// Asks for Metal's limit, which placement needs before any engine runs. Other back ends report theirs once they run.
+/// Asks for the GPU's limit before any engine runs. Without it, placement counts weights in f32, as a CPU holds them.
 pub(super) struct LimitProbe(JoinSet<Option<u64>>);
 
 impl LimitProbe {
     pub(super) fn start(program: EngineProgram) -> Self {
         let mut task = JoinSet::new();
         if let EngineProgram::Mlx(path) = program
-            && cfg!(target_os = "macos")
+            && may_have_gpu()
         {
             task.spawn(async move { engine_check::info(&path).await.ok()?.gpu_limit });
         }
@@ -33,6 +36,11 @@ impl LimitProbe {
     pub(super) async fn limit(&mut self) -> Option<u64> {
         self.0.join_next().await?.ok()?
     }
+}
+
+/// Other machines start without waiting for the engine's program.
+fn may_have_gpu() -> bool {
+    cfg!(target_os = "macos") || CUDA_DEVICES.iter().any(|device| Path::new(device).exists())
 }
 
 #[cfg(test)]
