@@ -46,6 +46,8 @@ pub(crate) struct Answer {
     /// Seconds to the end.
     pub(crate) whole_s: f64,
     pub(crate) prompt_tokens: u64,
+    /// Those of the prompt that the server did not compute.
+    pub(crate) cached_tokens: u64,
     pub(crate) tokens: u64,
     /// Speculated tokens and those of them that were right; 0 for other servers than Pomona.
     pub(crate) drafted_tokens: u64,
@@ -105,6 +107,9 @@ pub(crate) fn chat(agent: &ureq::Agent, base: &str, mut body: Value) -> anyhow::
         last_s: streamed.last.context("no content")?.as_secs_f64(),
         whole_s,
         prompt_tokens,
+        cached_tokens: streamed.usage["prompt_tokens_details"]["cached_tokens"]
+            .as_u64()
+            .unwrap_or(0),
         tokens,
         drafted_tokens: accounting["drafted_tokens"].as_u64().unwrap_or(0),
         accepted_tokens: accounting["accepted_tokens"].as_u64().unwrap_or(0),

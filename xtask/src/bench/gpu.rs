@@ -5,11 +5,12 @@ mod folder;
 mod sides;
 mod steps;
 mod summary;
+mod tuning;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
 use clap::builder::PossibleValuesParser;
@@ -48,6 +49,9 @@ pub(crate) struct Options {
     /// A request times out after 10 s plus its prompt at this many tokens a second.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
     min_prefill_rate: u32,
+    /// Longest time that Pomona idles after a load, for its tuner. The default covers two sessions and the rest between.
+    #[arg(long, value_name = "SECONDS", default_value_t = 420)]
+    tuning_wait: u32,
     /// File of the results; a run resumes from it [default: gpu.json in the packed folder].
     #[arg(long)]
     out: Option<PathBuf>,
@@ -221,10 +225,11 @@ impl Run<'_> {
     }
 
     fn measure_side(&mut self, model: &str, side: Side) -> anyhow::Result<()> {
-        let mut session = None;
+        let mut session: Option<Session> = None;
         for workload in self.pending(model, side) {
             let stored = &self.raw[model][side.name()];
             let skipped = summary::skip_reason(stored, side, workload, self.options.min_prefill_rate);
+            let is_skipped = skipped.is_some();
             let cells: Vec<Value> = match skipped {
                 Some(reason) => {
                     self.log(&format!(
@@ -239,12 +244,21 @@ impl Run<'_> {
                     samples.iter().map(Samples::cell).collect()
                 }
             };
+            let note = session
+                .as_ref()
+                .and_then(Session::take_note)
+                .filter(|_| !is_skipped);
+            if let Some(note) = &note {
+                self.log(&format!("{model}, {}: {note}", workload.name()));
+            }
             let rows: Value = workload.rows().into_iter().zip(cells).collect();
             self.raw[model][side.name()][workload.name()] = json!({
                 "conditions": self.conditions(side, workload), "context": workload.context(), "rows": rows,
+                "note": note,
             });
-            let results = summary::figures(&self.raw);
-            figures::write(&self.out, "gpu", summary::METHOD, &results, &self.raw)?;
+            let (results, notes) = (summary::figures(&self.raw), summary::notes(&self.raw));
+            let notes = Vec::from_iter(notes.iter().map(String::as_str));
+            figures::write(&self.out, "gpu", &notes, &results, &self.raw)?;
         }
         Ok(())
     }
@@ -264,11 +278,12 @@ impl Run<'_> {
         } else {
             self.rounds
         };
+        let tuning_wait = Duration::from_secs(self.options.tuning_wait.into());
         for round in 1..=rounds {
             let label = format!("{model}, {}, round {round}", side.name());
             let running = session
                 .take()
-                .map_or_else(|| Session::start(self.folder, model, side), Ok);
+                .map_or_else(|| Session::start(self.folder, model, side, tuning_wait), Ok);
             let measured = running.and_then(|running| {
                 let running = session.insert(running);
                 running.measure(self.folder, model, workload, self.options.min_prefill_rate)

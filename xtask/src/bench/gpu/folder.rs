@@ -10,7 +10,7 @@ use anyhow::{Context, anyhow};
 use pomona_rig::Ports;
 
 use super::cases::Side;
-use crate::bench::machines::pomona;
+use crate::bench::machines::default_pomona;
 use crate::commands::{output, run};
 use crate::{figures, mlx, python, up};
 
@@ -94,7 +94,7 @@ impl Folder {
         self.root.join("gpu.json")
     }
 
-    fn state(&self, model: &str) -> PathBuf {
+    pub(super) fn state(&self, model: &str) -> PathBuf {
         self.root.join("work").join(model)
     }
 
@@ -125,10 +125,8 @@ impl Folder {
 
     /// Pomona with default settings, and a store that has only this model.
     pub(super) fn pomona(&self, model: &str) -> Command {
-        let mut command = pomona(&self.programs, &self.state(model), "mlx", self.ports);
-        command
-            .env_remove("POMONA_CONFIG")
-            .env("POMONA_FIRST_MODEL", "none");
+        let mut command = default_pomona(&self.programs, &self.state(model), self.ports);
+        command.env_remove("POMONA_CONFIG");
         command.envs(self.environment.clone());
         command
     }

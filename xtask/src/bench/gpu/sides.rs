@@ -3,9 +3,10 @@
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{ChildStdin, ChildStdout, Stdio};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, anyhow, bail, ensure};
+use parking_lot::Mutex;
 use pomona_rig::servers::Server;
 use pomona_rig::{Process, http};
 use serde_json::{Value, json};
@@ -13,6 +14,7 @@ use serde_json::{Value, json};
 use super::cases::{Side, Workload};
 use super::folder::Folder;
 use super::summary::logit_difference;
+use super::tuning;
 use crate::commands::output;
 use crate::load::{self, Answer};
 
@@ -20,6 +22,8 @@ const ANSWER_TOKENS: usize = 128;
 /// New tokens of the next turn, as of a tool's result.
 const NEXT_TURN_TOKENS: usize = 300;
 const SHORT_PROMPT_TOKENS: usize = 40;
+/// Tokens of a cold prompt that may come from a cache: the template's header, and a first word by chance.
+const MAX_CACHED_TOKENS: u64 = 32;
 /// More than one prefill chunk of either side.
 const WARM_UP_TOKENS: usize = 2200;
 const WARM_UP_ANSWER_TOKENS: usize = 8;
@@ -34,6 +38,8 @@ const DECODE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Session {
     client: Client,
     is_warm: bool,
+    /// The state of Pomona's tuner before the first request; `None` for a peer.
+    tuning: Option<String>,
     _process: Process,
 }
 
@@ -43,7 +49,13 @@ enum Client {
 }
 
 impl Session {
-    pub(super) fn start(folder: &Folder, model: &str, side: Side) -> anyhow::Result<Self> {
+    pub(super) fn start(
+        folder: &Folder,
+        model: &str,
+        side: Side,
+        tuning_wait: Duration,
+    ) -> anyhow::Result<Self> {
+        let started = SystemTime::now();
         let log = folder.log(model, side);
         let weights = folder.weights(model);
         let mut peer = folder.script("gpu_peer.py");
@@ -51,19 +63,13 @@ impl Session {
             Side::Pomona => {
                 let mut process = Process::start(folder.pomona(model).arg("up"), &log)?;
                 process.wait_for(&folder.ports.coordinator_url("/v1/ready"), START_TIMEOUT)?;
-                let endpoint = Endpoint {
-                    base: folder.ports.coordinator_url("/v1"),
-                    model: model.to_owned(),
-                };
+                let endpoint = Endpoint::new(folder.ports.coordinator_url("/v1"), model.to_owned());
                 (Client::Http(endpoint), process)
             }
             Side::Server => {
                 peer.args(["server", "--model"]).arg(&weights);
                 let server = Server::start_within(&mut peer, &log, "/v1/models", START_TIMEOUT)?;
-                let endpoint = Endpoint {
-                    base: server.url("/v1"),
-                    model: weights.display().to_string(),
-                };
+                let endpoint = Endpoint::new(server.url("/v1"), weights.display().to_string());
                 (Client::Http(endpoint), server.process)
             }
             Side::Loop => {
@@ -76,11 +82,28 @@ impl Session {
                 (Client::Loop(pipes), process)
             }
         };
+        // Before the warm-up, because a request puts trials off for a minute.
+        let tuning = (side == Side::Pomona).then(|| tuning::wait(&folder.state(model), started, tuning_wait));
         Ok(Self {
             client,
             is_warm: false,
+            tuning,
             _process: process,
         })
+    }
+
+    /// Describes Pomona's variants, and its drafts since the last call. Random weights can repeat themselves, and drafts
+    /// then make decoding faster than it is on real text.
+    pub(super) fn take_note(&self) -> Option<String> {
+        let (Client::Http(endpoint), Some(tuning)) = (&self.client, &self.tuning) else {
+            return None;
+        };
+        let answers = endpoint.take_answers();
+        let tokens: u64 = answers.iter().map(|answer| answer.tokens).sum();
+        let accepted: u64 = answers.iter().map(|answer| answer.accepted_tokens).sum();
+        Some(format!(
+            "{tuning}; {accepted} of {tokens} answer tokens were accepted drafts"
+        ))
     }
 
     /// Measures one round, after a warm-up if it is the first.
@@ -94,6 +117,9 @@ impl Session {
         if !self.is_warm && workload != Workload::Logits {
             self.warm_up(workload).context("warm-up")?;
             self.is_warm = true;
+            if let Client::Http(endpoint) = &self.client {
+                endpoint.take_answers();
+            }
         }
         match (&mut self.client, workload) {
             (client, Workload::Context(tokens)) => {
@@ -142,9 +168,22 @@ fn sampling() -> Value {
 struct Endpoint {
     base: String,
     model: String,
+    answers: Mutex<Vec<Answer>>,
 }
 
 impl Endpoint {
+    fn new(base: String, model: String) -> Self {
+        Self {
+            base,
+            model,
+            answers: Mutex::new(Vec::new()),
+        }
+    }
+
+    fn take_answers(&self) -> Vec<Answer> {
+        std::mem::take(&mut *self.answers.lock())
+    }
+
     fn ask(&self, messages: &[Value], tokens: usize, timeout: Duration) -> anyhow::Result<(Answer, String)> {
         let mut body = sampling();
         body["model"] = json!(self.model);
@@ -157,12 +196,18 @@ impl Endpoint {
             "the answer has {} of {tokens} tokens",
             answer.tokens
         );
+        self.answers.lock().push(answer);
         Ok((answer, text))
     }
 
     fn conversation(&self, context: usize, tokens: usize, timeout: Duration) -> anyhow::Result<Vec<f64>> {
         let mut messages = vec![user_message(context)];
         let (first, text) = self.ask(&messages, tokens, timeout)?;
+        ensure!(
+            first.cached_tokens <= MAX_CACHED_TOKENS,
+            "{} tokens of a cold prompt came from a cache",
+            first.cached_tokens
+        );
         messages.push(json!({ "role": "assistant", "content": text }));
         messages.push(user_message(NEXT_TURN_TOKENS));
         let (next, _) = self.ask(&messages, 1, timeout).context("next turn")?;

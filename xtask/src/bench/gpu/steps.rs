@@ -1,4 +1,4 @@
-//! The time of a step by its number of drafts, plain and with each variant in plain operations.
+//! The time of a step by its number of drafts, plain and with folded attention.
 //!
 //! Its results have a file of their own, so that a run of this part leaves the comparison's commit and notes alone.
 
@@ -15,9 +15,8 @@ use crate::figures;
 
 pub(super) const FILE: &str = "gpu-steps.json";
 const DRAFTS: [u32; 7] = [0, 1, 2, 4, 7, 15, 31];
-/// Only a prefill chunk shows what `dequantized-prefill` changes.
 const CHUNK_TOKENS: u32 = 1024;
-const ARMS: [&str; 3] = ["plain", "folded-attention", "dequantized-prefill"];
+const ARMS: [&str; 2] = ["plain", "folded-attention"];
 /// CUDA takes over a minute to compile each quantised kernel, once on a machine.
 const TIMEOUT_S: u64 = 900;
 
@@ -94,12 +93,11 @@ mod tests {
     #[test]
     fn each_time_gets_the_row_of_its_step_and_variant() {
         let steps = |first: usize| Vec::from_iter((first..first + 8).map(|ms| [ms; 3]));
-        let times =
-            json!({ "plain": steps(10), "folded-attention": steps(20), "dequantized-prefill": steps(30) });
+        let times = json!({ "plain": steps(10), "folded-attention": steps(20) });
         let results = results(300, &Ok(times));
         let median = |row: &str| &results["qwen3.5-9b"][row]["value"];
         assert_eq!(*median("4 drafts at 300, ms: folded-attention"), 23.0);
-        assert_eq!(*median("chunk of 1024 at 300, ms: dequantized-prefill"), 37.0);
+        assert_eq!(*median("chunk of 1024 at 300, ms: plain"), 17.0);
         assert!(figures::verdict(&results).is_ok());
     }
 

@@ -10,9 +10,10 @@ use crate::bench::rounds::{Samples, ratio};
 const LOGIT_TOLERANCE: f64 = 0.1;
 
 /// Published above the table.
-pub(super) const METHOD: &[&str] = &[
+const METHOD: &[&str] = &[
     "Random 4-bit weights in the shapes and vocabulary sizes of the named models. All sides use their default settings, \
-     but for Pomona's speculation and disk cache, which are off. They run one after the other.",
+     and run one after the other. Pomona idles after each load, so that its tuner runs. Prompts are random, and a cold one \
+     that comes from a cache is a failure.",
     "Sampling has temperature 0.7, top_p 0.8 and top_k 20. Answers have 128 tokens. Concurrent streams have prompts of \
      40 words. The next turn repeats the answer and adds 300 words.",
     "Servers are timed over HTTP. The loop is mlx-lm's `generate_step`, without tokeniser or HTTP. Ratios are against \
@@ -25,6 +26,18 @@ pub(super) const METHOD: &[&str] = &[
 
 pub(super) fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
     object.as_object().into_iter().flatten()
+}
+
+/// The method, then what Pomona's tuner and drafts did in each workload.
+pub(super) fn notes(raw: &Value) -> Vec<String> {
+    let mut notes = Vec::from_iter(METHOD.iter().map(ToString::to_string));
+    for (model, sides) in entries(raw) {
+        for (workload, results) in entries(&sides[Side::Pomona.name()]) {
+            let note = results["note"].as_str();
+            notes.extend(note.map(|note| format!("{model}, {workload}: {note}.")));
+        }
+    }
+    notes
 }
 
 /// The rows of one side, over all its workloads.
@@ -143,6 +156,13 @@ mod tests {
             0.25
         );
         assert_eq!(entries(&figures).count(), 12);
+    }
+
+    #[test]
+    fn notes_of_workloads_follow_the_method() {
+        let ours = json!({ "context 100": { "note": "3 drafts" }, "8 streams": { "note": null } });
+        let notes = notes(&json!({ "8b": { "Pomona": ours } }));
+        assert_eq!(notes[METHOD.len()..], ["8b, context 100: 3 drafts."]);
     }
 
     #[test]
