@@ -85,7 +85,7 @@ const METAL_ON_CPU: &str = "metal-on-cpu";
 const REAL_PROCESSES: &str =
     "binary(=e2e) or binary(=cluster) or binary(=bad_input) or binary(=journeys) or binary(=sequence)";
 /// The engine's tests that run again with Metal's paths. The others have those always, or compute nothing with MLX.
-const ON_METALS_PATHS: &str = "package(pomona-engine) and not test(/^(metal_rules|worker::(failure|tuning))::|metal_source|kernel::|tiled::|_on_a_gpu$/)";
+const ON_METALS_PATHS: &str = "package(pomona-engine) and not test(/^(metal_rules|worker::(failure|tuning))::|metal_source|kernel::|tiled::|::clang_|_on_a_gpu$/)";
 const KERNELS: &str = "package(pomona-engine) and test(/^delta::|metal_source|kernel::|tiled::/)";
 
 /// What CI runs, or one of the kinds.
@@ -214,6 +214,10 @@ fn usual(built: &Built, filterset: &str, with_servers: bool, report: &mut Report
     match report.require(selection::MONITORING.name, prometheus::program())? {
         Some(program) => variables.push(("POMONA_TEST_PROMETHEUS", program)),
         None => skipped.push(selection::MONITORING),
+    }
+    match report.require(selection::ADDRESS_SPACES.name, crate::conda::clang())? {
+        Some(program) => variables.push(("POMONA_TEST_CLANG", program)),
+        None => skipped.push(selection::ADDRESS_SPACES),
     }
     for (group, why) in selection::unavailable() {
         report.skip(group.name, why);

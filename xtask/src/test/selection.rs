@@ -68,6 +68,10 @@ pub(super) const DRAFT_COVERAGE: Group = Group {
     name: "lean drafts on real texts",
     filterset: "binary(=draft_coverage)",
 };
+pub(super) const ADDRESS_SPACES: Group = Group {
+    name: "address spaces of kernels",
+    filterset: "package(pomona-engine) and test(kernel_tests::clang_)",
+};
 pub(super) const PAGE: Group = Group {
     name: "the page in a browser",
     filterset: "binary(=e2e) and test(/^page::/)",

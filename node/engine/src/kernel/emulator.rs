@@ -2,6 +2,7 @@
 //!
 //! On a Mac, a launch without faults then runs on the GPU too, and the test gets the GPU's outputs.
 
+mod address_spaces;
 mod buffer;
 mod compiler;
 #[cfg(test)]
@@ -21,6 +22,7 @@ use tempfile::TempDir;
 
 use super::{Kernel, Launch, Launcher, Source};
 use crate::device::{self, DeviceKind};
+pub(crate) use address_spaces::Instance;
 use buffer::Buffer;
 use compiler::Compiler;
 
@@ -62,6 +64,7 @@ struct Gpu {
 struct Record {
     launched: Vec<String>,
     launched_on_metal: Vec<String>,
+    instances: Vec<Instance>,
     loads: BTreeMap<String, Loads>,
 }
 
@@ -143,6 +146,11 @@ impl Emulator {
         let record = self.0.record.borrow();
         self.0.gpu.map(|_| record.launched_on_metal.clone())
     }
+
+    /// The instance of each launch without a fault.
+    pub(crate) fn instances(&self) -> Vec<Instance> {
+        self.0.record.borrow().instances.clone()
+    }
 }
 
 impl EmulatedKernel {
@@ -168,6 +176,7 @@ impl EmulatedKernel {
         }
         let mut record = self.state.record.borrow_mut();
         record.launched.push(self.name());
+        record.instances.push(Instance::new(self.source, launch));
         for (line, buffer) in String::from_utf8_lossy(&output.stdout).lines().zip(&buffers) {
             record.loads.insert(buffer.name.clone(), loads_of(line, buffer));
         }

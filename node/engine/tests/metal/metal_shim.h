@@ -2,7 +2,7 @@
 //
 // A kernel is compiled with -fsanitize=thread, but not linked to that sanitizer: regions.cpp supplies the hooks, and so
 // sees each load and store. Not modelled: atomics, fast math, the thread limit that a kernel's registers set, and
-// address spaces other than that of small inputs.
+// address spaces other than that of small inputs, which clang checks with opencl_shim.h.
 // The item just past a private array goes unnoticed if it is only passed by reference.
 #pragma once
 #include "metal_simd.h"

@@ -33,11 +33,9 @@ pub(super) fn to_cpp(source: Source, launch: &Launch<'_>, buffers: &[Buffer]) ->
     }
     let (mut parameters, mut arguments): (Vec<String>, Vec<String>) =
         buffers.iter().enumerate().map(bind).unzip();
-    for (name, kind) in ATTRIBUTES {
-        if source.body.contains(name) || METAL_ATTRIBUTES.contains(name) {
-            parameters.push(format!("{kind} {name}"));
-            arguments.push(format!("shim::attribute(arguments.{name})"));
-        }
+    for (name, kind) in attributes(source) {
+        parameters.push(format!("{kind} {name}"));
+        arguments.push(format!("shim::attribute(arguments.{name})"));
     }
     let [template, instance, parameters, arguments] =
         [template, instance, parameters, arguments].map(|list| list.join(", "));
@@ -51,6 +49,14 @@ pub(super) fn to_cpp(source: Source, launch: &Launch<'_>, buffers: &[Buffer]) ->
          #line 1 \"body\"\n{body}\n}}\n\
          void shim::run_thread(const Thread& arguments) {{ ::{name}<{instance}>({arguments}); }}\n"
     )
+}
+
+/// The attributes that MLX gives a source, with their types.
+pub(super) fn attributes(source: Source) -> impl Iterator<Item = (&'static str, &'static str)> {
+    let body = source.body;
+    ATTRIBUTES
+        .into_iter()
+        .filter(move |(name, _)| body.contains(*name) || METAL_ATTRIBUTES.contains(*name))
 }
 
 /// A buffer's parameter, and its argument.
