@@ -68,9 +68,9 @@ pub(crate) async fn check(program: &Path, stored: Option<Record>) -> Result<Reco
 
 /// Runs the short form. A crash that repeats is blamed on the first fast path without which the test ends.
 async fn run_short(program: &Path, timeout: Duration) -> Outcome {
-    let mut result = selftest(program, Form::Short, timeout).await;
+    let mut result = selftest(program, Form::Short, timeout, drop).await;
     if matches!(result, Err(EngineFault::Crashed(_))) {
-        result = selftest(program, Form::Short, timeout).await;
+        result = selftest(program, Form::Short, timeout, drop).await;
     }
     if matches!(result, Err(EngineFault::Crashed(_))) {
         for path in FastPath::ALL {
@@ -313,8 +313,24 @@ mod tests {
         let engine = StandIn::new();
         engine.write("selftest", "exec sleep 3600");
         let timeout = Duration::from_millis(50);
-        let result = selftest(&engine.path("engine"), Form::Full, timeout).await;
+        let result = selftest(&engine.path("engine"), Form::Full, timeout, drop).await;
         assert_eq!(result, Err(EngineFault::Timeout(timeout)));
+    }
+
+    #[tokio::test]
+    async fn progress_arrives_while_the_test_runs() {
+        let engine = StandIn::new();
+        let (seen, result) = (
+            engine.path("seen"),
+            fs::read_to_string(engine.path("selftest")).unwrap(),
+        );
+        let progress = r#"{"checked":{"name":"norm/a","passed":true,"error":0.0,"tolerance":1.0}}"#;
+        let wait = format!("until [ -e '{}' ]; do sleep 0.05; done", seen.display());
+        engine.write("selftest", &format!("echo '{progress}'\n{wait}\n{result}"));
+        let program = engine.path("engine");
+        let on_progress = |_| fs::write(&seen, "").unwrap();
+        let result = selftest(&program, Form::Full, Duration::from_secs(60), on_progress).await;
+        assert_eq!(result.unwrap().checks.len(), 2);
     }
 
     #[test]

@@ -12,6 +12,8 @@ use crate::machine::report::EngineBuild;
 pub const DISABLE_VARIABLE: &str = "POMONA_ENGINE_DISABLE";
 /// Variable of the engine with the variants to use without a trial, on any chip.
 pub const FORCE_VARIABLE: &str = "POMONA_ENGINE_FORCE";
+/// With this variable the self-test prints lines of [`SelftestProgress`] before its result. Older engines ignore it.
+pub const PROGRESS_VARIABLE: &str = "POMONA_SELFTEST_PROGRESS";
 
 /// A way to compute that has a slower fallback with the same results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -177,6 +179,19 @@ impl EngineSelftest {
         let is_failure = |check: &&KernelCheck| !check.passed && check.wrong_path.is_none();
         self.checks.iter().filter(is_failure)
     }
+}
+
+/// What a self-test has done so far, which still counts if it is ended early.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SelftestProgress {
+    Began {
+        /// The result without any check.
+        result: Box<EngineSelftest>,
+        /// Names of all checks, in their order.
+        planned: Vec<String>,
+    },
+    Checked(KernelCheck),
 }
 
 /// One comparison.

@@ -19,16 +19,22 @@ mod tests;
 mod vision;
 mod weights;
 
+use std::io::Write;
 use std::time::Instant;
 
 use mlx_rs::error::Exception;
 use mlx_rs::{Device, Dtype, Stream};
-use pomona_common::machine::selftest::{EngineSelftest, FastPath, KernelCheck};
+use pomona_common::machine::selftest::{
+    EngineSelftest, FastPath, KernelCheck, PROGRESS_VARIABLE, SelftestProgress,
+};
 
 use crate::backend::Backend;
 use crate::device;
 use crate::emulation::Emulation;
 use numbers::{Random, dot, worst_row};
+
+/// Blocks with cases for several formats of weights.
+const BY_FORMAT: [&str; 3] = ["product/", "experts/", "lean drafts/"];
 
 /// The device cannot be used at all.
 #[derive(Debug, thiserror::Error)]
@@ -192,37 +198,76 @@ pub fn probe(backend: &Backend) -> Result<(), DeviceError> {
     })
 }
 
-/// Runs all checks, or the few of the short form, which reach every fast path.
+/// The cases of a run in their order, each with its back end.
 ///
 /// The full form repeats some: on a GPU in f16, in which some models compute, and on a CPU with the GPU's code.
+fn plan(backend: &Backend, is_short: bool) -> Vec<(Case, Backend)> {
+    let largest = if is_short { Size::Short } else { Size::Large };
+    let mut plan = Vec::from_iter(cases(backend, largest).map(|case| (case, backend.clone())));
+    if is_short {
+        return plan;
+    }
+    // CUDA compiles kernels for each format of weights, and may run out of time. So those come after the other blocks.
+    plan.sort_by_key(|(case, _)| match case.size {
+        Size::Short => 0,
+        _ if !BY_FORMAT.iter().any(|block| case.name.starts_with(*block)) => 1,
+        _ => 2,
+    });
+    let in_f16 = Backend {
+        dtype: Dtype::Float16,
+        ..backend.clone()
+    };
+    let (variant, largest, label) = match backend.is_gpu() {
+        true => (in_f16, Size::Short, "f16"),
+        false => (metal_on_cpu(backend), Size::Medium, "GPU code"),
+    };
+    for mut case in cases(&variant, largest) {
+        case.name = format!("{} ({label})", case.name);
+        plan.push((case, variant.clone()));
+    }
+    plan
+}
+
+/// Runs all checks, or the few of the short form, which reach every fast path. With [`PROGRESS_VARIABLE`] it prints
+/// its progress.
 ///
 /// # Errors
 /// As [`probe`].
 pub fn run(backend: &Backend, is_short: bool) -> Result<EngineSelftest, DeviceError> {
+    let is_watched = std::env::var_os(PROGRESS_VARIABLE).is_some();
+    run_with(backend, is_short, |progress| {
+        if is_watched {
+            // Fails only if `pomona selftest` has ended.
+            let _ = writeln!(std::io::stdout(), "{}", serde_json::json!(progress));
+        }
+    })
+}
+
+fn run_with(
+    backend: &Backend,
+    is_short: bool,
+    mut on_progress: impl FnMut(SelftestProgress),
+) -> Result<EngineSelftest, DeviceError> {
     let began = Instant::now();
     probe(backend)?;
-    let largest = if is_short { Size::Short } else { Size::Large };
-    let mut checks: Vec<KernelCheck> = cases(backend, largest).map(|case| case.check(backend)).collect();
-    if !is_short {
-        let in_f16 = Backend {
-            dtype: Dtype::Float16,
-            ..backend.clone()
-        };
-        let (variant, largest, label) = match backend.is_gpu() {
-            true => (in_f16, Size::Short, "f16"),
-            false => (metal_on_cpu(backend), Size::Medium, "GPU code"),
-        };
-        checks.extend(cases(&variant, largest).map(|case| KernelCheck {
-            name: format!("{} ({label})", case.name),
-            ..case.check(&variant)
-        }));
-    }
-    Ok(EngineSelftest {
+    let plan = plan(backend, is_short);
+    let mut result = EngineSelftest {
         build: backend.build(),
         device: backend.device_name(),
         mlx_version: device::mlx_version().unwrap_or_else(|| "unknown".to_owned()),
         gpu_limit: backend.gpu_limit(),
-        elapsed_ms: began.elapsed().as_millis() as u64,
-        checks,
-    })
+        elapsed_ms: 0,
+        checks: Vec::new(),
+    };
+    on_progress(SelftestProgress::Began {
+        result: Box::new(result.clone()),
+        planned: Vec::from_iter(plan.iter().map(|(case, _)| case.name.clone())),
+    });
+    for (case, backend) in &plan {
+        let check = case.check(backend);
+        on_progress(SelftestProgress::Checked(check.clone()));
+        result.checks.push(check);
+    }
+    result.elapsed_ms = began.elapsed().as_millis() as u64;
+    Ok(result)
 }

@@ -5,10 +5,13 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use pomona_common::machine::selftest::{DISABLE_VARIABLE, EngineSelftest};
+use pomona_common::machine::selftest::{
+    DISABLE_VARIABLE, EngineSelftest, PROGRESS_VARIABLE, SelftestProgress,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::process::Command;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{ChildStdout, Command};
 
 /// A healthy engine answers `info` sooner, also on a busy machine.
 const INFO_TIMEOUT: Duration = Duration::from_secs(60);
@@ -96,6 +99,13 @@ pub struct EngineInfo {
     pub protocol: u16,
 }
 
+impl EngineInfo {
+    /// Whether MLX takes minutes to compile kernels, at their first use on a machine.
+    pub fn compiles_slowly(&self) -> bool {
+        self.backend == "cuda"
+    }
+}
+
 /// Extent of the engine's self-test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Form {
@@ -104,13 +114,12 @@ pub enum Form {
 }
 
 impl Form {
-    /// Time after which the test counts as hung.
+    /// Time after which the test is ended. A person waits for the full form, so it gets no more for compiling.
     pub fn timeout(self, engine: &EngineInfo) -> Duration {
-        // MLX compiles its CUDA kernels at their first use on a machine.
-        let factor = if engine.backend == "cuda" { 12 } else { 1 };
         match self {
-            Self::Short => factor * Duration::from_secs(30),
-            Self::Full => factor * Duration::from_secs(180),
+            Self::Short if engine.compiles_slowly() => Duration::from_secs(360),
+            Self::Short => Duration::from_secs(30),
+            Self::Full => Duration::from_secs(180),
         }
     }
 }
@@ -120,19 +129,26 @@ impl Form {
 /// # Errors
 /// It gave no result.
 pub async fn info(program: &Path) -> Result<EngineInfo, EngineFault> {
-    ask(Command::new(program).arg("info"), INFO_TIMEOUT).await
+    ask(Command::new(program).arg("info"), INFO_TIMEOUT, drop).await
 }
 
-/// Lets the engine compare its blocks with their references. Failed checks are part of the result.
+/// Lets the engine compare its blocks with their references. Failed checks are part of the result. Only the full form
+/// reports its progress.
 ///
 /// # Errors
 /// It gave no result.
-pub async fn selftest(program: &Path, form: Form, timeout: Duration) -> Result<EngineSelftest, EngineFault> {
-    let arguments: &[&str] = match form {
-        Form::Short => &["selftest", "--short"],
-        Form::Full => &["selftest"],
+pub async fn selftest(
+    program: &Path,
+    form: Form,
+    timeout: Duration,
+    on_progress: impl FnMut(SelftestProgress),
+) -> Result<EngineSelftest, EngineFault> {
+    let mut command = Command::new(program);
+    match form {
+        Form::Short => command.args(["selftest", "--short"]),
+        Form::Full => command.arg("selftest").env(PROGRESS_VARIABLE, "1"),
     };
-    ask(Command::new(program).args(arguments), timeout).await
+    ask(&mut command, timeout, on_progress).await
 }
 
 /// The short form, with this value of [`DISABLE_VARIABLE`].
@@ -143,25 +159,52 @@ pub(super) async fn selftest_without(
 ) -> Result<EngineSelftest, EngineFault> {
     let mut command = Command::new(program);
     command.args(["selftest", "--short"]).env(DISABLE_VARIABLE, paths);
-    ask(&mut command, timeout).await
+    ask(&mut command, timeout, drop).await
 }
 
 /// Dropping the future kills the process.
-async fn ask<T: DeserializeOwned>(command: &mut Command, timeout: Duration) -> Result<T, EngineFault> {
+async fn ask<T: DeserializeOwned>(
+    command: &mut Command,
+    timeout: Duration,
+    on_progress: impl FnMut(SelftestProgress),
+) -> Result<T, EngineFault> {
     // A backtrace would follow the message.
     command.env("RUST_LIB_BACKTRACE", "0");
-    let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = tokio::time::timeout(timeout, output)
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let cannot_run = |error: std::io::Error| EngineFault::Spawn(error.to_string());
+    let mut child = command.kill_on_drop(true).spawn().map_err(cannot_run)?;
+    let answer = read_answer(child.stdout.take(), on_progress);
+    let both = async move { tokio::join!(answer, child.wait_with_output()) };
+    let (answer, output) = tokio::time::timeout(timeout, Box::pin(both))
         .await
-        .map_err(|_| EngineFault::Timeout(timeout))?
-        .map_err(|error| EngineFault::Spawn(error.to_string()))?;
+        .map_err(|_| EngineFault::Timeout(timeout))?;
+    let output = output.map_err(cannot_run)?;
     if !output.status.success() {
         return Err(EngineFault::of(
             output.status,
             &String::from_utf8_lossy(&output.stderr),
         ));
     }
-    serde_json::from_slice(&output.stdout).map_err(|_| EngineFault::Unsupported)
+    serde_json::from_str(&answer).map_err(|_| EngineFault::Unsupported)
+}
+
+/// Passes lines of progress on as they come, and returns the others.
+async fn read_answer(output: Option<ChildStdout>, mut on_progress: impl FnMut(SelftestProgress)) -> String {
+    let mut answer = String::new();
+    let Some(output) = output else {
+        return answer;
+    };
+    let mut lines = BufReader::new(output).lines();
+    while let Ok(Some(line)) = lines.next_line().await {
+        match serde_json::from_str::<SelftestProgress>(&line) {
+            Ok(progress) => on_progress(progress),
+            Err(_) => answer.push_str(&line),
+        }
+    }
+    answer
 }
 
 #[cfg(test)]

@@ -1,16 +1,17 @@
 //! The engine's own checks: one product, then each block against its reference.
 
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use pomona_cluster_config::EngineKind;
-use pomona_common::machine::selftest::{DISABLE_VARIABLE, EngineSelftest, FastPath};
+use pomona_common::machine::selftest::{DISABLE_VARIABLE, EngineSelftest, FastPath, SelftestProgress};
 use pomona_node::NodeError;
-use pomona_node::engine_check::{self, Form, disable_value};
+use pomona_node::engine_check::{self, EngineFault, Form, disable_value};
 use serde_json::json;
 
-use super::report::{Finding, Step};
+use super::report::{Finding, Step, Verdict};
 
 pub(super) const NO_ENGINE: &str = "it needs a working engine";
 /// Failed checks that the table shows.
@@ -35,14 +36,97 @@ pub(super) async fn steps(program: Option<PathBuf>, kind: &EngineKind) -> ([Step
         return ([started, Step::of("kernels", Finding::skipped(NO_ENGINE))], None);
     };
     let timeout = Form::Full.timeout(&info);
+    let partial = RefCell::new(Partial::default());
+    let work = async {
+        let note = |progress| partial.borrow_mut().note(progress);
+        let finding = match engine_check::selftest(&program, Form::Full, timeout, note).await {
+            Ok(result) => Ok(judge(&result)),
+            Err(fault @ EngineFault::Timeout(_)) => partial
+                .borrow()
+                .judge(timeout, info.compiles_slowly())
+                .ok_or(fault),
+            Err(fault) => Err(fault),
+        };
+        finding.map_err(anyhow::Error::from)
+    };
+    let progress = || partial.borrow().progress();
     // The engine's own timeout comes first, since it has the better message.
-    let kernels = Step::within("kernels", timeout + Duration::from_secs(1), async {
-        Ok(judge(
-            &engine_check::selftest(&program, Form::Full, timeout).await?,
-        ))
-    })
-    .await;
+    let kernels = Step::within("kernels", timeout + Duration::from_secs(1), progress, work).await;
     ([started, kernels], Some(program))
+}
+
+/// The checks of a test that has not ended.
+#[derive(Debug, Default)]
+struct Partial {
+    result: Option<EngineSelftest>,
+    planned: Vec<String>,
+}
+
+impl Partial {
+    fn note(&mut self, progress: SelftestProgress) {
+        match progress {
+            SelftestProgress::Began { result, planned } => {
+                self.result = Some(*result);
+                self.planned = planned;
+            }
+            SelftestProgress::Checked(check) => {
+                if let Some(result) = &mut self.result {
+                    result.checks.push(check);
+                }
+            }
+        }
+    }
+
+    /// The running check, and those after it.
+    fn unchecked(&self) -> &[String] {
+        let done = self.result.as_ref().map_or(0, |result| result.checks.len());
+        self.planned.get(done..).unwrap_or_default()
+    }
+
+    fn progress(&self) -> String {
+        let (unchecked, all) = (self.unchecked(), self.planned.len());
+        match unchecked.first() {
+            Some(name) => format!("{} of {all} checks are done, now {name}", all - unchecked.len()),
+            None => "still running".to_owned(),
+        }
+    }
+
+    /// Judges a test that was ended at its `timeout`; `None` unless that was between its first and its last result.
+    /// It never passes, and fails unless compiling explains the time.
+    fn judge(&self, timeout: Duration, compiles_slowly: bool) -> Option<Finding> {
+        let result = self.result.as_ref().filter(|result| !result.checks.is_empty())?;
+        let unchecked = self.unchecked();
+        let running = unchecked.first()?;
+        let mut blocks = BTreeMap::<&str, usize>::new();
+        for name in unchecked {
+            *blocks.entry(block_of(name)).or_default() += 1;
+        }
+        let counts = Vec::from_iter(blocks.iter().map(|(block, count)| format!("{block} ({count})")));
+        let advice = match compiles_slowly {
+            true => "MLX compiles kernels at their first use and keeps them, so the next run gets further",
+            false => "end other programs that use the GPU, and try again",
+        };
+        let mut finding = judge(result);
+        if finding.verdict == Verdict::Passed {
+            finding.verdict = if compiles_slowly {
+                Verdict::Skipped
+            } else {
+                Verdict::Failed
+            };
+        }
+        finding.found = format!(
+            "{}\n{} more were not checked within {timeout:?}: {}\nit ended in {running}\n→ {advice}",
+            finding.found,
+            unchecked.len(),
+            counts.join(", ")
+        );
+        finding.details["unchecked"] = json!(blocks);
+        Some(finding)
+    }
+}
+
+fn block_of(check: &str) -> &str {
+    check.split('/').next().unwrap_or_default()
 }
 
 fn judge(result: &EngineSelftest) -> Finding {
@@ -82,10 +166,9 @@ fn advice(wrong_paths: &BTreeSet<FastPath>, failures: usize) -> Vec<String> {
 
 /// Failed checks in full, and passed ones by block: all of them would not fit into a bug report.
 fn details(result: &EngineSelftest) -> serde_json::Value {
-    let mut blocks = std::collections::BTreeMap::<&str, (u32, f64)>::new();
+    let mut blocks = BTreeMap::<&str, (u32, f64)>::new();
     for check in result.checks.iter().filter(|check| check.passed) {
-        let block = check.name.split('/').next().unwrap_or_default();
-        let (count, worst) = blocks.entry(block).or_default();
+        let (count, worst) = blocks.entry(block_of(&check.name)).or_default();
         *count += 1;
         if let Some(error) = check.error.filter(|_| check.tolerance > 0.0) {
             *worst = worst.max(error / check.tolerance);
@@ -111,9 +194,8 @@ mod tests {
     use pomona_common::machine::selftest::KernelCheck;
 
     use super::*;
-    use crate::inspect::selftest::report::Verdict;
 
-    fn judged(checks: &[(f64, Option<FastPath>)]) -> Finding {
+    fn result(checks: &[(f64, Option<FastPath>)]) -> EngineSelftest {
         let check = |&(error, wrong_path): &(f64, Option<FastPath>)| KernelCheck {
             name: "rope/case".into(),
             passed: error <= 1.0,
@@ -122,14 +204,55 @@ mod tests {
             wrong_path,
             message: None,
         };
-        judge(&EngineSelftest {
+        EngineSelftest {
             build: EngineBuild::default(),
             device: "cpu".into(),
             mlx_version: "1".into(),
             gpu_limit: None,
             elapsed_ms: 1,
             checks: checks.iter().map(check).collect(),
-        })
+        }
+    }
+
+    fn judged(checks: &[(f64, Option<FastPath>)]) -> Finding {
+        judge(&result(checks))
+    }
+
+    /// A test of three checks, of which the first have ended with these errors.
+    fn partial(errors: &[f64]) -> Partial {
+        let mut partial = Partial::default();
+        partial.note(SelftestProgress::Began {
+            result: Box::new(result(&[])),
+            planned: Vec::from(["rope/case", "product/4 bits", "product/8 bits"].map(str::to_owned)),
+        });
+        for error in errors {
+            let check = result(&[(*error, None)]).checks.remove(0);
+            partial.note(SelftestProgress::Checked(check));
+        }
+        partial
+    }
+
+    #[test]
+    fn a_test_that_runs_out_of_time_never_passes_and_names_what_it_left_out() {
+        let timeout = Duration::from_secs(180);
+        let slow = partial(&[0.5]);
+        assert_eq!(slow.progress(), "1 of 3 checks are done, now product/4 bits");
+        let finding = slow.judge(timeout, true).unwrap();
+        assert_eq!(finding.verdict, Verdict::Skipped);
+        assert!(
+            finding
+                .found
+                .contains("2 more were not checked within 180s: product (2)"),
+            "{finding:?}"
+        );
+        assert_eq!(finding.details["unchecked"], json!({ "product": 2 }));
+
+        assert_eq!(slow.judge(timeout, false).unwrap().verdict, Verdict::Failed);
+        assert_eq!(
+            partial(&[2.0]).judge(timeout, true).unwrap().verdict,
+            Verdict::Failed
+        );
+        assert_eq!(partial(&[]).judge(timeout, true), None);
     }
 
     #[test]

@@ -5,8 +5,12 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::terminal::tables;
+
 /// Time after which a step counts as hung. Healthy ones take seconds.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time between lines on a step that is still running.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -72,16 +76,28 @@ impl Step {
 
     /// Runs a step; an error or a timeout fails it.
     pub(super) async fn run(name: &str, work: impl Future<Output = anyhow::Result<Finding>>) -> Self {
-        Self::within(name, STEP_TIMEOUT, work).await
+        Self::within(name, STEP_TIMEOUT, || "still running".to_owned(), work).await
     }
 
+    /// `progress` describes the work while it takes long.
     pub(super) async fn within(
         name: &str,
         timeout: Duration,
+        progress: impl Fn() -> String,
         work: impl Future<Output = anyhow::Result<Finding>>,
     ) -> Self {
         let began = Instant::now();
-        let finding = match tokio::time::timeout(timeout, work).await {
+        let mut work = Box::pin(tokio::time::timeout(timeout, work));
+        let outcome = loop {
+            match tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await {
+                Ok(outcome) => break outcome,
+                Err(_) => {
+                    let seconds = began.elapsed().as_secs();
+                    tables::inform(&format!("{name}, after {seconds} s: {}", progress()));
+                }
+            }
+        };
+        let finding = match outcome {
             Ok(Ok(finding)) => finding,
             Ok(Err(error)) => Finding::failed(format!("{error:#}")),
             Err(_) => Finding::failed(format!("no result within {timeout:?}")),
@@ -155,7 +171,13 @@ mod tests {
     async fn errors_and_timeouts_fail_the_report_and_skips_do_not() {
         let skipped = Step::of("skips", Finding::skipped("no network"));
         assert!(Report::new(vec![skipped.clone()], Duration::ZERO).passed);
-        let hangs = Step::within("hangs", Duration::from_millis(1), std::future::pending()).await;
+        let hangs = Step::within(
+            "hangs",
+            Duration::from_millis(1),
+            String::new,
+            std::future::pending(),
+        )
+        .await;
         let errs = Step::run("errs", async { Err(anyhow::anyhow!("broken")) }).await;
         let report = Report::new(vec![skipped, hangs, errs], Duration::ZERO);
         assert!(!report.passed);

@@ -36,6 +36,30 @@ fn every_block_matches_its_reference() {
 }
 
 #[test]
+fn progress_adds_up_to_the_result() {
+    let (mut names, mut checks) = (Vec::new(), Vec::new());
+    let result = run_with(&Backend::detect(), true, |progress| match progress {
+        SelftestProgress::Began { planned, .. } => names = planned,
+        SelftestProgress::Checked(check) => checks.push(check),
+    });
+    assert_eq!(
+        names,
+        Vec::from_iter(checks.iter().map(|check| check.name.clone()))
+    );
+    assert_eq!(checks, result.unwrap().checks);
+}
+
+#[test]
+fn the_full_form_begins_with_the_short_one_and_leaves_further_formats_for_later() {
+    let backend = Backend::detect();
+    let names = |is_short| Vec::from_iter(plan(&backend, is_short).into_iter().map(|(case, _)| case.name));
+    let (short, full) = (names(true), names(false));
+    let rest = full.strip_prefix(short.as_slice()).unwrap();
+    let first = |block: &str| rest.iter().position(|name| name.starts_with(block)).unwrap();
+    assert!(first("attention/") < first("product/"));
+}
+
+#[test]
 fn every_fallback_matches_its_reference() {
     let backend = gpu_code().without(FastPath::ALL);
     assert_pass(cases(&backend, Size::Short).map(|case| case.check(&backend)));
