@@ -329,8 +329,18 @@ impl Source {
 
     fn dense(&mut self, path: &str, width: u32) -> Result<(Joined, Linear), LoadError> {
         let hidden = self.config.hidden_size;
-        let gate = self.linear(&format!("{path}.gate_proj"), width, hidden)?;
-        let up = self.linear(&format!("{path}.up_proj"), width, hidden)?;
+        // Granite 4.0 saves gate and up as one matrix.
+        let (gate, up) = if self.tensors.contains_key(&format!("{path}.gate_up_proj.weight")) {
+            let both = self.linear(&format!("{path}.gate_up_proj"), 2 * width, hidden)?;
+            let half = |first: u32| {
+                let rows: Vec<u32> = (first..first + width).collect();
+                permuted(&both, &Array::from_slice(&rows, &[width as i32]))
+            };
+            (half(0)?, half(width)?)
+        } else {
+            let gate = self.linear(&format!("{path}.gate_proj"), width, hidden)?;
+            (gate, self.linear(&format!("{path}.up_proj"), width, hidden)?)
+        };
         let down = self.linear(&format!("{path}.down_proj"), hidden, width)?;
         Ok((Joined::gate_and_up(gate, up, &self.backend)?, down))
     }
