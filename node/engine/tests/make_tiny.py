@@ -6,7 +6,7 @@ from collections.abc import Callable
 import mlx.core as mx
 import mlx.nn as nn
 from mlx.utils import tree_flatten, tree_map, tree_map_with_path
-from mlx_lm.models import gemma3_text, gemma4_text, glm4_moe, gpt_oss, granite, lfm2, llama, minimax, ministral3
+from mlx_lm.models import gemma3_text, gemma4_text, glm4_moe, gpt_oss, granite, granitemoehybrid, lfm2, llama, minimax, ministral3
 from mlx_lm.models import qwen2, qwen3, qwen3_5, qwen3_5_moe, qwen3_moe, qwen3_next
 
 BASE = dict(model_type="llama", hidden_size=64, num_hidden_layers=2, intermediate_size=96, num_attention_heads=4,
@@ -105,6 +105,12 @@ GRANITE = dict(model_type="granite", embedding_multiplier=3.0, residual_multipli
                attention_bias=False, mlp_bias=False)
 VARIANTS["granite"] = (dict(GRANITE, attention_bias=True, mlp_bias=True, tie_word_embeddings=False), None, mx.float32)
 VARIANTS["granite_q4"] = (GRANITE, Q4, mx.float32)
+# Granite 4.0's files have the keys of Mamba layers and experts even without either. The first is saved as IBM saves it.
+GRANITE4 = dict(GRANITE, model_type="granitemoehybrid", layer_types=["attention"] * 2, shared_intermediate_size=96, num_local_experts=0,
+                num_experts_per_tok=0, mamba_chunk_size=256, mamba_conv_bias=True, mamba_d_conv=4, mamba_d_head=16, mamba_d_state=256,
+                mamba_expand=2, mamba_n_groups=1, mamba_n_heads=8, mamba_proj_bias=False, normalization_function="rmsnorm")
+VARIANTS["granite4_joined"] = (dict(GRANITE4, position_embedding_type="rope"), None, mx.bfloat16)
+VARIANTS["granite4_nope_q4"] = (dict(GRANITE4, position_embedding_type="nope"), Q4, mx.float32)
 PROMPT = [(7 * i * i + 3 * i) % 96 for i in range(150)]
 
 # This mlx-lm passes an argument that MLX 0.32.2 does not know.
@@ -123,7 +129,7 @@ mx.quantized_matmul, mx.gather_qmm, mx.gather_mm = map(summing_in_f32, (mx.quant
 
 FAMILIES = {"qwen2": qwen2, "qwen3": qwen3, "qwen3_moe": qwen3_moe, "gemma3_text": gemma3_text, "gpt_oss": gpt_oss, "gemma4_text": gemma4_text,
             "glm4_moe": glm4_moe, "minimax": minimax, "ministral3": ministral3, "lfm2": lfm2, "granite": granite,
-            "qwen3_5": qwen3_5, "qwen3_5_moe": qwen3_5_moe, "qwen3_next": qwen3_next}
+            "granitemoehybrid": granitemoehybrid, "qwen3_5": qwen3_5, "qwen3_5_moe": qwen3_5_moe, "qwen3_next": qwen3_next}
 
 def as_openai_saves(weights):
     """Rows of both first products in turns, and packed numbers byte by byte."""
@@ -148,6 +154,12 @@ def as_transformers_saves(weights):
             experts = path.removesuffix("switch_mlp.gate_proj.weight") + "experts."
             weights[experts + "gate_up_proj"] = mx.concatenate([weights.pop(path), up], axis=1)
             weights[experts + "down_proj"] = down
+
+def as_ibm_saves(weights: dict[str, mx.array]) -> None:
+    for layer in [path.removesuffix("mlp.gate_proj.weight") for path in weights if path.endswith("mlp.gate_proj.weight")]:
+        gate, up, down = (weights.pop(f"{layer}mlp.{name}_proj.weight") for name in ("gate", "up", "down"))
+        weights[layer + "shared_mlp.input_linear.weight"] = mx.concatenate([gate, up])
+        weights[layer + "shared_mlp.output_linear.weight"] = down
 
 def draw(path, p):
     # What forgets too fast or too slowly would hide a wrong state.
@@ -194,6 +206,8 @@ def write(target: str, name: str, seed: int) -> None:
                 weights[path.replace("switch_mlp", f"experts.{expert}")] = weight
     if name.endswith("_hf"):
         as_transformers_saves(weights)
+    if name.endswith("_joined"):
+        as_ibm_saves(weights)
     if name.endswith("_blocks"):
         as_openai_saves(weights)
         config["quantization_config"] = dict(quant_method=config.pop("quantization")["mode"])

@@ -112,7 +112,7 @@ impl ModelFolder {
             }
             Some((mixer, module)) if mixer == kind.module() => self.takes_of_mixer(kind, module, part),
             Some(("mlp", module)) if has_experts => self.takes_of_experts(module, part),
-            Some(("mlp", module)) => is_of_mlp(module),
+            Some(("mlp", module)) => is_of_mlp(module) || module == "gate_up_proj",
             Some(_) => false,
         };
         let guessing = self.config.num_hidden_layers..self.config.num_hidden_layers + self.config.mtp_layers;

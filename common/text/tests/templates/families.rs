@@ -11,11 +11,12 @@ use tokenizers::pre_tokenizers::byte_level::ByteLevel;
 use super::templates;
 
 /// Templates, each with the token that ends an answer with calls.
-const FAMILIES: [(&str, &str); 9] = [
+const FAMILIES: [(&str, &str); 10] = [
     ("GLM-4.7-Flash", "<|observation|>"),
     ("LFM2.5-8B-A1B", "<|im_end|>"),
     ("NVIDIA-Nemotron-3-Nano-30B-A3B-BF16", "<|im_end|>"),
     ("Qwen3.5-4B", "<|im_end|>"),
+    ("ibm-granite-granite-4.0", "<|end_of_text|>"),
     ("ibm-granite-granite-4.1", "<|end_of_text|>"),
     ("inclusionai-ling-3.0-flash", "<|role_end|>"),
     ("muse-glimmer", "<|eot|>"),

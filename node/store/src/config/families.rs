@@ -8,6 +8,7 @@ mod glm4_moe;
 mod glm4_moe_lite;
 mod gpt_oss;
 mod granite;
+mod granitemoehybrid;
 mod laguna;
 mod lfm2;
 mod lfm2_moe;
@@ -42,6 +43,7 @@ pub(super) const FAMILIES: &[Family] = &[
     glm4_moe::FAMILY,
     gpt_oss::FAMILY,
     granite::FAMILY,
+    granitemoehybrid::FAMILY,
     laguna::FAMILY,
     lfm2::FAMILY,
     lfm2_moe::FAMILY,

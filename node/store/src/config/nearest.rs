@@ -81,7 +81,7 @@ mod tests {
             ("qwen3_next", experts.clone(), "qwen3_next"),
             ("gemma2", json!({}), "gemma4_text"),
             ("gemma3n", json!({}), "gemma3_text"),
-            ("granitemoehybrid", json!({ "mamba_d_state": 128 }), "granite"),
+            ("granitemoe", json!({ "num_local_experts": 32 }), "granite"),
             ("glm_moe_dsa", json!({}), "glm4_moe_lite"),
             ("llava", json!({ "model_type": "llama4_text" }), "llama"),
             (
