@@ -89,6 +89,7 @@ mod stop;
 mod telemetry;
 mod tiny;
 mod tls;
+mod tool_clients;
 mod updates;
 mod upkeep;
 mod vectors;

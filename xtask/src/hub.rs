@@ -48,6 +48,21 @@ pub(crate) const SMOLVLM: HubModel = HubModel {
     ],
 };
 
+pub(crate) const GRANITE: HubModel = HubModel {
+    repository: "ibm-granite/granite-4.0-350m",
+    folder: "granite-4.0-350m",
+    weights_sha256: "21bc1ccaf0eb6a8a503addd93cb7422df71129de0a641a5525e4a665813b6dfc",
+    files: &[
+        WEIGHTS,
+        "chat_template.jinja",
+        "config.json",
+        "generation_config.json",
+        "special_tokens_map.json",
+        "tokenizer.json",
+        "tokenizer_config.json",
+    ],
+};
+
 impl HubModel {
     /// Downloads the model once, and returns its folder.
     pub(crate) fn download(&self) -> anyhow::Result<PathBuf> {

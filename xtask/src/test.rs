@@ -355,6 +355,7 @@ fn clients(built: &Built) -> anyhow::Result<Command> {
         .env("POMONA_TEST_SDKS", python::install("sdks")?)
         .env("POMONA_TEST_EMBEDDER", hub::EMBEDDER.download()?)
         .env("POMONA_TEST_VISION_MODEL", hub::SMOLVLM.download()?)
+        .env("POMONA_TEST_TOOL_MODEL", hub::GRANITE.download()?)
         .env("POMONA_TEST_OLLAMA", servers::ollama()?)
         .env("POMONA_TEST_AIDER", python::install("aider")?);
     Ok(command)

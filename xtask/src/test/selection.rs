@@ -28,7 +28,7 @@ pub(super) const BATCHES: Group = Group {
 };
 pub(super) const CLIENTS: Group = Group {
     name: "coding agents and SDKs",
-    filterset: "binary(=e2e) and test(/^(agents|embedding_clients|image_clients|ollama_clients)::/)",
+    filterset: "binary(=e2e) and test(/^(agents|embedding_clients|image_clients|ollama_clients|tool_clients)::/)",
 };
 pub(super) const INSTALL: Group = Group {
     name: "installation from a git URL",
