@@ -76,6 +76,11 @@ fn pip(requirements: &str, options: &[&str]) -> anyhow::Result<PathBuf> {
     Ok(folder)
 }
 
+/// A current Python, for scripts that need only its standard library.
+pub(crate) fn without_packages() -> anyhow::Result<Command> {
+    Ok(Command::new(interpreter::supported()?))
+}
+
 /// pip of a current Python, which a source package needs even to be downloaded.
 pub(crate) fn current_pip() -> anyhow::Result<Command> {
     let mut pip = Command::new(interpreter::supported()?);

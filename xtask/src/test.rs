@@ -2,6 +2,7 @@
 
 mod journeys;
 mod nextest;
+mod real_size;
 mod selection;
 mod sequence;
 
@@ -45,6 +46,8 @@ pub(crate) enum Kind {
     Rack,
     /// Caches, restarts, moves and drafts of the families that the usual tests leave out, also on Metal's paths.
     Families,
+    /// Every model and Mac of the manual at real size, on a simulated Metal device, and against mlx-lm.
+    RealSize,
     /// Two thousand clients at three nodes with real engines.
     Crowd,
     /// Batch jobs at full size, while coordinators and nodes are killed.
@@ -107,6 +110,7 @@ pub(crate) fn test(kind: Option<Kind>, seeds: &SequenceOptions, report: &mut Rep
         Some(Kind::Full) => return all(&built, true, report),
         Some(Kind::Metal) => return metals_paths(&built, true, report),
         Some(Kind::Families) => return families(&built, report),
+        Some(Kind::RealSize) => return real_size::long(&built, report),
         Some(Kind::Cluster) => return cluster(&built, report),
         Some(Kind::Offload) => return measure_product("offload", report),
         Some(Kind::KvMove) => return measure_product("kv_move", report),
@@ -138,6 +142,7 @@ fn all(built: &Built, full: bool, report: &mut Report) -> anyhow::Result<()> {
             report.step("agent's prefills", || {
                 bench::agent::check_counts(&built.programs, "cpu")
             })?;
+            real_size::short(built, report)?;
             metals_paths(built, full, report)
         },
         verify::verify,

@@ -1,0 +1,121 @@
+"""Behaviour of the engine that shows only at real size. Each case returns the figures that it has seen."""
+
+import json
+import re
+
+import agent
+import models
+from node import MODEL, WITHOUT_DISK_CACHE, Node, Product, new_node
+from simulator import Mac, longest_slice_s, median_chunk
+
+DENSE = "Qwen3.5-27B"
+EXPERTS = "Qwen3.5-35B-A3B"
+MIN_EXPERT_CHUNK = 1024
+# Longest waits of an editor beside a long prefill, in multiples of the default `engine.slice_ms`. A layer of a prompt
+# that runs alone may take four. Otherwise the engine aims at one by the mean of all layers, and attention takes longer.
+SLICE_S = 0.030
+MAX_WAIT_S = 4 * SLICE_S
+MAX_CONTENDED_SLICE_S = 2 * SLICE_S
+
+
+def main_job(product: Product) -> str:
+    """`pomona up` with defaults, idle minutes until a trial has ended, and an agent's turns."""
+    with new_node(product, Mac("M4 Pro", 32)) as node:
+        node.serve(models.named(DENSE))
+        pending = pending_trials(node)
+
+        def has_tuned() -> bool:
+            node.idle(120)
+            return pending_trials(node) != pending
+
+        # The node's permission to tune comes in real time, so it may miss the first two minutes.
+        node.wait_until("a trial has ended", has_tuned)
+        measured = len(pending) - len(pending_trials(node))
+        turns = agent.serve_turns(node)
+        assert node.log().count("engine is starting") == 1, "the engine was restarted"
+        return f"{measured} of {len(pending)} variants measured; {turns}"
+
+
+def weights_are_counted_once(product: Product, memory_gib: int, min_context: int) -> str:
+    with new_node(product, Mac("M4 Pro", memory_gib), **WITHOUT_DISK_CACHE) as node:
+        node.serve(models.named(DENSE))
+        context = node.usable_context()
+        assert context >= min_context, f"the usable context is {context:,}"
+        return f"context of {context:,}"
+
+
+def embedding_gemma_embeds_on_m5(product: Product) -> str:
+    """Metal has no prompt kernel for its heads of 256 in f32."""
+    with new_node(product, Mac("M5", 16)) as node:
+        models.write_embedding_gemma(node.folder / "source")
+        node.command("model", "pull", str(node.folder / "source"), "--name", MODEL)
+        node.start()
+        node.usable_context()
+        lengths = (4, 20, 200, 2000)
+        for tokens in lengths:
+            node.request("/v1/embeddings", {"model": MODEL, "input": "a" * tokens})
+        return f"inputs of {lengths} tokens"
+
+
+def experts_get_large_chunks(product: Product, context: int) -> str:
+    """MLX multiplies a tile of 16 rows once for each expert in it, so small chunks waste most of their work."""
+    # A trial that wins would hide a slow default.
+    with new_node(product, Mac("M4 Pro", 32), POMONA_TUNE="false", **WITHOUT_DISK_CACHE) as node:
+        node.serve(models.named(EXPERTS))
+        history = [1] * context
+        node.complete(history)
+        # The engine remembers for a minute that requests have met, as those of the start may have.
+        node.idle(61)
+        alone = agent.prefill_turn(node, history)
+        history = [2] * context
+        node.complete(history)
+        agent.let_requests_meet(node)
+        contended = agent.prefill_turn(node, history)
+    chunks = [median_chunk(turn, models.SHAPES[EXPERTS]["num_experts_per_tok"]) for turn in (alone, contended)]
+    # The prompt's last few tokens are one short step, which is not sliced and would hide the slices of the chunks.
+    slices_s = [longest_slice_s(turn[:-1]) for turn in (alone, contended)]
+    longest_s = max(longest_slice_s(turn) for turn in (alone, contended))
+    figures = (
+        f"alone chunks of {chunks[0]:,} in modelled slices of up to {slices_s[0] * 1000:.0f} ms; "
+        f"after two requests met {chunks[1]:,} and {slices_s[1] * 1000:.0f} ms; "
+        f"with the last step {longest_s * 1000:.0f} ms"
+    )
+    assert min(chunks) >= MIN_EXPERT_CHUNK, figures
+    assert longest_s <= MAX_WAIT_S, figures
+    assert slices_s[1] <= MAX_CONTENDED_SLICE_S, figures
+    return figures
+
+
+def weights_are_wired(product: Product) -> str:
+    """They take a third of the GPU's memory here."""
+    model = models.named(DENSE)
+    with new_node(product, Mac("M4 Pro", 64), **WITHOUT_DISK_CACHE) as node:
+        node.serve(model)
+        node.device.take_evaluations()
+        share = node.device.wired_bytes / (model.tensors.bytes + model.head.bytes)
+    figures = f"{share:.0%} of the weights' files are wired"
+    assert 0.99 <= share <= 1.01, figures
+    return figures
+
+
+def a_long_conversation_does_not_starve_the_tuner(product: Product) -> str:
+    """Trials of attention need the KV memory that an ended conversation holds."""
+    # Four of the 27B's 64 layers with a sixteenth of its KV budget on 32 GB, since the KV is written to disk.
+    model = models.of_shape(models.SHAPES[DENSE] | {"num_hidden_layers": 4}).without_head()
+    with new_node(product, Mac("M4 Pro", 32), POMONA_KV_BUDGET_MIB="320") as node:
+        node.serve(model)
+        node.complete([2] * 45_000)
+        pending = pending_trials(node)
+
+        def has_measured_all() -> bool:
+            node.idle(60)
+            return not pending_trials(node)
+
+        node.wait_until("all variants are measured", has_measured_all)
+        return f"measured after the conversation: {', '.join(pending)}"
+
+
+def pending_trials(node: Node) -> list[str]:
+    files = (path for path in (node.state / "tuning").iterdir() if re.fullmatch(r"[0-9a-f]+\.json", path.name))
+    records = (json.loads(path.read_text()) for path in files)
+    return [variant for record in records if MODEL in record["models"] for variant in record["pending"]]

@@ -1,0 +1,100 @@
+"""The checks of the short and of the long form."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+import cases
+import comparison
+import loads
+import manual
+from node import Product
+from simulator import Mac
+
+MIN_PREFILL_RATIO = 0.9
+REWRITE_HINT = "`POMONA_TEST_WRITE_MANUAL=1 cargo xtask test real-size` updates its table"
+# The short form loads these models on every Mac of the table of contexts, and the others on one.
+RECOMMENDED = ("Qwen3.5-9B", cases.DENSE, cases.EXPERTS)
+USUAL_MAC = Mac("M4 Pro", 32)
+SMALLEST_RECOMMENDATION = ("Qwen3.5-4B", Mac("M1", 8, 8))
+
+
+@dataclass(frozen=True)
+class Check:
+    name: str
+    # Raises if it fails, and otherwise returns its figures.
+    run: Callable[[], str]
+
+
+class Plan:
+    """With `rewrites`, a context that differs from the manual's replaces it, and is no failure."""
+
+    def __init__(self, product: Product, *, is_long: bool, rewrites: bool) -> None:
+        self._product = product
+        self._is_long = is_long
+        self._rewrites = rewrites
+        self._tables = {table: table.rows() for table in (manual.CONTEXTS, manual.COUNTS, manual.SPEEDS)}
+
+    def checks(self) -> list[Check]:
+        return [*self._cases(), *self._comparisons(), *self._contexts(), *self._recommendations()]
+
+    def print_tables(self) -> None:
+        for table in (manual.COUNTS, manual.SPEEDS):
+            print("", table.header(), *map(manual.format_row, self._tables[table]), sep="\n")
+
+    def write_manual(self) -> None:
+        for table, rows in self._tables.items():
+            table.write(rows)
+
+    def _cases(self) -> list[Check]:
+        def case(name: str, function: Callable[..., str], *arguments: int) -> Check:
+            return Check(name, partial(function, self._product, *arguments))
+
+        return [
+            case("main job", cases.main_job),
+            case("tuner after a long conversation", cases.a_long_conversation_does_not_starve_the_tuner),
+            case("experts' chunks at 32,000 tokens", cases.experts_get_large_chunks, 32_000),
+            case("experts' chunks at 12,000 tokens", cases.experts_get_large_chunks, 12_000),
+            case("weights counted once on 24 GB", cases.weights_are_counted_once, 24, 35_000),
+            case("weights counted once on 32 GB", cases.weights_are_counted_once, 32, 100_000),
+            case("EmbeddingGemma on M5", cases.embedding_gemma_embeds_on_m5),
+            case("wiring", cases.weights_are_wired),
+        ]
+
+    def _comparisons(self) -> list[Check]:
+        rows = self._tables[manual.COUNTS] if self._is_long else []
+        return [
+            Check(f"against mlx-lm: {title} at {context}", partial(self._compare, index, title, context))
+            for index, (title, context, *_) in enumerate(rows)
+        ]
+
+    def _compare(self, index: int, title: str, context: str) -> str:
+        found = comparison.compare(self._product, title, int(context.replace(",", "")))
+        # These follow every change of the engine, so a difference from the manual is no failure.
+        self._tables[manual.COUNTS][index][2:] = found.counts()
+        self._tables[manual.SPEEDS][index][2:] = found.speeds()
+        figures = f"modelled prefill at {found.prefill_ratio:.2f} of mlx-lm's, decode at {found.decode_ratio:.2f}"
+        assert title != cases.EXPERTS or found.prefill_ratio >= MIN_PREFILL_RATIO, figures
+        return figures
+
+    def _contexts(self) -> list[Check]:
+        return [
+            Check(f"context: {title} on {mac}", partial(self._context, index, column, title, mac))
+            for index, (title, *_) in enumerate(self._tables[manual.CONTEXTS])
+            for column, mac in enumerate(manual.CONTEXT_MACS, 1)
+            if self._is_long or title in RECOMMENDED or mac == USUAL_MAC
+        ]
+
+    def _context(self, index: int, column: int, title: str, mac: Mac) -> str:
+        tokens = loads.usable_context(self._product, title, mac)
+        row, cell = self._tables[manual.CONTEXTS][index], manual.context_cell(tokens)
+        if self._rewrites:
+            row[column] = cell
+        assert row[column] == cell, f"the manual has {row[column]}, but the product gives {cell}: {REWRITE_HINT}"
+        return f"{tokens:,}" if tokens else "does not fit"
+
+    def _recommendations(self) -> list[Check]:
+        return [
+            Check(f"recommended: {title} on {mac}", partial(loads.recommendation_holds, self._product, title, mac))
+            for title, mac in (manual.recommendations() if self._is_long else [SMALLEST_RECOMMENDATION])
+        ]

@@ -1,0 +1,98 @@
+// Counts and modelled time of one evaluation. Each launch takes the longer of its arithmetic and its memory traffic,
+// with the tiles of MLX's products. Views and MLX's implicit copies are free.
+#pragma once
+
+#include <cmath>
+#include <string_view>
+#include <unordered_map>
+#include <unordered_set>
+
+#include "chip.h"
+#include "fused.h"
+
+namespace mlx::core {
+
+class Cost {
+ public:
+  long launches = 0;
+  // Rows of all quantised products with a single matrix, which grow in proportion to the tokens.
+  long product_rows = 0;
+  // Most pairs of token and expert in one product.
+  long expert_rows = 0;
+  double seconds = 0;
+
+  // Takes each node after its inputs.
+  void add(const array& node) {
+    const std::string_view name = node.primitive().name();
+    const std::vector<array>& inputs = node.inputs();
+    if (is_view(name)) {
+      if (!inputs.empty()) view_bytes_[node.id()] = std::min<double>(stored_bytes(inputs[0]), node.nbytes());
+      return;
+    }
+    const Work work = name == "GatherQMM" ? experts(node) : Work{flops(name, node), traffic(name, node)};
+    const long count = name == "Concatenate" ? inputs.size() : 1;
+    launches += count;
+    seconds += std::max(work.flops / chip().flops_per_s, work.bytes / chip().bytes_per_s) + count * LAUNCH_S;
+  }
+
+ private:
+  struct Work {
+    double flops;
+    double bytes;
+  };
+
+  static constexpr double LAUNCH_S = 1.6e-6;
+  // From this many rows on, a quantised product is computed in whole tiles.
+  static constexpr double MIN_TILED_ROWS = 13;
+  static constexpr double PRODUCT_TILE_ROWS = 32;
+
+  // Bytes behind each view; a broadcast has fewer than its shape says.
+  std::unordered_map<std::uintptr_t, double> view_bytes_;
+
+  static bool is_view(std::string_view name) {
+    static const std::unordered_set<std::string_view> views{
+        "AsStrided", "Broadcast", "Contiguous", "Copy",    "Depends",      "ExpandDims", "Flatten",   "Load",
+        "Reshape",   "Slice",     "Split",      "Squeeze", "StopGradient", "Transpose",  "Unflatten", "View"};
+    return views.contains(name);
+  }
+
+  double stored_bytes(const array& x) const {
+    const auto view = view_bytes_.find(x.id());
+    return view == view_bytes_.end() ? x.nbytes() : view->second;
+  }
+
+  double traffic(std::string_view name, const array& node) const {
+    if (name == "SliceUpdate" || name.starts_with("Scatter")) return 2.0 * node.inputs().back().nbytes();
+    if (name == "Gather" || name == "GatherAxis") return 2.0 * node.nbytes();
+    double bytes = node.nbytes();
+    for (const array& input : node.inputs()) bytes += stored_bytes(input);
+    for (const array& sibling : node.siblings()) bytes += sibling.nbytes();
+    return bytes;
+  }
+
+  double flops(std::string_view name, const array& node) {
+    if (const auto* fused = dynamic_cast<const Fused*>(&node.primitive())) return fused->flops;
+    if (name == "Matmul" || name == "AddMM") return 2.0 * node.size() * node.inputs()[0].shape(-1);
+    if (name != "QuantizedMatmul") return 0;
+    const double rows = node.size() / node.shape(-1);
+    if (node.inputs()[1].ndim() == 2) product_rows += rows;
+    const double computed = rows < MIN_TILED_ROWS ? rows : std::ceil(rows / PRODUCT_TILE_ROWS) * PRODUCT_TILE_ROWS;
+    return 2 * computed * node.shape(-1) * node.inputs()[0].shape(-1);
+  }
+
+  // A tile of sorted rows is multiplied once for each expert in it (affine_gather_qmm_rhs). Routing is uniform.
+  Work experts(const array& node) {
+    const array &x = node.inputs()[0], &weights = node.inputs()[1], &scales = node.inputs()[2];
+    const double rows = node.size() / node.shape(-1), experts = weights.shape(0);
+    expert_rows = std::max<long>(expert_rows, rows);
+    const double row_flops = 2.0 * node.shape(-1) * x.shape(-1);
+    const double expert_bytes = (weights.nbytes() + 2.0 * scales.nbytes()) / experts;
+    const bool is_sorted = std::get<5>(static_cast<const GatherQMM&>(node.primitive()).state());
+    if (!is_sorted || rows < 4 * experts) return {rows * row_flops, rows * expert_bytes + node.nbytes()};
+    const double used_experts = experts * -std::expm1(-rows / experts);
+    const double tile_rows = !chip().has_tensor_units ? 16 : rows < 64 * experts ? 32 : 64;
+    return {(rows + tile_rows * used_experts) * row_flops, used_experts * expert_bytes + node.nbytes()};
+  }
+};
+
+}  // namespace mlx::core

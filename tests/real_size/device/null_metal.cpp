@@ -1,0 +1,111 @@
+// A Metal device that computes nothing, preloaded before MLX on Linux. Models of any size run on it in seconds: no
+// weight is read, every result is zeros, and the clock advances by a cost model.
+//
+// NULL_METAL_LOG names a file that gets a line of JSON for each evaluation, and for each change of the wired limit.
+#include <sys/mman.h>
+
+#include "chip.h"
+#include "clock.h"
+#include "cost.h"
+#include "fused.h"
+#include "mlx/backend/metal/metal.h"
+#include "mlx/memory.h"
+#include "mlx/transforms.h"
+
+namespace mlx::core {
+namespace {
+
+// Time from the end of a computation until the waiting thread goes on.
+constexpr double WAIT_S = 2e-4;
+constexpr size_t MAX_ARRAY_BYTES = size_t{64} << 30;
+constexpr size_t MAX_VECTOR_NUMBERS = 1 << 16;
+
+// MLX starts a shell to look for a compiler, which must not get this library.
+[[maybe_unused]] const int NOT_INHERITED = unsetenv("LD_PRELOAD");
+
+FILE* log_file() {
+  static FILE* const file = [] {
+    FILE* opened = fopen(required_variable("NULL_METAL_LOG"), "a");
+    setlinebuf(opened);
+    return opened;
+  }();
+  return file;
+}
+
+// MLX's CPU allocator keeps a buffer's size before its numbers.
+allocator::Buffer buffer_of(void* numbers) { return allocator::Buffer(static_cast<size_t*>(numbers) - 1); }
+
+allocator::Buffer result_of(const array& node) {
+  constexpr size_t PADDING = 64;
+  static char* const zeros = static_cast<char*>(
+      mmap(nullptr, PADDING + MAX_ARRAY_BYTES, PROT_READ, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0));
+  static std::vector<float> ones(PADDING + MAX_VECTOR_NUMBERS, 1.0f);
+  // The loader refuses a Hadamard rotation whose signs are not 1 or -1.
+  const bool may_be_signs = node.ndim() == 1 && node.dtype() == float32 && node.size() <= MAX_VECTOR_NUMBERS &&
+                            std::string_view(node.primitive().name()) == "Load";
+  return may_be_signs ? buffer_of(ones.data() + PADDING) : buffer_of(zeros + PADDING);
+}
+
+void compute(const array& node, Cost& cost) {
+  if (std::string_view(node.primitive().name()) == "Attention") fast::check_threadgroup_memory(node);
+  cost.add(node);
+  for (array output : node.outputs()) {
+    output.set_data(result_of(node), [](allocator::Buffer) {});
+    output.set_status(array::Status::available);
+  }
+}
+
+// Visits the graph depth first, without recursion: a model's graph is thousands of nodes deep.
+Cost compute_graph(const std::vector<array>& outputs) {
+  Cost cost;
+  std::vector<array> computed;
+  std::vector<std::pair<array, size_t>> stack;
+  for (const array& output : outputs) stack.emplace_back(output, 0);
+  while (!stack.empty()) {
+    const array node = stack.back().first;
+    const size_t next_input = stack.back().second++;
+    if (node.status() != array::Status::unscheduled) {
+      stack.pop_back();
+    } else if (next_input < node.inputs().size()) {
+      stack.emplace_back(node.inputs()[next_input], 0);
+    } else {
+      compute(node, cost);
+      computed.push_back(node);
+    }
+  }
+  for (array& node : computed) node.detach();
+  return cost;
+}
+
+void evaluate(const std::vector<array>& outputs, bool waits) {
+  const Cost cost = compute_graph(outputs);
+  if (cost.launches == 0) return;
+  const double seconds = cost.seconds + (waits ? WAIT_S : 0);
+  advance_clock(seconds);
+  fprintf(log_file(),
+          "{\"waits\":%s,\"launches\":%ld,\"product_rows\":%ld,\"expert_rows\":%ld,\"seconds\":%g}\n",
+          waits ? "true" : "false", cost.launches, cost.product_rows, cost.expert_rows, seconds);
+}
+
+}  // namespace
+
+void eval(std::vector<array> outputs) { evaluate(outputs, true); }
+
+void async_eval(std::vector<array> outputs) { evaluate(outputs, false); }
+
+void array::eval() { evaluate({*this}, true); }
+
+bool metal::is_available() { return true; }
+
+size_t set_wired_limit(size_t bytes) {
+  fprintf(log_file(), "{\"wired_bytes\":%zu}\n", bytes);
+  return 0;
+}
+
+const std::unordered_map<std::string, std::variant<std::string, size_t>>& device_info(const Device&) {
+  static const std::unordered_map<std::string, std::variant<std::string, size_t>> info{
+      {"device_name", chip().name}, {"max_recommended_working_set_size", chip().gpu_limit}};
+  return info;
+}
+
+}  // namespace mlx::core

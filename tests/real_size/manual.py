@@ -1,0 +1,58 @@
+"""Reads and rewrites the tables of the manual that come from loads."""
+
+from pathlib import Path
+
+from simulator import Mac
+
+REFERENCE = Path(__file__).parents[2] / "docs/reference"
+Row = list[str]
+
+
+class Table:
+    """The table of a page whose header begins with the given text."""
+
+    def __init__(self, page: str, header: str) -> None:
+        self.path = REFERENCE / page
+        self._header = header
+
+    def header(self) -> str:
+        lines = self.path.read_text().split("\n")
+        return lines[self._body(lines).start - 2]
+
+    def rows(self) -> list[Row]:
+        lines = self.path.read_text().split("\n")
+        return [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines[self._body(lines)]]
+
+    def write(self, rows: list[Row]) -> None:
+        lines = self.path.read_text().split("\n")
+        lines[self._body(lines)] = map(format_row, rows)
+        self.path.write_text("\n".join(lines))
+
+    def _body(self, lines: list[str]) -> slice:
+        start = 2 + next(index for index, line in enumerate(lines) if line.startswith(self._header))
+        return slice(start, next(index for index in range(start, len(lines)) if not lines[index].startswith("|")))
+
+
+def format_row(row: Row) -> str:
+    return f"| {' | '.join(row)} |"
+
+
+RECOMMENDATIONS = Table("models.md", "| chip | memory, GB | model |")
+CONTEXTS = Table("models.md", "| model | 16 GB | 24 GB | 32 GB, GPU limit of two thirds | 32 GB | 48 GB | 64 GB |")
+# The columns of that table. A context does not depend on the chip.
+CONTEXT_MACS = [Mac("M4 Pro", *memory) for memory in ((16, 9), (24, 9), (32, 8), (32, 9), (48, 9), (64, 9))]
+COUNTS = Table("real-size.md", "| model | context | chunk |")
+SPEEDS = Table("real-size.md", "| model | context | modelled prefill")
+
+
+def recommendations() -> list[tuple[str, Mac]]:
+    """Returns each Mac with its model for agents. Those up to 36 GB get the lower of the two usual GPU limits."""
+    return [
+        (f"Qwen3.5-{size}", Mac(chip, gib, 8 if gib <= 36 else 9))
+        for chip, memories, size, *_ in RECOMMENDATIONS.rows()
+        for gib in map(int, memories.split(", "))
+    ]
+
+
+def context_cell(tokens: int) -> str:
+    return f"{tokens // 1000}k" if tokens else "–"

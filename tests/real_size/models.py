@@ -1,0 +1,143 @@
+"""Model folders at real size, whose weights are holes."""
+
+import json
+import tomllib
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from families import FAMILIES, Config, embedding_gemma, mtp_head
+from tensors import Tensors
+
+SHAPES: dict[str, Config] = tomllib.loads(Path(__file__).with_name("shapes.toml").read_text())
+BONSAI = "Bonsai 2 27B, in 2 bits"
+KV_IN_8_BITS = ", KV in 8 bits"
+HADAMARD_BLOCK = 1024
+# The tokenizer has a token for each byte, and then these.
+SPECIAL_TOKENS = ("<s>", "</s>")
+SMALL_VOCABULARY = 320
+CHAT_TEMPLATE = (
+    "{% for message in messages %}<{{ message.role }}>{{ message.content }}</s>{% endfor %}"
+    "{% if add_generation_prompt %}<assistant>{% endif %}"
+)
+
+
+@dataclass(frozen=True)
+class Model:
+    config: Config
+    tensors: Tensors
+    head: Tensors | None = None
+    kv_bits: int = 16
+
+    def without_head(self) -> "Model":
+        return replace(self, head=None)
+
+    def write(self, folder: Path) -> None:
+        folder.mkdir(parents=True)
+        (folder / "config.json").write_text(json.dumps(self.config))
+        self.tensors.write_sparse(folder / "model.safetensors")
+        if self.head:
+            self.head.write_sparse(folder / "mtp.safetensors")
+        write_tokenizer(folder)
+
+
+def named(title: str) -> Model:
+    """Returns the model of a row of the manual, with an MTP head if its family has one."""
+    if title.endswith(KV_IN_8_BITS):
+        return replace(named(title.removesuffix(KV_IN_8_BITS)), kv_bits=8)
+    if title == BONSAI:
+        return bonsai()
+    model = of_shape(SHAPES[title])
+    billions, published = model.tensors.parameters / 1e9, SHAPES[title]["billions"]
+    assert abs(billions / published - 1) < 0.01, f"{title} has {billions:.2f} billion parameters, not {published}"
+    return model
+
+
+def of_shape(shape: Config) -> Model:
+    config = {key: value for key, value in shape.items() if key != "billions"}
+    if full_layers := config.pop("full_attention_layers", None):
+        indices = range(config["num_hidden_layers"])
+        config["layer_types"] = ["full_attention" if i in full_layers else "sliding_attention" for i in indices]
+    tensors = Tensors()
+    FAMILIES[config["model_type"]](tensors, config)
+    config["quantization"] = {"bits": tensors.bits, "group_size": tensors.group_size}
+    return Model(config, tensors, mtp_head(config) if config["model_type"].startswith("qwen3_5") else None)
+
+
+def bonsai() -> Model:
+    """The 27B in 2 bits, with a rotation before every matrix. It is published without an MTP head."""
+    text = {key: value for key, value in SHAPES["Qwen3.5-27B"].items() if key != "billions"}
+    tensors = Tensors(bits=2, group_size=128, float_type="F16")
+    FAMILIES["qwen3_5"](tensors, text)
+    modules = []
+    for name, (_, shape) in list(tensors.entries.items()):
+        if name.endswith(".scales"):
+            path = name.removesuffix(".scales")
+            tensors.entries[f"{path}.signs"] = ("F32", (shape[-1] * tensors.group_size,))
+            is_embedding = path == "model.embed_tokens"
+            modules.append({"path": path, "block": HADAMARD_BLOCK, "embedding": is_embedding, "dtype": "float16"})
+    config = {
+        "model_type": "prism_hadamard_qwen35",
+        "quantization": {"bits": tensors.bits, "group_size": tensors.group_size, "mode": "affine"},
+        "text_config": text | {"model_type": "qwen3_5_text"},
+        "modules": modules,
+    }
+    return Model(config, tensors)
+
+
+def tiny() -> Model:
+    """A model of 28 KB."""
+    sizes = {"hidden_size": 64, "intermediate_size": 64, "head_dim": 64, "vocab_size": SMALL_VOCABULARY}
+    counts = {"num_hidden_layers": 1, "num_attention_heads": 1, "num_key_value_heads": 1}
+    return of_shape(SHAPES["Granite 3.3 8B"] | sizes | counts)
+
+
+def write_embedding_gemma(folder: Path) -> None:
+    """Writes two layers of EmbeddingGemma at their real width. A pull copies them, so the rest is left out."""
+    config = {
+        "model_type": "gemma3_text",
+        "architectures": ["Gemma3TextModel"],
+        "use_bidirectional_attention": True,
+        "dtype": "float32",
+        "hidden_size": 768,
+        "intermediate_size": 1152,
+        "num_hidden_layers": 2,
+        "layer_types": ["sliding_attention", "full_attention"],
+        "sliding_window": 512,
+        "num_attention_heads": 3,
+        "num_key_value_heads": 1,
+        "head_dim": 256,
+        "query_pre_attn_scalar": 256,
+        "vocab_size": SMALL_VOCABULARY,
+        "max_position_embeddings": 2048,
+        "rms_norm_eps": 1e-6,
+        "rope_theta": 1e6,
+        "rope_local_base_freq": 1e4,
+    }
+    Model(config, embedding_gemma(config)).write(folder)
+    modules = [
+        {"idx": 0, "name": "0", "path": "", "type": "sentence_transformers.models.Transformer"},
+        {"idx": 1, "name": "1", "path": "1_Pooling", "type": "sentence_transformers.models.Pooling"},
+    ]
+    (folder / "modules.json").write_text(json.dumps(modules))
+    (folder / "1_Pooling").mkdir()
+    pooling = {"word_embedding_dimension": config["hidden_size"], "pooling_mode_mean_tokens": True}
+    (folder / "1_Pooling/config.json").write_text(json.dumps(pooling))
+
+
+def write_tokenizer(folder: Path) -> None:
+    """Writes a byte-level tokenizer without merges, so that a character of ASCII is a token."""
+    printable = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
+    alphabet = [chr(code) for code in (*printable, *range(0x100, 0x200 - len(printable)))]
+    byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": True}
+    flags = {"single_word": False, "lstrip": False, "rstrip": False, "normalized": False, "special": True}
+    tokenizer = {
+        "version": "1.0",
+        "added_tokens": [{"id": i, "content": text} | flags for i, text in enumerate(SPECIAL_TOKENS, len(alphabet))],
+        "pre_tokenizer": byte_level,
+        "decoder": byte_level,
+        "model": {"type": "BPE", "vocab": {text: i for i, text in enumerate(alphabet)}, "merges": []},
+    }
+    (folder / "tokenizer.json").write_text(json.dumps(tokenizer))
+    begin, end = SPECIAL_TOKENS
+    (folder / "tokenizer_config.json").write_text(json.dumps({"bos_token": begin, "eos_token": end}))
+    (folder / "chat_template.jinja").write_text(CHAT_TEMPLATE)
