@@ -199,9 +199,9 @@ pub(crate) mod tests {
         assert_eq!((on_16_gb(10 * GIB + 1), on_16_gb(u64::MAX)), (None, None));
     }
 
-    /// The engine's tests derive the same rows from its own arrays, with 4.5 bits for each parameter.
+    /// The manual's rows come from loads at real size, in `tests/real_size`, and are rounded down to thousands.
     #[test]
-    fn contexts_equal_those_of_the_engine() {
+    fn estimated_contexts_are_close_to_those_of_loads() {
         for (title, part, billions) in [
             ("Qwen3.5-27B", "Qwen3.8-27B", 26.9),
             ("Qwen3.5-35B-A3B", "35B-A3B", 34.7),
@@ -216,12 +216,20 @@ pub(crate) mod tests {
                 ..shape(part)
             };
             let macs = [(16, 9), (24, 9), (32, 8), (32, 9), (48, 9), (64, 9)];
-            let cells = macs.map(|(gib, twelfths)| match fit(&shape, mac("", gib, twelfths)) {
-                Some(found) => format!("{}k", found.context.unwrap() / 1000),
-                None => "–".to_owned(),
-            });
-            let row = format!("| {title} | {} |", cells.join(" | "));
-            assert!(MANUAL.contains(&row), "{row}");
+            let start = format!("| {title} | ");
+            let row = MANUAL.lines().find_map(|line| line.strip_prefix(&start)).unwrap();
+            let cells: Vec<&str> = row.split_terminator('|').map(str::trim).collect();
+            assert_eq!(cells.len(), macs.len(), "{title}");
+            for ((gib, twelfths), cell) in macs.into_iter().zip(cells) {
+                let thousands = cell.strip_suffix('k').map(|text| text.parse::<u32>().unwrap());
+                let found = fit(&shape, mac("", gib, twelfths));
+                let estimate = found.map(|found| found.context.unwrap() / 1000);
+                let is_close = match (estimate, thousands) {
+                    (Some(estimate), Some(loaded)) => estimate.abs_diff(loaded) <= 1 + loaded / 50,
+                    (estimate, loaded) => estimate == loaded,
+                };
+                assert!(is_close, "{title} on {gib} GB: {estimate:?}, not {cell}");
+            }
         }
     }
 }
