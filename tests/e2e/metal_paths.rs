@@ -144,7 +144,7 @@ fn damaged_files_are_named_and_cost_one_reload_but_no_other_model() {
     assert_eq!(machine.json(&["cache"])["files"], 0);
 
     // The remedy that the error names.
-    let (is_removed, _, why) = machine.pomona(&["rm", MODEL, "--yes"]);
+    let (is_removed, _, why) = machine.pomona(&["rm", MODEL]);
     assert!(is_removed, "{why}");
     tiny::pull(&machine, MODEL, TINY, |_| {});
     eventually("the model answers", SOON, || {

@@ -9,12 +9,13 @@ use pomona_common::machine::selftest::FastPath;
 
 use crate::backend::Backend;
 use crate::decoder::{Decoder, Mlp};
+use crate::device::is_device_error;
 use crate::kv::KvSlabs;
 use crate::pass::Pass;
 use crate::probe::Probe;
 use crate::timeline;
 
-/// So few cost about two decode steps.
+/// So few cost a dense model about two decode steps.
 const TOKENS: u32 = 8;
 const ROW_CAPACITY: u32 = 256;
 /// Largest relative change of the logits. The same kernels on the same numbers should give none.
@@ -23,7 +24,7 @@ const TOLERANCE: f32 = 0.02;
 /// The check of one model.
 #[derive(Debug, Default)]
 pub(crate) struct Canary {
-    /// `None` until the first run has ended.
+    /// `None` until a run has given one.
     at_load: Option<Reading>,
     run: Option<Run>,
     /// Steps of the model so far.
@@ -34,13 +35,14 @@ pub(crate) struct Canary {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Weights {
+    /// No change was found.
     Unchanged,
     Spoiled,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Reading {
-    /// `None` if they are not finite, or MLX has refused the pass.
+    /// `None` if they are not finite.
     logits: Option<Vec<f32>>,
     sums: Vec<u32>,
 }
@@ -69,10 +71,10 @@ impl Canary {
         self.verified_steps >= steps
     }
 
-    pub(crate) fn was_finite_at_load(&self) -> bool {
+    pub(crate) fn had_nan_at_load(&self) -> bool {
         self.at_load
             .as_ref()
-            .is_some_and(|reading| reading.logits.is_some())
+            .is_some_and(|reading| reading.logits.is_none())
     }
 
     /// Drops a run that has begun, since its first layers may have changed since.
@@ -86,19 +88,14 @@ impl Canary {
     /// The GPU itself has failed.
     pub(crate) fn advance(&mut self, decoder: &mut Decoder) -> Result<Option<Weights>, Exception> {
         let steps = self.run.as_ref().map_or(self.steps, |run| run.steps);
-        let reading = match self.read_layer(decoder) {
-            Ok(None) => return Ok(None),
-            Ok(Some(reading)) => reading,
-            Err(error) if crate::device::is_device_error(error.what()) => return Err(error),
-            Err(error) => {
-                tracing::warn!(error = %error.what(), "the canary could not be computed");
-                Reading::default()
-            }
-        };
-        match &self.at_load {
-            Some(at_load) if !reading.matches(at_load) => return Ok(Some(Weights::Spoiled)),
-            Some(_) => {}
-            None => self.at_load = Some(reading),
+        match (self.read_layer(decoder), &self.at_load) {
+            (Ok(None), _) => return Ok(None),
+            (Ok(Some(reading)), None) => self.at_load = Some(reading),
+            (Ok(Some(reading)), Some(at_load)) if reading.matches(at_load) => {}
+            (Ok(Some(_)), Some(_)) => return Ok(Some(Weights::Spoiled)),
+            (Err(error), _) if is_device_error(error.what()) => return Err(error),
+            // Memory may be short for a moment, which says nothing of the weights.
+            (Err(error), _) => tracing::warn!(error = %error.what(), "the canary could not be computed"),
         }
         self.verified_steps = steps;
         Ok(Some(Weights::Unchanged))

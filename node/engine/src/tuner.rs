@@ -43,7 +43,7 @@ pub(crate) struct Tuner {
     /// The shape of each model that was loaded.
     shapes: BTreeMap<ModelName, String>,
     trial: Option<(ModelName, Trial)>,
-    /// The variant whose trial has run since the last canaries.
+    /// The variant whose trial or check has run since the last canaries.
     pub(crate) unverified: Option<(ModelName, FastPath)>,
     watches: BTreeMap<ModelName, StallWatch>,
     step_file: StepFile,
@@ -80,6 +80,7 @@ impl Tuner {
             return;
         }
         self.change(model, |tuning| tuning.set_running(Some(kernel)));
+        self.unverified = Some((model.clone(), kernel));
         match variants::check(kernel, &decoder.config, &decoder.backend) {
             Ok(()) => self.change(model, |tuning| tuning.set_running(None)),
             Err(reason) => {

@@ -546,11 +546,11 @@ impl Worker {
         if !self.verify_now(model)? {
             return Ok(());
         }
-        let was_finite = self
+        let had_nan = self
             .models
             .lane(model)
-            .is_some_and(|lane| lane.canary.was_finite_at_load());
-        let is_damaged = *cause == Cause::NotFinite && !was_finite;
+            .is_some_and(|lane| lane.canary.had_nan_at_load());
+        let is_damaged = *cause == Cause::NotFinite && had_nan;
         let failure = failed.final_failure(cause, is_damaged, self.reports_failed_steps);
         for id in lost {
             self.scheduler.end(id);

@@ -56,7 +56,7 @@ impl Health {
         self.watchdog.is_canary(sequence)
     }
 
-    pub(super) fn on_canary_event(&mut self, event: &GenerationEvent, engine: &mut Engine) {
+    pub(super) fn on_canary_event(&mut self, event: &GenerationEvent, engine: &mut Engine, models: &Models) {
         match event {
             GenerationEvent::Granted
             | GenerationEvent::GrantedBy(_)
@@ -71,6 +71,10 @@ impl Health {
             | GenerationEvent::Looped { .. }
             | GenerationEvent::AwaitsStages
             | GenerationEvent::Chunk(_) => {}
+            // It has met spoiled weights, whose remedy is under way.
+            GenerationEvent::Failed(Failure::EngineLost) if models.is_any_reloading() => {
+                self.watchdog.answered()
+            }
             GenerationEvent::Failed(failure @ (Failure::Internal { .. } | Failure::EngineLost)) => {
                 engine.kill_wedged(&format!("it generates no tokens: {failure}"));
             }

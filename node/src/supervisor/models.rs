@@ -107,13 +107,17 @@ impl Models {
         self.loads.is_reloading(model)
     }
 
+    pub(super) fn is_any_reloading(&self) -> bool {
+        self.loads.is_any_reloading()
+    }
+
     pub(super) fn is_loading_second(&self) -> bool {
         self.changes.is_loading()
     }
 
-    /// Whether requests for a model wait for a change of version, which may take longer than a restart.
+    /// Whether requests for a model wait for a change of version or a reload, which may take longer than a restart.
     pub(super) fn is_changing(&self, model: &ModelName) -> bool {
-        self.changes.is_under_way(model)
+        self.changes.is_under_way(model) || (self.is_reloading(model) && self.is_loading())
     }
 
     /// Why requests for a model are refused, if they are.
@@ -180,8 +184,9 @@ impl Models {
         // Missing models come from other nodes; the next tick checks again.
         for record in stored {
             let model = &record.name;
-            if self.target.contains(model) && self.loads.is_untried(model) && !self.changes.has_second(model)
-            {
+            // A spoiled version had room beside the second one.
+            let has_room = !self.changes.has_second(model) || self.is_reloading(model);
+            if self.target.contains(model) && self.loads.is_untried(model) && has_room {
                 self.loads.load(record, engine);
             }
         }

@@ -348,9 +348,9 @@ impl Sequences {
     }
 
     /// Parks sequences for the next engine, and fails those that cannot start again.
-    pub(super) fn on_engine_exit(&mut self) {
+    pub(super) fn on_engine_exit(&mut self, was_closed: bool) {
         self.active.retain(|_, active| {
-            let survives = active.await_next_engine();
+            let survives = active.await_next_engine(was_closed);
             if !survives {
                 active.notify(GenerationEvent::Failed(Failure::EngineLost));
             }
@@ -469,7 +469,7 @@ mod tests {
             assert_eq!(active.request.class, Class::Background);
             assert!(!active.retry());
             assert_eq!(sequences.with_engine().count(), usize::from(is_computed));
-            sequences.on_engine_exit();
+            sequences.on_engine_exit(false);
             assert!(sequences.is_empty());
         }
     }
@@ -477,7 +477,8 @@ mod tests {
     #[tokio::test]
     async fn a_request_that_starts_again_has_no_stages() {
         let mut sequences = sequences();
-        let restarts: [fn(&mut Active) -> bool; 2] = [Active::retry, Active::await_next_engine];
+        let restarts: [fn(&mut Active) -> bool; 2] =
+            [Active::retry, |active| active.await_next_engine(false)];
         for restart in restarts {
             let active = add(&mut sequences, request());
             active.request.hints.stages = [2, 1].map(NodeId::from_bits).into();

@@ -94,3 +94,18 @@ fn spoiled_weights_are_loaded_again_twice_and_then_named() {
     start(&mut machine);
     assert_eq!(answer(&machine, "Hi"), right);
 }
+
+#[test]
+fn an_idle_engine_finds_nan_by_its_health_check_and_is_not_killed_for_it() {
+    let mut machine = machine("metal-on-cpu", |_| {});
+    // The canary after a trial would find it first.
+    machine.set("POMONA_TUNE", "false");
+    start(&mut machine);
+    let engine = machine.engine_pid();
+    spoil(&machine, 0xff);
+    eventually("the model is loaded again", 3 * SOON, || {
+        machine.log().matches("model loaded").count() == 2
+    });
+    answer(&machine, "Hi");
+    assert_eq!(machine.engine_pid(), engine);
+}

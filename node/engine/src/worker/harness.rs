@@ -77,6 +77,8 @@ impl Engine {
         self.worker
             .load(model_name(), folder.display().to_string())
             .unwrap();
+        // A load would wait for further steps of the last answer.
+        self.worker.steps.rest();
         while !self.worker.loads.are_done() {
             self.worker.load_part().unwrap();
         }

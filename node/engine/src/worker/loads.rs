@@ -200,7 +200,7 @@ impl Loads {
     pub(crate) fn check_reloaded(&mut self, model: &ModelName, loaded: &LoadedModel) -> anyhow::Result<()> {
         if let LoadedModel::Decoder(lane) = loaded {
             anyhow::ensure!(
-                lane.canary.was_finite_at_load() || !self.rejected.contains(model),
+                !(lane.canary.had_nan_at_load() && self.rejected.contains(model)),
                 DAMAGED_FILES
             );
         }

@@ -285,7 +285,7 @@ impl Worker {
         }
         serves.poll(disk, &self.models, &self.tuner, &self.scheduler);
         if let Some(model) = serves.unverified(&self.models) {
-            return self.verify_part(&model);
+            return self.verify_part(&model).map(|()| Duration::ZERO);
         }
         if !pace.may_export(has_steps, self.clock.now()) {
             return Ok(POLL_INTERVAL);
@@ -323,14 +323,18 @@ impl Worker {
             let may_admit = self.scheduler.note_saved();
             return Ok(if may_admit { Duration::ZERO } else { Duration::MAX });
         }
-        if let Some(model) = self.transfers.saves.unverified(&self.models) {
-            return self.verify_part(&model);
-        }
         let is_awaited = self.scheduler.are_saves_awaited() || self.transfers.saves.has_retired_kv();
         if !is_awaited && !self.transfers.pace.may_export(has_steps, self.clock.now()) {
             return Ok(Duration::ZERO);
         }
         let began = self.settle_for_saves()?;
+        if let Some(model) = self.transfers.saves.unverified(&self.models) {
+            self.verify_part(&model)?;
+            let now = self.clock.now();
+            self.scheduler.note_save_progress(now);
+            self.transfers.pace.pause(now - began, 0, now);
+            return Ok(Duration::ZERO);
+        }
         let KvTransfers {
             saves, disk, pace, ..
         } = &mut self.transfers;
@@ -362,7 +366,7 @@ impl Worker {
         self.scheduler.release_saves(Some(model), self.clock.now());
         self.transfers
             .queue_saves(&self.models, &self.tuner, &mut self.scheduler);
-        if self.transfers.saves.need_rows_of(model) && self.verify_now(model)? {
+        if self.transfers.saves.need_rows_of(model) && !self.is_spoiled(model)? {
             let now = self.settle_for_saves()?;
             self.transfers
                 .saves
@@ -375,6 +379,12 @@ impl Worker {
     fn copy_saves(&mut self, timeout: Duration) {
         self.transfers
             .queue_saves(&self.models, &self.tuner, &mut self.scheduler);
+        // On a CPU the canary alone could take all of that time.
+        if let Some(model) = self.transfers.saves.unverified(&self.models)
+            && self.verify_now(&model).is_err()
+        {
+            return;
+        }
         let deadline = self.clock.now() + timeout;
         while !self.transfers.saves.is_empty() && self.clock.now() < deadline {
             let Ok(wait) = self.save_part(false) else {

@@ -100,7 +100,7 @@ impl Actor {
         );
         self.status.on_engine_exit();
         self.models.on_engine_exit();
-        self.sequences.on_engine_exit();
+        self.sequences.on_engine_exit(exit.was_closed);
         self.publish();
     }
 
@@ -168,7 +168,8 @@ impl Actor {
 
     fn on_sequence_event(&mut self, sequence: u64, mut event: GenerationEvent) {
         if self.health.is_canary(sequence) {
-            self.health.on_canary_event(&event, &mut self.engine);
+            self.health
+                .on_canary_event(&event, &mut self.engine, &self.models);
             return;
         }
         let engine = self.engine.process();

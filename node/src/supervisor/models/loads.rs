@@ -28,6 +28,8 @@ pub(super) struct Loads {
     failed: BTreeMap<ModelName, String>,
     /// Of models whose weights were spoiled, with times since `started`.
     reloads: BTreeMap<ModelName, Reloads>,
+    /// Those of them that are not back yet, or are given up.
+    reloading: BTreeSet<ModelName>,
     started: Instant,
 }
 
@@ -42,6 +44,7 @@ impl Loads {
             loading: BTreeMap::new(),
             failed: BTreeMap::new(),
             reloads: BTreeMap::new(),
+            reloading: BTreeSet::new(),
             started: Instant::now(),
         }
     }
@@ -64,7 +67,11 @@ impl Loads {
 
     /// Whether a model is not back yet after its weights were spoiled.
     pub(super) fn is_reloading(&self, model: &ModelName) -> bool {
-        self.reloads.contains_key(model) && !self.loaded.contains(model)
+        self.reloading.contains(model)
+    }
+
+    pub(super) fn is_any_reloading(&self) -> bool {
+        !self.reloading.is_empty()
     }
 
     pub(super) fn failure(&self, model: &ModelName) -> Option<&str> {
@@ -223,6 +230,7 @@ impl Loads {
         tracing::info!(%model, "model loaded");
         self.loading.remove(model);
         self.failed.remove(model);
+        self.reloading.remove(model);
         self.loaded.insert(model.clone());
         true
     }
@@ -235,6 +243,7 @@ impl Loads {
     /// Holds the requests of a model that the engine is about to unload for its wrong numbers.
     pub(super) fn on_spoiled(&mut self, model: &ModelName) -> Remedy {
         self.loaded.remove(model);
+        self.reloading.insert(model.clone());
         self.loading.insert(model.clone(), (0, 0));
         self.reloads
             .entry(model.clone())
@@ -257,7 +266,8 @@ impl Loads {
     pub(super) fn forget_failures(&mut self) {
         let now = self.started.elapsed();
         self.reloads.retain(|_, reloads| reloads.has_recent_failure(now));
-        self.failed.retain(|model, _| self.reloads.contains_key(model));
+        self.reloading.retain(|model| self.reloads.contains_key(model));
+        self.failed.retain(|model, _| self.reloading.contains(model));
     }
 
     pub(super) fn forget_outdated_failures(&mut self) {
@@ -270,6 +280,7 @@ impl Loads {
         };
         self.failed.retain(|model, _| is_unchanged(model));
         self.reloads.retain(|model, _| is_unchanged(model));
+        self.reloading.retain(|model| is_unchanged(model));
     }
 
     pub(super) fn describe(&self, view: &mut EngineView) {

@@ -253,6 +253,12 @@ impl VersionChanges {
                 self.second.insert(model.clone(), second);
                 is_intact
             }
+            // Its weights were spoiled after the load, which says nothing of the version.
+            EngineEvent::LoadFailed { .. } if second.state != SecondState::Loading => {
+                second.state = SecondState::Unloading;
+                self.second.insert(model.clone(), second);
+                false
+            }
             EngineEvent::LoadFailed { reason, .. } => {
                 tracing::error!(%model, reason, "failed to load the model's new version");
                 if let Some(waiting) = self.waiting.get_mut(model) {

@@ -124,9 +124,10 @@ impl Active {
         retries
     }
 
-    /// Parks it for the next engine. Returns false if it has answered already, or has lost too many engines.
-    pub(super) fn await_next_engine(&mut self) -> bool {
-        self.restarts += 1;
+    /// Parks it for the next engine. Returns false if it has answered already, or has lost too many engines. One
+    /// that `was_closed` by the node does not count.
+    pub(super) fn await_next_engine(&mut self, was_closed: bool) -> bool {
+        self.restarts += u32::from(!was_closed);
         if !self.may_restart() {
             return false;
         }

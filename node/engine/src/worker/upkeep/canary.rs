@@ -29,44 +29,52 @@ impl Worker {
 
     /// Runs a whole canary. Returns whether the model is still loaded.
     pub(in crate::worker) fn verify_now(&mut self, model: &ModelName) -> Result<bool, Disconnected> {
-        if let Some(lane) = self.models.lane_mut(model) {
-            lane.canary.restart();
+        if self.is_spoiled(model)? {
+            self.reject_spoiled(model)?;
         }
-        self.run_canary(model, Duration::MAX)?;
         Ok(self.models.contains(model))
     }
 
     /// Runs a slice of the canary that a save or another engine waits for.
-    pub(super) fn verify_part(&mut self, model: &ModelName) -> Result<Duration, Disconnected> {
-        self.run_canary(
-            model,
-            Duration::from_millis(self.scheduler.knobs().slice_ms.into()),
-        )?;
+    pub(super) fn verify_part(&mut self, model: &ModelName) -> Result<(), Disconnected> {
         self.progress += 1;
-        Ok(Duration::ZERO)
+        let slice = Duration::from_millis(self.scheduler.knobs().slice_ms.into());
+        match self.run_canary(model, slice)? {
+            Some(Weights::Spoiled) => self.reject_spoiled(model),
+            Some(Weights::Unchanged) | None => Ok(()),
+        }
     }
 
-    /// Runs layers of a canary until its end, or for about so much `time`.
-    fn run_canary(&mut self, model: &ModelName, time: Duration) -> Result<(), Disconnected> {
+    pub(super) fn is_spoiled(&mut self, model: &ModelName) -> Result<bool, Disconnected> {
+        if let Some(lane) = self.models.lane_mut(model) {
+            lane.canary.restart();
+        }
+        Ok(self.run_canary(model, Duration::MAX)? == Some(Weights::Spoiled))
+    }
+
+    /// Runs layers of a canary until its result, or for about so much `time`.
+    fn run_canary(&mut self, model: &ModelName, time: Duration) -> Result<Option<Weights>, Disconnected> {
         self.wait_for_device()?;
         let began = self.clock.now();
         while let Some(lane) = self.models.lane_mut(model) {
             match lane.canary.advance(&mut lane.decoder) {
                 Ok(None) if self.clock.now() - began < time => {}
-                Ok(None | Some(Weights::Unchanged)) => break,
-                Ok(Some(Weights::Spoiled)) => {
-                    if let Some((tuned, variant)) = self.tuner.unverified.clone() {
-                        self.tuner.conclude(&tuned, variant, Verdict::Spoiled);
-                    }
-                    return self.reject(model, SPOILED_WEIGHTS);
-                }
+                Ok(result) => return Ok(result),
                 Err(error) => {
+                    tracing::error!(%model, error = %error.what(), "the GPU failed in a canary");
                     self.transfers.saves.halt();
-                    return self.fail_model(model, &error);
+                    return Err(Disconnected);
                 }
             }
         }
-        Ok(())
+        Ok(None)
+    }
+
+    fn reject_spoiled(&mut self, model: &ModelName) -> Result<(), Disconnected> {
+        if let Some((tuned, variant)) = self.tuner.unverified.clone() {
+            self.tuner.conclude(&tuned, variant, Verdict::Spoiled);
+        }
+        self.reject(model, SPOILED_WEIGHTS)
     }
 
     /// Unloads a model that computes wrong numbers, and saves none of its KV. The node decides on the next load.

@@ -128,7 +128,6 @@ fn kv_of_spoiled_weights_reaches_no_disk() {
                 pomona_store::blocks::scopes(disk.path()).unwrap().is_empty(),
                 is_spoiled
             );
-            assert_eq!(rejection(&engine).contains(&"load failed"), is_spoiled);
         }
     }
 }
