@@ -1,6 +1,6 @@
 //! The real engine with the decisions that it takes on a Mac, on a tiny Qwen3.5 with experts and an MTP head.
 
-#[cfg(target_os = "linux")]
+#[cfg(any(target_os = "linux", clippy))]
 mod spoiled;
 
 use std::fs;
