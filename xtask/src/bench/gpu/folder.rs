@@ -126,7 +126,8 @@ impl Folder {
     /// Pomona with default settings, and a store that has only this model.
     pub(super) fn pomona(&self, model: &str) -> Command {
         let mut command = default_pomona(&self.programs, &self.state(model), self.ports);
-        command.env_remove("POMONA_CONFIG");
+        // Trials are on by default on a Mac, but not with CUDA.
+        command.env_remove("POMONA_CONFIG").env("POMONA_TUNE", "true");
         command.envs(self.environment.clone());
         command
     }
