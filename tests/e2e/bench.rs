@@ -193,8 +193,12 @@ fn each_variant_gets_a_trial_that_changes_no_record() {
         "{out}"
     );
     for variant in pending.as_array().unwrap() {
-        let is_timed = |trial: &Value| trial["variant"] == *variant && trial["verdict"]["speed"].is_number();
-        assert!(trials.iter().any(is_timed), "{variant}: {out}");
+        let trial = trials.iter().find(|trial| trial["variant"] == *variant);
+        let verdict = &trial.unwrap_or_else(|| panic!("{variant}: {out}"))["verdict"];
+        match variant == "joined-experts" {
+            true => assert_eq!(verdict["result"], "right"),
+            false => assert!(verdict["speed"].is_number(), "{variant}: {out}"),
+        }
     }
     assert!(!machine.path("tuning").exists());
 }

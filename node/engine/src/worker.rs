@@ -89,7 +89,7 @@ pub struct Worker {
     buffers: Buffers,
     transfers: KvTransfers,
     tuner: Tuner,
-    /// Whether the node knows [`Failure::StepFailed`]. Such nodes begin with `TuningFolder`.
+    /// Whether the node knows [`StepFailed`](pomona_common::Failure::StepFailed). Such nodes begin with `TuningFolder`.
     reports_failed_steps: bool,
     /// Slices of steps and images, parts of loads and pieces of KV that were done.
     progress: u64,
