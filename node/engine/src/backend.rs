@@ -19,8 +19,6 @@ use crate::emulation::{self, Emulation, Fault};
 
 /// Version of MLX that this build binds; the set-up pins the same.
 const MLX_VERSION: &str = "0.32.2";
-/// CUDA gets trials only if this is `true`. One spoiled weights there, and its mend (`running_sum.rs`) has met no GPU.
-const TUNE_VARIABLE: &str = "POMONA_TUNE";
 
 /// A back end and the rules that follow from it.
 #[derive(Debug, Clone)]
@@ -58,8 +56,6 @@ pub struct Backend {
     pub fixed_draft_depth: Option<u32>,
     /// Whether kernels of our own can run.
     pub has_kernels: bool,
-    /// Whether the tuner runs trials in idle time.
-    pub has_trials: bool,
     /// Whether keys and values of full-attention layers are stored in 8 bits; an option of a model.
     pub quantizes_kv: bool,
     /// Attention dequantises as many key heads at once as fit into this, and at least one. It also bounds the scores of a
@@ -124,7 +120,6 @@ impl Backend {
             DeviceKind::Cuda => Self {
                 prompt_padding: 64,
                 small_attention: 1 << 18,
-                has_trials: std::env::var(TUNE_VARIABLE).is_ok_and(|value| value == "true"),
                 ..Self::gpu("cuda")
             },
             DeviceKind::Emulated(emulation) => Self::emulated(emulation),
@@ -181,7 +176,6 @@ impl Backend {
             kv_send_cost: 1,
             fixed_draft_depth: None,
             has_kernels: true,
-            has_trials: true,
             quantizes_kv: false,
             max_dequantized_bytes: u64::MAX,
             disabled: BTreeSet::new(),

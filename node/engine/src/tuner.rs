@@ -118,10 +118,7 @@ impl Tuner {
         decoder: &Decoder,
         memory: Memory,
     ) -> Option<(FastPath, u64)> {
-        let due = self
-            .tuning(model)
-            .filter(|_| self.folder.is_some() && decoder.backend.has_trials)?
-            .due();
+        let due = self.tuning(model).filter(|_| self.folder.is_some())?.due();
         due.map(|variant| (variant, Plan::new(variant, decoder, memory).kv_bytes(decoder)))
             .find(|(_, bytes)| *bytes <= memory.free_kv)
     }

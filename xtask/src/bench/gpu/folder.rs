@@ -126,8 +126,7 @@ impl Folder {
     /// Pomona with default settings, and a store that has only this model.
     pub(super) fn pomona(&self, model: &str) -> Command {
         let mut command = default_pomona(&self.programs, &self.state(model), self.ports);
-        // Trials are on by default on a Mac, but not with CUDA.
-        command.env_remove("POMONA_CONFIG").env("POMONA_TUNE", "true");
+        command.env_remove("POMONA_CONFIG");
         command.envs(self.environment.clone());
         command
     }

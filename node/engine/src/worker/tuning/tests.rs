@@ -206,14 +206,3 @@ fn nothing_is_tuned_without_a_record_on_disk() {
     let mut engine = start("qwen3_moe_q4", file.path(), 4, None);
     assert!(!(0..100).any(|_| idle(&mut engine)) && uses(&engine, JOINED));
 }
-
-#[test]
-fn a_back_end_without_trials_keeps_its_defaults() {
-    let folder = tempfile::tempdir().unwrap();
-    let backend = Backend {
-        has_trials: false,
-        ..Backend::emulated(Emulation::default())
-    };
-    let mut engine = start_on(backend, "qwen3_moe_q4", folder.path());
-    assert!(!(0..100).any(|_| idle(&mut engine)) && uses(&engine, JOINED));
-}
