@@ -154,8 +154,9 @@ fn weights_take_what_the_loader_counts() {
         let share = counted / (settled_memory() - empty) as f64;
         // A GPU's allocator rounds each of these tiny arrays up.
         let least = if Backend::detect().is_on_gpu() { 0.0 } else { 0.98 };
+        // Products that share a rotation each count its signs.
         assert!(
-            (least..=1.001).contains(&share),
+            (least..=1.01).contains(&share),
             "{share} of {}",
             folder.path.display()
         );

@@ -34,6 +34,10 @@ impl Hadamard {
         }
     }
 
+    pub(crate) fn signs(&self) -> &Array {
+        &self.signs
+    }
+
     /// Rotates the last axis in f32, as the weights were calibrated.
     pub(crate) fn apply(&self, x: &Array) -> Result<Array, Exception> {
         self.transform(&x.multiply(&self.signs)?)?.as_dtype(x.dtype())

@@ -111,7 +111,7 @@ impl Weight {
     fn concatenate(parts: &[&Self], axis: i32) -> Result<Self, Exception> {
         let mut fields: [Vec<&Array>; 3] = Default::default();
         for part in parts {
-            for (field, array) in fields.iter_mut().zip(part.arrays()) {
+            for (field, array) in fields.iter_mut().zip(part.matrix_arrays()) {
                 field.push(array);
             }
         }
@@ -145,12 +145,17 @@ impl Weight {
         }
     }
 
-    /// All arrays, to evaluate them.
+    /// All arrays, to evaluate and count them.
     pub fn arrays(&self) -> Vec<&Array> {
+        let signs = self.rotation().map(Hadamard::signs);
+        self.matrix_arrays().into_iter().chain(signs).collect()
+    }
+
+    fn matrix_arrays(&self) -> Vec<&Array> {
         match self {
             Weight::Dense(weight) => vec![weight],
             Weight::Quantized(quantized) => quantized.arrays().collect(),
-            Weight::Rotated(weight, _) => weight.arrays(),
+            Weight::Rotated(weight, _) => weight.matrix_arrays(),
         }
     }
 

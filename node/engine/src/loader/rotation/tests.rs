@@ -32,7 +32,11 @@ fn layers_with_equal_signs_share_one_rotation_and_product_in_f16() {
             .single()
             .is_some_and(|both| matches!(both.weight, Weight::Rotated(..)))
     );
-    assert_eq!(attention.qkv.arrays().len(), 2 * 3, "two quantised products");
+    assert_eq!(
+        attention.qkv.arrays().len(),
+        2 * 4,
+        "two quantised products with signs"
+    );
 }
 
 #[test]
