@@ -2,6 +2,7 @@
 #![expect(unsafe_code, reason = "calls into mlx-c; each function states its contract")]
 
 use mlx_rs::error::Exception;
+use mlx_rs::ops::concatenate;
 use mlx_rs::{Array, Stream};
 
 /// Runs an mlx-c operation that writes one array, and turns its status into a `Result`.
@@ -132,6 +133,14 @@ pub(crate) fn after_any(a: Array, earlier: Option<&Array>) -> Result<Array, Exce
     match earlier {
         Some(earlier) => after(&a, earlier),
         None => Ok(a),
+    }
+}
+
+/// Concatenates arrays; a single one stays as it is.
+pub(crate) fn joined(arrays: &[Array], axis: i32) -> Result<Array, Exception> {
+    match arrays {
+        [one] => Ok(one.clone()),
+        many => concatenate(many, axis),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use mlx_rs::error::Exception;
 use mlx_rs::fast::rms_norm;
-use mlx_rs::ops::{concatenate, logaddexp, repeat_axis, sigmoid, stack};
+use mlx_rs::ops::{logaddexp, repeat_axis, sigmoid, stack};
 use mlx_rs::{Array, Dtype};
 
 use super::Recurrence;
@@ -93,11 +93,7 @@ impl Inputs {
                 state = next;
             }
         }
-        let output = match &outputs[..] {
-            [one] => one.clone(),
-            many => concatenate(many, 1)?,
-        };
-        Ok((output, state))
+        Ok((ops::joined(&outputs, 1)?, state))
     }
 
     /// One token of each row, in as few operations as it takes.

@@ -172,7 +172,7 @@ fn in_turns(
     for first in (0..heads).step_by(at_once as usize) {
         outputs.push(attend([first, heads.min(first + at_once)], outputs.last())?);
     }
-    let all = joined(&outputs, 1)?;
+    let all = ops::joined(&outputs, 1)?;
     all.reshape(&[all.dim(0), heads, -1])
 }
 
@@ -181,11 +181,4 @@ fn part(array: &Array, axis: usize, [first, end]: [i32; 2]) -> Result<Array, Exc
     let (mut start, mut stop) = (vec![0; array.ndim()], array.shape().to_vec());
     (start[axis], stop[axis]) = (first, end);
     ops::slice(array, &start, &stop)
-}
-
-fn joined(arrays: &[Array], axis: i32) -> Result<Array, Exception> {
-    match arrays {
-        [one] => Ok(one.clone()),
-        many => concatenate(many, axis),
-    }
 }

@@ -4,7 +4,6 @@ use std::ops::Range;
 
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
-use mlx_rs::ops::concatenate;
 
 use super::{Group, Pass};
 use crate::ops;
@@ -18,10 +17,7 @@ pub(crate) fn by_group(
     for group in &pass.groups {
         outputs.push(output_of(group)?.reshape(&[group.rows * group.len, -1])?);
     }
-    match &outputs[..] {
-        [one] => Ok(one.clone()),
-        many => concatenate(many, 0),
-    }
+    ops::joined(&outputs, 0)
 }
 
 /// Some columns of a group's tokens in `[N, width]`, as `[rows, len, columns]`.

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
-use mlx_rs::ops::concatenate;
 use pomona_sched::SlabId;
 
 use super::group::group;
 use super::{Group, Pass, Span};
 use crate::backend::Backend;
+use crate::ops;
 
 /// What is left of a layer whose graph is built.
 #[derive(Debug, Default)]
@@ -67,10 +67,7 @@ impl Pass {
                 SlabId::Own(_) | SlabId::Shared(_) => pieces.urgent.extend(results),
             }
         }
-        match &attended[..] {
-            [one] => Ok(one.clone()),
-            many => concatenate(many, 0),
-        }
+        ops::joined(&attended, 0)
     }
 
     /// A chunk as shorter ones, each of which sees the keys up to its own end; none if it attends as a whole.
