@@ -1,10 +1,11 @@
 //! The vocabulary of Pomona: ids, units, limits, classes, knobs, reports, plans, messages and
-//! failures. No I/O, no async, no clock.
+//! failures. No async, no clock, and no I/O outside [`durable`].
 #![forbid(unsafe_code)]
 
 mod batch;
 mod blob;
 pub mod catalogue;
+pub mod durable;
 mod encoder_spec;
 pub mod failure;
 pub mod hex;

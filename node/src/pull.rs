@@ -24,7 +24,7 @@ use std::process::{Command, Stdio};
 
 use pomona_common::model_versions::{ModelVersion, newest_distinct};
 use pomona_common::protocol::engine::CANNOT_LOAD;
-use pomona_common::{ModelName, ModelRecord};
+use pomona_common::{ModelName, ModelRecord, durable};
 use pomona_store::gguf::Gguf;
 use pomona_store::{
     ENCODER_SIDECARS, ENCODER_SUBFILES, ModelFolder, Provenance, StoreError, TEMPLATE_SIDECARS, import, mtp,
@@ -334,11 +334,12 @@ impl Puller {
             }
         };
         let pulled = record::set_history(staging, pulled, created_s, replaces)?;
+        let place = if is_update { &next_folder } else { &current_folder };
+        durable::replace_folder(staging, place).map_err(io_error(place))?;
         // This pull supersedes an unfinished update.
-        let _ = fs::remove_dir_all(&next_folder);
-        let place = if is_update { next_folder } else { current_folder };
-        let _ = fs::remove_dir_all(&place);
-        fs::rename(staging, &place).map_err(io_error(&place))?;
+        if !is_update && fs::remove_dir_all(&next_folder).is_ok() {
+            durable::sync(&self.models).map_err(io_error(&self.models))?;
+        }
         Ok(pulled.record)
     }
 }
