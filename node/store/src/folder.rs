@@ -1,9 +1,10 @@
 //! A model folder that passed all checks.
 
+pub(crate) mod leftovers;
 pub(crate) mod shards;
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use pomona_common::protocol::control::TextBundle;
@@ -12,7 +13,7 @@ use pomona_common::{ModelDigests, ModelName, ModelRecord, ModelTask};
 use crate::config::DecoderConfig;
 use crate::encoder::{self, EncoderConfig};
 use crate::header::{self, TensorInfo};
-use crate::limited::read_config;
+use crate::limited::{read_config, read_limited};
 use crate::{StoreError, digest, mtp, names, text};
 
 /// Longest JSON file that is read from a folder, tokenizers apart.
@@ -48,13 +49,21 @@ impl ModelFolder {
     /// # Errors
     /// What is missing, unreadable, or contradicts something else.
     pub fn open(path: &Path) -> Result<Self, StoreError> {
-        Self::with_config(path, &read_config(&path.join("config.json"), JSON_LIMIT)?)
+        Self::with_config(
+            path,
+            &read_config(&path.join("config.json"), JSON_LIMIT)?,
+            tensor_files,
+        )
     }
 
-    pub(crate) fn with_config(path: &Path, json: &[u8]) -> Result<Self, StoreError> {
+    pub(crate) fn with_config(
+        path: &Path,
+        json: &[u8],
+        read_files: fn(&Path) -> Result<Vec<TensorFile>, StoreError>,
+    ) -> Result<Self, StoreError> {
         let (config, encoder) = encoder::parse(json)
             .map_err(|problem| StoreError::invalid(&path.join("config.json"), problem))?;
-        let files = tensor_files(path)?;
+        let files = read_files(path)?;
         shards::check(path, &files)?;
         let tensors = files.iter().flat_map(|file| &file.tensors);
         let of_head = tensors.filter(|(name, _)| names::of_mtp_head(name).is_some());
@@ -195,11 +204,32 @@ impl ModelFolder {
 
 /// Reads the headers of a folder's weight files; tensors keep the names that they have there.
 pub(crate) fn tensor_files(folder: &Path) -> Result<Vec<TensorFile>, StoreError> {
-    let read = |path: PathBuf| {
-        let tensors = header::read(&path)?;
-        Ok(TensorFile { path, tensors })
-    };
-    shard_paths(folder)?.into_iter().map(read).collect()
+    shard_paths(folder)?.into_iter().map(tensor_file).collect()
+}
+
+/// As [`tensor_files`], without the leftovers of an earlier upload.
+pub(crate) fn published_tensor_files(folder: &Path) -> Result<Vec<TensorFile>, StoreError> {
+    let (paths, index) = (shard_paths(folder)?, folder.join(shards::INDEX));
+    if !index.exists() {
+        return tensor_files(folder);
+    }
+    let names: Vec<&str> = paths
+        .iter()
+        .filter_map(|path| path.file_name()?.to_str())
+        .collect();
+    let leftovers = leftovers::leftover_shards(&read_limited(&index, JSON_LIMIT)?, &names, |name| {
+        let path = folder.join(name);
+        File::open(&path)
+            .and_then(header::tensor_names)
+            .map_err(StoreError::io(&path))
+    })?;
+    let is_kept = |path: &&PathBuf| !leftovers.iter().any(|name| path.ends_with(name));
+    paths.iter().filter(is_kept).cloned().map(tensor_file).collect()
+}
+
+fn tensor_file(path: PathBuf) -> Result<TensorFile, StoreError> {
+    let tensors = header::read(&path)?;
+    Ok(TensorFile { path, tensors })
 }
 
 fn shard_paths(folder: &Path) -> Result<Vec<PathBuf>, StoreError> {
@@ -207,10 +237,7 @@ fn shard_paths(folder: &Path) -> Result<Vec<PathBuf>, StoreError> {
     let mut paths: Vec<PathBuf> = entries
         .filter_map(Result::ok)
         .map(|entry| entry.path())
-        .filter(|path| {
-            let name = path.file_name().unwrap_or_default().to_string_lossy();
-            name.starts_with("model") && name.ends_with(".safetensors")
-        })
+        .filter(|path| leftovers::is_shard(&path.file_name().unwrap_or_default().to_string_lossy()))
         .collect();
     paths.sort();
     if paths.is_empty() {

@@ -9,8 +9,8 @@ use std::io::{BufReader, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use crate::StoreError;
 pub use crate::quants::GgufType;
+use crate::{StoreError, git_lfs};
 
 /// Most tensors and metadata entries of one file.
 const MAX_ENTRIES: u64 = 65_536;
@@ -104,6 +104,7 @@ impl Gguf {
     }
 
     fn open_one(path: &Path) -> Result<Self, StoreError> {
+        git_lfs::refuse_pointer(path)?;
         let file = File::open(path).map_err(StoreError::io(path))?;
         let file_len = file.metadata().map_err(StoreError::io(path))?.len();
         let mut reader = Reader::new(BufReader::with_capacity(1 << 16, file));

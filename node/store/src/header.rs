@@ -1,16 +1,20 @@
 //! The header of a safetensors file, checked against the file before anything is mapped.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::Path;
 
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use crate::StoreError;
+use crate::{StoreError, git_lfs};
 
 /// Longest header that is read (the format's own limit is 100 MB).
 const HEADER_LIMIT: u64 = 16 * 1024 * 1024;
+/// Longest start of a file that [`tensor_names`] reads.
+pub const START_BYTES: u64 = 8 + HEADER_LIMIT;
+const METADATA: &str = "__metadata__";
 
 /// One tensor of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,6 +22,8 @@ pub struct TensorInfo {
     /// Element type as the format spells it (`F32`, `BF16`, `U32`, …).
     pub dtype: String,
     pub shape: Vec<u64>,
+    /// Position of its first byte in the file.
+    pub offset: u64,
     pub bytes: u64,
 }
 
@@ -34,6 +40,7 @@ pub fn read(path: &Path) -> Result<BTreeMap<String, TensorInfo>, StoreError> {
         .map_err(|_| StoreError::invalid(path, "shorter than a safetensors header"))?;
     let header_len = u64::from_le_bytes(length);
     if header_len > HEADER_LIMIT || header_len.saturating_add(8) > file_len {
+        git_lfs::refuse_pointer(path)?;
         let problem = format!("header claims {header_len} bytes in a file of {file_len}");
         return Err(StoreError::invalid(path, problem));
     }
@@ -42,14 +49,32 @@ pub fn read(path: &Path) -> Result<BTreeMap<String, TensorInfo>, StoreError> {
     check(&header, file_len - 8 - header_len).map_err(|problem| StoreError::invalid(path, problem))
 }
 
+/// Reads the tensors' names from the start of a file, unchecked; `None` if it has no header.
+///
+/// # Errors
+/// The reader's own.
+pub fn tensor_names(mut file: impl Read) -> io::Result<Option<BTreeSet<String>>> {
+    let mut next = |bytes: u64| {
+        let mut read = Vec::new();
+        file.by_ref().take(bytes).read_to_end(&mut read).map(|_| read)
+    };
+    let length = next(8)?.try_into().ok().map(u64::from_le_bytes);
+    let Some(length) = length.filter(|length| *length <= HEADER_LIMIT) else {
+        return Ok(None);
+    };
+    let header = serde_json::from_slice::<BTreeMap<String, IgnoredAny>>(&next(length)?).ok();
+    Ok(header.map(|header| header.into_keys().filter(|name| name != METADATA).collect()))
+}
+
 /// Checks a header against the length of the data that follows it.
 fn check(header: &[u8], data_len: u64) -> Result<BTreeMap<String, TensorInfo>, String> {
     let json: BTreeMap<String, Value> =
         serde_json::from_slice(header).map_err(|error| format!("header is not JSON: {error}"))?;
     let mut tensors = BTreeMap::new();
     let mut extents = Vec::new();
-    for (name, value) in json.iter().filter(|(name, _)| *name != "__metadata__") {
-        let (info, start, end) = tensor(value).map_err(|problem| format!("tensor `{name}`: {problem}"))?;
+    for (name, value) in json.iter().filter(|(name, _)| *name != METADATA) {
+        let (info, start, end) = tensor(value, 8 + header.len() as u64)
+            .map_err(|problem| format!("tensor `{name}`: {problem}"))?;
         extents.push((start, end, name));
         tensors.insert(name.clone(), info);
     }
@@ -69,7 +94,7 @@ fn check(header: &[u8], data_len: u64) -> Result<BTreeMap<String, TensorInfo>, S
     Ok(tensors)
 }
 
-fn tensor(value: &Value) -> Result<(TensorInfo, u64, u64), String> {
+fn tensor(value: &Value, data_offset: u64) -> Result<(TensorInfo, u64, u64), String> {
     let dtype = value["dtype"].as_str().ok_or("no dtype")?;
     let size = match dtype {
         "BOOL" | "U8" | "I8" | "F8_E4M3" | "F8_E5M2" => 1,
@@ -103,6 +128,7 @@ fn tensor(value: &Value) -> Result<(TensorInfo, u64, u64), String> {
     let info = TensorInfo {
         dtype: dtype.to_owned(),
         shape,
+        offset: data_offset.saturating_add(start),
         bytes,
     };
     Ok((info, start, end))

@@ -106,6 +106,10 @@ pub(crate) fn architecture(gguf: &Gguf) -> Result<&str, StoreError> {
 }
 
 fn converter(gguf: &Gguf) -> Result<Convert, String> {
+    if gguf.text("general.type") == Some("adapter") {
+        let remedy = "merge it into its base model with llama.cpp's `llama-export-lora`, and pull the result";
+        return Err(format!("it is a LoRA adapter, not a whole model: {remedy}"));
+    }
     let architecture = gguf.architecture();
     // Pooling type 0 is none.
     let pooling = gguf.number(&format!("{architecture}.pooling_type"));

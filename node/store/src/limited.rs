@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::{StoreError, python_json};
+use crate::{StoreError, git_lfs, python_json};
 
 /// Longest configuration or template file.
 pub(crate) const SMALL_LIMIT: u64 = 4 * 1024 * 1024;
@@ -17,6 +17,7 @@ pub(crate) fn read_limited(path: &Path, limit: u64) -> Result<Vec<u8>, StoreErro
             format!("{len} bytes exceed the limit of {limit}"),
         ));
     }
+    git_lfs::refuse_pointer(path)?;
     fs::read(path).map_err(StoreError::io(path))
 }
 

@@ -1,6 +1,8 @@
 //! Brings a published folder into the layout that every release reads, before it enters a store. Stored folders stay as
 //! they are, so their digests keep matching the catalogue and those that older nodes compute.
 
+mod own_head;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -37,15 +39,16 @@ pub const ENCODER_SUBFILES: [(&str, &str); 7] = [
 const DENSE_LIMIT: u64 = 1 << 30;
 
 impl ModelFolder {
-    /// Opens a folder as its makers publish it, as if [`normalize()`] had run. Writes nothing.
+    /// Opens a folder as its makers publish it, with an encoder's settings and without leftover shards. Writes nothing.
     ///
     /// # Errors
     /// As [`ModelFolder::open`], or it has modules that are not supported.
     pub fn open_published(path: &Path) -> Result<Self, StoreError> {
-        match encoder_files(path, &Provenance::default())? {
-            Some(files) => Self::with_config(path, files.config.to_string().as_bytes()),
-            None => Self::open(path),
-        }
+        let config = match encoder_files(path, &Provenance::default())? {
+            Some(files) => files.config.to_string().into_bytes(),
+            None => limited::read_config(&path.join("config.json"), JSON_LIMIT)?,
+        };
+        Self::with_config(path, &config, folder::published_tensor_files)
     }
 }
 
@@ -173,8 +176,8 @@ fn replace(file: &Path, content: &str) -> Result<(), StoreError> {
     fs::write(file, content).map_err(StoreError::io(file))
 }
 
-/// Writes `chat_template.jinja` if only a sidecar has a template, folds an encoder's sidecars into `config.json`, and
-/// deletes a stale index.
+/// Writes `chat_template.jinja` if only a sidecar has a template, folds an encoder's sidecars into `config.json`, unties
+/// a trained head, and deletes a stale index.
 ///
 /// # Errors
 /// A shard is missing or damaged, a module is not supported, or the folder cannot be read or written.
@@ -184,6 +187,9 @@ pub fn normalize(path: &Path) -> Result<(), StoreError> {
         fs::remove_file(&index).map_err(StoreError::io(&index))?;
     }
     normalize_encoder(path, &Provenance::default())?;
+    if let Some(config) = own_head::untied_config(&ModelFolder::open(path)?)? {
+        replace(&path.join("config.json"), &format!("{config:#}\n"))?;
+    }
     let tokenizer_config = text::optional_json(&path.join("tokenizer_config.json"))?;
     if !template::template_of(path, &tokenizer_config)?.trim().is_empty() {
         return Ok(());

@@ -69,6 +69,32 @@ fn oversized_header_is_rejected_before_reading() {
 }
 
 #[test]
+fn a_git_lfs_pointer_is_named_in_place_of_any_file() {
+    let pointer = format!(
+        "version https://git-lfs.github.com/spec/v1\noid sha256:{:064}\nsize 4517489037\n",
+        0
+    );
+    for name in [
+        "model.safetensors",
+        "model-2.safetensors",
+        "config.json",
+        "tokenizer.json",
+    ] {
+        let folder = copy();
+        let path = folder.path().join(name);
+        fs::write(&path, &pointer).unwrap();
+        let as_folder = ModelFolder::open_published(folder.path()).and_then(|model| model.vet());
+        let as_gguf = pomona_store::gguf::Gguf::open(&path).map(drop);
+        for refusal in [as_folder, as_gguf].map(|result| result.unwrap_err().to_string()) {
+            assert!(
+                refusal.contains(name) && refusal.contains("`git lfs pull`"),
+                "{refusal}"
+            );
+        }
+    }
+}
+
+#[test]
 fn missing_shards_and_repeated_tensors_are_named() {
     let folder = copy();
     let index = folder.path().join("model.safetensors.index.json");

@@ -3,6 +3,8 @@
 
 #[path = "published/gguf.rs"]
 mod converted;
+#[path = "published/heads.rs"]
+mod heads;
 
 use std::fs;
 use std::path::Path;

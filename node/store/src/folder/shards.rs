@@ -10,7 +10,7 @@ use super::{JSON_LIMIT, TensorFile};
 use crate::StoreError;
 use crate::limited::read_limited;
 
-pub(crate) const INDEX: &str = "model.safetensors.index.json";
+pub const INDEX: &str = "model.safetensors.index.json";
 
 /// Refuses a tensor in two files, and a gap among numbered shards that no index excuses.
 pub(crate) fn check(folder: &Path, files: &[TensorFile]) -> Result<(), StoreError> {

@@ -213,6 +213,7 @@ fn a_tensor_of_another_shape_or_type_is_refused() {
     let tensor = |dtype: &str, shape: [u64; 2]| TensorInfo {
         dtype: dtype.to_owned(),
         shape: shape.into(),
+        offset: 0,
         bytes: 0,
     };
     for (weight, groups, reason) in [
