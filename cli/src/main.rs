@@ -46,19 +46,7 @@ const EXIT_USAGE: u8 = 64;
 fn main() -> ExitCode {
     let arguments = help::parse();
     let progress = Progress::default();
-    let log = progress.clone();
-    let filter = match arguments.command {
-        Command::Bench(_) => BENCH_LOG_FILTER,
-        _ => DEFAULT_LOG_FILTER,
-    };
-    tracing_subscriber::fmt()
-        .with_env_filter(
-            tracing_subscriber::EnvFilter::try_from_env("POMONA_LOG")
-                .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(filter)),
-        )
-        .with_writer(move || log.log())
-        .with_ansi(std::io::stderr().is_terminal())
-        .init();
+    start_log(&arguments.command, progress.clone());
     let _rotation = log_rotation::LogRotation::start(&arguments.command);
     if let Command::EchoEngine { step_ms } = arguments.command {
         return finish(pomona_node::echo::run(std::time::Duration::from_millis(step_ms)).map_err(Into::into));
@@ -108,7 +96,34 @@ fn main() -> ExitCode {
             outcome => finish(outcome.map(drop)),
         };
     }
-    finish(dispatch(&config, arguments, &progress))
+    let is_service = matches!(
+        arguments.command,
+        Command::Up { service: false }
+            | Command::Node { command: None }
+            | Command::Coordinator { command: None }
+    );
+    match dispatch(&config, arguments, &progress) {
+        // Its output is a log. A failure for lost lines would start a stopped service again.
+        Ok(()) if is_service => ExitCode::SUCCESS,
+        outcome => finish(outcome),
+    }
+}
+
+fn start_log(command: &Command, progress: Progress) {
+    let filter = match command {
+        Command::Bench(_) => BENCH_LOG_FILTER,
+        _ => DEFAULT_LOG_FILTER,
+    };
+    tracing_subscriber::fmt()
+        .with_env_filter(
+            tracing_subscriber::EnvFilter::try_from_env("POMONA_LOG")
+                .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(filter)),
+        )
+        .with_writer(move || progress.log())
+        .with_ansi(std::io::stderr().is_terminal())
+        // The report of a failed write would panic, on the same full disk.
+        .log_internal_errors(false)
+        .init();
 }
 
 fn dispatch(config: &Config, arguments: Arguments, progress: &Progress) -> anyhow::Result<()> {

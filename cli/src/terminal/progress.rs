@@ -1,7 +1,7 @@
 //! Progress bars on standard error, and log lines of this process that do not tear them.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use pomona_common::ModelName;
@@ -36,7 +36,15 @@ impl Progress {
 
     /// Prints a line above the bars.
     pub(crate) fn inform(&self, text: &str) {
-        self.0.suspend(|| crate::terminal::tables::inform(text));
+        self.above_bars(|| crate::terminal::tables::inform(text));
+    }
+
+    fn above_bars<T>(&self, write: impl FnOnce() -> T) -> T {
+        // indicatif panics if it cannot clear its bars, as on a terminal that was closed.
+        match io::stderr().is_terminal() {
+            true => self.0.suspend(write),
+            false => write(),
+        }
     }
 
     /// Bars for models that a node loads.
@@ -57,7 +65,7 @@ pub(crate) struct LogWriter(Progress);
 
 impl Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.0.0.suspend(|| io::stderr().lock().write(line))
+        self.0.above_bars(|| io::stderr().lock().write(line))
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -1,5 +1,4 @@
 //! Writes to the terminal: lines, JSON, tables and errors.
-#![expect(clippy::print_stderr, reason = "this is the program's output")]
 
 use std::io::{ErrorKind, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +8,7 @@ use serde::Serialize;
 
 /// Prints an error with its causes.
 pub(crate) fn complain(error: &anyhow::Error) {
-    eprintln!("error: {error:#}");
+    inform(&format!("error: {error:#}"));
 }
 
 /// Prints a line of progress, apart from the result.
@@ -47,7 +46,7 @@ pub(crate) fn put(text: &str) -> bool {
         return true;
     };
     if error.kind() != ErrorKind::BrokenPipe {
-        eprintln!("error: the output cannot be written: {error}");
+        inform(&format!("error: the output cannot be written: {error}"));
         IS_LOST.store(true, Ordering::Relaxed);
     }
     false
@@ -62,7 +61,7 @@ pub(crate) fn print_json(value: &impl Serialize) {
     match serde_json::to_string_pretty(value) {
         Ok(json) => say(&json),
         Err(error) => {
-            eprintln!("error: the result cannot be written as JSON: {error}");
+            inform(&format!("error: the result cannot be written as JSON: {error}"));
             IS_LOST.store(true, Ordering::Relaxed);
         }
     }

@@ -85,6 +85,8 @@ fn main() -> anyhow::Result<ExitCode> {
         )
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal())
+        // The report of a failed write would panic, on the same full disk.
+        .log_internal_errors(false)
         .init();
     let command = Args::parse().command;
     let backend = backend()?;
@@ -127,7 +129,7 @@ fn check(model: &Path, backend: &Backend) -> anyhow::Result<ExitCode> {
     match loader::check(&ModelFolder::open(model)?, backend) {
         Ok(()) => Ok(ExitCode::SUCCESS),
         Err(error @ (LoadError::Missing(_) | LoadError::Shape { .. } | LoadError::GroupSize { .. })) => {
-            writeln!(std::io::stderr(), "{error}")?;
+            let _ = writeln!(std::io::stderr(), "{error}");
             Ok(ExitCode::from(CANNOT_LOAD))
         }
         // Not the model's fault, such as too little memory now.
