@@ -1,6 +1,7 @@
 //! Hash-chained logs on this coordinator's disk. The replicated state keeps only their latest entries.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use pomona_common::ClusterId;
 use pomona_decide::{AuditBook, AuditEntry, ClusterState};
@@ -18,6 +19,8 @@ const SPILL_LOG_SIZE: Bounds = Bounds {
     file_bytes: 1 << 20,
     files: 16,
 };
+/// Pause after a failed write, as on a full disk.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
 pub(crate) struct Chain {
@@ -75,13 +78,14 @@ impl Chain {
                 match tokio::task::spawn_blocking(write).await {
                     Ok(Ok(())) => written = Some(head),
                     Ok(Err(error)) => tracing::error!(%error, "cannot write the audit log: check the disk"),
-                    Err(_) => return,
+                    Err(error) => tracing::error!(%error, "cannot write the audit log"),
                 }
             }
             tokio::select! {
                 changed = state.changed() => if changed.is_err() {
                     return;
                 },
+                () = tokio::time::sleep(RETRY_DELAY), if written != Some(head) => {}
                 () = stop.cancelled() => return,
             }
         }

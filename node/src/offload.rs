@@ -168,7 +168,7 @@ impl Offload {
         stopped: CancellationToken,
     ) {
         let mut reports = reporter.latest();
-        let mut written = None;
+        let (mut written, mut has_failed) = (None, false);
         loop {
             let (budget, shed_level) = {
                 let now = instructions.borrow_and_update();
@@ -186,10 +186,12 @@ impl Offload {
                     latest_turn: offloader.latest_turn().map(LatestTurn::of),
                 }
             });
-            if written.as_ref() != Some(&state) {
-                if let Err(error) = write(&folder, &state) {
+            if written.as_ref() != Some(&state) || has_failed {
+                let outcome = write(&folder, &state);
+                if !has_failed && let Err(error) = &outcome {
                     tracing::warn!(%error, "failed to write {STATE_FILE}; `pomona why` will be out of date");
                 }
+                has_failed = outcome.is_err();
                 written = Some(state);
             }
             tokio::select! {

@@ -69,13 +69,18 @@ impl Keeper {
     }
 
     async fn follow_keys(&self, to_keep: &watch::Sender<BTreeSet<u64>>) {
-        let mut published = None;
+        let (mut published, mut has_failed) = (None, false);
         loop {
             let scopes = self.scopes();
-            if published.as_ref() != Some(&scopes) {
-                if let Err(error) = self.publish(scopes.clone()).await {
+            let is_new = published.as_ref() != Some(&scopes);
+            if is_new || has_failed {
+                let outcome = self.publish(scopes.clone()).await;
+                has_failed = outcome.is_err();
+                if is_new && let Err(error) = outcome {
                     tracing::error!(%error, "cannot open the disk cache's secret, so the cache is off: check the disk");
                 }
+            }
+            if is_new {
                 to_keep.send_replace(scopes.clone());
                 published = Some(scopes);
             }
