@@ -11,6 +11,7 @@
 //! - A command that some coordinator cannot read yet is refused, with that coordinator's number.
 //! - Coordinators may be 250 ms apart. Elections begin 650 ms after the last heartbeat (`timing`).
 //! - A commit writes its entries, and only every few thousand commits the whole state (`journal`).
+//! - A replica whose disk fails keeps the leader's state in memory, and reopens its databases later (`stopped`).
 #![forbid(unsafe_code)]
 
 mod file_identity;
@@ -19,10 +20,13 @@ mod log_store;
 mod members;
 mod network;
 mod position;
+mod published;
 mod recover;
 mod replica;
 mod restored;
 mod state_machine;
+mod stopped;
+mod storage;
 mod tables;
 mod timing;
 mod writing;

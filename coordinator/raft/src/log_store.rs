@@ -265,6 +265,7 @@ mod tests {
     use redb::backends::InMemoryBackend;
 
     use super::*;
+    use crate::published::Published;
     use crate::state_machine::{StateMachine, encode_state};
 
     fn database() -> Arc<Database> {
@@ -275,7 +276,7 @@ mod tests {
     #[tokio::test]
     async fn the_log_is_purged_only_behind_the_stored_state() {
         let id = |index: u64| LogId::new(CommittedLeaderId::new(1, 1), index);
-        let (mut machine, _) = StateMachine::open(database()).unwrap();
+        let mut machine = StateMachine::open(database(), Published::default()).unwrap();
         let log = LogStore::new(database(), None).unwrap();
         let mut log = log.following(machine.durable_index());
         let early = tokio::time::timeout(Duration::from_millis(20), log.purge(id(40))).await;

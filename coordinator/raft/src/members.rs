@@ -35,7 +35,8 @@ impl Replica {
         if !self.is_leader() {
             return !self.known().has_removed_coordinator(id);
         }
-        let committed = self.raft.with_raft_state(move |state| {
+        let raft = self.raft();
+        let committed = raft.with_raft_state(move |state| {
             let membership = state.membership_state.committed().membership().clone();
             membership.get_node(&id).is_some()
         });
@@ -48,14 +49,14 @@ impl Replica {
     /// This replica does not lead, or another change is under way.
     pub async fn change_members(&self, change: MemberChange) -> Result<(), RaftError> {
         let outcome = match change {
-            MemberChange::AddLearner(n) => self.raft.add_learner(n, EmptyNode::new(), false).await,
+            MemberChange::AddLearner(n) => self.raft().add_learner(n, EmptyNode::new(), false).await,
             MemberChange::SetVoters(voters) => {
                 let voters = ChangeMembers::ReplaceAllVoters(voters);
-                self.raft.change_membership(voters, false).await
+                self.raft().change_membership(voters, false).await
             }
             MemberChange::RemoveLearner(n) => {
                 let gone = ChangeMembers::RemoveNodes([n].into());
-                self.raft.change_membership(gone, true).await
+                self.raft().change_membership(gone, true).await
             }
         };
         outcome.map_err(|error| match error.forward_to_leader::<EmptyNode>() {

@@ -116,7 +116,13 @@ impl Caller {
 }
 
 pub(crate) struct Network {
-    pub(crate) caller: Caller,
+    caller: Caller,
+}
+
+impl Network {
+    pub(crate) fn new(caller: Caller) -> Self {
+        Self { caller }
+    }
 }
 
 pub(crate) struct Peer {

@@ -10,8 +10,9 @@ use redb::Database;
 
 use crate::file_identity::FileIdentity;
 use crate::log_store::LogStore;
-use crate::replica::{LOG_FILE, RaftError, STATE_FILE};
+use crate::replica::RaftError;
 use crate::state_machine;
+use crate::storage::{LOG_FILE, STATE_FILE};
 
 /// Makes the stopped coordinator with its databases in `folder` the only one, and applies `commands` along with that.
 ///

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use openraft::{EmptyNode, LogId, Raft, RaftMetrics};
@@ -13,18 +14,13 @@ use redb::Database;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 
-use crate::file_identity::FileIdentity;
 use crate::log_store::LogStore;
 use crate::network::{Caller, Network, RpcKind, Transport};
+use crate::published::Published;
 use crate::state_machine::{self, StateMachine};
-use crate::tables::{decode, encode};
+use crate::storage::{LOG_FILE, STATE_FILE, Storage};
+use crate::tables::{DbResult, decode, encode};
 use crate::{TypeConfig, timing};
-
-/// Memory for redb's page cache: the whole state is a few hundred kilobytes.
-const CACHE_BYTES: usize = 4 * 1024 * 1024;
-
-pub(crate) const LOG_FILE: &str = "log.redb";
-pub(crate) const STATE_FILE: &str = "state.redb";
 
 #[derive(Debug, Clone)]
 pub struct ReplicaConfig {
@@ -32,6 +28,15 @@ pub struct ReplicaConfig {
     pub id: u64,
     /// Folder of its databases.
     pub folder: PathBuf,
+}
+
+impl ReplicaConfig {
+    pub(crate) fn cannot_open(&self, source: redb::Error) -> RaftError {
+        RaftError::Open {
+            folder: self.folder.clone(),
+            source: Box::new(source),
+        }
+    }
 }
 
 /// Why a replica does not start or a command is not taken.
@@ -46,7 +51,7 @@ pub enum RaftError {
     },
     /// Raft refused to start or has stopped.
     #[error(
-        "this coordinator has stopped writing: {0}; check its disk for free space and errors, and restart it"
+        "this coordinator has stopped writing: {0}; it goes on by itself when its disk has free space and no errors"
     )]
     Stopped(String),
     /// This coordinator does not lead, and only the leader can do this.
@@ -79,20 +84,27 @@ pub struct Summary {
     pub leader: Option<u64>,
 }
 
+/// The parts that [`Replica::reopen`] replaces.
+pub(crate) struct Running {
+    raft: Raft<TypeConfig>,
+    /// `None` after a failed reopening.
+    pub(crate) storage: Option<Storage>,
+}
+
 #[derive(Clone)]
 pub struct Replica {
-    pub(crate) raft: Raft<TypeConfig>,
+    pub(crate) running: watch::Sender<Running>,
     pub(crate) caller: Caller,
     pub(crate) config: ReplicaConfig,
-    /// Publishes the applied state. Held here too, so that readers keep working when Raft has stopped.
-    state: watch::Sender<Arc<ClusterState>>,
-    pub(crate) log: LogStore,
-    machine: Arc<Database>,
+    /// Held here too, so that readers keep working when Raft has stopped.
+    pub(crate) published: Published,
     /// Distinguishes this process from another one with the same number.
     instance: u128,
     pub(crate) is_catching_up: watch::Sender<bool>,
+    /// Whether Raft's core waits for a write that does not end.
+    pub(crate) is_hung: Arc<AtomicBool>,
     /// Owns the task of heartbeats and elections.
-    timers: Arc<Mutex<JoinSet<()>>>,
+    pub(crate) timers: Arc<Mutex<JoinSet<()>>>,
 }
 
 impl Replica {
@@ -101,20 +113,8 @@ impl Replica {
     /// # Errors
     /// A database is damaged beyond its own recovery, or in use by another process.
     pub async fn start(config: ReplicaConfig, transport: impl Transport) -> Result<Self, RaftError> {
-        let open = |name: &str| -> Result<Arc<Database>, redb::Error> {
-            let mut builder = Database::builder();
-            builder.set_cache_size(CACHE_BYTES);
-            Ok(Arc::new(builder.create(config.folder.join(name))?))
-        };
-        let failed = |source: redb::Error| RaftError::Open {
-            folder: config.folder.clone(),
-            source: Box::new(source),
-        };
-        let log = open(LOG_FILE).map_err(failed)?;
-        let machine = open(STATE_FILE).map_err(failed)?;
-        let home = FileIdentity::of(&config.folder.join(LOG_FILE)).map_err(|error| failed(error.into()))?;
-        let log = LogStore::new(log, Some(home)).map_err(failed)?;
-        Self::start_with(config.clone(), log, machine, transport).await
+        let storage = Storage::create(&config.folder).map_err(|source| config.cannot_open(source))?;
+        Self::start_with(config, storage, transport).await
     }
 
     /// Starts Raft on databases that are open already.
@@ -127,71 +127,69 @@ impl Replica {
         machine: Arc<Database>,
         transport: impl Transport,
     ) -> Result<Self, RaftError> {
-        let log = LogStore::new(log, None).map_err(|source| RaftError::Open {
-            folder: config.folder.clone(),
-            source: Box::new(source),
-        })?;
-        Self::start_with(config, log, machine, transport).await
+        let log = LogStore::new(log, None).map_err(|source| config.cannot_open(source))?;
+        Self::start_with(config, Storage { log, machine }, transport).await
     }
 
     async fn start_with(
         config: ReplicaConfig,
-        log: LogStore,
-        machine: Arc<Database>,
+        storage: Storage,
         transport: impl Transport,
     ) -> Result<Self, RaftError> {
-        let failed = |source: redb::Error| RaftError::Open {
-            folder: config.folder.clone(),
-            source: Box::new(source),
-        };
-        let (applying, state) = StateMachine::open(machine.clone()).map_err(failed)?;
-        let members = applying.applied().membership.clone();
-        let applied_index = applying.applied().index();
-        let has_peers = members.nodes().count() > 1;
-        let is_only_voter = members.voter_ids().eq([config.id]);
-        let is_catching_up = log.is_copy().map_err(failed)? || (has_peers && is_only_voter);
-        if is_catching_up || has_peers {
-            log.step_down(config.id).map_err(failed)?;
-        }
-        let raft_config = timing::config(!is_catching_up)
-            .validate()
-            .map_err(|error| RaftError::Stopped(error.to_string()))?;
+        let failed = |source| config.cannot_open(source);
+        let published = Published::default();
+        let applying = StateMachine::open(storage.machine.clone(), published.clone()).map_err(failed)?;
+        let members = &applying.applied().membership;
+        let leads_learners = members.nodes().count() > 1 && members.voter_ids().eq([config.id]);
+        let is_catching_up = storage.log.is_copy().map_err(failed)? || leads_learners;
         let caller = Caller::new(transport);
-        let raft = Raft::new(
-            config.id,
-            Arc::new(raft_config),
-            Network {
-                caller: caller.clone(),
-            },
-            log.following(applying.durable_index()),
-            applying,
-        )
-        .await
-        .map_err(|error| RaftError::Stopped(error.to_string()))?;
-        // A start builds a snapshot without purging, so frequent restarts would let the log grow.
-        if let Some(index) = applied_index.checked_sub(limits::RAFT_LOG_ENTRIES) {
-            let purged = raft.trigger().purge_log(index).await;
-            purged.map_err(|error| RaftError::Stopped(error.to_string()))?;
-        }
-        let is_catching_up = watch::Sender::new(is_catching_up);
-        let mut timers = JoinSet::new();
-        timers.spawn(timing::run(
-            raft.clone(),
-            config.id,
-            caller.clone(),
-            is_catching_up.subscribe(),
-        ));
-        Ok(Self {
-            raft,
+        let raft = start_raft(&config, &storage.log, applying, &caller, is_catching_up).await?;
+        let storage = Some(storage);
+        let replica = Self {
+            running: watch::Sender::new(Running { raft, storage }),
             caller,
             config,
-            state,
-            log,
-            machine,
+            published,
             instance: random_id()?,
-            is_catching_up,
-            timers: Arc::new(Mutex::new(timers)),
-        })
+            is_catching_up: watch::Sender::new(is_catching_up),
+            is_hung: Arc::default(),
+            timers: Arc::default(),
+        };
+        replica.start_timers().await;
+        Ok(replica)
+    }
+
+    /// Replaces a Raft that has ended.
+    pub(crate) async fn restart(&self, storage: Storage, applying: StateMachine) -> Result<(), RaftError> {
+        let is_catching_up = self.is_catching_up();
+        let raft = start_raft(&self.config, &storage.log, applying, &self.caller, is_catching_up).await?;
+        let storage = Some(storage);
+        self.running.send_replace(Running { raft, storage });
+        self.start_timers().await;
+        Ok(())
+    }
+
+    async fn start_timers(&self) {
+        self.timers.lock().await.spawn(timing::run(
+            self.raft(),
+            self.config.id,
+            self.caller.clone(),
+            self.is_catching_up.subscribe(),
+            self.is_hung.clone(),
+        ));
+    }
+
+    pub(crate) fn raft(&self) -> Raft<TypeConfig> {
+        self.running.borrow().raft.clone()
+    }
+
+    pub(crate) fn storage(&self) -> DbResult<Storage> {
+        let storage = self.running.borrow().storage.clone();
+        storage.ok_or_else(|| io::Error::other("the coordinator has stopped writing").into())
+    }
+
+    fn fold_journal(&self) -> DbResult<()> {
+        state_machine::fold_journal(&self.storage()?.machine)
     }
 
     /// Whether this replica belongs to a cluster already.
@@ -199,7 +197,7 @@ impl Replica {
     /// # Errors
     /// Raft has stopped.
     pub async fn is_initialized(&self) -> Result<bool, RaftError> {
-        let initialized = self.raft.is_initialized().await;
+        let initialized = self.raft().is_initialized().await;
         initialized.map_err(|error| RaftError::Stopped(error.to_string()))
     }
 
@@ -209,7 +207,8 @@ impl Replica {
     /// Raft has stopped.
     pub async fn is_alone(&self) -> Result<bool, RaftError> {
         let id = self.config.id;
-        let alone = self.raft.with_raft_state(move |state| {
+        let raft = self.raft();
+        let alone = raft.with_raft_state(move |state| {
             let mut voters = state.membership_state.effective().voter_ids();
             (voters.next(), voters.next()) == (Some(id), None)
         });
@@ -224,7 +223,7 @@ impl Replica {
         if self.is_initialized().await? {
             return Ok(());
         }
-        self.raft
+        self.raft()
             .initialize(BTreeMap::from([(self.config.id, EmptyNode::new())]))
             .await
             .map_err(|error| RaftError::Stopped(error.to_string()))
@@ -232,7 +231,7 @@ impl Replica {
 
     /// Waits until this replica knows a leader; returns `false` after `at_most`.
     pub async fn wait_for_leader(&self, at_most: Duration) -> bool {
-        self.raft
+        self.raft()
             .wait(Some(at_most))
             .metrics(|metrics| metrics.current_leader.is_some(), "a leader is known")
             .await
@@ -256,17 +255,17 @@ impl Replica {
 
     /// State as applied here. An `Arc`, not a borrow, so that readers do not block its updates.
     pub fn known(&self) -> Arc<ClusterState> {
-        self.state.borrow().clone()
+        self.published.get()
     }
 
     /// Raft's metrics. A copy, because a borrow blocks Raft, and a nested borrow deadlocks.
     pub(crate) fn metrics(&self) -> RaftMetrics<u64, EmptyNode> {
-        self.raft.metrics().borrow().clone()
+        self.raft().metrics().borrow().clone()
     }
 
     /// Subscribes to the state as applied here.
     pub fn state(&self) -> watch::Receiver<Arc<ClusterState>> {
-        let mut state = self.state.subscribe();
+        let mut state = self.published.subscribe();
         // The present state counts as unseen.
         state.mark_changed();
         state
@@ -290,14 +289,14 @@ impl Replica {
         let answer = match kind {
             RpcKind::Append => encode(
                 &self
-                    .raft
+                    .raft()
                     .append_entries(decode(body).map_err(RaftError::Message)?)
                     .await,
             ),
             RpcKind::Vote => self.serve_vote(decode(body).map_err(RaftError::Message)?).await,
             RpcKind::Snapshot => encode(
                 &self
-                    .raft
+                    .raft()
                     .install_snapshot(decode(body).map_err(RaftError::Message)?)
                     .await,
             ),
@@ -316,9 +315,9 @@ impl Replica {
         let Some(applied) = self.metrics().last_applied else {
             return Ok(None);
         };
-        let taken = self.raft.trigger().snapshot().await;
+        let taken = self.raft().trigger().snapshot().await;
         taken.map_err(|error| stopped(&error))?;
-        self.raft
+        self.raft()
             .wait(Some(at_most))
             .metrics(|metrics| metrics.snapshot >= Some(applied), "a snapshot is taken")
             .await
@@ -336,13 +335,13 @@ impl Replica {
         let Some(applied) = self.snapshot(at_most).await? else {
             return Ok(());
         };
-        state_machine::fold_journal(&self.machine).map_err(|error| stopped(&error))?;
-        self.raft
+        self.fold_journal().map_err(|error| stopped(&error))?;
+        self.raft()
             .trigger()
             .purge_log(applied.index)
             .await
             .map_err(|error| stopped(&error))?;
-        self.raft
+        self.raft()
             .wait(Some(at_most))
             .metrics(|metrics| metrics.purged >= Some(applied), "the log is dropped")
             .await
@@ -361,9 +360,10 @@ impl Replica {
     /// They cannot be read, or the new ones not written.
     pub fn copy_to(&self, folder: &Path) -> Result<(), RaftError> {
         let copy = || -> Result<(), redb::Error> {
+            let Storage { log, machine } = self.storage()?;
             // The log first: a state that is ahead of its log is as after a snapshot.
-            self.log.copy_to(&Database::create(folder.join(LOG_FILE))?)?;
-            state_machine::copy(&self.machine, &Database::create(folder.join(STATE_FILE))?)
+            log.copy_to(&Database::create(folder.join(LOG_FILE))?)?;
+            state_machine::copy(&machine, &Database::create(folder.join(STATE_FILE))?)
         };
         copy().map_err(|source| RaftError::Open {
             folder: folder.to_owned(),
@@ -371,20 +371,43 @@ impl Replica {
         })
     }
 
-    /// Reason why Raft has stopped here, if it has: the disk failed or is full. The coordinator still answers from what
-    /// it knows, but takes no part in the cluster until it is restarted.
-    pub fn stopped(&self) -> Option<String> {
-        self.metrics().running_state.err().map(|error| error.to_string())
-    }
-
     /// Stops Raft; what was acknowledged is on disk.
     pub async fn stop(&self) {
         self.timers.lock().await.shutdown().await;
         // Fails only when the core has stopped already.
-        let _ = self.raft.shutdown().await;
+        let _ = self.raft().shutdown().await;
         // On a full disk the journal stays, and the next start replays it.
-        let _ = state_machine::fold_journal(&self.machine);
+        let _ = self.fold_journal();
     }
+}
+
+async fn start_raft(
+    config: &ReplicaConfig,
+    log: &LogStore,
+    applying: StateMachine,
+    caller: &Caller,
+    is_catching_up: bool,
+) -> Result<Raft<TypeConfig>, RaftError> {
+    let stopped = |error: &dyn std::fmt::Display| RaftError::Stopped(error.to_string());
+    let applied_index = applying.applied().index();
+    let has_peers = applying.applied().membership.nodes().count() > 1;
+    if is_catching_up || has_peers {
+        log.step_down(config.id)
+            .map_err(|source| config.cannot_open(source))?;
+    }
+    let settings = timing::config(!is_catching_up)
+        .validate()
+        .map_err(|error| stopped(&error))?;
+    let network = Network::new(caller.clone());
+    let log = log.following(applying.durable_index());
+    let raft = Raft::new(config.id, Arc::new(settings), network, log, applying).await;
+    let raft = raft.map_err(|error| stopped(&error))?;
+    // A start builds a snapshot without purging, so frequent restarts would let the log grow.
+    if let Some(index) = applied_index.checked_sub(limits::RAFT_LOG_ENTRIES) {
+        let purged = raft.trigger().purge_log(index).await;
+        purged.map_err(|error| stopped(&error))?;
+    }
+    Ok(raft)
 }
 
 pub(crate) fn random_id() -> Result<u128, RaftError> {

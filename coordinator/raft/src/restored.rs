@@ -40,10 +40,10 @@ struct LogStatus {
 
 /// Whole state of a coordinator.
 #[derive(Debug, Serialize, Deserialize)]
-struct FullState {
+pub(crate) struct FullState {
     term: u64,
-    meta: SnapshotMeta<u64, EmptyNode>,
-    state: Vec<u8>,
+    pub(crate) meta: SnapshotMeta<u64, EmptyNode>,
+    pub(crate) state: Vec<u8>,
     /// Log entries after the state.
     entries: Vec<Entry<TypeConfig>>,
 }
@@ -51,7 +51,8 @@ struct FullState {
 impl Replica {
     /// Whether this coordinator runs on a copy of its files, and has not caught up yet.
     pub fn is_restored(&self) -> bool {
-        self.log.is_copy().unwrap_or(true)
+        let is_copy = || self.storage()?.log.is_copy();
+        self.is_catching_up() && is_copy().unwrap_or(true)
     }
 
     /// Whether this coordinator waits for [`Replica::catch_up`] before it votes or leads.
@@ -67,12 +68,10 @@ impl Replica {
         let began = Instant::now();
         while self.is_catching_up() {
             if self.has_caught_up(began.elapsed()).await {
-                self.log.settle().map_err(|source| RaftError::Open {
-                    folder: self.config.folder.clone(),
-                    source: Box::new(source),
-                })?;
+                let settled = self.storage().and_then(|storage| storage.log.settle());
+                settled.map_err(|source| self.config.cannot_open(source))?;
                 self.is_catching_up.send_replace(false);
-                self.raft.runtime_config().elect(true);
+                self.raft().runtime_config().elect(true);
                 return Ok(());
             }
             sleep(CATCH_UP_POLL_INTERVAL).await;
@@ -131,7 +130,7 @@ impl Replica {
             meta: full_state.meta,
             snapshot: Box::new(Cursor::new(full_state.state)),
         };
-        let installed = self.raft.install_full_snapshot(vote, snapshot).await;
+        let installed = self.raft().install_full_snapshot(vote, snapshot).await;
         installed.map_err(|error| stopped(&error))?;
         let last = full_state.entries.last().map(|entry| entry.log_id).or(before);
         let rest = AppendEntriesRequest {
@@ -140,7 +139,7 @@ impl Replica {
             entries: full_state.entries,
             leader_commit: last,
         };
-        self.raft
+        self.raft()
             .append_entries(rest)
             .await
             .map_err(|error| stopped(&error))?;
@@ -170,7 +169,7 @@ impl Replica {
             };
             return encode(&Ok::<_, openraft::error::RaftError<u64>>(refused));
         }
-        encode(&self.raft.vote(request).await)
+        encode(&self.raft().vote(request).await)
     }
 
     async fn is_ahead_of_all(&self, request: &VoteRequest<u64>) -> bool {
@@ -186,7 +185,8 @@ impl Replica {
     }
 
     fn log_status(&self) -> io::Result<LogStatus> {
-        let last = self.log.last().map_err(io::Error::other)?;
+        let last = self.storage().and_then(|storage| storage.log.last());
+        let last = last.map_err(io::Error::other)?;
         let members = self.members();
         Ok(LogStatus {
             last,
@@ -209,10 +209,11 @@ impl Replica {
         self.snapshot(SNAPSHOT_TIMEOUT)
             .await
             .map_err(|error| failed(&error))?;
-        let snapshot = self.raft.get_snapshot().await.map_err(|error| failed(&error))?;
+        let snapshot = self.raft().get_snapshot().await.map_err(|error| failed(&error))?;
         let snapshot = snapshot.ok_or_else(|| failed(&"no snapshot exists"))?;
         let after = snapshot.meta.last_log_id.map_or(0, |id| id.index + 1);
-        let entries = self.log.entries_from(after).map_err(|error| failed(&error))?;
+        let entries = self.storage().and_then(|storage| storage.log.entries_from(after));
+        let entries = entries.map_err(|error| failed(&error))?;
         encode(&FullState {
             term: self.summary().term,
             meta: snapshot.meta,

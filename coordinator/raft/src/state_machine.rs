@@ -14,6 +14,7 @@ use redb::Database;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 
+use crate::published::Published;
 use crate::tables::{DbResult, decode_grown, encode_grown, write};
 use crate::{TypeConfig, journal};
 
@@ -131,25 +132,25 @@ type EncodedSnapshot = (SnapshotMeta<u64, EmptyNode>, Vec<u8>);
 pub(crate) struct StateMachine {
     db: Arc<Database>,
     applied: Applied,
-    published: watch::Sender<Arc<ClusterState>>,
+    published: Published,
     durable_index: watch::Sender<u64>,
     /// Only in memory: the applied state is durable, and openraft builds a snapshot at the start if it needs one.
     snapshot: Arc<Mutex<Option<EncodedSnapshot>>>,
 }
 
 impl StateMachine {
-    pub(crate) fn open(db: Arc<Database>) -> DbResult<(Self, watch::Sender<Arc<ClusterState>>)> {
+    pub(crate) fn open(db: Arc<Database>, published: Published) -> DbResult<Self> {
         journal::open(&db)?;
         let applied = read(&db)?;
-        let published = watch::Sender::new(Arc::new(applied.state.clone()));
         let machine = Self {
             db,
             durable_index: watch::Sender::new(applied.index()),
             applied,
-            published: published.clone(),
+            published,
             snapshot: Arc::default(),
         };
-        Ok((machine, published))
+        machine.publish();
+        Ok(machine)
     }
 
     pub(crate) fn applied(&self) -> &Applied {
@@ -164,7 +165,8 @@ impl StateMachine {
     /// Announces a state that is on disk.
     fn publish(&self) {
         self.durable_index.send_replace(self.applied.index());
-        self.published.send_replace(Arc::new(self.applied.state.clone()));
+        self.published
+            .advance(self.applied.index(), self.applied.state.clone());
     }
 
     async fn keep_snapshot(&self, meta: &SnapshotMeta<u64, EmptyNode>, data: Vec<u8>) {

@@ -11,6 +11,9 @@
 //! So `heartbeat_interval` is set as a deadline, and openraft's own timers are slow. [`run`] adds frequent heartbeats,
 //! and starts the first election as soon as the lease allows it. openraft repeats an election that failed.
 
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::raft::AppendEntriesRequest;
@@ -34,6 +37,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 const FIRST_ELECTION: Duration = Duration::from_millis(CALL_DEADLINE_MS + 50);
 /// Further silence for each next follower: longer than a vote takes on a LAN.
 const ELECTION_STEP: Duration = Duration::from_millis(100);
+/// Seconds without an answer of Raft's core, after which its disk counts as hung.
+pub(crate) const HANG_CHECKS: u32 = 10;
+const HANG_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) fn config(may_elect: bool) -> Config {
     Config {
@@ -110,11 +116,15 @@ pub(crate) async fn run(
     id: u64,
     caller: Caller,
     is_catching_up: watch::Receiver<bool>,
+    is_hung: Arc<AtomicBool>,
 ) {
+    is_hung.store(false, Ordering::Relaxed);
     let started = Instant::now();
     let mut heartbeats = JoinSet::new();
     // Asks Raft's core each time, so that a leader whose disk hangs falls silent and is replaced.
-    while let Some(standing) = Standing::read(&raft, started).await {
+    while let Some(standing) =
+        watch_for_hang(Standing::read(&raft, started), HANG_CHECK_INTERVAL, &is_hung).await
+    {
         while heartbeats.try_join_next().is_some() {}
         if standing.role == ServerState::Leader {
             send_heartbeats(&standing, &caller, &mut heartbeats);
@@ -131,6 +141,20 @@ pub(crate) async fn run(
         }
         sleep(pause).await;
     }
+}
+
+/// Sets `is_hung` while `answer` is overdue. Counts intervals, so that a process that was suspended misses only one.
+async fn watch_for_hang<T>(answer: impl Future<Output = T>, interval: Duration, is_hung: &AtomicBool) -> T {
+    let mut answer = pin!(answer);
+    for _ in 0..HANG_CHECKS {
+        if let Ok(answer) = timeout(interval, &mut answer).await {
+            return answer;
+        }
+    }
+    is_hung.store(true, Ordering::Relaxed);
+    let answer = answer.await;
+    is_hung.store(false, Ordering::Relaxed);
+    answer
 }
 
 /// Renews the lease at all members. openraft's own heartbeats wait behind entries, and pause during a snapshot.
@@ -176,6 +200,19 @@ mod tests {
         let first = follower_of(1, &[1, 2, 3]).election_in(2).unwrap();
         assert!(first > Duration::from_millis(config.election_timeout_max));
         assert!(first + ELECTION_STEP < Duration::from_secs(1));
+    }
+
+    #[tokio::test]
+    async fn a_hang_lasts_until_the_core_answers() {
+        let (is_hung, interval) = (AtomicBool::new(false), Duration::from_millis(1));
+        let late = async {
+            while !is_hung.load(Ordering::Relaxed) {
+                sleep(interval).await;
+            }
+        };
+        let watched = watch_for_hang(late, interval, &is_hung);
+        timeout(Duration::from_secs(30), watched).await.unwrap();
+        assert!(!is_hung.load(Ordering::Relaxed));
     }
 
     #[test]

@@ -22,6 +22,9 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Pause between attempts, when there is no leader or the new one does not know yet that it was elected.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
+/// Begins the failure with which a coordinator that has stopped writing answers a `ReadIndex` call.
+pub(crate) const STOPPED_PREFIX: &str = "stopped writing: ";
+
 /// Leader's reply to a call.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum LeaderReply<T> {
@@ -95,7 +98,10 @@ impl Replica {
 
     /// Answers another coordinator's [`RpcKind::ReadIndex`].
     pub(crate) async fn serve_read_index(&self) -> io::Result<Vec<u8>> {
-        encode(&with_attempt_timeout(self.read_index_here()).await)
+        encode(&match self.stopped() {
+            Some(why) => LeaderReply::Failed(format!("{STOPPED_PREFIX}{why}")),
+            None => with_attempt_timeout(self.read_index_here()).await,
+        })
     }
 
     /// Reason why some coordinator cannot read a command, which is not written then.
@@ -118,7 +124,7 @@ impl Replica {
                 index: 0,
             });
         }
-        match self.raft.client_write(proposal).await {
+        match self.raft().client_write(proposal).await {
             Ok(response) => LeaderReply::Done(Written {
                 reply: response.data,
                 index: response.log_id.index,
@@ -131,7 +137,7 @@ impl Replica {
     }
 
     async fn read_index_here(&self) -> LeaderReply<u64> {
-        match self.raft.get_read_log_id().await {
+        match self.raft().get_read_log_id().await {
             Ok((read, _)) => LeaderReply::Done(read.map_or(0, |id| id.index)),
             Err(error) => match error.forward_to_leader::<EmptyNode>() {
                 Some(_) => LeaderReply::NotLeader,
@@ -223,13 +229,13 @@ impl Replica {
     }
 
     async fn leader_other_than(&self, leader: Option<u64>) {
-        let mut metrics = self.raft.metrics();
+        let mut metrics = self.raft().metrics();
         // Fails only when Raft has stopped, which is a change as well.
         let _ = metrics.wait_for(|metrics| metrics.current_leader != leader).await;
     }
 
     pub(crate) async fn wait_applied(&self, index: u64) -> Result<(), RaftError> {
-        self.raft
+        self.raft()
             .wait(Some(COMMIT_TIMEOUT))
             .applied_index_at_least(Some(index), "the leader's commit is applied")
             .await
@@ -239,7 +245,7 @@ impl Replica {
 }
 
 /// Limits an attempt to `ATTEMPT_TIMEOUT`.
-async fn with_attempt_timeout<T>(attempt: impl Future<Output = LeaderReply<T>>) -> LeaderReply<T> {
+pub(crate) async fn with_attempt_timeout<T>(attempt: impl Future<Output = LeaderReply<T>>) -> LeaderReply<T> {
     let reply = timeout(ATTEMPT_TIMEOUT, attempt).await;
     reply.unwrap_or_else(|_| LeaderReply::Failed("timed out waiting for a quorum".into()))
 }
