@@ -25,13 +25,6 @@ pub enum CoordinatorError {
         #[source]
         source: io::Error,
     },
-    /// Other machines would reach an endpoint without any API key.
-    #[error(
-        "http.coordinator is {address}, which is not loopback, and there is no API key: start it on loopback \
-         first (`pomona listen --http --off`, or the configuration), and create a key with `pomona key create \
-         NAME`"
-    )]
-    NoKeys { address: SocketAddr },
     #[error(
         "this folder is a copy of coordinator {number}, which runs at {address} already: stop that one first, or add this machine with `pomona coordinator add`"
     )]

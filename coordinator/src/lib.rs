@@ -197,11 +197,8 @@ impl Coordinator {
             members::announce_once(&replica, &announcement, &peers).await;
         }
         let http = config.coordinator_http;
-        // One of several may only be behind: it admits no clients until it knows keys.
-        let has_keys = !replica.known().keys.keys.is_empty();
-        if !http.ip().is_loopback() && !has_keys && replica.is_alone().await? {
-            replica.stop().await;
-            return Err(CoordinatorError::NoKeys { address: http });
+        if !http.ip().is_loopback() && replica.known().keys.keys.is_empty() {
+            tracing::warn!(%http, "/v1 admits no client until there is an API key: `pomona key create NAME`");
         }
         let mut this = Self {
             replica,

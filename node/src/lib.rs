@@ -92,12 +92,6 @@ pub enum NodeError {
         "pomona-engine is not beside this program; install Pomona with its install.sh, build it with `cargo xtask build`, or set engine.program"
     )]
     NoEngine,
-    /// Other machines could reach an endpoint without any API key.
-    #[error(
-        "http.node is {address}, which is not loopback, and this node has no API key: create one with `pomona \
-         key create NAME`, and run the node on loopback until it has received the key from a coordinator"
-    )]
-    NoKeys { address: SocketAddr },
     /// The system gives no randomness.
     #[error("the system's random number generator failed: {0}")]
     Random(String),

@@ -425,7 +425,7 @@ fn open_keys(
         .with_metrics_keys(config.metrics_keys.as_deref());
     let keys = Keys::open(folder, access, cluster).map_err(state_error(folder))?;
     if !address.ip().is_loopback() && keys.is_empty() {
-        return Err(NodeError::NoKeys { address });
+        tracing::warn!(%address, "/v1 admits no client until there is an API key: `pomona key create NAME`");
     }
     Ok(keys)
 }

@@ -1,10 +1,10 @@
 //! No outbound address comes from a request: clients cannot make Pomona connect to a server of their choice.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use pomona_tests::{MODEL, Machine, SOON, agent, eventually, greedy};
+use pomona_tests::{MODEL, SOON, agent, eventually, greedy};
 use serde_json::{Value, json};
 
 /// A forged destination would be contacted within this time.
@@ -143,37 +143,4 @@ fn raw(port: u16, line: &str) -> String {
     let mut answer = String::new();
     let _ = BufReader::new(socket).read_line(&mut answer);
     answer.lines().next().unwrap_or_default().to_owned()
-}
-
-/// Like a coordinator (`keys.rs`), a node without keys does not start where other machines would reach it.
-#[test]
-fn node_without_keys_refuses_a_public_listen_address() {
-    let mut node = Machine::empty();
-    node.set("POMONA_NODE_HTTP", "0.0.0.0:0");
-    let mut process = node
-        .command(&["node"])
-        .stderr(std::process::Stdio::piped())
-        .spawn()
-        .unwrap();
-    let deadline = Instant::now() + SOON;
-    let ended = loop {
-        match process.try_wait().unwrap() {
-            None if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(50)),
-            None => {
-                process.kill().unwrap();
-                break process.wait().unwrap();
-            }
-            Some(status) => break status,
-        }
-    };
-    let mut errors = String::new();
-    process
-        .stderr
-        .take()
-        .unwrap()
-        .read_to_string(&mut errors)
-        .unwrap();
-    assert!(ended.code().is_some_and(|code| code != 0), "{ended}: {errors}");
-    assert!(errors.contains("this node has no API key"), "{errors}");
-    assert!(errors.contains("pomona key create"), "{errors}");
 }

@@ -479,33 +479,27 @@ fn public_endpoint_requires_a_key() {
     let names = ["10.77.0.10", "10.77.0.11"].map(|address| lan.host(address));
     let [mut server, mut client] = names.map(|name| Machine::on_lan(&name));
     server.set("POMONA_COORDINATOR_HTTP", "0.0.0.0:7711");
-    let (ok, _, errors) = server.pomona(&["coordinator"]);
-    assert!(!ok && errors.contains("pomona key create"), "{errors}");
-
-    server.set("POMONA_COORDINATOR_HTTP", "127.0.0.1:7711");
-    server.start_coordinator();
-    let made = || server.pomona(&["--json", "key", "create", "team"]);
-    let mut key = None;
-    eventually("a key is made", SOON, || {
-        let (ok, out, _) = made();
-        key = ok.then(|| serde_json::from_str::<Value>(&out).unwrap()["key"].clone());
-        ok
-    });
-    let key = key.unwrap().as_str().unwrap().to_owned();
-    server.stop();
-    server.set("POMONA_COORDINATOR_HTTP", "0.0.0.0:7711");
-    server.start_coordinator();
-    client.set("POMONA_COORDINATOR_HTTP", "10.77.0.10:7711");
-    let models = |client: &Machine| client.pomona(&["chat", "Hello"]).2;
-    eventually("the endpoint asks for a key", SOON, || {
-        models(&client).contains("needs an API key")
-    });
-    client.set("POMONA_API_KEY", key);
-    let models_reply = models(&client);
-    assert!(
-        models_reply.contains("no model is stored"),
-        "the key opens it: {models_reply}"
-    );
+    server.set("POMONA_NODE_HTTP", "0.0.0.0:7710");
+    // The second start follows the revocation of the only key.
+    for name in ["first", "second"] {
+        server.start_up("echo");
+        let mut expect = |key: &str, reply: &str| {
+            client.set("POMONA_API_KEY", key);
+            for address in ["10.77.0.10:7711", "10.77.0.10:7710"] {
+                client.set("POMONA_COORDINATOR_HTTP", address);
+                eventually(&format!("{address} says {reply}"), SOON, || {
+                    client.pomona(&["chat", "Hello"]).2.contains(reply)
+                });
+            }
+        };
+        expect("", "needs an API key");
+        let made = server.json(&["key", "create", name]);
+        expect(made["key"].as_str().unwrap(), "no model is stored");
+        let (ok, _, said) = server.pomona(&["key", "revoke", name]);
+        assert!(ok && said.contains("pomona key create"), "{said}");
+        expect(made["key"].as_str().unwrap(), "API key");
+        server.stop();
+    }
 }
 
 #[test]

@@ -17,6 +17,8 @@ use crate::terminal::tables;
 
 /// Value that lifts a restriction.
 const ANY: &str = "any";
+const NO_KEY_LEFT: &str =
+    "That was the last key: endpoints that require one admit no client until `pomona key create NAME`.";
 const HOUR_S: u64 = 3600;
 const DAY_S: u64 = 24 * HOUR_S;
 
@@ -54,18 +56,19 @@ pub(crate) fn run(config: &Config, command: &KeyCommand, json: bool) -> anyhow::
             let removal = admin::call(config, &api::REVOKE, [&named(key)?], &())?;
             tables::say(&format!("Revoked the key `{key}`."));
             job_losses::report(&removal);
+            if admin::get(config, &api::LIST).is_ok_and(|keys| keys.is_empty()) {
+                tables::inform(NO_KEY_LEFT);
+            }
         }
     }
     Ok(())
 }
 
 fn create(config: &Config, new: &NewKey, json: bool) -> anyhow::Result<()> {
-    // A coordinator that serves other machines does not start without a key, so `pomona up` alone may not help.
     ensure!(
         !admin::has_coordinator(config) || admin::is_running(config),
         "cannot create a key: this machine's coordinator does not run. Start it with `pomona up`, and repeat this \
-         command in another terminal. If it refuses to start without a key, start it once with \
-         `POMONA_COORDINATOR_HTTP=127.0.0.1:7711 pomona up`"
+         command in another terminal"
     );
     let reply = admin::reply(config, &api::CREATE, [], new)?;
     agreed::print(&reply, json, |key| {
