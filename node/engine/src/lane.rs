@@ -4,7 +4,7 @@ use pomona_common::failure::InvalidCode;
 use pomona_common::machine::speed::Staging;
 use pomona_common::{Failure, Request};
 use pomona_grammar::{Constraint, GrammarError, Vocabulary};
-use pomona_store::{EncoderConfig, VisionFolder};
+use pomona_store::EncoderConfig;
 
 use crate::canary::Canary;
 use crate::decoder::Decoder;
@@ -12,6 +12,7 @@ use crate::draft_model::DraftModel;
 use crate::encoder::Encoder;
 use crate::kv::KvSlabs;
 use crate::recovery::Recovery;
+use crate::vision::TowerSource;
 
 /// A loaded model with its KV cache.
 #[derive(Debug)]
@@ -26,7 +27,7 @@ pub(crate) struct Lane {
     /// Set for a decoder that makes vectors instead of text.
     pub(crate) embeds: Option<EncoderConfig>,
     /// Set for a model that sees. The worker loads its tower at the first image.
-    pub(crate) vision: Option<VisionFolder>,
+    pub(crate) vision: Option<TowerSource>,
     pub(crate) drafter: Option<Drafter>,
     pub(crate) recovery: Recovery,
     pub(crate) canary: Canary,

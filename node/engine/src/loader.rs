@@ -12,7 +12,7 @@ mod single_block;
 mod yes_no;
 
 use std::collections::HashMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use mlx_rs::error::Exception;
 use mlx_rs::transforms::eval;
@@ -52,6 +52,10 @@ pub enum LoadError {
     /// A file cannot be mapped.
     #[error("{0} cannot be read as safetensors")]
     File(String),
+    #[error(
+        "another program has changed {0} since the model was loaded: `pomona stop MODEL` has it loaded again"
+    )]
+    Changed(String),
     #[error("MLX failed while loading")]
     Mlx(#[from] Exception),
 }
@@ -94,7 +98,8 @@ pub struct Loading {
     /// Bytes of the folder's weights.
     total: u64,
     wants_mtp_head: bool,
-    mtp_head_file: Option<PathBuf>,
+    /// The tensors of a head in a file of its own.
+    separate_mtp_head: Option<Result<HashMap<String, Array>, LoadError>>,
 }
 
 impl Loading {
@@ -109,7 +114,7 @@ impl Loading {
             layers: Vec::new(),
             total: folder.weight_bytes(),
             wants_mtp_head: false,
-            mtp_head_file: folder.mtp_head_file.clone(),
+            separate_mtp_head: None,
         })
     }
 
@@ -118,6 +123,8 @@ impl Loading {
     pub fn with_mtp_head(mut self, folder: &ModelFolder) -> Self {
         self.total += folder.mtp_head_bytes;
         self.wants_mtp_head = folder.mtp_head_bytes > 0;
+        // Opened now: the folder may be renamed before the last layer is read.
+        self.separate_mtp_head = folder.mtp_head_file.as_deref().map(open_file);
         self
     }
 
@@ -156,7 +163,7 @@ impl Loading {
         let mut decoder = self.source.finish(embedding, std::mem::take(&mut self.layers))?;
         if self.wants_mtp_head {
             self.source
-                .add_mtp_head(&mut decoder, self.mtp_head_file.as_deref());
+                .add_mtp_head(&mut decoder, self.separate_mtp_head.take());
         }
         Ok(Some(decoder))
     }
@@ -455,7 +462,7 @@ impl Source {
     }
 }
 
-pub(crate) fn open_file(path: &Path) -> Result<HashMap<String, Array>, LoadError> {
+fn open_file(path: &Path) -> Result<HashMap<String, Array>, LoadError> {
     Array::load_safetensors(path).map_err(|_| LoadError::File(path.display().to_string()))
 }
 

@@ -6,10 +6,12 @@
 pub(crate) mod attention;
 mod cost;
 mod encoding;
+mod held_file;
 mod layer;
 mod loading;
 mod operations;
 mod patches;
+mod source;
 mod streaming;
 #[cfg(test)]
 mod tests;
@@ -28,6 +30,7 @@ pub use encoding::Encoding;
 use layer::Layer;
 pub use loading::TowerLoading;
 use operations::Operation;
+pub use source::TowerSource;
 pub use streaming::StreamedEncoding;
 
 /// Weights of a tower and its projector, ready to run.
@@ -69,7 +72,7 @@ impl Tower {
     /// # Errors
     /// As [`TowerLoading::advance`].
     pub fn load(folder: &VisionFolder, backend: &Backend) -> Result<Self, LoadError> {
-        let mut loading = TowerLoading::open(folder, backend)?;
+        let mut loading = TowerLoading::open(&TowerSource::open(folder.clone())?, backend)?;
         loop {
             if let Some(tower) = loading.advance()? {
                 return Ok(tower);

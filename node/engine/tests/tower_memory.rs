@@ -11,7 +11,7 @@ use mlx_rs::memory::{active_memory, peak_memory, reset_peak_memory};
 use pomona_common::vision::ImageSize;
 use pomona_engine::backend::Backend;
 use pomona_engine::emulation::Emulation;
-use pomona_engine::vision::{StreamedEncoding, Tower, TowerCost};
+use pomona_engine::vision::{StreamedEncoding, Tower, TowerCost, TowerSource};
 use pomona_image::Pixels;
 use pomona_store::VisionFolder;
 use serde_json::{Value, json};
@@ -55,6 +55,7 @@ fn a_streamed_tower_never_holds_half_of_its_weights() {
     let _counter = COUNTER.lock().unwrap_or_else(PoisonError::into_inner);
     let (backend, deep) = (backend(), deepened(128));
     let folder = VisionFolder::open(deep.path()).unwrap().unwrap();
+    let source = TowerSource::open(folder.clone()).unwrap();
     let size = ImageSize {
         width: 256,
         height: 256,
@@ -63,7 +64,7 @@ fn a_streamed_tower_never_holds_half_of_its_weights() {
     let before = active_memory().unwrap();
     reset_peak_memory().unwrap();
     let mut encoding =
-        StreamedEncoding::begin(&folder, &backend, vec![Pixels { size, rgb }], SLICE_BYTES).unwrap();
+        StreamedEncoding::begin(&source, &backend, vec![Pixels { size, rgb }], SLICE_BYTES).unwrap();
     let features = (0..100_000).find_map(|_| encoding.advance().unwrap()).unwrap();
     let added = peak_memory().unwrap().saturating_sub(before) as u64;
     let cost = TowerCost::of(&folder, &backend).within(SLICE_BYTES);

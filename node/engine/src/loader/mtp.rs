@@ -1,18 +1,20 @@
 //! Weights of the head for multi-token prediction.
 
-use std::path::Path;
+use std::collections::HashMap;
 
 use mlx_rs::{Array, Dtype};
 use pomona_store::{Packing, mtp};
 
-use super::{LoadError, Source, open_file};
+use super::{LoadError, Source};
 use crate::decoder::{Decoder, MtpHead};
 
 const EMBEDDING_NORM: &str = "mtp.pre_fc_norm_embedding.weight";
 
+type OpenedFile = Result<HashMap<String, Array>, LoadError>;
+
 impl Source {
     /// Gives the model its head. One that cannot be loaded is left out: it only makes answers faster.
-    pub(super) fn add_mtp_head(&mut self, decoder: &mut Decoder, file: Option<&Path>) {
+    pub(super) fn add_mtp_head(&mut self, decoder: &mut Decoder, file: Option<OpenedFile>) {
         let without = self.loaded;
         match self.mtp_head(file) {
             Ok(head) => {
@@ -27,9 +29,9 @@ impl Source {
         }
     }
 
-    fn mtp_head(&mut self, file: Option<&Path>) -> Result<MtpHead, LoadError> {
+    fn mtp_head(&mut self, file: Option<OpenedFile>) -> Result<MtpHead, LoadError> {
         if let Some(file) = file {
-            let tensors = open_file(file)?.into_iter();
+            let tensors = file?.into_iter();
             self.tensors
                 .extend(tensors.map(|(name, tensor)| (mtp::tensor_name(&name), tensor)));
             // The model's form says nothing of another file's.

@@ -6,23 +6,24 @@ use std::mem::replace;
 use mlx_rs::transforms::eval;
 use mlx_rs::{Array, Dtype};
 use pomona_store::quantization::Mode;
-use pomona_store::vision::{LayerConfig, Matrix, Step, Storage, Vector, tensor_name};
+use pomona_store::vision::{LayerConfig, Matrix, Step, Storage, Vector};
 use pomona_store::{Packing, VisionFolder};
 
 use super::cost::TowerCost;
 use super::layer::Layer;
 use super::operations::Operation;
+use super::source::TowerSource;
 use super::{Tower, tower_backend};
 use crate::backend::Backend;
 use crate::blocks::linear::Weight;
 use crate::blocks::quantized::Quantized;
 use crate::blocks::{Embedding, Linear};
-use crate::loader::{LoadError, check_group_size, open_file};
+use crate::loader::{LoadError, check_group_size};
 
 /// A tower that is being loaded part by part, so that others can run in between.
 #[derive(Debug)]
 pub struct TowerLoading {
-    folder: VisionFolder,
+    source: TowerSource,
     decoder_backend: Backend,
     /// Tensors of the parts that are still to come. MLX reads them when they are evaluated.
     tensors: HashMap<String, Array>,
@@ -32,28 +33,23 @@ pub struct TowerLoading {
 }
 
 impl TowerLoading {
-    /// Opens the tower's files for a decoder on this back end; nothing is read yet but their headers.
+    /// Begins a tower for a decoder on this back end; nothing is read yet but the files' headers.
     ///
     /// # Errors
-    /// A file cannot be mapped.
-    pub fn open(folder: &VisionFolder, backend: &Backend) -> Result<Self, LoadError> {
-        let mut tensors = HashMap::new();
-        for file in &folder.files {
-            let all = open_file(file)?.into_iter();
-            tensors.extend(all.filter_map(|(name, tensor)| Some((tensor_name(&name)?, tensor))));
-        }
+    /// A file cannot be read, or has changed.
+    pub fn open(source: &TowerSource, backend: &Backend) -> Result<Self, LoadError> {
         Ok(Self {
-            folder: folder.clone(),
+            source: source.clone(),
             decoder_backend: backend.clone(),
-            tensors,
-            tower: without_weights(folder, backend),
+            tensors: source.tensors()?,
+            tower: without_weights(&source.folder, backend),
             parts: 0,
         })
     }
 
-    /// Drops all parts, and opens the files again.
+    /// Drops all parts, and begins again.
     pub(super) fn rewind(&mut self) -> Result<(), LoadError> {
-        *self = Self::open(&self.folder, &self.decoder_backend)?;
+        *self = Self::open(&self.source, &self.decoder_backend)?;
         Ok(())
     }
 
@@ -65,18 +61,19 @@ impl TowerLoading {
     /// Loads the next part: the embedder, a layer or the projector. Gives the tower when that was the last.
     ///
     /// # Errors
-    /// A tensor is gone, or has no kernels on this back end.
+    /// A file has changed, or a tensor has no kernels on this back end.
     pub fn advance(&mut self) -> Result<Option<Tower>, LoadError> {
         self.load_part()?;
         let is_whole = self.parts == self.tower.layers.len() + 2;
-        let empty = is_whole.then(|| without_weights(&self.folder, &self.decoder_backend));
+        let empty = is_whole.then(|| without_weights(&self.source.folder, &self.decoder_backend));
         Ok(empty.map(|empty| replace(&mut self.tower, empty)))
     }
 
     pub(super) fn load_part(&mut self) -> Result<(), LoadError> {
-        let (config, tower) = (&self.folder.tower, &mut self.tower);
+        self.source.check_unchanged()?;
+        let (config, tower) = (&self.source.folder.tower, &mut self.tower);
         let mut part = Part {
-            folder: &self.folder,
+            folder: &self.source.folder,
             backend: &tower.backend,
             tensors: &mut self.tensors,
             stored: HashMap::new(),
@@ -91,7 +88,8 @@ impl TowerLoading {
         }
         tower.bytes += part.finish()?;
         self.parts += 1;
-        Ok(())
+        // A write may have begun during the read.
+        self.source.check_unchanged()
     }
 }
 

@@ -3,11 +3,11 @@
 //! The parts are the embedder, the layers and the projector. Round `n` of an encoding needs parts `n` and `n + 1`.
 
 use pomona_image::Pixels;
-use pomona_store::VisionFolder;
 
 use super::Features;
 use super::encoding::Encoding;
 use super::loading::TowerLoading;
+use super::source::TowerSource;
 use crate::backend::Backend;
 use crate::loader::LoadError;
 
@@ -22,14 +22,14 @@ impl StreamedEncoding {
     /// As [`Tower::begin`](super::Tower::begin), for a decoder on this back end.
     ///
     /// # Errors
-    /// A file cannot be mapped, or the tower does not take pixels of this size.
+    /// A file cannot be read, or the tower does not take pixels of this size.
     pub fn begin(
-        folder: &VisionFolder,
+        source: &TowerSource,
         backend: &Backend,
         tiles: Vec<Pixels>,
         slice_bytes: u64,
     ) -> Result<Self, LoadError> {
-        let loading = TowerLoading::open(folder, backend)?;
+        let loading = TowerLoading::open(source, backend)?;
         let encoding = loading.tower.begin(tiles, slice_bytes)?;
         Ok(Self { loading, encoding })
     }

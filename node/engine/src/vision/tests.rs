@@ -211,11 +211,11 @@ fn a_streamed_tower_gives_the_features_of_a_resident_one() {
     for backend in [in_f32(), gpu_code(Dtype::Bfloat16)] {
         for path in all_fixtures() {
             let tower = load(&path, &backend);
-            let (folder, tiles) = (
-                VisionFolder::open(&path).unwrap().unwrap(),
+            let (source, tiles) = (
+                TowerSource::open(VisionFolder::open(&path).unwrap().unwrap()).unwrap(),
                 tiles(&path, "a", &tower),
             );
-            let mut encoding = StreamedEncoding::begin(&folder, &backend, tiles.clone(), u64::MAX).unwrap();
+            let mut encoding = StreamedEncoding::begin(&source, &backend, tiles.clone(), u64::MAX).unwrap();
             let streamed = (0..10_000).find_map(|_| encoding.advance().unwrap()).unwrap();
             assert_eq!(
                 numbers(&streamed),

@@ -85,7 +85,7 @@ impl SequenceImages {
             return Ok(Self::default());
         }
         let unsupported = |message: String| Failure::invalid("model", InvalidCode::Unsupported, message);
-        let Some((lane, vision)) = lane.and_then(|lane| Some((lane, lane.vision.as_ref()?))) else {
+        let Some((lane, vision)) = lane.and_then(|lane| Some((lane, &lane.vision.as_ref()?.folder))) else {
             return Err(unsupported(format!("{} reads text only", request.model)));
         };
         if request.task == Task::Score {

@@ -23,6 +23,7 @@ use crate::kv::KvSlabs;
 use crate::lane::{Drafter, EncoderLane, Lane};
 use crate::loader::{EncoderLoading, LoadError, Loading};
 use crate::recovery::Recovery;
+use crate::vision::TowerSource;
 use crate::worker::budget::Room;
 use crate::worker::failure::DAMAGED_FILES;
 use crate::worker::models::LoadedModel;
@@ -47,7 +48,7 @@ pub(crate) struct Load {
     folder: String,
     begun: Option<ModelLoading>,
     vocabulary: Option<Result<Vocabulary, GrammarError>>,
-    vision: Option<VisionFolder>,
+    vision: Option<TowerSource>,
     /// Its draft model, which is loaded first.
     draft: Option<DraftLoading>,
     /// The whole model, while its canary runs for the first time.
@@ -275,10 +276,11 @@ impl Load {
             let tokenizer = std::fs::read(Path::new(&self.folder).join("tokenizer.json"));
             let tokenizer = tokenizer.map_err(|error| GrammarError::Tokenizer(error.to_string()));
             self.vocabulary = Some(tokenizer.and_then(|tokenizer| Vocabulary::new(&tokenizer)));
-            self.vision = VisionFolder::open(Path::new(&self.folder)).unwrap_or_else(|error| {
+            let vision = VisionFolder::open(Path::new(&self.folder)).unwrap_or_else(|error| {
                 tracing::warn!(model = %self.model, %error, "the model runs without its vision tower");
                 None
             });
+            self.vision = vision.map(TowerSource::open).transpose()?;
         }
         self.begun = Some(ModelLoading::open(
             &plan.folder,

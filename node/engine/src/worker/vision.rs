@@ -17,10 +17,9 @@ use std::time::Duration;
 use anyhow::Context;
 use pomona_common::{Class, Failure, ModelName};
 use pomona_sched::{Refusal, Scheduler, SequenceId};
-use pomona_store::VisionFolder;
 
 use crate::backend::Backend;
-use crate::vision::TowerCost;
+use crate::vision::{TowerCost, TowerSource};
 use crate::worker::events::Clock;
 use crate::worker::images::ImageKey;
 use crate::worker::models::Models;
@@ -131,10 +130,10 @@ impl Vision {
         sequences: &Sequences,
         scheduler: &mut Scheduler,
     ) -> Result<Duration, Failure> {
-        let (folder, backend) = tower_of(&key.model, models).ok_or(Failure::EngineLost)?;
+        let (source, backend) = tower_of(&key.model, models).ok_or(Failure::EngineLost)?;
         let size = sequences[owner.id].request.images[owner.index].size();
         let slice = slice_bytes(scheduler);
-        let cost = TowerCost::of(folder, backend).within(slice);
+        let cost = TowerCost::of(&source.folder, backend).within(slice);
         let state = cost.state_bytes(size);
         let is_resident = scheduler.can_reserve(cost.weight_bytes + state);
         let (tower_bytes, reserve) = match is_resident {
@@ -148,7 +147,7 @@ impl Vision {
             return Ok(Duration::ZERO);
         }
         let capacity = features::capacity(scheduler.knobs().kv_budget_bytes);
-        let for_others = capacity.saturating_sub(cost.feature_bytes(folder.spec.tokens(size)));
+        let for_others = capacity.saturating_sub(cost.feature_bytes(source.folder.spec.tokens(size)));
         let fits = |bytes: u64| bytes <= for_others && scheduler.can_reserve(least + bytes);
         // Otherwise the features that are held have to be prefilled first.
         if self.features.evict_until(fits, &needs.held(owner.class)) {
@@ -167,7 +166,11 @@ impl Vision {
         };
         let Owner { id, index, .. } = job.owner;
         let result = match tower_of(&job.key.model, models) {
-            Some((folder, _)) => job.poll(&sequences[id].request.images[index], folder, &mut self.readers),
+            Some((source, _)) => job.poll(
+                &sequences[id].request.images[index],
+                &source.folder,
+                &mut self.readers,
+            ),
             None => Err(Failure::EngineLost),
         };
         if let Err(failure) = result {
@@ -204,16 +207,16 @@ impl Vision {
         let Some(job) = &mut self.job else {
             return Ok(());
         };
-        let (folder, backend) = tower_of(&job.key.model, models).context("its model is not loaded")?;
+        let (source, backend) = tower_of(&job.key.model, models).context("its model is not loaded")?;
         let features = match &mut self.tower {
             Some(resident) => {
                 resident.used = now;
                 let Some(tower) = resident.loaded() else {
-                    return resident.load_part(folder, backend);
+                    return resident.load_part(source, backend);
                 };
                 job.advance(tower)?
             }
-            None => job.stream(folder, backend)?,
+            None => job.stream(source, backend)?,
         };
         if let Some(features) = features {
             self.features.insert(job.key.clone(), features, now);
@@ -240,7 +243,7 @@ fn slice_bytes(scheduler: &Scheduler) -> u64 {
     scheduler.scratch() / 2
 }
 
-fn tower_of<'a>(model: &ModelName, models: &'a Models) -> Option<(&'a VisionFolder, &'a Backend)> {
+fn tower_of<'a>(model: &ModelName, models: &'a Models) -> Option<(&'a TowerSource, &'a Backend)> {
     let lane = models.lane(model)?;
     Some((lane.vision.as_ref()?, &lane.decoder.backend))
 }

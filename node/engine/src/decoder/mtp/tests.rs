@@ -130,6 +130,17 @@ fn drafts_of_a_separate_head_match_mlx_vlm() {
             let mean_error = errors.sum::<f32>() / want.len() as f32;
             assert!(mean_error < 0.1, "{tiny} in bf16: {mean_error}");
         }
+
+        let opened = ModelFolder::open(folder.path()).unwrap();
+        let loading = Loading::open(&opened, &like_metal(Dtype::Float32)).unwrap();
+        let mut loading = loading.with_mtp_head(&opened);
+        drop(folder);
+        let decoder = (0..100).find_map(|_| loading.advance().unwrap()).unwrap();
+        assert_close(
+            &after_one_pass(&decoder),
+            &want,
+            &format!("{tiny} without its folder"),
+        );
     }
 }
 

@@ -11,7 +11,7 @@ use pomona_store::VisionFolder;
 
 use super::readers::{Readers, Reading};
 use crate::backend::Backend;
-use crate::vision::{Encoding, Features, StreamedEncoding, Tower, TowerLoading};
+use crate::vision::{Encoding, Features, StreamedEncoding, Tower, TowerLoading, TowerSource};
 use crate::worker::images::{ImageKey, invalid_image};
 
 pub(super) struct Job {
@@ -70,10 +70,10 @@ impl ResidentTower {
         self.loaded.as_ref()
     }
 
-    /// Opens its files, or reads the next part.
-    pub(super) fn load_part(&mut self, folder: &VisionFolder, backend: &Backend) -> anyhow::Result<()> {
+    /// Reads its files' headers, or the next part.
+    pub(super) fn load_part(&mut self, source: &TowerSource, backend: &Backend) -> anyhow::Result<()> {
         let Some(mut loading) = self.loading.take() else {
-            self.loading = Some(TowerLoading::open(folder, backend)?);
+            self.loading = Some(TowerLoading::open(source, backend)?);
             return Ok(());
         };
         match loading.advance()? {
@@ -142,14 +142,14 @@ impl Job {
     /// The same without a resident tower.
     pub(super) fn stream(
         &mut self,
-        folder: &VisionFolder,
+        source: &TowerSource,
         backend: &Backend,
     ) -> anyhow::Result<Option<Features>> {
         match &mut self.stage {
             Stage::Unread | Stage::Reading(_) | Stage::Encoding(_) => {}
             Stage::Read(pixels) => {
                 let encoding =
-                    StreamedEncoding::begin(folder, backend, std::mem::take(pixels), self.memory.slice)?;
+                    StreamedEncoding::begin(source, backend, std::mem::take(pixels), self.memory.slice)?;
                 self.stage = Stage::Streaming(Box::new(encoding));
             }
             Stage::Streaming(encoding) => return Ok(encoding.advance()?),

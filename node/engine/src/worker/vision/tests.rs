@@ -1,6 +1,7 @@
 //! The tower as a neighbour: its turns and its memory, by counts.
 
 mod answers;
+mod files;
 mod refusals;
 mod streaming;
 
@@ -57,8 +58,8 @@ fn streamed_bytes(worker: &Worker) -> u64 {
 }
 
 fn tower_cost(worker: &Worker) -> TowerCost {
-    let (folder, backend) = tower_of(&model_name(), &worker.models).unwrap();
-    TowerCost::of(folder, backend).within(slice_bytes(&worker.scheduler))
+    let (source, backend) = tower_of(&model_name(), &worker.models).unwrap();
+    TowerCost::of(&source.folder, backend).within(slice_bytes(&worker.scheduler))
 }
 
 /// Bytes of the shortest KV row.
