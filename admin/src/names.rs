@@ -1,4 +1,4 @@
-//! Suggestions for misspelt names.
+//! Names in messages: suggestions for misspelt ones, and quoting for printed commands.
 
 /// Names listed when none is near.
 const MAX_LISTED: usize = 8;
@@ -79,6 +79,14 @@ pub fn unknown_name<S: AsRef<str>>(kind: &str, typed: &str, known: impl IntoIter
         ),
     };
     format!("no {kind} is named `{typed}`: {hint}")
+}
+
+/// Quotes a name or a path where a shell needs that, so that a command works as printed.
+pub fn shell_word(word: &str) -> String {
+    match word.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c)) {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
 }
 
 #[cfg(test)]

@@ -7,6 +7,11 @@ use pomona_common::{ShedLevel, Watts};
 use pomona_decide::{Availability, Lease, Presence, ShedRecord, StalledBatch};
 use serde::{Deserialize, Serialize};
 
+use crate::shell_word;
+
+/// Begins the reason in [`NodeReport::blocked`], after a model's name. Released coordinators show it as a failed load.
+pub const ENGINE_CRASHES: &str = "the engine keeps crashing";
+
 /// State of a node. Where several apply, the first in this order is shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -20,6 +25,8 @@ pub enum NodeState {
     Lost,
     /// Connected, with a late report.
     Suspected,
+    /// Its engine ends again and again.
+    Crashing,
     /// Being evicted.
     Leaving,
     /// Its batch requests are paused.
@@ -58,6 +65,7 @@ impl fmt::Display for NodeState {
             Self::Away => "away",
             Self::Lost => "lost",
             Self::Suspected => "suspected",
+            Self::Crashing => "crashing",
             Self::Leaving => "leaving",
             Self::Stalled => "stalled",
             Self::Drained => "drained",
@@ -108,12 +116,13 @@ impl Stalled {
     }
 }
 
-/// Inputs of [`node_state`]. Every released coordinator sends them in its status.
+/// Inputs of [`node_state`]. Every released coordinator sends them in its status, but for `stopped`.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeFacts<'a> {
     pub name: &'a str,
     pub approved: bool,
     pub presence: Presence,
+    pub stopped: bool,
     /// Planned models; `None` until the planner has seen the node's first report.
     pub planned: Option<usize>,
     pub availability: Availability,
@@ -127,13 +136,32 @@ pub struct NodeFacts<'a> {
 /// The state of a node, and its reason as a clause.
 pub fn node_state(facts: NodeFacts<'_>) -> (NodeState, String) {
     disconnected(facts)
+        .or_else(|| crashing(facts))
         .or_else(|| restricted(facts))
         .unwrap_or_else(|| serving(facts))
 }
 
+/// How the engine keeps crashing, if a report says that it does.
+pub fn engine_crashes(report: &NodeReport) -> Option<&str> {
+    let (_model, why) = report.blocked.as_ref()?.split_once(": ")?;
+    why.starts_with(ENGINE_CRASHES).then_some(why)
+}
+
+fn crashing(facts: NodeFacts<'_>) -> Option<(NodeState, String)> {
+    let crashes = engine_crashes(facts.report?)?;
+    Some((
+        NodeState::Crashing,
+        format!("{crashes}: run `pomona doctor` there"),
+    ))
+}
+
 fn disconnected(facts: NodeFacts<'_>) -> Option<(NodeState, String)> {
+    const STOPPED: &str = "Pomona or the machine was shut down: run `pomona up` there, or `pomona up --service` if it has a service";
     if !facts.approved {
-        let reason = format!("it awaits approval: `pomona node approve {}`", facts.name);
+        let reason = format!(
+            "it awaits approval: `pomona node approve {}`",
+            shell_word(facts.name)
+        );
         return Some((NodeState::Unapproved, reason));
     }
     let (state, reason) = match facts.presence {
@@ -142,6 +170,8 @@ fn disconnected(facts: NodeFacts<'_>) -> Option<(NodeState, String)> {
             NodeState::Suspected,
             "its report is late, so it gets no new requests",
         ),
+        Presence::Away if facts.stopped => (NodeState::Away, STOPPED),
+        Presence::Lost if facts.stopped => (NodeState::Lost, STOPPED),
         Presence::Away | Presence::Lost if facts.planned.is_none() => (
             NodeState::NotStarted,
             "it has joined but never connected: run `pomona node` there",
@@ -184,7 +214,7 @@ fn restricted(facts: NodeFacts<'_>) -> Option<(NodeState, String)> {
     if facts.availability == Availability::Cordoned {
         let reason = format!(
             "it gets no new models, and still answers for its own: `pomona node uncordon {}` ends that",
-            facts.name
+            shell_word(facts.name)
         );
         return Some((NodeState::Cordoned, reason));
     }
@@ -217,7 +247,7 @@ fn serving(facts: NodeFacts<'_>) -> (NodeState, String) {
         (0, 0) => {
             let reason = format!(
                 "no model is placed on it: `pomona model place MODEL --pin {}` places one",
-                facts.name
+                shell_word(facts.name)
             );
             (NodeState::Empty, reason)
         }
@@ -267,6 +297,7 @@ mod tests {
             name: "mini-9",
             approved: true,
             presence: Presence::Here,
+            stopped: false,
             planned: Some(1),
             availability: Availability::Open,
             lease: None,
@@ -355,6 +386,31 @@ mod tests {
             node_state(facts(&report)).1,
             "it failed to load large: bad weights"
         );
+    }
+
+    #[test]
+    fn a_crashing_engine_is_not_taken_for_a_load_or_hidden_by_a_cordon() {
+        let report = NodeReport {
+            blocked: Some(format!("coder: {ENGINE_CRASHES} (3 times)")),
+            ..NodeReport::default()
+        };
+        let mut facts = facts(&report);
+        let reason = "the engine keeps crashing (3 times): run `pomona doctor` there";
+        for availability in [Availability::Open, Availability::Cordoned] {
+            facts.availability = availability;
+            assert_eq!(node_state(facts), (NodeState::Crashing, reason.to_owned()));
+        }
+    }
+
+    #[test]
+    fn a_stopped_node_keeps_its_released_state_and_gets_its_own_reason() {
+        let report = report(0);
+        for (presence, released) in [(Presence::Lost, Lost), (Presence::Away, Away)] {
+            let mut facts = facts(&report);
+            (facts.presence, facts.stopped) = (presence, true);
+            let (state, reason) = node_state(facts);
+            assert!(state == released && reason.contains("`pomona up`"), "{reason}");
+        }
     }
 
     #[test]

@@ -72,6 +72,9 @@ pub struct NodeOverview {
     pub joined_s: u64,
     pub approved: bool,
     pub presence: Presence,
+    /// As [`NodeStatus::stopped`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stopped: bool,
     pub availability: Availability,
     pub lease: Option<Lease>,
     pub shed: Option<ShedSummary>,
@@ -142,6 +145,7 @@ impl NodeOverview {
             joined_s: node.joined_s,
             approved: node.approved,
             presence: node.presence,
+            stopped: node.stopped,
             availability: node.availability,
             lease: node.lease,
             shed,

@@ -8,6 +8,8 @@ use pomona_common::{ModelName, NodeId};
 use pomona_decide::{ClusterState, Replicas};
 use serde::{Deserialize, Serialize};
 
+use crate::node_state::engine_crashes;
+
 /// Models without a replica that one status examines, because each costs a planning run.
 const MAX_EXAMINED: usize = 16;
 
@@ -104,8 +106,14 @@ fn pending_load(
     model: &ModelName,
 ) -> Option<(String, String)> {
     let holders = connected.iter().filter(|(id, _)| is_planned(state, *id, model));
-    let (id, report) = holders.min_by_key(|(_, report)| report.failed.contains(model))?;
+    let (id, report) = holders.min_by_key(|(_, report)| has_failed(report, model))?;
     let node = &state.nodes.get(id)?.name;
+    if let Some(crashes) = engine_crashes(report) {
+        return Some((
+            format!("on {node}, {crashes}"),
+            format!("run `pomona doctor` on {node}"),
+        ));
+    }
     let detail = report
         .blocked
         .as_ref()
@@ -121,6 +129,11 @@ fn pending_load(
             "wait until `pomona ps` lists it".to_owned(),
         ),
     })
+}
+
+/// Whether a node has failed at a model, so that waiting does not help.
+pub(crate) fn has_failed(report: &NodeReport, model: &ModelName) -> bool {
+    report.failed.contains(model) || engine_crashes(report).is_some()
 }
 
 /// Name of a planned holder, for a model that has no connected one.
@@ -248,6 +261,8 @@ mod tests {
         assert!(found[0].advice.contains("start mini-9"), "{found:?}");
         let mut report = NodeReport::default();
         assert!(lines(&state, &[(MINI, &report)])[0].contains("mini-9 has not loaded it yet"));
+        report.blocked = Some("coder: the engine keeps crashing".into());
+        assert!(lines(&state, &[(MINI, &report)])[0].contains("on mini-9, the engine keeps crashing"));
         (report.failed, report.blocked) = (vec![coder()], Some("bad weights".into()));
         assert!(lines(&state, &[(MINI, &report)])[0].contains("failed to load it (bad weights)"));
         let other = NodeReport {

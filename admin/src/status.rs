@@ -92,6 +92,9 @@ pub struct NodeStatus {
     /// The fingerprint as words, for comparison by a person.
     pub words: Option<String>,
     pub connected: bool,
+    /// Whether it was told to stop. Its `state` is then `lost` or `away`, as scripts know it from releases.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stopped: bool,
     pub connected_s: Option<u64>,
     pub version: Option<String>,
     pub report_age_ms: Option<u64>,
@@ -217,6 +220,7 @@ impl NodeStatus {
             key: None,
             words: None,
             connected: false,
+            stopped: false,
             connected_s: None,
             version: None,
             report_age_ms: None,
@@ -246,6 +250,14 @@ impl NodeStatus {
 
     pub fn state(&self) -> NodeState {
         self.state.unwrap_or_else(|| node_state(self.facts()).0)
+    }
+
+    /// The state as people are shown it.
+    pub fn state_name(&self) -> String {
+        match self.state() {
+            NodeState::Lost | NodeState::Away if self.stopped => "stopped".to_owned(),
+            state => state.to_string(),
+        }
     }
 
     pub fn state_reason(&self) -> String {
@@ -292,6 +304,7 @@ impl NodeStatus {
             name: &self.name,
             approved: self.approved,
             presence: self.presence,
+            stopped: self.stopped,
             planned: self.target.as_ref().map(|target| target.models.len()),
             availability: self.availability,
             lease: self.lease,

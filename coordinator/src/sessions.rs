@@ -1,12 +1,12 @@
 //! The nodes that are connected to this coordinator. Soft state: losing it costs seconds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::{KeyPrint, ModelName, NodeId, limits};
-use pomona_link::LinkError;
+use pomona_link::{CloseCode, LinkError};
 use pomona_raft::Replica;
 
 use crate::connected::Connected;
@@ -18,6 +18,8 @@ use crate::telemetry::Collector;
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
     nodes: Mutex<BTreeMap<NodeId, Arc<Connected>>>,
+    /// Nodes whose last session ended because they were told to stop.
+    stopped: Mutex<BTreeSet<NodeId>>,
     /// Largest usable context of each model. Cached, because every session reads it after each message.
     contexts: Mutex<Arc<BTreeMap<ModelName, u32>>>,
     /// History of the nodes' reports.
@@ -51,6 +53,19 @@ impl Sessions {
 
     pub(crate) fn get(&self, id: NodeId) -> Option<Arc<Connected>> {
         self.lock().get(&id).cloned()
+    }
+
+    pub(crate) fn was_stopped(&self, id: NodeId) -> bool {
+        self.stopped.lock().contains(&id)
+    }
+
+    fn note_stop(&self, id: NodeId) {
+        let mut stopped = self.stopped.lock();
+        // Removed nodes never connect again, so nothing else takes them out.
+        if stopped.len() >= limits::NODES {
+            stopped.pop_first();
+        }
+        stopped.insert(id);
     }
 
     /// Largest usable context of each model on any connected node, in tokens.
@@ -114,6 +129,7 @@ impl Sessions {
                 "another process uses this node's identity; if its disk was copied, remove `node` from the state folder here and join anew".into(),
             ));
         }
+        self.stopped.lock().remove(&id);
         if let Some(older) = nodes.insert(id, connected.clone()) {
             older.session.close("replaced by a newer session");
         }
@@ -149,6 +165,9 @@ impl Drop for Registered<'_> {
             .is_some_and(|now| Arc::ptr_eq(now, &self.connected))
         {
             nodes.remove(&self.id);
+            if self.connected.session.close_code() == Some(CloseCode::Stopped) {
+                self.sessions.note_stop(self.id);
+            }
         }
         drop(nodes);
         self.sessions.update_contexts();

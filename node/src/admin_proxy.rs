@@ -126,7 +126,7 @@ async fn forward(coordinators: Coordinators, request: Request) -> Result<Respons
         }
     }
     if coordinators.is_revoked() && misses.is_empty() {
-        let why = "this node was revoked: join the cluster again with `pomona join TOKEN`";
+        let why = "this node was revoked, so this machine is no longer in the cluster: run `pomona token create` on an operator's machine, and the line that it prints here";
         return Err(AdminError::new(ErrorCode::Unreachable, why));
     }
     Err(explain(&misses, &coordinators.known_addresses(), is_read))

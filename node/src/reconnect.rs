@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use pomona_link::CloseCode;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -60,7 +61,10 @@ pub(crate) async fn keep_sessions(
                     tracing::info!(%address, %error, "cannot reach the coordinator");
                 }
             }
-            () = stopped.cancelled() => return,
+            () = stopped.cancelled() => break,
         }
+    }
+    for session in coordinators.open_sessions() {
+        session.close_with(CloseCode::Stopped, "on request");
     }
 }

@@ -7,7 +7,7 @@ use super::Item;
 use super::Severity::{Bad, Warn};
 use crate::coordinators::CoordinatorStatus;
 use crate::placement::LastCopy;
-use crate::readiness::UnavailableModel;
+use crate::readiness::{UnavailableModel, has_failed};
 use crate::status::{NodeStatus, Status};
 
 /// A coordinator that cannot write, distances beyond Raft's time limits, and the lack of a leader.
@@ -100,7 +100,7 @@ pub fn not_ready(status: &Status) -> Vec<Item> {
 /// Whether a connected node is planned to hold a model, and has not failed at it.
 fn prepares(node: &NodeStatus, model: &ModelName) -> bool {
     let is_planned = node.target.iter().any(|target| target.models.contains_key(model));
-    is_planned && node.report.iter().any(|report| !report.failed.contains(model))
+    is_planned && node.report.iter().any(|report| !has_failed(report, model))
 }
 
 /// The models that only departing nodes store.

@@ -7,6 +7,7 @@ use pomona_decide::gates::Ticket;
 use super::Severity::{Bad, Warn};
 use super::{Item, Severity};
 use crate::node_state::NodeState;
+use crate::shell_word;
 use crate::status::{NodeStatus, Status};
 
 /// A model of a useful size, with something to spare.
@@ -37,14 +38,18 @@ pub(super) fn of_node(node: &NodeStatus, now_s: u64) -> impl Iterator<Item = Ite
 }
 
 /// States that pass by themselves, or that an operator has chosen, are no problem.
-fn of_state(node: &NodeStatus) -> Option<Item> {
-    let (name, state, reason) = (&node.name, node.state(), node.state_reason());
-    match state {
-        NodeState::Unapproved | NodeState::NotStarted | NodeState::Lost => {
+pub fn of_state(node: &NodeStatus) -> Option<Item> {
+    let (name, state, reason) = (&node.name, node.state_name(), node.state_reason());
+    match node.state() {
+        kind @ (NodeState::Unapproved | NodeState::NotStarted | NodeState::Lost | NodeState::Crashing) => {
             // These reasons end with their remedy.
             let (cause, remedy) = reason.split_once(": ")?;
-            let is_missed = state == NodeState::Lost && !node.availability.is_draining();
-            let severity = if is_missed { Bad } else { Warn };
+            let is_missed = kind == NodeState::Lost && !node.availability.is_draining();
+            let severity = if is_missed || kind == NodeState::Crashing {
+                Bad
+            } else {
+                Warn
+            };
             Some(Item::new(severity, format!("{name} is {state}: {cause}"), remedy))
         }
         NodeState::Degraded => {
@@ -69,7 +74,10 @@ fn of_lease(node: &NodeStatus, now_s: u64) -> Option<Item> {
         Item::new(
             Warn,
             format!("the lease of {name} ends in {} min", left_s.div_ceil(60)),
-            format!("to keep the machine, run `pomona node lease {name} --hours 24`"),
+            format!(
+                "to keep the machine, run `pomona node lease {} --hours 24`",
+                shell_word(name)
+            ),
         )
     })
 }

@@ -107,6 +107,23 @@ fn a_lost_node_is_bad_unless_it_was_drained() {
 }
 
 #[test]
+fn a_stopped_node_and_a_crashing_engine_have_their_own_verdicts() {
+    let stopped = items_of_node(|node| (node.presence, node.stopped) = (Presence::Lost, true));
+    assert!(stopped[0].problem.starts_with("mini is stopped: "), "{stopped:?}");
+    let crashing = items_of_node(|node| {
+        node.report = Some(Arc::new(NodeReport {
+            blocked: Some("coder: the engine keeps crashing".into()),
+            ..NodeReport::default()
+        }));
+    });
+    let problem = "mini is crashing: the engine keeps crashing";
+    assert_eq!(
+        crashing,
+        [Item::new(Bad, problem, "run `pomona doctor` there").on(MINI)]
+    );
+}
+
+#[test]
 fn states_of_nodes_come_with_their_remedies() {
     let remedy = |change: fn(&mut NodeStatus)| items_of_node(change).remove(0).remedy;
     assert_eq!(remedy(|node| node.approved = false), "`pomona node approve mini`");

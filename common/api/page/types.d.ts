@@ -143,6 +143,7 @@ interface Mac {
   joined_s: number;
   approved: boolean;
   presence: string;
+  stopped?: boolean;
   state?: string | null;
   state_reason?: string | null;
   availability: "Open" | "Cordoned" | { Draining: { until_s: number } };

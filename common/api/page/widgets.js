@@ -123,6 +123,7 @@ const TONES = {
   away: "",
   empty: "",
   lost: "bad",
+  crashing: "bad",
   stalled: "bad",
 };
 
@@ -131,10 +132,10 @@ const TONES = {
  * @param {Mac} mac
  * @returns {[string, string, string]}
  */
-export function condition({ state, state_reason, presence, availability }) {
+export function condition({ state, state_reason, presence, stopped, availability }) {
   const name = state ?? presence;
   const reason = state_reason ? sentence(state_reason) : "";
   const hasDeadline = name === "draining" && typeof availability === "object";
   const deadline = hasDeadline ? ` The deadline is ${time(availability.Draining.until_s)}.` : "";
-  return [words(name), TONES[name] ?? "warn", reason + deadline];
+  return [stopped && name === presence ? "stopped" : words(name), TONES[name] ?? "warn", reason + deadline];
 }

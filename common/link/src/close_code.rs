@@ -8,6 +8,8 @@ pub enum CloseCode {
     Revoked = 2,
     /// Another process runs under this coordinator's number.
     DuplicateCoordinator = 3,
+    /// The node was told to stop. Releases treat it as any other close.
+    Stopped = 4,
 }
 
 impl CloseCode {
@@ -16,11 +18,12 @@ impl CloseCode {
         match self {
             Self::Revoked => REVOKED,
             Self::DuplicateCoordinator => "duplicate coordinator",
+            Self::Stopped => "the node has stopped",
         }
     }
 
     pub(crate) fn decode(code: u64, reason: &[u8]) -> Option<Self> {
-        [Self::Revoked, Self::DuplicateCoordinator]
+        [Self::Revoked, Self::DuplicateCoordinator, Self::Stopped]
             .into_iter()
             .find(|known| {
                 code == *known as u64 || (code == 0 && reason.starts_with(known.phrase().as_bytes()))
@@ -45,7 +48,8 @@ mod tests {
             ),
             (0, "the name `this node was revoked` is taken", None),
             (1, "this node was revoked", None),
-            (4, "", None),
+            (4, "", Some(CloseCode::Stopped)),
+            (5, "", None),
         ] {
             assert_eq!(
                 CloseCode::decode(code, reason.as_bytes()),

@@ -114,6 +114,7 @@ fn node(
         key: record.key.map(|key| key.to_string()),
         words: record.key.map(|key| key.words()),
         connected: connected.is_some(),
+        stopped: connected.is_none() && sessions.was_stopped(id),
         connected_s: connected.map(|connected| connected.since.elapsed().as_secs()),
         version: connected.map(|connected| connected.version.clone()),
         report_age_ms: report_age.map(|age| age.as_millis() as u64),
@@ -165,7 +166,7 @@ fn explain_empty_nodes(nodes: &mut [NodeStatus], state: &ClusterState, sessions:
             }
             (Some(model), _) => format!(
                 "{model} needs no further replica: `pomona model place {model} --pin {}` places one here",
-                node.name
+                pomona_admin::shell_word(&node.name)
             ),
         });
     }

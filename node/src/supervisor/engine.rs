@@ -1,5 +1,7 @@
 //! The engine's life: which program runs, when it starts again, and how it ends.
 
+mod crashes;
+
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -12,6 +14,7 @@ use tokio::time::Instant;
 use super::process::{Clearance, EngineProcess, EngineProgram};
 use super::view::EngineView;
 use crate::adopted::GpuLease;
+use crashes::Crashes;
 
 /// First wait before a restart; doubled while the engine dies young.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
@@ -39,6 +42,7 @@ pub(super) struct Engine {
     attempted_at: Instant,
     backoff: Duration,
     restart_at: Instant,
+    crashes: Crashes,
 }
 
 /// How a process ended.
@@ -71,6 +75,17 @@ impl Exit {
         self.signal().filter(|signal| MEMORY_SIGNALS.contains(signal))
     }
 
+    /// How it ended, unless it was asked to.
+    fn crash_cause(&self) -> Option<String> {
+        match (self.signal(), self.status.and_then(|status| status.code())) {
+            _ if self.was_closed => None,
+            _ if self.was_wedged || self.was_enforced => Some("by hanging".to_owned()),
+            (Some(signal), _) => (!STOP_SIGNALS.contains(&signal)).then(|| format!("by signal {signal}")),
+            (None, Some(code)) => Some(format!("with exit status {code}")),
+            (None, None) => Some("for an unknown reason".to_owned()),
+        }
+    }
+
     fn signal(&self) -> Option<i32> {
         self.status?.signal()
     }
@@ -94,6 +109,7 @@ impl Engine {
             attempted_at: Instant::now(),
             backoff: INITIAL_BACKOFF,
             restart_at: Instant::now(),
+            crashes: Crashes::default(),
         }
     }
 
@@ -138,6 +154,7 @@ impl Engine {
             }
             Err(error) => {
                 tracing::error!(%error, "engine cannot be started");
+                self.crashes.on_crash("at its start".to_owned(), false);
                 self.back_off();
             }
         }
@@ -175,6 +192,7 @@ impl Engine {
             "the GPU lease changed"
         );
         self.lease = lease;
+        self.crashes = Crashes::default();
         self.close();
         true
     }
@@ -214,6 +232,23 @@ impl Engine {
         Some(exit)
     }
 
+    pub(super) fn count_crash(&mut self, exit: &Exit, was_answering: bool) {
+        if let Some(cause) = exit.crash_cause() {
+            self.crashes.on_crash(cause, was_answering);
+        }
+    }
+
+    /// Notes that the process has reported, with a model loaded.
+    pub(super) fn on_serving(&mut self) {
+        if self.attempted_at.elapsed() > STABLE_AFTER {
+            self.crashes.on_stable();
+        }
+    }
+
+    pub(super) fn on_answer(&mut self) {
+        self.crashes.on_answer();
+    }
+
     /// Ends the process for good. One with a disk cache may finish its writes before it is dropped, which kills it.
     pub(super) async fn stop(&mut self, has_disk_cache: bool) {
         if let Some(mut process) = self.process.take()
@@ -226,6 +261,7 @@ impl Engine {
     pub(super) fn describe(&self, view: &mut EngineView) {
         view.pid = self.process().and_then(EngineProcess::pid);
         view.protocol = self.process().map(EngineProcess::protocol);
+        view.crashes = self.crashes.verdict();
     }
 }
 

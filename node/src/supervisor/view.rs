@@ -43,6 +43,8 @@ pub(crate) struct EngineView {
     pub(super) is_probed: bool,
     /// Times that a signal has ended the engine.
     pub(crate) kills: u64,
+    /// Says that the engine keeps crashing, and how.
+    pub(super) crashes: Option<String>,
     /// Kills by the system, by the model that is to blame.
     pub(crate) kills_of: BTreeMap<ModelName, u64>,
     /// Cause of the latest kill, by model.
@@ -65,7 +67,8 @@ impl EngineView {
 
     /// Why the target is not reached, if so.
     pub(crate) fn blocked(&self) -> Option<String> {
-        let (model, why) = self.failed.first_key_value()?;
+        let crashes = self.wanted.first().zip(self.crashes.as_ref());
+        let (model, why) = crashes.or_else(|| self.failed.first_key_value())?;
         Some(format!("{model}: {why}"))
     }
 }

@@ -66,6 +66,9 @@ impl Actor {
             }
             EngineEvent::Sequence { sequence, event } => self.on_sequence_event(sequence, event),
             EngineEvent::Report(report) => {
+                if !report.models.is_empty() && !self.models.is_loading() {
+                    self.engine.on_serving();
+                }
                 self.status.on_report(*report);
                 self.publish();
             }
@@ -89,6 +92,9 @@ impl Actor {
         } else {
             Suspect::Model(self.models.suspect(self.status.report(), true))
         };
+        if matches!(suspect, Suspect::Model(_)) {
+            self.engine.count_crash(&exit, self.sequences.are_any_answering());
+        }
         let counted = self.kills.on_engine_exit(&exit, suspect);
         tracing::warn!(
             status = ?exit.status,
@@ -171,6 +177,9 @@ impl Actor {
             self.health
                 .on_canary_event(&event, &mut self.engine, &self.models);
             return;
+        }
+        if matches!(event, GenerationEvent::Finished { .. }) {
+            self.engine.on_answer();
         }
         let engine = self.engine.process();
         if self
