@@ -147,6 +147,11 @@ select_mlx() {
     echo "Using MLX for macOS $best and later."
 }
 
+# Puts the files and folders on standard input on the disk. $1 is a program; those of older versions lack the option.
+flush() {
+    tr '\n' '\0' | xargs -0 "$1" update --sync >/dev/null 2>&1 || sync
+}
+
 # Removes the files outside the programs' folder that the last installation listed.
 remove_listed() {
     [ -f "$programs/installed.txt" ] || return 0
@@ -214,14 +219,22 @@ install_tree() {
             fail "cannot write to $prefix/${file%/*}; choose another --prefix"
     done <"$new/installed.txt"
 
+    find "$1" ! -type l | flush "$new/pomona" ||
+        fail "cannot write the programs, and nothing was changed; check the disk of $prefix"
+
     # Only renames follow: running programs keep their files, and Ctrl-C leaves no half.
     trap '' HUP INT TERM
-    remove_listed
     [ ! -e "$programs" ] || mv "$programs" "$work/previous"
     mv "$new" "$programs"
     while IFS= read -r file; do
         mv -f "$1/$file" "$prefix/$file"
     done <"$programs/installed.txt"
+    # The previous version goes only when the new names are on the disk too.
+    { echo libexec && sed 's|/[^/]*$||' "$programs/installed.txt" && echo .; } | uniq |
+        while IFS= read -r folder; do printf '%s\n' "$prefix/$folder"; done | flush "$programs/pomona"
+    grep -svxFf "$programs/installed.txt" "$work/previous/installed.txt" | while IFS= read -r file; do
+        rm -f "$prefix/$file"
+    done
 
     echo "Installed $version as $prefix/bin/pomona, with manual pages and completions in $prefix/share."
     case ":$PATH:" in

@@ -8,7 +8,7 @@ use clap::Args;
 pub(crate) struct Update {
     /// An archive with its .sha256 file beside it, a folder or address that has both, or the folder that a failed
     /// update names to go back.
-    #[arg(required_unless_present = "stored_version")]
+    #[arg(required_unless_present_any = ["stored_version", "sync"])]
     pub(crate) package: Option<PathBuf>,
     /// Do not ask.
     #[arg(long)]
@@ -22,6 +22,9 @@ pub(crate) struct Update {
     /// Only print the newest version of stored state that this program reads.
     #[arg(long, hide = true)]
     pub(crate) stored_version: bool,
+    /// Only sync these files and folders, for install.sh: a Mac's `sync` leaves them in the drive's cache.
+    #[arg(long, hide = true, num_args = 1.., value_name = "PATH")]
+    pub(crate) sync: Vec<PathBuf>,
 }
 
 #[derive(Debug, Args)]

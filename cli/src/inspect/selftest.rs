@@ -6,7 +6,7 @@ mod answers;
 mod cluster;
 mod engine;
 mod machine;
-mod model;
+pub(crate) mod model;
 mod network;
 mod report;
 mod serving;

@@ -1,12 +1,15 @@
-//! `pomona update`: checks a package, drains and stops this machine, saves its state, and replaces the programs.
-//! If they fail before the coordinator has voted or committed, the old programs and the saved state return.
+//! `pomona update`: checks a package, drains and stops this machine, has the new programs answer in private, saves the
+//! state, and replaces the programs. If they fail before the coordinator has voted or committed, the old programs and
+//! the saved state return.
 
+mod answers;
 mod decide;
 mod drain;
 pub(crate) mod installation;
 mod journal;
 mod kept;
 mod package;
+mod private_node;
 mod processes;
 pub(crate) mod saved_state;
 
@@ -15,6 +18,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, anyhow, bail, ensure};
 use pomona_admin::status::Status;
 use pomona_cluster_config::Config;
+use pomona_common::durable;
 
 use crate::arguments::Update;
 use crate::client::admin::{self, has_coordinator};
@@ -23,16 +27,20 @@ use crate::host::service::control::{self, Installed};
 use crate::host::settings::absolute;
 use crate::terminal::prompt::confirmed;
 use crate::terminal::tables;
+use answers::AnswerTest;
 use drain::Drain;
 use installation::Installation;
 use journal::Journal;
 use processes::Processes;
 
 pub(crate) fn run(
-    (config, _file): (&Config, Option<&Path>),
+    (config, file): (&Config, Option<&Path>),
     options: &Update,
     json: bool,
 ) -> anyhow::Result<()> {
+    if !options.sync.is_empty() {
+        return Ok(options.sync.iter().try_for_each(|path| durable::sync(path))?);
+    }
     let Some(package) = options.package.as_deref().filter(|_| !options.stored_version) else {
         tables::say(&pomona_coordinator::STORED.to_string());
         return Ok(());
@@ -46,6 +54,7 @@ pub(crate) fn run(
         config,
         installation: &installation,
     };
+    private_node::remove_leftover(config, &installation)?;
     let stuck = machine.resume()?;
     let prepared = machine.prepare(package, services, stuck, options.yes);
     if !matches!(prepared, Ok(Some(_))) {
@@ -55,7 +64,9 @@ pub(crate) fn run(
         machine.report(None, json);
         return Ok(());
     };
-    if let Err(error) = machine.replace(&mut journal, options.within) {
+    // Before the drain, which unloads the models. Kept programs have answered already.
+    let test = AnswerTest::plan(config, file, &journal.processes).filter(|_| journal.kept.is_none());
+    if let Err(error) = machine.replace(&mut journal, options.within, test.as_ref()) {
         return Err(machine.undo(&journal, &format!("the update failed ({error:#})")));
     }
     machine.finish(&mut journal)?;
@@ -165,6 +176,8 @@ impl Machine<'_> {
         if stuck.is_none() && package::has_same_programs(installed, &staged) {
             return Ok(None);
         }
+        durable::sync_tree(&staged.prefix)
+            .context("cannot write the new programs, so nothing was changed")?;
         let (from, to) = (package::version(installed), package::version(&staged));
         let mut question = format!("Replace {from} by {to}? Pomona stops on this machine meanwhile.");
         match kept {
@@ -232,7 +245,7 @@ impl Machine<'_> {
         )
     }
 
-    fn replace(&self, journal: &mut Journal, within_s: u64) -> anyhow::Result<()> {
+    fn replace(&self, journal: &mut Journal, within_s: u64, test: Option<&AnswerTest>) -> anyhow::Result<()> {
         let config = self.config;
         journal.write(self.installation)?;
         if let Some(drain) = &mut journal.drain {
@@ -249,6 +262,9 @@ impl Machine<'_> {
         }
         tables::inform(&format!("Installing {}.", journal.to));
         journal.processes.stop(config)?;
+        if let Some(test) = test {
+            test.run(self.installation, &journal.to)?;
+        }
         saved_state::save(&config.state).context("cannot save the state")?;
         self.installation.replace().context("cannot replace the programs")
     }

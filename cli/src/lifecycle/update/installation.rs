@@ -3,11 +3,13 @@
 //! An update stages two more such trees beside the programs, `new` and `old`. Only renames move between them, and the
 //! programs' folder moves last, so the folders show how far a killed update came.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use pomona_common::durable;
 
 const PROGRAMS: &str = "libexec/pomona";
 const LIST: &str = "libexec/pomona/installed.txt";
@@ -90,17 +92,21 @@ impl Installation {
         self.programs().exists() && self.previous().join(PROGRAMS).exists()
     }
 
+    /// Swaps in the staged tree, which has to be on the disk.
     pub(crate) fn replace(&self) -> io::Result<()> {
-        move_tree(&self.prefix, &self.previous())?;
-        move_tree(&self.staged().prefix, &self.prefix)
+        let mut folders = move_tree(&self.prefix, &self.previous())?;
+        folders.extend(move_tree(&self.staged().prefix, &self.prefix)?);
+        folders.iter().try_for_each(|folder| durable::sync(folder))
     }
 
     /// Undoes as much of [`Self::replace`] as was done.
     pub(crate) fn put_back(&self) -> io::Result<()> {
-        if self.is_replaced() {
-            move_tree(&self.prefix, &self.staged().prefix)?;
-        }
-        move_tree(&self.previous(), &self.prefix)
+        let mut folders = match self.is_replaced() {
+            true => move_tree(&self.prefix, &self.staged().prefix)?,
+            false => BTreeSet::new(),
+        };
+        folders.extend(move_tree(&self.previous(), &self.prefix)?);
+        folders.iter().try_for_each(|folder| durable::sync(folder))
     }
 
     pub(crate) fn remove(&self) -> io::Result<()> {
@@ -126,17 +132,22 @@ fn listed(prefix: &Path) -> Option<String> {
     fs::read_to_string(prefix.join(LIST)).ok()
 }
 
-/// Moves what `from` still has of a tree.
-fn move_tree(from: &Path, to: &Path) -> io::Result<()> {
+/// Moves what `from` still has of a tree, and returns the changed folders. The caller syncs them after its last move:
+/// a sync in between would leave the disk without programs for a while.
+fn move_tree(from: &Path, to: &Path) -> io::Result<BTreeSet<PathBuf>> {
+    let mut folders = BTreeSet::new();
     let files = listed(from).or_else(|| listed(to)).unwrap_or_default();
     for name in files.lines().chain([PROGRAMS]) {
         let (source, target) = (from.join(name), to.join(name));
         if source.symlink_metadata().is_ok() {
             fs::create_dir_all(target.parent().unwrap_or(to))?;
-            fs::rename(source, target)?;
+            durable::rename_unsynced(&source, &target)?;
+            for folder in Path::new(name).ancestors().skip(1) {
+                folders.extend([from.join(folder), to.join(folder)]);
+            }
         }
     }
-    Ok(())
+    Ok(folders)
 }
 
 #[cfg(test)]
@@ -186,7 +197,7 @@ mod tests {
             for name in ["bin/pomona", "share/old", PROGRAMS].into_iter().take(renames) {
                 let target = installation.previous().join(name);
                 fs::create_dir_all(target.parent().unwrap()).unwrap();
-                fs::rename(folder.path().join(name), target).unwrap();
+                durable::rename(&folder.path().join(name), &target).unwrap();
             }
             let found = Installation::of_program(&installation.pomona()).unwrap();
             assert!(!found.is_replaced());

@@ -1,11 +1,12 @@
 //! The record of a running update, from which the next one finishes or undoes it.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
 use anyhow::Context;
+use pomona_common::durable;
 use serde::{Deserialize, Serialize};
 
 use crate::lifecycle::update::drain::Drain;
@@ -44,13 +45,8 @@ impl Journal {
 
     pub(super) fn write(&self, installation: &Installation) -> anyhow::Result<()> {
         let path = installation.work().join(FILE);
-        let partial = path.with_extension("partial");
-        let write = || -> io::Result<()> {
-            fs::write(&partial, serde_json::to_vec(self)?)?;
-            File::open(&partial)?.sync_all()?;
-            fs::rename(&partial, &path)
-        };
-        write().with_context(|| format!("cannot write {}", path.display()))
+        durable::write(&path, serde_json::to_vec(self)?)
+            .with_context(|| format!("cannot write {}", path.display()))
     }
 }
 
@@ -77,6 +73,8 @@ pub(super) fn tidy_work(installation: &Installation) {
 
 pub(super) fn close(installation: &Installation) -> io::Result<()> {
     or_absent(fs::remove_file(installation.work().join(FILE)))?;
+    // With the journal, half of the old programs would count as the way back.
+    or_absent(durable::sync(&installation.work()))?;
     tidy_work(installation);
     Ok(())
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Context;
+use pomona_common::durable;
 
 use crate::lifecycle::update::installation::{Installation, or_absent};
 use crate::lifecycle::update::package::{self, STAGE_TIMEOUT};
@@ -19,14 +20,17 @@ const RAFT_MARKER: &str = "coordinator/marker";
 /// Moves the saved state and the replaced programs to where later updates leave them alone.
 pub(super) fn keep(state: &Path, installation: &Installation) -> anyhow::Result<()> {
     let kept = state.join(format!("{SAVED}-{}", pomona_clocks::wall_s()));
-    fs::rename(state.join(SAVED), &kept)?;
+    durable::rename(&state.join(SAVED), &kept)?;
     // The prefix may be on another disk.
-    let mut command = Command::new("mv");
-    command
-        .arg("--")
-        .arg(installation.previous())
-        .arg(kept.join(PROGRAMS));
-    package::output(&mut command, STAGE_TIMEOUT)?;
+    let partial = kept.join(PROGRAMS).with_extension("partial");
+    copy_tree(&installation.previous(), &partial)?;
+    durable::publish(&partial, &kept.join(PROGRAMS))?;
+    Ok(fs::remove_dir_all(installation.previous())?)
+}
+
+fn copy_tree(from: &Path, to: &Path) -> anyhow::Result<()> {
+    let mut command = Command::new("cp");
+    package::output(command.args(["-RP", "--"]).arg(from).arg(to), STAGE_TIMEOUT)?;
     Ok(())
 }
 
@@ -49,14 +53,8 @@ pub(super) fn advice(state: &Path) -> String {
 }
 
 pub(super) fn stage(kept: &Path, installation: &Installation) -> anyhow::Result<()> {
-    let mut command = Command::new("cp");
-    command
-        .arg("-RP")
-        .arg(kept.join(PROGRAMS))
-        .arg(installation.staged().prefix);
-    package::output(&mut command, STAGE_TIMEOUT)
-        .context("cannot copy the kept programs, so nothing was changed")?;
-    Ok(())
+    copy_tree(&kept.join(PROGRAMS), &installation.staged().prefix)
+        .context("cannot copy the kept programs, so nothing was changed")
 }
 
 /// Restores the state as a backup: the coordinator has voted or committed since.

@@ -7,6 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
+use pomona_common::durable;
 use pomona_coordinator::LogPosition;
 
 use crate::lifecycle::backup;
@@ -55,7 +56,7 @@ pub(super) fn save(state: &Path) -> io::Result<()> {
     for name in names(state)? {
         overwrite(&state.join(&name), &state.join(SAVED).join(name))?;
     }
-    Ok(())
+    or_absent(durable::sync(&state.join(SAVED)).and_then(|()| durable::sync(state)))
 }
 
 pub(super) fn restore(state: &Path) -> io::Result<()> {
@@ -152,7 +153,7 @@ fn overwrite(from: &Path, to: &Path) -> io::Result<()> {
         .mode(0o600)
         .open(to)?;
     io::copy(&mut source, &mut target)?;
-    target.sync_all()
+    to.ancestors().take(2).try_for_each(durable::sync)
 }
 
 #[cfg(test)]

@@ -1,0 +1,139 @@
+//! Has the staged programs answer a request for each model that this machine serves, before the installed ones go.
+//!
+//! The machine's own endpoint would prove nothing: it may need a key or pass the request on. And a coordinator that has
+//! started cannot go back.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use pomona_cluster_config::{Config, EngineKind};
+use pomona_common::{ModelName, ModelRecord};
+use pomona_node::pull::{Puller, Served};
+
+use crate::client::admin::{self, own_node};
+use crate::host::settings::{Settings, running_config};
+use crate::inspect::selftest;
+use crate::lifecycle::update::installation::Installation;
+use crate::lifecycle::update::private_node::PrivateNode;
+use crate::lifecycle::update::processes::Processes;
+use crate::terminal::tables;
+
+/// Name of the self-test's model, which stands in where none is loaded, or a rented machine's volume is closed.
+const TINY_MODEL: &str = "tiny-test-model";
+
+pub(super) struct AnswerTest {
+    /// The node's configuration, and where it comes from.
+    config: Config,
+    settings: Settings,
+    loaded: Vec<ModelRecord>,
+}
+
+impl AnswerTest {
+    /// `None` on a machine that computes no answers: it has no node, no engine or no model of its own.
+    pub(super) fn plan(shell: &Config, file: Option<&Path>, processes: &Processes) -> Option<Self> {
+        let config = running_config(shell, "node");
+        let has_node = processes.is_empty() || processes.has("node");
+        let stored = stored_models(&store(&config));
+        if !has_node || config.engine == EngineKind::None || stored.is_empty() {
+            return None;
+        }
+        let names = loaded_models(shell);
+        let loaded = stored.into_iter().filter(|record| names.contains(&record.name));
+        let settings = Settings::of_running(&shell.state, "node");
+        Some(Self {
+            config,
+            settings: settings.unwrap_or_else(|| Settings::of_this_process(file)),
+            loaded: loaded.collect(),
+        })
+    }
+
+    /// Fails if the staged programs do not answer where the installed ones do. The machine has to be stopped.
+    pub(super) fn run(&self, installation: &Installation, to: &str) -> anyhow::Result<()> {
+        let is_there = |record: &&ModelRecord| store(&self.config).join(record.name.as_folder()).exists();
+        let mut models = Vec::from_iter(self.loaded.iter().filter(is_there).map(Some));
+        if models.is_empty() {
+            models.push(None);
+        }
+        for model in models {
+            let name = model.map_or("a tiny model", |record| record.name.as_str());
+            tables::inform(&format!("Testing {to} with {name}."));
+            let Err(failure) = self.ask(installation, &installation.staged(), model) else {
+                continue;
+            };
+            if self.ask(installation, installation, model).is_ok() {
+                return Err(failure.context(format!("{to} does not answer with {name}")));
+            }
+            tables::inform(&format!(
+                "warning: neither version answers with {name}, so the update goes on: {failure:#}"
+            ));
+        }
+        Ok(())
+    }
+
+    fn ask(
+        &self,
+        installation: &Installation,
+        programs: &Installation,
+        model: Option<&ModelRecord>,
+    ) -> anyhow::Result<()> {
+        let node = PrivateNode::new(installation).context("cannot create a temporary folder")?;
+        let record = match model {
+            Some(record) => self.link(record, &node.store()),
+            None => store_tiny_model(&node.store()),
+        };
+        node.ask(programs, (&self.config, &self.settings), &record?)
+    }
+
+    fn link(&self, record: &ModelRecord, to: &Path) -> anyhow::Result<ModelRecord> {
+        let settings = self.config.models.get(&record.name);
+        let draft_model = settings.and_then(|settings| settings.draft_model.as_ref());
+        for name in draft_model.into_iter().chain([&record.name]) {
+            if let Ok(folder) = store(&self.config).join(name.as_folder()).canonicalize() {
+                symlink(folder, to.join(name.as_folder()))?;
+            }
+        }
+        Ok(record.clone())
+    }
+}
+
+fn store(config: &Config) -> PathBuf {
+    config.state.join("node/models")
+}
+
+/// Reads only records, since a scan may hash for minutes. Models of adopted servers have none.
+fn stored_models(store: &Path) -> Vec<ModelRecord> {
+    let recorded = |entry: fs::DirEntry| {
+        let name = entry.file_name().to_str()?.replace("--", "/").parse().ok()?;
+        Some(pomona_node::store::recorded(&entry.path(), &name)?.record)
+    };
+    let entries = fs::read_dir(store).into_iter().flatten().flatten();
+    entries.filter_map(recorded).collect()
+}
+
+fn loaded_models(config: &Config) -> BTreeSet<ModelName> {
+    let status = admin::status(config).ok();
+    let status = status.or_else(|| Some(admin::own_status(config)?.value));
+    let own = own_node(config).unwrap_or_default();
+    let mut nodes = status.iter().flat_map(|status| &status.nodes);
+    let engine = nodes
+        .find(|node| node.id.to_string() == own)
+        .and_then(|node| node.engine());
+    engine
+        .iter()
+        .flat_map(|engine| engine.models.keys().cloned())
+        .collect()
+}
+
+fn store_tiny_model(models: &Path) -> anyhow::Result<ModelRecord> {
+    let source = models.with_file_name(TINY_MODEL);
+    selftest::model::write(&source)?;
+    let puller = Puller {
+        models: models.to_owned(),
+        engine: None,
+        served: Served::default(),
+    };
+    Ok(puller.import(&TINY_MODEL.parse()?, &source, &mut |_| {})?)
+}
