@@ -1,5 +1,5 @@
-//! A gigabyte from one node to another on loopback, against the same bytes on one plain stream of the
-//! same QUIC. The last line is one JSON object.
+//! A gigabyte from one node to another on loopback, against the same bytes on one plain stream of the same QUIC; and
+//! its pull from a folder, against `cp`, `sync` and its hashing. The last line is one JSON object.
 #![allow(
     clippy::print_stdout,
     clippy::unwrap_used,
@@ -11,6 +11,9 @@
 #[path = "../tests/weights/site.rs"]
 #[allow(dead_code, reason = "shared with the test")]
 mod site;
+
+#[path = "weights/pull.rs"]
+mod pull;
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -112,16 +115,23 @@ async fn main() {
         there.push(fetched);
         placed.push(done);
     }
+    let (pulls, copies) = pull::rounds(ROUNDS);
     let rate = |samples: &[f64]| BYTES as f64 / 1e6 / quantile(samples, 0.5);
     let figures = json!({
         "plain_stream_mb_s": rate(&plains),
         "weights_mb_s": rate(&there),
         "ratio": rate(&there) / rate(&plains),
         "until_in_place_mb_s": rate(&placed),
+        "pull_s": quantile(&pulls, 0.5),
+        "cp_sync_hash_s": quantile(&copies, 0.5),
+        "pull_time_ratio": quantile(&pulls, 0.5) / quantile(&copies, 0.5),
     });
-    let raw = json!({ "bytes": BYTES, "plain_s": plains, "weights_s": there, "in_place_s": placed });
+    let raw = json!({
+        "bytes": BYTES, "plain_s": plains, "weights_s": there, "in_place_s": placed,
+        "pull_s": pulls, "cp_sync_hash_s": copies,
+    });
     println!(
         "{}",
-        json!({ "figures": figures, "raw": raw, "ran": ["plain", "weights"], "skipped": [] })
+        json!({ "figures": figures, "raw": raw, "ran": ["plain", "weights", "pull"], "skipped": [] })
     );
 }
