@@ -1,9 +1,11 @@
 //! Records in the state folder that an endpoint serves TLS, so that a start without the setting does not fall back to
 //! plain HTTP.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
+
+use pomona_common::durable;
 
 use crate::Config;
 use crate::tls::{HttpEndpoint, TlsConfig, TlsRecord, TlsSource};
@@ -116,11 +118,7 @@ fn write(path: &Path, record: &TlsRecord) -> io::Result<()> {
             serde_json::json!(["files", certificate.to_string_lossy(), key.to_string_lossy()])
         }
     };
-    let partial = path.with_extension("partial");
-    let mut file = File::create(&partial)?;
-    writeln!(file, "{words}")?;
-    file.sync_all()?;
-    fs::rename(partial, path)
+    durable::write(path, format!("{words}\n"))
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 use std::fs;
 use std::time::Duration;
 
+use pomona_common::durable;
 use pomona_decide::{Command, Reply};
 use pomona_raft::Replica;
 use tokio_util::sync::CancellationToken;
@@ -22,8 +23,7 @@ pub(crate) fn note_restore(replica: &Replica) -> Result<(), CoordinatorError> {
         return Ok(());
     }
     let marker = replica.folder().join(DUE_MARKER);
-    let created = fs::File::create(&marker).and_then(|file| file.sync_all());
-    created.map_err(state_error(&marker))
+    durable::write(&marker, "").map_err(state_error(&marker))
 }
 
 /// Whether the state may ever have been set back.

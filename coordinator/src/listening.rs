@@ -11,7 +11,7 @@ use pomona_admin::membership::{ListenRequest, Listener};
 use pomona_admin::{AdminError, ErrorCode};
 use pomona_api::{Access, HttpServer};
 use pomona_cluster_config::{Config, HttpEndpoint, TlsSource};
-use pomona_common::ClusterId;
+use pomona_common::{ClusterId, durable};
 use pomona_discovery::{Announcement, Discovery, PeerId, Sighting};
 use pomona_link::https::{Tls, TlsError};
 use pomona_link::{Authority, Endpoint};
@@ -98,8 +98,8 @@ pub fn apply_listen_choices(config: &mut Config) {
 pub fn store_listen_choice(config: &Config, request: ListenRequest) -> io::Result<()> {
     let path = marker(config, request.listener);
     match (request.network, path.exists()) {
-        (true, false) => fs::File::create(path)?.sync_all(),
-        (false, true) => fs::remove_file(path),
+        (true, false) => durable::write(&path, ""),
+        (false, true) => fs::remove_file(path).and_then(|()| durable::sync(&authority_folder(config))),
         _ => Ok(()),
     }
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-pub(crate) use pomona_link::write_whole;
+use pomona_common::durable;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -20,9 +20,14 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
     })
 }
 
+/// Writes a text, whole or not at all.
+pub(crate) fn write_whole(path: &Path, text: &str) -> io::Result<()> {
+    durable::write(path, text)
+}
+
 /// Writes a value as JSON, whole or not at all.
 pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    write_whole(path, &serde_json::to_string(value).map_err(io::Error::from)?)
+    durable::write(path, serde_json::to_string(value).map_err(io::Error::from)?)
 }
 
 /// Reads such a value. A missing or damaged one is the default: coordinators send it again.

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use parking_lot::{Mutex, MutexGuard};
-use pomona_common::StoreKey;
+use pomona_common::{StoreKey, durable};
 
 /// The image, beside the folder that it is mounted at.
 const IMAGE: &str = "models.sparsebundle";
@@ -150,7 +150,7 @@ impl Vault {
         let name = ["-volname", "Pomona models"];
         let create = [kind.as_slice(), &shape, &name].concat();
         run(program, &create, &new, Some(passphrase))?;
-        fs::rename(&new, self.folder.join(IMAGE))
+        durable::publish(&new, &self.folder.join(IMAGE))
     }
 
     /// Moves unencrypted models away from the mount point and creates an empty folder there. A symbolic link moves too:
@@ -169,7 +169,7 @@ impl Vault {
                     clear.display()
                 )));
             }
-            fs::rename(&models, &clear)?;
+            durable::rename(&models, &clear)?;
         }
         fs::create_dir_all(&models)
     }
@@ -184,6 +184,7 @@ impl Vault {
                 self.migrate_models(&entry.path(), &target)?;
             } else {
                 self.copy(&entry.path(), &target)?;
+                durable::sync(to)?;
                 fs::remove_file(entry.path())?;
             }
         }

@@ -64,6 +64,8 @@ mod overview;
 mod own_models;
 mod page;
 mod placement;
+#[cfg(any(target_os = "linux", clippy))]
+mod power_cut;
 mod protocols;
 mod pulls;
 mod qwen3_reranker;

@@ -6,7 +6,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use pomona_tests::{Machine, SOON, eventually, programs, root};
+use pomona_tests::{Machine, SOON, eventually, model_folder, programs, root};
 
 /// A user's home folder, with the package `v1` installed.
 struct Home(tempfile::TempDir);
@@ -30,6 +30,10 @@ impl Home {
 
     /// Makes a folder with a package, whose program does `at_start` before it runs as `up` or `node`.
     fn pack(&self, name: &str, at_start: &str) -> PathBuf {
+        self.pack_with_engine(name, at_start, "true")
+    }
+
+    fn pack_with_engine(&self, name: &str, at_start: &str, engine: &str) -> PathBuf {
         let folder = self.path(name);
         let (tree, built) = (folder.join("pomona"), programs().join("pomona"));
         let program = format!(
@@ -38,7 +42,7 @@ impl Home {
             built.display()
         );
         write_script(&tree.join("libexec/pomona/pomona"), &program);
-        write_script(&tree.join("libexec/pomona/pomona-engine"), "true");
+        write_script(&tree.join("libexec/pomona/pomona-engine"), engine);
         write_script(&tree.join("share").join(name), "");
         fs::create_dir(tree.join("bin")).unwrap();
         symlink("../libexec/pomona/pomona", tree.join("bin/pomona")).unwrap();
@@ -291,4 +295,78 @@ fn a_single_coordinator_goes_back_on_request_after_it_has_committed() {
     machine.stop();
     start_up(&mut machine);
     assert_eq!(machine.keys(), ["ada"]);
+}
+
+#[test]
+#[cfg(any(target_os = "linux", clippy))]
+fn installed_and_updated_programs_are_on_the_disk() {
+    let (home, machine) = (Home::new(), Machine::empty());
+    let mut install = Command::new("sh");
+    install
+        .arg(root().join("install.sh"))
+        .arg("--from")
+        .arg(home.pack("v2", ""));
+    install.env("HOME", home.0.path());
+    let update = home.command(
+        &machine,
+        &["update", home.pack("v3", "").to_str().unwrap(), "--yes"],
+    );
+    for (name, mut command) in [("v2", install), ("v3", update)] {
+        let disk = crate::power_cut::disk::Disk::new();
+        let output = disk.watch(&mut command).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        home.assert_has(name);
+        for path in ["libexec/pomona", "bin", "share"] {
+            let at_risk = disk.at_risk(&home.path(".local").join(path));
+            assert!(at_risk.is_empty(), "{name}: {at_risk:?}");
+        }
+    }
+}
+
+#[test]
+fn the_old_programs_stay_until_the_new_ones_have_answered() {
+    let (home, mut machine) = (Home::new(), Machine::empty());
+    let real = format!("exec '{}' \"$@\"", programs().join("pomona-engine").display());
+    let pack = |name: &str, fault: &str| {
+        let own_engine = "export POMONA_ENGINE_PROGRAM=\"${0%/*}/pomona-engine\"";
+        home.pack_with_engine(name, own_engine, &format!("{fault}\n{real}"))
+    };
+    let crashes = "[ \"$1\" = info ] || exit 1";
+    assert!(home.update(&machine, &pack("good", "")).0);
+    let source = machine.path("source");
+    model_folder::write(&source, 0);
+    machine.json(&["pull", source.to_str().unwrap(), "--name", "m"]);
+    machine.start_up("mlx");
+    eventually("it is loaded", SOON, || {
+        machine.path("running-node.json").exists()
+            && listed(&machine, &machine.node_id())["report"]["engine"]["models"]["m"].is_object()
+    });
+
+    // A lone coordinator goes back too, since the new one has not started.
+    let crashing = pack("crashing", crashes);
+    let (ok, printed) = home.update(&machine, &crashing);
+    let refusal = "pomona crashing does not answer with m: ";
+    assert!(
+        !ok && printed.contains(refusal) && printed.contains("pomona good is back"),
+        "{printed}"
+    );
+    home.assert_has("good");
+
+    // Nothing runs now, so nothing is loaded.
+    let update = |package: &Path| {
+        let mut command = home.command(&machine, &["update", package.to_str().unwrap(), "--yes"]);
+        let output = command.env("POMONA_ENGINE", "mlx").output().unwrap();
+        (output.status.success(), String::from_utf8(output.stderr).unwrap())
+    };
+    let (ok, printed) = update(&pack("better", ""));
+    assert!(
+        ok && printed.contains("with a tiny model") && !printed.contains("warning"),
+        "{printed}"
+    );
+
+    // An engine that is broken already holds no update back.
+    write_script(&home.path(".local/libexec/pomona/pomona-engine"), "exit 1");
+    let (ok, printed) = update(&crashing);
+    assert!(ok && printed.contains("neither version answers"), "{printed}");
+    home.assert_has("crashing");
 }

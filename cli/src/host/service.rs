@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use pomona_cluster_config::Config;
+use pomona_common::durable;
 
 use crate::arguments::ServiceOptions;
 use crate::host::settings::{FILE_NAME, Process, Settings, absolute, default_file, network_variables};
@@ -176,7 +177,12 @@ pub(crate) fn write(config: &Config, installation: &Installation) -> anyhow::Res
         false,
     );
     let _ = std::fs::remove_file(&draft);
-    written
+    written?;
+    // Only root can write there, so nothing is renamed. The file may be out of this user's reach.
+    for path in installation.path.ancestors().take(2) {
+        let _ = durable::sync(path);
+    }
+    Ok(())
 }
 
 pub(crate) fn activate(installation: &Installation) -> anyhow::Result<()> {

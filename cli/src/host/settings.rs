@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use pomona_cluster_config::{Config, Environment, HttpEndpoint, TlsConfig, variable_names};
+use pomona_common::durable;
 use serde::{Deserialize, Serialize};
 
 /// The configuration file in the state folder.
@@ -112,7 +113,8 @@ impl Settings {
         let file = File::create(&partial)?;
         file.try_lock()?;
         serde_json::to_writer(&file, self)?;
-        fs::rename(partial, &path)?;
+        // It counts only while this process holds its lock.
+        durable::rename_unsynced(&partial, &path)?;
         Ok(Published { path, _lock: file })
     }
 }

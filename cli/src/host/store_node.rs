@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_cluster_config::{Config, EngineKind, TlsConfig};
+use pomona_common::durable;
 use pomona_link::Authority;
 use pomona_node::{Node, NodeError};
 
@@ -19,7 +20,7 @@ pub(crate) async fn run(config: &Config, authority: Arc<Authority>) -> anyhow::R
     while !(is_needed(config) && has_models(config)) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    fs::write(config.state.join(MARKER), "")?;
+    durable::write(&config.state.join(MARKER), "")?;
     // The configured ports stay free for a real node.
     let without_engine = Config {
         engine: EngineKind::None,
@@ -44,7 +45,7 @@ pub(crate) async fn replace(config: &Config, authority: Option<Arc<Authority>>) 
     }
     let node = Node::start(config, authority).await;
     if node.is_err() && was_needed {
-        let _ = fs::write(marker, "");
+        let _ = durable::write(&marker, "");
     }
     node
 }

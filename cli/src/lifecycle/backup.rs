@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, bail};
 use pomona_cluster_config::Config;
-use pomona_common::NodeId;
+use pomona_common::{NodeId, durable};
 use pomona_link::{Authority, Membership, Standing};
 use serde::{Deserialize, Serialize};
 use zip::write::SimpleFileOptions;
@@ -121,8 +121,8 @@ fn write(state: &Path, databases: &Path, file: &Path) -> anyhow::Result<Manifest
             io::copy(&mut File::open(from)?, &mut archive)?;
         }
     }
-    archive.finish()?.sync_all()?;
-    fs::rename(&partial, file)?;
+    archive.finish()?;
+    durable::publish(&partial, file)?;
     Ok(manifest)
 }
 
@@ -223,16 +223,23 @@ fn renew_membership(unpacked: &Path) -> anyhow::Result<()> {
 }
 
 fn move_into_place(unpacked: &Path, state: &Path) -> io::Result<()> {
-    for name in NODE_FILES.into_iter().filter(|name| unpacked.join(name).exists()) {
-        fs::create_dir_all(state.join("node"))?;
-        fs::rename(unpacked.join(name), state.join(name))?;
-    }
-    if !state.join("node/id").exists() {
+    let node = state.join("node");
+    if ![unpacked, state].iter().any(|root| root.join("node/id").exists()) {
         fs::write(unpacked.join(FIND_NODE_MARKER), "")?;
     }
-    for folder in FOLDERS {
-        fs::rename(unpacked.join(folder), state.join(folder))?;
+    // No sync lies between the renames, so that a power cut hardly ever does.
+    durable::sync_tree(unpacked)?;
+    for name in NODE_FILES.into_iter().filter(|name| unpacked.join(name).exists()) {
+        fs::create_dir_all(&node)?;
+        durable::rename_unsynced(&unpacked.join(name), &state.join(name))?;
     }
+    for folder in FOLDERS {
+        durable::rename_unsynced(&unpacked.join(folder), &state.join(folder))?;
+    }
+    if node.exists() {
+        durable::sync(&node)?;
+    }
+    durable::sync(state)?;
     fs::remove_dir_all(unpacked)
 }
 
@@ -247,9 +254,9 @@ pub(crate) fn resume_node(config: &Config, former: Option<NodeId>, starts_node: 
             fs::create_dir_all(config.state.join("node"))?;
             if !starts_node {
                 // Otherwise the id would mean that a real node offers this machine's models.
-                fs::write(config.state.join(store_node::MARKER), "")?;
+                durable::write(&config.state.join(store_node::MARKER), "")?;
             }
-            fs::write(id_file, node.to_string())?;
+            durable::write(&id_file, node.to_string())?;
             tracing::info!(%node, "this machine's node is restored");
         }
         None => {
@@ -295,7 +302,6 @@ fn unpack(archive: &mut ZipArchive<File>, to: &Path) -> anyhow::Result<()> {
         if room == 0 {
             bail!("it is larger than any backup");
         }
-        out.sync_all()?;
     }
     for needed in ["cluster/ca.key", "cluster/number", "coordinator/log.redb"] {
         if !to.join(needed).exists() {

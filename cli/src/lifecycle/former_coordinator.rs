@@ -4,6 +4,7 @@ use std::fs;
 
 use anyhow::{Context, ensure};
 use pomona_cluster_config::Config;
+use pomona_common::durable;
 use pomona_coordinator::authority_folder;
 use pomona_link::blobs::BlobFolder;
 use pomona_link::{GivenAddresses, coordinator_credentials};
@@ -53,7 +54,7 @@ fn convert(config: &Config) -> anyhow::Result<()> {
         (authority, "cluster"),
     ] {
         if folder.exists() {
-            fs::rename(folder, aside.join(name))?;
+            durable::rename(&folder, &aside.join(name))?;
         }
     }
     given.write(&given_addresses)?;

@@ -8,7 +8,7 @@ use pomona_common::ClusterId;
 
 use crate::authority::Authority;
 use crate::error::LinkError;
-use crate::files::{file_error, read_addresses, sync_folder, write_addresses, write_private};
+use crate::files::{file_error, read_addresses, write_addresses, write_private};
 
 const REMOVED_MARKER: &str = "removed";
 
@@ -32,10 +32,7 @@ impl CoordinatorCredentials {
         write_coordinators(folder, &addresses)?;
         write_number(folder, self.number)?;
         // The key makes the machine a coordinator: with it, the number must be there.
-        sync_folder(folder)?;
-        let authority = Authority::keep(folder, self.cluster, &self.authority_pem, &self.key_pem)?;
-        sync_folder(folder)?;
-        Ok(authority)
+        Authority::keep(folder, self.cluster, &self.authority_pem, &self.key_pem)
     }
 
     /// The number of the new coordinator.

@@ -1,10 +1,12 @@
 //! Small files of keys and addresses.
 
 use std::fs;
-use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
+
+use pomona_common::durable;
+
+pub use pomona_common::durable::write as write_whole;
 
 use crate::error::LinkError;
 
@@ -34,64 +36,10 @@ pub(crate) fn write_addresses(path: &Path, addresses: &[SocketAddr]) -> Result<(
 
 /// Writes a file that only its owner may read, whole or not at all.
 pub(crate) fn write_private(path: &Path, text: &str) -> Result<(), LinkError> {
-    write_whole(path, text).map_err(file_error(path))
-}
-
-/// Writes a file that only its owner may read beside its place, and moves it there. Of concurrent writers the last wins.
-///
-/// # Errors
-/// The file cannot be written.
-pub fn write_whole(path: &Path, text: &str) -> std::io::Result<()> {
-    static WRITES: AtomicU64 = AtomicU64::new(0);
-    let number = WRITES.fetch_add(1, Ordering::Relaxed);
-    let partial = path.with_extension(format!("{}-{number}.partial", std::process::id()));
-    let write = || -> std::io::Result<()> {
-        let mut options = fs::OpenOptions::new();
-        options.write(true).create(true).truncate(true);
-        #[cfg(unix)]
-        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-        let mut file = options.open(&partial)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&partial, path)
-    };
-    let written = write();
-    if written.is_err() {
-        let _ = fs::remove_file(&partial);
-    }
-    written
+    durable::write(path, text).map_err(file_error(path))
 }
 
 pub(crate) fn file_error(path: &Path) -> impl FnOnce(std::io::Error) -> LinkError + use<> {
     let path = path.to_owned();
     move |source| LinkError::File { path, source }
-}
-
-/// Makes the names in a folder durable.
-pub(crate) fn sync_folder(folder: &Path) -> Result<(), LinkError> {
-    let sync = || fs::File::open(folder)?.sync_all();
-    sync().map_err(file_error(folder))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn concurrent_writers_succeed_and_leave_one_whole_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = &folder.path().join("pomona.json");
-        let texts = ["a", "bb", "ccc", "dddd"];
-        std::thread::scope(|scope| {
-            for text in texts {
-                scope.spawn(move || {
-                    for _ in 0..20 {
-                        write_whole(path, text).unwrap();
-                    }
-                });
-            }
-        });
-        assert!(texts.contains(&fs::read_to_string(path).unwrap().as_str()));
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
-    }
 }

@@ -6,9 +6,9 @@ use std::path::Path;
 
 use crate::authority::Authority;
 use crate::error::LinkError;
-use crate::files::{file_error, read_addresses, sync_folder, write_addresses, write_private};
+use crate::files::{file_error, read_addresses, write_addresses, write_private};
 use crate::identity::{Identity, Role};
-use pomona_common::{ClusterId, NodeId};
+use pomona_common::{ClusterId, NodeId, durable};
 
 #[derive(Clone)]
 pub struct Membership {
@@ -59,17 +59,13 @@ impl Membership {
             write_private(&partial.join(name), &text)?;
         }
         write_addresses(&partial.join("coordinators"), &self.coordinators)?;
-        sync_folder(&partial)?;
         // The old folder is renamed first, so that one of the two always exists.
         let old = folder.with_extension("old");
         let _ = fs::remove_dir_all(&old);
         if folder.exists() {
-            fs::rename(folder, &old).map_err(file_error(folder))?;
+            durable::rename_unsynced(folder, &old).map_err(file_error(folder))?;
         }
-        fs::rename(&partial, folder).map_err(file_error(folder))?;
-        if let Some(parent) = folder.parent() {
-            sync_folder(parent)?;
-        }
+        durable::rename(&partial, folder).map_err(file_error(folder))?;
         let _ = fs::remove_dir_all(&old);
         Ok(())
     }

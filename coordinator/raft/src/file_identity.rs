@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use pomona_common::durable;
 use serde::{Deserialize, Serialize};
 
 /// An empty file beside the log that is never written again. A copy over the folder keeps inodes, but changes its ctime.
@@ -22,7 +23,9 @@ impl FileIdentity {
     pub(crate) fn of(log: &Path) -> io::Result<Self> {
         let marker = log.with_file_name(MARKER_FILE);
         if !marker.exists() {
-            std::fs::File::create(&marker)?.sync_all()?;
+            // In place: a rename would change the time that the identity holds.
+            std::fs::File::create(&marker)?;
+            marker.ancestors().take(2).try_for_each(durable::sync)?;
         }
         let (log, marker) = (std::fs::metadata(log)?, std::fs::metadata(marker)?);
         let created = log

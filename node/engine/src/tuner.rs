@@ -17,9 +17,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mlx_rs::error::Exception;
-use pomona_common::ModelName;
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::machine::tuning::{TuningKey, TuningRecord, Verdict};
+use pomona_common::{ModelName, durable};
 use pomona_sched::{StallWatch, Tuning, TuningPace};
 
 use crate::backend::{Backend, head_widths};
@@ -219,9 +219,10 @@ impl Tuner {
         }
         let file = folder.join(format!("{}.json", record.key.shape));
         let partial = file.with_extension("partial");
+        // Between two steps there is no time for a sync. A damaged record is measured again.
         let written = fs::create_dir_all(folder)
             .and_then(|()| fs::write(&partial, serde_json::to_vec_pretty(record)?))
-            .and_then(|()| fs::rename(&partial, &file));
+            .and_then(|()| durable::rename_unsynced(&partial, &file));
         if let Err(error) = written {
             // A variant that crashes could not be remembered, and would end every engine.
             tracing::warn!(%error, file = %file.display(), "tuning is off: its record cannot be written");

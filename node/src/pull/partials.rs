@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use pomona_common::ModelName;
+use pomona_common::{ModelName, durable};
 
 use super::{PullError, io_error, is_safetensors, staging};
 use crate::store::{ORIGIN, name_of_partial, next_folder, partial_folder};
@@ -47,7 +47,7 @@ pub fn remove_partial_downloads(models: &Path, name: &ModelName) -> Result<Optio
 /// The folder cannot be renamed; nothing has changed then.
 pub fn remove_stored(models: &Path, name: &ModelName) -> Result<bool, PullError> {
     let (folder, removed) = (models.join(name.as_folder()), partial_folder(models, name));
-    match fs::rename(&folder, &removed) {
+    match durable::rename(&folder, &removed) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(false),
         renamed => renamed.map_err(io_error(&folder))?,
     }
@@ -68,7 +68,8 @@ pub fn withdraw_next_version(models: &Path, name: &ModelName) -> Result<(), Pull
     let origin = fs::read_to_string(next.join(ORIGIN)).unwrap_or_default();
     let listed = origin.lines().filter_map(|line| line.rsplit(' ').next());
     for file in listed.filter(|file| is_safetensors(file)) {
-        let _ = fs::create_dir_all(&partial).and_then(|()| fs::rename(next.join(file), partial.join(file)));
+        let _ = fs::create_dir_all(&partial)
+            .and_then(|()| durable::rename(&next.join(file), &partial.join(file)));
     }
     fs::remove_dir_all(&next).map_err(io_error(&next))
 }

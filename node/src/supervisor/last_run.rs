@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use pomona_common::ModelName;
+use pomona_common::{ModelName, durable};
 use pomona_probe::{KillCause, KillTally};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -62,7 +62,7 @@ impl LastRun {
                 }
                 None => {
                     // Searched for until reports have had their time, even over further starts.
-                    let _ = fs::rename(&path, &before);
+                    let _ = durable::rename(&path, &before);
                     Left::Unknown(last)
                 }
             },

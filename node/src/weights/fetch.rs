@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use pomona_common::ModelRecord;
 use pomona_common::protocol::weights::{Manifest, WeightsRequest};
+use pomona_common::{ModelRecord, durable};
 use pomona_link::{Endpoint, Identity, LinkError, Purpose, Session, TransferThrottle, any_port_toward};
 use tokio::task::JoinSet;
 
@@ -147,7 +147,6 @@ fn seed(folder: &Path, earlier: &Path, manifest: &Manifest) -> io::Result<()> {
 
 /// Verifies the whole model and moves it to its place.
 fn settle(job: &Job, models: &Path, folder: &Path, record: &ModelRecord) -> Result<(), FetchError> {
-    job.partial.sync()?;
     // Every chunk was checked against the manifest, so it is not computed again.
     let manifest = Some(job.partial.manifest());
     let name = record
@@ -158,10 +157,7 @@ fn settle(job: &Job, models: &Path, folder: &Path, record: &ModelRecord) -> Resu
         Ok(found) if found.record.digests == record.digests => {
             set_history(folder, found, record.created_s, Vec::new())?;
             let place = models.join(record.name.as_folder());
-            if place.exists() {
-                fs::remove_dir_all(&place)?;
-            }
-            Ok(fs::rename(folder, &place)?)
+            Ok(durable::replace_folder(folder, &place)?)
         }
         found => {
             fs::remove_dir_all(folder)?;

@@ -99,9 +99,4 @@ impl Partial {
             _ => Ok(false),
         }
     }
-
-    /// Everything is on disk after this.
-    pub(crate) fn sync(&self) -> io::Result<()> {
-        self.files.iter().try_for_each(File::sync_all)
-    }
 }

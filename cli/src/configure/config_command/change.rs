@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use pomona_cluster_config::edit::EditError;
 use pomona_cluster_config::{Config, ConfigError, Environment, HttpEndpoint, Setting, overriding_variable};
+use pomona_common::durable;
 use serde_json::{Value, json};
 
 use super::{Shell, show};
@@ -80,9 +81,7 @@ fn write(target: &Path, folder: &Path, text: &str) -> anyhow::Result<()> {
         draft.as_file().set_permissions(metadata.permissions())?;
     }
     draft.write_all(text.as_bytes())?;
-    draft.as_file().sync_all()?;
-    draft.persist(target).map_err(|error| error.error)?;
-    Ok(())
+    Ok(durable::publish(draft.path(), target)?)
 }
 
 /// Refuses a change that adds a problem under any set of variables, or mends none of a broken file.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use pomona_cluster_config::Config;
+use pomona_common::durable;
 use pomona_link::{Authority, JoinToken};
 
 use crate::client::admin::{self, own_node};
@@ -169,10 +170,12 @@ fn swap(state: &Path, staged: &Path, aside: &Path) -> io::Result<()> {
     create_private(&state.join("node"))?;
     let out = old.iter().map(|entry| (state.join(entry), aside.join(entry)));
     let moves = Vec::from_iter(out.chain(new.iter().map(|entry| (staged.join(entry), state.join(entry)))));
+    // No sync lies between the renames, so that a power cut hardly ever does.
+    durable::sync_tree(staged)?;
     for (done, (from, to)) in moves.iter().enumerate() {
-        if let Err(error) = fs::rename(from, to) {
+        if let Err(error) = durable::rename_unsynced(from, to) {
             for (from, to) in moves[..done].iter().rev() {
-                fs::rename(to, from)?;
+                durable::rename(to, from)?;
             }
             return Err(io::Error::other(format!(
                 "cannot move {}: {error}",
@@ -180,7 +183,13 @@ fn swap(state: &Path, staged: &Path, aside: &Path) -> io::Result<()> {
             )));
         }
     }
-    Ok(())
+    let folders = [
+        aside.join("node"),
+        aside.to_owned(),
+        state.join("node"),
+        state.to_owned(),
+    ];
+    folders.iter().try_for_each(|folder| durable::sync(folder))
 }
 
 /// Entries of a folder that may be missing, relative to `root`.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use pomona_common::protocol::blobs::StoredBlob;
-use pomona_common::{BlobDigest, BlobRef, limits};
+use pomona_common::{BlobDigest, BlobRef, durable, limits};
 
 use super::error::BlobError;
 use super::pins::{Pin, Pins};
@@ -140,10 +140,11 @@ impl BlobFolder {
         };
         {
             let mut entries = self.0.entries.lock();
-            fs::rename(file.path(), self.path_of(digest))?;
+            durable::rename_unsynced(file.path(), &self.path_of(digest))?;
             entries.insert(digest, entry);
         }
-        File::open(&self.0.path)?.sync_all()
+        // Outside the lock, which every read takes.
+        durable::sync(&self.0.path)
     }
 
     fn read_verified(&self, blob: BlobRef) -> io::Result<Option<File>> {

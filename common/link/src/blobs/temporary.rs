@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use pomona_common::{BlobDigest, BlobRef};
+use pomona_common::{BlobDigest, BlobRef, durable};
 use ring::digest::{Context, SHA256};
 
 pub(super) const EXTENSION: &str = "tmp";
@@ -61,7 +61,7 @@ impl TemporaryFile {
             DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
             let parents = folder.ancestors().skip(1).take(2);
             for parent in parents.filter(|parent| parent.is_dir()) {
-                File::open(parent)?.sync_all()?;
+                durable::sync(parent)?;
             }
         }
         let path = folder.join(format!("{:016x}.{EXTENSION}", random()?));
