@@ -116,7 +116,6 @@ pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
 /// # Errors
 /// It cannot be renamed.
 pub fn rename_unsynced(from: &Path, to: &Path) -> io::Result<()> {
-    #[allow(clippy::disallowed_methods, reason = "the one place that renames")]
     fs::rename(from, to)
 }
 

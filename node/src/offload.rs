@@ -10,7 +10,7 @@ use std::{fs, io};
 use parking_lot::Mutex;
 use pomona_cluster_config::Config;
 use pomona_common::machine::speed::ModelSpeed;
-use pomona_common::{MachineRole, ModelName, NodeId, Request};
+use pomona_common::{MachineRole, ModelName, NodeId, Request, durable};
 pub use pomona_node_decide::offload::UNMARKED_SLOTS;
 use pomona_node_decide::offload::{
     AnswerId, EntryId, LocalEngine, Location, Offloader, PowerReading, SpeedRules, TurnEstimate, is_unmarked,
@@ -93,7 +93,7 @@ fn write(folder: &Path, state: &OffloadState) -> io::Result<()> {
     let path = folder.join(STATE_FILE);
     let partial = path.with_extension("partial");
     fs::write(&partial, serde_json::to_vec(state)?)?;
-    fs::rename(partial, path)
+    durable::rename_unsynced(&partial, &path)
 }
 
 /// Clones share the state.
