@@ -47,6 +47,7 @@ mod router_slot;
 mod sent_state;
 mod sessions;
 mod shed_history;
+mod stopped_writing;
 mod telemetry;
 #[cfg(test)]
 mod test_port;
@@ -94,6 +95,8 @@ const USAGE_FOLDER: &str = "coordinator/usage";
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between warnings that a restored coordinator still waits for the others.
 const RESTORE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// Pause after the disk has refused the end of a catch-up.
+const CATCH_UP_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 pub use authority::{authority_folder, open_authority};
 pub use error::CoordinatorError;
@@ -125,11 +128,14 @@ async fn catch_up(replica: Replica, stop: CancellationToken) {
             );
         }
     };
+    let caught_up = async {
+        while let Err(error) = replica.catch_up().await {
+            tracing::error!(%error, "this coordinator cannot catch up, and does not vote: check its disk");
+            tokio::time::sleep(CATCH_UP_RETRY_DELAY).await;
+        }
+    };
     tokio::select! {
-        outcome = replica.catch_up() => match outcome {
-            Ok(()) => tracing::info!("this coordinator has caught up, and takes part again"),
-            Err(error) => tracing::error!(%error, "this coordinator cannot catch up, and does not vote: restart it"),
-        },
+        () = caught_up => tracing::info!("this coordinator has caught up, and takes part again"),
         () = waits => {}
         () = stop.cancelled() => {}
     }
@@ -252,6 +258,7 @@ impl Coordinator {
         if replica.is_catching_up() {
             tasks.spawn(catch_up(replica.clone(), stop.clone()));
         }
+        tasks.spawn(stopped_writing::run(replica.clone(), stop.clone()));
         tasks.spawn(epoch::begin(replica.clone(), stop.clone()));
         tasks.spawn(members::announce(
             replica.clone(),

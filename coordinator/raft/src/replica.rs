@@ -103,6 +103,8 @@ pub struct Replica {
     pub(crate) is_catching_up: watch::Sender<bool>,
     /// Whether Raft's core waits for a write that does not end.
     pub(crate) is_hung: Arc<AtomicBool>,
+    /// Why other coordinators have stopped writing, as of the last check.
+    pub(crate) stopped_peers: watch::Sender<BTreeMap<u64, String>>,
     /// Owns the task of heartbeats and elections.
     pub(crate) timers: Arc<Mutex<JoinSet<()>>>,
 }
@@ -153,6 +155,7 @@ impl Replica {
             instance: random_id()?,
             is_catching_up: watch::Sender::new(is_catching_up),
             is_hung: Arc::default(),
+            stopped_peers: watch::Sender::default(),
             timers: Arc::default(),
         };
         replica.start_timers().await;

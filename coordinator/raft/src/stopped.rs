@@ -85,8 +85,13 @@ impl Replica {
         Ok(())
     }
 
-    /// Asks the connected coordinators, and returns those that have stopped writing, with their reasons.
-    pub async fn find_stopped_peers(&self) -> BTreeMap<u64, String> {
+    /// Reason why another coordinator has stopped writing, as of the last [`Replica::check_peers`].
+    pub fn stopped_peer(&self, peer: u64) -> Option<String> {
+        self.stopped_peers.borrow().get(&peer).cloned()
+    }
+
+    /// Asks the connected coordinators whether they have stopped writing.
+    pub async fn check_peers(&self) {
         let mut peers = self.caller.peers();
         // A leader would check its quorum for each call, and one that sends heartbeats has not stopped.
         if self.hears_leader().await {
@@ -101,7 +106,7 @@ impl Replica {
                 stopped.insert(peer, why.to_owned());
             }
         }
-        stopped
+        self.stopped_peers.send_replace(stopped);
     }
 
     async fn hears_leader(&self) -> bool {
