@@ -1,5 +1,5 @@
 //! The vocabulary of Pomona: ids, units, limits, classes, knobs, reports, plans, messages and
-//! failures. No async, no clock, and no I/O outside [`durable`].
+//! failures. No async, no clock, and no I/O outside [`durable`] and [`lasting`].
 #![forbid(unsafe_code)]
 
 mod batch;
@@ -12,6 +12,7 @@ pub mod hex;
 pub mod histogram;
 mod host_port;
 pub mod id;
+pub mod lasting;
 pub mod limits;
 pub mod machine;
 pub mod model_versions;

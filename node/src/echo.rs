@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use pomona_common::lasting::EndOnPanic;
 use pomona_common::machine::report::{ClassReport, EngineBuild, EngineReport, LoadedModel};
 use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds};
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
@@ -46,6 +47,7 @@ pub fn run(step: Duration) -> Result<(), WireError> {
     let (sender, commands) = mpsc::sync_channel::<EngineCommand>(COMMAND_QUEUE_CAPACITY);
     // Ends with the node's end of the pipe.
     let reader = std::thread::spawn(move || {
+        let _lasting = EndOnPanic;
         let mut input = BufReader::new(io::stdin());
         while let Ok(Some(command)) = pomona_wire::read_from(&mut input) {
             if sender.send(command).is_err() {

@@ -207,13 +207,10 @@ impl Keys {
             {
                 let write = move || write_json(&path, &on_disk);
                 // Disks may be slow, and requests ask what is known.
-                match tokio::task::spawn_blocking(write).await {
-                    Ok(Ok(())) => {}
-                    Ok(Err(error)) => {
-                        tracing::error!(%error, "failed to save API keys: check the disk");
-                        self.kept().is_written = false;
-                    }
-                    Err(_) => return,
+                let written = tokio::task::spawn_blocking(write).await;
+                if let Err(error) = written.unwrap_or_else(|error| Err(error.into())) {
+                    tracing::error!(%error, "failed to save API keys: check the disk");
+                    self.kept().is_written = false;
                 }
             }
             if is_last {

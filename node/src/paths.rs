@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pomona_common::lasting::EndOnPanic;
 use pomona_link::{LinkError, Purpose};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -24,6 +25,7 @@ pub(crate) async fn watch(
     context: Arc<SessionContext>,
     stopped: CancellationToken,
 ) {
+    let _lasting = EndOnPanic;
     loop {
         tokio::select! {
             () = tokio::time::sleep(PATH_POLL_INTERVAL) => {}

@@ -10,6 +10,8 @@ use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use pomona_common::lasting::EndOnPanic;
+
 use crate::arguments::Command;
 
 /// Size above which the log is rotated. One earlier log is kept.
@@ -48,6 +50,7 @@ impl LogRotation {
         let (stop, stopped) = sync_channel(1);
         let thread = std::thread::Builder::new().name("log-rotation".into());
         let thread = thread.spawn(move || {
+            let _lasting = EndOnPanic;
             while stopped.recv_timeout(SIZE_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 rotate();
             }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use mdns_sd::{DaemonEvent, IfKind, Receiver, RecvTimeoutError, ServiceDaemon, ServiceEvent, ServiceInfo};
 use pomona_common::ClusterId;
+use pomona_common::lasting::EndOnPanic;
 
 use requery::Requery;
 pub use sighting::{PeerId, Sighting};
@@ -78,6 +79,7 @@ impl Discovery {
         let thread = std::thread::Builder::new()
             .name("discovery".into())
             .spawn(move || {
+                let _lasting = EndOnPanic;
                 let mut last = String::new();
                 while !stopped.load(Ordering::Relaxed) {
                     let why = match watch(cluster, own, &stopped, &is_lost, &mut found) {
@@ -102,7 +104,7 @@ impl Drop for Discovery {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // Fails only when the thread panicked, which is logged then.
+            // A panic of the thread has ended the process.
             let _ = thread.join();
         }
     }

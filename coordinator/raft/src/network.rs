@@ -12,6 +12,7 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use openraft::{EmptyNode, Entry, EntryPayload, LogId, RaftNetwork, RaftNetworkFactory, Vote};
+use pomona_common::lasting::EndOnPanic;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
@@ -117,11 +118,16 @@ impl Caller {
 
 pub(crate) struct Network {
     caller: Caller,
+    /// openraft's core owns this, and reports no panic in its metrics.
+    _lasting: EndOnPanic,
 }
 
 impl Network {
     pub(crate) fn new(caller: Caller) -> Self {
-        Self { caller }
+        Self {
+            caller,
+            _lasting: EndOnPanic,
+        }
     }
 }
 
@@ -130,6 +136,8 @@ pub(crate) struct Peer {
     id: u64,
     /// Never locked: the mutex only makes the future `Sync`.
     transfer: Mutex<Option<Transfer>>,
+    /// openraft would not restart a task of replication.
+    _lasting: EndOnPanic,
 }
 
 /// A call with entries. It outlives openraft's deadline, and the retry waits for its answer: large entries on a slow
@@ -158,6 +166,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             caller: self.caller.clone(),
             id,
             transfer: Mutex::new(None),
+            _lasting: EndOnPanic,
         }
     }
 }

@@ -8,6 +8,7 @@ use openraft::{
     EmptyNode, Entry, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
     StorageError, StorageIOError, StoredMembership,
 };
+use pomona_common::lasting::EndOnPanic;
 use pomona_decide::{ClusterState, Reply, apply_proposal};
 use pomona_wire::stored::Added;
 use redb::Database;
@@ -136,6 +137,8 @@ pub(crate) struct StateMachine {
     durable_index: watch::Sender<u64>,
     /// Only in memory: the applied state is durable, and openraft builds a snapshot at the start if it needs one.
     snapshot: Arc<Mutex<Option<EncodedSnapshot>>>,
+    /// openraft would go on without the task that applies entries.
+    _lasting: EndOnPanic,
 }
 
 impl StateMachine {
@@ -148,6 +151,7 @@ impl StateMachine {
             applied,
             published,
             snapshot: Arc::default(),
+            _lasting: EndOnPanic,
         };
         machine.publish();
         Ok(machine)

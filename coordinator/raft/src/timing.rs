@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use openraft::raft::AppendEntriesRequest;
 use openraft::{Config, Raft, ServerState, SnapshotPolicy, Vote};
+use pomona_common::lasting::EndOnPanic;
 use pomona_common::limits;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -118,6 +119,7 @@ pub(crate) async fn run(
     is_catching_up: watch::Receiver<bool>,
     is_hung: Arc<AtomicBool>,
 ) {
+    let _lasting = EndOnPanic;
     is_hung.store(false, Ordering::Relaxed);
     let started = Instant::now();
     let mut heartbeats = JoinSet::new();

@@ -10,6 +10,7 @@ use std::sync::mpsc;
 use anyhow::Context;
 use clap::{Parser, Subcommand};
 use mlx_rs::transforms::eval;
+use pomona_common::lasting::EndOnPanic;
 use pomona_common::machine::selftest::{DISABLE_VARIABLE, FORCE_VARIABLE, FastPath};
 use pomona_common::protocol::engine::{CANNOT_LOAD, EngineEvent};
 use pomona_engine::backend::Backend;
@@ -181,9 +182,13 @@ fn serve(backend: Backend) {
     let (command_sender, commands) = mpsc::sync_channel::<Input>(COMMAND_QUEUE_CAPACITY);
     let (event_sender, events) = mpsc::sync_channel::<EngineEvent>(EVENT_QUEUE_CAPACITY);
     // Ends with the node's end of the pipe; dropping the sender ends the worker.
-    let reader = std::thread::spawn(move || read_commands(BufReader::new(std::io::stdin()), &command_sender));
+    let reader = std::thread::spawn(move || {
+        let _lasting = EndOnPanic;
+        read_commands(BufReader::new(std::io::stdin()), &command_sender);
+    });
     // Ends when the worker drops its sender or the node its end of the pipe.
     let writer = std::thread::spawn(move || {
+        let _lasting = EndOnPanic;
         let mut output = BufWriter::new(std::io::stdout());
         for event in events {
             if pomona_wire::write_to(&mut output, &event).is_err() {

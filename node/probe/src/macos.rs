@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use pomona_common::lasting::EndOnPanic;
 use pomona_common::machine::conditions::{Conditions, Rail};
 use pomona_common::machine::report::Thermal;
 use pomona_common::unit::{Bytes, Percent, Reading, Watts};
@@ -174,7 +175,8 @@ impl Sensors {
     }
 }
 
-/// Ends when the probe is dropped, or at once on a machine without sensors.
+/// Ends when the probe is dropped, or at once on a machine without sensors. A panic leaves the process running, with
+/// its power unavailable: one on an unknown chip would recur at every start.
 fn sample_power(latest: &Weak<Mutex<Option<Power>>>) {
     let Ok(mut sampler) = macmon::Sampler::new() else {
         return;
@@ -214,6 +216,7 @@ fn sample_power(latest: &Weak<Mutex<Option<Power>>>) {
 
 /// Asks the system's own tools; ends when the probe is dropped.
 fn poll_tools(latest: &Weak<Mutex<(Instant, Conditions, RawValues)>>) {
+    let _lasting = EndOnPanic;
     while let Some(latest) = latest.upgrade() {
         let tools = ToolOutput {
             battery: output("/usr/bin/pmset", &["-g", "batt"]),

@@ -10,6 +10,7 @@ mod server;
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use pomona_common::lasting::EndOnPanic;
 use pomona_common::machine::report::ClassReport;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
@@ -83,6 +84,7 @@ pub async fn run(timeouts: ProgressTimeouts) -> Result<(), WireError> {
     let (sender, mut commands) = mpsc::channel::<EngineCommand>(QUEUE_CAPACITY);
     let mut readers = JoinSet::new();
     readers.spawn(async move {
+        let _lasting = EndOnPanic;
         let mut input = BufReader::new(tokio::io::stdin());
         while let Ok(Some(command)) = read_frame(&mut input).await {
             if sender.send(command).await.is_err() {
@@ -220,7 +222,10 @@ impl Adapter {
         match Server::new(adopted, Path::new(folder), self.timeouts) {
             Ok(server) => {
                 let monitor = server.monitor(model.clone(), self.updates.clone());
-                let monitor = self.tasks.spawn(monitor);
+                let monitor = self.tasks.spawn(async move {
+                    let _lasting = EndOnPanic;
+                    monitor.await;
+                });
                 self.servers.insert(model, server.with_monitor(monitor));
                 Ok(())
             }

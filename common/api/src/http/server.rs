@@ -18,6 +18,7 @@ use hyper::service::{Service, service_fn};
 use hyper::{Request, Response, StatusCode, Uri};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use pomona_common::lasting::EndOnPanic;
 use pomona_common::limits;
 use pomona_link::https::Tls;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -132,6 +133,7 @@ fn tidied(uri: &Uri) -> Option<Uri> {
 }
 
 async fn serve(listener: TcpListener, router: Router, tls: Option<Tls>, stopped: watch::Receiver<bool>) {
+    let _lasting = EndOnPanic;
     let permits = Arc::new(Semaphore::new(limits::HTTP_CONNECTIONS));
     let mut connections = JoinSet::new();
     let mut stop = stopped.clone();

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pomona_clocks::wall_ms;
+use pomona_common::lasting::EndOnPanic;
 use pomona_common::{
     Accounting, Class, ClassReason, CloudName, KeyId, ModelName, NodeId, RequestId, Reuse, Usage,
 };
@@ -123,6 +124,7 @@ impl UsageLog {
         let recent = Arc::new(Mutex::new(Recent::default()));
         let latest = recent.clone();
         let write = move || {
+            let _lasting = EndOnPanic;
             let (lost, losses) = counters;
             loop {
                 // A failure is retried in the next round, and reports read the counts from memory.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use pomona_common::lasting::EndOnPanic;
 use rcgen::KeyPair;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -94,7 +95,10 @@ impl Tls {
 
     fn with_task(acceptor: Arc<Acceptor>, upkeep: impl Future<Output = ()> + Send + 'static) -> Self {
         let mut task = JoinSet::new();
-        task.spawn(upkeep);
+        task.spawn(async move {
+            let _lasting = EndOnPanic;
+            upkeep.await;
+        });
         Self {
             acceptor,
             _task: Arc::new(task),

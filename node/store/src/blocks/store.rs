@@ -6,6 +6,7 @@ use std::time::Duration;
 use std::{fmt, io, thread};
 
 use parking_lot::{Condvar, Mutex};
+use pomona_common::lasting::EndOnPanic;
 use pomona_common::limits::KV_STORE_WAIT;
 use pomona_common::protocol::engine::DiskCacheSettings;
 
@@ -49,7 +50,10 @@ impl BlockStore {
             settings.secret,
         );
         let builder = thread::Builder::new().name("kv-blocks".to_owned());
-        builder.spawn(move || io_thread.run())?;
+        builder.spawn(move || {
+            let _lasting = EndOnPanic;
+            io_thread.run();
+        })?;
         let store = Self { shared };
         store.flush(KV_STORE_WAIT);
         Ok(store)
