@@ -5,4 +5,5 @@ pub(crate) mod process;
 pub(crate) mod runtime;
 pub(crate) mod service;
 pub(crate) mod settings;
+pub(crate) mod start;
 pub(crate) mod store_node;

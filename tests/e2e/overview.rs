@@ -94,11 +94,11 @@ fn overview_series_and_attention_follow_a_cluster() {
 
     laptop.stop();
     mini.stop();
-    eventually("the lost rack machine needs attention", SOON, || {
+    eventually("the stopped rack machine needs attention", SOON, || {
         let attention = get(&first, "attention");
         list(&attention["items"])
             .iter()
-            .any(|item| item["node"] == mini_id && item["remedy"] == "run `pomona doctor` there")
+            .any(|item| item["node"] == mini_id && item["severity"] == "bad")
     });
 
     second.stop();

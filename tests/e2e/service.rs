@@ -8,7 +8,7 @@ use pomona_tests::{Machine, SOON, eventually};
 use serde_json::Value;
 
 /// A program that writes its name and arguments to a record, then does this.
-fn stand_in(folder: &Path, name: &str, then: &str) {
+pub(crate) fn stand_in(folder: &Path, name: &str, then: &str) {
     let path = folder.join(name);
     let record = folder.join("record");
     let script = format!("#!/bin/sh\necho {name} \"$@\" >> {}\n{then}\n", record.display());

@@ -60,7 +60,10 @@ pub fn of_state(node: &NodeStatus) -> Option<Item> {
         NodeState::Stalled => {
             let stalled = node.stalled.as_ref().filter(|stalled| !stalled.is_moving())?;
             let problem = format!("{name}: {} been paused: {}", stalled.subject(), stalled.reason);
-            let remedy = format!("{}; `pomona node add` adds a machine for them", stalled.next);
+            let remedy = format!(
+                "{}; `pomona node add USER@HOST` adds a machine for them",
+                stalled.next
+            );
             Some(Item::new(Warn, problem, remedy))
         }
         _ => None,

@@ -143,7 +143,7 @@ fn states_of_nodes_come_with_their_remedies() {
     let expected = Item::new(
         Warn,
         "mini: 2 batch requests have been paused: it is hot",
-        "they wait; `pomona node add` adds a machine for them",
+        "they wait; `pomona node add USER@HOST` adds a machine for them",
     );
     assert_eq!(stalled("they wait"), [expected.on(MINI)]);
     assert_eq!(stalled("they go to other nodes now"), []);

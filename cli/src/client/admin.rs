@@ -14,6 +14,8 @@ use pomona_cluster_config::Config;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::host::start::Setup;
+
 /// When a call last found the peer frozen. The command's next calls then fail at once, so their waits do not add up.
 static FROZEN: Mutex<Option<(Instant, AdminError)>> = Mutex::new(None);
 /// Commands that poll try again after this time.
@@ -136,19 +138,24 @@ fn unresponsive(config: &Config) -> String {
     };
     format!(
         "this machine's {process} does not respond: its process is stopped (Ctrl-Z, SIGSTOP) or hung. \
-         Resume it with `fg` or `kill -CONT`, or restart it"
+         Resume it with `fg` or `kill -CONT`, or restart it: {}",
+        Setup::of(config).restart_commands()
     )
 }
 
 fn not_running(config: &Config) -> String {
     let state = config.state.display();
+    let setup = Setup::of(config);
+    let start = setup.start_command();
     if has_removed_coordinator(config) {
-        "this machine's coordinator was removed: `pomona down`, then `pomona up`, restarts it as a plain node"
-            .to_owned()
+        format!(
+            "this machine's coordinator was removed: {}",
+            setup.removed_coordinator_remedy()
+        )
     } else if has_coordinator(config) {
-        format!("this machine's coordinator does not run: `pomona up` starts it (its state is in {state})")
+        format!("this machine's coordinator does not run: `{start}` starts it (its state is in {state})")
     } else if is_member(config) {
-        "this machine's node does not run: `pomona node` starts it".to_owned()
+        format!("this machine's node does not run: `{start}` starts it")
     } else {
         format!(
             "this machine is in no cluster ({state}): `pomona join TOKEN` joins one, `pomona up` creates one"

@@ -17,6 +17,7 @@ use ureq::{Body, RequestBuilder};
 
 use crate::client::admin;
 use crate::host::settings::{Settings, running_config};
+use crate::host::start::Setup;
 
 /// In the environment and not among the settings, which services are installed with.
 const API_KEY_VARIABLE: &str = "POMONA_API_KEY";
@@ -31,8 +32,9 @@ pub(crate) struct Endpoint {
     agent: ureq::Agent,
     base: String,
     key: Option<String>,
-    /// The process that serves it, and the command that starts that.
-    server: (&'static str, &'static str),
+    /// The process that serves it.
+    server: &'static str,
+    setup: Setup,
 }
 
 /// The body of `/v1/ready`.
@@ -119,9 +121,10 @@ impl Endpoint {
             base: format!("http://{}/v1", keyless.unwrap_or_else(|| admin::endpoint(config))),
             key,
             server: match keyless.is_some() || admin::is_member(config) {
-                true => ("node", "pomona node"),
-                false => ("coordinator", "pomona up"),
+                true => "node",
+                false => "coordinator",
             },
+            setup: Setup::of(config),
         }
     }
 
@@ -135,7 +138,7 @@ impl Endpoint {
         }
         Self {
             base: format!("http://{}/v1", running_config(config, "node").own_node_http()),
-            server: ("node", "pomona node"),
+            server: "node",
             ..endpoint
         }
     }
@@ -150,7 +153,7 @@ impl Endpoint {
 
     /// Whether a node serves it, which knows only its own loaded models.
     pub(crate) fn is_node(&self) -> bool {
-        self.server.0 == "node"
+        self.server == "node"
     }
 
     /// Succeeds once a model answers.
@@ -234,7 +237,7 @@ impl Endpoint {
     }
 
     fn failure(&self, error: ureq::Error) -> anyhow::Error {
-        let (base, (server, start)) = (&self.base, self.server);
+        let (base, server, start) = (&self.base, self.server, self.setup.start_command());
         match error {
             ureq::Error::Timeout(_) => anyhow!(
                 "this machine's {server} does not answer at {base}: it is frozen or overloaded. See `pomona logs`, or restart it"

@@ -64,7 +64,7 @@ pub(crate) fn run(config: &Config, options: &Logs) -> anyhow::Result<()> {
     let mut traces = Vec::from_iter(parts.into_iter().map(|part| Traces::of(config, part)));
     traces.sort_by_key(|traces| traces.running.is_none());
     let source = traces.into_iter().find_map(Traces::source).context(
-        "there is no log: Pomona is not running here, and no service is installed; start it with `pomona up` or `pomona node`",
+        "there is no log: Pomona is not running here, and no service is installed; start it with `pomona up`",
     )?;
     let mut reader = reader(&source, options).context(
         "Pomona runs in the foreground, so its log is in the terminal that started it. To keep a log, add `2>> FILE` to \

@@ -99,7 +99,7 @@ fn listed(status: &Status, power: Option<&History>) -> String {
 fn explanation(node: &NodeStatus) -> Option<String> {
     match node.state() {
         NodeState::Stalled => node.stalled_line(),
-        state if state.is_routine() => None,
+        state if state.is_routine() && !node.stopped => None,
         _ => Some(format!("{}: {}", node.name, node.state_reason())),
     }
 }
@@ -140,7 +140,7 @@ fn row(node: &NodeStatus) -> [String; COLUMNS.len()] {
         node.id.to_string().chars().take(8).collect(),
         node.name.clone(),
         node.role.to_string(),
-        node.state().to_string(),
+        node.state_name(),
         age(node.report_age_ms),
         or_dash(node.engine().map(|engine| &engine.build.backend)),
         format!("{running}/{waiting}"),

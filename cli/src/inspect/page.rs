@@ -7,6 +7,7 @@ use pomona_cluster_config::Config;
 
 use crate::client::admin;
 use crate::host::settings::{Settings, running_config};
+use crate::host::start::start_command;
 use crate::terminal::tables;
 
 pub(crate) fn open(config: &Config, only_print: bool, json: bool) -> anyhow::Result<()> {
@@ -17,7 +18,8 @@ pub(crate) fn open(config: &Config, only_print: bool, json: bool) -> anyhow::Res
         running_config(config, "node").own_node_http()
     } else {
         anyhow::bail!(
-            "Pomona does not run on this machine: start `pomona up`, or `pomona node` if it has joined a cluster"
+            "Pomona does not run on this machine: `{}` starts it",
+            start_command(config)
         );
     };
     let secret = pomona_api::invite_operator(&config.state, &admin::user(config))

@@ -2,6 +2,8 @@
 
 mod view;
 
+use pomona_admin::attention::machines::of_state;
+use pomona_admin::node_state::NodeState;
 use pomona_admin::status::{ModelStatus, NodeStatus, RaftStatus, Status};
 use pomona_cluster_config::Config;
 use pomona_common::{ModelName, NodeId};
@@ -9,6 +11,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::client::admin;
+use crate::host::start::Setup;
 use crate::inspect::{urls, voters};
 use crate::terminal::format::{gib, or_dash};
 use crate::terminal::tables;
@@ -32,6 +35,12 @@ pub(crate) fn show(config: &Config, json: bool) -> anyhow::Result<()> {
         None => (summary(&view.status, &url), Some(&view.status)),
     };
     tables::say(&lines.join("\n"));
+    if admin::has_removed_coordinator(config) {
+        let remedy = Setup::of(config).removed_coordinator_remedy();
+        tables::say(&format!(
+            "warning: this machine's coordinator was removed: {remedy}"
+        ));
+    }
     tables::say(&urls::endpoint_lines(config, of_cluster));
     Ok(())
 }
@@ -51,7 +60,7 @@ fn node_line(node: &NodeStatus) -> String {
     format!(
         "node      {} is {}: {}",
         node.name,
-        node.state(),
+        node.state_name(),
         node.state_reason()
     )
 }
@@ -83,6 +92,10 @@ fn summary(status: &Status, url: &str) -> Vec<String> {
         loaded,
         format!("ready     {}", readiness(status, url)),
     ]);
+    // `alerts` has the stalled ones.
+    let is_troubled =
+        |node: &&NodeStatus| node.stopped || (of_state(node).is_some() && node.state() != NodeState::Stalled);
+    lines.extend(status.nodes.iter().filter(is_troubled).map(node_line));
     lines.extend(alerts(status));
     lines.extend(voters::warnings(&status.coordinators));
     lines
@@ -111,7 +124,7 @@ fn readiness(status: &Status, url: &str) -> String {
     if status.not_ready.is_empty() {
         format!("yes: {url}")
     } else if status.is_fresh() {
-        format!("no model yet: `pomona model pull` adds one, then {url} answers")
+        format!("no model yet: `pomona model pull OWNER/MODEL` adds one, then {url} answers")
     } else {
         format!("no: {}", status.not_ready.join("\n              "))
     }
@@ -287,7 +300,7 @@ mod tests {
             not_ready: vec!["no model is loaded yet".into()],
             ..Status::default()
         };
-        assert!(readiness(&status, "URL").starts_with("no model yet: `pomona model pull`"));
+        assert!(readiness(&status, "URL").starts_with("no model yet: `pomona model pull "));
         status.models.push(model("coder", 1, 8192));
         assert_eq!(readiness(&status, "URL"), "no: no model is loaded yet");
         status.not_ready.clear();

@@ -5,6 +5,7 @@ use pomona_cluster_config::Config;
 
 use crate::client::admin;
 use crate::host::settings::{Settings, running_config};
+use crate::host::start::start_command;
 
 /// The lines `This Mac: …` and `The team: …`. Works in any process on this state folder.
 pub(crate) fn endpoints(config: &Config) -> String {
@@ -14,7 +15,7 @@ pub(crate) fn endpoints(config: &Config) -> String {
 /// As [`endpoints`], with a status that is at hand; `None` if no coordinator responds.
 pub(crate) fn endpoint_lines(config: &Config, status: Option<&Status>) -> String {
     let team = team_line(status, admin::has_coordinator(config));
-    format!("{}\n{team}", this_mac_line(node_url(config).as_deref()))
+    format!("{}\n{team}", this_mac_line(config))
 }
 
 /// Base URL of this machine's node; `None` on a machine that runs only a coordinator.
@@ -30,10 +31,10 @@ pub(crate) fn node_origin(config: &Config) -> String {
     format!("{}://{address}", config.scheme(address))
 }
 
-fn this_mac_line(url: Option<&str>) -> String {
-    match url {
+fn this_mac_line(config: &Config) -> String {
+    match node_url(config) {
         Some(url) => format!("This Mac: {url} (for editors and agents: their requests run here first)"),
-        None => "This Mac: runs no node; `pomona node` starts one".to_owned(),
+        None => format!("This Mac: runs no node; `{}` starts one", start_command(config)),
     }
 }
 

@@ -59,7 +59,7 @@ pub(crate) fn run(config: &Config, json: bool) -> anyhow::Result<()> {
     let id = id.context("this machine has no node: `pomona nodes` lists the machines that do the work")?;
     let node = status
         .node(id)
-        .context("this machine's node has not registered with the cluster yet: start it with `pomona up`")?;
+        .context("this machine's node is not registered with the cluster: run `pomona doctor`")?;
     let now_s = pomona_clocks::wall_s();
     let answered = answered_elsewhere(&folder.join("usage"), id, now_s.saturating_sub(RECENT_S))?;
     // A node that was killed leaves its last state behind.
@@ -237,9 +237,7 @@ fn unmarked_line(node: &NodeStatus, unmarked: Unmarked) -> Option<String> {
 fn advice(status: &Status, node: &NodeStatus, unmarked: Option<Unmarked>) -> Vec<String> {
     let mut advice = Vec::new();
     if !node.connected {
-        advice.push(
-            "start it with `pomona up`; if it is running, `pomona doctor` checks its connection.".to_owned(),
-        );
+        advice.push("`pomona doctor` says whether it runs, and how to start or connect it.".to_owned());
     }
     match unmarked.filter(|unmarked| unmarked.running_here > 0) {
         Some(unmarked) if !unmarked.offload && is_stressed_laptop(node) => advice.push(

@@ -160,7 +160,7 @@ fn explain_empty_nodes(nodes: &mut [NodeStatus], state: &ClusterState, sessions:
     let verdicts = BTreeMap::from_iter(explanation.into_iter().flat_map(|explanation| explanation.nodes));
     for node in nodes.iter_mut().filter(|node| is_empty(node)) {
         node.state_reason = Some(match (model, verdicts.get(&node.id)) {
-            (None, _) => "the cluster has no model yet: `pomona model pull` adds one".to_owned(),
+            (None, _) => "the cluster has no model yet: `pomona model pull OWNER/MODEL` adds one".to_owned(),
             (Some(model), Some(Verdict::Cannot(why))) => {
                 format!("{model} is not placed on it: {why} (`pomona plan explain {model}`)")
             }

@@ -42,7 +42,7 @@ impl Endpoint {
         };
         let mut endpoint = Self::new(config);
         endpoint.base = format!("http://{address}/v1");
-        endpoint.server = (part, "pomona up");
+        endpoint.server = part;
         (endpoint, address)
     }
 

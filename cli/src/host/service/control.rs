@@ -75,6 +75,14 @@ pub(crate) fn start(part: &str) -> anyhow::Result<()> {
     run(&owned(&["systemctl", "restart", &unit]), false)
 }
 
+/// What a user types to start a service whose process has ended.
+pub(crate) fn start_command(part: &str) -> String {
+    match IS_MAC {
+        true => format!("sudo launchctl kickstart {}", target(part)),
+        false => format!("sudo systemctl start {}", systemd::unit(part)),
+    }
+}
+
 pub(crate) fn remove(part: &str) -> anyhow::Result<()> {
     match IS_MAC {
         true => stop(part)?,
