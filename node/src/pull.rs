@@ -2,14 +2,17 @@
 //! folder, a GGUF file or a wheel, whatever it is called, also those of Ollama and LM Studio.
 //! A model is put together beside its place and moved there when every check has passed.
 
+mod adapter;
 mod agent;
 mod checksum;
 mod download;
 mod gguf_choice;
 mod hub;
+mod json;
 mod local;
 mod mtp_head;
 mod partials;
+mod proxies;
 mod retry;
 mod search;
 mod source;
@@ -47,10 +50,12 @@ use crate::store::{next_folder, record, unpack_folder};
 /// Why a model is not pulled.
 #[derive(Debug, thiserror::Error)]
 pub enum PullError {
-    #[error(
-        "cannot reach {server} ({problem}): check the network and HF_ENDPOINT or PIP_INDEX_URL, and pull again"
-    )]
-    Unreachable { server: String, problem: String },
+    #[error("cannot reach {server} ({problem}): {advice}, and pull again")]
+    Unreachable {
+        server: String,
+        problem: String,
+        advice: &'static str,
+    },
     /// What has arrived stays on the disk.
     #[error(
         "the download of {url} was interrupted ({problem}): check the network, and pull again to resume it"
@@ -242,7 +247,12 @@ impl Puller {
             .filter_map(|entry| entry.file_name().into_string().ok());
         let subfiles = ENCODER_SUBFILES.map(|(file, _)| file.to_owned());
         let subfiles = subfiles.into_iter().filter(|file| folder.join(file).exists());
-        let mut files: Vec<String> = names.chain(subfiles).filter(|name| wanted(name)).collect();
+        let is_leftover =
+            |name: &str| is_safetensors(name) && !model.files.iter().any(|file| file.path.ends_with(name));
+        let mut files: Vec<String> = names
+            .chain(subfiles)
+            .filter(|name| wanted(name) && !is_leftover(name))
+            .collect();
         files.extend(tower::published(|path| folder.join(path).is_file()).map(str::to_owned));
         let named = files.iter().map(|file| (folder.join(file), stored_name(file)));
         let head = mtp_head::in_folder(folder, &model).map(|file| (file, mtp::FILE));

@@ -102,7 +102,7 @@ fn hits(hub: Arc<Hub>, words: String, purpose: Option<Purpose>) -> Result<Vec<Hi
 /// The error without its advice, which is about pulls.
 fn problem(error: PullError) -> String {
     format::printable(&match error {
-        PullError::Unreachable { server, problem } => format!("{server}: {problem}"),
+        PullError::Unreachable { server, problem, .. } => format!("{server}: {problem}"),
         PullError::Interrupted { problem, .. } => problem,
         other => other.to_string(),
     })

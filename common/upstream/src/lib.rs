@@ -19,6 +19,6 @@ pub use client::answer::CompletionStream;
 pub use client::{Client, Settings, Turn};
 pub use error::{Phase, UpstreamError};
 pub use events::{Events, Piece};
-pub use proxy::Proxy;
+pub use proxy::{Proxy, bypasses_proxy};
 pub use rate::Rate;
 pub use timeouts::Timeouts;

@@ -30,23 +30,47 @@ impl Proxy {
     /// Loopback is never proxied, nor plain HTTP, whose keys and prompts a proxy could read. An unusable proxy is an
     /// error: the operator does not want direct connections.
     pub(crate) fn select(&self, address: &ServerAddress, origin: &Uri) -> Result<Option<Intercept>, String> {
-        if self.url.is_empty() || !address.tls || is_loopback(&address.host) {
+        let is_direct = !address.tls || is_loopback(&address.host) || bypasses_proxy(&self.no_proxy, origin);
+        if self.url.is_empty() || is_direct {
             return Ok(None);
         }
-        let intercept = |url: &str, no_proxy: &str| {
-            let matcher = Matcher::builder().https(url).no(no_proxy).build();
-            matcher.intercept(origin)
-        };
-        // The matcher does not tell an excluded host from an invalid URL, and applies `*` to names only.
-        let is_excluded = self.no_proxy.trim() == "*" || intercept("http://proxy", &self.no_proxy).is_none();
-        match intercept(self.url.trim(), "") {
-            _ if is_excluded => Ok(None),
+        let matcher = Matcher::builder().https(self.url.trim()).build();
+        match matcher.intercept(origin) {
             Some(proxy) if proxy.uri().scheme_str() == Some("http") => Ok(Some(proxy)),
             _ => Err(
                 "HTTPS_PROXY must be http://[USER:PASSWORD@]HOST:PORT; to bypass it, list this host in NO_PROXY".to_owned(),
             ),
         }
     }
+}
+
+/// Whether a value of `NO_PROXY` lists a server: as a domain, an address or a network, perhaps with a port, or as a
+/// pattern such as `*.office.test` or `10.*`. Clouds and pulls both ask here.
+pub fn bypasses_proxy(no_proxy: &str, server: &Uri) -> bool {
+    let host = server.host().unwrap_or_default().to_ascii_lowercase();
+    let usual_port = if server.scheme_str() == Some("https") {
+        443
+    } else {
+        80
+    };
+    let port = format!(":{}", server.port_u16().unwrap_or(usual_port));
+    no_proxy.to_ascii_lowercase().split(',').any(|entry| {
+        let entry = entry.trim();
+        // The end of a bare IPv6 address is no port.
+        let without_port = entry
+            .strip_suffix(&port)
+            .filter(|_| entry.parse::<IpAddr>().is_err());
+        let entry = without_port.unwrap_or(entry);
+        match (entry.strip_prefix('*'), entry.strip_suffix('*')) {
+            (Some(end), _) => host.ends_with(end),
+            (_, Some(start)) => host.starts_with(start),
+            _ if entry.ends_with('.') => host.starts_with(entry),
+            _ => {
+                let matcher = Matcher::builder().all("http://proxy").no(entry).build();
+                entry == host || matcher.intercept(server).is_none()
+            }
+        }
+    })
 }
 
 fn is_loopback(host: &str) -> bool {
@@ -96,6 +120,31 @@ mod tests {
                 Ok(expected),
                 "{host}"
             );
+        }
+    }
+
+    #[test]
+    fn no_proxy_has_domains_networks_ports_and_patterns() {
+        for (no_proxy, listed, other) in [
+            ("Office.test", "models.office.test", "backoffice.test"),
+            ("a.test, .office.test,", "office.test", "hub.test"),
+            ("*.office.test", "MODELS.office.test", "backoffice.test"),
+            ("192.0.2.0/25", "192.0.2.7", "192.0.2.200"),
+            ("192.0.2.*", "192.0.2.7", "192.0.20.7"),
+            ("192.0.2.", "192.0.2.7", "192.0.20.7"),
+            ("office.test:443", "models.office.test", "office.test:8443"),
+            ("2001:db8::/32", "[2001:db8::1]", "[2001:db9::1]"),
+            ("2001:db8::1:443", "[2001:db8::1:443]", "[2001:db8::1]"),
+            ("[2001:db8::1]", "[2001:db8::1]", "[2001:db8::2]"),
+        ] {
+            let bypasses = |no_proxy: &str, host: &str| {
+                bypasses_proxy(no_proxy, &format!("https://{host}/a").parse().unwrap())
+            };
+            assert!(
+                bypasses(no_proxy, listed) && !bypasses(no_proxy, other),
+                "{no_proxy}"
+            );
+            assert!(bypasses("a.test,*", other) && !bypasses("", other), "{other}");
         }
     }
 

@@ -1,64 +1,204 @@
-//! The HTTP client of downloads: its proxy, trusted authorities and timeouts.
+//! The HTTP client of downloads: its routes, redirects, trusted authorities and timeouts.
 
-use std::ffi::OsString;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::sync::Once;
 use std::time::Duration;
 
-use ureq::config::RedirectAuthHeaders;
+use ureq::Body;
+use ureq::http::{Response, Uri};
 use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
-use ureq::{Proxy, ProxyProtocol};
 use webpki_root_certs::TLS_SERVER_ROOT_CERTS;
 
-pub(super) fn agent() -> ureq::Agent {
-    let patience = Some(Duration::from_secs(30));
-    let roots = trusted_roots(std::env::var_os("SSL_CERT_FILE"));
-    ureq::Agent::config_builder()
-        .tls_config(TlsConfig::builder().root_certs(roots).build())
-        .proxy(proxy(&|name| std::env::var(name).ok()).or_else(Proxy::try_from_env))
-        .timeout_connect(patience)
-        .timeout_recv_response(patience)
-        .timeout_per_read(patience)
-        .http_status_as_error(false)
-        // The hub redirects renamed models on its own host, and files to others, which are not to have the token.
-        .redirect_auth_headers(RedirectAuthHeaders::SameHost)
-        .user_agent(concat!("pomona/", env!("CARGO_PKG_VERSION")))
-        .build()
-        .into()
+use super::proxies::{NamedProxy, Proxies};
+
+const TIMEOUT: Option<Duration> = Some(Duration::from_secs(30));
+const MAX_REDIRECTS: usize = 10;
+pub(super) const CHECK_NETWORK: &str = "check the network and HF_ENDPOINT or PIP_INDEX_URL";
+
+/// A request that got no response.
+#[derive(Debug)]
+pub(super) struct Failure {
+    pub(super) problem: String,
+    pub(super) advice: &'static str,
+    pub(super) kind: FailureKind,
 }
 
-/// The proxy of `HTTPS_PROXY`. ureq prefers `ALL_PROXY`, which often names a SOCKS proxy that it cannot use.
-fn proxy(variable: &dyn Fn(&str) -> Option<String>) -> Option<Proxy> {
-    let first = |names: [&str; 2]| {
-        names
-            .into_iter()
-            .filter_map(variable)
-            .find(|value| !value.is_empty())
-    };
-    let named = Proxy::new(&first(["HTTPS_PROXY", "https_proxy"])?).ok()?;
-    if !matches!(named.protocol(), ProxyProtocol::Http | ProxyProtocol::Https) {
-        return None;
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum FailureKind {
+    Timeout,
+    /// Only another setting helps.
+    Lasting,
+    Other,
+}
+
+impl Failure {
+    fn of(error: &ureq::Error, route: Option<&NamedProxy>) -> Self {
+        let (problem, advice) = match route {
+            None => (error.to_string(), CHECK_NETWORK),
+            Some(named) if named.is_socks() => (
+                format!("{error}, without {named}"),
+                "SOCKS is not supported, so name an HTTP proxy there",
+            ),
+            Some(named) => (
+                format!("{error}, through {named}"),
+                "check that proxy or list the host in NO_PROXY",
+            ),
+        };
+        // rustls's error arrives wrapped in several ways.
+        let (advice, kind) = match error {
+            _ if problem.contains("UnknownIssuer") => (
+                "set SSL_CERT_FILE to the CA certificate of that server or of your network's proxy",
+                FailureKind::Lasting,
+            ),
+            ureq::Error::Timeout(_) => (advice, FailureKind::Timeout),
+            _ => (advice, FailureKind::Other),
+        };
+        Self {
+            problem,
+            advice,
+            kind,
+        }
     }
-    let mut proxy = Proxy::builder(named.protocol())
-        .host(named.host())
-        .port(named.port());
-    if let Some(username) = named.username() {
-        proxy = proxy.username(username);
+}
+
+pub(super) struct Agent {
+    proxies: Proxies,
+    tls: TlsConfig,
+    /// One pool of connections for each proxy's variable, and one without a proxy.
+    pools: RefCell<BTreeMap<Option<&'static str>, ureq::Agent>>,
+    /// Servers that answered only by their last route, which spares each later request a timeout.
+    detoured: RefCell<BTreeSet<String>>,
+}
+
+impl Agent {
+    pub(super) fn new(variable: &dyn Fn(&str) -> Option<String>) -> Self {
+        static WARNING: Once = Once::new();
+        let proxies = Proxies::from_environment(variable);
+        if let Some(name) = proxies.invalid.first() {
+            WARNING.call_once(|| tracing::warn!("{name} is not the URL of a proxy, and is ignored"));
+        }
+        let roots = trusted_roots(variable("SSL_CERT_FILE").as_deref());
+        Self {
+            proxies,
+            tls: TlsConfig::builder().root_certs(roots).build(),
+            pools: RefCell::default(),
+            detoured: RefCell::default(),
+        }
     }
-    if let Some(password) = named.password() {
-        proxy = proxy.password(password);
+
+    /// Follows redirects itself, because each host has its own route.
+    pub(super) fn get(
+        &self,
+        url: &str,
+        mut token: Option<&str>,
+        headers: &[(&str, &str)],
+    ) -> Result<Response<Body>, Failure> {
+        let invalid = || Failure::of(&ureq::Error::BadUri("not an HTTP address".to_owned()), None);
+        let mut uri: Uri = url.parse().map_err(|_| invalid())?;
+        for _ in 0..=MAX_REDIRECTS {
+            let response = self.get_by_any_route(&uri, token, headers)?;
+            let location = response.headers().get("location");
+            let Some(location) = location.filter(|_| response.status().is_redirection()) else {
+                return Ok(response);
+            };
+            let location = String::from_utf8_lossy(location.as_bytes());
+            let next = redirected(&uri, &location).ok_or_else(invalid)?;
+            // The hub redirects renamed models on its own host, and files to others, which are not to have the token.
+            let is_as_secure = next.scheme() == uri.scheme() || next.scheme_str() == Some("https");
+            token = token.filter(|_| next.host() == uri.host() && is_as_secure);
+            uri = next;
+        }
+        Err(Failure::of(&ureq::Error::TooManyRedirects, None))
     }
-    for host in first(["NO_PROXY", "no_proxy"]).unwrap_or_default().split(',') {
-        proxy = proxy.no_proxy(host.trim());
+
+    fn get_by_any_route(
+        &self,
+        uri: &Uri,
+        token: Option<&str>,
+        headers: &[(&str, &str)],
+    ) -> Result<Response<Body>, Failure> {
+        let send = |route: Option<&NamedProxy>| {
+            let mut request = self.pool(route)?.get(uri);
+            if let Some(token) = token {
+                request = request.header("authorization", format!("Bearer {token}"));
+            }
+            for (name, value) in headers {
+                request = request.header(*name, *value);
+            }
+            request.call().map_err(|error| Failure::of(&error, route))
+        };
+        let (first, fallback) = self.proxies.routes(uri);
+        let Some(fallback) = fallback else {
+            return send(first);
+        };
+        let server = uri.authority().map(ToString::to_string).unwrap_or_default();
+        if self.detoured.borrow().contains(&server) {
+            return send(Some(fallback)).inspect_err(|_| _ = self.detoured.borrow_mut().remove(&server));
+        }
+        send(first).or_else(|failure| {
+            let response = send(Some(fallback)).map_err(|second| Failure {
+                problem: format!("{}; {}", failure.problem, second.problem),
+                ..failure
+            })?;
+            self.detoured.borrow_mut().insert(server);
+            Ok(response)
+        })
     }
-    proxy.build().ok()
+
+    fn pool(&self, route: Option<&NamedProxy>) -> Result<ureq::Agent, Failure> {
+        static WARNING: Once = Once::new();
+        let route = match route {
+            // Releases passed by these, and pulls worked.
+            Some(named) if named.is_socks() && named.proxy.resolve_target() => {
+                WARNING.call_once(|| tracing::warn!("SOCKS is not supported: connecting without {named}"));
+                None
+            }
+            Some(named) if named.is_socks() => {
+                return Err(Failure {
+                    problem: format!("{named} speaks SOCKS, which is not supported"),
+                    advice: "name an HTTP proxy there or list the host in NO_PROXY",
+                    kind: FailureKind::Lasting,
+                });
+            }
+            route => route,
+        };
+        let build = || {
+            let config = ureq::Agent::config_builder()
+                .tls_config(self.tls.clone())
+                .proxy(route.map(|named| named.proxy.clone()))
+                .timeout_connect(TIMEOUT)
+                .timeout_recv_response(TIMEOUT)
+                .timeout_per_read(TIMEOUT)
+                .http_status_as_error(false)
+                .max_redirects(0)
+                .user_agent(concat!("pomona/", env!("CARGO_PKG_VERSION")));
+            config.build().into()
+        };
+        let mut pools = self.pools.borrow_mut();
+        Ok(pools
+            .entry(route.map(|named| named.variable))
+            .or_insert_with(build)
+            .clone())
+    }
+}
+
+/// Resolves a `Location`. An absolute one stays as it is written, since it may be signed.
+fn redirected(from: &Uri, location: &str) -> Option<Uri> {
+    let absolute = location.parse::<Uri>().ok().filter(|uri| uri.scheme().is_some());
+    absolute.or_else(|| {
+        let joined = url::Url::parse(&from.to_string()).ok()?.join(location).ok()?;
+        joined.as_str().parse().ok()
+    })
 }
 
 /// Mozilla's authorities, and those in the file that networks with a TLS proxy set.
-fn trusted_roots(file: Option<OsString>) -> RootCerts {
+fn trusted_roots(file: Option<&str>) -> RootCerts {
     let Some(path) = file else {
         return RootCerts::WebPki;
     };
-    let pem = fs::read(&path).unwrap_or_default();
+    let pem = fs::read(path).unwrap_or_default();
     let mut roots = Vec::new();
     for item in parse_pem(&pem).map_while(Result::ok) {
         if let PemItem::Certificate(certificate) = item {
@@ -77,41 +217,4 @@ fn trusted_roots(file: Option<OsString>) -> RootCerts {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn https_proxy_wins_over_a_socks_proxy_for_all() {
-        let proxy = proxy(&|name| match name {
-            "ALL_PROXY" => Some("socks5://127.0.0.1:1080".to_owned()),
-            "https_proxy" => Some("http://me:p%40ss@127.0.0.1:3128".to_owned()),
-            "NO_PROXY" => Some("localhost, .example".to_owned()),
-            _ => None,
-        })
-        .unwrap();
-        assert_eq!((proxy.port(), proxy.password()), (3128, Some("p@ss")));
-        assert!(proxy.is_no_proxy(&"https://hub.example".parse().unwrap()));
-        assert!(!proxy.is_no_proxy(&"https://hub.test".parse().unwrap()));
-    }
-
-    #[test]
-    fn private_ca_is_trusted_alongside_public_roots() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        fs::write(
-            &file,
-            "-----BEGIN CERTIFICATE-----\ncHJpdmF0ZSBwcm94eSBD\n-----END CERTIFICATE-----\n",
-        )
-        .unwrap();
-        let RootCerts::Specific(roots) = trusted_roots(Some(file.path().into())) else {
-            panic!("the file was ignored");
-        };
-        for name in ["private proxy", "Amazon Root CA 1", "ISRG Root X1"] {
-            assert!(
-                roots
-                    .iter()
-                    .any(|root| String::from_utf8_lossy(root.der()).contains(name)),
-                "{name}"
-            );
-        }
-    }
-}
+mod tests;

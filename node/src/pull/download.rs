@@ -2,6 +2,7 @@
 //! pieces belong together.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
 use std::io::{Read, Write};
 use std::ops::Range;
@@ -12,9 +13,10 @@ use tokio_util::sync::CancellationToken;
 use ureq::Body;
 use ureq::http::Response;
 
+use super::agent::{Agent, CHECK_NETWORK, FailureKind};
 use super::checksum::Checksum;
 use super::retry::{Backoff, Retries, requested_delay};
-use super::{Progress, PullError, agent, io_error, without_secrets};
+use super::{Progress, PullError, io_error, without_secrets};
 
 /// Time after which a wait between attempts notices a cancellation.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -36,7 +38,7 @@ pub(super) struct RemoteFile {
 
 /// A client of one server.
 pub(super) struct Downloads {
-    agent: ureq::Agent,
+    agent: Agent,
     token: Option<String>,
     /// Advice for a file that is refused.
     refused: &'static str,
@@ -50,6 +52,8 @@ pub(super) struct Downloads {
 enum AttemptError {
     Transient {
         problem: String,
+        /// For a server that never answered.
+        advice: &'static str,
         requested_delay: Option<Duration>,
         /// The file is longer than ever before.
         has_advanced: bool,
@@ -58,8 +62,13 @@ enum AttemptError {
 }
 
 fn transient(problem: impl ToString) -> AttemptError {
+    transient_with(problem.to_string(), CHECK_NETWORK)
+}
+
+fn transient_with(problem: String, advice: &'static str) -> AttemptError {
     AttemptError::Transient {
-        problem: problem.to_string(),
+        problem,
+        advice,
         requested_delay: None,
         has_advanced: false,
     }
@@ -76,7 +85,7 @@ pub(super) fn header<'a, T>(response: &'a Response<T>, name: &str) -> Option<&'a
 impl Downloads {
     pub(super) fn new(token: Option<String>, refused: &'static str, retries: Retries) -> Self {
         Self {
-            agent: agent::agent(),
+            agent: Agent::new(&|name| std::env::var(name).ok()),
             token,
             refused,
             retries,
@@ -131,6 +140,29 @@ impl Downloads {
             .filter(|_| response.status() == 200)
     }
 
+    /// The tensors' names in a safetensors file; `None` if it has no header.
+    pub(super) fn tensor_names(&self, url: &str) -> Result<Option<BTreeSet<String>>, PullError> {
+        let range = format!("bytes=0-{}", pomona_store::header::START_BYTES - 1);
+        self.with_retries(url, || {
+            let response = self.request(url, &[("range", &range)])?;
+            match response.status().as_u16() {
+                200 | 206 => {
+                    pomona_store::header::tensor_names(response.into_body().into_reader()).map_err(transient)
+                }
+                // The file is empty.
+                416 => Ok(None),
+                status => Err(AttemptError::Permanent(self.refusal(url, status))),
+            }
+        })
+    }
+
+    pub(super) fn refusal(&self, url: &str, status: u16) -> PullError {
+        match status {
+            401 | 403 => PullError::at(url, format!("status {status}: {}", self.refused)),
+            _ => PullError::at(url, format!("status {status}")),
+        }
+    }
+
     /// Downloads and verifies a file. A wrong one is removed.
     pub(super) fn fetch(
         &self,
@@ -183,18 +215,19 @@ impl Downloads {
         let mut backoff = Backoff::default();
         loop {
             self.check_cancelled()?;
-            let (problem, requested_delay) = match attempt() {
+            let (problem, advice, requested_delay) = match attempt() {
                 Ok(value) => return Ok(value),
                 Err(AttemptError::Permanent(error)) => return Err(error),
                 Err(AttemptError::Transient {
                     problem,
+                    advice,
                     requested_delay,
                     has_advanced,
                 }) => {
                     if has_advanced {
                         backoff = Backoff::default();
                     }
-                    (problem, requested_delay)
+                    (problem, advice, requested_delay)
                 }
             };
             let is_offline = !self.has_answered.get() && backoff.failures + 1 >= Retries::BRIEF.attempts;
@@ -218,7 +251,7 @@ impl Downloads {
                         problem: format!("{problem}, {} attempts", backoff.failures),
                     });
                 }
-                None => return Err(unreachable(url, problem)),
+                None => return Err(unreachable(url, problem, advice)),
             }
         }
     }
@@ -324,25 +357,19 @@ impl Downloads {
                 let _ = fs::remove_file(path);
                 return Err(transient("the server refused to resume"));
             }
-            status @ (401 | 403) => format!("status {status}: {}", self.refused),
-            status => format!("status {status}"),
+            status => return Err(AttemptError::Permanent(self.refusal(&file.url, status))),
         };
         Err(AttemptError::Permanent(PullError::at(&file.url, problem)))
     }
 
     fn request(&self, url: &str, headers: &[(&str, &str)]) -> Result<Response<Body>, AttemptError> {
-        let mut request = self.agent.get(url);
-        if let Some(token) = &self.token {
-            request = request.header("authorization", format!("Bearer {token}"));
-        }
-        for (name, value) in headers {
-            request = request.header(*name, *value);
-        }
-        let response = request.call().map_err(|error| match error {
-            ureq::Error::Timeout(_) if !self.has_answered.get() => {
-                AttemptError::Permanent(unreachable(url, error.to_string()))
+        let response = self.agent.get(url, self.token.as_deref(), headers);
+        let response = response.map_err(|failure| {
+            let is_offline = failure.kind == FailureKind::Timeout && !self.has_answered.get();
+            match is_offline || failure.kind == FailureKind::Lasting {
+                true => AttemptError::Permanent(unreachable(url, failure.problem, failure.advice)),
+                false => transient_with(failure.problem, failure.advice),
             }
-            error => transient(error),
         })?;
         self.has_answered.set(true);
         let status = response.status().as_u16();
@@ -353,16 +380,18 @@ impl Downloads {
         let rate_limit = header(&response, "ratelimit").filter(|_| status == 429);
         Err(AttemptError::Transient {
             problem: format!("status {status}"),
+            advice: CHECK_NETWORK,
             requested_delay: requested_delay(rate_limit, header(&response, "retry-after")),
             has_advanced: false,
         })
     }
 }
 
-fn unreachable(url: &str, problem: String) -> PullError {
+fn unreachable(url: &str, problem: String, advice: &'static str) -> PullError {
     let origin = url::Url::parse(url).map(|url| url.origin().ascii_serialization());
     PullError::Unreachable {
         server: origin.unwrap_or_else(|_| without_secrets(url)),
         problem,
+        advice,
     }
 }

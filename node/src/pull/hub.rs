@@ -1,9 +1,13 @@
 //! A hub that speaks Hugging Face's API: its settings, and the files of one commit of a model.
 
+mod selection;
+
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 
 use pomona_common::ModelName;
+use pomona_store::{SHARD_INDEX, leftover_shards};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 use url::Url;
@@ -12,13 +16,26 @@ use super::checksum::{self, Checksum};
 use super::download::{Downloads, RemoteFile, header};
 use super::gguf_choice::is_gguf;
 use super::source::{HubSource, is_path};
-use super::{PullError, Retries, gguf_choice, is_plain, is_safetensors, stored_name, tower, wanted};
+use super::{PullError, Retries, adapter, is_plain, is_safetensors, json, stored_name, tower};
 
 const PUBLIC_HUB: &str = "https://huggingface.co";
 pub(super) const JSON: &str = "application/json";
 /// Files on a page of the hub's tree. A model's summary with as many may be incomplete.
 const PAGE_FILES: usize = 1000;
 const MAX_PAGES: usize = 100;
+/// The fields of a summary or a tree that are read.
+const LISTED_FIELDS: [&str; 10] = [
+    "sha",
+    "siblings",
+    "rfilename",
+    "path",
+    "type",
+    "size",
+    "lfs",
+    "sha256",
+    "oid",
+    "blobId",
+];
 /// Snapshots of a model in the hub's cache that are searched for a file.
 const MAX_SNAPSHOTS: usize = 16;
 pub(super) const GATED: &str =
@@ -55,6 +72,8 @@ pub(super) struct HubFile {
 pub(super) struct Listing {
     pub(super) repository: ModelName,
     revision: String,
+    /// The folder that the paths of `entries` begin in, with its final slash.
+    root: String,
     /// The client that was given the list.
     pub(super) downloads: Downloads,
     pub(super) entries: Vec<Entry>,
@@ -66,6 +85,7 @@ impl Listing {
     }
 }
 
+#[derive(Clone)]
 pub(super) struct Entry {
     path: String,
     size: Option<u64>,
@@ -141,19 +161,46 @@ impl Hub {
     /// # Errors
     /// The hub cannot be reached, or has no such model in a format that Pomona reads.
     pub fn snapshot(&self, source: &HubSource) -> Result<Snapshot, PullError> {
-        let listing = self.listing(source)?;
-        let selected = select(&listing.entries, source).map_err(|problem| PullError::Damaged {
-            file: source.repository.to_string(),
-            problem,
-        })?;
-        let has_safetensors = selected.iter().any(|entry| is_safetensors(&entry.path));
-        let files = selected.into_iter().map(|entry| self.file(&listing, entry));
+        let (listing, mut files) = self.model_files(source)?;
+        let has_safetensors = files.iter().any(|file| is_safetensors(&file.remote.name));
+        if has_safetensors
+            && listing
+                .entries
+                .iter()
+                .any(|entry| adapter::is_adapter_file(&entry.path))
+        {
+            adapter::warn_left_out();
+        }
+        drop_leftovers(&listing.downloads, &mut files)?;
         Ok(Snapshot {
-            files: files.collect::<Result<_, _>>()?,
+            files,
             mtp_head: has_safetensors.then(|| self.mtp_head(&listing)).flatten(),
             repository: listing.repository,
             downloads: listing.downloads,
         })
+    }
+
+    /// Returns the listing of the model's folder, and the files in it that a model is made of.
+    pub(super) fn model_files(&self, source: &HubSource) -> Result<(Listing, Vec<HubFile>), PullError> {
+        let mut listing = self.listing(source)?;
+        let all = std::mem::take(&mut listing.entries);
+        let paths: Vec<&str> = all.iter().map(|entry| entry.path.as_str()).collect();
+        let selected = selection::select(&paths, source).map_err(|problem| PullError::Damaged {
+            file: source.repository.to_string(),
+            problem,
+        })?;
+        let below_root = |entry: &Entry| {
+            Some(Entry {
+                path: entry.path.strip_prefix(&selected.root)?.to_owned(),
+                ..entry.clone()
+            })
+        };
+        listing.entries = all.iter().filter_map(below_root).collect();
+        listing.root = selected.root;
+        let entries = selected.paths.iter().filter_map(|path| listing.entry(path));
+        let files = entries.map(|entry| self.file(&listing, entry));
+        let files = files.collect::<Result<_, _>>()?;
+        Ok((listing, files))
     }
 
     pub(super) fn listing(&self, source: &HubSource) -> Result<Listing, PullError> {
@@ -173,6 +220,7 @@ impl Hub {
         Ok(Listing {
             repository,
             revision,
+            root: String::new(),
             downloads,
             entries,
         })
@@ -184,9 +232,10 @@ impl Hub {
             .as_str()
             .split('/')
             .chain(["resolve", &listing.revision]);
-        let url: String = self.url(path.chain(entry.path.split('/')))?.into();
+        let in_repository = format!("{}{}", listing.root, entry.path);
+        let url: String = self.url(path.chain(in_repository.split('/')))?.into();
         Ok(HubFile {
-            cached: self.cached(repository, entry),
+            cached: self.cached(repository, &in_repository, entry.checksum.as_ref()),
             remote: RemoteFile {
                 name: stored_name(&entry.path).to_owned(),
                 size: entry.size.or_else(|| listing.downloads.size(&url)),
@@ -217,7 +266,8 @@ impl Hub {
             401 | 403 | 404 => return Err(PullError::NoSuchModel(source.repository.clone())),
             status => return Err(failed(format!("status {status}"))),
         }
-        let summary = serde_json::from_slice(response.body()).map_err(|error| failed(error.to_string()))?;
+        let summary =
+            json::fields(response.body(), &LISTED_FIELDS).map_err(|error| failed(error.to_string()))?;
         Ok((downloads, summary))
     }
 
@@ -233,8 +283,8 @@ impl Hub {
         let mut entries = Vec::new();
         for page in 0..MAX_PAGES {
             let response = downloads.listing(url.as_str(), JSON)?;
-            let listed = match serde_json::from_slice::<Vec<Value>>(response.body()) {
-                Ok(listed) if response.status() == 200 => listed,
+            let listed = match json::fields(response.body(), &LISTED_FIELDS) {
+                Ok(Value::Array(listed)) if response.status() == 200 => listed,
                 _ if page == 0 => return Ok(None),
                 _ => {
                     return Err(PullError::at(
@@ -283,8 +333,8 @@ impl Hub {
         Ok(url)
     }
 
-    fn cached(&self, repository: &ModelName, entry: &Entry) -> Vec<PathBuf> {
-        let (Some(cache), Some(checksum)) = (&self.cache, &entry.checksum) else {
+    fn cached(&self, repository: &ModelName, path: &str, checksum: Option<&Checksum>) -> Vec<PathBuf> {
+        let (Some(cache), Some(checksum)) = (&self.cache, checksum) else {
             return Vec::new();
         };
         let folder = cache.join(format!("models--{}", repository.as_folder()));
@@ -294,12 +344,40 @@ impl Hub {
             .flatten();
         let snapshots = snapshots
             .take(MAX_SNAPSHOTS)
-            .map(|snapshot| snapshot.path().join(&entry.path));
+            .map(|snapshot| snapshot.path().join(path));
         [folder.join("blobs").join(checksum.as_str())]
             .into_iter()
             .chain(snapshots)
             .collect()
     }
+}
+
+/// Drops the shards of an earlier upload, so that they are not downloaded.
+pub(super) fn drop_leftovers(downloads: &Downloads, files: &mut Vec<HubFile>) -> Result<(), PullError> {
+    let url_of = |name: &str| {
+        files
+            .iter()
+            .find(|file| file.remote.name == name)
+            .map(|file| &file.remote.url)
+    };
+    let names = files.iter().map(|file| file.remote.name.as_str());
+    let shards: Vec<&str> = names
+        .filter(|name| is_safetensors(name) && *name != tower::FILE)
+        .collect();
+    // Nearly all models have one file or one numbered series, and need no further request.
+    let counts = shards.iter().map(|name| name.rsplit("-of-").next());
+    let Some(url) = url_of(SHARD_INDEX).filter(|_| BTreeSet::from_iter(counts).len() > 1) else {
+        return Ok(());
+    };
+    let index = downloads.listing(url, JSON)?;
+    if index.status() != 200 {
+        return Err(downloads.refusal(url, index.status().as_u16()));
+    }
+    let tensors_of = |name: &str| url_of(name).map_or(Ok(None), |url| downloads.tensor_names(url));
+    let leftovers = leftover_shards(index.body(), &shards, tensors_of)?;
+    let leftovers: Vec<String> = leftovers.into_iter().map(str::to_owned).collect();
+    files.retain(|file| !leftovers.contains(&file.remote.name));
+    Ok(())
 }
 
 /// Reads an entry of a summary or of a tree, which name the same facts differently.
@@ -321,28 +399,6 @@ fn entry(file: &Value) -> Option<Entry> {
         size: lfs["size"].as_u64().or(file["size"].as_u64()),
         checksum,
     })
-}
-
-/// Takes safetensors, unless there are none or the source names a GGUF file.
-pub(super) fn select<'a>(entries: &'a [Entry], source: &HubSource) -> Result<Vec<&'a Entry>, String> {
-    let paths: Vec<&str> = entries.iter().map(|entry| entry.path.as_str()).collect();
-    let has_safetensors = paths.iter().any(|path| is_safetensors(path));
-    if source.gguf.is_some() || !has_safetensors && paths.iter().any(|path| is_gguf(path)) {
-        let parts = gguf_choice::select(&paths, source.gguf.as_ref())?;
-        let find = |part: &&str| entries.iter().find(|entry| entry.path == *part);
-        return Ok(parts.iter().filter_map(find).collect());
-    }
-    let missing = ["config.json", "tokenizer.json"]
-        .into_iter()
-        .find(|name| !paths.contains(name));
-    let tower = tower::published(|path| paths.contains(&path));
-    let is_part = |entry: &&Entry| wanted(&entry.path) || tower == Some(entry.path.as_str());
-    match (!has_safetensors).then_some("model*.safetensors").or(missing) {
-        Some(name) => Err(format!(
-            "it has no {name}: take the model in MLX's format, or as GGUF"
-        )),
-        None => Ok(entries.iter().filter(is_part).collect()),
-    }
 }
 
 /// The query of the link with `rel="next"` (RFC 8288).

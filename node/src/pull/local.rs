@@ -1,13 +1,17 @@
 //! Models that are on this machine already, by what is in their files and not by their endings: Ollama's have none.
 
-use std::fs;
+mod lm_studio;
+mod ollama;
+
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use pomona_common::{ModelName, ModelRecord};
 use pomona_store::gguf::Gguf;
-use serde_json::Value;
+use pomona_store::git_lfs;
+use pomona_store::links::DanglingLink;
 
-use super::{Progress, PullError, Puller, io_error};
+use super::{Progress, PullError, Puller, adapter, io_error, is_safetensors};
 
 /// Files of one folder that are looked at.
 const MAX_FILES: usize = 4096;
@@ -26,19 +30,39 @@ impl Puller {
         progress: &mut dyn FnMut(Progress),
     ) -> Result<ModelRecord, PullError> {
         if path.is_dir() {
-            match only_gguf(path) {
-                // Some repositories of GGUF files have the original's config.json.
-                Ok(gguf) if !has_safetensors(path) => self.import_gguf(name, &gguf, progress),
-                Err(error) if !path.join("config.json").exists() => Err(error),
-                _ => self.copy_folder(name, path, progress),
-            }
+            self.import_folder(name, path, progress)
         } else if Gguf::is_at(path) {
             self.import_gguf(name, path, progress)
         } else if begins_with(path, ZIP_MAGIC)? {
             self.import_wheel(name, path, progress)
         } else {
-            Err(no_model(path, "neither GGUF nor a wheel"))
+            git_lfs::refuse_pointer(path)?;
+            match path.file_name().and_then(|name| name.to_str()) {
+                Some(name) if adapter::is_adapter_file(name) => Err(no_model(path, adapter::REFUSAL)),
+                _ => Err(no_model(path, "neither GGUF nor a wheel")),
+            }
         }
+    }
+
+    fn import_folder(
+        &self,
+        name: &ModelName,
+        folder: &Path,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<ModelRecord, PullError> {
+        let has_adapter = has_file(folder, adapter::is_adapter_file);
+        let has_safetensors = has_file(folder, is_safetensors);
+        let imported = match only_gguf(folder) {
+            // Some repositories of GGUF files have the original's config.json.
+            Ok(gguf) if !has_safetensors => self.import_gguf(name, &gguf, progress),
+            Err(_) if has_adapter && !has_safetensors => Err(no_model(folder, adapter::REFUSAL)),
+            Err(error) if !folder.join("config.json").exists() => Err(error),
+            _ => self.copy_folder(name, folder, progress),
+        }?;
+        if has_adapter {
+            adapter::warn_left_out();
+        }
+        Ok(imported)
     }
 }
 
@@ -59,10 +83,10 @@ fn begins_with(path: &Path, magic: &[u8]) -> Result<bool, PullError> {
     Ok(first == magic)
 }
 
-fn has_safetensors(folder: &Path) -> bool {
+fn has_file(folder: &Path, is_named: fn(&str) -> bool) -> bool {
     let entries = fs::read_dir(folder).into_iter().flatten().filter_map(Result::ok);
     let mut names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
-    names.any(|name| name.ends_with(".safetensors"))
+    names.any(|name| is_named(&name))
 }
 
 /// Which part of a split model a file is: `NAME-00002-of-00003.gguf`.
@@ -88,10 +112,16 @@ fn only_gguf(folder: &Path) -> Result<PathBuf, PullError> {
                 .to_string_lossy()
                 .to_lowercase();
             let is_sidecar = name.starts_with("mmproj") || name.starts_with("mtp-");
-            !is_sidecar && part(&name).is_none_or(|part| part == 1) && Gguf::is_at(path)
+            let is_pointer = name.ends_with(".gguf") && git_lfs::is_pointer(path);
+            !is_sidecar && part(&name).is_none_or(|part| part == 1) && (Gguf::is_at(path) || is_pointer)
         })
         .collect();
     models.sort();
+    // A clone may have fetched only one of its files. Without any, opening the first pointer says so.
+    match models.iter().any(|path| Gguf::is_at(path)) {
+        true => models.retain(|path| Gguf::is_at(path)),
+        false => models.truncate(1),
+    }
     match models.as_slice() {
         [one] => Ok(one.clone()),
         [] => Err(no_model(folder, "it has neither config.json nor a GGUF file")),
@@ -114,69 +144,28 @@ fn only_gguf(folder: &Path) -> Result<PathBuf, PullError> {
 pub struct Homes {
     /// `OLLAMA_MODELS`, `~/.ollama/models`, or where its service on Linux has them.
     pub ollama: Vec<PathBuf>,
-    /// LM Studio's model folder, `~/.lmstudio/models`.
+    /// LM Studio's default model folder, `~/.lmstudio/models`. The settings beside it may name another.
     pub lm_studio: PathBuf,
 }
 
 /// The path behind `ollama:NAME` or `lmstudio:PUBLISHER/MODEL`; `None` for everything else.
 ///
 /// # Errors
-/// The program has no such model, or one that is more than a file.
+/// The program has no such model, or one that is more than a file; or the source lies behind a dangling link.
 pub fn locate(source: &str, homes: &Homes) -> Result<Option<PathBuf>, PullError> {
-    if let Some(name) = source.strip_prefix("ollama:") {
-        return of_ollama(name, &homes.ollama).map(Some);
-    }
-    let Some(name) = source.strip_prefix("lmstudio:") else {
-        return Ok(None);
+    let found = match source.split_once(':') {
+        Some(("ollama", name)) => ollama::locate(name, &homes.ollama),
+        Some(("lmstudio", name)) => lm_studio::locate(name, &homes.lm_studio),
+        _ => return refuse_absent_store(Path::new(source)).map(|()| None),
     };
-    let path = homes.lm_studio.join(name);
-    match is_inside(name) && path.exists() {
-        true => Ok(Some(path)),
-        false => Err(no_model(&path, "LM Studio has no such model")),
-    }
+    found.map(Some)
 }
 
-fn is_inside(name: &str) -> bool {
-    !name.split('/').any(|part| matches!(part, "" | "." | ".."))
-}
-
-/// The blob of a model, which its manifest names.
-fn of_ollama(name: &str, homes: &[PathBuf]) -> Result<PathBuf, PullError> {
-    let (model, tag) = name.rsplit_once(':').unwrap_or((name, "latest"));
-    let place = match model.matches('/').count() {
-        0 => format!("registry.ollama.ai/library/{model}/{tag}"),
-        1 => format!("registry.ollama.ai/{model}/{tag}"),
-        _ => format!("{model}/{tag}"),
-    };
-    let manifest = |models: &Path| models.join("manifests").join(&place);
-    let found = homes
-        .iter()
-        .filter(|_| is_inside(&place))
-        .find(|models| manifest(models).is_file());
-    let models = found.ok_or_else(|| {
-        let problem = "Ollama has no such model: `ollama list` shows what it has, OLLAMA_MODELS says where";
-        no_model(Path::new(name), problem)
-    })?;
-    let manifest = manifest(models);
-    let bytes = fs::read(&manifest).map_err(io_error(&manifest))?;
-    let json: Value =
-        serde_json::from_slice(&bytes).map_err(|error| no_model(&manifest, format!("not JSON: {error}")))?;
-    let layers = json["layers"].as_array().map_or(&[][..], Vec::as_slice);
-    let of_kind = |kind: &str| {
-        let wanted = format!("application/vnd.ollama.image.{kind}");
-        let mut layers = layers
-            .iter()
-            .filter(move |layer| layer["mediaType"] == wanted.as_str());
-        layers.next().and_then(|layer| layer["digest"].as_str())
-    };
-    if of_kind("adapter").is_some() {
-        return Err(no_model(&manifest, "it has an adapter, which is not supported"));
-    }
-    let digest = of_kind("model").ok_or_else(|| no_model(&manifest, "its manifest lists no weights"))?;
-    let blob = digest.replace(':', "-");
-    match is_inside(&blob) {
-        true => Ok(models.join("blobs").join(blob)),
-        false => Err(no_model(&manifest, "its manifest lists no weights")),
+/// Refuses a path that lies behind a link to a disk that is not mounted.
+fn refuse_absent_store(path: &Path) -> Result<(), PullError> {
+    match DanglingLink::on_path(path) {
+        Some(link) => Err(io_error(path)(io::Error::other(link))),
+        None => Ok(()),
     }
 }
 
@@ -186,48 +175,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn models_of_other_programs_are_found_by_their_names() {
+    fn only_prefixes_and_dangling_links_are_located() {
         let home = tempfile::tempdir().unwrap();
+        let (link, disk) = (home.path().join("models"), home.path().join("Backpack"));
+        std::os::unix::fs::symlink(&disk, &link).unwrap();
         let homes = Homes {
-            ollama: vec![home.path().join("nowhere"), home.path().join("ollama")],
-            lm_studio: home.path().join("lmstudio"),
+            ollama: vec![link.clone()],
+            lm_studio: link.clone(),
         };
-        let library = homes.ollama[1].join("manifests/registry.ollama.ai/library/smollm2");
-        fs::create_dir_all(&library).unwrap();
-        let layer = |kind: &str, digest: &str| {
-            format!(r#"{{"mediaType":"application/vnd.ollama.image.{kind}","digest":"sha256:{digest}"}}"#)
-        };
-        let manifest = |layers: &[String]| format!(r#"{{"layers":[{}]}}"#, layers.join(","));
-        fs::write(
-            library.join("135m"),
-            manifest(&[layer("template", "aa"), layer("model", "bb")]),
-        )
-        .unwrap();
-        fs::write(
-            library.join("latest"),
-            manifest(&[layer("model", "bb"), layer("adapter", "cc")]),
-        )
-        .unwrap();
-        fs::create_dir_all(homes.lm_studio.join("team/model")).unwrap();
-        let find = |source: &str| locate(source, &homes);
-
-        assert_eq!(
-            find("ollama:smollm2:135m").unwrap(),
-            Some(homes.ollama[1].join("blobs/sha256-bb"))
-        );
-        assert_eq!(
-            find("lmstudio:team/model").unwrap(),
-            Some(homes.lm_studio.join("team/model"))
-        );
-        assert_eq!(find("mlx-community/model").unwrap(), None);
-        for (source, word) in [
-            ("ollama:smollm2", "adapter"),
-            ("ollama:other", "no such model"),
-            ("ollama:../../x:y", "no such model"),
-            ("lmstudio:../ollama", "no such model"),
-        ] {
-            assert!(find(source).unwrap_err().to_string().contains(word), "{source}");
+        let path = link.join("team/model");
+        for source in ["ollama:smollm2", "lmstudio:team/model", path.to_str().unwrap()] {
+            let error = locate(source, &homes).unwrap_err();
+            let cause = std::error::Error::source(&error).unwrap().to_string();
+            assert!(
+                cause.contains("Backpack, which is not there"),
+                "{source}: {cause}"
+            );
         }
+        fs::create_dir_all(disk.join("team/model")).unwrap();
+        assert_eq!(locate("lmstudio:team/model", &homes).unwrap(), Some(path));
+        assert_eq!(locate("mlx-community/model", &homes).unwrap(), None);
     }
 
     #[test]

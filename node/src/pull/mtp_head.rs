@@ -4,10 +4,9 @@ use std::path::{Path, PathBuf};
 
 use pomona_common::ModelName;
 use pomona_store::{ModelFolder, mtp};
-use serde_json::Value;
 
-use super::PullError;
 use super::hub::{Hub, HubFile, JSON, Listing};
+use super::{PullError, json};
 
 const HEAD_MODEL_TYPE: &str = "qwen3_5_mtp";
 /// Parts of names that describe a conversion, beside `4bit` and its like. Any other marks a fine-tuned model.
@@ -50,7 +49,7 @@ impl Hub {
         let config = listing
             .downloads
             .listing(&self.file(&listing, config)?.remote.url, JSON)?;
-        let config: Value = serde_json::from_slice(config.body()).unwrap_or_default();
+        let config = json::fields(config.body(), &["model_type"]).unwrap_or_default();
         (config["model_type"] == HEAD_MODEL_TYPE)
             .then(|| self.file(&listing, weights))
             .transpose()
@@ -74,9 +73,11 @@ fn head_repository(model: &ModelName) -> Option<ModelName> {
             .strip_suffix('B')
             .is_some_and(is_number)
     };
-    let (version, sizes) = base.strip_prefix("Qwen3.")?.split_once('-')?;
+    // The hub takes names in any case.
+    let upper_case = base.to_ascii_uppercase();
+    let (version, sizes) = upper_case.strip_prefix("QWEN3.")?.split_once('-')?;
     let has_head = base != name && is_number(version) && sizes.split('-').all(is_size);
-    has_head.then(|| format!("{owner}/{base}-MTP-4bit").parse().ok())?
+    has_head.then(|| format!("{owner}/Qwen3.{version}-{sizes}-MTP-4bit").parse().ok())?
 }
 
 fn is_number(text: &str) -> bool {
@@ -94,6 +95,9 @@ mod tests {
             ("Qwen3.5-0.8B-bf16", Some("Qwen3.5-0.8B-MTP-4bit")),
             ("Qwen3.8-27B-4bit", Some("Qwen3.8-27B-MTP-4bit")),
             ("Qwen3.6-35B-A3B-4bit-DWQ", Some("Qwen3.6-35B-A3B-MTP-4bit")),
+            ("qwen3.6-35b-a3b-4bit", Some("Qwen3.6-35B-A3B-MTP-4bit")),
+            ("QWEN3.5-4B-MLX-4BIT", Some("Qwen3.5-4B-MTP-4bit")),
+            ("qwen3.6-27b-mtp-4bit", None),
             ("Qwen3.6-27B", None),
             ("Qwen3.6-27B-MTP-4bit", None),
             ("Qwen3.5-27B-Distilled-4bit", None),

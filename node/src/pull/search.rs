@@ -4,11 +4,13 @@ use pomona_common::ModelName;
 use serde_json::Value;
 
 use super::download::Downloads;
-use super::hub::{GATED, Hub, JSON, select};
-use super::{HubSource, PullError};
+use super::hub::{GATED, Hub, JSON, drop_leftovers};
+use super::{HubSource, PullError, json};
 
 /// Published configurations have at most some hundred kilobytes, with a quantisation for each layer.
 const MAX_CONFIG_BYTES: usize = 4 << 20;
+/// Results that are read, whatever a mirror sends. Some have names that a pull would refuse.
+const MAX_RESULTS: usize = 1000;
 
 /// A model in the results of a search.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,8 +58,10 @@ impl Hub {
         if response.status() == 401 && self.token.is_some() {
             response = get(None)?;
         }
-        match serde_json::from_slice::<Vec<Value>>(response.body()) {
-            Ok(listed) if response.status() == 200 => Ok(listed.iter().filter_map(hit).take(limit).collect()),
+        match json::first_items(response.body(), &["id", "downloads", "pipeline_tag"], MAX_RESULTS) {
+            Ok(Value::Array(listed)) if response.status() == 200 => {
+                Ok(listed.iter().filter_map(hit).take(limit).collect())
+            }
             _ => Err(PullError::at(
                 &self.endpoint,
                 format!("status {}, and no list of models", response.status().as_u16()),
@@ -70,16 +74,10 @@ impl Hub {
     /// # Errors
     /// As [`Hub::snapshot`].
     pub fn preview(&self, name: &ModelName) -> Result<Preview, PullError> {
-        let source = HubSource::from(name.clone());
-        let listing = self.listing(&source)?;
-        let selected = select(&listing.entries, &source).map_err(|problem| PullError::Damaged {
-            file: name.to_string(),
-            problem,
-        })?;
-        let mut files = Vec::new();
-        for entry in selected {
-            files.push(self.file(&listing, entry)?.remote);
-        }
+        let (listing, mut files) = self.model_files(&HubSource::from(name.clone()))?;
+        // A gated model withholds its index, and is still shown.
+        let _ = drop_leftovers(&listing.downloads, &mut files);
+        let files: Vec<_> = files.into_iter().map(|file| file.remote).collect();
         let bytes = files.iter().try_fold(0, |sum, file| file.size?.checked_add(sum));
         let Some(file) = files.iter().find(|file| file.name == "config.json") else {
             let config = PreviewConfig::Gguf;

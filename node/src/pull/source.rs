@@ -1,12 +1,16 @@
 //! The ways in which people name a model of the hub: `OWNER/MODEL`, with a revision or a quantisation, or as a URL.
 
 use pomona_common::ModelName;
+use pomona_store::ENCODER_SUBFILES;
 
 use super::gguf_choice::{GgufChoice, is_gguf, stem};
+use super::tower;
 
 /// Host names of the public hub.
 const HOSTS: [&str; 4] = ["huggingface.co", "www.huggingface.co", "hf.co", "www.hf.co"];
 const DEFAULT_REVISION: &str = "main";
+/// The scheme of the hub's file system, whose paths follow the name at once.
+const FILE_SYSTEM: &str = "hf://";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HubSource {
@@ -14,6 +18,8 @@ pub struct HubSource {
     /// A branch, tag or commit.
     pub(super) revision: String,
     pub(super) gguf: Option<GgufChoice>,
+    /// The folder of the repository that holds the model; never beside `gguf`.
+    pub(super) folder: Option<String>,
 }
 
 impl From<ModelName> for HubSource {
@@ -22,6 +28,7 @@ impl From<ModelName> for HubSource {
             repository,
             revision: DEFAULT_REVISION.to_owned(),
             gguf: None,
+            folder: None,
         }
     }
 }
@@ -43,13 +50,16 @@ impl HubSource {
         let text = text.trim();
         let shown = || super::without_secrets(text);
         let parsed = match Self::is_url(text) {
-            true => Self::from_url_path(path_at_hub(text, endpoint).ok_or_else(|| {
-                format!(
-                    "`{}` is not a URL of the configured hub: set HF_ENDPOINT to a mirror, or download the \
-                     file and pull that",
-                    shown()
-                )
-            })?),
+            true => {
+                let path = path_at_hub(text, endpoint).ok_or_else(|| {
+                    format!(
+                        "`{}` is not a URL of the configured hub: set HF_ENDPOINT to a mirror, or download the \
+                         file and pull that",
+                        shown()
+                    )
+                })?;
+                Self::from_url_path(path, text.starts_with(FILE_SYSTEM))
+            }
             false => Self::from_name(text),
         };
         parsed.ok_or_else(|| {
@@ -73,10 +83,11 @@ impl HubSource {
             repository: repository.parse().ok()?,
             revision: is_path(revision).then(|| revision.to_owned())?,
             gguf,
+            folder: None,
         })
     }
 
-    fn from_url_path(text: &str) -> Option<Self> {
+    fn from_url_path(text: &str, is_of_file_system: bool) -> Option<Self> {
         let text = text.split('#').next()?;
         let (path, query) = text.split_once('?').unwrap_or((text, ""));
         let parts: Vec<&str> = path.trim_end_matches('/').split('/').collect();
@@ -85,22 +96,31 @@ impl HubSource {
             return None;
         }
         let mut source = Self::from_name(repository.join("/").trim_end_matches(".git"))?;
-        let mut choice = None;
-        if let [
-            view @ ("tree" | "blob" | "resolve" | "raw" | "commit"),
-            revision,
-            path @ ..,
-        ] = rest
-        {
-            source.revision = decoded(revision);
-            let path = decoded(&path.join("/"));
-            choice = (is_gguf(&path) || *view == "tree" && !path.is_empty()).then_some(path);
-        }
+        let (is_folder, path) = match rest {
+            [
+                view @ ("tree" | "blob" | "resolve" | "raw" | "commit"),
+                revision,
+                path @ ..,
+            ] => {
+                source.revision = decoded(revision);
+                (*view == "tree", decoded(&path.join("/")))
+            }
+            path if is_of_file_system => (false, path.join("/")),
+            _ => (false, String::new()),
+        };
+        let folder = if is_folder { &path } else { model_folder(&path) };
         // The hub's page names the file that it shows in its query.
         let mut shown = url::form_urlencoded::parse(query.as_bytes());
-        let shown = shown.find(|(key, file)| key == "show_file_info" && is_gguf(file));
-        if let Some(path) = choice.or(shown.map(|(_, file)| file.into_owned())) {
+        let shown = shown.find(|(key, _)| key == "show_file_info");
+        let shown = shown.map(|(_, file)| file).unwrap_or_default();
+        let folder = Some(folder).filter(|folder| !folder.is_empty());
+        if is_gguf(&path) {
             source.gguf = Some(GgufChoice::Path(path));
+        } else if folder.is_none() && is_gguf(&shown) {
+            source.gguf = Some(GgufChoice::Path(shown.into_owned()));
+        } else if let Some(folder) = folder.or(Some(model_folder(&shown)).filter(|folder| !folder.is_empty()))
+        {
+            (source.gguf, source.folder) = (None, Some(folder.to_owned()));
         }
         is_path(&source.revision).then_some(source)
     }
@@ -110,11 +130,14 @@ impl HubSource {
         self.revision != DEFAULT_REVISION
     }
 
-    /// The name in the store. Each GGUF file of a repository has its own, so that they do not replace each other.
+    /// The name in the store. Each GGUF file or folder of a repository has its own, so that they do not replace each other.
     pub fn default_name(&self) -> Option<ModelName> {
         let repository = self.repository.as_str();
         let name = match &self.gguf {
-            None => repository.to_owned(),
+            None => match &self.folder {
+                Some(folder) => format!("{repository}-{}", folder.replace('/', "-")),
+                None => repository.to_owned(),
+            },
             Some(GgufChoice::Path(path)) if is_gguf(path) => {
                 let folders = path.trim_end_matches(|c: char| c != '/').replace('/', "-");
                 format!("{repository}-{folders}{}", stem(path))
@@ -127,6 +150,27 @@ impl HubSource {
     }
 }
 
+/// The folder of the model that a linked file or folder belongs to; empty for the top one.
+fn model_folder(path: &str) -> &str {
+    let mut nested = ENCODER_SUBFILES
+        .iter()
+        .map(|(file, _)| *file)
+        .chain(tower::PUBLISHED);
+    let above = nested.find_map(|file| {
+        path.strip_suffix(file)
+            .filter(|rest| rest.is_empty() || rest.ends_with('/'))
+    });
+    if let Some(above) = above {
+        return above.trim_end_matches('/');
+    }
+    let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
+    // Folders have dots too, as in `4.5bpw` and `Qwen2.5-7B`.
+    let extension = name.rsplit_once('.').map_or("", |(_, extension)| extension);
+    let is_file =
+        extension.starts_with(|c: char| c.is_ascii_lowercase()) || matches!(name, "LICENSE" | "NOTICE");
+    if is_file { parent } else { path }
+}
+
 /// Whether a path stays below the folder that it is joined to.
 pub(super) fn is_path(path: &str) -> bool {
     !path.split('/').any(|part| matches!(part, "" | "." | ".."))
@@ -136,7 +180,7 @@ fn path_at_hub<'a>(url: &'a str, endpoint: &str) -> Option<&'a str> {
     let without_scheme = |url: &'a str| url.split_once("://").map_or(url, |(_, rest)| rest);
     let below = |host: &str| without_scheme(url).strip_prefix(host)?.strip_prefix('/');
     let mirror = endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest);
-    url.strip_prefix("hf://")
+    url.strip_prefix(FILE_SYSTEM)
         .or_else(|| HOSTS.into_iter().chain([mirror]).find_map(below))
 }
 
@@ -175,6 +219,22 @@ mod tests {
             ),
             ("https://huggingface.co/o/m/tree/main/Q8_0", "main", "o/m-Q8_0"),
             ("huggingface.co/o/m/blob/v2/config.json", "v2", "o/m"),
+            ("hf.co/o/m/blob/main/8-bit/config.json", "main", "o/m-8-bit"),
+            (
+                "hf.co/o/m/resolve/main/a/4.5bpw/model.safetensors",
+                "main",
+                "o/m-a-4.5bpw",
+            ),
+            ("hf.co/o/m/blob/main/4.5bpw", "main", "o/m-4.5bpw"),
+            ("hf.co/o/m/blob/main/LICENSE", "main", "o/m"),
+            ("hf.co/o/m/blob/main/1_Pooling/config.json", "main", "o/m"),
+            (
+                "hf.co/o/m/blob/main/a/optiq/optiq_vision.safetensors",
+                "main",
+                "o/m-a",
+            ),
+            ("hf://o/m@v2/8-bit", "v2", "o/m-8-bit"),
+            ("hf://o/m/x.Q8_0.gguf", "main", "o/m-x.Q8_0"),
             (
                 "https://hf.co/o/m/resolve/main/a/x-Q4_0-00001-of-00002.gguf?download=true",
                 "main",

@@ -12,7 +12,7 @@ use super::{PullError, io_error};
 /// Its name in a stored folder.
 pub(super) const FILE: &str = "model-tower.safetensors";
 /// Its paths in a repository, the newer layout first.
-const PUBLISHED: [&str; 2] = ["optiq/optiq_vision.safetensors", "optiq_vision.safetensors"];
+pub(super) const PUBLISHED: [&str; 2] = ["optiq/optiq_vision.safetensors", "optiq_vision.safetensors"];
 
 /// The path of the tower among a model's files.
 pub(super) fn published(exists: impl Fn(&str) -> bool) -> Option<&'static str> {

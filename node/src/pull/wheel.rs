@@ -6,7 +6,6 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use serde_json::Value;
 use url::Url;
 use zip::ZipArchive;
 
@@ -130,7 +129,8 @@ struct Listed {
 }
 
 fn listed_as_json(text: &str) -> Option<Vec<Listed>> {
-    let page: Value = serde_json::from_str(text).ok()?;
+    let fields = ["files", "filename", "url", "size", "hashes", "sha256"];
+    let page = super::json::fields(text.as_bytes(), &fields).ok()?;
     let files = page["files"].as_array()?.iter().filter_map(|file| {
         Some(Listed {
             name: file["filename"].as_str()?.to_owned(),

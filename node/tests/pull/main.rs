@@ -1,7 +1,9 @@
 //! `model pull` against a mock hub on loopback.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
 
+mod causes;
 mod encoders;
+mod folders;
 mod mock;
 mod mtp_heads;
 mod ranges;
