@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::HostPort;
+use pomona_common::lasting::EndOnPanic;
 use pomona_ledger::Ledger;
 use pomona_link::blobs::BlobFolder;
 use pomona_link::{CloseCode, Contacts, Endpoint, GivenAddresses, LinkError, Purpose, Session, Source};
@@ -180,6 +181,7 @@ impl Peers {
     }
 
     async fn dial(&self, address: SocketAddr, replica: &Replica) {
+        let _lasting = EndOnPanic;
         let dialled = self.0.endpoint.dial(address, Purpose::Raft).await;
         let answered = match &dialled {
             Ok(session) => session.peer().role.coordinator(),
@@ -203,6 +205,8 @@ impl Peers {
 
     /// Uses a session with another coordinator until it ends, whichever end dialled.
     pub(crate) async fn serve(&self, session: Session, replica: &Replica) {
+        // The peer would count as connected, and never be dialled again.
+        let _lasting = EndOnPanic;
         let Some(peer) = session
             .peer()
             .role

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use pomona_common::lasting::EndOnPanic;
 use pomona_link::CloseCode;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -33,7 +34,11 @@ pub(crate) async fn keep_sessions(
         while let Some(address) = coordinators.next_dial() {
             let coordinators = coordinators.clone();
             let context = context.clone();
-            sessions.spawn(async move { (address, context.run(address, &coordinators).await) });
+            sessions.spawn(async move {
+                // Its coordinator would count as connected, and never be dialled again.
+                let _lasting = EndOnPanic;
+                (address, context.run(address, &coordinators).await)
+            });
         }
         let next = coordinators.contacts().poll_timeout();
         let wait = next.map_or(Duration::from_secs(3600), |at| {
