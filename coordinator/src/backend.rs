@@ -68,7 +68,7 @@ impl CoordinatorBackend {
                 replica.clone(),
                 sessions.clone(),
                 clouds.clone(),
-                config.shared_prefill,
+                config,
                 ingress_stats.clone(),
             ),
             clouds,
@@ -298,6 +298,10 @@ impl Backend for CoordinatorBackend {
         text: Result<&TextRequest, &'static str>,
     ) -> Result<GenerationStream, Failure> {
         self.dispatcher.generate_held(request, text).await
+    }
+
+    async fn unload(&self, model: &ModelName) -> Result<(), String> {
+        self.dispatcher.unload(model).await
     }
 
     async fn batch_api(&self, call: BatchCall, body: Body) -> Result<Response<Body>, ErrorReply> {

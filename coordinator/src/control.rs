@@ -171,8 +171,11 @@ fn unsent(
     let needs_keys = is_member && backend.access().is_required();
     // First, so that a rented node's endpoint closes before it learns the catalogue.
     let mut updates = Vec::from_iter(sent.keys_required(state, id, needs_keys));
-    updates.extend(sent.updates(state, id, number));
     let report = connected.report().filter(|_| is_member);
+    if let Some((_, report)) = &report {
+        sent.recall_to_plan(state, report.reached_generation);
+    }
+    updates.extend(sent.updates(state, id, number));
     updates.extend(report.and_then(|(_, report)| sent.comfort(state, id, &report.machine.chip)));
     updates.extend(sent.contexts(state, id, &backend.sessions));
     updates.extend(sent.length_refusals(state, id, backend.length_refusals()));

@@ -3,8 +3,10 @@
 mod stages;
 mod standby;
 mod stops;
+mod switches;
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -12,6 +14,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use pomona_api::{GenerationStream, IngressStats};
 use pomona_clocks::wall_s;
+use pomona_cluster_config::Config;
 use pomona_common::request::stage::SharedPrefill;
 use pomona_common::{Failure, ModelName, NodeId, Request, ShedLevel, Task, TextRequest};
 use pomona_decide::dispatch::{
@@ -28,6 +31,8 @@ use crate::connected::InFlight;
 use crate::inventory::{inventory, is_stale};
 use crate::moves::Moves;
 use crate::sessions::Sessions;
+
+pub(crate) use switches::own_node;
 
 /// Time limit for a node's grant or refusal. Its engine gives that after the running slice or interactive step.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -55,6 +60,7 @@ pub(crate) struct Dispatcher {
     affinity: Arc<Mutex<Affinity>>,
     copies: Arc<standby::Copies>,
     shared_prefill: SharedPrefill,
+    state_folder: Arc<Path>,
     stats: Arc<IngressStats>,
     clouds: Arc<Clouds>,
     began: Instant,
@@ -70,7 +76,7 @@ impl Dispatcher {
         replica: Replica,
         sessions: Arc<Sessions>,
         clouds: Arc<Clouds>,
-        shared_prefill: SharedPrefill,
+        config: &Config,
         stats: Arc<IngressStats>,
     ) -> Self {
         Self {
@@ -82,7 +88,8 @@ impl Dispatcher {
             waiting: Arc::default(),
             affinity: Arc::default(),
             copies: Arc::default(),
-            shared_prefill,
+            shared_prefill: config.shared_prefill,
+            state_folder: config.state.as_path().into(),
             stats,
             clouds,
             began: Instant::now(),
@@ -183,7 +190,7 @@ impl Dispatcher {
         let refusal = cluster
             .restriction(request)
             .or_else(|| cluster.refusal_of_images(request));
-        refusal.unwrap_or_else(|| self.not_loaded(&request.model))
+        refusal.unwrap_or_else(|| self.with_obstacle(request, self.not_loaded(&request.model)))
     }
 
     /// Unplaced models with the reasons. Cached, because refusals may be many.
@@ -245,7 +252,7 @@ impl Dispatcher {
         if let Some(candidates) = found {
             return candidates;
         }
-        self.expect_replica(&search.request.model).await;
+        self.expect_place(search.request).await;
         let state = self.replica.known();
         self.snapshot(&state, search.request).planned(search.request)
     }
@@ -319,6 +326,7 @@ impl Targets for Dispatcher {
             avoid,
             ingress: self.ingress,
         };
+        self.require_majority(request).await?;
         self.resume_at_ingress(request).await;
         let hashes = PrefixHashes::of(request);
         let candidates = self.worth_asking(search, &hashes).await;
@@ -367,9 +375,9 @@ impl Targets for Dispatcher {
         // Reports lag behind: the model may just have been unloaded, or the node learns of its new target after this
         // request.
         self.resume_if_unserved(request).await;
-        self.expect_replica(&request.model).await;
+        let has_switched = self.expect_place(request).await;
         let state = self.replica.known();
-        !self.snapshot(&state, request).planned(request).is_empty()
+        has_switched || !self.snapshot(&state, request).planned(request).is_empty()
     }
 
     fn tries_others(_node: NodeId) -> bool {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pomona_common::protocol::control::TURNS_SINCE;
 use pomona_common::request::encoding::{ENCODINGS_SINCE, YES_NO_SINCE};
 use pomona_common::{ModelName, NodeId};
 use pomona_decide::{ClusterState, Inventory, NodeInventory, NodeSignals, StoreInventory};
@@ -25,6 +26,7 @@ pub(crate) fn inventory(sessions: &Sessions) -> Inventory {
             node.lacks_encoders = connected.session.version() < ENCODINGS_SINCE;
             node.versions = connected.versions();
             node.lacks_yes_no = connected.session.version() < YES_NO_SINCE;
+            node.lacks_turns = connected.session.version() < TURNS_SINCE;
             node.removed = connected.removed();
             node.copy_on_demand = sessions.copy_on_demand;
             let copy = connected.progress().into_iter().find(|progress| progress.is_copy);

@@ -21,6 +21,9 @@ use crate::sessions::Sessions;
 pub(crate) struct SentState {
     epoch: u64,
     generation: Option<u64>,
+    /// Log index at the last look at the node's report.
+    checked_index: u64,
+    kept: Option<BTreeSet<ModelName>>,
     coordinators: Vec<(u64, SocketAddr)>,
     catalogue: Option<Vec<ModelRecord>>,
     /// Private models that were left out of what was sent.
@@ -123,6 +126,7 @@ impl SentState {
             if self.is_draining.replace(is_draining) != Some(is_draining) {
                 updates.push(CoordinatorMessage::Draining { applied, is_draining });
             }
+            updates.extend(self.kept(state, node, applied));
             updates.extend(self.keys.updates(state, node, applied));
         }
         let peers = || state.nodes.keys().filter(|peer| may_dial(state, **peer, node));
@@ -139,6 +143,23 @@ impl SentState {
             updates.push(CoordinatorMessage::Target(target));
         }
         updates
+    }
+
+    fn kept(&mut self, state: &ClusterState, node: NodeId, applied: u64) -> Option<CoordinatorMessage> {
+        let policies = state.placement.policies.iter();
+        let kept = policies.filter(|(model, policy)| policy.keeps_on(node) && may_know(state, node, model));
+        let models: BTreeSet<ModelName> = kept.map(|(model, _)| model.clone()).collect();
+        let is_new = self.kept.replace(models.clone()) != self.kept;
+        is_new.then_some(CoordinatorMessage::Kept { applied, models })
+    }
+
+    /// Has the target sent again to a node that has left it, which it reports as generation 0. That waits for a commit,
+    /// which shows that plans can be made again.
+    pub(crate) fn recall_to_plan(&mut self, state: &ClusterState, reached_generation: u64) {
+        let index = state.recent.index();
+        if std::mem::replace(&mut self.checked_index, index) != index && reached_generation == 0 {
+            self.generation = None;
+        }
     }
 
     /// Announces a new epoch, and has everything sent again: the node may have ignored it.

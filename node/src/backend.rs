@@ -182,6 +182,10 @@ impl Backend for NodeBackend {
         self.ingress.generate(request, for_clouds).await
     }
 
+    async fn unload(&self, model: &ModelName) -> Result<(), String> {
+        self.ingress.unload(model).await
+    }
+
     async fn batch_api(&self, call: BatchCall, body: Body) -> Result<Response<Body>, ErrorReply> {
         self.batches.forward(call, body).await
     }

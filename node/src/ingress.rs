@@ -6,6 +6,8 @@ mod fetches;
 mod kv_sources;
 mod models;
 mod refusals;
+mod unload;
+mod unplanned;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -421,6 +423,14 @@ impl Targets for Ingress {
             let mut now = self.coordinators.session_ids().into_iter();
             if !refusals.are_only_losses() || now.all(|id| sessions.contains(&id)) {
                 break;
+            }
+        }
+        if refusals.lack_verdict() && self.load_without_plan(request).await? {
+            refusals = Refusals::default();
+            refusals.note_search(Seek::Any);
+            let asked = self.ask_in_order(request, (&entry, LocalModel::Expected), avoid, &mut refusals);
+            if let Some((target, granted)) = asked.await? {
+                return Ok((target, granted.holding(entry)));
             }
         }
         entry.locate(Location::Pending);

@@ -1,13 +1,14 @@
 //! How coordinators want this node to work: how much batch work it sheds, and what the cluster agrees on.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::protocol::trial::{TRIAL_LEASE, Trial, TrialStage};
 use pomona_common::{
-    Aliases, Fallbacks, KnobSet, ModelRecord, SamplingOverrides, Shedding, SloSet, Truncation, Versioned,
-    Watts,
+    Aliases, Fallbacks, KnobSet, ModelName, ModelRecord, SamplingOverrides, Shedding, SloSet, Truncation,
+    Versioned, Watts,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -30,6 +31,8 @@ pub(crate) struct Instructions {
     pub(crate) trial_knobs: Option<KnobSet>,
     /// The cluster's models as last known, also while no coordinator is in reach.
     pub(crate) catalogue: Arc<Vec<ModelRecord>>,
+    /// Models that are pinned here or always kept; `None` until a coordinator of protocol 27 has said so.
+    pub(crate) kept: Option<BTreeSet<ModelName>>,
 }
 
 impl Instructions {
@@ -82,6 +85,7 @@ struct ReceivedState {
     applied: u64,
     comfort_applied: u64,
     draining_applied: u64,
+    kept_applied: u64,
     /// When a coordinator was last in reach.
     reached: Instant,
     /// The latest epoch that a coordinator has announced.
@@ -99,6 +103,7 @@ impl Instructed {
                 applied: 0,
                 comfort_applied: 0,
                 draining_applied: 0,
+                kept_applied: 0,
                 reached: Instant::now(),
                 epoch: 0,
                 unconfirmed: Agreed::default(),
@@ -145,6 +150,17 @@ impl Instructed {
         received.draining_applied = applied;
         self.now
             .send_if_modified(|now| std::mem::replace(&mut now.is_draining, is_draining) != is_draining);
+    }
+
+    /// Applies the kept models, as said by a coordinator that knows the log up to `applied`.
+    pub(crate) fn set_kept(&self, applied: u64, models: BTreeSet<ModelName>) {
+        let mut received = self.received();
+        if applied < received.kept_applied {
+            return;
+        }
+        received.kept_applied = applied;
+        self.now
+            .send_if_modified(|now| now.kept.replace(models) != now.kept);
     }
 
     pub(crate) fn set_catalogue(&self, catalogue: Arc<Vec<ModelRecord>>) {

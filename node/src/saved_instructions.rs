@@ -1,6 +1,7 @@
 //! The coordinators' last instructions, kept on disk. A machine that starts without a coordinator in reach follows them,
 //! so that a laptop on a train still answers.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,6 +24,8 @@ struct OnDisk {
     target: Option<NodeTarget>,
     /// The cluster's models.
     catalogue: Vec<ModelRecord>,
+    /// Models that are pinned here or always kept.
+    kept: Option<BTreeSet<ModelName>>,
     /// What the cluster agrees on.
     #[serde(flatten)]
     agreed: Agreed,
@@ -81,6 +84,7 @@ impl SavedInstructions {
         let OnDisk {
             target,
             catalogue,
+            kept,
             agreed,
             ..
         } = self.written.clone();
@@ -91,6 +95,9 @@ impl SavedInstructions {
         );
         instructed.resume(agreed);
         instructed.set_catalogue(Arc::new(catalogue));
+        if let Some(kept) = kept {
+            instructed.set_kept(0, kept);
+        }
         self.resumed = target.map(|target| resumed(target, supervisor.killed_before.as_ref()));
         if let Some(target) = self.resumed.clone() {
             tracing::info!(
@@ -134,6 +141,7 @@ impl SavedInstructions {
                     cluster: written.cluster,
                     target: targets.borrow_and_update().clone().or(self.resumed.clone()),
                     catalogue: instructions.catalogue.to_vec(),
+                    kept: instructions.kept.clone(),
                     agreed: instructions.agreed.clone(),
                 }
             };

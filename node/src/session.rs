@@ -381,6 +381,7 @@ impl SessionContext {
                 self.instructed.set_draining(applied, is_draining);
             }
             CoordinatorMessage::Comfort { applied, watts } => self.instructed.set_comfort(applied, watts),
+            CoordinatorMessage::Kept { applied, models } => self.instructed.set_kept(applied, models),
             CoordinatorMessage::Epoch { .. }
             | CoordinatorMessage::Knobs(_)
             | CoordinatorMessage::Fallbacks(_)

@@ -10,7 +10,7 @@
 //! | `self_test` | the test that precedes a start |
 //! | `health` | the watchdog and its canaries |
 //! | `status` | the engine's latest report and capacity |
-//! | `models` | the target, loads, versions and their names in the engine |
+//! | `models` | the target, turns, loads, versions and their names in the engine |
 //! | `sequences` | parked and running sequences, their KV sockets, the speed of answers |
 //! | `settings` | knobs, service levels, pace, features, the permission to tune |
 
@@ -158,11 +158,17 @@ impl Supervisor {
         let _ = self.messages.send(Message::Target { generation, models }).await;
     }
 
-    /// Adds a stored model to the target until a coordinator sends one and its answers have ended, or says why not.
+    /// Adds a stored model to the target until a coordinator sends one, in place of others if need be, or says why not.
     pub(crate) async fn load_alone(&self, model: ModelName) -> Result<(), &'static str> {
         let (verdict, received) = oneshot::channel();
         let _ = self.messages.send(Message::LoadAlone { model, verdict }).await;
         received.await.unwrap_or(Err("this node is stopping"))
+    }
+
+    /// Unloads a model once its answers have ended, until a request needs it or a coordinator sends a target.
+    pub(crate) async fn unload_alone(&self, model: ModelName) {
+        // Fails only when the node is stopping.
+        let _ = self.messages.send(Message::UnloadAlone(model)).await;
     }
 
     /// Follows the target that coordinators have set for this node.

@@ -88,6 +88,7 @@ mod status;
 mod step_failure;
 mod sticky;
 mod stop;
+mod switch;
 mod telemetry;
 mod tiny;
 mod tls;

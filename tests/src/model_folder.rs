@@ -13,9 +13,14 @@ const END: &str = "</s>";
 
 /// Every version has another template, and every second one other weights too.
 pub fn write(folder: &Path, version: usize) {
+    write_wide(folder, version, WIDTH);
+}
+
+/// The same with another hidden size. Its weights take about 28 bytes times the square of that.
+pub fn write_wide(folder: &Path, version: usize, width: usize) {
     let config = json!({
-        "model_type": "llama", "hidden_size": WIDTH, "intermediate_size": WIDTH, "num_hidden_layers": 1,
-        "num_attention_heads": 1, "head_dim": WIDTH, "vocab_size": VOCAB, "rms_norm_eps": 1e-5,
+        "model_type": "llama", "hidden_size": width, "intermediate_size": width, "num_hidden_layers": 1,
+        "num_attention_heads": 1, "head_dim": width, "vocab_size": VOCAB, "rms_norm_eps": 1e-5,
         "max_position_embeddings": CONTEXT, "tie_word_embeddings": false,
     });
     let template = "v".repeat(version) + "{% for m in messages %}{{ m.content }}{% endfor %}";
@@ -28,7 +33,7 @@ pub fn write(folder: &Path, version: usize) {
     ] {
         fs::write(folder.join(name), content).unwrap();
     }
-    fs::write(folder.join("model.safetensors"), weights(version)).unwrap();
+    fs::write(folder.join("model.safetensors"), weights(version, width)).unwrap();
 }
 
 /// The character that a real engine's greedy answer repeats.
@@ -61,23 +66,23 @@ fn tokenizer() -> Value {
     })
 }
 
-fn weights(version: usize) -> Vec<u8> {
+fn weights(version: usize, width: usize) -> Vec<u8> {
     let mut shapes = vec![
-        ("model.embed_tokens".to_owned(), vec![VOCAB, WIDTH]),
-        ("lm_head".to_owned(), vec![VOCAB, WIDTH]),
-        ("model.norm".to_owned(), vec![WIDTH]),
+        ("model.embed_tokens".to_owned(), vec![VOCAB, width]),
+        ("lm_head".to_owned(), vec![VOCAB, width]),
+        ("model.norm".to_owned(), vec![width]),
     ];
     for norm in ["input", "post_attention"] {
-        shapes.push((format!("model.layers.0.{norm}_layernorm"), vec![WIDTH]));
+        shapes.push((format!("model.layers.0.{norm}_layernorm"), vec![width]));
     }
     for part in ["q", "k", "v", "o"] {
         shapes.push((
             format!("model.layers.0.self_attn.{part}_proj"),
-            vec![WIDTH, WIDTH],
+            vec![width, width],
         ));
     }
     for part in ["gate", "up", "down"] {
-        shapes.push((format!("model.layers.0.mlp.{part}_proj"), vec![WIDTH, WIDTH]));
+        shapes.push((format!("model.layers.0.mlp.{part}_proj"), vec![width, width]));
     }
     let mut header = Map::new();
     let mut data: Vec<u8> = Vec::new();
@@ -85,7 +90,7 @@ fn weights(version: usize) -> Vec<u8> {
         let start = data.len();
         for index in 0..shape.iter().product::<usize>() {
             let is_favoured =
-                name == "lm_head" && index / WIDTH == favourite(version) as usize - ' ' as usize;
+                name == "lm_head" && index / width == favourite(version) as usize - ' ' as usize;
             let value: f32 = if is_favoured { 0.5 } else { 0.01 };
             data.extend(value.to_le_bytes());
         }

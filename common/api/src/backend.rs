@@ -102,6 +102,11 @@ pub trait Backend: Send + Sync + 'static {
         self.generate(request, Err("the request only fills the cache"))
     }
 
+    /// Has a model unloaded from this machine once its answers have ended. The error says why it stays, and the remedy.
+    fn unload(&self, _model: &ModelName) -> impl Future<Output = Result<(), String>> + Send {
+        std::future::ready(Ok(()))
+    }
+
     /// Has a coordinator answer a call of the Batch or Files API. Both bodies are streams of any length.
     fn batch_api(
         &self,

@@ -14,6 +14,7 @@ use crate::granted_stream::GrantedStream;
 use crate::migration::{Found, Grant, Migration, Search, should_migrate};
 use crate::retry::{Refused, max_backoff, retry};
 use crate::targets::Targets;
+use crate::unplanned::is_unplanned;
 
 /// Longest wait for a model that is about to be loaded.
 const MODEL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,6 +48,7 @@ pub(crate) async fn start<T: Targets>(
         Err(failure) => {
             let deadline = began + MODEL_TIMEOUT;
             let may_wait = matches!(failure, Failure::ModelNotLoaded { .. })
+                && !is_unplanned(&failure)
                 && request.seek == Seek::Any
                 && Instant::now() < deadline;
             return Err(match may_wait && targets.expects_model(request).await {

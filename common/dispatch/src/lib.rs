@@ -22,6 +22,7 @@ mod spill;
 mod standby;
 mod targets;
 mod tunnel;
+mod unplanned;
 
 pub use failover::generate;
 pub use granted_stream::{
@@ -35,3 +36,4 @@ pub use spill::{SPILL_TIMEOUT, request_from_cloud};
 pub use standby::request_copy;
 pub use targets::{Targets, migration_permits};
 pub use tunnel::{AcceptedCall, serve_admin_call, serve_batch_call};
+pub use unplanned::{is_unplanned, unplanned};

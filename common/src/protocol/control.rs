@@ -1,6 +1,6 @@
 //! Messages on the control stream between a node and a coordinator.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
@@ -31,9 +31,9 @@ use crate::unit::Watts;
 /// commands on machines of nodes, 16 log-probabilities of prompts, 17 progress, usage records and trials of knobs,
 /// 18 usable contexts, prompt boundaries and progress of answers, 19 sampling defaults, 20 admin calls from nodes,
 /// 21 encodings and reuse, 22 the loop guard, failed steps and tuning, 23 versions and truncation of models,
-/// 24 requests with named fields, 25 images, 26 speeds of models, standby copies and stages. `since` gives the version
-/// of each message: older peers are not sent it.
-pub const PROTOCOL: u16 = 26;
+/// 24 requests with named fields, 25 images, 26 speeds of models, standby copies and stages, 27 models that take
+/// turns. `since` gives the version of each message: older peers are not sent it.
+pub const PROTOCOL: u16 = 27;
 /// Protocol version of the first release. Older peers are refused.
 pub const OLDEST_PROTOCOL: u16 = 13;
 /// Version of the protocol that brought usable contexts, boundaries of prompts and progress of answers.
@@ -48,6 +48,8 @@ pub const VISION_SINCE: u16 = 25;
 pub const SPEEDS_SINCE: u16 = 26;
 /// Version of the protocol that brought the tasks `Copy` and `Stage`, for nodes, coordinators and engines alike.
 pub const STAGES_SINCE: u16 = 26;
+/// Version of the protocol from which a node lets a replaced model finish its answers.
+pub const TURNS_SINCE: u16 = 27;
 
 /// Sent by the node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -240,6 +242,12 @@ pub enum CoordinatorMessage {
         /// Names of the sets that the cluster has. The node drops the others.
         sets: Vec<String>,
     },
+    /// Models that are pinned to the node or always kept, which it never unloads by itself; sent like the shedding.
+    Kept {
+        /// Raft log index that the sender has applied: the highest one wins.
+        applied: u64,
+        models: BTreeSet<ModelName>,
+    },
 }
 
 impl CoordinatorMessage {
@@ -247,6 +255,7 @@ impl CoordinatorMessage {
     pub fn since(&self) -> Option<u16> {
         match self {
             CoordinatorMessage::Aliases(_) => Some(15),
+            CoordinatorMessage::Kept { .. } => Some(TURNS_SINCE),
             CoordinatorMessage::Contexts(_) => Some(CONTEXTS_SINCE),
             CoordinatorMessage::Sampling(_) => Some(SAMPLING_SINCE),
             CoordinatorMessage::Draining { .. } => Some(KV_TRANSFERS_SINCE),

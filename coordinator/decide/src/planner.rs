@@ -16,6 +16,7 @@ mod own_copies;
 mod rejection;
 mod score;
 mod spare_copies;
+mod switch;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,6 +36,7 @@ pub use rejection::Rejected;
 pub use score::Score;
 use score::score;
 pub use spare_copies::{Kept, PRUNE_ACTION, claim_detail, latest_claim, spare_copy};
+pub use switch::{Switch, switch};
 
 /// Limit on moves of one plan: the next one, half a second later, makes more. It is low, so that a mistake is seen
 /// before it is everywhere.
@@ -51,17 +53,7 @@ pub struct PlanOutcome {
 
 /// Plans; `now_s` is in seconds since 1970.
 pub fn plan(state: &ClusterState, inventory: &Inventory, now_s: u64) -> PlanOutcome {
-    let copies = last_copies(state, inventory, now_s).into_iter();
-    let mut planning = Planning {
-        state,
-        now_s,
-        sites: sites(state, inventory, now_s),
-        moves: Vec::new(),
-        being_saved: copies
-            .filter(|copy| copy.blocked.is_none())
-            .map(|copy| copy.model)
-            .collect(),
-    };
+    let mut planning = Planning::new(state, inventory, now_s);
     planning.give_up_impossible();
     let order = planning.order();
     let mut unplaced = BTreeMap::new();
@@ -94,6 +86,20 @@ struct Planning<'a> {
 }
 
 impl<'a> Planning<'a> {
+    fn new(state: &'a ClusterState, inventory: &'a Inventory, now_s: u64) -> Self {
+        let copies = last_copies(state, inventory, now_s).into_iter();
+        Self {
+            state,
+            now_s,
+            sites: sites(state, inventory, now_s),
+            moves: Vec::new(),
+            being_saved: copies
+                .filter(|copy| copy.blocked.is_none())
+                .map(|copy| copy.model)
+                .collect(),
+        }
+    }
+
     /// Models by priority when memory is short: those that are always kept, then the most recently used, then by name.
     fn order(&self) -> Vec<&'a ModelRecord> {
         let mut models: Vec<&ModelRecord> = self.state.catalogue.values().collect();

@@ -7,6 +7,8 @@ mod copies;
 mod own_copies;
 #[path = "planner/stops.rs"]
 mod stops;
+#[path = "planner/switches.rs"]
+mod switches;
 
 use std::collections::BTreeSet;
 

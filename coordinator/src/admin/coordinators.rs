@@ -6,12 +6,13 @@ use pomona_admin::access::Caller;
 use pomona_admin::batches::{BatchData, Removal};
 use pomona_admin::coordinators::{self as api, CoordinatorStatus};
 use pomona_admin::{Changed, ErrorCode};
+use pomona_common::BatchOwner;
 use pomona_common::policy::spending::IngressId;
-use pomona_common::{BatchOwner, NodeId};
 use pomona_decide::Command;
 use pomona_raft::{Replica, STORED, Transport};
 
 use super::{AdminCaller, AdminError, Routes, bad_request, conflict, current, write};
+use crate::dispatch::own_node;
 use crate::peers::Peers;
 
 pub(super) fn routes() -> Routes {
@@ -36,7 +37,11 @@ async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Rem
     let replica = &admin.backend.replica;
     let is_move = admin.origin == Caller::Local && number == replica.number();
     // Only the machine itself knows a node that has not started yet.
-    let own = is_move.then(|| own_node(&admin)).flatten();
+    let own = admin
+        .authority_folder
+        .parent()
+        .filter(|_| is_move)
+        .and_then(own_node);
     let own = own.filter(|node| !state.revoked.contains_key(node));
     let heir = own.or_else(|| state.node_beside(number));
     let owner = BatchOwner::Keyless(IngressId::Coordinator(number));
@@ -64,18 +69,6 @@ async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Rem
         deleted,
         kept,
     })
-}
-
-fn own_node(admin: &AdminCaller) -> Option<NodeId> {
-    let folder = admin.authority_folder.parent()?.join("node");
-    let read = |name: &str| {
-        std::fs::read_to_string(folder.join(name))
-            .ok()?
-            .trim()
-            .parse()
-            .ok()
-    };
-    read("membership/node").or_else(|| read("id"))
 }
 
 /// All coordinators as seen from here; without a quorum this may be out of date.

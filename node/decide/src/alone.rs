@@ -1,75 +1,144 @@
-//! Whether a node that reaches no coordinator has room for a requested model, by the rule of the coordinators' planner.
+//! Finds room for a requested model while no plan can be made, by the rules of the coordinators' planner.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use pomona_common::ModelName;
 use pomona_common::machine::capacity::{RESERVE_BYTES, RESERVE_NOW_BYTES, kv_floor};
 
+use crate::turns::{Target, Turns};
+
 /// A node's memory, in bytes.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Memory {
     pub total: u64,
     pub gpu_limit: Option<u64>,
     /// The configured KV budget; `None` for an automatic one.
     pub kv_budget: Option<u64>,
-    /// Weights of the models that it is to hold already.
-    pub held: u64,
     /// What a load can take now; `None` if unknown, or if the system makes room by compressing other programs.
     pub available: Option<u64>,
+    /// Of the stored models, when loaded.
+    pub weights: BTreeMap<ModelName, u64>,
+    pub loaded: BTreeSet<ModelName>,
 }
 
 impl Memory {
-    /// Whether these further bytes of weights fit. Nothing is unloaded for them.
-    pub fn fits(&self, weights: u64) -> bool {
+    /// The latest target with a further model, less the least recently used ones that are in its way. `kept` models
+    /// stay, and all do if these are unknown.
+    pub fn target_with(&self, model: &ModelName, turns: &Turns, kept: Option<&Target>) -> Option<Target> {
+        let others = turns.latest().iter().cloned();
+        let (mut optional, mut target): (Vec<ModelName>, Vec<ModelName>) =
+            others.partition(|other| kept.is_some_and(|kept| !kept.contains(other)));
+        target.push(model.clone());
+        let mut target = Target::from_iter(target);
+        if !self.fits(&target) {
+            return None;
+        }
+        // A model that waits for its load is the most recently requested.
+        optional.sort_by_key(|other| turns.used(other).unwrap_or(Duration::MAX));
+        for other in optional.into_iter().rev() {
+            target.insert(other.clone());
+            if !self.fits(&target) {
+                target.remove(&other);
+            }
+        }
+        Some(target)
+    }
+
+    fn fits(&self, target: &Target) -> bool {
         let limit = self
             .total
             .saturating_sub(RESERVE_BYTES)
             .min(self.gpu_limit.unwrap_or(u64::MAX));
         let kv = self.kv_budget.unwrap_or_else(|| kv_floor(self.total));
-        let is_available = |available: u64| weights <= available.saturating_sub(RESERVE_NOW_BYTES);
-        weights.saturating_add(self.held).saturating_add(kv) <= limit
-            && self.available.is_none_or(is_available)
+        let weights = self.bytes(target);
+        let is_available = |available: u64| {
+            weights.saturating_add(RESERVE_NOW_BYTES) <= available.saturating_add(self.bytes(&self.loaded))
+        };
+        weights.saturating_add(kv) <= limit && self.available.is_none_or(is_available)
+    }
+
+    fn bytes(&self, models: &BTreeSet<ModelName>) -> u64 {
+        let weights = models.iter().filter_map(|model| self.weights.get(model));
+        weights.copied().fold(0, u64::saturating_add)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::turns::Activity;
 
     const GIB: u64 = 1 << 30;
 
-    #[test]
-    fn weights_fit_beside_others_the_kv_and_the_reserve() {
-        let mac = Memory {
+    fn name(model: &str) -> ModelName {
+        model.parse().unwrap()
+    }
+
+    fn target(models: &str) -> Target {
+        models.split_whitespace().map(name).collect()
+    }
+
+    /// Has 22 GiB for weights.
+    fn mac() -> Memory {
+        let weights = [("small", GIB), ("old", 9 * GIB), ("recent", 9 * GIB)];
+        Memory {
             total: 32 * GIB,
             gpu_limit: Some(24 * GIB),
             kv_budget: None,
-            held: 0,
             available: None,
-        };
-        for (memory, most) in [
-            (mac, 22 * GIB),
-            (Memory { held: 6 * GIB, ..mac }, 16 * GIB),
+            weights: weights.map(|(model, bytes)| (name(model), bytes)).into(),
+            loaded: BTreeSet::new(),
+        }
+    }
+
+    #[test]
+    fn weights_fit_beside_others_the_kv_and_the_reserve() {
+        type Change = fn(&mut Memory);
+        let cases: [(Change, &str, u64); 6] = [
+            (|_| {}, "new", 22 * GIB),
+            (|_| {}, "new old", 13 * GIB),
+            (|mac| mac.kv_budget = Some(8 * GIB), "new", 16 * GIB),
+            (|mac| mac.gpu_limit = None, "new", 28 * GIB),
+            (|mac| mac.available = Some(4 * GIB), "new", 7 * GIB / 2),
             (
-                Memory {
-                    kv_budget: Some(8 * GIB),
-                    ..mac
-                },
-                16 * GIB,
+                |mac| (mac.available, mac.loaded) = (Some(4 * GIB), target("old small")),
+                "new small",
+                25 * GIB / 2,
             ),
-            (
-                Memory {
-                    gpu_limit: None,
-                    ..mac
-                },
-                28 * GIB,
-            ),
-            (
-                Memory {
-                    available: Some(4 * GIB),
-                    ..mac
-                },
-                7 * GIB / 2,
-            ),
+        ];
+        for (change, models, most) in cases {
+            let mut memory = mac();
+            change(&mut memory);
+            for (bytes, fits) in [(most, true), (most + 1, false)] {
+                memory.weights.insert(name("new"), bytes);
+                assert_eq!(memory.fits(&target(models)), fits, "{memory:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn least_recently_used_models_give_way_unless_they_are_kept() {
+        let mut turns = Turns::default();
+        turns.follow(target("small old recent"), Duration::ZERO);
+        turns.advance(Duration::ZERO, |_| Activity::default());
+        for (used_s, model) in (1..).zip(["small", "old", "recent"]) {
+            turns.on_load(&name(model), Duration::ZERO);
+            turns.on_request(&name(model), Duration::from_secs(used_s));
+        }
+        for (gib, kept, expected) in [
+            (3, None, Some("new small old recent")),
+            (9, None, None),
+            (9, Some(""), Some("new small recent")),
+            (9, Some("old"), Some("new small old")),
+            (9, Some("old recent"), None),
+            (22, Some(""), Some("new")),
+            (23, Some(""), None),
         ] {
-            assert!(memory.fits(most) && !memory.fits(most + 1), "{memory:?}");
+            let mut memory = mac();
+            memory.weights.insert(name("new"), gib * GIB);
+            let found = memory.target_with(&name("new"), &turns, kept.map(target).as_ref());
+            assert_eq!(found, expected.map(target), "{gib} GiB, {kept:?}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The pure decisions of a node: which targets its ingress asks, which requests leave a laptop, how much time batch
-//! work gets, which KV may be on disk, when its engine may tune itself, whether it is wedged, and whether a spoiled
-//! model is loaded again. Time and readings are parameters.
+//! work gets, which KV may be on disk, when its engine may tune itself, whether it is wedged, whether a spoiled
+//! model is loaded again, and when models change places. Time and readings are parameters.
 #![forbid(unsafe_code)]
 
 pub mod alone;
@@ -12,6 +12,7 @@ pub mod promptness;
 pub mod reload;
 pub mod scarcity;
 pub mod tuning;
+pub mod turns;
 pub mod version_change;
 pub mod watchdog;
 

@@ -1,7 +1,7 @@
 //! The refusals of one round through a request's targets: which are still worth asking, and what the client gets.
 
 use pomona_common::{Failure, Seek};
-use pomona_dispatch::soonest_retry;
+use pomona_dispatch::{is_unplanned, soonest_retry};
 use pomona_node_decide::IngressTarget;
 
 #[derive(Debug, Default)]
@@ -10,6 +10,8 @@ pub(super) struct Refusals {
     /// Searches that a coordinator made in vain: another one would ask the same machines.
     searches: Vec<Seek>,
     is_coordinator_lost: bool,
+    /// Whether a coordinator has refused for another reason than the lack of a majority.
+    has_verdict: bool,
 }
 
 impl Refusals {
@@ -28,6 +30,7 @@ impl Refusals {
             self.is_coordinator_lost = true;
             return;
         }
+        self.has_verdict |= target != IngressTarget::Here && !is_unplanned(&failure);
         let is_full = matches!(
             failure,
             Failure::Overloaded { .. } | Failure::ContextExceeded { .. }
@@ -44,6 +47,11 @@ impl Refusals {
     /// Whether no target has answered, and a coordinator that was asked is gone.
     pub(super) fn are_only_losses(&self) -> bool {
         self.is_coordinator_lost && self.soonest.is_none() && self.searches.is_empty()
+    }
+
+    /// Whether no coordinator could decide on the request: all are gone, silent or without a majority.
+    pub(super) fn lack_verdict(&self) -> bool {
+        !self.has_verdict
     }
 
     /// The failure for the client; `None` if no target has given a reason.
@@ -97,6 +105,18 @@ mod tests {
         );
         let confirmed = [lost, (Coordinator(2), exceeded(800)), small];
         assert_eq!(after(&confirmed).into_failure(), Some(exceeded(800)));
+    }
+
+    #[test]
+    fn only_a_coordinator_with_a_majority_gives_a_verdict() {
+        let minority = (Coordinator(1), pomona_dispatch::unplanned(&"m".parse().unwrap()));
+        let undecided = [
+            minority.clone(),
+            (Coordinator(2), Failure::NodeLost),
+            (Here, exceeded(100)),
+        ];
+        assert!(after(&undecided).lack_verdict());
+        assert!(!after(&[(Coordinator(2), exceeded(100)), minority]).lack_verdict());
     }
 
     #[test]

@@ -10,6 +10,7 @@ use pomona_api::StopSignal;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{ModelName, Request};
+use pomona_node_decide::turns::Target;
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -35,6 +36,8 @@ use crate::store::{Store, Versions};
 
 /// Interval between requests for the engine's report.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// Interval at which a waiting target looks for the end of a turn.
+const TURN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Actor {
     engine: Engine,
@@ -108,6 +111,8 @@ impl Actor {
         let mut stored = self.models.stored_versions();
         let mut ticks = tokio::time::interval(REPORT_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut turn_polls = tokio::time::interval(TURN_POLL_INTERVAL);
+        turn_polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let may_start = self.engine.can_start() && !self.self_test.is_running() && self.has_models();
             let restart_at = self.engine.restart_at();
@@ -131,6 +136,7 @@ impl Actor {
                 Some(bytes) = probe.limit() => self.on_probed(Some(bytes)),
                 Some(tested) = self.self_test.finished() => self.on_tested(tested),
                 () = tokio::time::sleep_until(restart_at), if may_start => self.start_engine(),
+                _ = turn_polls.tick(), if self.models.turns().is_switching() => self.reconcile(),
                 _ = ticks.tick() => {
                     self.on_tick();
                     if self.engine.is_wedged() {
@@ -157,13 +163,18 @@ impl Actor {
             } => self.start_sequence(*request, events, stop_signal),
             Message::Target { generation, models } => {
                 if self.models.set_target(generation, models) {
-                    self.sequences.fail_unwanted(self.models.target());
+                    self.sequences.fail_unwanted(&self.models.target());
                     self.reconcile();
                     self.publish();
                 }
             }
             Message::LoadAlone { model, verdict } => {
                 let _ = verdict.send(self.load_alone(&model));
+            }
+            Message::UnloadAlone(model) => {
+                let mut models = self.models.turns().latest().clone();
+                models.remove(&model);
+                self.set_own_target(models, &model);
             }
             Message::KillExplained { model, nth, cause } => {
                 let is_latest = self.kills.explain(model, nth, &cause);
@@ -179,18 +190,32 @@ impl Actor {
     }
 
     fn load_alone(&mut self, model: &ModelName) -> Result<(), &'static str> {
-        if self.models.target().contains(model) {
+        let turns = self.models.turns();
+        if turns.admits(model) {
             return Ok(());
         }
         let stored = self.models.stored_models();
-        super::alone::check(&self.shared.view.borrow(), &self.shared.machine, &stored, model)?;
-        if !self.models.add_to_target(model.clone()) {
+        let memory = super::alone::memory(&self.shared.view.borrow(), &self.shared.machine, &stored, model)?;
+        let target = memory.target_with(model, turns, self.settings.kept().as_ref());
+        let target = target.ok_or("it does not fit in this machine's free memory")?;
+        if !self.set_own_target(target, model) {
             return Err("it is not placed on this node");
         }
-        tracing::info!(%model, "loading a requested model without a coordinator");
+        tracing::info!(%model, "loading a requested model without a plan");
+        Ok(())
+    }
+
+    fn set_own_target(&mut self, models: Target, changed: &ModelName) -> bool {
+        // No plan will ever decide on a model outside the catalogue.
+        let awaits_plan = self
+            .settings
+            .catalogue()
+            .iter()
+            .any(|listed| listed.name == *changed);
+        let is_set = self.models.set_own_target(models, awaits_plan);
         self.reconcile();
         self.publish();
-        Ok(())
+        is_set
     }
 
     fn start_sequence(
@@ -199,6 +224,10 @@ impl Actor {
         events: mpsc::Sender<GenerationEvent>,
         stop_signal: StopSignal,
     ) {
+        if self.models.on_request(&request.model) {
+            self.reconcile();
+            self.publish();
+        }
         let context = self.status.capacity().context(&request.model);
         // Without an engine the answer is not known yet.
         let has_disk_cache = self
@@ -274,7 +303,7 @@ impl Actor {
                 self.publish();
             }
             Tested::Unusable(reason) => {
-                for model in self.models.target().clone() {
+                for model in self.models.target() {
                     self.sequences.fail_parked(&model, &reason);
                     self.models.on_load_failed(model, reason.clone());
                 }
@@ -327,7 +356,7 @@ impl Actor {
 
     /// Loads and unloads models to match the target and the store.
     fn reconcile(&mut self) {
-        self.models.release_idle(|model| self.sequences.uses(model));
+        self.advance_turns();
         let stored = self.models.stored_models();
         if let Some(engine) = self.engine.process() {
             self.models
@@ -344,6 +373,21 @@ impl Actor {
             let suspect = suspect.filter(|_| self.has_models());
             self.kills.record_run(suspect);
         }
+    }
+
+    fn advance_turns(&mut self) {
+        let activity = |model: &ModelName, is_loaded| self.sequences.activity(model, is_loaded);
+        if !self.models.advance_turns(activity) {
+            return;
+        }
+        self.sequences.fail_unwanted(&self.models.target());
+        if let Some(engine) = self.engine.process() {
+            // A model opens again if the request that it was closed for has left.
+            for model in self.models.loaded().clone() {
+                self.sequences.resume_parked(&model, &mut self.models, engine);
+            }
+        }
+        self.publish();
     }
 
     fn change_versions(&mut self, stored: &Versions) {
@@ -369,7 +413,8 @@ impl Actor {
 
     /// Whether the target has any model.
     fn has_models(&self) -> bool {
-        !self.models.target().is_empty()
+        let turns = self.models.turns();
+        !turns.current().is_empty() || turns.is_switching()
     }
 
     fn publish(&self) {

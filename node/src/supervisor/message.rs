@@ -19,11 +19,13 @@ pub(super) enum Message {
         generation: u64,
         models: BTreeSet<ModelName>,
     },
-    /// A request needs a stored model, and no coordinator is in reach.
+    /// A request needs a stored model, and no plan can be made.
     LoadAlone {
         model: ModelName,
         verdict: oneshot::Sender<Result<(), &'static str>>,
     },
+    /// A client asks for an unload, and no plan can be made.
+    UnloadAlone(ModelName),
     /// The system killed the engine of an earlier process of this node.
     KilledBefore { model: ModelName, cause: KillCause },
     /// The cause of a kill that is counted already, as the model's `nth`.

@@ -14,7 +14,9 @@ use pomona_common::policy::plan::NodeTarget;
 use pomona_common::protocol::engine::EngineEvent;
 use pomona_common::{Failure, ModelName, ModelRecord, Request};
 use pomona_node_decide::reload::Remedy;
+use pomona_node_decide::turns::{Activity, Target, Turns};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::machine_now::MachineNow;
 use super::process::EngineProcess;
@@ -28,13 +30,17 @@ use versions::VersionChanges;
 pub(crate) use options::ModelSettings;
 
 pub(super) struct Models {
-    target: BTreeSet<ModelName>,
+    turns: Turns,
+    /// The last target of a coordinator.
+    planned: Target,
     /// `None` before the first target.
     target_generation: Option<u64>,
-    /// Models that were added to the target since a coordinator last sent one.
-    added: BTreeSet<ModelName>,
-    /// Added models that a coordinator's target lacks. Its planner did not see their answers, so they stay until idle.
-    leaving: BTreeSet<ModelName>,
+    /// Whether this node has changed its target by itself since.
+    has_left_plan: bool,
+    /// Whether it asks for that target again, by reporting generation 0.
+    awaits_plan: bool,
+    /// Origin of the times in `turns`.
+    started: Instant,
     loads: Loads,
     changes: VersionChanges,
 }
@@ -50,48 +56,80 @@ pub(super) enum SecondOutcome {
 impl Models {
     pub(super) fn new(store: Store, settings: ModelSettings) -> Self {
         Self {
-            target: BTreeSet::new(),
+            turns: Turns::default(),
+            planned: Target::new(),
             target_generation: None,
-            added: BTreeSet::new(),
-            leaving: BTreeSet::new(),
+            has_left_plan: false,
+            awaits_plan: false,
+            started: Instant::now(),
             loads: Loads::new(store, settings),
             changes: VersionChanges::default(),
         }
     }
 
-    pub(super) fn target(&self) -> &BTreeSet<ModelName> {
-        &self.target
+    /// The models that are to be loaded now, or after others have had their turn.
+    pub(super) fn target(&self) -> Target {
+        self.turns.wanted()
+    }
+
+    pub(super) fn turns(&self) -> &Turns {
+        &self.turns
     }
 
     /// Adopts a target, unless it is outdated. Returns whether it did.
-    pub(super) fn set_target(&mut self, generation: u64, models: BTreeSet<ModelName>) -> bool {
+    pub(super) fn set_target(&mut self, generation: u64, models: Target) -> bool {
         if !NodeTarget::replaces(generation, self.target_generation.unwrap_or(0)) {
             return false;
         }
         self.target_generation = Some(generation);
-        self.leaving.append(&mut self.added);
-        self.leaving.retain(|model| !models.contains(model));
-        self.target = models;
-        self.target.extend(self.leaving.iter().cloned());
+        self.planned.clone_from(&models);
+        self.awaits_plan = false;
+        let has_left_plan = std::mem::take(&mut self.has_left_plan);
+        match generation {
+            // A lease has ended, so no model gets a further turn.
+            u64::MAX => self.turns = Turns::default(),
+            // The planner did not see the answers of models that it has not placed.
+            _ if has_left_plan => self.turns.queue(models, self.started.elapsed()),
+            _ => self.turns.follow(models, self.started.elapsed()),
+        }
         self.forget_failures();
         true
     }
 
-    /// Adds a model until it is idle after the next target, which may have the same generation. False before the first
-    /// target.
-    pub(super) fn add_to_target(&mut self, model: ModelName) -> bool {
-        if self.target_generation.is_none() {
+    /// Follows this node's own target until a coordinator's, which may have the same generation. False before the first
+    /// target, and after the end of a lease.
+    pub(super) fn set_own_target(&mut self, models: Target, awaits_plan: bool) -> bool {
+        if self
+            .target_generation
+            .is_none_or(|generation| generation == u64::MAX)
+        {
             return false;
         }
-        self.added.insert(model.clone());
-        self.target.insert(model)
+        self.has_left_plan = true;
+        self.awaits_plan |= awaits_plan;
+        self.turns.queue(models, self.started.elapsed());
+        true
     }
 
-    /// Takes the models out of the target that only their sequences have kept in it.
-    pub(super) fn release_idle(&mut self, is_busy: impl Fn(&ModelName) -> bool) {
-        self.target
-            .retain(|model| !self.leaving.contains(model) || is_busy(model));
-        self.leaving.retain(|model| self.target.contains(model));
+    /// Notes a request. Returns whether it brings back a planned model that this node had given up by itself.
+    pub(super) fn on_request(&mut self, model: &ModelName) -> bool {
+        let now = self.started.elapsed();
+        self.turns.on_request(model, now);
+        let returns = self.planned.contains(model) && !self.turns.admits(model);
+        if returns {
+            (self.has_left_plan, self.awaits_plan) = (false, false);
+            self.turns.queue(self.planned.clone(), now);
+        }
+        returns
+    }
+
+    /// Ends the turns that are over, and returns whether anything has changed. `activity` is also told whether the model
+    /// is loaded.
+    pub(super) fn advance_turns(&mut self, activity: impl Fn(&ModelName, bool) -> Activity) -> bool {
+        let loaded = self.loads.loaded();
+        self.turns.advance(self.started.elapsed(), |model| {
+            activity(model, loaded.contains(model))
+        })
     }
 
     pub(super) fn loaded(&self) -> &BTreeSet<ModelName> {
@@ -115,14 +153,19 @@ impl Models {
         self.changes.is_loading()
     }
 
-    /// Whether requests for a model wait for a change of version or a reload, which may take longer than a restart.
+    /// Whether requests for a model wait for its turn, its load or a change of version, which may take longer than a
+    /// restart.
     pub(super) fn is_changing(&self, model: &ModelName) -> bool {
-        self.changes.is_under_way(model) || (self.is_reloading(model) && self.is_loading())
+        let is_loading = !self.loads.is_untried(model) && !self.loads.is_settled(model);
+        is_loading
+            || !self.turns.is_open(model)
+            || self.changes.is_under_way(model)
+            || (self.is_reloading(model) && self.is_loading())
     }
 
     /// Why requests for a model are refused, if they are.
     pub(super) fn refusal(&self, model: &ModelName) -> Option<Failure> {
-        let detail = if self.target.contains(model) {
+        let detail = if self.turns.admits(model) {
             self.loads.failure(model)?
         } else {
             "it is not placed on this node"
@@ -141,6 +184,9 @@ impl Models {
     /// has to wait.
     pub(super) fn use_version_for(&mut self, request: &Request) -> Option<ModelName> {
         let Request { model, digests, .. } = request;
+        if !self.turns.is_open(model) {
+            return None;
+        }
         // A canary names no weights.
         let is_serving = self
             .loads
@@ -180,13 +226,14 @@ impl Models {
     /// Unloads and loads models to match the target.
     pub(super) fn follow_target(&mut self, stored: &[ModelRecord], engine: &EngineProcess) {
         // Unloads first, so that a new model is checked against the memory that it will have.
-        self.loads.unload_all_but(&self.target, engine);
+        self.loads.unload_all_but(self.turns.current(), engine);
         // Missing models come from other nodes; the next tick checks again.
         for record in stored {
             let model = &record.name;
             // A spoiled version had room beside the second one.
             let has_room = !self.changes.has_second(model) || self.is_reloading(model);
-            if self.target.contains(model) && self.loads.is_untried(model) && has_room {
+            if self.turns.current().contains(model) && self.loads.is_untried(model) && has_room {
+                self.turns.on_load(model, self.started.elapsed());
                 self.loads.load(record, engine);
             }
         }
@@ -209,7 +256,7 @@ impl Models {
         running: &[&Request],
         engine: &EngineProcess,
     ) -> bool {
-        let is_wanted = self.target.contains(model);
+        let is_wanted = self.turns.current().contains(model);
         self.changes.manage_second(
             model,
             stored.get(model),
@@ -230,10 +277,16 @@ impl Models {
         machine: &MachineNow,
         engine: &EngineProcess,
     ) -> Vec<ModelName> {
-        self.changes.release_withheld(&self.target, &self.loads);
+        self.changes.release_withheld(self.turns.current(), &self.loads);
         let room = Room { status, machine };
-        self.changes
-            .load_waiting(stored, &self.target, running, &room, &mut self.loads, engine)
+        self.changes.load_waiting(
+            stored,
+            self.turns.current(),
+            running,
+            &room,
+            &mut self.loads,
+            engine,
+        )
     }
 
     /// Has the store replace the versions whose successors are due.
@@ -244,7 +297,7 @@ impl Models {
         }
         for (model, versions) in stored {
             let listed = catalogue.iter().find(|listed| listed.name == *model);
-            let is_wanted = self.target.contains(model);
+            let is_wanted = self.turns.current().contains(model);
             if self.changes.is_promotion_due(model, versions, listed, is_wanted) {
                 self.loads.store().promote(model);
             }
@@ -266,6 +319,7 @@ impl Models {
 
     /// Returns whether the model answers from now on.
     pub(super) fn on_loaded(&mut self, model: &ModelName, engine: &EngineProcess) -> bool {
+        self.turns.on_loaded(model, self.started.elapsed());
         self.loads.on_loaded(model, engine)
     }
 
@@ -312,8 +366,9 @@ impl Models {
     }
 
     pub(super) fn describe(&self, view: &mut EngineView) {
-        view.generation = self.target_generation.unwrap_or(0);
-        view.wanted.clone_from(&self.target);
+        view.generation = self.target_generation.filter(|_| !self.awaits_plan).unwrap_or(0);
+        view.wanted = self.target();
+        view.wanted.retain(|model| self.turns.admits(model));
         self.loads.describe(view);
         view.test_loads.clone_from(self.changes.test_loads());
         let serving = self.loaded().iter().filter_map(|model| self.loads.serving(model));

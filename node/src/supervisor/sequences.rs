@@ -12,6 +12,7 @@ use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::{Accounting, Class, ClassReason, Failure, ModelName, NodeId, Request, Slo, Task, limits};
+use pomona_node_decide::turns::Activity;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -67,9 +68,14 @@ impl Sequences {
         self.active.is_empty()
     }
 
-    /// Whether a sequence, parked or not, is of this model.
-    pub(super) fn uses(&self, model: &ModelName) -> bool {
-        self.active.values().any(|active| active.request.model == *model)
+    pub(super) fn activity(&self, model: &ModelName, is_loaded: bool) -> Activity {
+        let computed = || self.with_engine().filter(|request| request.model == *model);
+        Activity {
+            is_loaded,
+            has_requests: self.active.values().any(|active| active.request.model == *model),
+            is_answering: computed().any(|request| request.class != Class::Batch),
+            is_running_batch: computed().any(|request| request.class == Class::Batch),
+        }
     }
 
     /// The requests that the engine computes. A copy runs no step, and may end with its model.
@@ -335,7 +341,7 @@ impl Sequences {
             if !active.is_parked_longer_than(limits::QUEUE.wait) {
                 continue;
             }
-            // The watchdog bounds a load, and a deadline the drain before it.
+            // The watchdog bounds a load, a deadline the drain before it, and the client's timeout the wait for a turn.
             if models.is_changing(&active.request.model) {
                 active.park();
             } else {

@@ -9,6 +9,7 @@ use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::{Class, EngineKnobs, Failure, ModelRecord, Request, ShedLevel, Slo, SloSet};
 use pomona_node_decide::Pacer;
 use pomona_node_decide::tuning::{TuningConditions, TuningPermit};
+use pomona_node_decide::turns::Target;
 use pomona_node_decide::watchdog::may_stand;
 use tokio::sync::watch;
 
@@ -171,6 +172,11 @@ impl Settings {
     /// The cluster's models as last known.
     pub(super) fn catalogue(&self) -> Arc<Vec<ModelRecord>> {
         self.instructions.borrow().catalogue.clone()
+    }
+
+    /// Models that are pinned here or always kept, if known.
+    pub(super) fn kept(&self) -> Option<Target> {
+        self.instructions.borrow().kept.clone()
     }
 
     fn shed_level(&self) -> ShedLevel {

@@ -3,6 +3,7 @@
 mod embed;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
@@ -28,6 +29,9 @@ use crate::vectors::{self, Call};
 const VERSION: &str = "0.24.0";
 /// Longest body that is checked for having no input, and so is parsed twice.
 const EMPTY_REQUEST_BYTES: usize = 2048;
+/// Longest wait for an unload, so that the client's next request does not meet it. A model that answers goes later.
+const UNLOAD_TIMEOUT: Duration = Duration::from_secs(5);
+const UNLOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const PULL: &str = "use `pomona model pull OWNER/MODEL`, or `pomona model pull ollama:NAME` for a model that \
                     Ollama has on this machine. `pomona models` lists what this cluster serves";
@@ -109,7 +113,13 @@ async fn run<B: Backend>(route: Route, posted: Posted<B>, body: RequestBody) -> 
         .peek(EMPTY_REQUEST_BYTES)
         .and_then(|bytes| object(bytes).ok());
     if let Some((model, answer)) = fields.and_then(|fields| answer_without_work(route, &fields)) {
-        return respond(authorize(&**backend, caller, &model).map(|_| answer));
+        let outcome = match (authorize(&**backend, caller, &model), route) {
+            (Ok(record), Route::Chat | Route::Generate) => {
+                unload(&**backend, &record, posted.is_direct()).await
+            }
+            (outcome, _) => outcome.map(drop),
+        };
+        return respond(outcome.map(|()| answer));
     }
     let endpoint = |protocol| Endpoint {
         protocol,
@@ -127,7 +137,30 @@ async fn run<B: Backend>(route: Route, posted: Posted<B>, body: RequestBody) -> 
     }
 }
 
-/// The model and the answer of a request to unload, or to embed nothing. Placement decides what stays loaded.
+/// Unloads a model for a client on this machine. Others are refused while it is loaded.
+async fn unload<B: Backend>(backend: &B, record: &ModelRecord, is_direct: bool) -> Result<(), Refusal> {
+    let model = &record.name;
+    let is_loaded = || backend.loaded().contains(model);
+    let outcome = if is_direct && !record.digests.is_adopted() {
+        backend.unload(model).await
+    } else if !is_loaded() {
+        Ok(())
+    } else if record.digests.is_adopted() {
+        Err("it is in the memory of an adopted server; unload it with that server's own command".to_owned())
+    } else {
+        Err(format!(
+            "this request came from another machine or through a proxy; `pomona stop {model}` on the model's machine unloads it"
+        ))
+    };
+    outcome.map_err(|why| unsupported("keep_alive", &format!("`{model}` stays loaded: {why}")))?;
+    let began = tokio::time::Instant::now();
+    while is_loaded() && began.elapsed() < UNLOAD_TIMEOUT {
+        tokio::time::sleep(UNLOAD_POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// The model and the answer of a request to unload, or to embed nothing.
 fn answer_without_work(route: Route, fields: &Map<String, Value>) -> Option<(String, Value)> {
     let inputs = ["messages", "prompt", "suffix", "images", "input"];
     if inputs.into_iter().any(|name| asks(fields, name)) {

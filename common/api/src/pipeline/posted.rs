@@ -4,14 +4,24 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::{Extension, State};
-use axum::http::{HeaderMap, Response};
+use axum::http::{HeaderMap, HeaderName, Response};
 use axum::routing::{MethodRouter, post};
 use pomona_common::Class;
 
 use crate::access::Caller;
 use crate::backend::Backend;
 use crate::http::error::{Dialect, ErrorReply};
+use crate::http::server::FromThisMachine;
 use crate::request::body::RequestBody;
+
+/// Headers that proxies add, beside `X-Forwarded-*`.
+const PROXY_HEADERS: [&str; 5] = [
+    "forwarded",
+    "via",
+    "x-real-ip",
+    "cf-connecting-ip",
+    "true-client-ip",
+];
 
 /// A POST request, apart from its body.
 pub(crate) struct Posted<B> {
@@ -20,6 +30,17 @@ pub(crate) struct Posted<B> {
     /// The endpoint's class, if it serves only one.
     pub(crate) class: Option<Class>,
     pub(crate) headers: HeaderMap,
+    is_from_this_machine: bool,
+}
+
+impl<B> Posted<B> {
+    /// Whether the client is on this machine, and no proxy or tunnel here has marked the request as another's.
+    pub(crate) fn is_direct(&self) -> bool {
+        let is_of_proxy = |name: &HeaderName| {
+            PROXY_HEADERS.contains(&name.as_str()) || name.as_str().starts_with("x-forwarded-")
+        };
+        self.is_from_this_machine && !self.headers.keys().any(is_of_proxy)
+    }
 }
 
 /// A route whose handler gets the whole body. A body that cannot be read is refused in `dialect`.
@@ -31,6 +52,7 @@ pub(crate) fn post_route<B: Backend, R: Future<Output = Response<Body>> + Send +
         move |State(backend): State<Arc<B>>,
               Extension(caller): Extension<Caller>,
               class: Option<Extension<Class>>,
+              local: Option<Extension<FromThisMachine>>,
               headers: HeaderMap,
               body: Body| async move {
             let body = match RequestBody::read(&headers, body).await {
@@ -43,6 +65,7 @@ pub(crate) fn post_route<B: Backend, R: Future<Output = Response<Body>> + Send +
                 caller,
                 class,
                 headers,
+                is_from_this_machine: local.is_some(),
             };
             handler(posted, body).await
         },

@@ -1,10 +1,10 @@
-//! Models that are asked for take the place of ones that are not.
+//! Models that are asked for take the place of ones that are not. A request that waits has its own rules, in `switch`.
 
-use pomona_common::{ModelName, ModelRecord};
+use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
 use crate::planner::fit::Site;
 use crate::planner::{MAX_MOVES_PER_PLAN, Planning};
-use crate::records::placement::{Keep, ModelPolicy, Replicas, USE_STEP_S};
+use crate::records::placement::{ModelPolicy, Replicas, USE_STEP_S};
 
 /// A model that was asked for so lately, in seconds, may push out others.
 const DEMAND_S: u64 = 120;
@@ -20,10 +20,11 @@ impl<'a> Planning<'a> {
         if self.now_s.saturating_sub(used_s) > DEMAND_S || policy.replicas == Replicas::Count(0) {
             return;
         }
-        let places = self
-            .sites
-            .values()
-            .filter(|site| site.may_take(model, policy).is_ok());
+        // Recorded demand does not say whose it is, and a laptop's models give way only to its own requests.
+        let has_others = self.state.nodes.len() > 1;
+        let places = self.sites.values().filter(|site| {
+            site.may_take(model, policy).is_ok() && !(has_others && site.record.role == MachineRole::Laptop)
+        });
         let best = places
             .filter_map(|site| {
                 let victims = self.victims(site, model)?;
@@ -34,9 +35,12 @@ impl<'a> Planning<'a> {
         let Some((_, _, id, victims)) = best else {
             return;
         };
-        if self.moves.len() + victims.len() >= MAX_MOVES_PER_PLAN {
-            return;
+        if self.moves.len() + victims.len() < MAX_MOVES_PER_PLAN {
+            self.replace(id, victims, model);
         }
+    }
+
+    pub(super) fn replace(&mut self, id: NodeId, victims: Vec<ModelName>, model: &'a ModelRecord) {
         for name in victims {
             self.unload(
                 id,
@@ -51,6 +55,10 @@ impl<'a> Planning<'a> {
         );
     }
 
+    pub(super) fn is_settled(&self, model: &ModelName) -> bool {
+        self.now_s.saturating_sub(self.state.placement.used_s(model)) >= SETTLED_S
+    }
+
     /// What would have to go from a node so that a model fits; `None` when nothing helps.
     pub(super) fn victims(&self, site: &Site<'a>, model: &ModelRecord) -> Option<Vec<ModelName>> {
         let placement = &self.state.placement;
@@ -58,10 +66,9 @@ impl<'a> Planning<'a> {
             .holds
             .iter()
             .filter(|name| {
-                let policy = placement.policy(name);
-                let settled = self.now_s.saturating_sub(placement.used_s(name)) >= SETTLED_S;
-                let free = policy.keep != Keep::Always && !policy.pins.contains(&site.id);
-                settled && free && !site.node.busy.contains(**name)
+                self.is_settled(name)
+                    && !placement.policy(name).keeps_on(site.id)
+                    && !site.node.busy.contains(**name)
             })
             .map(|name| (placement.used_s(name), *name))
             .collect();

@@ -358,7 +358,7 @@ impl<'a> Site<'a> {
 
     /// Whether a load may make macOS compress other programs, which it does only on demand: for a model that has no
     /// other place, below critical pressure.
-    fn may_compress_for(&self, model: &ModelRecord) -> bool {
+    pub(crate) fn may_compress_for(&self, model: &ModelRecord) -> bool {
         let is_mac = matches!(self.node.gpu(), Some(GpuLimit::Unified(_)));
         let is_critical = self.node.pressure.is_some_and(|percent| percent >= 100.0);
         is_mac && !is_critical && self.homeless.contains(&model.name)
@@ -438,6 +438,17 @@ impl<'a> Site<'a> {
         }
     }
 
+    /// Whether the models that are yet to load need more memory than is available, with these bytes freed.
+    fn is_promised(&self, freed: u64) -> bool {
+        let coming = self.coming.saturating_sub(freed);
+        let needed = coming.saturating_add(RESERVE_NOW_BYTES);
+        coming > 0
+            && self
+                .node
+                .memory_available
+                .is_some_and(|available| available < needed)
+    }
+
     /// Whether a model that it does not hold fits, once these are gone.
     pub(crate) fn fits(&self, model: &ModelRecord, victims: &[&ModelRecord]) -> Result<(), Rejected> {
         let need = self.need(model);
@@ -455,8 +466,8 @@ impl<'a> Site<'a> {
         match room {
             None if !is_loaded => return Err(Rejected::UnknownMemory),
             Some(room) if need > room => return Err(self.too_large(need, room)),
-            // Loaded models take no more memory.
-            _ if is_loaded => return Ok(()),
+            // Loaded models take no more memory, but a model that replaces them counts on theirs.
+            _ if is_loaded && !self.is_promised(freed) => return Ok(()),
             _ => {}
         }
         if let Some(pressure) = self.node.pressure.filter(|pressure| *pressure > PRESSURE_MAX) {

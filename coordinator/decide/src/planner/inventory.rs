@@ -42,6 +42,8 @@ pub struct NodeInventory {
     pub lacks_encoders: bool,
     /// Whether it is too old for rerankers that answer `yes` or `no`.
     pub lacks_yes_no: bool,
+    /// Whether its version would cut off the answers of a model that it has to replace.
+    pub lacks_turns: bool,
     /// Whether it gives weights to other nodes.
     pub serves: bool,
     /// Free bytes of the disk with its store.
@@ -130,6 +132,7 @@ impl NodeInventory {
             lacks_engine: report.kv_budget_bytes == 0,
             lacks_encoders: false,
             lacks_yes_no: false,
+            lacks_turns: false,
             lent: runs_on(ADOPTED_BACKEND),
             dequantizes: report.dequantizes,
             loaded: names(|_| true),

@@ -48,6 +48,11 @@ impl ModelPolicy {
         self.pools.is_empty() || self.pools.contains(&role)
     }
 
+    /// Whether the model never gives way to another one on this node.
+    pub fn keeps_on(&self, node: NodeId) -> bool {
+        self.keep == Keep::Always || self.pins.contains(&node)
+    }
+
     /// Whether it asks for copies that this node may get: by a pin, or a number of replicas.
     pub fn copies_to(&self, node: NodeId) -> bool {
         self.replicas != Replicas::Everywhere || self.pins.contains(&node)

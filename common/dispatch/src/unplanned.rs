@@ -1,0 +1,18 @@
+//! The refusal with which a coordinator tells a node to load a model by itself.
+
+use pomona_common::{Failure, ModelName};
+
+/// Marks a [`Failure::ModelNotLoaded`], which peers of every version know.
+const NO_MAJORITY: &str = "the coordinators have no majority to place it";
+
+/// The refusal of a request whose model needs a plan that cannot be committed.
+pub fn unplanned(model: &ModelName) -> Failure {
+    Failure::ModelNotLoaded {
+        model: model.to_string(),
+        detail: NO_MAJORITY.to_owned(),
+    }
+}
+
+pub fn is_unplanned(failure: &Failure) -> bool {
+    matches!(failure, Failure::ModelNotLoaded { detail, .. } if detail == NO_MAJORITY)
+}
