@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::next_version::{is_being_promoted, next_folder};
 pub use self::record::recorded;
-use self::record::{MANIFEST, write_manifest};
+use self::record::{MANIFEST, Records, write_manifest};
 
 /// How often the directory is looked at: a pull by another process appears within this time.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
@@ -43,13 +43,14 @@ pub struct Store {
     models: watch::Receiver<Arc<Vec<ModelRecord>>>,
     versions: watch::Receiver<Arc<Versions>>,
     promotions: Arc<Promotions>,
+    records: Arc<Records>,
     /// Whether the folder was read once.
     scanned: watch::Receiver<bool>,
     /// Manifests by model, each with the time of its file.
     manifests: Arc<Mutex<Manifests>>,
 }
 
-type Manifests = BTreeMap<ModelName, (SystemTime, Arc<Manifest>)>;
+type Manifests = BTreeMap<ModelName, (Option<SystemTime>, Arc<Manifest>)>;
 pub(crate) type Versions = BTreeMap<ModelName, ModelVersions>;
 
 /// Models whose next version is to replace the current one. The scanning task does it, so no scan sees half of it.
@@ -85,6 +86,7 @@ impl Store {
             models: results.models.subscribe(),
             versions: results.versions.subscribe(),
             promotions: Arc::default(),
+            records: Arc::default(),
             scanned: results.scanned.subscribe(),
             manifests: Arc::default(),
         };
@@ -113,7 +115,7 @@ impl Store {
             };
             let folder = next_folder(&self.folder, name);
             // Another pull may have replaced it since the request.
-            let outcome = if promoted.contains(name) && record::has_files_of(&folder, &next.record) {
+            let outcome = if promoted.contains(name) && self.records.has_files_of(&folder, &next.record) {
                 next_version::promote(&self.folder, name)
             } else if next_version::has_expired(&folder, next) {
                 crate::files::remove(&folder).map_err(StoreError::io(&folder))
@@ -124,7 +126,8 @@ impl Store {
                 tracing::warn!(model = %name, %error, "cannot move or delete the model's next version");
             }
         }
-        results.publish(rescan(&self.folder, &known));
+        self.records.forget_removed();
+        results.publish(rescan(&self.folder, &known, &self.records));
         // Only now: `is_being_promoted` tells other processes by this folder that requests may get the old version.
         for name in &promoted {
             if let Err(error) = next_version::remove_replaced(&self.folder, name) {
@@ -148,7 +151,7 @@ impl Store {
         let folders = [self.path(&record.name), next_folder(&self.folder, &record.name)];
         folders
             .into_iter()
-            .find(|folder| record::has_files_of(folder, record))
+            .find(|folder| self.records.has_files_of(folder, record))
     }
 
     /// Subscribes to the list of models in the store.
@@ -199,11 +202,14 @@ impl Store {
         if !is_known(model) {
             return Err(StoreError::invalid(&folder, "no such model"));
         }
+        if let Some(manifest) = self.records.unsaved_manifest(&folder) {
+            return Ok(manifest);
+        }
         let mut manifests = self.manifests.lock();
         let path = folder.join(MANIFEST);
         let made = fs::metadata(&path).and_then(|meta| meta.modified()).ok();
         if let Some((at, manifest)) = manifests.get(model)
-            && made == Some(*at)
+            && made == *at
         {
             return Ok(manifest.clone());
         }
@@ -217,14 +223,13 @@ impl Store {
             Some(manifest) => manifest,
             None => {
                 let manifest = manifest_of(&folder)?;
-                write_manifest(&folder, &manifest)?;
+                // A read-only store keeps it in memory.
+                let _ = write_manifest(&folder, &manifest);
                 manifest
             }
         };
         let manifest = Arc::new(manifest);
-        let made = fs::metadata(&path)
-            .and_then(|meta| meta.modified())
-            .map_err(StoreError::io(&path))?;
+        let made = fs::metadata(&path).and_then(|meta| meta.modified()).ok();
         manifests.retain(|name, _| is_known(name));
         manifests.insert(model.clone(), (made, manifest.clone()));
         Ok(manifest)
@@ -270,7 +275,7 @@ pub(crate) fn folder_of_name(models: &Path, name: &ModelName) -> PathBuf {
 
 /// Every sound model of a directory; the others are left out with a warning.
 pub fn scan(folder: &Path) -> Vec<ModelRecord> {
-    current_records(&rescan(folder, &Versions::new()))
+    current_records(&rescan(folder, &Versions::new(), &Records::default()))
 }
 
 fn current_records(versions: &Versions) -> Vec<ModelRecord> {
@@ -279,7 +284,7 @@ fn current_records(versions: &Versions) -> Vec<ModelRecord> {
 }
 
 /// A failed read keeps what is `known`: too many open files, say, must not unload a model.
-fn rescan(folder: &Path, known: &Versions) -> Versions {
+fn rescan(folder: &Path, known: &Versions, records: &Records) -> Versions {
     let entries = match entries(folder) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Versions::new(),
@@ -295,12 +300,12 @@ fn rescan(folder: &Path, known: &Versions) -> Versions {
         };
         if let Some(model) = name.next_version_of() {
             let before = known.get(&model).and_then(|versions| versions.next.as_ref());
-            if let Some(version) = read_version(&entry.path(), &model, before) {
+            if let Some(version) = read_version(&entry.path(), &model, before, records) {
                 found.entry(model).or_default().next = Some(version);
             }
         } else if !name.as_str().ends_with(PARTIAL) {
             let before = known.get(&name).and_then(|versions| versions.current.as_ref());
-            if let Some(version) = read_version(&entry.path(), &name, before) {
+            if let Some(version) = read_version(&entry.path(), &name, before, records) {
                 found.entry(name).or_default().current = Some(version);
             }
         }
@@ -308,10 +313,15 @@ fn rescan(folder: &Path, known: &Versions) -> Versions {
     found
 }
 
-fn read_version(path: &Path, model: &ModelName, known: Option<&ModelVersion>) -> Option<ModelVersion> {
+fn read_version(
+    path: &Path,
+    model: &ModelName,
+    known: Option<&ModelVersion>,
+    records: &Records,
+) -> Option<ModelVersion> {
     let found = match fs::metadata(path) {
         Ok(meta) if !meta.is_dir() => return None,
-        Ok(_) => record::version(path, model.clone()),
+        Ok(_) => records.version(path, model.clone()),
         Err(error) => Err(StoreError::io(path)(error)),
     };
     let error = match found {
@@ -384,6 +394,10 @@ mod tests {
     use super::record::RECORD;
     use super::record::tests::{replace_weights, write_tiny_model};
     use super::*;
+
+    fn rescan(folder: &Path, known: &Versions) -> Versions {
+        super::rescan(folder, known, &Records::default())
+    }
 
     /// A link to itself fails every read, for root too.
     fn make_unreadable(path: &Path) {

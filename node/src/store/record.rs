@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use pomona_common::model_versions::ModelVersion;
 use pomona_common::protocol::weights::{Manifest, is_file_name};
 use pomona_common::{ModelDigests, ModelName, ModelRecord};
@@ -70,11 +72,11 @@ impl RecordFile {
         written.is_ok_and(|written| now.values().all(|stamp| stamp.changed <= written))
     }
 
-    fn into_version(self) -> ModelVersion {
+    fn to_version(&self) -> ModelVersion {
         ModelVersion {
-            record: self.record,
-            files: self.files,
-            replaces: self.replaces,
+            record: self.record.clone(),
+            files: self.files.clone(),
+            replaces: self.replaces.clone(),
         }
     }
 }
@@ -102,50 +104,144 @@ fn manifest_digest(folder: &Path) -> String {
     digest::of_file(&folder.join(MANIFEST)).unwrap_or_default()
 }
 
-/// The version in a folder. Its files are hashed again if any has changed since it was recorded.
-pub(crate) fn version(folder: &Path, name: ModelName) -> Result<ModelVersion, StoreError> {
-    if let Some(adopted) = Adopted::read(folder) {
-        return Ok(ModelVersion {
-            record: adopted.map_err(StoreError::io(folder))?.record(name),
-            files: String::new(),
+/// The result of reading all files of a folder.
+#[derive(Debug)]
+struct Hashed {
+    file: RecordFile,
+    manifest: Arc<Manifest>,
+}
+
+impl Hashed {
+    /// A given manifest is known to match its chunks.
+    fn of(
+        folder: &Path,
+        name: ModelName,
+        manifest: Option<&Manifest>,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<Self, StoreError> {
+        // Taken first, so that a change during the hashing is noticed.
+        let stamps = stamps(folder)?;
+        let record = ModelFolder::open(folder)?.record(name, pomona_clocks::wall_s(), progress)?;
+        let manifest = manifest.cloned().map_or_else(|| manifest_of(folder), Ok)?;
+        let file = RecordFile {
+            record,
+            files: digest::of_bytes(&encode_manifest(folder, &manifest)?),
             replaces: Vec::new(),
-        });
+            stamps: Some(stamps),
+        };
+        let manifest = Arc::new(manifest);
+        Ok(Self { file, manifest })
     }
-    let now = stamps(folder)?;
-    let Some(mut kept) = RecordFile::read(folder, &name)? else {
-        return write_version(folder, name, None, &mut |_| {});
-    };
-    if kept.describes(folder, &now) {
-        if kept.stamps.replace(now).is_none() {
-            kept.files = manifest_digest(folder);
-            // A read-only store works without stamps.
-            let _ = kept.write(folder);
+
+    fn save(&self, folder: &Path) -> Result<(), StoreError> {
+        write_manifest(folder, &self.manifest)?;
+        self.file.write(folder)
+    }
+}
+
+/// Reads records, and keeps those in memory that a read-only or full disk does not take: each would otherwise cost a
+/// read of all weights at every scan.
+#[derive(Debug, Default)]
+pub(super) struct Records {
+    unsaved: Mutex<BTreeMap<PathBuf, Arc<Hashed>>>,
+}
+
+impl Records {
+    /// The version in a folder. Its files are hashed again if any has changed since it was recorded.
+    pub(super) fn version(&self, folder: &Path, name: ModelName) -> Result<ModelVersion, StoreError> {
+        if let Some(adopted) = Adopted::read(folder) {
+            return Ok(ModelVersion {
+                record: adopted.map_err(StoreError::io(folder))?.record(name),
+                files: String::new(),
+                replaces: Vec::new(),
+            });
         }
-        return Ok(kept.into_version());
+        let now = stamps(folder)?;
+        if let Some(unsaved) = self.unsaved(folder, &now) {
+            if unsaved.save(folder).is_ok() {
+                self.unsaved.lock().remove(folder);
+            }
+            return Ok(unsaved.file.to_version());
+        }
+        self.unsaved.lock().remove(folder);
+        match RecordFile::read(folder, &name)? {
+            Some(mut kept) if kept.describes(folder, &now) => {
+                if kept.stamps.replace(now).is_none() {
+                    kept.files = manifest_digest(folder);
+                    // A read-only store works without stamps.
+                    let _ = kept.write(folder);
+                }
+                Ok(kept.to_version())
+            }
+            outdated => self.hash(folder, name, outdated),
+        }
     }
-    let found = write_version(folder, name, None, &mut |_| {})?;
-    if found.files == kept.files {
-        // Only metadata has changed, as after a move to another disk.
-        return set_history(folder, found, kept.record.created_s, kept.replaces);
+
+    fn hash(
+        &self,
+        folder: &Path,
+        name: ModelName,
+        outdated: Option<RecordFile>,
+    ) -> Result<ModelVersion, StoreError> {
+        let mut hashed = Hashed::of(folder, name, None, &mut |_| {})?;
+        match outdated {
+            // Only metadata has changed, as after a move to another disk.
+            Some(outdated) if outdated.files == hashed.file.files => {
+                hashed.file.record.created_s = outdated.record.created_s;
+                hashed.file.replaces = outdated.replaces;
+            }
+            Some(_) => {
+                tracing::warn!(folder = %folder.display(), "the model's files were changed by another program")
+            }
+            None => {}
+        }
+        let version = hashed.file.to_version();
+        if let Err(error) = hashed.save(folder) {
+            tracing::warn!(%error, "cannot save the model's record, so each start reads all its weights");
+            self.unsaved.lock().insert(folder.to_owned(), Arc::new(hashed));
+        }
+        Ok(version)
     }
-    tracing::warn!(folder = %folder.display(), "the model's files were changed by another program");
-    Ok(found)
+
+    fn unsaved(&self, folder: &Path, now: &Stamps) -> Option<Arc<Hashed>> {
+        let unsaved = self.unsaved.lock().get(folder).cloned();
+        unsaved.filter(|unsaved| unsaved.file.describes(folder, now))
+    }
+
+    /// The manifest of a folder whose own file is missing or outdated.
+    pub(super) fn unsaved_manifest(&self, folder: &Path) -> Option<Arc<Manifest>> {
+        Some(self.unsaved(folder, &stamps(folder).ok()?)?.manifest.clone())
+    }
+
+    /// Whether a folder has exactly these files. Reads only metadata.
+    pub(super) fn has_files_of(&self, folder: &Path, record: &ModelRecord) -> bool {
+        if record.digests.is_adopted() {
+            return true;
+        }
+        let Ok(now) = stamps(folder) else {
+            return false;
+        };
+        let is_match =
+            |kept: &RecordFile| kept.record.digests == record.digests && kept.describes(folder, &now);
+        match self.unsaved(folder, &now) {
+            Some(unsaved) => is_match(&unsaved.file),
+            None => matches!(RecordFile::read(folder, &record.name), Ok(Some(kept)) if is_match(&kept)),
+        }
+    }
+
+    pub(super) fn forget_removed(&self) {
+        self.unsaved.lock().retain(|folder, _| folder.exists());
+    }
+}
+
+/// As [`Records::version`], for a single look.
+pub(crate) fn version(folder: &Path, name: ModelName) -> Result<ModelVersion, StoreError> {
+    Records::default().version(folder, name)
 }
 
 /// The version that a folder had when it was last recorded, without a look at its files.
 pub fn recorded(folder: &Path, name: &ModelName) -> Option<ModelVersion> {
-    Some(RecordFile::read(folder, name).ok()??.into_version())
-}
-
-/// Whether a folder has exactly these files. Reads only metadata.
-pub(super) fn has_files_of(folder: &Path, record: &ModelRecord) -> bool {
-    if record.digests.is_adopted() {
-        return true;
-    }
-    match (RecordFile::read(folder, &record.name), stamps(folder)) {
-        (Ok(Some(kept)), Ok(now)) => kept.record.digests == record.digests && kept.describes(folder, &now),
-        _ => false,
-    }
+    Some(RecordFile::read(folder, name).ok()??.to_version())
 }
 
 /// Checks and hashes a folder, and records the result there. A given manifest is known to match its chunks.
@@ -155,21 +251,9 @@ pub(crate) fn write_version(
     manifest: Option<&Manifest>,
     progress: &mut dyn FnMut(u64),
 ) -> Result<ModelVersion, StoreError> {
-    // Taken first, so that a change during the hashing is noticed.
-    let stamps = stamps(folder)?;
-    let record = ModelFolder::open(folder)?.record(name, pomona_clocks::wall_s(), progress)?;
-    match manifest {
-        Some(manifest) => write_manifest(folder, manifest)?,
-        None => write_manifest(folder, &manifest_of(folder)?)?,
-    }
-    let file = RecordFile {
-        record,
-        files: manifest_digest(folder),
-        replaces: Vec::new(),
-        stamps: Some(stamps),
-    };
-    file.write(folder)?;
-    Ok(file.into_version())
+    let hashed = Hashed::of(folder, name, manifest, progress)?;
+    hashed.save(folder)?;
+    Ok(hashed.file.to_version())
 }
 
 /// Records when a version was pulled, and which ones it replaces.
@@ -184,13 +268,17 @@ pub(crate) fn set_history(
     kept.record.created_s = created_s;
     kept.replaces = replaces;
     kept.write(folder)?;
-    Ok(kept.into_version())
+    Ok(kept.to_version())
+}
+
+fn encode_manifest(folder: &Path, manifest: &Manifest) -> Result<Vec<u8>, StoreError> {
+    pomona_wire::encode(manifest)
+        .map_err(|error| StoreError::invalid(&folder.join(MANIFEST), error.to_string()))
 }
 
 pub(super) fn write_manifest(folder: &Path, manifest: &Manifest) -> Result<(), StoreError> {
     let path = folder.join(MANIFEST);
-    let frame =
-        pomona_wire::encode(manifest).map_err(|error| StoreError::invalid(&path, error.to_string()))?;
+    let frame = encode_manifest(folder, manifest)?;
     fs::write(&path, frame).map_err(StoreError::io(&path))
 }
 
@@ -226,6 +314,37 @@ pub(super) mod tests {
         let file = fs::File::options().write(true).open(&written).unwrap();
         file.set_modified(modified).unwrap();
         fs::rename(written, path).unwrap();
+    }
+
+    fn has_files_of(folder: &Path, record: &ModelRecord) -> bool {
+        Records::default().has_files_of(folder, record)
+    }
+
+    #[test]
+    fn a_record_that_cannot_be_saved_is_kept_until_it_can() {
+        let folder = tempfile::tempdir().unwrap();
+        let (folder, records) = (folder.path(), Records::default());
+        write_tiny_model(folder);
+        // A folder in its place fails the write, for root too.
+        fs::create_dir(folder.join(MANIFEST)).unwrap();
+        let scan = || records.version(folder, "m".parse().unwrap()).unwrap();
+        let first = scan();
+        let manifest = records.unsaved_manifest(folder).unwrap();
+        assert!(records.has_files_of(folder, &first.record));
+        assert_eq!(scan(), first);
+        let is_hashed_once = Arc::ptr_eq(&manifest, &records.unsaved_manifest(folder).unwrap());
+        assert!(is_hashed_once);
+
+        replace_weights(folder, true);
+        assert!(!records.has_files_of(folder, &first.record));
+        let second = scan();
+        assert_ne!(second.record.digests, first.record.digests);
+
+        fs::remove_dir(folder.join(MANIFEST)).unwrap();
+        assert_eq!(scan(), second);
+        assert!(records.unsaved_manifest(folder).is_none());
+        assert_eq!(second.files, manifest_digest(folder));
+        assert_eq!(recorded(folder, &first.record.name), Some(second));
     }
 
     #[test]
