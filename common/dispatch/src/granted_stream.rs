@@ -9,7 +9,7 @@ use pomona_common::protocol::control::{TextBundle, VISION_SINCE};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::vision::VisionSpec;
-use pomona_common::{Failure, ModelName, NodeId, Request, SamplingDefaults};
+use pomona_common::{Failure, ModelName, NodeId, Request, SamplingDefaults, limits};
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
 use pomona_wire::{Message, WireError};
 use tokio::sync::mpsc;
@@ -114,8 +114,8 @@ impl GrantedStream {
 /// When to ask a busy machine again, in seconds.
 const BUSY_RETRY_AFTER_S: u32 = 2;
 
-/// Slowest link for which a peer gets time to pass a request's images on: 8 Mbit/s.
-const MIN_IMAGE_BYTES_PER_MS: usize = 1000;
+/// Slowest link for which a peer gets time to pass a request's images on: 1 Mbit/s.
+const MIN_IMAGE_BYTES_PER_MS: usize = 125;
 
 /// Asks a peer for an answer, which it has to grant or refuse within `timeout` plus the time to forward its images.
 /// `node` is the generating node unless the peer names another.
@@ -149,7 +149,10 @@ pub async fn ask_within(
 }
 
 fn forwarding_time(request: &Request) -> Duration {
-    let bytes: usize = request.images.iter().map(|image| image.file.len()).sum();
+    transfer_time(request.images.iter().map(|image| image.file.len()).sum())
+}
+
+fn transfer_time(bytes: usize) -> Duration {
     Duration::from_millis((bytes / MIN_IMAGE_BYTES_PER_MS) as u64)
 }
 
@@ -167,7 +170,9 @@ pub async fn request_from_node(
         detail: "the machine is busy and did not answer in time".to_owned(),
         retry_after_s: BUSY_RETRY_AFTER_S,
     };
-    request_grant(session, node, request, timeout, busy).await
+    // The end of its images is still on the line when the send returns.
+    let in_flight = forwarding_time(&request).min(transfer_time(limits::QUIC_STREAM_WINDOW as usize));
+    request_grant(session, node, request, timeout + in_flight, busy).await
 }
 
 async fn request_grant(
@@ -276,7 +281,7 @@ pub async fn fetch_text(session: &Session, model: &ModelName) -> Result<TextBund
 #[cfg(test)]
 mod tests {
     use pomona_common::request::PromptImage;
-    use pomona_common::{ClusterId, Seek, limits};
+    use pomona_common::{ClusterId, Seek};
     use pomona_link::{Accepted, Authority, Endpoint, Purpose, Role};
 
     use super::*;
@@ -307,7 +312,7 @@ mod tests {
             forwarding_time(&Request::new("m".parse().unwrap())),
             Duration::ZERO
         );
-        assert_eq!(forwarding_time(&search(3_000_000)), Duration::from_secs(3));
+        assert_eq!(forwarding_time(&search(3_000_000)), Duration::from_secs(24));
     }
 
     #[test]

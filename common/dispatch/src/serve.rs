@@ -12,7 +12,7 @@ use pomona_wire::{Message, WireError, legacy};
 /// Events that wait are sent together, up to about this many bytes.
 const COALESCE_BYTES: usize = 16 * 1024;
 
-/// Time limit for the request after a peer has opened a stream.
+/// Time for which a peer that has opened a stream may make no progress with its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reads the request that opens a stream. A frame that cannot be used ends only this stream, and the peer is told why.

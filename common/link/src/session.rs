@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::Bytes;
 use pomona_common::Line;
 use pomona_wire::{Message, WireError};
 use quinn::VarInt;
@@ -19,8 +20,10 @@ use crate::purpose::Purpose;
 
 /// Opening a stream waits at most this long for the peer to allow one more.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// A peer that takes no bytes for this long is stuck.
+/// A peer that takes less than [`PROGRESS_BYTES`] in this time is stuck.
 pub(crate) const SEND_TIMEOUT: Duration = Duration::from_secs(30);
+/// Bytes that renew the deadline of a large frame. A slow line gets the time that it needs, and a trickle does not.
+const PROGRESS_BYTES: usize = 64 * 1024;
 /// Number of checks within the time that a peer may be silent.
 const SILENCE_CHECKS: u32 = 10;
 /// The code of a stream that was given up.
@@ -228,10 +231,10 @@ impl FrameSender {
     /// # Errors
     /// As [`FrameSender::send`].
     pub async fn send_bytes(&mut self, bytes: &[u8]) -> Result<(), LinkError> {
-        tokio::time::timeout(SEND_TIMEOUT, self.inner.write_all(bytes))
-            .await
-            .map_err(|_| LinkError::Deadline(SEND_TIMEOUT))?
-            .map_err(closed)
+        for piece in bytes.chunks(PROGRESS_BYTES) {
+            sent_in_time(self.inner.write_all(piece)).await?;
+        }
+        Ok(())
     }
 
     /// Sends bytes that are no frames, without copying them.
@@ -239,10 +242,12 @@ impl FrameSender {
     /// # Errors
     /// As [`FrameSender::send`].
     pub async fn send_owned(&mut self, bytes: Vec<u8>) -> Result<(), LinkError> {
-        tokio::time::timeout(SEND_TIMEOUT, self.inner.write_chunk(bytes.into()))
-            .await
-            .map_err(|_| LinkError::Deadline(SEND_TIMEOUT))?
-            .map_err(closed)
+        let mut rest = Bytes::from(bytes);
+        while !rest.is_empty() {
+            let piece = rest.split_to(rest.len().min(PROGRESS_BYTES));
+            sent_in_time(self.inner.write_chunk(piece)).await?;
+        }
+        Ok(())
     }
 
     /// Ends the stream after what was sent.
@@ -259,6 +264,13 @@ impl FrameSender {
             let _ = stopped.await;
         }
     }
+}
+
+async fn sent_in_time(write: impl Future<Output = Result<(), quinn::WriteError>>) -> Result<(), LinkError> {
+    tokio::time::timeout(SEND_TIMEOUT, write)
+        .await
+        .map_err(|_| LinkError::Deadline(SEND_TIMEOUT))?
+        .map_err(closed)
 }
 
 /// Writes bytes that are no frames. A shutdown is a [`FrameSender::finish`].
@@ -343,15 +355,20 @@ impl FrameReceiver {
         }
     }
 
-    /// The next frame, within a deadline.
+    /// The next frame, within a deadline. That begins again while a large frame keeps arriving.
     ///
     /// # Errors
     /// As [`FrameReceiver::next`], or nothing came in time or at all.
     pub async fn expect<M: Message>(&mut self, within: Duration) -> Result<M, LinkError> {
-        tokio::time::timeout(within, self.next())
-            .await
-            .map_err(|_| LinkError::Deadline(within))??
-            .ok_or(LinkError::Frame(WireError::Truncated))
+        loop {
+            let before = self.partial.len();
+            if let Ok(frame) = tokio::time::timeout(within, self.next()).await {
+                return frame?.ok_or(LinkError::Frame(WireError::Truncated));
+            }
+            if self.partial.len() < before + PROGRESS_BYTES {
+                return Err(LinkError::Deadline(within));
+            }
+        }
     }
 
     /// Fills a buffer with the next bytes of the stream, which are no frames.

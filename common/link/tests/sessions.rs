@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use pomona_common::protocol::control::{self, CoordinatorMessage, NodeMessage};
-use pomona_common::{ClusterId, NodeId};
-use pomona_link::{Accepted, Authority, Endpoint, Purpose, Role};
+use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::{ClusterId, Failure, NodeId};
+use pomona_link::{Accepted, Authority, Endpoint, LinkError, Purpose, Role};
 
 const LOOPBACK: &str = "127.0.0.1:0";
 
@@ -50,6 +51,47 @@ async fn node_and_coordinator_exchange_messages() {
         session.close("done");
     };
     tokio::join!(serve, ask);
+}
+
+#[tokio::test]
+async fn a_deadline_is_renewed_while_a_large_frame_arrives() {
+    const WITHIN: Duration = Duration::from_millis(200);
+    /// A busy machine may miss the deadline by itself.
+    const TRIES: usize = 30;
+    let (_folder, authority) = authority(1);
+    let loopback = LOOPBACK.parse().unwrap();
+    let server = Endpoint::server(loopback, authority.issue(Role::Coordinator(1)).unwrap()).unwrap();
+    let role = Role::Node(NodeId::from_bits(7));
+    let client = Endpoint::client(loopback, authority.issue(role).unwrap()).unwrap();
+    let (accepted, dialled) = tokio::join!(
+        async { server.accept().await.unwrap().finish().await.unwrap() },
+        client.dial(server.local_address().unwrap(), Purpose::Control)
+    );
+    let (Accepted::Session(receiver), Ok(sender)) = (accepted, dialled) else {
+        panic!("a member gets a session");
+    };
+    let detail = "x".repeat(200_000);
+    let frame = pomona_wire::encode(&GenerationEvent::Failed(Failure::Internal { detail })).unwrap();
+    let transfer = async |is_completed: bool| {
+        let (mut send, _replies) = sender.open().await.unwrap();
+        send.send_bytes(&frame[..frame.len() / 2]).await.unwrap();
+        let (_send, mut receive) = receiver.accept().await.unwrap();
+        let rest = async {
+            tokio::time::sleep(WITHIN * 3 / 2).await;
+            if is_completed {
+                send.send_bytes(&frame[frame.len() / 2..]).await.unwrap();
+            }
+        };
+        tokio::join!(receive.expect::<GenerationEvent>(WITHIN), rest).0
+    };
+    let stalled = transfer(false).await;
+    assert!(matches!(stalled, Err(LinkError::Deadline(_))));
+    for _ in 0..TRIES {
+        if transfer(true).await.is_ok() {
+            return;
+        }
+    }
+    panic!("half of the frame has not renewed the deadline");
 }
 
 /// Role × purpose: a node may not speak Raft, a coordinator may not pose as a node, and members of other clusters are
