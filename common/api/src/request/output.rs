@@ -72,17 +72,18 @@ const KNOWN: [&str; 3] = ["json", "choice", "regex"];
 
 /// Output format of fields like `response_format`.
 pub(crate) fn of_format(at: &str, format: &Value) -> Result<Option<Output>, Failure> {
+    // Chats have it one level deeper than responses, messages and llama-server's `json_object`.
+    let schema = [&format["json_schema"]["schema"], &format["schema"]];
+    let schema = schema.into_iter().find(|schema| !schema.is_null());
     match (format, format["type"].as_str()) {
         (Value::Null, _) | (_, Some("text")) => Ok(None),
-        (_, Some("json_object")) => Ok(Some(Output {
+        // An empty schema would allow other values than objects.
+        (_, Some("json_object")) if schema.is_none_or(|schema| *schema == json!({})) => Ok(Some(Output {
             grammar: grammar(&Value::Null),
             format: Some(json!({ "type": "json_object" })),
             field: at.to_owned(),
         })),
-        (_, Some("json_schema")) => {
-            // Chats have it one level deeper than responses and messages.
-            let schema = [&format["json_schema"]["schema"], &format["schema"]];
-            let schema = schema.into_iter().find(|schema| !schema.is_null());
+        (_, Some("json_object" | "json_schema")) => {
             let schema = schema.ok_or_else(|| missing(&format!("{at}.schema")))?;
             Output::of_schema(at, schema).map(Some)
         }
@@ -155,6 +156,8 @@ mod tests {
         let parse = |fields: &Value| output(fields.as_object().unwrap_or(&Map::new()));
         for fields in [
             json!({ "response_format": { "type": "json_schema", "json_schema": { "name": "n", "schema": schema } } }),
+            json!({ "response_format": { "type": "json_object", "schema": schema } }),
+            json!({ "response_format": { "type": "json_object", "json_schema": { "schema": schema } } }),
             json!({ "guided_json": schema }),
             json!({ "guided_json": schema.to_string() }),
             json!({ "structured_outputs": { "json": schema, "grammar": null } }),
@@ -164,12 +167,17 @@ mod tests {
             assert_eq!(found, Some(grammar(&schema)), "{fields}");
         }
         assert_eq!(parse(&json!({ "response_format": { "type": "text" } }))?, None);
+        for empty in [json!({}), Value::Null] {
+            let any = parse(&json!({ "response_format": { "type": "json_object", "schema": empty } }))?;
+            assert_eq!(any.map(|output| output.grammar), Some(grammar(&Value::Null)));
+        }
         let one = parse(&json!({ "guided_choice": ["a"] }))?;
         assert_eq!(one.map(|output| output.grammar), Some(choice(&["a".to_owned()])));
         for fields in [
             json!({ "response_format": { "type": "xml" } }),
             json!({ "response_format": { "type": "json_schema" } }),
             json!({ "structured_outputs": { "grammar": "a" } }),
+            json!({ "response_format": { "type": "json_object", "schema": "a" } }),
             json!({ "guided_json": 5 }),
             json!({ "guided_choice": [""] }),
         ] {

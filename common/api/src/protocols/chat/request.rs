@@ -20,7 +20,7 @@ use crate::request::output::output;
 use crate::request::tools::{ToolChoice, Tools};
 
 /// Fields that would change the answer and are not offered.
-const REFUSED: [&str; 13] = [
+const REFUSED: [&str; 14] = [
     "adapters",
     "audio",
     "draft_model",
@@ -28,6 +28,7 @@ const REFUSED: [&str; 13] = [
     "grammar",
     "guided_grammar",
     "logits_processors",
+    "lora",
     "min_tokens",
     "prediction",
     "stop_token_ids",
@@ -384,6 +385,7 @@ mod tests {
         for (field, value) in [
             ("suffix", json!(5)),
             ("guided_grammar", json!("a")),
+            ("lora", json!([{ "id": 0, "scale": 1 }])),
             ("prompt", json!([])),
         ] {
             assert!(with(field, value).is_err(), "{field}");

@@ -31,7 +31,7 @@ const OF_CHATS: [&str; 7] = [
 /// Reads a request. `metadata`, `context_management` and `cache_control` say nothing to a model.
 pub(crate) fn parse(body: &[u8]) -> Result<CompletionRequest, Failure> {
     let fields = object(body)?;
-    refuse(&fields, &["container", "mcp_servers"])?;
+    refuse(&fields, &["container", "lora", "mcp_servers"])?;
     refuse(&fields, &OF_CHATS)?;
     let model = text(&fields, "model")?.ok_or_else(|| missing("model"))?;
     let mut variables = template_variables(&fields)?;

@@ -41,7 +41,7 @@ pub(crate) fn parse(
 ) -> Result<(CompletionRequest, ResponsesFormat), Failure> {
     let mut fields = object(body)?;
     refuse_state(&fields, &NOT_KEPT, ", or `previous_response_id`")?;
-    refuse(&fields, &["top_logprobs"])?;
+    refuse(&fields, &["lora", "top_logprobs"])?;
     refuse(&fields, &OF_CHATS)?;
     let model = text(&fields, "model")?.ok_or_else(|| missing("model"))?;
     let (tools, client_tools) = tools(&fields)?;
