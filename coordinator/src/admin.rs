@@ -42,6 +42,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use pomona_admin::{AdminError, AdminSocket, Changed, Empty, PING};
+use pomona_api::Backend;
 use pomona_decide::gates::GateOptions;
 use pomona_decide::{Audited, ClusterState, Command, Reply};
 use pomona_link::Authority;
@@ -145,7 +146,11 @@ async fn write(caller: &AdminCaller, command: Command) -> Result<Changed, AdminE
     let record = audit::record_of(&state, &command, &caller.by);
     let audited = Command::Audited(Box::new(Audited { record, command }));
     match replica.write(audited).await {
-        Ok(Reply::Done) => Ok(Changed { changed: true }),
+        Ok(Reply::Done) => {
+            // The caller's next request may come before the task that follows the state has run.
+            crate::keys::learn(caller.backend.access(), replica);
+            Ok(Changed { changed: true })
+        }
         Ok(Reply::Unchanged) => Ok(Changed { changed: false }),
         Ok(Reply::Refused(why)) => Err(conflict(why)),
         Err(error) => Err(no_quorum(error)),

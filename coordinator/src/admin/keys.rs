@@ -11,7 +11,7 @@ use pomona_admin::{Changed, ErrorCode, misspelling_of, unknown_name};
 use pomona_clocks::wall_s;
 use pomona_common::policy::key::{KeyRecord, KeyTerms};
 use pomona_common::policy::spending::{Account, Windows};
-use pomona_common::{BatchOwner, KeyId, ModelName, Pools};
+use pomona_common::{BatchOwner, KeyId, ModelName, Pools, limits};
 use pomona_decide::{ClusterState, Command};
 use pomona_keys::KeySecret;
 
@@ -20,6 +20,9 @@ use super::{
     Admin, AdminCaller, AdminError, Routes, bad_request, conflict, current, not_found, unavailable, write,
 };
 use crate::random::random;
+
+/// Expired keys that go at the limit: room for creations that run at the same time.
+const REVOKED_AT_ONCE: usize = 16;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -106,12 +109,40 @@ async fn create(admin: AdminCaller, []: [String; 0], new: NewKey) -> Result<Crea
         id,
         record: Box::new(record.clone()),
     };
+    if state.keys.keys.values().all(|other| other.name != record.name) {
+        make_room(&admin, &state).await;
+    }
     write_secret(&admin, command, &secret).await?;
     Ok(CreatedKey {
         record: shown(id, &record, &BTreeMap::new(), now_s),
         secret: secret.to_string(),
         missing_models,
     })
+}
+
+/// Revokes expired keys at the limit. If none goes, the refusal of the new key says what to do.
+async fn make_room(admin: &AdminCaller, state: &ClusterState) {
+    for id in keys_to_revoke(state, wall_s()) {
+        // A conflict means that another creation has revoked it.
+        let revoked = write(admin, Command::RevokeKey(id)).await;
+        if revoked.is_err_and(|error| error.code != ErrorCode::Conflict) {
+            return;
+        }
+    }
+}
+
+/// The keys that expired first, once the limit is reached. Those with batch files or jobs stay, which would go with them.
+fn keys_to_revoke(state: &ClusterState, now_s: u64) -> Vec<KeyId> {
+    let keys = &state.keys.keys;
+    if keys.len() < limits::KEYS {
+        return Vec::new();
+    }
+    let ends = keys.iter().filter_map(|(id, key)| Some((key.expires_s?, *id)));
+    let expired: BTreeSet<_> = ends.filter(|(end_s, _)| *end_s <= now_s).collect();
+    let ids = expired.into_iter().map(|(_, id)| id);
+    ids.filter(|id| !state.batches.has_owner(BatchOwner::Key(*id)))
+        .take(REVOKED_AT_ONCE)
+        .collect()
 }
 
 async fn rotate(
@@ -219,6 +250,27 @@ pub(super) async fn find(admin: &Admin, text: &str) -> Result<(Arc<ClusterState>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_first_expired_keys_give_way_at_the_limit() {
+        let id = |nth: usize| KeyId::from_bits(nth as _);
+        let secret = KeySecret::new(id(0), 0);
+        let mut state = ClusterState::default();
+        for nth in 0..limits::KEYS {
+            assert!(keys_to_revoke(&state, u64::MAX).is_empty());
+            let record = KeyRecord {
+                expires_s: (nth > 0).then_some((limits::KEYS - nth) as u64),
+                ..KeyRecord::new("k", secret.hash(), 0)
+            };
+            state.keys.keys.insert(id(nth), record);
+        }
+        assert!(keys_to_revoke(&state, 0).is_empty());
+        assert_eq!(
+            keys_to_revoke(&state, 2),
+            [1, 2].map(|nth| id(limits::KEYS - nth))
+        );
+        assert_eq!(keys_to_revoke(&state, u64::MAX).len(), REVOKED_AT_ONCE);
+    }
 
     #[test]
     fn patch_keeps_absent_fields_and_clears_empty_ones() -> Result<(), String> {
