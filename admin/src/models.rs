@@ -29,6 +29,9 @@ pub const REMOVE_COPIES: Endpoint<RemovalScope, Removal, 1> =
 /// copy at another coordinator.
 pub const COPY_TO_NODE: Endpoint<CopyRequest, NodeProgress, 2> =
     Endpoint::put("/admin/v1/nodes/{node}/copies/{*name}", Access::OwnNode);
+/// The models that a node stores, and which of them stay out of the catalogue.
+pub const STORED: Endpoint<(), Vec<StoredModel>, 1> =
+    Endpoint::get("/admin/v1/nodes/{node}/models", Access::OwnNode);
 /// The copies that a node does not use, and that other machines keep.
 pub const SPARE_COPIES: Endpoint<(), Vec<SpareCopy>, 1> =
     Endpoint::get("/admin/v1/nodes/{node}/spare-copies", Access::OwnNode);
@@ -45,6 +48,7 @@ pub(crate) const ROUTES: &[Route] = &[
     COPIES.route,
     REMOVE_COPIES.route,
     COPY_TO_NODE.route,
+    STORED.route,
     SPARE_COPIES.route,
     PRUNE_COPY.route,
 ];
@@ -140,6 +144,13 @@ pub struct UpdateProgress {
     pub proposed: Option<ModelRecord>,
     /// The nodes that hold the model, and how far each is with the proposed version.
     pub nodes: Vec<NodeProgress>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredModel {
+    pub model: ModelName,
+    /// Set if it stays on its node, which has no operator's grant: the name of the team whose meaning it would change.
+    pub taken_name: Option<String>,
 }
 
 /// Decides from successive polls when a pull has ended.

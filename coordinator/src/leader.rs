@@ -94,7 +94,8 @@ async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState)
             continue;
         }
         for record in connected.stored() {
-            if !replica.known().catalogue.contains_key(&record.name) {
+            let is_new = !replica.known().catalogue.contains_key(&record.name);
+            if is_new && model_updates::taken_name(&replica.known(), *id, &record).is_none() {
                 commit(replica, Command::AddModel(record)).await?;
             }
         }

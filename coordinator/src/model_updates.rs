@@ -1,16 +1,30 @@
-//! Carries out updates of models: orders the copies, and changes the catalogue when they are ready.
+//! Changes of the catalogue that nodes cause. Decides which new models enter it, orders the copies of updates, and
+//! changes versions when those are ready.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use pomona_admin::access::{Caller, Role};
-use pomona_common::NodeId;
+use pomona_common::{ModelRecord, NodeId};
 use pomona_decide::updates::{Updates, VersionCopy};
 use pomona_decide::{AuditRecord, Audited, ClusterState, Command, Inventory};
 
 /// Time for which the orders are reused.
 const ORDERS_TTL: Duration = Duration::from_millis(500);
+
+fn is_operator(state: &ClusterState, node: NodeId) -> bool {
+    Caller::Node(node).role(state) == Role::Operator || state.coordinator_beside(node).is_some()
+}
+
+/// The name of the team that keeps a node's model out of the catalogue. Only operators change what such names mean.
+pub(crate) fn taken_name(state: &ClusterState, node: NodeId, record: &ModelRecord) -> Option<String> {
+    if state.catalogue.contains_key(&record.name) || is_operator(state, node) {
+        return None;
+    }
+    let models = Vec::from_iter(state.catalogue.values().cloned());
+    pomona_api::taken_name(record, &models, &state.aliases.in_force())
+}
 
 /// Calls `read` with the updates that these nodes report.
 pub(crate) fn with_updates<T>(
@@ -18,10 +32,8 @@ pub(crate) fn with_updates<T>(
     inventory: &Inventory,
     read: impl FnOnce(Updates<'_>) -> T,
 ) -> T {
-    let is_operator = |node: &NodeId| {
-        Caller::Node(*node).role(state) == Role::Operator || state.coordinator_beside(*node).is_some()
-    };
-    let operators: BTreeSet<NodeId> = inventory.keys().copied().filter(is_operator).collect();
+    let nodes = inventory.keys().copied();
+    let operators: BTreeSet<NodeId> = nodes.filter(|node| is_operator(state, *node)).collect();
     read(Updates {
         state,
         inventory,

@@ -1,6 +1,69 @@
 //! Other names of models: what is agreed on holds at every endpoint, and in what clients list.
 
-use pomona_tests::{Cluster, MODEL, SOON, eventually, greedy, post_to};
+use pomona_tests::{Cluster, MODEL, Machine, SOON, eventually, greedy, images, post_to};
+use serde_json::Value;
+
+use crate::pulls::node;
+
+/// The model that answers under a name, or `null`.
+fn answerer(port: u16, name: &str) -> Value {
+    let mut request = greedy("Hi", 2);
+    request["model"] = name.into();
+    post_to(port, "/v1/chat/completions", &request).1["model"].clone()
+}
+
+/// Pulls a tiny model, and returns the warnings.
+fn pull_as(machine: &Machine, name: &str) -> String {
+    let folder = images::fixture("qwen3_5");
+    let (ok, _, errors) = machine.pomona(&["pull", folder.to_str().unwrap(), "--name", name]);
+    assert!(ok, "{errors}");
+    errors
+}
+
+#[test]
+fn a_machine_without_a_grant_takes_no_name_of_the_team() {
+    let hub = pomona_tests::file_server::Hub::with_model("org/remote");
+    let mut team = Machine::empty();
+    team.turn_off_copies_on_demand();
+    team.start_up("echo");
+    pull_as(&team, "org/ours");
+    eventually("it answers", SOON, || {
+        answerer(team.coordinator, "ours") == "org/ours"
+    });
+    for alias in ["coder", "claude-*"] {
+        team.json(&["model", "alias", alias, "org/ours"]);
+    }
+    let laptop = node(&team, "air", ["--role", "laptop"], &hub.url);
+    let rented = node(&team, "hired", ["--role", "rented"], &hub.url);
+    for (machine, model, taken) in [
+        (&rented, "coder", "coder"),
+        (&laptop, "claude-opus", "claude-opus"),
+        (&laptop, "other/ours", "ours"),
+    ] {
+        let warning = format!("{model} stays on this machine, because it would change what `{taken}` means");
+        eventually("the pull warns", SOON, || {
+            pull_as(machine, model).contains(&warning)
+        });
+        let (_, findings, _) = machine.pomona(&["doctor"]);
+        assert!(findings.contains(&format!("{model} stays on")), "{findings}");
+    }
+    // The leader has seen the earlier ones once it lists this one.
+    assert!(!pull_as(&laptop, "free").contains("stays on"));
+    eventually("a free name is listed", SOON, || {
+        answerer(team.coordinator, "free") == "free"
+    });
+    for name in ["coder", "claude-opus", "ours"] {
+        assert_eq!(answerer(team.coordinator, name), "org/ours", "{name}");
+    }
+    eventually("the laptop serves its own", SOON, || {
+        answerer(laptop.node, "other/ours") == "other/ours"
+    });
+
+    team.json(&["pull", "org/remote", "--name", "claude-remote", "--node", "air"]);
+    eventually("an operator's pull takes the name", SOON, || {
+        answerer(team.coordinator, "claude-remote") == "claude-remote"
+    });
+}
 
 #[test]
 fn vendor_model_names_resolve_through_aliases() {

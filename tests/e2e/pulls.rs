@@ -9,7 +9,7 @@ use crate::coordinators::founder;
 const AT_HUB: &str = "team/coder";
 
 /// A node with an empty store, whose hub is `hub`.
-fn node(at: &Machine, name: &str, token_options: [&str; 2], hub: &str) -> Machine {
+pub(crate) fn node(at: &Machine, name: &str, token_options: [&str; 2], hub: &str) -> Machine {
     let mut machine = Machine::empty();
     machine.set("HF_ENDPOINT", hub);
     machine.set("no_proxy", "127.0.0.1");

@@ -18,6 +18,7 @@ const OWN_NODE: &[&str] = &[
     "GET nodes/{node}",
     "GET nodes/{node}/batches",
     "GET nodes/{node}/last-copies",
+    "GET nodes/{node}/models",
     "GET nodes/{node}/spare-copies",
     "DELETE nodes/{node}/spare-copies/{*name}",
     "PUT nodes/{node}/copies/{*name}",

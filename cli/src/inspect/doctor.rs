@@ -103,7 +103,7 @@ fn facts(config: &Config) -> Facts {
         selftest: selftest(config),
         tuning: pomona_node::tuning::records(&config.state),
         model_problems: model_settings::problems(config),
-        version_problems: model_versions::problems(&crate::models::store::folder(config), known_status),
+        version_problems: model_versions::all(config, known_status),
         servers: crate::configure::engines::not_adopted(config),
         ports: ports.into(),
         tls: config.tls.source().map(|source| certificate(config, source)),

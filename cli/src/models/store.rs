@@ -1,5 +1,6 @@
 //! Pulls and lists the models of this machine's store.
 
+pub(crate) mod local;
 mod own_copy;
 mod page_pull;
 mod prune;
@@ -113,6 +114,14 @@ pub(crate) fn pull(
         return Ok(());
     }
     let record = store(config, &arguments.source, arguments.name.as_deref(), progress)?;
+    if let Some(taken) = local::await_verdict(config, &record.name) {
+        let (problem, remedy) = local::explain(&record.name, &taken);
+        tables::inform(&format!("warning: {problem}: {remedy}"));
+        if json {
+            tables::print_json(&serde_json::to_value(record)?);
+        }
+        return Ok(());
+    }
     await_listing(config, &record.name);
     report(config, &record, json)
 }

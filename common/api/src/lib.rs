@@ -75,7 +75,7 @@ pub fn own_program() -> std::io::Result<std::path::PathBuf> {
 pub use access::operators::invite_operator;
 pub use access::{Access, LineOptions, PendingCharge, Tenancy};
 pub use backend::model_cache::{ModelCache, SamplingCache, VisionCache};
-pub use backend::naming::{find_model, resolve_model};
+pub use backend::naming::{find_model, resolve_model, taken_name};
 pub use backend::stop_handle::{StopHandle, StopSignal, stop_pair};
 pub use backend::text_cache::TextCache;
 pub use backend::{Backend, GenerationStream};

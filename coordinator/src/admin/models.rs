@@ -5,17 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use pomona_admin::models::{Copies, NodeProblem, Removal, RemovalScope};
+use pomona_admin::models::{Copies, NodeProblem, Removal, RemovalScope, StoredModel};
 use pomona_admin::{Changed, models as api, unknown_name};
 use pomona_common::protocol::store::{STORE_REQUESTS_SINCE, StoreReply, StoreRequest};
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::{ModelName, NodeId};
+use pomona_common::{ModelName, ModelRecord, NodeId};
 use pomona_decide::{ClusterState, Command, Replicas};
 
 use super::audit::record_action;
-use super::membership::named;
+use super::membership::{find, named};
 use super::{Admin, AdminCaller, AdminError, Routes, bad_request, conflict, current, not_found, write};
 use crate::connected::Connected;
+use crate::model_updates::taken_name;
 
 const MAX_REPLY_BYTES: usize = 16 << 10;
 /// Nodes scan their store every two seconds, and later on a busy machine.
@@ -31,6 +32,19 @@ pub(super) fn routes() -> Routes {
             Ok(copies(&admin, &name.parse().map_err(bad_request)?))
         })
         .add(&api::REMOVE_COPIES, remove_copies)
+        .add(&api::STORED, stored)
+}
+
+async fn stored(admin: AdminCaller, [node]: [String; 1], (): ()) -> Result<Vec<StoredModel>, AdminError> {
+    let id = find(&admin, &node).await?;
+    let state = admin.backend.replica.known();
+    let connected = admin.backend.sessions.get(id);
+    let connected = connected.ok_or_else(|| conflict(format!("{} is not connected", state.node_name(id))))?;
+    let described = |record: ModelRecord| StoredModel {
+        taken_name: taken_name(&state, id, &record),
+        model: record.name,
+    };
+    Ok(connected.stored().into_iter().map(described).collect())
 }
 
 /// Removes a model from the catalogue. The leader adds it again if a connected node still stores it, so the store has

@@ -25,6 +25,7 @@ use super::audit::record_action;
 use super::membership::named;
 use super::models::call_store;
 use super::{AdminCaller, AdminError, Routes, bad_request, conflict, current, not_found, unavailable, write};
+use crate::model_updates::taken_name;
 
 const MAX_RUNNING_PULLS: usize = 16;
 /// Time limit of a download, and again of the copies.
@@ -150,6 +151,28 @@ async fn download(admin: &AdminCaller, node: &Candidate, request: PullRequest) -
     }
 }
 
+/// Adds a finished download that the leader leaves out for its name: an operator has chosen that name.
+async fn list_download(admin: &AdminCaller, pull: &Pull) -> Option<()> {
+    let id = pull.downloader?;
+    let node = admin.backend.sessions.get(id)?;
+    let record = node
+        .stored()
+        .into_iter()
+        .find(|record| record.name == pull.model)?;
+    taken_name(&admin.backend.replica.known(), id, &record)?;
+    let state = call_store(&node, StoreRequest::PullState(pull.model.clone())).await;
+    if matches!(state, Ok(StoreReply::Done)) {
+        // The next poll repeats a failed write.
+        admin
+            .backend
+            .replica
+            .write(Command::AddModel(record))
+            .await
+            .ok()?;
+    }
+    Some(())
+}
+
 /// Waits for the download, and pins the model until its copies have ended.
 async fn finish(caller: AdminCaller, pull: &Pull) -> Result<(), AdminError> {
     let admin = &caller;
@@ -159,6 +182,7 @@ async fn finish(caller: AdminCaller, pull: &Pull) -> Result<(), AdminError> {
             if let Some(Stage::Failed { reason }) = progress(admin, pull).await.pop().map(|node| node.stage) {
                 return Err(conflict(reason));
             }
+            list_download(admin, pull).await;
             tokio::time::sleep(PULL_POLL_INTERVAL).await;
         }
         Ok(())

@@ -8,11 +8,15 @@ impl Ingress {
     /// Does nothing for a request that this node could not answer anyway: the refusal that follows says why.
     pub(super) async fn load_if_alone(&self, request: &Request) -> Result<(), Failure> {
         let model = &request.model;
-        if self.coordinators.any() || !self.may_load_for(request) {
+        let is_unplanned = !self.coordinators.any() || self.stays_local(model);
+        if !is_unplanned || !self.may_load_for(request) {
             return Ok(());
         }
         let verdict = self.supervisor.load_alone(model.clone()).await;
-        verdict.map_err(|why| not_loaded(model, &format!("{why}, and no coordinator is reachable")))
+        verdict.map_err(|why| match self.coordinators.any() {
+            true => not_loaded(model, why),
+            false => not_loaded(model, &format!("{why}, and no coordinator is reachable")),
+        })
     }
 
     fn may_load_for(&self, request: &Request) -> bool {

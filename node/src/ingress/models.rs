@@ -1,7 +1,7 @@
 //! Which models, and which of their versions, the node's endpoint offers.
 
 use pomona_common::model_versions::TestLoad;
-use pomona_common::{Failure, ModelRecord, Request};
+use pomona_common::{Failure, MachineRole, ModelName, ModelRecord, Request};
 
 use super::{Ingress, not_loaded};
 
@@ -9,6 +9,7 @@ impl Ingress {
     /// Models that can be requested: this store's, and the cluster's catalogue while a coordinator is in reach.
     pub(crate) fn models(&self) -> Vec<ModelRecord> {
         let mut models = self.store.models().borrow().to_vec();
+        models.retain(|own| !self.is_hidden(&own.name));
         if self.coordinators.any() {
             for listed in self.coordinators.catalogue().iter() {
                 match models.iter_mut().find(|own| own.name == listed.name) {
@@ -26,11 +27,28 @@ impl Ingress {
         let find =
             |models: &[ModelRecord]| models.iter().find(|record| record.name.as_str() == name).cloned();
         let own = find(&self.store.models().borrow());
+        let own = own.filter(|own| !self.is_hidden(&own.name));
         let listed = find(&self.coordinators.catalogue()).filter(|_| self.coordinators.any());
         match (own, listed) {
             (Some(own), Some(listed)) if !self.prefers_own(&own, &listed) => Some(listed),
             (own, listed) => own.or(listed),
         }
+    }
+
+    /// Whether a stored model would take a name of the team, so that the catalogue leaves it out and no plan loads it.
+    pub(super) fn stays_local(&self, model: &ModelName) -> bool {
+        let catalogue = self.coordinators.catalogue();
+        if catalogue.iter().any(|listed| listed.name == *model) {
+            return false;
+        }
+        let stored = self.store.models().borrow().clone();
+        let own = stored.iter().find(|own| own.name == *model);
+        own.is_some_and(|own| pomona_api::taken_name(own, &catalogue, &self.aliases()).is_some())
+    }
+
+    /// A rented machine loads only what is planned, so its local models would only block the team's names.
+    fn is_hidden(&self, model: &ModelName) -> bool {
+        self.keys.role() == Some(MachineRole::Rented) && self.coordinators.any() && self.stays_local(model)
     }
 
     /// An outdated chat model answers until the new version is here. Vectors of two versions must not mix.

@@ -82,6 +82,8 @@ pub(super) enum ModelProblem {
 pub(super) enum VersionProblem {
     Differs(ModelName),
     Waits(ModelName),
+    /// With the name of the team that keeps it out of the catalogue.
+    StaysLocal(ModelName, String),
 }
 
 /// The certificate of the HTTP endpoints.

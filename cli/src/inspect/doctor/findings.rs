@@ -261,6 +261,10 @@ fn model_version(problem: &VersionProblem) -> Finding {
                 "if that lasts, `pomona logs` or the same pull on an operator's machine says why; `pomona model remove --partial {model}` deletes it"
             ),
         ),
+        VersionProblem::StaysLocal(model, taken) => {
+            let (found, advice) = crate::models::store::local::explain(model, taken);
+            return finding(Level::Warning, "model name", found, advice);
+        }
     };
     finding(Level::Warning, "model version", found, advice)
 }

@@ -3,13 +3,28 @@
 use std::path::Path;
 
 use pomona_admin::status::Status;
+use pomona_cluster_config::Config;
 use pomona_node::pull::partial_downloads;
 use pomona_node::store::{next_folder, recorded};
 
 use super::facts::VersionProblem;
+use crate::models::store::{folder, local};
+
+pub(super) fn all(config: &Config, status: Option<&Status>) -> Vec<VersionProblem> {
+    let mut problems = problems(&folder(config), status);
+    // Without a status the call would only wait for the same coordinators again.
+    let stored = status.and_then(|_| local::stored(config)).unwrap_or_default();
+    for own in stored {
+        problems.extend(
+            own.taken_name
+                .map(|taken| VersionProblem::StaysLocal(own.model, taken)),
+        );
+    }
+    problems
+}
 
 /// Reads only the records: a scan may hash all weights.
-pub(super) fn problems(models: &Path, status: Option<&Status>) -> Vec<VersionProblem> {
+fn problems(models: &Path, status: Option<&Status>) -> Vec<VersionProblem> {
     let mut problems = Vec::new();
     for model in status.iter().flat_map(|status| &status.models) {
         let name = &model.record.name;

@@ -8,47 +8,138 @@ use crate::backend::Backend;
 /// The tag that Ollama's clients expect after a name without one.
 pub(crate) const DEFAULT_TAG: &str = ":latest";
 
+/// The models and aliases among which a name is resolved.
+trait Names {
+    fn model(&self, name: &str) -> Option<ModelRecord>;
+    fn models(&self) -> Vec<ModelRecord>;
+    fn aliases(&self) -> Aliases;
+}
+
+/// A name means the same model away from the cluster, so that no other one answers in its place.
+struct EndpointNames<'a, B> {
+    backend: &'a B,
+    unreachable: &'a [ModelRecord],
+}
+
+impl<B: Backend> Names for EndpointNames<'_, B> {
+    fn model(&self, name: &str) -> Option<ModelRecord> {
+        let unreachable = || named(name, self.unreachable).cloned();
+        self.backend.model(name).or_else(unreachable)
+    }
+
+    fn models(&self) -> Vec<ModelRecord> {
+        let mut models = self.backend.models();
+        models.extend_from_slice(self.unreachable);
+        models
+    }
+
+    fn aliases(&self) -> Aliases {
+        self.backend.aliases()
+    }
+}
+
+struct ListedNames<'a> {
+    models: &'a [ModelRecord],
+    aliases: &'a Aliases,
+}
+
+impl Names for ListedNames<'_> {
+    fn model(&self, name: &str) -> Option<ModelRecord> {
+        named(name, self.models).cloned()
+    }
+
+    fn models(&self) -> Vec<ModelRecord> {
+        self.models.to_vec()
+    }
+
+    fn aliases(&self) -> Aliases {
+        self.aliases.clone()
+    }
+}
+
+fn named<'a>(name: &str, models: &'a [ModelRecord]) -> Option<&'a ModelRecord> {
+    models.iter().find(|record| record.name.as_str() == name)
+}
+
 /// The model that a request names, and the class from the end of the name. Exact names take precedence over aliases,
 /// and both over names in a client's own notation.
 pub fn find_model<B: Backend>(backend: &B, name: &str) -> Result<(ModelRecord, Option<Class>), Failure> {
-    let name = without_default_tag(backend, name);
-    let of_class = split_alias(name);
-    let names = [
-        Some((name, None)),
-        of_class.map(|(name, class)| (name, Some(class))),
-    ];
-    let names = || names.into_iter().flatten();
-    // A name means the same model away from the cluster, so that no other one answers in its place.
-    let unreachable = backend.unreachable_models();
-    let find_unreachable = |name: &str| unreachable.iter().find(|record| record.name.as_str() == name);
-    let find = |name: &str| backend.model(name).or_else(|| find_unreachable(name).cloned());
-    let exact = names().find_map(|(name, class)| Some((find(name)?, class)));
-    let found = exact.or_else(|| {
-        let aliases = backend.aliases();
-        // A pattern takes the class at the end for a part of the name.
-        let alias = names().rev().find_map(|(name, class)| {
-            let model = aliases.find(name)?;
-            Some((find(model.as_str())?, class))
-        });
-        alias.or_else(|| {
-            let mut models = backend.models();
-            models.extend(unreachable.iter().cloned());
-            names().find_map(|(name, class)| Some((resolve_model(name, &models)?.clone(), class)))
-        })
-    });
-    let (record, class) = found.ok_or_else(|| Failure::unknown_model(name))?;
-    if find_unreachable(record.name.as_str()).is_some() {
+    let unreachable = &backend.unreachable_models();
+    let known = EndpointNames { backend, unreachable };
+    let (record, class) = resolve(&known, name).ok_or_else(|| Failure::unknown_model(name))?;
+    if named(record.name.as_str(), unreachable).is_some() {
         let model = record.name.to_string();
         return Err(Failure::Unreachable { model });
     }
     Ok((record, class))
 }
 
+fn resolve(known: &impl Names, name: &str) -> Option<(ModelRecord, Option<Class>)> {
+    let name = without_default_tag(known, name);
+    let of_class = split_alias(name);
+    let names = [
+        Some((name, None)),
+        of_class.map(|(name, class)| (name, Some(class))),
+    ];
+    let names = || names.into_iter().flatten();
+    let exact = names().find_map(|(name, class)| Some((known.model(name)?, class)));
+    exact.or_else(|| {
+        let aliases = known.aliases();
+        // A pattern takes the class at the end for a part of the name.
+        let alias = names().rev().find_map(|(name, class)| {
+            let model = aliases.find(name)?;
+            Some((known.model(model.as_str())?, class))
+        });
+        alias.or_else(|| {
+            let models = known.models();
+            names().find_map(|(name, class)| Some((resolve_model(name, &models)?.clone(), class)))
+        })
+    })
+}
+
+/// A name of the cluster that would mean another model, or none, if `new` joined its `models`. It is always a form of
+/// the new model's own name, so it reveals no other.
+pub fn taken_name(new: &ModelRecord, models: &[ModelRecord], aliases: &Aliases) -> Option<String> {
+    let own = new.name.as_str();
+    if named(own, models).is_some() {
+        return None;
+    }
+    // An alias outlives its model, and would lead to the next one of that name.
+    if aliases.models.values().any(|model| *model == new.name) {
+        return Some(own.to_owned());
+    }
+    let with_new = [models, std::slice::from_ref(new)].concat();
+    let meaning = |models: &[ModelRecord], name: &str| {
+        resolve(&ListedNames { models, aliases }, name).map(|(record, _)| record.name)
+    };
+    notations(own).into_iter().find(|name| {
+        let before = meaning(models, name);
+        let is_in_use = before.is_some() || aliases.find(name).is_some();
+        is_in_use && meaning(&with_new, name) != before
+    })
+}
+
+/// The names under which [`resolve`] may find a model, the plainest first.
+fn notations(model: &str) -> Vec<String> {
+    let short = model.split_once('/').map(|(_, short)| short);
+    let mut names = Vec::new();
+    for name in [Some(model), short].into_iter().flatten() {
+        names.extend([
+            name.to_owned(),
+            name.to_lowercase(),
+            format!("{name}{DEFAULT_TAG}"),
+        ]);
+        names.extend(Class::ALL.map(|class| format!("{name}:{}", class.as_str())));
+        names.extend(name.rsplit_once('-').map(|(model, tag)| format!("{model}:{tag}")));
+    }
+    names
+}
+
 /// Removes the tag that `/api/tags` adds to a model or an alias, so that no pattern takes the name for another model.
-fn without_default_tag<'a, B: Backend>(backend: &B, name: &'a str) -> &'a str {
+fn without_default_tag<'a>(known: &impl Names, name: &'a str) -> &'a str {
     let is_listed = |name: &str| {
-        let aliases = backend.aliases();
-        backend.model(name).is_some() || aliases.names().any(|(alias, _)| alias.as_str() == name)
+        let aliases = known.aliases();
+        known.model(name).is_some() || aliases.names().any(|(alias, _)| alias.as_str() == name)
     };
     let plain = name.strip_suffix(DEFAULT_TAG);
     plain
@@ -98,8 +189,8 @@ mod tests {
 
     use super::*;
 
-    fn resolved(name: &str, stored: &[&str]) -> Option<String> {
-        let record = |name: &&str| ModelRecord {
+    fn record(name: &str) -> ModelRecord {
+        ModelRecord {
             name: name.parse().unwrap(),
             digests: ModelDigests::default(),
             weight_bytes: 0,
@@ -107,9 +198,54 @@ mod tests {
             kv_bytes_per_token: 0,
             context: 0,
             created_s: 0,
-        };
-        let models: Vec<ModelRecord> = stored.iter().map(record).collect();
+        }
+    }
+
+    fn resolved(name: &str, stored: &[&str]) -> Option<String> {
+        let models = Vec::from_iter(stored.iter().copied().map(record));
         resolve_model(name, &models).map(|model| model.name.to_string())
+    }
+
+    #[test]
+    fn a_new_model_takes_every_name_whose_meaning_it_changes() {
+        let models = ["ours", "org/Large", "a/Twin", "b/Twin"].map(record);
+        let mut aliases = Aliases::default();
+        for (pattern, model) in [
+            ("coder", "ours"),
+            ("claude-*", "ours"),
+            ("llama3:8b", "ours"),
+            ("review:batch", "ours"),
+            ("old", "removed"),
+        ] {
+            aliases
+                .models
+                .insert(pattern.parse().unwrap(), model.parse().unwrap());
+        }
+        for (new, taken) in [
+            ("coder", Some("coder")),
+            ("Coder", Some("Coder")),
+            ("claude-opus", Some("claude-opus")),
+            ("review", Some("review:batch")),
+            ("old", Some("old")),
+            ("x/old", Some("old")),
+            ("removed", Some("removed")),
+            ("OURS", Some("OURS")),
+            ("openai/ours", Some("openai/ours")),
+            ("large", Some("large")),
+            ("org/large", Some("org/large")),
+            ("other/Large", Some("Large")),
+            ("large-batch", Some("large:batch")),
+            // Exact names and aliases take precedence over these models' short names and tags.
+            ("x/ours", None),
+            ("x/coder", None),
+            ("llama3-8b", None),
+            ("c/Twin", None),
+            ("ours", None),
+            ("theirs", None),
+        ] {
+            let found = taken_name(&record(new), &models, &aliases);
+            assert_eq!(found.as_deref(), taken, "{new}");
+        }
     }
 
     #[test]
