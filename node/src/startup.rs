@@ -1,6 +1,5 @@
 //! The steps of a node's start: read the state folder, start the local services, connect to the cluster.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -61,7 +60,7 @@ impl LocalState {
         let vault = Arc::new(Vault::at(&folder));
         lease::finish(&folder).map_err(state_error(&folder))?;
         let models = folder.join("models");
-        fs::create_dir_all(&models).map_err(state_error(&models))?;
+        pomona_store::links::create_folder(&models).map_err(state_error(&models))?;
         let on_coordinator = authority.is_some();
         let credentials = Credentials::find(authority, &config.state.join("cluster"), &folder)?;
         let id = match credentials.as_ref().and_then(Credentials::node) {

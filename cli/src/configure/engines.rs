@@ -235,7 +235,8 @@ fn adopt(node: &Path, adopted: &Adopted, name: &ModelName) -> anyhow::Result<Val
         );
     }
     let models = models(node);
-    std::fs::create_dir_all(&models).with_context(|| format!("cannot use {}", models.display()))?;
+    pomona_store::links::create_folder(&models)
+        .with_context(|| format!("cannot use {}", models.display()))?;
     adopted.write(&models, name)?;
     let lease = GpuLease {
         server: adopted.url.clone(),

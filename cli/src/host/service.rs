@@ -162,7 +162,7 @@ fn apply(config: &Config, installation: &Installation, part: &str) -> anyhow::Re
 
 pub(crate) fn write(config: &Config, installation: &Installation) -> anyhow::Result<()> {
     // launchd makes no folder for a log.
-    std::fs::create_dir_all(&config.state)
+    pomona_store::links::create_folder(&config.state)
         .with_context(|| format!("cannot make {}", config.state.display()))?;
     let draft = tempfile(installation)?;
     let target = installation.path.to_string_lossy().into_owned();
