@@ -48,6 +48,11 @@ pub fn of(target: &str) -> Vec<(String, Vec<u8>)> {
             batch_commands::all().iter().flat_map(length_prefixed).collect(),
             upkeep::commands().iter().flat_map(length_prefixed).collect(),
             stops::commands().iter().flat_map(length_prefixed).collect(),
+            length_prefixed(&Command::GrantFormerCoordinator {
+                node: NodeId::from_bits(7),
+                name: "anna".into(),
+                now_s: 100,
+            }),
         ]),
         "cloud_events" => texts(&[
             "\u{5}: hello\n\ndata: {\"choices\":[{\"delta\":{\"content\":\"a\"}}]}\n\ndata: {\"choices\":[{\"delta\":{},\"finish_reason\":\"stop\"}],\"usage\":{\"prompt_tokens\":1,\"completion_tokens\":1}}\n\ndata: [DONE]\n\n",

@@ -10,8 +10,9 @@ use crate::WireError;
 
 /// Newest version of stored values. Version 13 added aliases of models, 14 changes of a machine's kind, 15 overrides of
 /// sampling defaults, 16 operator grants, 17 batch jobs and their files, 18 join tokens for several machines, and
-/// addresses to dial, 19 versions of models, their truncation, and changes of jobs' owners, 20 stopped models.
-pub const VERSION: u8 = 20;
+/// addresses to dial, 19 versions of models, their truncation, and changes of jobs' owners, 20 stopped models, 21
+/// grants for coordinators' machines.
+pub const VERSION: u8 = 21;
 /// Version of the first release. Every coordinator reads it, and nothing older is written.
 pub const FIRST_RELEASED: u8 = 12;
 /// Oldest version that is read. The first release (0.1.0) tags each value with the lowest version that its content

@@ -89,6 +89,7 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
         SetPolicy { model, policy } => placement::set_policy(state, model, policy),
         SetAvailability { node, availability } => operators::set_availability(state, *node, *availability),
         GrantOperator { node, name, now_s } => operators::grant(state, *node, name, *now_s),
+        GrantFormerCoordinator { node, name, now_s } => operators::grant_any(state, *node, name, *now_s),
         RevokeOperator { name, node } => operators::revoke(state, name, *node),
         OpenOperatorToken { id, token, operator, now_s } => tokens::open_for_operator(state, *id, token, operator, *now_s),
         SetOwnDrain { node, until_s } => operators::set_own_drain(state, *node, *until_s),

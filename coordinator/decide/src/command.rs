@@ -312,6 +312,8 @@ pub enum Command {
         node: Option<NodeId>,
         now_s: u64,
     },
+    /// As `GrantOperator`, also for a node that started beside a coordinator, and so has no key in its record.
+    GrantFormerCoordinator { node: NodeId, name: String, now_s: u64 },
 }
 
 impl From<BatchCommand> for Command {

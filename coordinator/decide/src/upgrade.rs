@@ -79,6 +79,7 @@ impl Command {
             | Command::RetireCoordinator { .. }
             | Command::GiveBatchesToCoordinator(_) => 19,
             Command::StopModel { .. } | Command::ResumeModel { .. } => 20,
+            Command::GrantFormerCoordinator { .. } => 21,
             Command::Audited(audited) => audited.command.since(),
         }
     }

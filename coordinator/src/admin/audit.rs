@@ -113,7 +113,7 @@ fn describe(state: &ClusterState, command: &Command) -> Description {
         RevokeCloud(cloud) => ("cloud.revoke", cloud.to_string(), none()),
         SetPrivate { model, private } => ("model.private", model.to_string(), text(private)),
         SetBudget { key: id, monthly } => ("key.budget", key(id), text(monthly)),
-        GrantOperator { node: id, name, .. } => ("operator.add", name.clone(), node(id)),
+        GrantOperator { node: id, name, .. } | GrantFormerCoordinator { node: id, name, .. } => ("operator.add", name.clone(), node(id)),
         RevokeOperator { name, node: id } => ("operator.revoke", name.clone(), id.as_ref().map_or_else(none, node)),
         OpenOperatorToken { id, token, operator, .. } => describe_token(id, token, json!({ "operator": operator })),
         SetOwnDrain { node: id, until_s } => ("node.availability", node(id), own_drain(*until_s)),

@@ -27,7 +27,13 @@ async fn list(caller: AdminCaller, []: [String; 0], (): ()) -> Result<OperatorLi
 async fn grant(caller: AdminCaller, [name, node]: [String; 2], (): ()) -> Result<Changed, AdminError> {
     let node = find(&caller, &node).await?;
     let now_s = wall_s();
-    write(&caller, Command::GrantOperator { node, name, now_s }).await
+    let state = current(&caller).await?;
+    let is_keyless = state.nodes.get(&node).is_some_and(|record| record.key.is_none());
+    let command = match is_keyless && state.coordinator_beside(node).is_none() {
+        true => Command::GrantFormerCoordinator { node, name, now_s },
+        false => Command::GrantOperator { node, name, now_s },
+    };
+    write(&caller, command).await
 }
 
 async fn revoke(caller: AdminCaller, name: String, node: Option<String>) -> Result<Changed, AdminError> {

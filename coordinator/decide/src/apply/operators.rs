@@ -27,6 +27,18 @@ pub(super) fn invalid_name(name: &str) -> Option<Reply> {
 }
 
 pub(super) fn grant(state: &mut ClusterState, node: NodeId, name: &str, now_s: u64) -> Reply {
+    let record = state.nodes.get(&node);
+    match record.filter(|record| record.key.is_none() && record.role != MachineRole::Rented) {
+        Some(record) if invalid_name(name).is_none() => Reply::Refused(format!(
+            "{} needs no operator grant: it runs a coordinator, so every command works there",
+            record.name
+        )),
+        _ => grant_any(state, node, name, now_s),
+    }
+}
+
+/// As [`grant`], also for a node without a key.
+pub(super) fn grant_any(state: &mut ClusterState, node: NodeId, name: &str, now_s: u64) -> Reply {
     if let Some(refusal) = invalid_name(name) {
         return refusal;
     }
@@ -35,12 +47,6 @@ pub(super) fn grant(state: &mut ClusterState, node: NodeId, name: &str, now_s: u
     };
     if record.role == MachineRole::Rented {
         return Reply::Refused(NOT_FOR_RENTED.into());
-    }
-    if record.key.is_none() {
-        return Reply::Refused(format!(
-            "{} needs no operator grant: it runs a coordinator, so every command works there",
-            record.name
-        ));
     }
     match state.operators.of_nodes.get(&node) {
         Some(grant) if grant.name == name => Reply::Unchanged,
