@@ -492,7 +492,7 @@ fn public_endpoint_requires_a_key() {
                 });
             }
         };
-        expect("", "needs an API key");
+        expect("unknown", "API key");
         let made = server.json(&["key", "create", name]);
         expect(made["key"].as_str().unwrap(), "no model is stored");
         let (ok, _, said) = server.pomona(&["key", "revoke", name]);

@@ -70,10 +70,22 @@ fn the_default_file_is_changed_read_and_mended() {
     eventually("the node has the file's name", SOON, || {
         machine.pomona(&["nodes"]).1.contains("first")
     });
-    assert_eq!(
-        machine.json(&["config", "set", "node.name", "second"])["restart"],
-        true
+    let saved = machine.json(&["config", "set", "node.name", "second"]);
+    assert_eq!(saved["restart"], true);
+    let remedy = saved["notes"][0]
+        .as_str()
+        .unwrap()
+        .split('`')
+        .nth(1)
+        .unwrap()
+        .replace('\'', "");
+    assert!(
+        machine.pomona(&Vec::from_iter(remedy.split(' ').skip(1))).0,
+        "{remedy}"
     );
+    assert!(machine.pomona(&["nodes"]).1.contains("second"));
+    let (ok, _, errors) = machine.pomona(&["config", "set", "tls.certificate", "/none", "tls.key", "/none"]);
+    assert!(!ok && errors.contains("would not start again"), "{errors}");
     let name = setting(&machine, "node.name");
     assert_eq!(
         [&name["value"], &name["source"], &name["running"]["node"]],

@@ -2,6 +2,8 @@
 //! one.
 
 mod change;
+mod next_start;
+mod no_effect;
 mod show;
 
 use std::fs;

@@ -1,6 +1,6 @@
 //! `pomona config set` and `unset`: validates the changed file, writes it, and says what keeps it from taking effect.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::Write;
 use std::os::unix::fs::DirBuilderExt;
@@ -13,7 +13,8 @@ use pomona_cluster_config::{Config, ConfigError, Environment, HttpEndpoint, Sett
 use pomona_common::durable;
 use serde_json::{Value, json};
 
-use super::{Shell, show};
+use super::no_effect::{self, Machine};
+use super::{Shell, next_start, show};
 use crate::host::service;
 use crate::host::settings::{self, PARTS, Settings};
 use crate::terminal::tables;
@@ -49,11 +50,23 @@ pub(super) fn run(
     let readers = consumers.iter().filter(|consumer| consumer.reads_this_file);
     let others = Vec::from_iter(readers.map(|consumer| &consumer.settings.variables));
     validate((before.text(), text.as_str()), environment, &others).with_context(unchanged)?;
+    let obstacles = obstacles(&before, &text, &consumers);
+    // Before the first start, the files and the network may still come.
+    if !obstacles.is_empty() && consumers.iter().any(|consumer| consumer.reads_this_file) {
+        bail!(
+            "{}, because Pomona would not start again: {}",
+            unchanged(),
+            obstacles.join("; ")
+        );
+    }
     if text != before.text() {
         write(&target, folder, &text).with_context(unwritable)?;
     }
     let after = Shell::read(path, environment)?;
-    report((&before, &after), keys, &consumers, json);
+    let notes = obstacles
+        .iter()
+        .map(|why| format!("Pomona will not start like this: {why}."));
+    report((&before, &after), keys, &consumers, notes.collect(), json);
     Ok(())
 }
 
@@ -113,6 +126,29 @@ fn validate(
     Err(ConfigError { problems })
 }
 
+/// What would stop the parts that read this file, or without any, those of this shell's `pomona up`.
+fn obstacles(shell: &Shell<'_>, text: &str, consumers: &[Consumer]) -> Vec<String> {
+    let mut readers: Vec<(&str, &dyn Environment)> = Vec::new();
+    for consumer in consumers.iter().filter(|consumer| consumer.reads_this_file) {
+        readers.push((consumer.part, &consumer.settings.variables));
+    }
+    if readers.is_empty() {
+        readers.extend(PARTS.map(|part| (part, shell.environment)));
+    }
+    let running =
+        PARTS.map(|part| next_start::addresses(part, &settings::running_config(&shell.config, part)));
+    let own_ports = Vec::from_iter(running.as_flattened().iter().map(|(_, address)| address.port()));
+    let mut found = BTreeSet::new();
+    for (part, environment) in readers {
+        let [before, after] = [shell.text(), text].map(|text| Config {
+            state: shell.config.state.clone(),
+            ..Config::inspect(text, environment).0
+        });
+        found.extend(next_start::problems(part, (&before, &after), &own_ports));
+    }
+    Vec::from_iter(found)
+}
+
 /// For each part its service, or else its running process.
 fn consumers(shell: &Shell<'_>) -> Vec<Consumer> {
     let state = &shell.config.state;
@@ -139,7 +175,13 @@ fn consumers(shell: &Shell<'_>) -> Vec<Consumer> {
     PARTS.into_iter().filter_map(consumer).collect()
 }
 
-fn report((before, after): (&Shell<'_>, &Shell<'_>), keys: &[String], consumers: &[Consumer], json: bool) {
+fn report(
+    (before, after): (&Shell<'_>, &Shell<'_>),
+    keys: &[String],
+    consumers: &[Consumer],
+    mut notes: Vec<String>,
+    json: bool,
+) {
     let mut without_variables = BTreeMap::<String, String>::new();
     without_variables.extend(
         after
@@ -149,14 +191,16 @@ fn report((before, after): (&Shell<'_>, &Shell<'_>), keys: &[String], consumers:
     );
     let (of_file, _) = Config::inspect(after.text(), &without_variables);
     let written = of_file.settings(after.text(), &without_variables);
-    let mut notes = override_notes(keys, after.environment, consumers);
+    notes.extend(override_notes(keys, after.environment, consumers));
+    let idle = no_effect_notes(after, keys, consumers);
     let restarts = Vec::from_iter(consumers.iter().filter(|one| needs_restart(one, after, keys)));
-    if !restarts.is_empty() {
+    if !restarts.is_empty() && idle.len() < keys.len() {
         notes.push(match restarts.iter().any(|consumer| consumer.is_service) {
             true => "It takes effect after a restart: `pomona up --service`.".to_owned(),
             false => "It takes effect after a restart: `pomona down`, then start Pomona again.".to_owned(),
         });
     }
+    notes.extend(idle);
     if keys.iter().any(|key| key.starts_with("tls")) {
         let mut stored = after.config.clone();
         settings::apply_stored(&mut stored);
@@ -199,6 +243,15 @@ fn report((before, after): (&Shell<'_>, &Shell<'_>), keys: &[String], consumers:
     for note in notes {
         tables::say(&note);
     }
+}
+
+fn no_effect_notes(shell: &Shell<'_>, keys: &[String], consumers: &[Consumer]) -> Vec<String> {
+    let parts = Vec::from_iter(consumers.iter().map(|consumer| consumer.part));
+    let machine = Machine::read(&shell.config, &parts);
+    Vec::from_iter(
+        keys.iter()
+            .filter_map(|key| no_effect::note(key, &shell.config, &machine)),
+    )
 }
 
 /// Whether the part runs with other values than its next start would give it.

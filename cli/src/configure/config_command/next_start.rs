@@ -1,0 +1,120 @@
+//! Tries what a changed setting will need at the next start, which may be a reboot that no one watches.
+
+use std::io;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+
+use pomona_cluster_config::{Config, EngineKind, TlsSource};
+use pomona_link::https::Certificates;
+
+use crate::client::admin;
+
+/// Why `part` would not start with the settings that differ from `before`. Pomona itself holds `own_ports` now.
+pub(super) fn problems(part: &str, (before, after): (&Config, &Config), own_ports: &[u16]) -> Vec<String> {
+    let mut problems = Vec::new();
+    let changed = addresses(part, after).into_iter().zip(addresses(part, before));
+    for ((key, address), _) in changed.filter(|(new, old)| new != old) {
+        let port = if own_ports.contains(&address.port()) {
+            0
+        } else {
+            address.port()
+        };
+        if let Err(error) = try_bind(key, SocketAddr::new(address.ip(), port)) {
+            problems.push(format!("{key}: cannot listen on {address}: {error}"));
+        }
+    }
+    match after
+        .tls
+        .configured()
+        .filter(|new| Some(*new) != before.tls.configured())
+    {
+        Some(TlsSource::Files { certificate, key }) => {
+            let error = Certificates::read(certificate, key).err();
+            problems.extend(error.map(|error| format!("tls: {:#}", anyhow::Error::from(error))));
+        }
+        Some(TlsSource::Cluster) if is_lone_node(after) => {
+            problems.push("tls.issuer: this machine is in no cluster".to_owned());
+        }
+        Some(TlsSource::Cluster) | None => {}
+    }
+    let lacks_engine =
+        |config: &Config| config.engine == EngineKind::Mlx && pomona_node::engine_path(config).is_none();
+    if part == "node" && lacks_engine(after) && !lacks_engine(before) {
+        problems.push(match &after.engine_program {
+            Some(path) => format!("engine.program: {} does not exist", path.display()),
+            None => "engine.kind: pomona-engine is not beside this program".to_owned(),
+        });
+    }
+    problems
+}
+
+/// A node that has run without a cluster. On a new machine, `pomona up` founds one.
+fn is_lone_node(config: &Config) -> bool {
+    admin::own_node(config).is_ok() && !admin::has_coordinator(config) && !admin::is_member(config)
+}
+
+pub(super) fn addresses(part: &str, config: &Config) -> [(&'static str, SocketAddr); 2] {
+    match part {
+        "node" => [("http.node", config.node_http), ("quic.node", config.node_quic)],
+        _ => [
+            ("http.coordinator", config.coordinator_http),
+            ("quic.listen", config.quic),
+        ],
+    }
+}
+
+fn try_bind(key: &str, address: SocketAddr) -> io::Result<()> {
+    match key.starts_with("quic") {
+        true => UdpSocket::bind(address).map(drop),
+        false => TcpListener::bind(address).map(drop),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    #[test]
+    fn setting_that_would_stop_the_next_start_is_named() {
+        let state = tempfile::tempdir().unwrap();
+        std::fs::create_dir(state.path().join("node")).unwrap();
+        std::fs::write(state.path().join("node/id"), "7").unwrap();
+        let load = |file: &str| Config {
+            state: state.path().to_owned(),
+            ..Config::load(file, &BTreeMap::new()).unwrap()
+        };
+        let before = load("engine.kind = 'echo'");
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let (tcp, udp) = (listener.local_addr().unwrap(), socket.local_addr().unwrap());
+        let echo = |line: &str| format!("engine.kind = 'echo'\n{line}");
+        for (part, file, key) in [
+            ("node", echo(&format!("http.node = '{tcp}'")), "http.node"),
+            (
+                "coordinator",
+                echo(&format!("quic.listen = '{udp}'")),
+                "quic.listen",
+            ),
+            (
+                "coordinator",
+                echo("tls = { certificate = '/none/a', key = '/none/b' }"),
+                "/none/a",
+            ),
+            ("node", echo("tls.issuer = 'cluster'"), "no cluster"),
+            (
+                "node",
+                "engine.program = '/none/engine'".to_owned(),
+                "engine.program",
+            ),
+        ] {
+            let after = load(&file);
+            let found = problems(part, (&before, &after), &[]);
+            assert!(found.len() == 1 && found[0].contains(key), "{file}: {found:?}");
+            assert!(problems(part, (&after, &after), &[]).is_empty(), "{file}");
+        }
+        let taken = load(&echo(&format!("http.node = '{tcp}'")));
+        assert!(problems("node", (&before, &taken), &[tcp.port()]).is_empty());
+        assert!(problems("coordinator", (&before, &taken), &[]).is_empty());
+    }
+}

@@ -1,0 +1,223 @@
+//! Says why a saved setting does not act on this machine, and what does.
+
+use std::time::Duration;
+
+use pomona_admin::status::{STATUS, Status};
+use pomona_admin::{knobs, slo};
+use pomona_cluster_config::{Config, EngineKind};
+use pomona_common::{MachineRole, ModelName};
+
+use crate::client::admin;
+use crate::host::settings::apply_stored;
+
+/// The setting is saved already, so a slow coordinator is not waited for.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Beginnings of the keys that only one part reads.
+const OF_COORDINATOR: [&str; 7] = [
+    "http.coordinator",
+    "quic.listen",
+    "security.approve",
+    "placement.",
+    "gates.",
+    "coordinator.",
+    "cloud.",
+];
+const OF_NODE: [&str; 5] = ["http.node", "quic.node", "engine.", "models.", "disk_cache."];
+const OF_LAPTOP: [&str; 4] = [
+    "node.offload",
+    "node.max_slowdown",
+    "node.prefer_faster",
+    "node.standby_copies",
+];
+
+/// What the cluster and this machine's state decide in the file's place.
+#[derive(Debug, Default)]
+pub(super) struct Machine {
+    /// Its id, once a cluster has recorded its name.
+    node: Option<String>,
+    /// That name, if a coordinator responds.
+    name: Option<String>,
+    role: Option<MachineRole>,
+    catalogue: Option<Vec<ModelName>>,
+    is_plain_node: bool,
+    is_plain_coordinator: bool,
+    has_agreed_knobs: bool,
+    has_agreed_slos: bool,
+    /// Whether `pomona listen` has opened `/v1`, and QUIC.
+    is_opened: (bool, bool),
+}
+
+impl Machine {
+    /// `parts` are those that run here, or have a service.
+    pub(super) fn read(config: &Config, parts: &[&str]) -> Self {
+        let is_plain_node = admin::is_member(config);
+        let node = admin::own_node(config).ok();
+        let node = node.filter(|_| is_plain_node || admin::has_coordinator(config));
+        let status: Option<Status> = admin::call_within(config, QUERY_TIMEOUT, &STATUS, []);
+        let mut nodes = status.iter().flat_map(|status| &status.nodes);
+        let own = nodes.find(|one| Some(one.id.to_string()) == node);
+        let whole = status.as_ref().filter(|status| !status.restricted);
+        let knobs = whole.and_then(|_| admin::call_within(config, QUERY_TIMEOUT, &knobs::SHOW, []));
+        let slos = whole.and_then(|_| admin::call_within(config, QUERY_TIMEOUT, &slo::SHOW, []));
+        let mut stored = config.clone();
+        apply_stored(&mut stored);
+        Self {
+            name: own.map(|own| own.name.clone()),
+            role: own.map(|own| own.role),
+            catalogue: whole.map(|status| status.models.iter().map(|one| one.record.name.clone()).collect()),
+            node,
+            is_plain_node,
+            is_plain_coordinator: parts == ["coordinator"],
+            has_agreed_knobs: knobs.is_some_and(|knobs| knobs.agreed),
+            has_agreed_slos: slos.is_some_and(|slos| !slos.history.is_empty()),
+            is_opened: (
+                stored.coordinator_http != config.coordinator_http,
+                stored.quic != config.quic,
+            ),
+        }
+    }
+}
+
+/// `config` has the saved value of `key`.
+pub(super) fn note(key: &str, config: &Config, machine: &Machine) -> Option<String> {
+    let why = of_other_machine(key, machine)
+        .or_else(|| of_cluster(key, config, machine))
+        .or_else(|| of_other_setting(key, config, machine))?;
+    Some(format!("{key} does not take effect as set: {why}."))
+}
+
+fn of_other_machine(key: &str, machine: &Machine) -> Option<String> {
+    let is_among = |keys: &[&str]| keys.iter().any(|start| key.starts_with(start));
+    let why = if machine.is_plain_node && is_among(&OF_COORDINATOR) {
+        "only coordinators read it, so set it on their machines"
+    } else if machine.is_plain_coordinator && (is_among(&OF_NODE) || is_among(&OF_LAPTOP)) {
+        "only nodes read it, and this machine runs none"
+    } else if is_among(&OF_LAPTOP) && machine.role.is_some_and(|role| role != MachineRole::Laptop) {
+        "it applies to laptops, and `pomona nodes` lists this machine as another kind"
+    } else {
+        return None;
+    };
+    Some(why.to_owned())
+}
+
+fn of_cluster(key: &str, config: &Config, machine: &Machine) -> Option<String> {
+    if key == "node.name" {
+        let (node, name) = (machine.node.as_ref()?, pomona_node::default_name(config));
+        let quoted = name.replace('\'', r"'\''");
+        return (machine.name.as_ref() != Some(&name)).then(|| {
+            format!("the cluster keeps this machine's name until an operator runs `pomona node rename {node} '{quoted}'`")
+        });
+    }
+    let name = key.strip_prefix("engine.")?;
+    let is_slo = name.ends_with(".queue") || name.ends_with(".wait_s");
+    let (is_agreed, command) = match is_slo {
+        true => (machine.has_agreed_slos, "slo"),
+        false => (
+            machine.has_agreed_knobs && (name == "slice_ms" || name.contains('.')),
+            "knobs",
+        ),
+    };
+    is_agreed.then(|| {
+        format!("the cluster's value replaces it, which `pomona {command} set {name}=VALUE` changes")
+    })
+}
+
+fn of_other_setting(key: &str, config: &Config, machine: &Machine) -> Option<String> {
+    let is_of_engine = ["engine.", "models.", "disk_cache."]
+        .iter()
+        .any(|start| key.starts_with(start));
+    let why = match key {
+        "http.coordinator" if machine.is_opened.0 => {
+            "a restart takes its port, but it stays open to the network until `pomona listen --http --off`"
+        }
+        "quic.listen" if machine.is_opened.1 => {
+            "a restart takes its port, but it stays open to the network until `pomona listen --off`"
+        }
+        _ if is_of_engine && key != "engine.kind" && config.engine == EngineKind::None => {
+            "engine.kind is `none`"
+        }
+        _ if key.ends_with(".draft_model") && !config.speculation => "engine.speculation is false",
+        _ => return of_missing_model(key, config, machine.catalogue.as_ref()?),
+    };
+    Some(why.to_owned())
+}
+
+fn of_missing_model(key: &str, config: &Config, catalogue: &[ModelName]) -> Option<String> {
+    let (name, setting) = key.strip_prefix("models.")?.rsplit_once('.')?;
+    let (model, settings) = config.models.iter().find(|(model, _)| model.as_str() == name)?;
+    let draft = settings.draft_model.iter().filter(|_| setting == "draft_model");
+    let missing = [model]
+        .into_iter()
+        .chain(draft)
+        .find(|model| !catalogue.contains(model))?;
+    Some(format!(
+        "the cluster has no model `{missing}`, so pull it, or use a name of `pomona models`"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    fn said(file: &str, key: &str, machine: &Machine) -> String {
+        note(key, &Config::load(file, &BTreeMap::new()).unwrap(), machine).unwrap_or_default()
+    }
+
+    #[test]
+    fn setting_that_does_not_act_says_why() {
+        let rack = Machine {
+            node: Some("7".to_owned()),
+            name: Some("mini".to_owned()),
+            role: Some(MachineRole::Rack),
+            catalogue: Some(vec!["a".parse().unwrap()]),
+            is_plain_node: true,
+            has_agreed_knobs: true,
+            has_agreed_slos: true,
+            ..Machine::default()
+        };
+        let coordinator = Machine {
+            is_plain_coordinator: true,
+            is_opened: (true, true),
+            ..Machine::default()
+        };
+        for (machine, file, key, why) in [
+            (
+                &rack,
+                "node.name = 'a b'",
+                "node.name",
+                "`pomona node rename 7 'a b'`",
+            ),
+            (&rack, "", "security.approve", "only coordinators"),
+            (&rack, "", "cloud.a.url", "only coordinators"),
+            (&rack, "", "node.offload", "laptops"),
+            (&rack, "", "engine.slice_ms", "knobs set slice_ms="),
+            (&rack, "", "engine.batch.window_ms", "knobs set batch.window_ms="),
+            (&rack, "", "engine.batch.queue", "slo set batch.queue="),
+            (&rack, "models.b.kv_bits = 8", "models.b.kv_bits", "no model `b`"),
+            (
+                &rack,
+                "models.a.draft_model = 'c'",
+                "models.a.draft_model",
+                "no model `c`",
+            ),
+            (&coordinator, "", "engine.tune", "only nodes"),
+            (&coordinator, "", "http.coordinator", "--http --off"),
+        ] {
+            assert!(said(file, key, machine).contains(why), "{key}");
+            assert_eq!(said(file, key, &Machine::default()), "", "{key}");
+        }
+        for (file, key) in [
+            ("node.name = 'mini'", "node.name"),
+            ("models.a.kv_bits = 8", "models.a.kv_bits"),
+            ("", "engine.total_slots"),
+            ("", "http.origins"),
+        ] {
+            assert_eq!(said(file, key, &rack), "", "{key}");
+        }
+        assert!(said("engine.kind = 'none'", "engine.tune", &rack).contains("`none`"));
+        assert!(said("engine.speculation = false", "models.a.draft_model", &rack).contains("speculation"));
+    }
+}
