@@ -1,5 +1,6 @@
 //! What needs an operator's attention, with its remedy. Pure. `pomona doctor` and `status` share these rules.
 
+pub mod clocks;
 pub mod cluster;
 pub mod machines;
 #[cfg(test)]
@@ -78,6 +79,7 @@ impl Attention {
         items.extend(cluster::missing_coordinators(&status.coordinators));
         items.extend(cluster::not_ready(status));
         items.extend(cluster::last_copies(status));
+        items.extend(clocks::wrong(status));
         for node in &status.nodes {
             items.extend(machines::of_node(node, now_s));
         }

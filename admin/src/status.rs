@@ -54,6 +54,18 @@ pub struct Status {
     pub team: Option<TeamEndpoint>,
     /// Models that refused a long input within a day, and do not cut such inputs.
     pub length_refusals: LengthRefusals,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub wrong_clocks: Vec<WrongClock>,
+}
+
+/// A clock that is off by more than the cluster tolerates. `by_s` is negative for one that is behind.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "lowercase")]
+pub enum WrongClock {
+    /// The clock of the machine that answers was set, and deletions wait for `left_s`.
+    Jumped { name: String, by_s: i64, left_s: u64 },
+    /// A node's clock, against that of the coordinator that answers.
+    Differs { node: NodeId, name: String, by_s: i64 },
 }
 
 /// The `/v1` of the coordinator that answers.
@@ -170,6 +182,8 @@ impl Status {
             reasons.for_each(String::clear);
             node.derive_state();
         }
+        let mut wrong_clocks = self.wrong_clocks;
+        wrong_clocks.retain(|clock| matches!(clock, WrongClock::Differs { node, .. } if *node == id));
         let models = self.models.into_iter().filter_map(|model| {
             let (node, name) = (own.as_ref()?, &model.record.name);
             let is_planned = node.target.iter().any(|target| target.models.contains_key(name));
@@ -204,6 +218,7 @@ impl Status {
             restricted: true,
             team: None,
             length_refusals: LengthRefusals::default(),
+            wrong_clocks,
         }
     }
 }

@@ -2,6 +2,7 @@
 
 mod view;
 
+use pomona_admin::attention::clocks;
 use pomona_admin::attention::machines::of_state;
 use pomona_admin::node_state::NodeState;
 use pomona_admin::status::{ModelStatus, NodeStatus, RaftStatus, Status};
@@ -35,6 +36,9 @@ pub(crate) fn show(config: &Config, json: bool) -> anyhow::Result<()> {
         None => (summary(&view.status, &url), Some(&view.status)),
     };
     tables::say(&lines.join("\n"));
+    for item in clocks::wrong(&view.status) {
+        tables::say(&format!("warning: {}: {}", item.problem, item.remedy));
+    }
     if admin::has_removed_coordinator(config) {
         let remedy = Setup::of(config).removed_coordinator_remedy();
         tables::say(&format!(

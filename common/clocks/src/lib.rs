@@ -5,25 +5,33 @@
 //! The difference of the two is the time slept. A process that is stopped with a signal sees both go
 //! on, and has stalled, not slept.
 //!
+//! The wall clock may be set, and wrongly. Expiry of keys and tokens goes by [`wall_s`], deletions by [`settled_s`].
+//!
 //! A script can move the clocks of a process, for tests: a file with the seconds that the machine
-//! is to have slept.
+//! is to have slept, and optionally those by which its wall clock is set ahead.
 #![forbid(unsafe_code)]
 
 mod awake;
+mod jumps;
 mod sleep;
 
 use std::path::PathBuf;
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 pub use awake::keep_awake;
+use jumps::JumpWatch;
+pub use jumps::{JUMP_HOLD, Jump};
 pub use sleep::{SleepWatch, next_wake};
 
+/// Clocks of two machines may differ by this much.
+pub const TOLERANCE: Duration = Duration::from_secs(15 * 60);
 /// Readings no further apart count as one moment.
 const MAX_READING_GAP: Duration = Duration::from_millis(50);
 /// The file of a script, if there is one.
 static SCRIPT: OnceLock<PathBuf> = OnceLock::new();
 static BEGAN: OnceLock<Instant> = OnceLock::new();
+static JUMPS: Mutex<JumpWatch> = Mutex::new(JumpWatch::new());
 
 /// Both monotonic clocks at one moment; their zeros differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,8 +42,8 @@ pub struct Reading {
     pub boot: Duration,
 }
 
-/// From now on the clocks of this process follow a script, a file with the seconds that the machine
-/// is to have slept (0 while it is missing or says nothing). The first call counts.
+/// From now on the clocks of this process follow a script, whose numbers are 0 while they are missing. The first call
+/// counts.
 pub fn follow_script(file: PathBuf) {
     let _ = SCRIPT.set(file);
 }
@@ -43,7 +51,7 @@ pub fn follow_script(file: PathBuf) {
 pub fn read() -> Reading {
     let awake = || BEGAN.get_or_init(Instant::now).elapsed();
     let both = || {
-        let (before, boot) = (awake(), since_boot() + scripted_sleep());
+        let (before, boot) = (awake(), since_boot() + script().0);
         (before, boot, awake())
     };
     let mut reading = both();
@@ -62,7 +70,12 @@ pub fn read() -> Reading {
 
 /// The wall clock, which may be set.
 pub fn wall() -> SystemTime {
-    SystemTime::now() + scripted_sleep()
+    let (slept, ahead_s) = script();
+    let (now, step) = (
+        SystemTime::now() + slept,
+        Duration::from_secs(ahead_s.unsigned_abs()),
+    );
+    if ahead_s < 0 { now - step } else { now + step }
 }
 
 /// The wall clock in seconds since 1970.
@@ -75,14 +88,59 @@ pub fn wall_ms() -> u64 {
     since_1970().as_millis() as u64
 }
 
+/// The time that deletions go by, in seconds since 1970: the wall clock, once its setting has lasted for
+/// [`JUMP_HOLD`]. After a reboot it stays far behind for that long, so nothing is dated with it.
+pub fn settled_s() -> u64 {
+    with_jumps(|watch| watch.settled_s())
+}
+
+/// The wall clock without a recent jump forward, to date what must not lie in the future.
+pub fn earliest_s() -> u64 {
+    with_jumps(|watch| watch.earliest_s())
+}
+
+/// The wall clock without a recent jump backward, to date what is deleted by its age.
+pub fn latest_s() -> u64 {
+    with_jumps(|watch| watch.latest_s())
+}
+
+/// A recent jump of more than the [`TOLERANCE`].
+pub fn jump() -> Option<Jump> {
+    with_jumps(|watch| watch.jump()).filter(|jump| jump.by_s.unsigned_abs() > TOLERANCE.as_secs())
+}
+
+/// The clock's recent settings as text, for [`resume_jumps`] in the next process.
+pub fn record_jumps() -> String {
+    with_jumps(|watch| watch.record())
+}
+
+pub fn resume_jumps(record: &str) {
+    with_jumps(|watch| watch.resume(record));
+}
+
+fn with_jumps<T>(then: impl FnOnce(&mut JumpWatch) -> T) -> T {
+    let mut watch = JUMPS.lock().unwrap_or_else(PoisonError::into_inner);
+    let both = || (read().boot, wall_s(), read().boot);
+    let mut reading = both();
+    // A stall or sleep between the two would look like a jump.
+    if reading.2.abs_diff(reading.0) >= MAX_READING_GAP {
+        reading = both();
+    }
+    watch.look(reading.1, reading.0.as_secs());
+    then(&mut watch)
+}
+
 fn since_1970() -> Duration {
     wall().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-fn scripted_sleep() -> Duration {
+/// The time slept, and the seconds by which the wall clock is ahead.
+fn script() -> (Duration, i64) {
     let text = SCRIPT.get().and_then(|file| std::fs::read_to_string(file).ok());
-    let seconds = text.and_then(|text| text.trim().parse().ok());
-    Duration::from_secs(seconds.unwrap_or(0))
+    let mut words = text.iter().flat_map(|text| text.split_whitespace());
+    let slept_s = words.next().and_then(|word| word.parse().ok());
+    let ahead_s = words.next().and_then(|word| word.parse().ok());
+    (Duration::from_secs(slept_s.unwrap_or(0)), ahead_s.unwrap_or(0))
 }
 
 fn since_boot() -> Duration {
@@ -107,12 +165,13 @@ mod tests {
         let folder = tempfile::tempdir()?;
         let file = folder.path().join("slept");
         follow_script(file.clone());
-        let (before, wall_before) = (read(), wall_s());
+        let (before, wall_before, settled_before) = (read(), wall_s(), settled_s());
         std::fs::write(&file, "7200\n")?;
         let (after, wall_after) = (read(), wall_s());
         assert!(after.boot - before.boot >= Duration::from_secs(7199));
         assert!(after.awake - before.awake < Duration::from_secs(60));
         assert!((7200..7260).contains(&(wall_after - wall_before)));
+        assert!(jump().is_none() && settled_s() >= settled_before + 7200);
         let mut watch = SleepWatch::default();
         assert_eq!(watch.look(before), None);
         assert!(

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use pomona_common::{NodeId, limits};
 
-use crate::error::LinkError;
+use crate::error::{CLOCKS_DIFFER, LinkError};
 use crate::identity::{Identity, Role};
 use crate::purpose::Purpose;
 use crate::send_probe::probe_send;
@@ -70,8 +70,19 @@ pub(crate) async fn connect(
         .map_err(|_| explain_timeout(address))?
         .map_err(|error| match error {
             quinn::ConnectionError::TimedOut => explain_timeout(address),
+            error if is_about_validity(&error) => failed(CLOCKS_DIFFER.to_owned()),
             error => failed(error.to_string()),
         })
+}
+
+/// Whether either side found a certificate expired or not valid yet. Both renew theirs in time, so a clock is wrong.
+fn is_about_validity(error: &quinn::ConnectionError) -> bool {
+    let expired = quinn::TransportErrorCode::crypto(rustls::AlertDescription::CertificateExpired.into());
+    match error {
+        quinn::ConnectionError::TransportError(error) => error.code == expired,
+        quinn::ConnectionError::ConnectionClosed(close) => close.error_code == expired,
+        _ => false,
+    }
 }
 
 /// Tells a silent peer from datagrams that never left this machine.

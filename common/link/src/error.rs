@@ -2,6 +2,9 @@
 
 use std::path::PathBuf;
 
+/// The reason of [`LinkError::Connect`] when a certificate is not valid at this time.
+pub const CLOCKS_DIFFER: &str = "its clock and this machine's differ by more than 15 minutes";
+
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
     /// A key or certificate file cannot be used.

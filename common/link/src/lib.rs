@@ -61,7 +61,7 @@ pub use contacts::{Contacts, Source};
 pub use coordinator_credentials::CoordinatorCredentials;
 pub use dialler::Dialler;
 pub use endpoint::{Accepted, Endpoint, Incoming};
-pub use error::LinkError;
+pub use error::{CLOCKS_DIFFER, LinkError};
 pub use files::write_whole;
 pub use forward::{Forwarding, splice_kv};
 pub use given::GivenAddresses;

@@ -1,5 +1,7 @@
 //! The cluster's status.
 
+mod clocks;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -56,11 +58,13 @@ pub(super) async fn whole(admin: &Admin) -> Status {
         trained_context: Some(model.context),
         usable_context: backend.usable_context(model),
     });
+    let coordinators = coordinators::listed(replica, &admin.peers);
     Status {
+        wrong_clocks: clocks::wrong(&coordinators, &nodes),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         cluster: state.cluster,
         raft,
-        coordinators: coordinators::listed(replica, &admin.peers),
+        coordinators,
         plan: state.plan.id,
         nodes,
         models: models.collect(),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use pomona_admin::readiness::UnavailableModel;
-use pomona_admin::status::{ModelStatus, NodeStatus, Status};
+use pomona_admin::status::{ModelStatus, NodeStatus, Status, WrongClock};
 use pomona_common::{ClusterId, ModelRecord, NodeId};
 use tokio::sync::watch;
 
@@ -46,7 +46,13 @@ impl OwnStatus {
             cause: "the cluster is unreachable".to_owned(),
             advice: "it answers again when this machine reaches a coordinator".to_owned(),
         });
+        let jumped = pomona_clocks::jump().map(|jump| WrongClock::Jumped {
+            name: self.name.clone(),
+            by_s: jump.by_s,
+            left_s: jump.left_s,
+        });
         Status {
+            wrong_clocks: Vec::from_iter(jumped),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster: self.cluster,
             nodes: vec![node],

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use pomona_admin::attention::{Item, cluster as rules};
+use pomona_admin::attention::{Item, clocks, cluster as rules};
 use pomona_admin::status::Status;
+use pomona_link::CLOCKS_DIFFER;
 
 use super::{CLUSTER, COORDINATOR_HERE, Finding, Level, finding, good};
 use crate::inspect::doctor::facts::Facts;
@@ -34,6 +35,10 @@ pub(super) fn coordinators(facts: &Facts) -> Vec<Finding> {
             Ok(round_trip) => {
                 good(what, format!("{address} in {:.1} ms", round_trip.as_secs_f64() * 1e3))
             }
+            Err(why) if why.contains(CLOCKS_DIFFER) => {
+                let level = if reachable > 0 { Level::Warning } else { Level::Bad };
+                finding(level, "clock", why.clone(), clocks::SET_CLOCK)
+            }
             Err(_) if facts.reaches_all => {
                 good(what, format!("{address} does not answer, but other addresses reach every coordinator"))
             }
@@ -58,6 +63,17 @@ pub(super) fn coordinators(facts: &Facts) -> Vec<Finding> {
         ));
     }
     all
+}
+
+/// Whether a clock keeps this machine from every coordinator that answers.
+pub(super) fn clocks_differ(facts: &Facts) -> bool {
+    let failures = || {
+        facts
+            .coordinators
+            .iter()
+            .map(|(_, reached)| reached.as_ref().err())
+    };
+    failures().all(|why| why.is_some()) && failures().flatten().any(|why| why.contains(CLOCKS_DIFFER))
 }
 
 /// The coordinators' router passes only the node's own port, so its session is the only evidence.
@@ -131,10 +147,11 @@ pub(super) fn cluster(facts: &Facts) -> Vec<Finding> {
             }
             all.extend(only_coordinator(status));
             all.extend(models(status));
+            all.extend(clocks::wrong(status).map(|item| of_item("clock", item)));
             all.extend(rules::mixed_versions(status).map(|item| of_item("versions", item)));
         }
-        // `dialled` reports it.
-        Some(Err(_)) if facts.dial_back.is_some() => {}
+        // `coordinators` reports it.
+        Some(Err(_)) if facts.dial_back.is_some() || clocks_differ(facts) => {}
         Some(Err(why)) => {
             let is_away = facts.is_plain_node() && facts.coordinators.iter().all(|(_, trip)| trip.is_err());
             let advice = match is_away {
