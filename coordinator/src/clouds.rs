@@ -8,7 +8,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use pomona_api::GenerationStream;
-use pomona_clocks::wall_s;
+use pomona_clocks::{earliest_s, wall_s};
 use pomona_cluster_config::{CloudConfig, CloudKey, CloudModel};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
@@ -163,14 +163,20 @@ impl Clouds {
         ask: &TextRequest,
     ) -> Result<Spill, String> {
         let (prompt, answer) = (ask.most_prompt_tokens(), u64::from(ask.max_tokens));
+        let (state, now_s) = (self.replica.known(), wall_s());
+        let approval = state.clouds.approvals.get(name);
+        // A budget's month never goes back, so a jump must not advance it. An approval ends on time all the same.
+        let at_s = match approval.is_some_and(|approval| now_s < approval.until_s) {
+            true => earliest_s(),
+            false => now_s,
+        };
         let reserved = Reserved {
             cloud: name.clone(),
             key: ask.key,
             money: model.prices.unwrap_or_default().cost(prompt, answer),
             tokens: prompt.saturating_add(answer),
-            at_s: wall_s(),
+            at_s,
         };
-        let state = self.replica.known();
         let key = ask.key.and_then(|key| state.keys.keys.get(&key));
         let detail = json!({
             "request": ask.request, "model": ask.model, "there": model.name, "class": ask.class,

@@ -59,7 +59,10 @@ pub(crate) async fn report_usage(replica: Replica, access: Access, stop: Cancell
             _ = ticks.tick() => false,
             () = stop.cancelled() => true,
         };
-        if let Some(batch) = access.batch() {
+        // A wrong time would erase the day's usage. Until it is reported, it counts against limits here.
+        if pomona_clocks::jump().is_none()
+            && let Some(batch) = access.batch()
+        {
             let charges = vec![(ingress, batch)];
             let now_s = wall_s();
             let written = replica.write(Command::ChargeKeys { charges, now_s });

@@ -18,7 +18,7 @@ use crate::vault::{self, Vault};
 
 /// Interval between checks of the clock.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Consecutive checks past the end before the lease ends. After a start, a wake or a clock jump, a coordinator has this
+/// Consecutive checks past the end before the lease ends. After a start or a wake, a coordinator has this
 /// long to say that it was prolonged.
 const EXPIRY_GRACE_POLLS: u32 = 20;
 /// Delay before files that could not be removed are tried again.
@@ -172,7 +172,7 @@ impl Lease {
             let known = *self.0.known.lock();
             let is_over = known
                 .ends_s
-                .is_some_and(|ends_s| pomona_clocks::wall_s() >= ends_s);
+                .is_some_and(|ends_s| pomona_clocks::settled_s() >= ends_s);
             over = if is_over { over + 1 } else { 0 };
         }
     }

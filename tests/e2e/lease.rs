@@ -1,5 +1,7 @@
 //! Rented machines: they leave before their lease ends, with nothing of the cluster on them.
 
+mod clocks;
+
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use pomona_tests::{MODEL, Machine, SOON, eventually, greedy, post_to, stream_counting_start};

@@ -140,8 +140,16 @@ impl Machine {
 
     /// From now on its clocks say that it has slept for so many seconds since the test began.
     pub fn sleep(&self, seconds: u64) {
+        self.set_clocks(seconds, 0);
+    }
+
+    /// As [`Machine::sleep`], with a wall clock that is set ahead, or back by a negative number.
+    pub fn set_clocks(&self, slept_s: u64, ahead_s: i64) {
         assert!(self.scripted, "its clocks follow no script");
-        std::fs::write(self.clock(), seconds.to_string()).expect("a clock");
+        // In one step: an empty script would move the clocks too.
+        let draft = self.clock().with_extension("new");
+        std::fs::write(&draft, format!("{slept_s} {ahead_s}")).expect("a clock");
+        std::fs::rename(draft, self.clock()).expect("a clock");
     }
 
     fn clock(&self) -> PathBuf {

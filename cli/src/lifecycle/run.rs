@@ -1,5 +1,7 @@
 //! The long-running commands.
 
+mod clock;
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -64,6 +66,7 @@ async fn run_parts(
     progress: &Progress,
 ) -> anyhow::Result<()> {
     keep_private(&config.state)?;
+    clock::resume(&config.state);
     // An installed coordinator may be starting at this moment.
     if parts != Parts::Coordinator
         && !former_coordinator::is_in_use(config)
@@ -106,6 +109,7 @@ async fn run_parts(
         _ = interrupt.recv() => {}
         _ = terminate.recv() => {}
         () = offer_store(config, authority.filter(|_| parts == Parts::Coordinator)) => {}
+        () = clock::watch(&config.state) => {}
         () = show_loads(node.as_ref(), progress) => {}
         () = departed(node.as_ref()) => {
             tables::say("The lease of this machine has ended. Nothing of the cluster is left on it.");

@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::Path;
 
+use pomona_clocks::TOLERANCE;
 use pomona_common::{ClusterId, KeyPrint, NodeId, StoreKey};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
@@ -29,8 +30,6 @@ const LEAF_VALIDITY: Duration = Duration::hours(24);
 pub const CERTIFICATE_LIFE: std::time::Duration = std::time::Duration::from_secs(24 * 3600);
 /// HKDF salt of store keys.
 const STORE_LABEL: &[u8] = b"pomona store key 1";
-/// Clocks of two machines may differ by this much.
-const CLOCK_SKEW: Duration = Duration::minutes(5);
 
 /// Issues the certificates of one cluster.
 pub struct Authority {
@@ -73,7 +72,7 @@ impl Authority {
         let key = KeyPair::generate().map_err(certificate_error)?;
         let mut params = parameters(new_cluster);
         let now = OffsetDateTime::from(pomona_clocks::wall());
-        params.not_before = now - CLOCK_SKEW;
+        params.not_before = now - TOLERANCE;
         params.not_after = now + Duration::days(AUTHORITY_DAYS);
         let certificate = params.self_signed(&key).map_err(certificate_error)?;
         Self::keep(folder, new_cluster, &certificate.pem(), &key.serialize_pem())
@@ -174,9 +173,9 @@ impl Authority {
         let mut name = DistinguishedName::new();
         name.push(DnType::CommonName, role.to_string());
         params.distinguished_name = name;
-        let now = OffsetDateTime::from(pomona_clocks::wall());
-        params.not_before = now - CLOCK_SKEW;
-        params.not_after = now + LEAF_VALIDITY;
+        // Valid also if a recent jump of this clock turns out to be wrong.
+        params.not_before = at(pomona_clocks::settled_s()) - TOLERANCE;
+        params.not_after = at(pomona_clocks::latest_s()) + LEAF_VALIDITY;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![
@@ -200,6 +199,10 @@ impl Authority {
         let certificate = params.signed_by(key, &self.issuer).map_err(certificate_error)?;
         Ok(certificate.pem())
     }
+}
+
+fn at(since_1970_s: u64) -> OffsetDateTime {
+    OffsetDateTime::UNIX_EPOCH + std::time::Duration::from_secs(since_1970_s)
 }
 
 /// The same at creation and at every start: the subject must be identical byte for byte.

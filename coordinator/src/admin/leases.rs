@@ -2,7 +2,7 @@
 
 use pomona_admin::Changed;
 use pomona_admin::leases::{self as api, Eviction, LeaseTerms};
-use pomona_clocks::wall_s;
+use pomona_clocks::{latest_s, wall_s};
 use pomona_decide::{Command, Lease, lease};
 
 use super::last_copies::lost_with;
@@ -27,7 +27,7 @@ async fn remove(admin: AdminCaller, [node]: [String; 1], (): ()) -> Result<Chang
 async fn change(admin: &AdminCaller, node: &str, terms: Option<LeaseTerms>) -> Result<Changed, AdminError> {
     let node = find(admin, node).await?;
     let now_s = wall_s();
-    let lease = terms.map(|terms| terms.starting_at(now_s));
+    let lease = terms.map(|terms| terms.starting_at(latest_s()));
     write(admin, Command::SetLease { node, lease, now_s }).await
 }
 

@@ -8,7 +8,7 @@ use pomona_admin::membership::{
     TokenRequest,
 };
 use pomona_admin::{Changed, unknown_name};
-use pomona_clocks::wall_s;
+use pomona_clocks::{latest_s, wall_s};
 use pomona_common::policy::spending::IngressId;
 use pomona_common::{BatchOwner, MachineRole, NodeId, TokenId, limits};
 use pomona_decide::{Admits, ClusterState, Command, TokenRecord, TokenUses};
@@ -69,7 +69,7 @@ async fn create_token(
         used_by: None,
     };
     let details = details(id, &token, request.operator.clone(), uses);
-    let lease = request.lease.map(|terms| terms.starting_at(now_s));
+    let lease = request.lease.map(|terms| terms.starting_at(latest_s()));
     let command = match (request.operator, uses) {
         (Some(operator), _) => Command::OpenOperatorToken {
             id,

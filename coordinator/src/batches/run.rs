@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pomona_clocks::wall_s;
+use pomona_clocks::settled_s;
 use pomona_common::{BatchId, limits};
 use pomona_decide::{BatchCommand, JobRecord};
 use pomona_raft::Replica;
@@ -104,7 +104,7 @@ async fn lead(context: Arc<Context>) {
         let state = changes.borrow_and_update().clone();
         let is_waiting = |job: &JobRecord| waits.get(job.number).is_some();
         let is_running = |id: BatchId| running.contains_key(&id);
-        let starting = schedule::jobs_to_start(&state.batches, is_running, is_waiting, wall_s());
+        let starting = schedule::jobs_to_start(&state.batches, is_running, is_waiting, settled_s());
         let mut unfinished = Vec::new();
         for (id, job) in state
             .batches
@@ -182,7 +182,7 @@ async fn waits_of_leader(replica: &Replica, peers: &Peers) -> Option<Reasons> {
 async fn prune(replica: &Replica) {
     loop {
         sleep(PRUNE_INTERVAL).await;
-        let now_s = wall_s();
+        let now_s = settled_s();
         if replica.known().batches.needs_pruning(now_s)
             && replica.is_leader()
             && let Err(error) = replica.write(BatchCommand::Prune { now_s }.into()).await

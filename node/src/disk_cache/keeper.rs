@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pomona_clocks::wall_s;
+use pomona_clocks::{settled_s, wall_s};
 use pomona_cluster_config::{Config, DiskCacheConfig};
 use pomona_common::ModelRecord;
 use pomona_common::protocol::engine::DiskCacheSettings;
@@ -49,7 +49,7 @@ impl Keeper {
     }
 
     pub(crate) async fn run(self, store: Store, stopped: CancellationToken) {
-        let (scopes, to_keep) = watch::channel(self.scopes());
+        let (scopes, to_keep) = watch::channel(self.scopes(settled_s()));
         // Separate loops, so that a long deletion does not delay the engine's settings.
         tokio::select! {
             () = self.follow_keys(&scopes) => {}
@@ -58,20 +58,20 @@ impl Keeper {
         }
     }
 
-    fn scopes(&self) -> BTreeSet<u64> {
+    fn scopes(&self, now_s: u64) -> BTreeSet<u64> {
         self.keys.read(|known| {
             let host = CacheHost {
                 role: known.role,
                 ..self.host
             };
-            host.scopes(known.records(), wall_s())
+            host.scopes(known.records(), now_s)
         })
     }
 
     async fn follow_keys(&self, to_keep: &watch::Sender<BTreeSet<u64>>) {
         let (mut published, mut has_failed) = (None, false);
         loop {
-            let scopes = self.scopes();
+            let scopes = self.scopes(wall_s());
             let is_new = published.as_ref() != Some(&scopes);
             if is_new || has_failed {
                 let outcome = self.publish(scopes.clone()).await;
@@ -81,8 +81,12 @@ impl Keeper {
                 }
             }
             if is_new {
-                to_keep.send_replace(scopes.clone());
                 published = Some(scopes);
+            }
+            // An expired key's blocks are out of use at once, and deleted when the clock can be trusted.
+            let kept = self.scopes(settled_s());
+            if *to_keep.borrow() != kept {
+                to_keep.send_replace(kept);
             }
             let _ = tokio::time::timeout(EXPIRY_POLL_INTERVAL, self.keys.changed()).await;
         }
@@ -104,7 +108,8 @@ impl Keeper {
             secret,
             max_bytes: self.bounds.max_bytes(),
             min_free_bytes: self.bounds.min_free_bytes(),
-            max_age_s: self.bounds.max_age_s(),
+            // The engine cannot tell a jump of the clock, so only the sweeps delete by age.
+            max_age_s: u64::MAX,
             daily_write_bytes: self.bounds.daily_write_bytes(),
             scopes,
         }));
@@ -115,12 +120,13 @@ impl Keeper {
         // Before the first scan every model looks removed.
         store.scanned().await;
         let mut models = store.models();
-        let max_age = Duration::from_secs(self.bounds.max_age_s());
         loop {
             let folder = self.node_folder.join(BLOCKS);
             let allowed = Vec::from_iter(scopes.borrow_and_update().iter().copied());
             let stored = models.borrow_and_update().clone();
-            let swept = tokio::task::spawn_blocking(move || sweep(&folder, &allowed, &stored, max_age)).await;
+            let cutoff_s = settled_s().saturating_sub(self.bounds.max_age_s());
+            let swept =
+                tokio::task::spawn_blocking(move || sweep(&folder, &allowed, &stored, cutoff_s)).await;
             if let Ok(Err(error)) = swept {
                 tracing::error!(%error, "failed to delete blocks of the disk cache: check the disk");
             }
@@ -134,10 +140,10 @@ impl Keeper {
 }
 
 /// Continues after an error, and returns the first one.
-fn sweep(folder: &Path, scopes: &[u64], models: &[ModelRecord], max_age: Duration) -> io::Result<()> {
+fn sweep(folder: &Path, scopes: &[u64], models: &[ModelRecord], cutoff_s: u64) -> io::Result<()> {
     let of_keys = blocks::retain_scopes(folder, scopes).map(drop);
     let of_models = retain_models(folder, models);
-    let of_age = blocks::expire(folder, max_age).map(drop);
+    let of_age = blocks::expire(folder, cutoff_s).map(drop);
     of_keys.and(of_models).and(of_age)
 }
 
@@ -171,7 +177,7 @@ mod tests {
         let keys = Keys::open(&folder, Access::new(false, 1), Some(ClusterId::from_bits(1)))?;
         let keeper = Keeper::new(&config, true, keys.clone());
         let mut settings = keeper.settings();
-        keeper.publish(keeper.scopes()).await?;
+        keeper.publish(keeper.scopes(wall_s())).await?;
         assert!(settings.borrow().is_none(), "the role is unknown");
         assert_eq!(std::fs::read_dir(&folder)?.count(), 0);
 
@@ -192,7 +198,10 @@ mod tests {
         stopped.cancel();
         keys.clone().run(stopped).await;
         let saved = Keys::open(&folder, Access::new(false, 1), Some(ClusterId::from_bits(1)))?;
-        assert_eq!(Keeper::new(&config, true, saved).scopes(), BTreeSet::from([0, 7]));
+        assert_eq!(
+            Keeper::new(&config, true, saved).scopes(0),
+            BTreeSet::from([0, 7])
+        );
 
         list(2, Vec::new(), MachineRole::Laptop);
         expect_scopes(&mut settings, &[0]).await;

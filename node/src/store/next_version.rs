@@ -62,5 +62,6 @@ pub(super) fn has_expired(folder: &Path, version: &ModelVersion) -> bool {
         false => PULL_LIFETIME,
     };
     let written = fs::metadata(folder.join(RECORD)).and_then(|meta| meta.modified());
-    written.is_ok_and(|written| written.elapsed().is_ok_and(|age| age > lifetime))
+    let now = std::time::UNIX_EPOCH + Duration::from_secs(pomona_clocks::settled_s());
+    written.is_ok_and(|written| now.duration_since(written).is_ok_and(|age| age > lifetime))
 }

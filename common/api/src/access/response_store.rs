@@ -101,6 +101,11 @@ impl ResponseStore {
     }
 }
 
+/// Seconds since boot: they count sleep, and cannot be set.
+fn now_s() -> u64 {
+    pomona_clocks::read().boot.as_secs()
+}
+
 impl Partition {
     fn insert(&mut self, name: Name, text: Arc<str>, now_s: u64) {
         self.uses += 1;
@@ -142,12 +147,11 @@ pub(crate) struct CallerStore {
 impl CallerStore {
     /// Also counts as a use of the entry.
     pub(crate) fn get(&self, name: &Name) -> Option<Arc<str>> {
-        self.store.get(self.key, name, pomona_clocks::wall_s())
+        self.store.get(self.key, name, now_s())
     }
 
     pub(crate) fn put(&self, name: Name, text: impl Into<Arc<str>>) {
-        self.store
-            .put(self.key, name, text.into(), pomona_clocks::wall_s());
+        self.store.put(self.key, name, text.into(), now_s());
     }
 }
 

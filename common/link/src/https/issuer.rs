@@ -96,7 +96,9 @@ fn parameters(common_name: &str, validity: Duration) -> Result<CertificateParams
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
     let now = OffsetDateTime::from(pomona_clocks::wall());
-    params.not_before = now - CLOCK_SKEW;
+    // Valid also if a recent jump forward turns out to be wrong.
+    let earliest = std::time::Duration::from_secs(pomona_clocks::earliest_s());
+    params.not_before = OffsetDateTime::UNIX_EPOCH + earliest - CLOCK_SKEW;
     params.not_after = now + validity;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let mut serial = [0; 16];

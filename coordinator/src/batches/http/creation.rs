@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use pomona_api::{check_line, fields};
 use pomona_batch::{Check, Fault, Request, Summary};
-use pomona_clocks::wall_s;
+use pomona_clocks::latest_s;
 use pomona_common::failure::InvalidCode;
 use pomona_common::{BatchEndpoint, BlobDigest, BlobRef, Failure, KeyId, ModelName, limits};
 use pomona_decide::{BatchCommand, ClusterState, FilePurpose, JobError, JobSpec, NewJob};
@@ -120,7 +120,7 @@ pub(super) async fn from_body(call: &Call, body: Body) -> Result<Response, Error
 }
 
 fn new_spec(call: &Call, endpoint: BatchEndpoint, window_s: u64) -> JobSpec {
-    let created_s = wall_s();
+    let created_s = latest_s();
     JobSpec {
         owner: call.owner,
         dialect: call.dialect,

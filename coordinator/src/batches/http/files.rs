@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::http::StatusCode;
 use axum::response::Response;
 use pomona_api::{fields, json_response};
-use pomona_clocks::wall_s;
+use pomona_clocks::{latest_s, wall_s};
 use pomona_common::{FileId, limits};
 use pomona_decide::{BatchCommand, ClusterState, FileRecord, NewFile};
 use serde_json::{Value, json};
@@ -54,7 +54,7 @@ pub(super) async fn create(call: &Call, body: Body) -> Result<Response, Error> {
         name: form.name,
         blob: committed.blob(),
         expires_after_s: form.expires_after_s,
-        now_s: wall_s(),
+        now_s: latest_s(),
     };
     call.propose(BatchCommand::AddFile(file)).await?;
     let (_, file) = lookup(call, &call.known(), &id.public())?;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pomona_clocks::wall_s;
+use pomona_clocks::settled_s;
 use pomona_common::{BatchId, limits};
 use pomona_decide::{JobError, JobOutcome, JobRecord};
 use tokio::time::{Instant, sleep, timeout};
@@ -29,7 +29,7 @@ pub(super) async fn run(context: Arc<Context>, id: BatchId) {
             continue;
         };
         if let Some(failure) = lasting_failure(&error)
-            && let Some(outcome) = outcome_without_results(&job, failure, wall_s())
+            && let Some(outcome) = outcome_without_results(&job, failure, settled_s())
             && results::end(&context, (id, &job), outcome, [None, None])
                 .await
                 .is_ok()
@@ -44,11 +44,11 @@ pub(super) async fn run(context: Arc<Context>, id: BatchId) {
         let reason = format!("it is paused: {error}");
         context.backend.job_waits.set(job.number, Some(reason));
         // A cancellation or the expiry ends the pause.
-        let due = due_outcome(&job, wall_s());
+        let due = due_outcome(&job, settled_s());
         let changed = async {
             while context
                 .job(id)
-                .is_some_and(|job| due_outcome(&job, wall_s()) == due)
+                .is_some_and(|job| due_outcome(&job, settled_s()) == due)
             {
                 sleep(INITIAL_PAUSE).await;
             }
@@ -75,7 +75,7 @@ async fn recover(
             let since = earlier.map_or_else(Instant::now, |(_, since)| since);
             *unavailable_since = Some((job.sealed, since));
             // Results that cannot be computed again are worth a longer wait.
-            let may_run = job.times.cancelling_s.is_none() && wall_s() < job.spec.expires_s;
+            let may_run = job.times.cancelling_s.is_none() && settled_s() < job.spec.expires_s;
             if !may_run || since.elapsed() < limits::BLOB_HOLDER_ABSENCE {
                 return Err(error);
             }
@@ -107,7 +107,7 @@ async fn attempt(context: &Arc<Context>, id: BatchId) -> Result<(), RunError> {
         return Ok(());
     };
     let mut recorder = Recorder::new(context, id, &job)?;
-    let failure = match due_outcome(&job, wall_s()) {
+    let failure = match due_outcome(&job, settled_s()) {
         Some(_) => None,
         None => match Lines::load(context, id, &job).await {
             Err(RunError::Blob(BlobError::Lost)) => {
@@ -120,7 +120,7 @@ async fn attempt(context: &Arc<Context>, id: BatchId) -> Result<(), RunError> {
         },
     };
     let job = recorder.close().await?;
-    let outcome = failure.or_else(|| due_outcome(&job, wall_s()));
+    let outcome = failure.or_else(|| due_outcome(&job, settled_s()));
     results::finish(context, (id, &job), outcome.ok_or(RunError::Outdated)?).await
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use pomona_api::{Backend, LineOptions, LineOutcome, LineResult, RetryCause};
 use pomona_batch::{Entry, Index};
-use pomona_clocks::wall_s;
+use pomona_clocks::settled_s;
 use pomona_common::{BatchId, ModelName};
 use pomona_decide::{JobError, JobRecord, JobSpec};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -149,7 +149,7 @@ impl Lines {
     fn should_stop(&self) -> bool {
         let state = self.context.replica().known();
         let job = state.batches.jobs.get(&self.id);
-        let is_due = job.is_none_or(|job| job.status.has_ended() || due_outcome(job, wall_s()).is_some());
+        let is_due = job.is_none_or(|job| job.status.has_ended() || due_outcome(job, settled_s()).is_some());
         is_due || self.failure.is_some() || (self.queue.is_empty() && self.running.is_empty())
     }
 
@@ -294,11 +294,11 @@ impl Lines {
         self.refusal = Some(reason);
     }
 
-    /// Fails the job, unless the endpoint has merely not learned the key yet.
+    /// Fails the job, unless the endpoint has merely not learned the key yet, or the clock has just jumped.
     fn on_invalid_key(&mut self, line: Line) {
         let state = self.context.replica().known();
         let key = self.spec.owner.key().and_then(|key| state.keys.keys.get(&key));
-        if key.is_some_and(|key| key.expires_s.is_none_or(|end_s| wall_s() < end_s)) {
+        if key.is_some_and(|key| key.expires_s.is_none_or(|end_s| settled_s() < end_s)) {
             self.queue.on_refused(line, Duration::ZERO, self.began.elapsed());
         } else {
             let message = "the API key of this batch has expired or was revoked";

@@ -1,7 +1,7 @@
 //! Ends a job: its result files replace its input and segments.
 
 use pomona_batch::{Ending, ResultFiles};
-use pomona_clocks::wall_s;
+use pomona_clocks::latest_s;
 use pomona_common::{BatchDialect, BatchId, BlobRef, FileId};
 use pomona_decide::{BatchCommand, JobEnd, JobOutcome, JobRecord};
 
@@ -82,7 +82,7 @@ pub(super) async fn end(
         outcome: outcome.clone(),
         output: new_file(files[0].as_ref())?,
         errors: new_file(files[1].as_ref())?,
-        now_s: wall_s(),
+        now_s: latest_s(),
     };
     context.propose(BatchCommand::Finish(end)).await?;
     let (batch, totals) = (id.public(job.spec.dialect), &job.totals);

@@ -5,7 +5,7 @@ use std::fs::{self, DirBuilder, DirEntry, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
 
@@ -130,10 +130,10 @@ pub fn retain_weights(folder: &Path, keep: &[&str]) -> io::Result<Usage> {
     Ok(deleted)
 }
 
-/// Deletes the blocks that were not used for `max_age`, and returns their size. An open store does this itself.
-pub fn expire(folder: &Path, max_age: Duration) -> io::Result<Usage> {
+/// Deletes the blocks that were not used since `cutoff_s`, in seconds since 1970, and returns their size.
+pub fn expire(folder: &Path, cutoff_s: u64) -> io::Result<Usage> {
     let (index, mut deleted) = (scan(folder)?, Usage::default());
-    for id in index.unused_since(cutoff_ms(max_age.as_secs())) {
+    for id in index.unused_since(cutoff_s.saturating_mul(1000)) {
         delete(folder, &id)?;
         deleted.add_files(1, index.get(&id).map_or(0, |entry| entry.bytes));
     }

@@ -354,9 +354,10 @@ fn unused_blocks_expire_with_or_without_a_store() {
     drop(store);
     assert_eq!(cache.open().counters().expired, 1);
     assert_eq!(ids.map(|id| cache.path(id).exists()), [true, true, false]);
-    assert_eq!(expire(cache.folder(), 7 * DAY).unwrap().files, 0);
+    let cutoff_s = folder::now_ms() / 1000 - 7 * DAY.as_secs();
+    assert_eq!(expire(cache.folder(), cutoff_s).unwrap().files, 0);
     cache.set_age(ids[1], 8 * DAY);
-    assert_eq!(expire(cache.folder(), 7 * DAY).unwrap().files, 2);
+    assert_eq!(expire(cache.folder(), cutoff_s).unwrap().files, 2);
     assert_eq!(cache.files(), 0);
 }
 

@@ -1,0 +1,100 @@
+//! Wrong clocks: they are named, and delete nothing until they have lasted.
+
+use std::time::Duration;
+
+use pomona_tests::batches::{Client, create_key};
+use pomona_tests::{Machine, SOON, eventually};
+use serde_json::{Value, json};
+
+use super::{holds, left, names, rented};
+use crate::coordinators::leads;
+
+const DAY_S: i64 = 86_400;
+/// The longest wait of deletions, by the manual.
+const HOLD_S: u64 = 15 * 60;
+/// Several rounds of the leader, and one of the pruning of files.
+const ROUNDS: Duration = Duration::from_secs(3);
+
+fn start(coordinator: &mut Machine) {
+    coordinator.start_coordinator();
+    eventually("it leads", SOON, || leads(coordinator));
+}
+
+/// Whether `status`, `doctor` and the dashboard's list all say this.
+fn all_say(machine: &Machine, words: &str) -> bool {
+    let (_, attention) = machine.admin("GET", "/admin/v1/attention", &Value::Null).unwrap();
+    let prints = |command| machine.pomona(&[command]).1.contains(words);
+    attention.to_string().contains(words) && prints("status") && prints("doctor")
+}
+
+#[test]
+fn wrong_clocks_have_their_own_verdicts() {
+    let mut coordinator = Machine::with_clocks();
+    start(&mut coordinator);
+    let mut mini = Machine::with_clocks();
+    mini.join(&coordinator, &["token", "create", "--name", "mini"]);
+    let is_connected = |at: &Machine| at.json(&["nodes"])[0]["connected"] == true;
+    mini.set_clocks(0, -14 * 60);
+    mini.start_node("echo");
+    eventually("14 minutes are tolerated", SOON, || is_connected(&coordinator));
+    assert!(!coordinator.pomona(&["status"]).1.contains("clock"));
+
+    mini.set_clocks(0, -40 * 60);
+    let behind = "the clock of mini is 40 min behind";
+    eventually("the node's clock is named", SOON, || {
+        all_say(&coordinator, behind)
+    });
+    coordinator.stop();
+    start(&mut coordinator);
+    eventually("the node names the clocks", SOON, || {
+        let says = |command| mini.pomona(&[command]).1;
+        let (status, doctor) = (says("status"), says("doctor"));
+        let is_misled = doctor.contains("expired") || doctor.contains("firewall");
+        status.contains("differ by more") && doctor.contains("differ by more") && !is_misled
+    });
+    mini.set_clocks(0, 0);
+    eventually("it is back", SOON, || is_connected(&coordinator));
+
+    coordinator.set_clocks(0, 3 * 3600);
+    eventually("the jump is named", SOON, || {
+        all_say(&coordinator, "jumped 3 h ahead")
+    });
+    coordinator.set_clocks(0, 0);
+    eventually("the warnings go", SOON, || {
+        !coordinator.pomona(&["status"]).1.contains("clock")
+    });
+}
+
+#[test]
+fn jump_of_the_clock_deletes_nothing_until_it_has_lasted() {
+    let mut coordinator = Machine::with_clocks();
+    start(&mut coordinator);
+    let machine = rented(&coordinator, "rented", &json!({ "ends_in_s": 48 * 3600 }));
+    let (port, key) = (
+        coordinator.coordinator,
+        create_key(&coordinator, "brief", &["--days", "1"]),
+    );
+    let (client, with_key) = (Client { port, key: "" }, Client { port, key: &key });
+    with_key.wait_ready();
+    let file = format!("/v1/files/{}", client.upload(b"{}\n"));
+    let has_file = || client.call("GET", &file, &Value::Null).0 == 200;
+
+    coordinator.set_clocks(0, 40 * DAY_S);
+    assert_eq!(with_key.call("GET", "/v1/batches", &Value::Null).0, 401);
+    std::thread::sleep(ROUNDS);
+    coordinator.kill();
+    start(&mut coordinator);
+    std::thread::sleep(ROUNDS);
+    coordinator.set_clocks(0, 0);
+    eventually("the rented machine is back", SOON, || {
+        holds(&coordinator, "rented")
+    });
+    assert!(has_file() && !left(&machine).is_empty());
+
+    coordinator.set_clocks(0, 40 * DAY_S);
+    eventually("the jump is noticed", SOON, || {
+        coordinator.log().matches("the clock jumped").count() == 2
+    });
+    coordinator.set_clocks(HOLD_S, 40 * DAY_S);
+    eventually("the lease ends", SOON, || names(&coordinator).is_empty());
+}
