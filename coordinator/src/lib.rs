@@ -215,6 +215,7 @@ impl Coordinator {
             socket: config.state.join("admin.sock"),
         };
         this.spawn_tasks(config, authority, peers, announcement, (port, quic))?;
+        pomona_dispatch::end_process_on_panic(&mut this.tasks);
         tracing::info!(number = id, http = %config.coordinator_http, quic = %listens, "coordinator is up");
         Ok(this)
     }

@@ -155,6 +155,7 @@ impl Node {
 
         let (drain, lease) = (services.drain.clone(), services.lease.clone());
         let discovery = services.connect(config, &usage, &mut tasks, &stop).await?;
+        pomona_dispatch::end_process_on_panic(&mut tasks);
         tracing::info!(node = %id, http = %config.node_http, "node is up");
         Ok(Self {
             id,

@@ -15,6 +15,7 @@
 mod failover;
 mod granted_stream;
 mod hold;
+mod lasting_tasks;
 mod migration;
 mod retry;
 mod serve;
@@ -30,6 +31,7 @@ pub use granted_stream::{
     fetch_vision, request_from_node, why_no_vision,
 };
 pub use hold::{Waiting, soonest_retry};
+pub use lasting_tasks::end_process_on_panic;
 pub use retry::fails_everywhere;
 pub use serve::{read_request, send_last, serve};
 pub use spill::{SPILL_TIMEOUT, request_from_cloud};
