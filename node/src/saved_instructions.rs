@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use pomona_common::policy::plan::NodeTarget;
 use pomona_common::{ClusterId, ModelName, ModelRecord};
@@ -15,6 +16,9 @@ use tokio_util::sync::CancellationToken;
 use crate::files::{read_json, write_json};
 use crate::instructions::{Agreed, Instructed, Instructions};
 use crate::supervisor::Supervisor;
+
+/// Pause after a failed write, as on a full disk.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -148,12 +152,12 @@ impl SavedInstructions {
             if now != written && !(is_last && is_rented()) {
                 let (path, value) = (self.path.clone(), now.clone());
                 // Disks may be slow, and sessions go on.
-                match tokio::task::spawn_blocking(move || write_json(&path, &value)).await {
-                    Ok(Ok(())) => written = now,
-                    Ok(Err(error)) => {
+                let saved = tokio::task::spawn_blocking(move || write_json(&path, &value)).await;
+                match saved.unwrap_or_else(|error| Err(error.into())) {
+                    Ok(()) => written.clone_from(&now),
+                    Err(error) => {
                         tracing::error!(%error, "failed to save the cluster settings: check the disk")
                     }
-                    Err(_) => return,
                 }
             }
             if is_last {
@@ -162,6 +166,7 @@ impl SavedInstructions {
             tokio::select! {
                 changed = instructions.changed() => if changed.is_err() { return },
                 _ = targets.changed() => {}
+                () = tokio::time::sleep(RETRY_DELAY), if now != written => {}
                 () = stopped.cancelled() => {}
             }
         }
@@ -230,6 +235,29 @@ mod tests {
         let elsewhere = SavedInstructions::open(folder.path(), other)?.written;
         assert_eq!((elsewhere.target, elsewhere.agreed), (None, Agreed::default()));
         Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_failed_write_is_repeated_without_a_further_change() -> io::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let saved = SavedInstructions::open(folder.path(), ClusterId::from_bits(1))?;
+        let path = saved.path.clone();
+        std::fs::create_dir(&path)?;
+        let (generation, models) = (1, BTreeMap::new());
+        saved.learn_target(&NodeTarget { generation, models });
+        let (instructed, stopped) = (Instructed::new(), CancellationToken::new());
+        let mend = async {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            std::fs::remove_dir(&path)?;
+            while !path.is_file() {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+            Ok(())
+        };
+        tokio::select! {
+            () = saved.run(instructed.watch(), || false, stopped) => Err(io::Error::other("it gave up")),
+            mended = tokio::time::timeout(30 * RETRY_DELAY, mend) => mended?,
+        }
     }
 
     #[test]
