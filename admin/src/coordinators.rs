@@ -34,4 +34,13 @@ pub struct CoordinatorStatus {
     pub this: bool,
     /// Newest version of the stored state that it reads.
     pub stored_version: Option<u16>,
+    /// Why it has stopped writing, if it has and tells so.
+    pub stopped: Option<String>,
+}
+
+impl CoordinatorStatus {
+    /// Whether it is in reach and can write, as it must to count for a quorum.
+    pub fn takes_part(&self) -> bool {
+        (self.this || self.connected) && self.stopped.is_none()
+    }
 }

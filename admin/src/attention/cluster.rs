@@ -10,18 +10,23 @@ use crate::placement::LastCopy;
 use crate::readiness::{UnavailableModel, has_failed};
 use crate::status::{NodeStatus, Status};
 
-/// A coordinator that cannot write, distances beyond Raft's time limits, and the lack of a leader.
+/// The remedy for a coordinator that has stopped writing.
+pub const MEND_DISK: &str = "free space on its disk, or repair the disk: it then goes on by itself";
+
+/// Coordinators that cannot write, distances beyond Raft's time limits, and the lack of a leader.
 pub fn raft(status: &Status) -> Vec<Item> {
     let mut items = Vec::new();
     if let Some(why) = &status.raft.stopped {
         items.push(Item::new(
             Bad,
             format!("coordinator {} has stopped writing: {why}", status.raft.number),
-            "check its disk for free space and errors, and restart it",
+            MEND_DISK,
         ));
     }
+    items.extend(stopped_peers(&status.coordinators));
     items.extend(distant_coordinators(&status.coordinators));
-    if status.raft.leader.is_none() {
+    // One that has stopped follows no elections.
+    if status.raft.leader.is_none() && status.raft.stopped.is_none() {
         items.push(Item::new(
             Bad,
             "the cluster has no leader: requests are answered, but nothing can be changed",
@@ -29,6 +34,20 @@ pub fn raft(status: &Status) -> Vec<Item> {
         ));
     }
     items
+}
+
+/// The coordinators that have stopped writing, other than the one that answered.
+pub fn stopped_peers(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
+    let item = |one: &CoordinatorStatus| {
+        let (number, name, why) = (one.number, &one.name, one.stopped.as_ref()?);
+        let problem = format!("coordinator {number} ({name}) has stopped writing: {why}");
+        Some(Item::new(Bad, problem, MEND_DISK))
+    };
+    coordinators
+        .iter()
+        .filter(|one| !one.this)
+        .filter_map(item)
+        .collect()
 }
 
 /// The coordinators that are too far from the one that answered.
@@ -55,9 +74,9 @@ pub fn distant_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
 
 /// The voters that the answering coordinator does not reach.
 pub(super) fn missing_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
-    let voters = coordinators.iter().filter(|one| one.votes);
-    let (reached, missing): (Vec<_>, Vec<_>) = voters.partition(|one| one.this || one.connected);
-    let (severity, effect) = match reached.len() > missing.len() {
+    let voters = Vec::from_iter(coordinators.iter().filter(|one| one.votes));
+    let writing = voters.iter().filter(|one| one.takes_part()).count();
+    let (severity, effect) = match 2 * writing > voters.len() {
         true => (Warn, ""),
         false => (Bad, ", so there is no quorum"),
     };
@@ -68,7 +87,8 @@ pub(super) fn missing_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<It
             format!("start it, or run `pomona doctor` on {name}"),
         )
     };
-    missing.into_iter().map(item).collect()
+    let missing = voters.into_iter().filter(|one| !one.this && !one.connected);
+    missing.map(item).collect()
 }
 
 /// Why the cluster is not ready. One that only lacks its first model has no problem.

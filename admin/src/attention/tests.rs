@@ -199,6 +199,24 @@ fn missing_coordinators_are_bad_once_the_quorum_is_lost() {
 }
 
 #[test]
+fn a_coordinator_that_has_stopped_writing_is_named_once_and_has_no_vote() {
+    let why = || Some("no space".to_owned());
+    let peer = items_after(|status| status.coordinators[1].stopped = why());
+    let problem = "coordinator 2 (studio-2) has stopped writing: no space";
+    assert_eq!(peer, [Item::new(Bad, problem, super::cluster::MEND_DISK)]);
+    let own = items_after(|status| {
+        (status.raft.stopped, status.raft.leader) = (why(), None);
+        status.coordinators[0].stopped = why();
+    });
+    assert_eq!(severities(&own), [Bad]);
+    let with_a_lost_one = items_after(|status| {
+        status.coordinators[1].stopped = why();
+        status.coordinators[2].connected = false;
+    });
+    assert!(with_a_lost_one[1].problem.ends_with("so there is no quorum"));
+}
+
+#[test]
 fn only_round_trips_above_the_limit_are_named() {
     let items = items_after(|status| {
         status.coordinators[1].round_trip_ms = Some(250);

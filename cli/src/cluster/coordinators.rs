@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use pomona_admin::attention::cluster::MEND_DISK;
 use pomona_admin::batches::BatchData;
 use pomona_admin::coordinators::{CoordinatorStatus, LIST, REMOVE};
 use pomona_admin::status::STATUS;
@@ -63,6 +64,12 @@ fn list(config: &Config, json: bool) -> anyhow::Result<()> {
         &["NUMBER", "NAME", "ADDRESS", "ROLE", "STATE", "ROUND TRIP"],
         rows,
     );
+    let own = listed.value.iter().find(|one| one.this);
+    if let Some(why) = own.and_then(|own| own.stopped.as_ref()) {
+        tables::say(&format!(
+            "warning: this coordinator has stopped writing: {why}; {MEND_DISK}"
+        ));
+    }
     for warning in warnings(&listed.value) {
         tables::say(&warning);
     }
@@ -77,7 +84,9 @@ fn row(coordinator: &CoordinatorStatus) -> Vec<String> {
         None => "learner".to_owned(),
     };
     let state = match (coordinator.this, coordinator.connected) {
+        (true, _) if coordinator.stopped.is_some() => "this one, stopped writing",
         (true, _) => "this one",
+        (false, true) if coordinator.stopped.is_some() => "stopped writing",
         (false, true) => "up",
         (false, false) => "unreachable",
     };
@@ -131,7 +140,7 @@ fn hand_over(config: &Config) -> anyhow::Result<()> {
         bail!("this machine's coordinator is not part of the cluster any more");
     };
     let is_ready =
-        |one: &CoordinatorStatus| !one.this && one.connected && (one.votes || one.behind.is_some());
+        |one: &CoordinatorStatus| !one.this && one.takes_part() && (one.votes || one.behind.is_some());
     if !coordinators.iter().any(is_ready) {
         bail!(
             "no other coordinator is ready to take over; add one with `pomona coordinator add`, and check with `pomona coordinator list`"

@@ -80,6 +80,10 @@ pub(super) fn listed(replica: &Replica, peers: &Peers) -> Vec<CoordinatorStatus>
         .map(|(number, record)| {
             let this = *number == replica.number();
             let round_trip = peers.session(*number).map(|session| session.round_trip());
+            let stopped = match this {
+                true => replica.stopped(),
+                false => replica.stopped_peer(*number),
+            };
             CoordinatorStatus {
                 number: *number,
                 name: record.name.clone(),
@@ -87,10 +91,11 @@ pub(super) fn listed(replica: &Replica, peers: &Peers) -> Vec<CoordinatorStatus>
                 laptop: record.laptop,
                 votes: members.voters.contains(number),
                 behind: members.learners.get(number).copied().flatten(),
-                leads: leader == Some(*number),
+                leads: leader == Some(*number) && stopped.is_none(),
                 connected: this || connected.contains(number),
                 round_trip_ms: round_trip.map(|trip| trip.as_millis() as u64),
                 this,
+                stopped,
                 stored_version: if this {
                     Some(u16::from(STORED))
                 } else {

@@ -24,9 +24,9 @@ pub(super) fn may_roll_back(logs: Logs) -> bool {
 /// One or two voters never survive a restart, so they pause instead.
 pub(super) fn missing_for_majority(coordinators: &[CoordinatorStatus]) -> Option<Vec<u64>> {
     let voters: Vec<&CoordinatorStatus> = coordinators.iter().filter(|one| one.votes).collect();
-    let remaining = voters.iter().filter(|one| one.connected && !one.this).count();
+    let remaining = voters.iter().filter(|one| one.takes_part() && !one.this).count();
     let is_needed = voters.len() >= 3 && voters.iter().any(|one| one.this) && remaining <= voters.len() / 2;
-    let down = voters.iter().filter(|one| !one.connected && !one.this);
+    let down = voters.iter().filter(|one| !one.takes_part() && !one.this);
     is_needed.then(|| down.map(|one| one.number).collect())
 }
 
@@ -119,6 +119,7 @@ mod tests {
             ("td", None),
             ("tuu", None),
             ("tud", Some(vec![3])),
+            ("tus", Some(vec![3])),
             ("luud", None),
             ("tuuud", None),
             ("tuudd", Some(vec![4, 5])),
@@ -127,6 +128,7 @@ mod tests {
                 number,
                 votes: kind != 'l',
                 connected: kind != 'd',
+                stopped: (kind == 's').then(String::new),
                 this: matches!(kind, 't' | 'l'),
                 ..CoordinatorStatus::default()
             };
