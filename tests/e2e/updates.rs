@@ -222,6 +222,18 @@ fn a_real_engine_changes_weights_with_and_without_memory_for_both_and_keeps_them
             );
             assert_eq!(answer(), answer_of(old));
             std::fs::remove_dir_all(mini.path("source")).unwrap();
+            // This one loads, and computes NaN.
+            model_folder::write(&mini.path("source"), new);
+            let weights = mini.path("source/model.safetensors");
+            let bytes = std::fs::read(&weights).unwrap();
+            std::fs::write(
+                weights,
+                [&bytes[..bytes.len() - 4], &f32::NAN.to_le_bytes()].concat(),
+            )
+            .unwrap();
+            let (ok, errors) = pull_source(&mini);
+            assert!(!ok && errors.contains("its first request failed"), "{errors}");
+            assert_eq!(answer(), answer_of(old));
             update(&mini, new);
             assert_eq!(answer(), answer_of(new));
         });

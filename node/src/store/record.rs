@@ -10,7 +10,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use pomona_common::model_versions::ModelVersion;
 use pomona_common::protocol::weights::{Manifest, is_file_name};
-use pomona_common::{ModelDigests, ModelName, ModelRecord};
+use pomona_common::{ModelDigests, ModelName, ModelRecord, durable};
 use pomona_store::manifest::manifest_of;
 use pomona_store::{ModelFolder, StoreError, digest};
 use serde::{Deserialize, Serialize};
@@ -279,7 +279,7 @@ fn encode_manifest(folder: &Path, manifest: &Manifest) -> Result<Vec<u8>, StoreE
 pub(super) fn write_manifest(folder: &Path, manifest: &Manifest) -> Result<(), StoreError> {
     let path = folder.join(MANIFEST);
     let frame = encode_manifest(folder, manifest)?;
-    fs::write(&path, frame).map_err(StoreError::io(&path))
+    durable::write(&path, frame).map_err(StoreError::io(&path))
 }
 
 #[cfg(test)]

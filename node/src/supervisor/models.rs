@@ -335,16 +335,28 @@ impl Models {
         self.loads.on_unloaded(model);
     }
 
-    /// Handles an event for which [`second_version_in`] has named this model.
+    /// The model whose second version an event concerns: its load, its test request or its unload.
+    pub(super) fn second_version_in(&self, event: &EngineEvent) -> Option<ModelName> {
+        match event {
+            EngineEvent::Loaded { model }
+            | EngineEvent::LoadFailed { model, .. }
+            | EngineEvent::Unloaded(model) => model.next_version_of(),
+            EngineEvent::Sequence { sequence, .. } => self.changes.tested_by(*sequence),
+            _ => None,
+        }
+    }
+
+    /// Handles an event for which [`Self::second_version_in`] has named this model. `sequence` is an unused number.
     pub(super) fn on_second_event(
         &mut self,
         model: &ModelName,
         event: &EngineEvent,
+        sequence: u64,
         engine: &EngineProcess,
     ) -> SecondOutcome {
         if !self.changes.has_second(model) {
             SecondOutcome::Ignored
-        } else if self.changes.on_event(model, event, &self.loads, engine) {
+        } else if self.changes.on_event(model, event, sequence, &self.loads, engine) {
             SecondOutcome::CanAnswer
         } else {
             SecondOutcome::CannotAnswer
@@ -373,15 +385,5 @@ impl Models {
         view.test_loads.clone_from(self.changes.test_loads());
         let serving = self.loaded().iter().filter_map(|model| self.loads.serving(model));
         view.loaded_versions = serving.chain(self.changes.loaded()).cloned().collect();
-    }
-}
-
-/// The model whose second version has loaded, failed to load or was unloaded, if the event says so.
-pub(super) fn second_version_in(event: &EngineEvent) -> Option<ModelName> {
-    match event {
-        EngineEvent::Loaded { model }
-        | EngineEvent::LoadFailed { model, .. }
-        | EngineEvent::Unloaded(model) => model.next_version_of(),
-        _ => None,
     }
 }

@@ -8,7 +8,7 @@ use pomona_node_decide::reload::Remedy;
 use super::Actor;
 use crate::supervisor::engine::Exit;
 use crate::supervisor::kills::Suspect;
-use crate::supervisor::models::{SecondOutcome, second_version_in};
+use crate::supervisor::models::SecondOutcome;
 use crate::supervisor::process::EngineProgram;
 use crate::tuning::{blame_last_step, has_running_trial};
 
@@ -16,7 +16,7 @@ impl Actor {
     pub(super) fn on_event(&mut self, mut event: EngineEvent) {
         self.health.observe(&event);
         self.models.translate_event(&mut event);
-        if let Some(model) = second_version_in(&event) {
+        if let Some(model) = self.models.second_version_in(&event) {
             self.on_second_event(&model, &event);
             return;
         }
@@ -163,7 +163,10 @@ impl Actor {
         let Some(engine) = self.engine.process() else {
             return;
         };
-        match self.models.on_second_event(model, event, engine) {
+        match self
+            .models
+            .on_second_event(model, event, self.sequences.next_number(), engine)
+        {
             SecondOutcome::Ignored => return,
             SecondOutcome::CanAnswer => self.sequences.resume_parked(model, &mut self.models, engine),
             SecondOutcome::CannotAnswer => {}

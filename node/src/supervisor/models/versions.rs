@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pomona_common::model_versions::{ModelVersion, ModelVersions, TestLoad};
-use pomona_common::protocol::engine::EngineEvent;
-use pomona_common::{Class, ModelDigests, ModelName, ModelRecord, Request};
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::{Class, Failure, GenerationEvent, ModelDigests, ModelName, ModelRecord, Request};
 use pomona_node_decide::version_change::{
-    SecondRole, SecondStep, SecondVersion, WaitingStep, WaitingVersion,
+    MAX_DRAIN, SecondRole, SecondStep, SecondVersion, WaitingStep, WaitingVersion,
 };
 use tokio::time::Instant;
 
@@ -30,6 +30,8 @@ pub(super) struct VersionChanges {
 struct Second {
     record: ModelRecord,
     state: SecondState,
+    /// Whether it was loaded as the next version.
+    is_test: bool,
     /// Whether the serving version was unloaded for it.
     is_alone: bool,
     since: Instant,
@@ -39,6 +41,11 @@ struct Second {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SecondState {
     Loading,
+    /// A loaded next version has yet to answer a request with this number. A busy engine gets it again.
+    Testing {
+        sequence: u64,
+        is_sent: bool,
+    },
     Loaded,
     Unloading,
 }
@@ -73,9 +80,16 @@ impl VersionChanges {
     }
 
     pub(super) fn is_loading(&self) -> bool {
+        self.second.values().any(Second::is_unproven)
+    }
+
+    /// The model whose next version has a test request with this number.
+    pub(super) fn tested_by(&self, number: u64) -> Option<ModelName> {
+        let has_it = |second: &&Second| matches!(second.state, SecondState::Testing { sequence, .. } if sequence == number);
         self.second
             .values()
-            .any(|second| second.state == SecondState::Loading)
+            .find(has_it)
+            .map(|second| second.record.name.clone())
     }
 
     /// The loaded second versions.
@@ -130,10 +144,13 @@ impl VersionChanges {
         loads: &mut Loads,
         engine: &EngineProcess,
     ) -> bool {
-        let second = self.second.get_mut(model);
-        let Some(second) = second.filter(|second| second.state == SecondState::Loaded) else {
+        let Some(second) = self.second.get_mut(model) else {
             return false;
         };
+        second.send_test_request(loads, engine);
+        if second.state != SecondState::Loaded {
+            return false;
+        }
         let digests = &second.record.digests;
         if running
             .iter()
@@ -195,11 +212,11 @@ impl VersionChanges {
             };
             waiting.is_draining = step == WaitingStep::Drain;
             match step {
-                WaitingStep::LoadBeside => self.load_second(record, false, loads, engine),
+                WaitingStep::LoadBeside => self.load_second(&waiting, false, loads, engine),
                 WaitingStep::UnloadFirst => {
                     let is_unloading = loads.unload_for_reload(model, engine);
                     if is_unloading && is_test {
-                        self.load_second(record, true, loads, engine);
+                        self.load_second(&waiting, true, loads, engine);
                     }
                 }
                 WaitingStep::Wait | WaitingStep::Drain => {}
@@ -229,11 +246,12 @@ impl VersionChanges {
         is_due && is_tested
     }
 
-    /// Handles the end of a second version's load or unload. Returns whether that version can answer.
+    /// Handles the end of a second version's load, test request or unload. Returns whether that version can answer.
     pub(super) fn on_event(
         &mut self,
         model: &ModelName,
         event: &EngineEvent,
+        sequence: u64,
         loads: &Loads,
         engine: &EngineProcess,
     ) -> bool {
@@ -241,7 +259,21 @@ impl VersionChanges {
             return false;
         };
         match event {
-            EngineEvent::Loaded { .. } => {
+            EngineEvent::Loaded { .. } if second.is_test => {
+                second.state = SecondState::Testing {
+                    sequence,
+                    is_sent: false,
+                };
+                second.used = Instant::now();
+                second.send_test_request(loads, engine);
+                self.second.insert(model.clone(), second);
+                false
+            }
+            EngineEvent::Loaded { .. }
+            | EngineEvent::Sequence {
+                event: GenerationEvent::Finished { .. },
+                ..
+            } => {
                 second.state = SecondState::Loaded;
                 second.used = Instant::now();
                 let is_intact = loads.store().folder_of(&second.record).is_some();
@@ -253,8 +285,30 @@ impl VersionChanges {
                 self.second.insert(model.clone(), second);
                 is_intact
             }
-            // Its weights were spoiled after the load, which says nothing of the version.
-            EngineEvent::LoadFailed { .. } if second.state != SecondState::Loading => {
+            EngineEvent::Sequence { sequence, event } => {
+                match event {
+                    GenerationEvent::Failed(Failure::Overloaded { .. })
+                        if second.used.elapsed() < MAX_DRAIN =>
+                    {
+                        second.state = SecondState::Testing {
+                            sequence: *sequence,
+                            is_sent: false,
+                        };
+                    }
+                    GenerationEvent::Failed(failure) => {
+                        self.fail_test_request(&second, &failure.to_string());
+                        second.unload(loads, engine);
+                    }
+                    _ => {}
+                }
+                self.second.insert(model.clone(), second);
+                false
+            }
+            EngineEvent::LoadFailed { reason, .. } if second.state != SecondState::Loading => {
+                // Weights that are spoiled after the test request say nothing of the version.
+                if second.is_unproven() {
+                    self.fail_test_request(&second, reason);
+                }
                 second.state = SecondState::Unloading;
                 self.second.insert(model.clone(), second);
                 false
@@ -276,7 +330,7 @@ impl VersionChanges {
         self.waiting.clear();
         self.test_loads.append(&mut self.withheld);
         for (model, second) in std::mem::take(&mut self.second) {
-            if second.state == SecondState::Loading {
+            if second.is_unproven() {
                 let outcome = TestLoad::failed("the engine ended while it loaded this version");
                 self.test_loads.insert(model, (second.record, outcome));
             }
@@ -309,24 +363,28 @@ impl VersionChanges {
         Some(next)
     }
 
-    fn load_second(
-        &mut self,
-        record: &ModelRecord,
-        is_alone: bool,
-        loads: &mut Loads,
-        engine: &EngineProcess,
-    ) {
+    fn load_second(&mut self, waiting: &Waiting, is_alone: bool, loads: &mut Loads, engine: &EngineProcess) {
+        let record = &waiting.record;
         if loads.send_load(record, &record.name.next_version(), engine) {
             tracing::info!(model = %record.name, is_alone, "loading another version of the model");
             let second = Second {
                 record: record.clone(),
                 state: SecondState::Loading,
+                is_test: waiting.is_test,
                 is_alone,
                 since: Instant::now(),
                 used: Instant::now(),
             };
             self.second.insert(record.name.clone(), second);
         }
+    }
+
+    fn fail_test_request(&mut self, second: &Second, reason: &str) {
+        tracing::error!(model = %second.record.name, reason, "the model's new version does not answer");
+        self.record_test_load(
+            second,
+            TestLoad::failed(&format!("its first request failed: {reason}")),
+        );
     }
 
     fn record_test_load(&mut self, second: &Second, outcome: TestLoad) {
@@ -340,6 +398,27 @@ impl VersionChanges {
 }
 
 impl Second {
+    fn is_unproven(&self) -> bool {
+        matches!(self.state, SecondState::Loading | SecondState::Testing { .. })
+    }
+
+    /// Does nothing unless one is due.
+    fn send_test_request(&mut self, loads: &Loads, engine: &EngineProcess) {
+        if let SecondState::Testing {
+            sequence,
+            is_sent: is_sent @ false,
+        } = &mut self.state
+        {
+            let request = Box::new(Request::canary(
+                loads.name_in_engine(&self.record.name.next_version()),
+            ));
+            *is_sent = engine.send(EngineCommand::Start {
+                sequence: *sequence,
+                request,
+            });
+        }
+    }
+
     fn unload(&mut self, loads: &Loads, engine: &EngineProcess) {
         if loads.send_unload(&self.record.name.next_version(), engine) {
             self.state = SecondState::Unloading;
