@@ -6,7 +6,7 @@ mod own_node;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use pomona_clocks::wall_s;
+use pomona_clocks::{settled_s, wall_s};
 use pomona_common::policy::spending::{Batch, IngressId};
 use pomona_common::{MachineRole, NodeId, limits};
 use pomona_decide::gates::{GateOptions, are_counted};
@@ -114,19 +114,14 @@ async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState)
             commit(replica, command).await?;
         }
     }
-    let due = pomona_decide::lease::due(&replica.known(), now_s);
+    let due = pomona_decide::lease::due(&replica.known(), settled_s());
     for command in due {
         tracing::info!(?command, "ending a lease");
         commit(replica, command).await?;
     }
-    let seen = replica.known();
-    if let Some((models, used_s)) = leading.usage.take_due(sessions, &seen, now_s) {
-        let now_s = used_s;
-        commit(replica, Command::UseModels { models, now_s }).await?;
-    }
-    if let Err(error) = charge(replica, sessions, now_s).await {
-        // Nodes repeat their reports, and what follows is more urgent.
-        tracing::debug!(%error, "what keys took is not counted yet");
+    // A wrong time would erase the day's usage, and keep models in demand until then.
+    if pomona_clocks::jump().is_none() {
+        record_usage(replica, sessions, &mut leading.usage, now_s).await?;
     }
     shed_work(replica, sessions, leading, now_s).await?;
     let seen = replica.known();
@@ -146,6 +141,23 @@ async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState)
             tracing::info!(model = %one.model, node = %one.node.short(), why = one.reason, "plan: {what}");
         }
         commit(replica, Command::Replan { step, now_s }).await?;
+    }
+    Ok(())
+}
+
+async fn record_usage(
+    replica: &Replica,
+    sessions: &Sessions,
+    usage: &mut Usage,
+    now_s: u64,
+) -> Result<(), RaftError> {
+    if let Some((models, used_s)) = usage.take_due(sessions, &replica.known(), now_s) {
+        let now_s = used_s;
+        commit(replica, Command::UseModels { models, now_s }).await?;
+    }
+    if let Err(error) = charge(replica, sessions, now_s).await {
+        // Nodes repeat their reports, and what follows is more urgent.
+        tracing::debug!(%error, "what keys took is not counted yet");
     }
     Ok(())
 }
