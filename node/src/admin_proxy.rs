@@ -11,13 +11,14 @@ use axum::body::to_bytes;
 use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode, header};
 use axum::response::Response;
+use pomona_admin::attention::clocks::SET_CLOCK;
 use pomona_admin::status::OWN_STATUS;
 use pomona_admin::{Access, AdminError, AdminSocket, ErrorCode, Route, gates};
 use pomona_common::limits;
 use pomona_common::protocol::admin::{AdminCall, MAX_QUERY_RESPONSE_BYTES};
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_dispatch::AcceptedCall;
-use pomona_link::Session;
+use pomona_link::{CLOCKS_DIFFER, Session};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -127,6 +128,10 @@ async fn forward(coordinators: Coordinators, request: Request) -> Result<Respons
     }
     if coordinators.is_revoked() && misses.is_empty() {
         let why = "this node was revoked, so this machine is no longer in the cluster: run `pomona token create` on an operator's machine, and the line that it prints here";
+        return Err(AdminError::new(ErrorCode::Unreachable, why));
+    }
+    if let Some(address) = coordinators.with_other_clock().filter(|_| misses.is_empty()) {
+        let why = format!("no session with the coordinator at {address}, as {CLOCKS_DIFFER}: {SET_CLOCK}");
         return Err(AdminError::new(ErrorCode::Unreachable, why));
     }
     Err(explain(&misses, &coordinators.known_addresses(), is_read))

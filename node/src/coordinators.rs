@@ -1,6 +1,6 @@
 //! The coordinators that this node knows. Follows their addresses, sessions and catalogues.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::{HostPort, ModelName, ModelRecord};
 use pomona_link::dial_back::Caller;
-use pomona_link::{Contacts, FasterPath, GivenAddresses, Paths, Role, Session, Source};
+use pomona_link::{
+    CLOCKS_DIFFER, Contacts, FasterPath, GivenAddresses, LinkError, Paths, Role, Session, Source,
+};
 use pomona_node_decide::Reachable;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -36,6 +38,8 @@ struct Inner {
     woke: Mutex<Option<(Instant, u64)>>,
     /// Whether a coordinator said last that this node is revoked.
     is_revoked: AtomicBool,
+    /// Addresses whose last dial failed because of a clock.
+    wrong_clocks: Mutex<BTreeSet<SocketAddr>>,
 }
 
 /// Index of a coordinator's log, and the models that it knew of then.
@@ -66,6 +70,7 @@ impl Coordinators {
             contacts_changed: Notify::new(),
             woke: Mutex::default(),
             is_revoked: AtomicBool::new(false),
+            wrong_clocks: Mutex::default(),
         }))
     }
 
@@ -148,9 +153,25 @@ impl Coordinators {
         self.0.is_revoked.load(Ordering::Relaxed)
     }
 
+    /// Records how a dial or its session ended.
+    pub(crate) fn note_end(&self, address: SocketAddr, error: Option<&LinkError>) {
+        let known = self.known_addresses();
+        let mut addresses = self.0.wrong_clocks.lock();
+        addresses.retain(|other| *other != address && known.contains(other));
+        if matches!(error, Some(LinkError::Connect { reason, .. }) if reason == CLOCKS_DIFFER) {
+            addresses.insert(address);
+        }
+    }
+
+    /// A coordinator that a wrong clock keeps this node from.
+    pub(crate) fn with_other_clock(&self) -> Option<SocketAddr> {
+        self.0.wrong_clocks.lock().first().copied()
+    }
+
     /// A coordinator accepted this node, or has another session with it.
     pub(crate) fn answered(&self, address: SocketAddr, session: &Session) {
         self.0.is_revoked.store(false, Ordering::Relaxed);
+        self.0.wrong_clocks.lock().clear();
         let now = self.now();
         self.contacts()
             .dialled(address, session.peer().role.coordinator(), now);

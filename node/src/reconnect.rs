@@ -51,6 +51,7 @@ pub(crate) async fn keep_sessions(
                 let Ok((address, outcome)) = ended else {
                     continue;
                 };
+                coordinators.note_end(address, outcome.as_ref().err());
                 let now = coordinators.now();
                 let failed = coordinators.contacts().dialled(address, None, now);
                 let Err(error) = outcome else {
