@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use pomona_admin::ErrorCode;
-use pomona_admin::status::Status;
+use pomona_admin::status::{NodeStatus, Status};
 use pomona_cluster_config::{Config, EngineKind, TlsSource};
 use pomona_common::{ClusterId, limits};
 use pomona_discovery::{Discovery, MDNS_GROUP};
@@ -26,6 +26,7 @@ use pomona_node::reach::ClusterMembership;
 use crate::client::admin;
 use crate::host::service;
 use crate::host::settings::running_config;
+use crate::host::start::Setup;
 use crate::terminal::format::counted;
 use crate::terminal::tables;
 use facts::{COORDINATOR_PORT, Certificate, Facts, NODE_PORT, Port};
@@ -83,8 +84,8 @@ fn facts(config: &Config) -> Facts {
         (COORDINATOR_PORT, config.coordinator_http),
     ];
     // Against a frozen coordinator each probe waits for its timeout, so they run at the same time.
-    let (status, ports, (coordinators, reaches_all), sightings) = thread::scope(|scope| {
-        let status = scope.spawn(|| cluster_status(config));
+    let ((status, own), ports, (coordinators, reaches_all), sightings) = thread::scope(|scope| {
+        let status = scope.spawn(|| statuses(config));
         let ports = ports.map(|(what, address)| scope.spawn(move || (what, address, port(address))));
         let sightings = scope.spawn(move || cluster.and_then(sightings));
         let coordinators = probes.map(reach).unwrap_or_default();
@@ -108,6 +109,8 @@ fn facts(config: &Config) -> Facts {
         ports: ports.into(),
         tls: config.tls.source().map(|source| certificate(config, source)),
         is_coordinator,
+        has_removed_coordinator: admin::has_removed_coordinator(config),
+        setup: Setup::of(config),
         is_laptop: pomona_probe::has_battery(config.probe_script.as_deref()),
         sleep_minutes: pomona_node::sleep_minutes(),
         listens_on_loopback: config.quic.ip().is_loopback(),
@@ -123,6 +126,7 @@ fn facts(config: &Config) -> Facts {
         mdns: config.mdns,
         services: service::installed(),
         status,
+        own,
     }
 }
 
@@ -150,6 +154,21 @@ fn result<T>(thread: ScopedJoinHandle<'_, T>) -> T {
     thread
         .join()
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// The cluster's status, and this machine's node in it. Away from the cluster, the node is asked about itself.
+fn statuses(config: &Config) -> (Option<Result<Status, String>>, Option<NodeStatus>) {
+    let (status, alone) = thread::scope(|scope| {
+        let alone = scope.spawn(|| admin::is_member(config).then(|| admin::own_status(config)));
+        (cluster_status(config), result(alone).flatten())
+    });
+    let id = admin::own_node(config).ok().and_then(|id| id.parse().ok());
+    let known = status
+        .iter()
+        .flatten()
+        .chain(alone.iter().map(|reply| &reply.value));
+    let own = known.take(1).find_map(|status| status.node(id?)).cloned();
+    (status, own)
 }
 
 /// `None` if nothing runs here, or if a released coordinator refuses a rented machine.

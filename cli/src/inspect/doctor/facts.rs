@@ -4,10 +4,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use pomona_admin::status::Status;
+use pomona_admin::status::{NodeStatus, Status};
 use pomona_common::machine::tuning::TuningRecord;
 use pomona_common::{ModelName, NodeId};
 use pomona_node::engine_check::Outcome;
+
+use crate::host::start::Setup;
 
 pub(super) const NODE_PORT: &str = "node's HTTP port";
 pub(super) const COORDINATOR_PORT: &str = "coordinator's HTTP port";
@@ -33,6 +35,8 @@ pub(super) struct Facts {
     /// The endpoints' certificate, or why there is none; `None` without TLS.
     pub(super) tls: Option<Result<Certificate, String>>,
     pub(super) is_coordinator: bool,
+    pub(super) has_removed_coordinator: bool,
+    pub(super) setup: Setup,
     pub(super) is_laptop: bool,
     /// Minutes after which the machine sleeps, where it does so by itself.
     pub(super) sleep_minutes: Option<u32>,
@@ -60,6 +64,8 @@ pub(super) struct Facts {
     pub(super) services: Vec<PathBuf>,
     /// The cluster's status, or why the admin socket gave none; `None` if there is no source to ask.
     pub(super) status: Option<Result<Status, String>>,
+    /// This machine's node as the cluster lists it, or else as it knows itself.
+    pub(super) own: Option<NodeStatus>,
 }
 
 impl Facts {

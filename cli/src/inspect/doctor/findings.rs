@@ -2,6 +2,8 @@
 
 mod cluster;
 mod long_inputs;
+mod membership;
+mod processes;
 mod tuning;
 
 use std::fmt;
@@ -9,6 +11,7 @@ use std::path::PathBuf;
 
 use pomona_admin::attention::Severity;
 use pomona_admin::attention::machines::{CERTIFICATE_LOW, low_disk};
+use pomona_admin::shell_word;
 use pomona_common::machine::selftest::FastPath;
 use pomona_node::engine_check::Outcome;
 use serde::{Serialize, Serializer};
@@ -55,6 +58,7 @@ impl fmt::Display for Level {
 /// The check of the coordinators, on a machine that has one and on one that has none.
 const COORDINATOR_HERE: &str = "coordinator here";
 const CLUSTER: &str = "cluster";
+const PLACE: &str = "place in the cluster";
 
 /// Scripts know that check by one name on every machine.
 fn released_name<S: Serializer>(what: &str, serializer: S) -> Result<S::Ok, S::Error> {
@@ -93,7 +97,7 @@ fn finding(level: Level, what: &'static str, found: impl Into<String>, advice: i
 /// What the facts mean, in the order in which one would look.
 pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     let mut all = vec![state(facts), disk(facts)];
-    all.extend(engine(facts));
+    all.extend(processes::crashing_engine(facts).or_else(|| engine(facts)));
     all.extend(selftest(facts));
     all.extend(facts.tuning.iter().flat_map(tuning::findings));
     all.extend(facts.model_problems.iter().map(model_setting));
@@ -103,10 +107,16 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     all.extend(ports(facts));
     all.extend(tls(facts));
     all.extend(backlog(facts));
+    if let Some(refusal) = membership::refusal(facts) {
+        all.push(refusal);
+        return all;
+    }
     all.push(place(facts));
+    all.extend(processes::stopped(facts).or_else(|| processes::unlisted(facts)));
     all.extend(coordinators(facts));
     all.extend(discovery(facts));
     all.extend(cluster(facts));
+    all.extend(processes::node_states(facts));
     all.extend(facts.status.iter().flatten().flat_map(long_inputs::findings));
     all.extend(services(facts));
     all
@@ -153,7 +163,7 @@ fn state(facts: &Facts) -> Finding {
             Level::Warning,
             what,
             format!("other users can read {path} (mode {mode:o}), which holds keys"),
-            format!("chmod 700 {path}"),
+            format!("chmod 700 {}", shell_word(&path.to_string())),
         ),
     }
 }
@@ -311,7 +321,7 @@ fn ports(facts: &Facts) -> impl Iterator<Item = Finding> {
             Level::Bad,
             what,
             format!("{address} is in use, but Pomona does not respond there"),
-            "restart Pomona on this machine",
+            format!("restart it: {}", facts.setup.restart_commands()),
         ),
         Port::Taken => finding(
             Level::Bad,
@@ -323,10 +333,18 @@ fn ports(facts: &Facts) -> impl Iterator<Item = Finding> {
 }
 
 fn place(facts: &Facts) -> Finding {
-    let what = "place in the cluster";
+    let what = PLACE;
     if let Some(why) = &facts.damaged {
-        let advice = "remove the folder `node/membership` below the state folder, and join again";
-        return finding(Level::Bad, what, why.clone(), advice);
+        let folder = shell_word(&facts.state.join("node/membership").to_string_lossy());
+        let advice = format!(
+            "`rm -r {folder}`; then run `pomona token create` on an operator's machine, and the line that it prints here"
+        );
+        return finding(
+            Level::Bad,
+            what,
+            format!("its membership is damaged: {why}"),
+            advice,
+        );
     }
     match (facts.node, facts.is_coordinator) {
         (Some(node), _) if facts.expired => finding(
@@ -360,9 +378,10 @@ fn server((program, url): &(&'static str, String)) -> Finding {
 fn services(facts: &Facts) -> Vec<Finding> {
     let what = "service";
     if facts.services.is_empty() {
-        let advice = match facts.is_plain_node() {
-            true => "`pomona node install-service`",
-            false => "`pomona node install-service` and `pomona coordinator install-service`",
+        let advice = match facts.setup.coordinator.is_running && !facts.setup.node.is_running {
+            true => "`pomona coordinator install-service`",
+            // Unlike `install-service`, it takes over from a process in the foreground.
+            false => "`pomona up --service`",
         };
         return vec![finding(
             Level::Warning,

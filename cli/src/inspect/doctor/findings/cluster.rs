@@ -11,6 +11,8 @@ use crate::inspect::doctor::facts::Facts;
 
 /// A coordinator on the LAN answers sooner.
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(30);
+/// Begins the errors about a process on this machine, as opposed to a coordinator elsewhere.
+const OWN_PROCESS: &str = "this machine's";
 
 pub(super) fn coordinators(facts: &Facts) -> Vec<Finding> {
     let what = "coordinators";
@@ -87,12 +89,7 @@ fn dialled(facts: &Facts, what: &'static str, port: u16) -> Finding {
             found(why),
             "let this machine's firewall and its provider's pass that port; if its address has changed, an operator runs `pomona node dial NODE HOST`",
         ),
-        None => finding(
-            Level::Warning,
-            what,
-            found("its node does not run"),
-            "start it with `pomona up --service`",
-        ),
+        None => good(what, found("only a running node can check that")),
     }
 }
 
@@ -152,6 +149,10 @@ pub(super) fn cluster(facts: &Facts) -> Vec<Finding> {
         }
         // `coordinators` reports it.
         Some(Err(_)) if facts.dial_back.is_some() || clocks_differ(facts) => {}
+        Some(Err(why)) if why.starts_with(OWN_PROCESS) => {
+            let advice = format!("restart it: {}", facts.setup.restart_commands());
+            all.push(finding(Level::Bad, what, why.clone(), advice));
+        }
         Some(Err(why)) => {
             let is_away = facts.is_plain_node() && facts.coordinators.iter().all(|(_, trip)| trip.is_err());
             let advice = match is_away {
@@ -161,10 +162,6 @@ pub(super) fn cluster(facts: &Facts) -> Vec<Finding> {
                 false => "check the coordinator's process with `pomona logs` on its machine, and restart it",
             };
             all.push(finding(Level::Bad, what, why.clone(), advice));
-        }
-        None if facts.is_coordinator => {
-            let advice = "start it with `pomona up` or `pomona coordinator`";
-            all.push(finding(Level::Warning, what, "it does not run", advice));
         }
         None => {}
     }
@@ -208,7 +205,7 @@ pub(super) fn models(status: &Status) -> Vec<Finding> {
         return Vec::new();
     }
     if status.is_fresh() {
-        return vec![good(what, "none yet: `pomona model pull` adds one")];
+        return vec![good(what, "none yet: `pomona model pull OWNER/MODEL` adds one")];
     }
     // A model that cannot answer does not make this machine broken.
     let not_ready = rules::not_ready(status).into_iter();

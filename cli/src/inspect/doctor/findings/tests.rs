@@ -9,12 +9,21 @@ use pomona_common::{MachineRole, NodeId};
 
 use super::cluster::models;
 use super::*;
+use crate::host::start::{Part, Setup};
 use crate::inspect::doctor::facts::Certificate;
 use crate::inspect::doctor::model_settings;
 use crate::inspect::status::fixtures::{model, node};
 
 fn healthy() -> Facts {
+    let running = Part {
+        is_service: true,
+        is_running: true,
+    };
     Facts {
+        setup: Setup {
+            node: running,
+            ..Setup::default()
+        },
         state: "/home/ada/.pomona".into(),
         state_mode: Some(0o700),
         disk_free: Some(500 << 30),
@@ -343,6 +352,29 @@ fn only_a_reachable_coordinator_is_to_be_restarted() {
 }
 
 #[test]
+fn a_refused_node_gets_one_verdict_and_no_advice_about_the_network() {
+    for (why, words) in [
+        ("the coordinator refuses: this node was revoked", "was removed"),
+        (
+            "it must be approved again: `pomona node approve`",
+            "awaits approval",
+        ),
+    ] {
+        let mut probed = healthy();
+        probed.coordinators[0].1 = Err(why.into());
+        let dialled = Facts {
+            dial_back: Some(([0, 0, 0, 0], 7713).into()),
+            status: Some(Err(why.into())),
+            ..healthy()
+        };
+        for facts in [probed, dialled] {
+            assert_eq!(worst(&facts), [(Level::Bad, PLACE)]);
+            assert!(findings(&facts).iter().any(|one| one.found.contains(words)));
+        }
+    }
+}
+
+#[test]
 fn a_laptop_as_the_only_coordinator_is_a_warning() {
     for (count, laptop, warns) in [(1, true, true), (1, false, false), (3, true, false)] {
         let mut status = with_leader();
@@ -404,7 +436,7 @@ fn dialled_machine_is_judged_by_the_session_of_its_node() {
     for (status, level) in [
         (Some(Ok(with_leader())), None),
         (Some(Err("no coordinator responds".to_owned())), Some(Level::Bad)),
-        (None, Some(Level::Warning)),
+        (None, None),
     ] {
         let facts = Facts {
             dial_back: Some(([0, 0, 0, 0], 7713).into()),
