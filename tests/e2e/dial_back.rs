@@ -7,7 +7,7 @@ use crate::addresses::{start_coordinator, wait_for_session};
 const DAY_S: u64 = 24 * 3600;
 
 /// On loopback the node would reach the address that the cluster names, so that goes first.
-fn start_without_addresses(node: &mut Machine) {
+pub(crate) fn start_without_addresses(node: &mut Machine) {
     std::fs::write(node.path("node/membership/coordinators"), "").unwrap();
     node.start_node("echo");
 }

@@ -69,6 +69,7 @@ mod power_cut;
 mod protocols;
 mod pulls;
 mod qwen3_reranker;
+mod remedies;
 mod rendezvous;
 mod rented;
 mod report;

@@ -1,0 +1,11 @@
+//! Each test makes a state, takes the remedy out of what is printed, runs it, and sees the warning go.
+//! `remedies/README.md` lists every warning with its test, or with the reason why it has none.
+
+mod coordinators;
+mod inventory;
+mod machine;
+mod models;
+mod network;
+mod nodes;
+mod services;
+mod warning;

@@ -1,0 +1,100 @@
+//! Coordinators that are stopped, moved, removed or on a laptop.
+
+use pomona_tests::{Machine, SOON, eventually, free_port, with_battery};
+
+use super::warning::View::{Dashboard, Doctor};
+use super::warning::{STATUS, machine, run};
+use crate::coordinators::voters;
+
+fn added(at: &Machine) -> Machine {
+    let mut other = machine();
+    other.join(at, &["coordinator", "add"]);
+    other.start_coordinator();
+    other
+}
+
+#[test]
+fn stopped_coordinators_start_again_and_one_leaves_a_laptop() {
+    let mut laptop = machine();
+    laptop.configure(&with_battery(""));
+    laptop.start_up("echo");
+    let only = Doctor.shows(&laptop, "is a laptop: while it sleeps");
+    let (mut second, mut third) = (added(&laptop), added(&laptop));
+    eventually("all three vote", SOON, || voters(&laptop) == [1, 2, 3]);
+
+    third.stop();
+    let missing = Dashboard.shows(&laptop, "is unreachable");
+    let at_risk = STATUS.shows(&laptop, "one more coordinator");
+    assert_eq!(missing.command(), "pomona doctor");
+    laptop.stop();
+    let no_quorum = STATUS.shows(&second, "no quorum");
+    let no_leader = Dashboard.shows(&second, "has no leader");
+    assert_eq!(
+        run(&mut second, &no_leader.command())
+            .matches("unreachable")
+            .count(),
+        2
+    );
+    for stopped in [&mut laptop, &mut third] {
+        Doctor.shows(stopped, "it is stopped").follow(stopped);
+    }
+    for warning in [&no_quorum, &no_leader, &missing, &at_risk] {
+        warning.goes(&second);
+    }
+    eventually("changes are possible", SOON, || {
+        laptop.pomona(&["token", "create"]).0
+    });
+
+    let among = Doctor.shows(&laptop, "a laptop is among the coordinators");
+    let listed = STATUS.shows(&second, "runs on a laptop");
+    assert!(among.command() == listed.command() && among.command() == only.command());
+    run(&mut laptop, &among.command());
+    listed.goes(&second);
+    let removed = Doctor.shows(&laptop, "it was removed from the cluster");
+    assert_eq!(
+        STATUS.shows(&laptop, "coordinator was removed").commands(),
+        removed.commands()
+    );
+    removed.follow_all(&mut laptop);
+    among.goes(&laptop);
+    only.goes(&laptop);
+}
+
+#[test]
+fn a_node_follows_its_coordinator_to_another_address() {
+    let mut desk = machine();
+    desk.start_coordinator();
+    STATUS.shows(&desk, "coordinator 1 leads");
+    let mut laptop = machine();
+    laptop.join(&desk, &["token", "create"]);
+    laptop.start_node("echo");
+    STATUS.shows(&laptop, "1 of 1 connected");
+
+    let moved = format!("127.0.0.1:{}", free_port());
+    desk.stop();
+    desk.set("POMONA_QUIC", &moved);
+    desk.start_coordinator();
+    let away = Doctor.shows(&laptop, "no coordinator responds");
+    run(&mut laptop, &away.command().replace("HOST:PORT", &moved));
+    STATUS.shows(&laptop, "1 of 1 connected");
+}
+
+#[test]
+fn a_dialled_node_is_found_at_another_address() {
+    let (mut desk, mut hosted) = (machine(), machine());
+    desk.start_coordinator();
+    STATUS.shows(&desk, "coordinator 1 leads");
+    let address = format!("127.0.0.1:{}", free_port());
+    let token = desk.json(&["token", "create", "--name", "hosted", "--dial", &address]);
+    hosted.json(&[
+        "join",
+        token["token"].as_str().unwrap(),
+        &format!("--dial-back={address}"),
+    ]);
+    desk.json(&["node", "dial", "hosted", &format!("127.0.0.1:{}", free_port())]);
+    crate::dial_back::start_without_addresses(&mut hosted);
+    let undialled = Doctor.shows(&hosted, "they dial this machine");
+    let command = undialled.command().replace("NODE", "hosted");
+    run(&mut desk, &command.replace("HOST", &address));
+    undialled.goes(&hosted);
+}
