@@ -259,7 +259,7 @@ async fn departed(node: Option<&Node>) {
 /// Makes the state folder inaccessible to other users: it has keys, tokens and the replicated
 /// state.
 fn keep_private(state: &Path) -> anyhow::Result<()> {
-    fs::create_dir_all(state)
+    pomona_store::links::create_folder(state)
         .and_then(|()| fs::set_permissions(state, fs::Permissions::from_mode(0o700)))
         .with_context(|| format!("cannot use {}", state.display()))
 }

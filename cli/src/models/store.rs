@@ -62,7 +62,8 @@ impl Source {
         } else if text.contains(':') && !text.contains('/') {
             bail!(
                 "`{text}` is an Ollama model name: `ollama:{text}` imports what Ollama has on this machine, \
-                 and OWNER/MODEL or OWNER/MODEL:Q4_K_M downloads from the Hugging Face hub"
+                 and OWNER/MODEL or OWNER/MODEL:Q4_K_M downloads from the Hugging Face hub, which `pomona model search` \
+                 searches"
             );
         } else {
             HubSource::parse(text, &hub().endpoint)
@@ -284,7 +285,8 @@ pub(crate) fn report(config: &Config, record: &ModelRecord, json: bool) -> anyho
 
 pub(crate) fn puller(config: &Config) -> anyhow::Result<Puller> {
     let models = folder(config);
-    std::fs::create_dir_all(&models).with_context(|| format!("cannot create {}", models.display()))?;
+    pomona_store::links::create_folder(&models)
+        .with_context(|| format!("cannot create {}", models.display()))?;
     let engine = pomona_node::engine_path(config).filter(|_| config.engine == EngineKind::Mlx);
     let served = update::served(config);
     Ok(Puller {

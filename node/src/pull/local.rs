@@ -3,8 +3,8 @@
 mod lm_studio;
 mod ollama;
 
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use pomona_common::{ModelName, ModelRecord};
 use pomona_store::gguf::Gguf;
@@ -164,7 +164,14 @@ pub fn locate(source: &str, homes: &Homes) -> Result<Option<PathBuf>, PullError>
 /// Refuses a path that lies behind a link to a disk that is not mounted.
 fn refuse_absent_store(path: &Path) -> Result<(), PullError> {
     match DanglingLink::on_path(path) {
-        Some(link) => Err(io_error(path)(io::Error::other(link))),
+        Some(DanglingLink { link, target }) => {
+            let problem = format!(
+                "it links to {}, which is not there: {}",
+                target.display(),
+                DanglingLink::REMEDY
+            );
+            Err(no_model(&link, problem))
+        }
         None => Ok(()),
     }
 }
@@ -185,8 +192,7 @@ mod tests {
         };
         let path = link.join("team/model");
         for source in ["ollama:smollm2", "lmstudio:team/model", path.to_str().unwrap()] {
-            let error = locate(source, &homes).unwrap_err();
-            let cause = std::error::Error::source(&error).unwrap().to_string();
+            let cause = locate(source, &homes).unwrap_err().to_string();
             assert!(
                 cause.contains("Backpack, which is not there"),
                 "{source}: {cause}"
