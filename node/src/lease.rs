@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use pomona_common::durable;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -225,7 +226,9 @@ pub(crate) fn forget(folder: &Path) -> io::Result<()> {
 /// Continues after an error, and returns the first one.
 fn destroy(folder: &Path, vault: &Vault) -> io::Result<()> {
     fs::create_dir_all(folder)?;
-    fs::File::create(folder.join(DELETION_MARKER))?.sync_all()?;
+    let marker = folder.join(DELETION_MARKER);
+    fs::File::create(&marker)?;
+    marker.ancestors().take(2).try_for_each(durable::sync)?;
     let mut outcome = Ok(());
     let mut note = |removed: io::Result<()>| {
         if outcome.is_ok() {

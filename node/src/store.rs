@@ -18,7 +18,7 @@ use pomona_common::model_versions::{ModelVersion, ModelVersions};
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::weights::Manifest;
 use pomona_common::vision::VisionSpec;
-use pomona_common::{ModelName, ModelRecord};
+use pomona_common::{ModelName, ModelRecord, durable};
 use pomona_store::manifest::manifest_of;
 use pomona_store::{ModelFolder, StoreError};
 use tokio::sync::{Notify, watch};
@@ -285,6 +285,8 @@ fn current_records(versions: &Versions) -> Vec<ModelRecord> {
 
 /// A failed read keeps what is `known`: too many open files, say, must not unload a model.
 fn rescan(folder: &Path, known: &Versions, records: &Records) -> Versions {
+    // A store that cannot be read is reported below, and a read-only one works.
+    let _ = durable::recover(folder);
     let entries = match entries(folder) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Versions::new(),

@@ -4,6 +4,7 @@
 mod circles;
 mod limits;
 mod manual;
+mod renames;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -6,8 +6,6 @@ use std::path::Path;
 
 use pomona_common::durable;
 
-pub use pomona_common::durable::write as write_whole;
-
 use crate::error::LinkError;
 
 /// Addresses from a file, one a line; none when there is no file.

@@ -62,7 +62,6 @@ pub use coordinator_credentials::CoordinatorCredentials;
 pub use dialler::Dialler;
 pub use endpoint::{Accepted, Endpoint, Incoming};
 pub use error::{CLOCKS_DIFFER, LinkError};
-pub use files::write_whole;
 pub use forward::{Forwarding, splice_kv};
 pub use given::GivenAddresses;
 pub use identity::{Identity, Peer, Role, Standing};

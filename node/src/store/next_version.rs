@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pomona_common::ModelName;
 use pomona_common::model_versions::{ModelVersion, newest_distinct};
+use pomona_common::{ModelName, durable};
 use pomona_store::StoreError;
 
 use super::record::{RECORD, recorded, set_history};
@@ -48,10 +48,12 @@ pub(super) fn promote(models: &Path, name: &ModelName) -> Result<(), StoreError>
         set_history(&next_folder, next, created_s, replaces)?;
     }
     remove_replaced(models, name)?;
+    // An older program may have pulled it without a sync.
+    durable::sync_tree(&next_folder).map_err(StoreError::io(&next_folder))?;
     if place.exists() {
-        fs::rename(&place, replaced_folder(models, name)).map_err(StoreError::io(&place))?;
+        durable::rename_unsynced(&place, &replaced_folder(models, name)).map_err(StoreError::io(&place))?;
     }
-    fs::rename(&next_folder, &place).map_err(StoreError::io(&place))?;
+    durable::rename(&next_folder, &place).map_err(StoreError::io(&place))?;
     tracing::info!(model = %name, "updated the model");
     Ok(())
 }

@@ -7,6 +7,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use pomona_common::durable;
 use serde::Serialize;
 
 use super::counters::{Counters, Totals};
@@ -259,7 +260,7 @@ pub(super) fn replace(path: &Path, write: impl FnOnce(&mut File) -> io::Result<(
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
     let written = options.open(&temporary).and_then(|mut file| write(&mut file));
-    let renamed = written.and_then(|()| fs::rename(&temporary, path));
+    let renamed = written.and_then(|()| durable::rename_unsynced(&temporary, path));
     if renamed.is_err() {
         let _ = fs::remove_file(&temporary);
     }
