@@ -3,6 +3,7 @@
 mod view;
 
 use pomona_admin::attention::clocks;
+use pomona_admin::attention::cluster::MEND_DISK;
 use pomona_admin::attention::machines::of_state;
 use pomona_admin::node_state::NodeState;
 use pomona_admin::status::{ModelStatus, NodeStatus, RaftStatus, Status};
@@ -85,7 +86,7 @@ fn summary(status: &Status, url: &str) -> Vec<String> {
     }
     if let Some(why) = &status.raft.stopped {
         lines.push(format!(
-            "STOPPED   the coordinator cannot write its state: {why}; check its disk, and restart it"
+            "STOPPED   the coordinator cannot write its state: {why}; {MEND_DISK}"
         ));
     }
     let connected = status.nodes.iter().filter(|node| node.connected).count();
@@ -113,6 +114,7 @@ pub(crate) fn alerts(status: &Status) -> impl Iterator<Item = String> {
 
 fn raft(raft: &RaftStatus) -> String {
     let role = match raft.leader {
+        _ if raft.stopped.is_some() => "has stopped writing".to_owned(),
         _ if raft.leads => "leads".to_owned(),
         _ if !raft.member => "is not part of the cluster".to_owned(),
         Some(leader) => format!("follows coordinator {leader}"),
