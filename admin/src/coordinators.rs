@@ -11,10 +11,32 @@ use crate::{Access, Endpoint, Route};
 pub const LIST: Endpoint<(), Vec<CoordinatorStatus>> =
     Endpoint::get("/admin/v1/coordinators", Access::Member);
 /// Removes a coordinator from the cluster.
-pub const REMOVE: Endpoint<(), Removal, 1> =
+pub const REMOVE: Endpoint<(), Retirement, 1> =
     Endpoint::delete("/admin/v1/coordinators/{number}", Access::Operator);
 
 pub(crate) const ROUTES: &[Route] = &[LIST.route, REMOVE.route];
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Retirement {
+    #[serde(flatten)]
+    pub removal: Removal,
+    /// Only if a coordinator removed itself. Released ones hand nothing over.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub handover: Option<Handover>,
+}
+
+/// What a coordinator passed on before it left.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Handover {
+    /// The team's URL at the coordinator that opened it.
+    pub url: Option<String>,
+    /// Why none did, although this one served the team.
+    pub url_problem: Option<String>,
+    /// The holder of the grant that the machine's node now has.
+    pub operator: Option<String>,
+    pub operator_problem: Option<String>,
+}
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

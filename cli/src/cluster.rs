@@ -3,6 +3,7 @@
 mod connect;
 pub(crate) mod coordinators;
 pub(crate) mod dial;
+mod handover;
 pub(crate) mod job_losses;
 pub(crate) mod lan;
 pub(crate) mod last_copies;

@@ -13,6 +13,7 @@ mod dials;
 mod errors;
 mod fallback;
 mod gates;
+mod handover;
 mod history;
 mod keys;
 mod knobs;

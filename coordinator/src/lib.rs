@@ -177,7 +177,8 @@ impl Coordinator {
         let endpoint = Arc::new(endpoint);
         let known = coordinator_credentials::read_coordinators(&cluster_folder)?;
         let ledger = Ledger::new(folder.join("ledger"), config.state.join(USAGE_FOLDER));
-        let peers = Peers::new(id, endpoint.clone(), &known, ledger, open_blobs(config)?);
+        let admin = pomona_admin::Client::new(config.state.join("admin.sock"), "handover");
+        let peers = Peers::new(id, endpoint.clone(), &known, ledger, open_blobs(config)?, admin);
         let replica = Replica::start(ReplicaConfig { id, folder }, peers.clone()).await?;
         if replica.is_restored()
             && let Some(address) = duplicate::find_original(&endpoint, &replica).await

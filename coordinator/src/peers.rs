@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use crate::flows::Flows;
 use crate::job_waits::JobWaits;
 use crate::ledger::AsyncLedger;
+use crate::raft_link::Served;
 use crate::{duplicate, raft_link};
 
 /// Interval at which sessions are checked for removed coordinators: a removal takes two commits.
@@ -33,10 +34,7 @@ pub(crate) struct Peers(Arc<Inner>);
 struct Inner {
     number: u64,
     endpoint: Arc<Endpoint>,
-    ledger: AsyncLedger,
-    blobs: BlobFolder,
-    job_waits: JobWaits,
-    flows: Flows,
+    served: Served,
     began: Instant,
     table: Mutex<PeerTable>,
     wake_dialer: Notify,
@@ -62,6 +60,7 @@ impl Peers {
         known: &[SocketAddr],
         ledger: Ledger,
         blobs: BlobFolder,
+        admin: pomona_admin::Client,
     ) -> Self {
         let mut table = PeerTable::default();
         // Prevents a session with itself.
@@ -73,10 +72,13 @@ impl Peers {
         Self(Arc::new(Inner {
             number,
             endpoint,
-            ledger: AsyncLedger::new(ledger),
-            blobs,
-            job_waits: JobWaits::default(),
-            flows: Flows::default(),
+            served: Served {
+                ledger: AsyncLedger::new(ledger),
+                blobs,
+                job_waits: JobWaits::default(),
+                flows: Flows::default(),
+                admin,
+            },
             began: Instant::now(),
             table: Mutex::new(table),
             wake_dialer: Notify::new(),
@@ -87,24 +89,28 @@ impl Peers {
         self.0.number
     }
 
+    pub(crate) fn served(&self) -> &Served {
+        &self.0.served
+    }
+
     /// This coordinator's ledger, which its peers read.
     pub(crate) fn ledger(&self) -> &AsyncLedger {
-        &self.0.ledger
+        &self.0.served.ledger
     }
 
     /// This coordinator's blobs, which its peers read and write.
     pub(crate) fn blobs(&self) -> &BlobFolder {
-        &self.0.blobs
+        &self.0.served.blobs
     }
 
     /// The reasons of waiting jobs, as this coordinator's peers read them.
     pub(crate) fn job_waits(&self) -> &JobWaits {
-        &self.0.job_waits
+        &self.0.served.job_waits
     }
 
     /// The answers that this coordinator has dispatched, which its peers read.
     pub(crate) fn flows(&self) -> &Flows {
-        &self.0.flows
+        &self.0.served.flows
     }
 
     /// Ends all sessions; they are dialled anew.
@@ -241,7 +247,7 @@ impl Peers {
             tracing::info!(peer, address = %session.remote_address(), "coordinator connected");
         }
         tokio::select! {
-            () = raft_link::serve(&session, replica, &self.0.ledger, &self.0.blobs, &self.0.job_waits, &self.0.flows) => {}
+            () = raft_link::serve(&session, replica, self.served()) => {}
             () = removed(replica, peer) => {
                 session.close("this coordinator was removed from the cluster");
             }

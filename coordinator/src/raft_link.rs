@@ -5,6 +5,9 @@
 
 use std::time::Duration;
 
+use pomona_admin::Client;
+use pomona_admin::membership::{LISTEN, ListenRequest, Listener};
+use pomona_admin::status::STATUS;
 use pomona_common::limits;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_link::blobs::{self, BlobFolder};
@@ -30,6 +33,21 @@ pub(crate) const RECORDS_CODE: u8 = 80;
 pub(crate) const JOB_WAITS_CODE: u8 = 83;
 /// Reads the counts of the answers that a coordinator has dispatched.
 pub(crate) const FLOWS_CODE: u8 = 84;
+/// Opens `/v1` to the team, for a coordinator that leaves. Takes whether with TLS, and gives the URL or why not.
+pub(crate) const OPEN_ENDPOINT_CODE: u8 = 85;
+/// The stored version of the first coordinators that answer it.
+pub(crate) const OPEN_ENDPOINT_SINCE: u16 = 21;
+
+/// What a coordinator offers its peers beside Raft.
+#[derive(Clone)]
+pub(crate) struct Served {
+    pub(crate) ledger: AsyncLedger,
+    pub(crate) blobs: BlobFolder,
+    pub(crate) job_waits: JobWaits,
+    pub(crate) flows: Flows,
+    /// A client of its own admin socket.
+    pub(crate) admin: Client,
+}
 
 /// Calls the coordinator at the other end.
 pub(crate) async fn call(session: &Session, code: u8, body: &[u8]) -> Result<Vec<u8>, LinkError> {
@@ -46,23 +64,15 @@ pub(crate) async fn call(session: &Session, code: u8, body: &[u8]) -> Result<Vec
 }
 
 /// Answers the calls of another coordinator until its session ends.
-pub(crate) async fn serve(
-    session: &Session,
-    replica: &Replica,
-    ledger: &AsyncLedger,
-    folder: &BlobFolder,
-    waits: &JobWaits,
-    flows: &Flows,
-) {
+pub(crate) async fn serve(session: &Session, replica: &Replica, served: &Served) {
     let mut calls = JoinSet::new();
     loop {
         tokio::select! {
             stream = session.accept() => match stream {
                 Ok((send, receive)) => {
-                    let (replica, ledger, folder) = (replica.clone(), ledger.clone(), folder.clone());
-                    let (waits, flows) = (waits.clone(), flows.clone());
+                    let (replica, served) = (replica.clone(), served.clone());
                     calls.spawn(async move {
-                        let answered = answer(send, receive, replica, ledger, folder, waits, flows);
+                        let answered = answer(send, receive, replica, served);
                         if let Err(error) = answered.await {
                             tracing::debug!(%error, "raft call failed");
                         }
@@ -79,10 +89,7 @@ async fn answer(
     mut send: FrameSender,
     mut receive: FrameReceiver,
     replica: Replica,
-    ledger: AsyncLedger,
-    folder: BlobFolder,
-    waits: JobWaits,
-    flows: Flows,
+    served: Served,
 ) -> Result<(), LinkError> {
     let deadline = tokio::time::Instant::now() + CALL_TIMEOUT;
     let late = |_| LinkError::Deadline(CALL_TIMEOUT);
@@ -96,20 +103,25 @@ async fn answer(
             return Err(bad());
         };
         // Boxed, so that the task of each heartbeat stays small.
-        return Box::pin(blobs::serve(&folder, *request, (send, receive))).await;
+        return Box::pin(blobs::serve(&served.blobs, *request, (send, receive))).await;
     }
     let body = timeout_at(deadline, receive.rest(MAX_MESSAGE_BYTES))
         .await
         .map_err(late)??;
     let answer = match first[0] {
-        LEDGER_CODE => read_ledger(ledger, &body)
+        LEDGER_CODE => read_ledger(served.ledger, &body)
             .await
             .map_err(|error| error.to_string()),
-        RECORDS_CODE => add_records(ledger, &body)
+        RECORDS_CODE => add_records(served.ledger, &body)
             .await
             .map_err(|error| error.to_string()),
-        JOB_WAITS_CODE => serde_json::to_vec(&waits.all()).map_err(|error| error.to_string()),
-        FLOWS_CODE => serde_json::to_vec(&flows.dispatched()).map_err(|error| error.to_string()),
+        JOB_WAITS_CODE => serde_json::to_vec(&served.job_waits.all()).map_err(|error| error.to_string()),
+        FLOWS_CODE => serde_json::to_vec(&served.flows.dispatched()).map_err(|error| error.to_string()),
+        OPEN_ENDPOINT_CODE => {
+            let has_tls = serde_json::from_slice(&body).map_err(|_| bad())?;
+            let url = Box::pin(open_endpoint(&served.admin, has_tls)).await;
+            serde_json::to_vec(&url).map_err(|error| error.to_string())
+        }
         code => replica
             .serve(kind(code).ok_or_else(bad)?, &body)
             .await
@@ -118,6 +130,21 @@ async fn answer(
     send.send_bytes(&answer.map_err(LinkError::Closed)?).await?;
     send.finish();
     Ok(())
+}
+
+/// As `pomona listen --http` here. It never turns TLS off.
+async fn open_endpoint(admin: &Client, has_tls: bool) -> Result<String, String> {
+    let request = ListenRequest {
+        listener: Listener::Http,
+        network: true,
+        tls: has_tls.then_some(true),
+    };
+    let opened = admin.call_path(&LISTEN, LISTEN.route.path, &request).await;
+    opened.map_err(|error| error.to_string())?;
+    let status = admin.call_path(&STATUS, STATUS.route.path, &()).await;
+    let team = status.map_err(|error| error.to_string())?.value.team;
+    team.and_then(|team| team.url)
+        .ok_or_else(|| "its endpoint was closed again".to_owned())
 }
 
 async fn read_ledger(ledger: AsyncLedger, cursors: &[u8]) -> std::io::Result<Vec<u8>> {

@@ -64,7 +64,14 @@ impl Port {
         let folder = self.folder.path().to_owned();
         let ledger = Ledger::new(folder.join("ledger"), folder.join("usage"));
         let blobs = BlobFolder::open(&folder.join("blobs"), |_| None).unwrap();
-        let peers = Peers::new(1, self.endpoint.clone(), &[], ledger, blobs);
+        let peers = Peers::new(
+            1,
+            self.endpoint.clone(),
+            &[],
+            ledger,
+            blobs,
+            pomona_admin::Client::new("", ""),
+        );
         let replica = Replica::start(ReplicaConfig { id: 1, folder }, peers.clone()).await;
         (peers, replica.unwrap())
     }

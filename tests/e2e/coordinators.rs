@@ -3,6 +3,7 @@
 
 use std::io::{BufRead, BufReader};
 
+use pomona_tests::lan::Lan;
 use pomona_tests::{MODEL, Machine, SOON, eventually, greedy, installed, post_to};
 use serde_json::{Value, json};
 
@@ -164,8 +165,52 @@ fn cluster_migrates_off_its_founding_machine() {
     first.start_up("echo");
     eventually("the machine is a plain node", SOON, || voters(&first) == [2]);
     assert!(!first.path("cluster").exists() && !first.pomona(&["token", "create"]).0);
+    let node = first.node_id();
+    eventually("it can be given a grant", SOON, || {
+        second.pomona(&["operator", "add", "lead", "--node", &node]).0
+    });
+    assert!(first.pomona(&["token", "create"]).0);
     first.stop();
     assert_eq!(first.join(&second, &["coordinator", "add"])["number"], 3);
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn move_carries_the_endpoint_that_other_machines_reach() {
+    let mut lan = Lan::new();
+    let names = ["10.77.0.10", "10.77.0.11"].map(|address| lan.host(address));
+    let [mut laptop, mut mini] = names.map(|name| Machine::on_lan(&name));
+    laptop.start_up("echo");
+    eventually("its node is there", SOON, || {
+        leads(&laptop) && laptop.json(&["status"])["nodes"][0]["connected"] == true
+    });
+    laptop.json(&["key", "create", "team"]);
+    laptop.json(&["listen", "--http", "--tls"]);
+    let token = laptop.json(&["coordinator", "add"])["token"].clone();
+    mini.json(&[
+        "join",
+        token.as_str().unwrap(),
+        "--coordinator",
+        "10.77.0.10:7712",
+    ]);
+    mini.start_coordinator();
+    let mut said = String::new();
+    eventually("it moves", SOON, || {
+        let (ok, out, _) = laptop.pomona(&["coordinator", "move"]);
+        said = out;
+        ok
+    });
+    laptop.stop();
+    mini.stop();
+    mini.start_coordinator();
+    eventually("the successor leads", SOON, || leads(&mini));
+    let url = "https://10.77.0.11:7711/v1";
+    assert!(said.contains(url), "{said}");
+    assert_eq!(mini.json(&["status"])["team"]["url"], url);
+    laptop.start_up("echo");
+    eventually("the laptop operates the cluster", SOON, || {
+        laptop.pomona(&["key", "create", "second"]).0
+    });
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use pomona_admin::attention::cluster::MEND_DISK;
 use pomona_admin::batches::BatchData;
-use pomona_admin::coordinators::{CoordinatorStatus, LIST, REMOVE};
+use pomona_admin::coordinators::{CoordinatorStatus, LIST, REMOVE, Retirement};
 use pomona_admin::status::STATUS;
 use pomona_cluster_config::Config;
 use pomona_common::BatchOwner;
@@ -15,8 +15,9 @@ use pomona_link::coordinator_credentials;
 
 use crate::arguments::CoordinatorCommand;
 use crate::client::admin::{self, is_running, user};
-use crate::cluster::{job_losses, membership};
+use crate::cluster::{handover, job_losses, membership};
 use crate::host::service;
+use crate::host::settings::running_config;
 use crate::inspect::voters::warnings;
 use crate::terminal::format::or_dash;
 use crate::terminal::prompt::confirmed;
@@ -24,6 +25,7 @@ use crate::terminal::tables;
 
 /// Handing over takes two commits; longer means that no coordinator can take over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(20);
+const OPEN_ENDPOINT: &str = "If the team used a removed coordinator's endpoint, `pomona listen --http --tls` on a remaining one opens another.";
 
 pub(crate) fn run(
     config: &Config,
@@ -41,11 +43,12 @@ pub(crate) fn run(
         }
         CoordinatorCommand::UninstallService => service::uninstall(config, "coordinator"),
         CoordinatorCommand::Remove { number } => {
-            job_losses::report(&admin::call(config, &REMOVE, [&number], &())?);
+            remove(config, *number, false)?;
             tables::say(&format!(
                 "Coordinator {number} is removed, and the others refuse it. It had the cluster's CA key: if you no longer\n\
                  control its machine, create a new cluster."
             ));
+            note_closed_endpoint(config);
             Ok(())
         }
         CoordinatorCommand::Move => hand_over(config),
@@ -100,6 +103,28 @@ fn row(coordinator: &CoordinatorStatus) -> Vec<String> {
     ]
 }
 
+fn remove(config: &Config, number: u64, is_move: bool) -> anyhow::Result<()> {
+    let Retirement { removal, handover } = admin::call(config, &REMOVE, [&number], &())?;
+    job_losses::report(&removal);
+    if is_move || handover.is_some() {
+        for line in handover::lines(&running_config(config, "coordinator"), handover.as_ref()) {
+            tables::say(&line);
+        }
+    }
+    Ok(())
+}
+
+/// Only a removed coordinator itself knows whether it served the team.
+fn note_closed_endpoint(config: &Config) {
+    let status = admin::status(config).ok().filter(|status| status.raft.member);
+    if status
+        .and_then(|status| status.team)
+        .is_some_and(|team| team.url.is_none())
+    {
+        tables::inform(OPEN_ENDPOINT);
+    }
+}
+
 /// Makes this machine's coordinator the only one.
 fn recover(config: &Config, yes: bool) -> anyhow::Result<()> {
     if is_running(config) {
@@ -124,6 +149,9 @@ fn recover(config: &Config, yes: bool) -> anyhow::Result<()> {
             lost.join(", ")
         ),
     });
+    if !lost.is_empty() && config.coordinator_http.ip().is_loopback() {
+        tables::inform(OPEN_ENDPOINT);
+    }
     Ok(())
 }
 
@@ -147,7 +175,7 @@ fn hand_over(config: &Config) -> anyhow::Result<()> {
         );
     }
     let number = own.number;
-    job_losses::report(&admin::call(config, &REMOVE, [&number], &())?);
+    remove(config, number, true)?;
     let deadline = Instant::now() + HANDOVER_TIMEOUT;
     while Instant::now() < deadline {
         if !admin::get(config, &STATUS)?.raft.member {

@@ -4,13 +4,14 @@ use std::future::{Ready, ready};
 
 use pomona_admin::access::Caller;
 use pomona_admin::batches::{BatchData, Removal};
-use pomona_admin::coordinators::{self as api, CoordinatorStatus};
+use pomona_admin::coordinators::{self as api, CoordinatorStatus, Retirement};
 use pomona_admin::{Changed, ErrorCode};
 use pomona_common::BatchOwner;
 use pomona_common::policy::spending::IngressId;
 use pomona_decide::Command;
 use pomona_raft::{Replica, STORED, Transport};
 
+use super::handover::hand_over;
 use super::{AdminCaller, AdminError, Routes, bad_request, conflict, current, write};
 use crate::dispatch::own_node;
 use crate::peers::Peers;
@@ -23,7 +24,7 @@ fn list(admin: AdminCaller, []: [String; 0], (): ()) -> Ready<Result<Vec<Coordin
     ready(Ok(listed(&admin.backend.replica, &admin.peers)))
 }
 
-async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Removal, AdminError> {
+async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Retirement, AdminError> {
     let invalid = |_| {
         bad_request(format!(
             "`{number}` is not a coordinator's number; see `pomona coordinator list`"
@@ -47,6 +48,11 @@ async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Rem
     let owner = BatchOwner::Keyless(IngressId::Coordinator(number));
     let data = BatchData::of(&state, |other| other == owner);
     let would_lose = is_move && heir.is_some() && !data.is_empty() && state.coordinators.len() > 1;
+    // First, because a removed coordinator can neither write nor call the others.
+    let handover = match is_move && state.coordinators.contains_key(&number) && state.coordinators.len() > 1 {
+        true => Some(hand_over(&admin, listed(replica, &admin.peers), heir).await),
+        false => None,
+    };
     // An older coordinator makes the leader refuse it. Other refusals apply to the released command too.
     let retired = write(&admin, Command::RetireCoordinator { number, heir }).await;
     let (Changed { changed }, is_kept) = match retired {
@@ -64,11 +70,12 @@ async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Rem
         true => (data, BatchData::default()),
         false => (BatchData::default(), data),
     };
-    Ok(Removal {
+    let removal = Removal {
         changed,
         deleted,
         kept,
-    })
+    };
+    Ok(Retirement { removal, handover })
 }
 
 /// All coordinators as seen from here; without a quorum this may be out of date.

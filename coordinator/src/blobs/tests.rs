@@ -246,17 +246,7 @@ async fn coordinators_exchange_blobs_on_their_raft_session() {
     let (dialled, accepted) = cluster.port.connect(Role::Coordinator(2), Purpose::Raft).await;
     let (peers, replica) = (cluster.peers.clone(), cluster.blobs.replica.clone());
     let mut server = JoinSet::new();
-    server.spawn(async move {
-        raft_link::serve(
-            &accepted,
-            &replica,
-            peers.ledger(),
-            peers.blobs(),
-            peers.job_waits(),
-            peers.flows(),
-        )
-        .await
-    });
+    server.spawn(async move { raft_link::serve(&accepted, &replica, peers.served()).await });
     let client = BlobClient::new(dialled).unwrap();
     let content = large_content();
     let committed = cluster.commit(&content).await.unwrap();

@@ -1,0 +1,117 @@
+//! Says what the cluster keeps of a coordinator that leaves, and what it loses.
+
+use std::collections::BTreeMap;
+
+use pomona_admin::coordinators::Handover;
+use pomona_cluster_config::{Config, HttpEndpoint, TlsSource};
+
+const OLDER: &str = "this coordinator is an older version";
+
+/// `config` is that of the running coordinator. Without `handover`, it is a released one.
+pub(super) fn lines(config: &Config, handover: Option<&Handover>) -> Vec<String> {
+    let older = Handover {
+        url_problem: (!config.coordinator_http.ip().is_loopback()).then(|| OLDER.to_owned()),
+        operator_problem: Some(OLDER.to_owned()),
+        ..Handover::default()
+    };
+    let handover = handover.unwrap_or(&older);
+    let tls = config.tls.source_of(HttpEndpoint::Coordinator);
+    let mut lines = Vec::new();
+    if let Some(url) = &handover.url {
+        lines.push(format!("The team now uses {url}, with the same API keys."));
+    }
+    if let Some(why) = &handover.url_problem {
+        let flag = if tls.is_some() { " --tls" } else { "" };
+        lines.push(format!(
+            "The team's endpoint closes ({why}): run `pomona listen --http{flag}` on another coordinator's machine."
+        ));
+    }
+    if let Some(name) = &handover.operator {
+        lines.push(format!("This machine still operates the cluster, as `{name}`."));
+    }
+    if let Some(why) = &handover.operator_problem {
+        lines.push(format!(
+            "This machine no longer operates the cluster ({why}): run `pomona operator add NAME --node NODE` on a \
+             coordinator's machine."
+        ));
+    }
+    let staying = settings_of_coordinator(config);
+    if !staying.is_empty() {
+        lines.push(format!(
+            "These settings stay on this machine: {}. Set them on the other coordinators with `pomona config set`.",
+            staying.join(", ")
+        ));
+    }
+    lines
+}
+
+/// The keys that change what a coordinator does, and do not have their defaults.
+fn settings_of_coordinator(config: &Config) -> Vec<&'static str> {
+    let (default, _) = Config::inspect("", &BTreeMap::<String, String>::new());
+    let tls = config.tls.source_of(HttpEndpoint::Coordinator);
+    let changed = [
+        (
+            "tls.certificate, tls.key",
+            matches!(tls, Some(TlsSource::Files { .. })),
+        ),
+        ("http.origins", config.origins != default.origins),
+        (
+            "security.approve",
+            config.approve_manually != default.approve_manually,
+        ),
+        (
+            "security.require_keys",
+            config.require_keys != default.require_keys,
+        ),
+        (
+            "security.metrics_keys",
+            config.metrics_keys != default.metrics_keys,
+        ),
+        (
+            "placement.copy_on_demand",
+            config.copy_on_demand != default.copy_on_demand,
+        ),
+        ("gates.swap.literal", config.literal_swap != default.literal_swap),
+        (
+            "coordinator.shared_prefill",
+            config.shared_prefill != default.shared_prefill,
+        ),
+        ("timeouts", config.timeouts != default.timeouts),
+        ("cloud", !config.clouds.is_empty()),
+    ];
+    Vec::from_iter(
+        changed
+            .into_iter()
+            .filter_map(|(key, is_set)| is_set.then_some(key)),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn said(file: &str, handover: Option<&Handover>) -> String {
+        lines(&Config::load(file, &BTreeMap::new()).unwrap(), handover).join("\n")
+    }
+
+    #[test]
+    fn whatever_is_not_carried_is_named() {
+        assert_eq!(said("", Some(&Handover::default())), "");
+        let open = "http.coordinator = '0.0.0.0:1'\n";
+        assert!(said(open, None).contains("`pomona listen --http` on"));
+        assert!(said("", None).starts_with("This machine no longer operates"));
+        let secured =
+            format!("{open}tls = {{ certificate = '/a', key = '/b' }}\nsecurity.approve = 'manual'");
+        let refused = Handover {
+            url_problem: Some("mini: the port is taken".to_owned()),
+            ..Handover::default()
+        };
+        let text = said(&secured, Some(&refused));
+        for part in [
+            "(mini: the port is taken): run `pomona listen --http --tls`",
+            "tls.certificate, tls.key, security.approve.",
+        ] {
+            assert!(text.contains(part), "{text}");
+        }
+    }
+}
