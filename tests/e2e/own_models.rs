@@ -234,3 +234,28 @@ fn a_members_pull_keeps_its_json_and_asks_the_hub_only_for_the_hubs_names() {
     let (ok, _, errors) = laptop.pomona(&["pull", MODEL]);
     assert!(!ok && !errors.contains("hub"), "{errors}");
 }
+
+#[test]
+fn models_on_a_disk_that_is_not_mounted_are_named_until_it_is_back() {
+    let (mut machine, volumes) = (Machine::empty(), tempfile::tempdir().unwrap());
+    let disk = volumes.path().join("Backpack");
+    std::fs::create_dir_all(machine.path("node")).unwrap();
+    std::os::unix::fs::symlink(&disk, machine.path("node/models")).unwrap();
+    machine.set("POMONA_ENGINE", "echo");
+    let file = pomona_tests::gguf();
+    for command in [
+        &["up"][..],
+        &["doctor"],
+        &["pull", file.to_str().unwrap(), "--name", "m"],
+    ] {
+        let (ok, out, errors) = machine.pomona(command);
+        let said = out + &errors;
+        assert!(
+            !ok && said.contains("Backpack") && said.contains("connect its disk"),
+            "{command:?}: {said}"
+        );
+    }
+    std::fs::create_dir(&disk).unwrap();
+    machine.pull_model();
+    assert!(!machine.pomona(&["doctor"]).1.contains("Backpack"));
+}

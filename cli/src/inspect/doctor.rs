@@ -22,6 +22,7 @@ use pomona_link::https::{Certificates, local_name};
 use pomona_link::{Authority, probe_send};
 use pomona_node::engine_check::{self, Outcome, Record};
 use pomona_node::reach::ClusterMembership;
+use pomona_store::links::DanglingLink;
 
 use crate::client::admin;
 use crate::host::service;
@@ -104,6 +105,7 @@ fn facts(config: &Config) -> Facts {
         selftest: selftest(config),
         tuning: pomona_node::tuning::records(&config.state),
         model_problems: model_settings::problems(config),
+        dangling_links: DanglingLink::in_store(&crate::models::store::folder(config)),
         version_problems: model_versions::all(config, known_status),
         servers: crate::configure::engines::not_adopted(config),
         ports: ports.into(),

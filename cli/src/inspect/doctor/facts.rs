@@ -8,6 +8,7 @@ use pomona_admin::status::{NodeStatus, Status};
 use pomona_common::machine::tuning::TuningRecord;
 use pomona_common::{ModelName, NodeId};
 use pomona_node::engine_check::Outcome;
+use pomona_store::links::DanglingLink;
 
 use crate::host::start::Setup;
 
@@ -28,6 +29,7 @@ pub(super) struct Facts {
     pub(super) selftest: Option<Outcome>,
     pub(super) tuning: Vec<TuningRecord>,
     pub(super) model_problems: Vec<ModelProblem>,
+    pub(super) dangling_links: Vec<DanglingLink>,
     pub(super) version_problems: Vec<VersionProblem>,
     /// Inference servers that no node has adopted: probable program, and URL.
     pub(super) servers: Vec<(&'static str, String)>,

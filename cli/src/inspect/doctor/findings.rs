@@ -14,6 +14,7 @@ use pomona_admin::attention::machines::{CERTIFICATE_LOW, low_disk};
 use pomona_admin::shell_word;
 use pomona_common::machine::selftest::FastPath;
 use pomona_node::engine_check::Outcome;
+use pomona_store::links::DanglingLink;
 use serde::{Serialize, Serializer};
 
 use self::cluster::{cluster, coordinators, discovery};
@@ -97,6 +98,7 @@ fn finding(level: Level, what: &'static str, found: impl Into<String>, advice: i
 /// What the facts mean, in the order in which one would look.
 pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     let mut all = vec![state(facts), disk(facts)];
+    all.extend(facts.dangling_links.iter().map(dangling_link));
     all.extend(processes::crashing_engine(facts).or_else(|| engine(facts)));
     all.extend(selftest(facts));
     all.extend(facts.tuning.iter().flat_map(tuning::findings));
@@ -166,6 +168,15 @@ fn state(facts: &Facts) -> Finding {
             format!("chmod 700 {}", shell_word(&path.to_string())),
         ),
     }
+}
+
+fn dangling_link(DanglingLink { link, target }: &DanglingLink) -> Finding {
+    let found = format!(
+        "{} links to {}, which is not there",
+        link.display(),
+        target.display()
+    );
+    finding(Level::Bad, "models folder", found, DanglingLink::REMEDY)
 }
 
 fn disk(facts: &Facts) -> Finding {
