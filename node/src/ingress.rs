@@ -7,7 +7,6 @@ mod kv_sources;
 mod models;
 mod refusals;
 mod unload;
-mod unplanned;
 
 use std::sync::Arc;
 use std::time::Duration;

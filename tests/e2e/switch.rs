@@ -182,11 +182,9 @@ fn keep_alive_zero_unloads_for_direct_clients_once_the_answers_have_ended() {
     }
 
     let answer = hold_request(desk.node, chat("b", 8000));
-    eventually("the answer is reported", SOON, || {
-        desk.json(&["ps"])[0]["running"] == 1
-    });
     assert_eq!(unload(desk.node, "b").0, 200);
     assert_eq!(loaded(desk.node), ["b"]);
+    assert!(!desk.log().contains("continues on another target"));
     drop(answer);
     eventually("it is unloaded after the answer", SOON, || {
         loaded(desk.node) == ["a"]

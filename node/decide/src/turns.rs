@@ -195,9 +195,11 @@ impl Turns {
             return false;
         };
         let leaving = &self.current - &next.target;
+        // Turns bound the loads, and a target that only removes models causes none.
+        let is_removal = next.target.is_subset(&self.current);
         let has_had_turn = |model: &ModelName| match activity(model) {
             Activity { is_loaded: true, .. } => {
-                self.times.get(model).is_none_or(|times| times.is_turn_over(now))
+                is_removal || self.times.get(model).is_none_or(|times| times.is_turn_over(now))
             }
             Activity { has_requests, .. } => !has_requests && now >= self.current_since + MIN_PAUSE,
         };

@@ -19,6 +19,21 @@ impl Ingress {
         })
     }
 
+    /// Loads the model after no coordinator could decide on the request. Returns whether the engine is worth asking.
+    pub(super) async fn load_without_plan(&self, request: &Request) -> Result<bool, Failure> {
+        if !self.may_load_for(request) {
+            return Ok(false);
+        }
+        let model = &request.model;
+        match self.supervisor.load_alone(model.clone()).await {
+            Ok(()) => Ok(true),
+            Err(why) => Err(not_loaded(
+                model,
+                &format!("{why}, and no majority of the coordinators is reachable"),
+            )),
+        }
+    }
+
     fn may_load_for(&self, request: &Request) -> bool {
         let is_wanted = self.supervisor.view().borrow().wanted.contains(&request.model);
         let is_draining = self.instructions.borrow().is_draining;

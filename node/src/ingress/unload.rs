@@ -27,9 +27,9 @@ impl Ingress {
             .map(|kept| kept.contains(model));
         let why = match is_kept {
             Some(false) => {
-                if !self.record_stop(model).await {
-                    self.supervisor.unload_alone(model.clone()).await;
-                }
+                // First, because the planner does not see an answer that has just begun. It also needs no majority.
+                self.supervisor.unload_alone(model.clone()).await;
+                self.record_stop(model).await;
                 return Ok(());
             }
             Some(true) => "it is pinned or kept",
@@ -38,8 +38,8 @@ impl Ingress {
         Err(format!("{why}; `pomona stop {model}` unloads it"))
     }
 
-    /// Returns whether a coordinator has committed the stop.
-    async fn record_stop(&self, model: &ModelName) -> bool {
+    /// Without the stop, the model returns with the coordinators' next target.
+    async fn record_stop(&self, model: &ModelName) {
         let request = StreamRequest::Admin(Box::new(AdminCall {
             method: STOP_ON_NODE.route.method.as_str().to_owned(),
             ..AdminCall::get(STOP_ON_NODE.path([&self.id, model]))
@@ -49,9 +49,9 @@ impl Ingress {
                 && let Some(call) = AcceptedCall::offer(&session, &request, STOP_TIMEOUT).await
                 && let Ok(response) = call.confirm(STOP_TIMEOUT).await
             {
-                return response.status().is_success();
+                tracing::debug!(%model, status = %response.status(), "asked for a stop");
+                return;
             }
         }
-        false
     }
 }

@@ -24,7 +24,7 @@ pub(super) enum Message {
         model: ModelName,
         verdict: oneshot::Sender<Result<(), &'static str>>,
     },
-    /// A client asks for an unload, and no plan can be made.
+    /// A client asks for an unload.
     UnloadAlone(ModelName),
     /// The system killed the engine of an earlier process of this node.
     KilledBefore { model: ModelName, cause: KillCause },

@@ -246,10 +246,10 @@ fn a_planned_removal_holds_at_once_and_a_queued_one_after_the_answers() {
     assert_eq!(turns.wanted(), target("kept"));
 
     let mut turns = loaded();
-    turns.queue(target("kept"), secs(100));
-    advance(&mut turns, 100, ANSWERING);
+    turns.queue(target("kept"), secs(21));
+    advance(&mut turns, 21, ANSWERING);
     assert_eq!(*turns.current(), target("a kept"));
-    advance(&mut turns, 101, IDLE);
+    advance(&mut turns, 22, IDLE);
     assert_eq!(turns.wanted(), target("kept"));
 }
 
