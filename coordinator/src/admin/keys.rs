@@ -8,7 +8,7 @@ use pomona_admin::keys::{
     self as api, ChangedKey, CreatedKey, Key, KeyUse, NewKey, RotatedKey, Rotation, TermsChange,
 };
 use pomona_admin::{Changed, ErrorCode, misspelling_of, unknown_name};
-use pomona_clocks::wall_s;
+use pomona_clocks::{settled_s, wall_s};
 use pomona_common::policy::key::{KeyRecord, KeyTerms};
 use pomona_common::policy::spending::{Account, Windows};
 use pomona_common::{BatchOwner, KeyId, ModelName, Pools, limits};
@@ -122,7 +122,7 @@ async fn create(admin: AdminCaller, []: [String; 0], new: NewKey) -> Result<Crea
 
 /// Revokes expired keys at the limit. If none goes, the refusal of the new key says what to do.
 async fn make_room(admin: &AdminCaller, state: &ClusterState) {
-    for id in keys_to_revoke(state, wall_s()) {
+    for id in keys_to_revoke(state, settled_s()) {
         // A conflict means that another creation has revoked it.
         let revoked = write(admin, Command::RevokeKey(id)).await;
         if revoked.is_err_and(|error| error.code != ErrorCode::Conflict) {
