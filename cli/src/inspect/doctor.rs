@@ -117,7 +117,8 @@ fn facts(config: &Config) -> Facts {
         sleep_minutes: pomona_node::sleep_minutes(),
         listens_on_loopback: config.quic.ip().is_loopback(),
         node: joined.map(|joined| joined.node),
-        expired: joined.is_some_and(ClusterMembership::has_expired),
+        expired: joined.is_some_and(ClusterMembership::has_expired)
+            && !coordinators.iter().any(has_wrong_clock),
         damaged,
         coordinators,
         reaches_all,
@@ -183,6 +184,13 @@ fn cluster_status(config: &Config) -> Option<Result<Status, String>> {
 
 /// An address, with its round trip or why it is not reached.
 type Probe = (SocketAddr, Result<Duration, String>);
+
+/// By such a clock, this machine cannot judge its own certificate.
+fn has_wrong_clock((_, reached): &Probe) -> bool {
+    reached
+        .as_ref()
+        .is_err_and(|why| why.contains(pomona_link::CLOCKS_DIFFER))
+}
 
 /// Probes all addresses, and tells whether every coordinator answers at one of them.
 fn reach(membership: &ClusterMembership) -> (Vec<Probe>, bool) {
