@@ -1,6 +1,7 @@
 //! Tasks of the leader: admit nodes, catalogue what they store, count kills, record which models are in use, watch
 //! gates, shed load, plan.
 
+mod due_role;
 mod own_node;
 
 use std::sync::Arc;
@@ -87,6 +88,7 @@ impl LeaderState {
 
 async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState) -> Result<(), RaftError> {
     let now_s = wall_s();
+    due_role::commit(replica).await?;
     let nodes = sessions.all();
     for (id, connected) in &nodes {
         let is_known = replica.known().nodes.contains_key(id);
@@ -202,14 +204,13 @@ async fn admit_own(
     if role.is_none() && connected.since.elapsed() < ANNOUNCEMENT_TIMEOUT {
         return Ok(false);
     }
-    // A new leader may not have applied the node's record yet, and a stored role stays.
-    let reply = replica.write(Command::AdmitNode { id, name, now_s }).await?;
-    match (reply, role) {
-        (Reply::Refused(why), _) => tracing::warn!(why, "command refused"),
-        (Reply::Done, Some(role @ MachineRole::Rack)) => {
-            commit(replica, Command::SetRole { node: id, role }).await?;
-        }
-        (Reply::Done | Reply::Unchanged, _) => {}
+    let admission = Command::AdmitNode { id, name, now_s };
+    let reply = match role {
+        Some(MachineRole::Rack) => due_role::admit_as_rack(replica, id, admission).await?,
+        _ => replica.write(admission).await?,
+    };
+    if let Reply::Refused(why) = reply {
+        tracing::warn!(why, "command refused");
     }
     Ok(true)
 }
