@@ -99,6 +99,9 @@ fn twenty_alternating_requests_are_all_answered() {
         assert_answers(port, model, 2);
         assert_eq!(loaded(desk.node), [model]);
     }
+    eventually("both count as available", SOON, || {
+        desk.json(&["status"])["not_ready"] == json!([])
+    });
 }
 
 #[test]
@@ -140,6 +143,8 @@ fn a_laptops_model_gives_way_to_its_owner_unless_it_is_pinned() {
 
     office.json(&["model", "place", "b", "--pin", "laptop"]);
     assert_refused(laptop.node, "a", "`b` is pinned or kept on laptop");
+    let not_ready = office.json(&["status"])["not_ready"].to_string();
+    assert!(not_ready.contains("a (in demand) cannot answer"), "{not_ready}");
     eventually("the laptop has saved the pin", SOON, || is_kept(&laptop, "b"));
     let (status, refusal) = unload(laptop.node, "b");
     assert!(

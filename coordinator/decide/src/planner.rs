@@ -36,7 +36,7 @@ pub use rejection::Rejected;
 pub use score::Score;
 use score::score;
 pub use spare_copies::{Kept, PRUNE_ACTION, claim_detail, latest_claim, spare_copy};
-pub use switch::{Switch, switch};
+pub use switch::{Switch, switch, switchable};
 
 /// Limit on moves of one plan: the next one, half a second later, makes more. It is low, so that a mistake is seen
 /// before it is everywhere.

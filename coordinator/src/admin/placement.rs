@@ -10,6 +10,7 @@ use pomona_admin::placement::{
 use pomona_admin::{Changed, unknown_name};
 use pomona_clocks::wall_s;
 use pomona_common::{MachineRole, ModelName, NodeId};
+use pomona_decide::planner::switchable;
 use pomona_decide::{ClusterState, Command, Inventory, ModelPolicy, Move, Verdict, explain, plan};
 
 use super::last_copies::at_risk;
@@ -46,6 +47,10 @@ fn show(admin: AdminCaller, []: [String; 0], (): ()) -> Ready<Result<Plan, Admin
     let state = admin.backend.replica.known();
     let inventory = inventory(&admin.backend.sessions);
     let mut unplaced = plan(&state, &inventory, wall_s()).unplaced;
+    for model in switchable(&state, &inventory, unplaced.keys(), wall_s()) {
+        let remedy = "; a request loads it in place of other models";
+        unplaced.entry(model).or_default().push_str(remedy);
+    }
     let models = state.catalogue.keys().map(|model| PlannedModel {
         name: model.clone(),
         policy: with_names(&state, state.placement.policy(model)),

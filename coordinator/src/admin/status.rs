@@ -11,6 +11,7 @@ use pomona_admin::status::{self as api, ModelStatus, NodeStatus, RaftStatus, Sta
 use pomona_api::Backend;
 use pomona_clocks::wall_s;
 use pomona_common::{ModelName, NodeId};
+use pomona_decide::planner::switchable;
 use pomona_decide::{
     ClusterState, DialTarget, NodeRecord, NodeSignals, Verdict, explain, plan, presence, standing,
 };
@@ -195,6 +196,9 @@ fn unavailable(
         requested.placement.used_s.insert(model.clone(), now_s);
         requested.stops.clone_from(&state.stops);
         requested.stops.remove(model);
-        plan(requested, inventory, now_s).unplaced.remove(model)
+        let why = plan(requested, inventory, now_s).unplaced.remove(model)?;
+        switchable(requested, inventory, [model], now_s)
+            .is_empty()
+            .then_some(why)
     })
 }

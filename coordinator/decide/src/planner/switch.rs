@@ -3,6 +3,8 @@
 //! The coordinator that has the request commits this step itself. The node decides when the models change places, so
 //! that each has its turn and no answer is cut off.
 
+use std::collections::BTreeSet;
+
 use pomona_common::machine::capacity::RESERVE_NOW_BYTES;
 use pomona_common::{Class, ClassReason, MachineRole, ModelName, ModelRecord, NodeId, Request};
 
@@ -50,6 +52,26 @@ pub fn switch(
     let names = victims.into_iter().map(|victim| victim.name.clone());
     planning.replace(id, names.collect(), model);
     planning.step().map(Switch::Step)
+}
+
+/// Those of `models` that a request loads in place of others, at least one at the node's own endpoint.
+pub fn switchable<'m>(
+    state: &ClusterState,
+    inventory: &Inventory,
+    models: impl IntoIterator<Item = &'m ModelName>,
+    now_s: u64,
+) -> BTreeSet<ModelName> {
+    let mut planning = Planning::new(state, inventory, now_s);
+    let mut found = BTreeSet::new();
+    for model in planning.records(models.into_iter()) {
+        let request = Request::new(model.name.clone());
+        let crowded = planning.crowded_sites(model, &request);
+        let mut sites = crowded.iter().filter_map(|id| planning.sites.get(id));
+        if sites.any(|site| planning.giving_way(site, model, &request, Some(site.id)).is_ok()) {
+            found.insert(request.model);
+        }
+    }
+    found
 }
 
 impl<'a> Planning<'a> {
