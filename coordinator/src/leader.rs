@@ -34,16 +34,8 @@ pub(crate) async fn run(
     stop: CancellationToken,
 ) {
     let mut leading = LeaderState::new(choices);
-    let mut has_logged_stop = false;
     loop {
-        if let Some(why) = replica.stopped() {
-            if !std::mem::replace(&mut has_logged_stop, true) {
-                tracing::error!(
-                    why,
-                    "this coordinator has stopped writing: check its disk, and restart it"
-                );
-            }
-        } else if replica.is_leader() {
+        if replica.is_leader() {
             if let Err(error) = lead(&replica, &sessions, &mut leading).await {
                 tracing::warn!(%error, "leader's round failed");
             }
