@@ -45,6 +45,8 @@ struct LeaseTerm {
     applied: u64,
     /// In seconds since 1970.
     ends_s: Option<u64>,
+    /// Whether the disk has refused it so far.
+    is_unsaved: bool,
 }
 
 /// A handle on the node's lease; clones share it.
@@ -71,6 +73,7 @@ impl Lease {
         let known = LeaseTerm {
             ends_s: number(),
             applied: number().unwrap_or(0),
+            is_unsaved: false,
         };
         Self(Arc::new(Inner {
             folder: folder.to_owned(),
@@ -89,13 +92,30 @@ impl Lease {
         if applied < known.applied || self.0.ending.load(Ordering::Acquire) {
             return;
         }
-        *known = LeaseTerm { applied, ends_s };
-        let path = self.0.folder.join(LEASE_END_FILE);
-        let ends = ends_s.map_or("-".to_owned(), |ends_s| ends_s.to_string());
-        let kept = write_whole(&path, &format!("{ends} {applied}"));
-        if let Err(error) = kept {
-            tracing::error!(%error, path = %path.display(), "failed to save the lease's end: check the disk");
+        (known.applied, known.ends_s) = (applied, ends_s);
+        if let Err(error) = self.save(&mut known) {
+            tracing::error!(%error, "failed to save the lease's end: check the disk");
         }
+    }
+
+    fn save(&self, known: &mut LeaseTerm) -> io::Result<()> {
+        let ends = known.ends_s.map_or("-".to_owned(), |ends_s| ends_s.to_string());
+        let saved = write_whole(
+            &self.0.folder.join(LEASE_END_FILE),
+            &format!("{ends} {}", known.applied),
+        );
+        known.is_unsaved = saved.is_err();
+        saved
+    }
+
+    /// Returns the term, and repeats a failed write: after a restart, the earlier end would cut a prolonged lease short.
+    fn poll_term(&self) -> LeaseTerm {
+        let mut known = self.0.known.lock();
+        if known.is_unsaved {
+            // The first failure was logged.
+            let _ = self.save(&mut known);
+        }
+        *known
     }
 
     /// Ends the lease now, as a coordinator demands.
@@ -170,7 +190,7 @@ impl Lease {
                 () = self.0.end_requested.notified() => return,
                 () = tokio::time::sleep(EXPIRY_POLL_INTERVAL) => {}
             }
-            let known = *self.0.known.lock();
+            let known = self.poll_term();
             let is_over = known
                 .ends_s
                 .is_some_and(|ends_s| pomona_clocks::settled_s() >= ends_s);
@@ -227,9 +247,9 @@ pub(crate) fn forget(folder: &Path) -> io::Result<()> {
 fn destroy(folder: &Path, vault: &Vault) -> io::Result<()> {
     fs::create_dir_all(folder)?;
     let marker = folder.join(DELETION_MARKER);
-    fs::File::create(&marker)?;
-    marker.ancestors().take(2).try_for_each(durable::sync)?;
-    let mut outcome = Ok(());
+    // A full disk may refuse the marker, and must not keep the weights.
+    let mut outcome =
+        fs::File::create(&marker).and_then(|_| marker.ancestors().take(2).try_for_each(durable::sync));
     let mut note = |removed: io::Result<()>| {
         if outcome.is_ok() {
             outcome = removed;
@@ -377,6 +397,26 @@ mod tests {
         lease.learn(9, Some(50));
         forget(folder.path())?;
         assert_eq!(ends(&Lease::open(folder.path(), vault)), None);
+        Ok(())
+    }
+
+    #[test]
+    fn a_disk_that_refuses_writes_loses_no_term_and_keeps_no_weights() -> io::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let node = folder.path().join("node");
+        filled(&node)?;
+        for refused in [LEASE_END_FILE, DELETION_MARKER] {
+            fs::create_dir(node.join(refused))?;
+        }
+        let open = || Lease::open(&node, Arc::new(Vault::at(&node)));
+        let lease = open();
+        lease.learn(7, Some(900));
+        assert_eq!(open().poll_term().ends_s, None);
+        fs::remove_dir(node.join(LEASE_END_FILE))?;
+        lease.poll_term();
+        assert_eq!(open().poll_term().ends_s, Some(900));
+        assert!(destroy(&node, &Vault::at(&node)).is_err());
+        assert!(!node.join("models").exists());
         Ok(())
     }
 
