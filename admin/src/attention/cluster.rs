@@ -73,7 +73,7 @@ pub fn distant_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
 }
 
 /// The voters that the answering coordinator does not reach.
-pub(super) fn missing_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
+pub fn missing_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
     let voters = Vec::from_iter(coordinators.iter().filter(|one| one.votes));
     let writing = voters.iter().filter(|one| one.takes_part()).count();
     let (severity, effect) = match 2 * writing > voters.len() {

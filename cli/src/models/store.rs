@@ -274,9 +274,10 @@ pub(crate) fn report(config: &Config, record: &ModelRecord, json: bool) -> anyho
             {
                 "the coordinator adds it to the catalogue, and `pomona model place` brings it to nodes"
             }
-            false => {
-                "no node runs on this machine: `pomona up` loads it, or `pomona node` on a machine that joined a cluster"
-            }
+            false => &format!(
+                "no node runs on this machine: `{}` loads it",
+                crate::host::start::start_command(config)
+            ),
         };
         tables::say(&format!("{} is stored ({size}); {next}", record.name));
     }

@@ -24,6 +24,13 @@ fn stopped_coordinators_start_again_and_one_leaves_a_laptop() {
 
     third.stop();
     let missing = Dashboard.shows(&laptop, "is unreachable");
+    for view in [STATUS, Doctor] {
+        assert!(
+            view.shows(&laptop, "coordinator 3 (")
+                .remedy
+                .contains(&missing.remedy)
+        );
+    }
     let at_risk = STATUS.shows(&laptop, "one more coordinator");
     assert_eq!(missing.command(), "pomona doctor");
     laptop.stop();

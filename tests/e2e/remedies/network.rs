@@ -33,7 +33,7 @@ fn a_coordinator_on_loopback_opens_to_machines_and_to_the_team() {
         "10.77.0.10:7712",
     ]);
     run(&mut desk, "pomona listen --off");
-    let unreached = Doctor.shows(&mini, "is unreachable");
+    let unreached = Doctor.shows(&mini, "10.77.0.10:7712 is unreachable");
     run(&mut desk, &unreached.command());
     unreached.goes(&mini);
 }

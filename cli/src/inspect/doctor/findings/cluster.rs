@@ -173,7 +173,12 @@ fn of_item(what: &'static str, item: Item) -> Finding {
 }
 
 fn raft(facts: &Facts, what: &'static str, status: &Status) -> Vec<Finding> {
-    let mut all = Vec::from_iter(rules::raft(status).into_iter().map(|item| of_item(what, item)));
+    let items = [
+        rules::raft(status),
+        rules::missing_coordinators(&status.coordinators),
+    ]
+    .concat();
+    let mut all = Vec::from_iter(items.into_iter().map(|item| of_item(what, item)));
     if facts.is_coordinator && facts.is_laptop && status.coordinators.len() > 1 {
         all.push(finding(
             Level::Warning,
