@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use super::local::part;
-
 /// Selects one model among the GGUF files of a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum GgufChoice {
@@ -55,6 +53,14 @@ pub(super) fn stem(path: &str) -> &str {
         Some(_) => stem.rsplitn(4, '-').last().unwrap_or(stem),
         None => stem,
     }
+}
+
+/// Which part of a split model a file is: `NAME-00002-of-00003.gguf`.
+pub(super) fn part(name: &str) -> Option<u32> {
+    let (before, after) = name.rsplit_once("-of-")?;
+    let number = before.rsplit_once('-')?.1;
+    let is_number = |text: &str| text.len() == 5 && text.bytes().all(|b| b.is_ascii_digit());
+    (is_number(number) && is_number(after.split('.').next()?)).then(|| number.parse().ok())?
 }
 
 /// Groups files into models, none of them empty.

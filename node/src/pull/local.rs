@@ -11,6 +11,7 @@ use pomona_store::gguf::Gguf;
 use pomona_store::git_lfs;
 use pomona_store::links::DanglingLink;
 
+use super::gguf_choice::part;
 use super::{Progress, PullError, Puller, adapter, io_error, is_safetensors};
 
 /// Files of one folder that are looked at.
@@ -87,14 +88,6 @@ fn has_file(folder: &Path, is_named: fn(&str) -> bool) -> bool {
     let entries = fs::read_dir(folder).into_iter().flatten().filter_map(Result::ok);
     let mut names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
     names.any(|name| is_named(&name))
-}
-
-/// Which part of a split model a file is: `NAME-00002-of-00003.gguf`.
-pub(super) fn part(name: &str) -> Option<u32> {
-    let (before, after) = name.rsplit_once("-of-")?;
-    let number = before.rsplit_once('-')?.1;
-    let is_number = |text: &str| text.len() == 5 && text.bytes().all(|b| b.is_ascii_digit());
-    (is_number(number) && is_number(after.split('.').next()?)).then(|| number.parse().ok())?
 }
 
 /// The one model of a folder as LM Studio keeps them: of a split one the first part, and without projectors
