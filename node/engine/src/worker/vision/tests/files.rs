@@ -6,8 +6,9 @@ use std::time::SystemTime;
 
 use pomona_sched::budget_for_context;
 
+use super::streaming::{ROW_TOKENS, prompt_of};
 use super::{MODEL, screenshot, set_budget, streamed_bytes};
-use crate::worker::harness::images::{Conversation, vision_path};
+use crate::worker::harness::images::vision_path;
 use crate::worker::harness::{Engine, model_name};
 
 const WEIGHTS: &str = "model.safetensors";
@@ -46,17 +47,13 @@ fn the_tower_is_the_loaded_versions_whatever_happens_to_its_path() {
 
 #[test]
 fn a_streamed_tower_outlives_its_folder() {
-    const ROW_TOKENS: u32 = 2048;
     let store = tempfile::tempdir().unwrap();
     let mut engine = loaded_copy(&store.path().join("m"));
     drop(store);
     let cost = engine.worker.models.lane(&model_name()).unwrap().kv.cost();
     let budget = budget_for_context(cost, ROW_TOKENS) + streamed_bytes(&engine.worker);
     set_budget(&mut engine.worker, budget);
-    let request = Conversation::new(MODEL)
-        .text(ROW_TOKENS / 2)
-        .image("a.png")
-        .request();
+    let request = prompt_of(ROW_TOKENS - 8);
     let answer = engine.answer_to(&request);
     assert!(engine.worker.vision.tower.is_none(), "it was resident");
     answer.assert_equals(&Engine::seeing(MODEL).answer_to(&request), MODEL);

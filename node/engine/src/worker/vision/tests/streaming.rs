@@ -7,7 +7,7 @@ use super::{MODEL, screenshot, set_budget, streamed_bytes};
 use crate::worker::harness::images::Conversation;
 use crate::worker::harness::{Engine, model_name};
 
-const ROW_TOKENS: u32 = 2048;
+pub(super) const ROW_TOKENS: u32 = 2048;
 
 /// An engine whose budget holds one row of [`ROW_TOKENS`] and a streamed tower, with that budget.
 fn tight() -> (Engine, u64) {
@@ -19,7 +19,7 @@ fn tight() -> (Engine, u64) {
 }
 
 /// A prompt of so many tokens that ends with an image.
-fn prompt_of(tokens: u32) -> Request {
+pub(super) fn prompt_of(tokens: u32) -> Request {
     let rest = Conversation::new(MODEL).image("a.png").request().prompt.len() as u32;
     Conversation::new(MODEL)
         .text(tokens - rest)
