@@ -36,11 +36,12 @@ fn stopped_coordinators_start_again_and_one_leaves_a_laptop() {
     laptop.stop();
     let no_quorum = STATUS.shows(&second, "no quorum");
     let no_leader = Dashboard.shows(&second, "has no leader");
+    let listed = run(&mut second, &no_leader.command());
+    let rows = listed.lines().filter(|line| !line.starts_with("warning"));
     assert_eq!(
-        run(&mut second, &no_leader.command())
-            .matches("unreachable")
-            .count(),
-        2
+        rows.filter(|row| row.contains("unreachable")).count(),
+        2,
+        "{listed}"
     );
     for stopped in [&mut laptop, &mut third] {
         Doctor.shows(stopped, "it is stopped").follow(stopped);
