@@ -192,7 +192,7 @@ fn keep_alive_zero_unloads_for_direct_clients_once_the_answers_have_ended() {
     assert!(!desk.log().contains("continues on another target"));
     drop(answer);
     eventually("it is unloaded after the answer", SOON, || {
-        loaded(desk.node) == ["a"]
+        loaded(desk.node).is_empty()
     });
 }
 

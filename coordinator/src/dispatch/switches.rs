@@ -112,17 +112,16 @@ impl Dispatcher {
     }
 
     fn switch(&self, request: &Request) -> Option<Switch> {
-        if self.is_expected(&request.model) {
+        let (state, model) = (self.replica.known(), &request.model);
+        // A node that is still copying the model is no place for a request.
+        let has_place = self.sessions.all().iter().any(|(id, node)| {
+            state.is_planned_on(model, *id) && node.find(model, &request.digests).is_some()
+        });
+        if has_place {
             return None;
         }
         let own = self.ingress.or_else(|| own_node(&self.state_folder));
-        switch(
-            &self.replica.known(),
-            &inventory(&self.sessions),
-            request,
-            own,
-            wall_s(),
-        )
+        switch(&state, &inventory(&self.sessions), request, own, wall_s())
     }
 }
 

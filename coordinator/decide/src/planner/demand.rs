@@ -21,7 +21,9 @@ impl<'a> Planning<'a> {
             return;
         }
         // Recorded demand does not say whose it is, and a laptop's models give way only to its own requests.
-        let has_others = self.state.nodes.len() > 1;
+        let mut coordinators = self.state.coordinators.values();
+        let has_others =
+            self.state.nodes.len() > 1 || coordinators.len() > 1 || coordinators.any(|record| !record.laptop);
         let places = self.sites.values().filter(|site| {
             site.may_take(model, policy).is_ok() && !(has_others && site.record.role == MachineRole::Laptop)
         });

@@ -1,7 +1,8 @@
 //! Copies on demand and last copies, in clusters whose nodes pass weights to each other.
 
+use pomona_common::Request;
 use pomona_decide::placement::DEMAND_WINDOW_S;
-use pomona_decide::planner::MAX_CONCURRENT_COPIES;
+use pomona_decide::planner::{MAX_CONCURRENT_COPIES, Switch};
 use pomona_decide::{LastCopy, Lease, last_copies, last_copies_on};
 
 use super::*;
@@ -323,8 +324,10 @@ fn a_request_does_not_wait_for_a_copy_on_demand() {
     world.used(1, 0);
     world.step();
     assert_eq!(world.holders(1), [1], "the laptop has no room");
-    world.node(0).busy.clear();
-    world.step();
+    let Some(Switch::Step(step)) = world.switch(&Request::new(name(1)), Some(0)) else {
+        panic!("the laptop's own request switches no models");
+    };
+    apply(&mut world.state, &Command::Replan { step, now_s: NOW_S });
     assert_eq!(world.holders(1), [0, 1]);
 }
 

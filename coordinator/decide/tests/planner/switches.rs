@@ -15,7 +15,7 @@ impl World {
         world
     }
 
-    fn switch(&self, request: &Request, own: Option<usize>) -> Option<Switch> {
+    pub(super) fn switch(&self, request: &Request, own: Option<usize>) -> Option<Switch> {
         switch(&self.state, &self.inventory, request, own.map(node), self.now_s)
     }
 
@@ -79,6 +79,7 @@ fn a_model_that_is_replaced_for_lack_of_free_memory_is_not_planned_again() {
     world.used(0, 0);
     world.settle();
     world.stores_also(1, 1).memory_available = Some(2 * GIB);
+    world.used(1, 0);
     assert_eq!(world.switch_to(1), [1]);
     assert_eq!(world.switch_to(0), [0]);
 }
