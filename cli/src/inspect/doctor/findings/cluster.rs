@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pomona_admin::attention::{Item, clocks, cluster as rules};
+use pomona_admin::coordinators::CoordinatorStatus;
 use pomona_admin::status::Status;
 use pomona_link::CLOCKS_DIFFER;
 
@@ -41,7 +42,7 @@ pub(super) fn coordinators(facts: &Facts) -> Vec<Finding> {
                 let level = if reachable > 0 { Level::Warning } else { Level::Bad };
                 finding(level, "clock", why.clone(), clocks::SET_CLOCK)
             }
-            Err(_) if facts.reaches_all => {
+            Err(_) if facts.reaches_all || reaches_all_listed(facts) => {
                 good(what, format!("{address} does not answer, but other addresses reach every coordinator"))
             }
             Err(why) => {
@@ -65,6 +66,19 @@ pub(super) fn coordinators(facts: &Facts) -> Vec<Finding> {
         ));
     }
     all
+}
+
+/// A machine keeps the address that it joined at, also after a move, so the cluster's list knows better.
+fn reaches_all_listed(facts: &Facts) -> bool {
+    let Some(Ok(status)) = &facts.status else {
+        return false;
+    };
+    let is_reached = |one: &CoordinatorStatus| {
+        let mut probes = facts.coordinators.iter();
+        let has_answered = probes.any(|(address, trip)| one.address == Some(*address) && trip.is_ok());
+        has_answered || (facts.is_coordinator && (one.this || one.connected))
+    };
+    !status.coordinators.is_empty() && status.coordinators.iter().all(is_reached)
 }
 
 /// Whether a clock keeps this machine from every coordinator that answers.

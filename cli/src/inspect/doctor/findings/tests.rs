@@ -1,6 +1,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use pomona_admin::coordinators::CoordinatorStatus;
 use pomona_admin::placement::LastCopy;
 use pomona_admin::readiness::UnavailableModel;
 use pomona_admin::status::Status;
@@ -429,6 +430,28 @@ fn a_silent_address_is_no_warning_while_every_coordinator_is_reached() {
         .coordinators
         .push((([10, 0, 0, 2], 7712).into(), Err("no answer".to_owned())));
     assert_eq!(worst(&facts), []);
+}
+
+#[test]
+fn a_former_coordinators_address_is_no_warning() {
+    let mut facts = healthy();
+    let successor = facts.coordinators[0].clone();
+    let listed = CoordinatorStatus {
+        this: true,
+        address: Some(successor.0),
+        ..CoordinatorStatus::default()
+    };
+    facts.status = Some(Ok(Status {
+        coordinators: vec![listed],
+        ..with_leader()
+    }));
+    facts.coordinators = vec![(([10, 0, 0, 2], 7712).into(), Err("no answer".to_owned()))];
+    assert_eq!(coordinators(&facts)[0].level, Level::Bad);
+    facts.is_coordinator = true;
+    assert_eq!(coordinators(&facts)[0].level, Level::Good);
+    facts.is_coordinator = false;
+    facts.coordinators.push(successor);
+    assert_eq!(coordinators(&facts)[0].level, Level::Good);
 }
 
 #[test]
