@@ -1,49 +1,16 @@
 //! Machines whose disk gets full, on a file system of the test's own.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Instant;
 
 use pomona_common::limits::BLOB_DISK_RESERVE_BYTES;
 use pomona_tests::batches::{Client, blobs, create_key};
+use pomona_tests::tmpfs::Mounted;
 use pomona_tests::{Machine, SOON, eventually, greedy, post_to};
 use serde_json::json;
 
 use crate::coordinators::{add_coordinator, leads, voters};
 
 const ROOM_BYTES: u64 = 4 << 20;
-
-/// A small file system in memory, gone with the test.
-struct Mounted<'a>(&'a Path);
-
-impl<'a> Mounted<'a> {
-    fn at(folder: &'a Path, bytes: u64) -> Self {
-        std::fs::create_dir_all(folder).unwrap();
-        let mounted = Command::new("mount")
-            .args(["-t", "tmpfs", "-o", &format!("size={bytes}"), "tmpfs"])
-            .arg(folder)
-            .status();
-        assert!(mounted.expect("mount").success(), "a tmpfs needs root");
-        Self(folder)
-    }
-
-    /// Takes all free space, and returns the file that has it.
-    fn fill(&self) -> PathBuf {
-        let filler = self.0.join("filler");
-        let filled = Command::new("dd")
-            .args(["if=/dev/zero", "bs=4096"])
-            .arg(format!("of={}", filler.display()))
-            .output();
-        assert!(!filled.unwrap().status.success(), "the disk is full");
-        filler
-    }
-}
-
-impl Drop for Mounted<'_> {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(self.0).status();
-    }
-}
 
 #[test]
 #[ignore = "needs to mount a tmpfs"]
@@ -159,7 +126,7 @@ fn a_full_voter_is_named_refuses_revoked_keys_and_resumes() {
 }
 
 #[test]
-#[cfg(target_os = "linux")]
+#[cfg(any(target_os = "linux", clippy))]
 fn a_node_whose_log_cannot_be_written_reconnects_and_stops_well() {
     let mut coordinator = crate::coordinators::founder();
     let node = Machine::empty();

@@ -6,6 +6,7 @@ mod endpoints;
 mod golden;
 mod protocol;
 
+use pomona_tests::images::top_logprobs;
 use pomona_tests::{Machine, SOON, eventually, images};
 use serde_json::Value;
 
@@ -54,17 +55,4 @@ fn start_node(coordinator: &Machine, node: &mut Machine, role: &str) {
 
 fn has_loaded(node: &Value, model: &str) -> bool {
     node["report"]["engine"]["models"][model].is_object()
-}
-
-/// The `top_logprobs` of each token of an answer, or of an event of its stream.
-fn top_logprobs(answer: &Value) -> Vec<Vec<f64>> {
-    let items = |list: &Value| list.as_array().cloned().unwrap_or_default();
-    let of_token = |token: &Value| -> Vec<f64> {
-        let top = items(&token["top_logprobs"]);
-        top.iter()
-            .map(|entry| entry["logprob"].as_f64().unwrap())
-            .collect()
-    };
-    let tokens = items(&answer["choices"][0]["logprobs"]["content"]);
-    tokens.iter().map(of_token).collect()
 }

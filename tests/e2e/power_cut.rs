@@ -1,15 +1,12 @@
 //! What a command has reported as done is on the disk, and a power cut before that leaves the earlier state.
 
-pub(crate) mod disk;
-
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
+use pomona_tests::power_cut::Disk;
 use pomona_tests::{Machine, SOON, eventually, greedy, model_folder, post_to};
 use serde_json::json;
-
-use disk::Disk;
 
 const NOTHING: [PathBuf; 0] = [];
 /// More than any command here makes.
@@ -38,7 +35,7 @@ fn answers(machine: &Machine) -> bool {
 
 #[test]
 fn a_pull_that_is_cut_at_any_sync_leaves_one_version_whole() {
-    let (disk, machine) = (Disk::new(), Machine::empty());
+    let (disk, machine) = (Disk::build(), Machine::empty());
     let stored = machine.path("node/models/m");
     let digests = || machine.json(&["model", "list"])[0]["digests"].clone();
     let versions = [1, 0].map(|version| {
@@ -69,7 +66,7 @@ fn a_first_start_that_is_cut_gives_one_rack_node() {
         ("/log.", "coordinator/rack-role-due"),
     ];
     for (file, after) in moments {
-        let (disk, mut mini) = (Disk::new(), Machine::empty());
+        let (disk, mut mini) = (Disk::build(), Machine::empty());
         assert!(completes(&mut pull(&mini, 0)));
         let mut up = mini.command(&["up"]);
         disk.watch(&mut up)
@@ -100,7 +97,7 @@ fn a_first_start_that_is_cut_gives_one_rack_node() {
 
 #[test]
 fn a_served_update_a_join_a_setting_a_backup_and_its_restore_are_on_the_disk() {
-    let (disk, mut mini) = (Disk::new(), Machine::empty());
+    let (disk, mut mini) = (Disk::build(), Machine::empty());
     assert!(completes(&mut pull(&mini, 0)));
     for (name, value) in disk.variables() {
         mini.set(name, value);

@@ -312,7 +312,7 @@ fn installed_and_updated_programs_are_on_the_disk() {
         &["update", home.pack("v3", "").to_str().unwrap(), "--yes"],
     );
     for (name, mut command) in [("v2", install), ("v3", update)] {
-        let disk = crate::power_cut::disk::Disk::new();
+        let disk = pomona_tests::power_cut::Disk::build();
         let output = disk.watch(&mut command).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         home.assert_has(name);

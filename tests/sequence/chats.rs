@@ -4,10 +4,10 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Instant;
 
 use pomona_tests::batches::CHAT;
-use pomona_tests::model_folder::is_unbroken;
 use pomona_tests::{Streamed, agent};
 use serde_json::{Value, json};
 
+use crate::engine::Engine;
 use crate::expected::{Expected, Status};
 use crate::failure::{Outcome, TIMEOUT, fail, wait_for};
 use crate::step::{Kind, MODELS, Step};
@@ -20,7 +20,7 @@ const STREAM_TOKENS: usize = 20;
 
 pub(crate) fn body(model: usize, prompt: &str, max_tokens: usize) -> Value {
     let messages = json!([{ "role": "user", "content": prompt }]);
-    json!({ "model": MODELS[model], "max_tokens": max_tokens, "messages": messages })
+    json!({ "model": MODELS[model], "temperature": 0, "max_tokens": max_tokens, "messages": messages })
 }
 
 /// Asks for every model at every endpoint.
@@ -129,7 +129,7 @@ impl RunningAnswer {
     }
 
     /// Reads the stream to its end. One that a step may break must not look complete.
-    pub(crate) fn finish(self) -> Outcome {
+    pub(crate) fn finish(self, engine: Engine) -> Outcome {
         let streamed =
             Streamed::read(self.events.into_reader(), Instant::now(), &AtomicUsize::new(0)).expect("JSON");
         let looks_complete = streamed.error.is_none() && (streamed.done || streamed.finish.is_some());
@@ -138,7 +138,7 @@ impl RunningAnswer {
             "text {:?}, finish {:?}, error {:?}",
             streamed.text, streamed.finish, streamed.error
         );
-        if !is_unbroken(&streamed.text) || (looks_complete && !is_whole) {
+        if !engine.is_unbroken(&streamed.text) || (looks_complete && !is_whole) {
             return fail("a stream loses and repeats no token", detail);
         }
         if self.must_finish && !looks_complete {

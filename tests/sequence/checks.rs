@@ -8,13 +8,17 @@ use crate::expected::{Expected, Part};
 use crate::failure::{Outcome, wait_for};
 use crate::step::{key_name, machine_name};
 use crate::world::World;
-use crate::{chats, jobs};
+use crate::{chats, doctor, jobs};
 
 pub(crate) fn all(world: &World, expected: &Expected) -> Outcome {
     chats::models_answer(world, expected)?;
     only_valid_secrets_open(world, expected)?;
     jobs::are_reachable(world, expected)?;
-    state_is_as_expected(world, expected)
+    state_is_as_expected(world, expected)?;
+    if let Some(vision) = &world.vision {
+        vision.answers_as_uncached(world, expected)?;
+    }
+    doctor::warns_exactly(world, expected)
 }
 
 fn only_valid_secrets_open(world: &World, expected: &Expected) -> Outcome {

@@ -37,7 +37,7 @@ pub(crate) enum Status {
     #[default]
     Absent,
     Wanted,
-    /// Removed after the backup that was restored: the catalogue may list it.
+    /// Removed after the backup that was restored: the catalogue may list it. Also a model whose machines are down.
     Unknown,
 }
 
@@ -118,6 +118,26 @@ impl Expected {
         parts.filter(|&&part| part == Part::Coordinator).count()
     }
 
+    /// The coordinators whose loss ends the quorum. Of two, either may be the only voter.
+    pub(crate) fn majority_with(&self, coordinator: usize) -> Vec<usize> {
+        let mut majority = self.present(|part| part == Part::Coordinator);
+        majority.sort_by_key(|&other| other != coordinator);
+        majority.truncate(2);
+        majority
+    }
+
+    /// The cluster while these machines are down.
+    pub(crate) fn without(&self, down: &[usize]) -> Self {
+        let mut rest = self.clone();
+        rest.machines.retain(|machine, _| !down.contains(machine));
+        for model in &mut rest.models {
+            if down.contains(&model.source) || self.drained.is_some() {
+                model.status = Status::Unknown;
+            }
+        }
+        rest
+    }
+
     pub(crate) fn wanted_models(&self) -> Vec<usize> {
         let models = 0..MODELS.len();
         Vec::from_iter(models.filter(|&model| self.models[model].status == Status::Wanted))
@@ -137,7 +157,8 @@ impl Expected {
             return true;
         }
         let has_other_node = step.subject != self.models[model].source && self.drained.is_none();
-        has_other_node && step.kind != Kind::KillAll && !self.is_coordinator(step.subject)
+        let ends_all = matches!(step.kind, Kind::KillAll | Kind::CutPower);
+        has_other_node && !ends_all && !self.is_coordinator(step.subject)
     }
 
     pub(crate) fn apply(&mut self, step: &Step) {
@@ -182,7 +203,11 @@ impl Expected {
             | Kind::KillAll
             | Kind::Freeze
             | Kind::Mistake
-            | Kind::CommandWithoutGrant => {}
+            | Kind::CommandWithoutGrant
+            | Kind::LoseQuorum
+            | Kind::JumpClock
+            | Kind::CutPower
+            | Kind::FillDisk => {}
         }
         if step.kind.changes_members() {
             self.backup = None;

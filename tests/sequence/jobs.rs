@@ -1,10 +1,11 @@
 //! Submits batch jobs, and checks who reaches them and how they end.
 
 use pomona_tests::batches::{self, Client, custom_id, has_ended, id_of};
-use pomona_tests::model_folder::{CONTEXT, is_unbroken};
+use pomona_tests::model_folder::CONTEXT;
 use serde_json::{Value, json};
 
 use crate::chats;
+use crate::engine::Engine;
 use crate::expected::{Expected, Job};
 use crate::failure::{Outcome, fail, wait_for};
 use crate::step::{MODELS, Step, key_name};
@@ -91,6 +92,7 @@ pub(crate) fn end_whole(world: &World, expected: &Expected) -> Outcome {
         })?;
         let download = |file: &str| wait_for("results can be downloaded", || lines_of(client, &batch[file]));
         check_results(
+            world.engine,
             job,
             &batch,
             &download("output_file_id")?,
@@ -115,7 +117,7 @@ fn lines_of(client: Client<'_>, file: &Value) -> Result<Vec<Value>, String> {
         .collect()
 }
 
-fn check_results(job: &Job, batch: &Value, answers: &[Value], errors: &[Value]) -> Outcome {
+fn check_results(engine: Engine, job: &Job, batch: &Value, answers: &[Value], errors: &[Value]) -> Outcome {
     let is_cancelled = job.is_cancelled && batch["status"] == "cancelled";
     if batch["status"] != "completed" && !is_cancelled {
         return fail("every job completes", batch.to_string());
@@ -135,7 +137,7 @@ fn check_results(job: &Job, batch: &Value, answers: &[Value], errors: &[Value]) 
         };
         let body = &result["response"]["body"];
         if let Some(text) = body["choices"][0]["message"]["content"].as_str() {
-            if line == FAULTY_LINE || text.len() != max_tokens(line) || !is_unbroken(text) {
+            if line == FAULTY_LINE || text.len() != max_tokens(line) || !engine.is_unbroken(text) {
                 return fail("each line has its whole answer", result.to_string());
             }
         } else if is_cancelled && result["error"]["code"] == "batch_cancelled" {
@@ -187,7 +189,13 @@ mod tests {
         let lines = (0..LINES).filter(|&line| line != FAULTY_LINE);
         let mut answers = Vec::from_iter(lines.map(|line| answer(line, max_tokens(line))));
         change(&mut batch, &mut answers);
-        let checked = check_results(&expected.jobs[&0], &batch, &answers, &[error(FAULTY_LINE)]);
+        let checked = check_results(
+            Engine::Echo,
+            &expected.jobs[&0],
+            &batch,
+            &answers,
+            &[error(FAULTY_LINE)],
+        );
         checked.err().map(|failure| failure.check)
     }
 

@@ -10,14 +10,19 @@
 
 mod chats;
 mod checks;
+mod doctor;
+mod engine;
 mod expected;
 mod failure;
+mod faults;
+mod isolation;
 mod jobs;
 mod perform;
 mod plan;
 mod refusals;
 mod run;
 mod step;
+mod vision;
 mod world;
 
 use std::collections::BTreeMap;
@@ -28,6 +33,9 @@ use parking_lot::Mutex;
 
 #[test]
 fn operators_commands_lose_nothing() {
+    if isolation::has_run_isolated("operators_commands_lose_nothing") {
+        return;
+    }
     let seeds = match number("POMONA_TEST_SEEDS") {
         Some(count) => {
             let first = number("POMONA_TEST_FIRST_SEED").unwrap_or(0);

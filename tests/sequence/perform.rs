@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use pomona_tests::model_folder;
 
-use crate::expected::Expected;
+use crate::expected::{Expected, Part};
 use crate::failure::{Outcome, fail, wait_for};
 use crate::step::{Kind, MODELS, Step, key_name, machine_name};
 use crate::world::World;
-use crate::{chats, checks, jobs, refusals};
+use crate::{chats, checks, faults, jobs, refusals};
 
 /// Longer than the silence after which a node is lost.
 const FREEZE: Duration = Duration::from_secs(3);
 /// No wanted model reaches this version.
 const REFUSED_VERSION: usize = 90;
+const RENT: &str = "token create --role rented --lease-hours 720";
 
 /// Brings an empty world to [`Expected::founded`].
 pub(crate) fn found(world: &mut World, expected: &Expected) -> Outcome {
@@ -38,21 +39,9 @@ pub(crate) fn perform(world: &mut World, expected: &Expected, step: &Step) -> Ou
         Kind::AddRack => return join(world, expected, step, "token create --role rack"),
         Kind::AddLaptop => return join(world, expected, step, "token create"),
         Kind::AddOperator => return join(world, expected, step, "token create --operator ada"),
-        Kind::AddRented => {
-            return join(
-                world,
-                expected,
-                step,
-                "token create --role rented --lease-hours 720",
-            );
-        }
+        Kind::AddRented => return join(world, expected, step, RENT),
         Kind::AddCoordinator | Kind::Promote => return join(world, expected, step, "coordinator add"),
-        Kind::Move => {
-            world.run(subject, "coordinator move")?;
-            world.stop(subject);
-            world.start(expected, subject);
-            return Ok(());
-        }
+        Kind::Move => return move_away(world, expected, subject),
         Kind::Drain => format!("node drain {node} --within 2 --wait"),
         Kind::Uncordon => format!("node uncordon {node}"),
         Kind::Evict => format!("node evict {node} --yes"),
@@ -84,6 +73,9 @@ pub(crate) fn perform(world: &mut World, expected: &Expected, step: &Step) -> Ou
         | Kind::Return => {
             signal(world, expected, step);
             return Ok(());
+        }
+        Kind::LoseQuorum | Kind::JumpClock | Kind::CutPower | Kind::FillDisk => {
+            return faults::inject(world, expected, step);
         }
         Kind::Submit | Kind::SubmitWithKey => return jobs::submit(world, expected, step),
         Kind::Cancel => return cancel(world, expected, step),
@@ -131,10 +123,26 @@ fn join(world: &mut World, expected: &Expected, step: &Step, command: &str) -> O
     Ok(())
 }
 
+/// Revokes the grant that the move gives, so that the machine is a plain node in later steps.
+fn move_away(world: &mut World, expected: &Expected, machine: usize) -> Outcome {
+    let printed = world.run(machine, "coordinator move")?;
+    let grant = printed.split_once("still operates the cluster, as `");
+    let Some((operator, _)) = grant.and_then(|(_, rest)| rest.split_once('`')) else {
+        return fail("a move leaves its machine a grant", printed);
+    };
+    world.stop(machine);
+    world.start(expected, machine);
+    checks::state_is_as_expected(world, expected)?;
+    let coordinator = expected.present(|part| part == Part::Coordinator)[0];
+    let line = format!("operator revoke {operator} --node {}", machine_name(machine));
+    world.run(coordinator, &line).map(drop)
+}
+
 fn restore(world: &mut World, expected: &Expected, machine: usize) -> Outcome {
     world.kill(machine);
     world.lose_disk(machine);
     world.run(machine, "restore last.backup")?;
+    world.store_vision_model(machine);
     world.start(expected, machine);
     checks::state_is_as_expected(world, expected)?;
     // A backup has no models.

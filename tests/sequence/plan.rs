@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use pomona_tests::Random;
 
 use crate::expected::{Expected, Part, Status};
-use crate::step::{KINDS, Kind, MODELS, Step};
+use crate::step::{FAULTS, KINDS, Kind, MODELS, Step};
 
 /// Steps between the opening and the closing ones, besides the jobs among them.
 const DRAWN_STEPS: usize = 10;
@@ -14,6 +14,8 @@ const MAX_COORDINATORS: usize = 3;
 const CI_SEED_COUNT: usize = 4;
 /// The seeds among which those of CI are chosen.
 const CI_CANDIDATES: u64 = 200;
+/// One seed in so many runs real engines.
+const REAL_ENGINE_INTERVAL: u64 = 10;
 const MAIN_KINDS: [Kind; 16] = [
     Kind::PullChanged,
     Kind::PullBroken,
@@ -35,6 +37,44 @@ const MAIN_KINDS: [Kind; 16] = [
 
 /// The steps that follow [`Expected::founded`]. They end with a cluster in which every job can finish.
 pub(crate) fn plan(seed: u64) -> Vec<Step> {
+    let mut steps = commands(seed);
+    // A stream of their own, so that the faults change no seed's commands.
+    let mut random = Random::new(!seed);
+    for kind in FAULTS {
+        insert_fault(&mut steps, kind, &mut random);
+    }
+    steps
+}
+
+pub(crate) fn has_real_engines(seed: u64) -> bool {
+    seed % REAL_ENGINE_INTERVAL == REAL_ENGINE_INTERVAL - 1
+}
+
+/// Faults follow the restore, which would otherwise end the checks of the jobs that they have interrupted.
+fn insert_fault(steps: &mut Vec<Step>, kind: Kind, random: &mut Random) {
+    let mut expected = Expected::founded();
+    let mut moments = Vec::new();
+    for (index, step) in steps.iter().enumerate() {
+        expected.apply(step);
+        if step.kind == Kind::Restore {
+            moments.clear();
+        }
+        if is_possible(&expected, kind) {
+            moments.push((index + 1, expected.clone()));
+        }
+    }
+    // Only three coordinators leave a survivor, and few plans have them.
+    let has_three = |(_, expected): &(usize, Expected)| expected.coordinator_count() == MAX_COORDINATORS;
+    if kind == Kind::LoseQuorum && moments.iter().any(has_three) {
+        moments.retain(has_three);
+    }
+    if !moments.is_empty() {
+        let (index, expected) = pick(random, &moments);
+        steps.insert(index, draw_step(random, &expected, kind));
+    }
+}
+
+fn commands(seed: u64) -> Vec<Step> {
     let mut planner = Planner {
         random: Random::new(seed),
         expected: Expected::founded(),
@@ -57,6 +97,7 @@ pub(crate) fn plan(seed: u64) -> Vec<Step> {
 }
 
 /// Chooses each seed for the most main kinds that the earlier ones lack, so a change of the plans loses none.
+/// The last one adds real engines.
 pub(crate) fn ci_seeds() -> Vec<u64> {
     let mut candidates = Vec::from_iter((0..CI_CANDIDATES).map(|seed| (seed, kinds_of(seed))));
     let mut missing = BTreeSet::from(MAIN_KINDS);
@@ -67,6 +108,7 @@ pub(crate) fn ci_seeds() -> Vec<u64> {
         missing.retain(|kind| !kinds.contains(kind));
         seeds.push(seed);
     }
+    seeds.extend((0..CI_CANDIDATES).find(|seed| has_real_engines(*seed) && !seeds.contains(seed)));
     seeds
 }
 
@@ -98,20 +140,23 @@ impl Planner {
             return;
         }
         let kind = pick(&mut self.random, &possible);
-        let at = pick(&mut self.random, &places(&self.expected, kind));
-        let step = Step {
-            kind,
-            at,
-            subject: pick(&mut self.random, &subjects(&self.expected, kind)),
-            variant: self.random.between(0, 1 << 20) as usize,
-        };
+        let step = draw_step(&mut self.random, &self.expected, kind);
         self.expected.apply(&step);
         self.steps.push(step);
     }
 }
 
-fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> T {
-    choices[random.between(0, choices.len() as u64) as usize]
+fn draw_step(random: &mut Random, expected: &Expected, kind: Kind) -> Step {
+    Step {
+        kind,
+        at: pick(random, &places(expected, kind)),
+        subject: pick(random, &subjects(expected, kind)),
+        variant: random.between(0, 1 << 20) as usize,
+    }
+}
+
+fn pick<T: Clone>(random: &mut Random, choices: &[T]) -> T {
+    choices[random.between(0, choices.len() as u64) as usize].clone()
 }
 
 fn is_possible(expected: &Expected, kind: Kind) -> bool {
@@ -137,6 +182,9 @@ fn is_allowed(expected: &Expected, kind: Kind) -> bool {
         Kind::Evict => expected.drained.is_none_or(|machine| rented.contains(&machine)),
         // A machine that is away would bring the model back.
         Kind::RemoveModel | Kind::KillAll => are_all_present,
+        Kind::JumpClock | Kind::CutPower | Kind::FillDisk => are_all_present,
+        // A machine has to be left that can report it.
+        Kind::LoseQuorum => are_all_present && expected.machines.len() > coordinators.min(2),
         Kind::Drain | Kind::Backup | Kind::SwitchOff | Kind::FallAsleep => is_calm,
         // A second lost disk could have the other copy of a job's data.
         Kind::Restore => is_calm && !expected.has_lost_disk,
@@ -183,9 +231,11 @@ fn subjects(expected: &Expected, kind: Kind) -> Vec<usize> {
             vec![expected.machine_count]
         }
         Kind::Promote => expected.present(|part| matches!(part, Part::Rack | Part::Laptop)),
-        Kind::Move => expected.present(|part| part == Part::Coordinator),
+        Kind::Move | Kind::LoseQuorum => expected.present(|part| part == Part::Coordinator),
         Kind::Evict => expected.present(|part| part == Part::Rented),
-        Kind::Drain | Kind::Restart | Kind::Kill | Kind::Freeze => expected.present(|_| true),
+        Kind::Drain | Kind::Restart | Kind::Kill | Kind::Freeze | Kind::JumpClock | Kind::FillDisk => {
+            expected.present(|_| true)
+        }
         Kind::SwitchOff | Kind::FallAsleep => {
             let keeps_quorum = expected.coordinator_count() == MAX_COORDINATORS;
             expected.present(|part| keeps_quorum || part != Part::Coordinator)
@@ -196,7 +246,7 @@ fn subjects(expected: &Expected, kind: Kind) -> Vec<usize> {
         Kind::CreateKey => vec![expected.secret_count],
         Kind::RotateKey | Kind::LimitKey | Kind::RevokeKey => expected.keys.keys().copied().collect(),
         Kind::Cancel => Vec::from_iter(expected.jobs.keys().next_back().copied()),
-        Kind::Backup | Kind::KillAll | Kind::Mistake | Kind::CommandWithoutGrant => vec![0],
+        Kind::Backup | Kind::KillAll | Kind::CutPower | Kind::Mistake | Kind::CommandWithoutGrant => vec![0],
     }
 }
 
@@ -211,6 +261,15 @@ mod tests {
     }
 
     #[test]
+    fn faults_leave_the_commands_of_a_seed_alone() {
+        for seed in 0..200 {
+            let mut steps = plan(seed);
+            steps.retain(|step| !FAULTS.contains(&step.kind));
+            assert_eq!(steps, commands(seed), "seed {seed}");
+        }
+    }
+
+    #[test]
     fn every_kind_occurs_in_200_seeds() {
         let plans = Vec::from_iter((0..200).map(kinds_of));
         for (kind, _) in KINDS {
@@ -222,7 +281,7 @@ mod tests {
     #[test]
     fn the_seeds_of_ci_cover_the_main_kinds() {
         let covered = BTreeSet::from_iter(ci_seeds().into_iter().flat_map(kinds_of));
-        for kind in MAIN_KINDS {
+        for kind in MAIN_KINDS.into_iter().chain(FAULTS) {
             assert!(covered.contains(&kind), "{kind:?}");
         }
     }

@@ -6,9 +6,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use pomona_tests::programs;
 
 use crate::chats::RunningAnswer;
+use crate::engine::Engine;
 use crate::expected::Expected;
 use crate::failure::{Failure, Outcome, fail};
 use crate::step::{Kind, machine_name};
+use crate::vision::Vision;
 use crate::world::World;
 use crate::{checks, jobs, perform, plan};
 
@@ -21,7 +23,7 @@ pub(crate) struct FailedSeed {
 }
 
 pub(crate) fn run(seed: u64) -> Result<(), FailedSeed> {
-    let mut world = World::new();
+    let mut world = World::new(seed);
     let mut stage = "the start".to_owned();
     // The shared helpers panic, and the other seeds go on.
     let ran = catch_unwind(AssertUnwindSafe(|| follow_plan(&mut world, seed, &mut stage)));
@@ -37,10 +39,14 @@ pub(crate) fn run(seed: u64) -> Result<(), FailedSeed> {
 
 fn follow_plan(world: &mut World, seed: u64, stage: &mut String) -> Outcome {
     let mut expected = Expected::founded();
+    if world.engine == Engine::Real {
+        world.vision = Some(Vision::record()?);
+    }
     perform::found(world, &expected)?;
     checks::all(world, &expected)?;
     for step in plan::plan(seed) {
         *stage = format!("{:?}", step.kind);
+        world.step_count += 1;
         world.transcript.push(format!("# {stage}"));
         let answer = match step.kind {
             Kind::Submit | Kind::SubmitWithKey => None,
@@ -50,12 +56,13 @@ fn follow_plan(world: &mut World, seed: u64, stage: &mut String) -> Outcome {
         perform::perform(world, &expected, &step)?;
         checks::all(world, &expected)?;
         if let Some(answer) = answer {
-            answer.finish()?;
+            answer.finish(world.engine)?;
         }
     }
     *stage = "the end".to_owned();
     jobs::end_whole(world, &expected)?;
-    checks::all(world, &expected)
+    checks::all(world, &expected)?;
+    world.vision.as_ref().map_or(Ok(()), Vision::has_met_caches)
 }
 
 /// Also saves the whole logs beside the programs.

@@ -42,9 +42,20 @@ pub(crate) enum Kind {
     /// An operator's command that must be refused.
     Mistake,
     CommandWithoutGrant,
+    /// Most coordinators are killed, and started again.
+    LoseQuorum,
+    /// A machine's clock jumps, and is corrected.
+    JumpClock,
+    /// All machines die at once, and lose the files that they never synced.
+    CutPower,
+    /// A machine's disk fills up, and gets room again.
+    FillDisk,
 }
 
-/// Every kind with its weight in a draw. Kinds that need an earlier step weigh more.
+/// The kinds that every plan has once. Each ends with its remedy, so it changes nothing that an operator expects.
+pub(crate) const FAULTS: [Kind; 4] = [Kind::LoseQuorum, Kind::JumpClock, Kind::CutPower, Kind::FillDisk];
+
+/// Every other kind with its weight in a draw. Kinds that need an earlier step weigh more.
 pub(crate) const KINDS: [(Kind, usize); 34] = [
     (Kind::PullNew, 3),
     (Kind::PullChanged, 7),
@@ -122,6 +133,8 @@ impl Kind {
                 | Self::Freeze
                 | Self::SwitchOff
                 | Self::FallAsleep
+                | Self::LoseQuorum
+                | Self::CutPower
         )
     }
 }

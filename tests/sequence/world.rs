@@ -7,13 +7,19 @@ use std::time::{Duration, Instant};
 
 use pomona_tests::Machine;
 use pomona_tests::batches::Client;
+use pomona_tests::power_cut::Disk;
+use pomona_tests::tmpfs::Mounted;
 use serde_json::Value;
 
+use crate::engine::Engine;
 use crate::expected::Expected;
 use crate::failure::{Outcome, TIMEOUT, fail};
-use crate::step::machine_name;
+use crate::step::{Kind, machine_name};
+use crate::vision::{self, Vision};
+use crate::{isolation, plan};
 
-const ENGINE: &str = "echo:50";
+/// More than `doctor` asks for. Only what is written takes memory.
+pub(crate) const DISK_BYTES: u64 = 16 << 30;
 /// Endpoints on loopback ignore a value that is not a key.
 pub(crate) const NO_KEY: &str = "none";
 /// Errors after which the manual says to repeat the command.
@@ -50,11 +56,21 @@ impl std::fmt::Display for Endpoint {
 }
 
 pub(crate) struct World {
+    pub(crate) engine: Engine,
+    /// Only with real engines.
+    pub(crate) vision: Option<Vision>,
+    /// The machine whose disk the plan fills.
+    filled_machine: Option<usize>,
+    /// Its state folder, which is unmounted before the machine deletes it.
+    pub(crate) mounted: Option<Mounted>,
     pub(crate) machines: Vec<Machine>,
+    /// What each machine has synced; empty except on Linux.
+    disks: Vec<Disk>,
     /// Every secret that was shown, valid or not.
     pub(crate) secrets: Vec<String>,
     pub(crate) job_ids: Vec<String>,
     pub(crate) transcript: Vec<String>,
+    pub(crate) step_count: usize,
     /// The machine whose processes stand still.
     pub(crate) frozen: Option<usize>,
     /// The working folder of commands, with models and backups.
@@ -62,12 +78,25 @@ pub(crate) struct World {
 }
 
 impl World {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
+        let fill = plan::plan(seed)
+            .into_iter()
+            .find(|step| step.kind == Kind::FillDisk);
         Self {
+            engine: if plan::has_real_engines(seed) {
+                Engine::Real
+            } else {
+                Engine::Echo
+            },
+            vision: None,
+            filled_machine: fill.map(|step| step.subject).filter(|_| isolation::is_isolated()),
+            mounted: None,
+            disks: Vec::new(),
             machines: Vec::new(),
             secrets: Vec::new(),
             job_ids: Vec::new(),
             transcript: Vec::new(),
+            step_count: 0,
             frozen: None,
             folder: tempfile::tempdir().unwrap(),
         }
@@ -103,10 +132,28 @@ impl World {
     }
 
     pub(crate) fn add_machine(&mut self) {
-        let mut machine = Machine::empty();
-        machine.set("POMONA_NODE_NAME", machine_name(self.machines.len()));
-        machine.set("POMONA_ENGINE", ENGINE);
+        let number = self.machines.len();
+        let mut machine = Machine::with_clocks();
+        machine.set("POMONA_NODE_NAME", machine_name(number));
+        self.engine.configure(&mut machine);
+        if self.filled_machine == Some(number) {
+            self.mounted = Some(Mounted::at(machine.state.path(), DISK_BYTES));
+        }
+        if cfg!(target_os = "linux") {
+            let disk = Disk::build();
+            for (name, value) in disk.variables() {
+                machine.set(name, value);
+            }
+            self.disks.push(disk);
+        }
         self.machines.push(machine);
+        self.store_vision_model(number);
+    }
+
+    pub(crate) fn store_vision_model(&self, machine: usize) {
+        if self.vision.is_some() {
+            vision::store_model(&self.machines[machine]);
+        }
     }
 
     pub(crate) fn start(&mut self, expected: &Expected, machine: usize) {
@@ -117,7 +164,7 @@ impl World {
         };
         self.transcript
             .push(format!("{}$ pomona {command} &", machine_name(machine)));
-        self.machines[machine].start_with(&[command], ENGINE);
+        self.machines[machine].start_with(&[command], self.engine.name());
     }
 
     pub(crate) fn stop(&mut self, machine: usize) {
@@ -154,6 +201,24 @@ impl World {
                 fs::remove_file(path).unwrap();
             }
         }
+    }
+
+    /// Empties the files that a stopped machine never synced, except for the test's log.
+    pub(crate) fn lose_unsynced_files(&mut self, machine: usize) {
+        let Some(disk) = self.disks.get(machine) else {
+            return;
+        };
+        for entry in fs::read_dir(self.machines[machine].state.path()).unwrap() {
+            let path = entry.unwrap().path();
+            if !path.ends_with("log") {
+                disk.lose_unsynced_files(&path);
+            }
+        }
+        self.note(machine, "the files that it never synced are empty");
+    }
+
+    pub(crate) fn has_own_disk(&self, machine: usize) -> bool {
+        self.filled_machine == Some(machine)
     }
 
     /// Runs a command that must succeed, and returns its output.

@@ -62,3 +62,24 @@ pub fn is_listed_with_vision(port: u16, model: &str) -> Option<bool> {
         .find(|entry| entry["id"] == model)?;
     entry["vision"].as_bool()
 }
+
+/// The answer repeats one letter, so no near tie changes it. The log-probabilities of the others tell what the model saw.
+pub fn chat(model: &str, messages: &[Value]) -> Value {
+    json!({
+        "model": model, "messages": messages, "temperature": 0, "max_tokens": 2,
+        "logit_bias": { "64": 100 }, "logprobs": true, "top_logprobs": 4,
+    })
+}
+
+/// The `top_logprobs` of each token of an answer, or of an event of its stream.
+pub fn top_logprobs(answer: &Value) -> Vec<Vec<f64>> {
+    let items = |list: &Value| list.as_array().cloned().unwrap_or_default();
+    let of_token = |token: &Value| -> Vec<f64> {
+        let top = items(&token["top_logprobs"]);
+        top.iter()
+            .map(|entry| entry["logprob"].as_f64().unwrap())
+            .collect()
+    };
+    let tokens = items(&answer["choices"][0]["logprobs"]["content"]);
+    tokens.iter().map(of_token).collect()
+}

@@ -29,9 +29,11 @@ pub mod manual;
 pub mod mdns_forger;
 pub mod memory_group;
 pub mod model_folder;
+pub mod power_cut;
 mod processes;
 mod random;
 mod stored_model;
+pub mod tmpfs;
 pub mod transcript;
 pub mod udp_relay;
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use pomona_rig::events::{Event, Events, content};
 use pomona_rig::http::open_stream;
 use pomona_tests::batches::{CHAT, Client};
-use pomona_tests::images::{pictures, question};
+use pomona_tests::images::{chat, pictures, question};
 use pomona_tests::{Machine, SOON, agent, eventually, post_to};
 use serde_json::{Value, json};
 
@@ -20,14 +20,6 @@ const MIN_CACHED_SHARE: f64 = 0.99;
 const IMAGE_TOKENS: f64 = 64.0;
 /// Many times the steps that a node makes while it is killed.
 const LONG_ANSWER: usize = 2000;
-
-/// The answer repeats one letter, so no near tie changes it. The log-probabilities of the others tell what the model saw.
-fn chat(model: &str, messages: &[Value]) -> Value {
-    json!({
-        "model": model, "messages": messages, "temperature": 0, "max_tokens": 2,
-        "logit_bias": { "64": 100 }, "logprobs": true, "top_logprobs": 4,
-    })
-}
 
 /// 7,500 tokens, so that two short turns are less than a hundredth of a prompt.
 fn system_prompt() -> String {

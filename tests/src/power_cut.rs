@@ -6,16 +6,17 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-pub(crate) struct Disk(tempfile::TempDir);
+pub struct Disk(tempfile::TempDir);
 
 impl Disk {
-    pub(crate) fn new() -> Self {
+    /// Compiles the library, which works on Linux only.
+    pub fn build() -> Self {
         let disk = Self(tempfile::tempdir().unwrap());
         let mut compiler = Command::new("cc");
         compiler
             .args(["-shared", "-fPIC", "-o"])
             .arg(disk.path("syncs.so"));
-        compiler.arg(pomona_tests::root().join("tests/e2e/power_cut/syncs.c"));
+        compiler.arg(crate::root().join("tests/src/power_cut/syncs.c"));
         assert!(compiler.status().unwrap().success());
         disk
     }
@@ -25,17 +26,17 @@ impl Disk {
     }
 
     /// The variables that have a process's syncs noted.
-    pub(crate) fn variables(&self) -> [(&'static str, String); 2] {
+    pub fn variables(&self) -> [(&'static str, String); 2] {
         let variables = [("LD_PRELOAD", "syncs.so"), ("SYNCS", "log")];
         variables.map(|(name, file)| (name, self.path(file).display().to_string()))
     }
 
-    pub(crate) fn watch<'a>(&self, command: &'a mut Command) -> &'a mut Command {
+    pub fn watch<'a>(&self, command: &'a mut Command) -> &'a mut Command {
         command.envs(self.variables())
     }
 
     /// Empties the files below a folder whose contents were not synced. Their names stay, as a journal keeps them.
-    pub(crate) fn lose_contents(&self, folder: &Path) {
+    pub fn lose_contents(&self, folder: &Path) {
         let synced = self.synced();
         for path in below(folder) {
             if lacks_contents(&synced, &path) {
@@ -44,8 +45,20 @@ impl Disk {
         }
     }
 
+    /// Empties only the files that were never synced, for folders whose databases may have grown since their last sync.
+    pub fn lose_unsynced_files(&self, folder: &Path) {
+        let synced = self.synced();
+        for path in below(folder) {
+            let meta = path.symlink_metadata().unwrap();
+            let file = format!("f {} ", meta.ino());
+            if meta.is_file() && !synced.iter().any(|line| line.starts_with(&file)) {
+                fs::write(path, "").unwrap();
+            }
+        }
+    }
+
     /// What a power cut may take of a file or folder: its name, or the names or contents below it.
-    pub(crate) fn at_risk(&self, path: &Path) -> Vec<PathBuf> {
+    pub fn at_risk(&self, path: &Path) -> Vec<PathBuf> {
         let synced = self.synced();
         let is_at_risk = |path: &PathBuf| {
             let (inode, name) = (path.symlink_metadata().unwrap().ino(), path.file_name().unwrap());

@@ -1,0 +1,106 @@
+//! Faults of machines. Each is injected, named by `doctor`, and remedied; the usual checks follow.
+
+use std::fs;
+
+use crate::expected::Expected;
+use crate::failure::{Outcome, fail};
+use crate::step::{Kind, Step};
+use crate::world::{DISK_BYTES, World};
+use crate::{chats, doctor};
+
+const HOUR_S: i64 = 3600;
+/// The last one passes the ends of jobs, files and leases.
+const JUMPS_S: [i64; 4] = [3 * HOUR_S, -3 * HOUR_S, -HOUR_S, 40 * 24 * HOUR_S];
+/// A change of the replicated state that no check minds, whether it is applied or not.
+const CHANGE: &str = "token create";
+/// A coordinator's files have spare room for some commits.
+const CHANGES_ON_FULL_DISK: usize = 5;
+
+pub(crate) fn inject(world: &mut World, expected: &Expected, step: &Step) -> Outcome {
+    match step.kind {
+        Kind::LoseQuorum => lose_quorum(world, expected, step),
+        Kind::JumpClock => jump_clock(world, step),
+        Kind::CutPower => {
+            cut_power(world, expected, step);
+            Ok(())
+        }
+        Kind::FillDisk => fill_disk(world, expected, step),
+        other => panic!("{other:?} is no fault"),
+    }
+}
+
+fn lose_quorum(world: &mut World, expected: &Expected, step: &Step) -> Outcome {
+    let down = expected.majority_with(step.subject);
+    for &machine in &down {
+        world.kill(machine);
+    }
+    let rest = expected.without(&down);
+    let running = rest.present(|_| true);
+    if let Some(&survivor) = running.iter().find(|&&machine| rest.is_coordinator(machine)) {
+        doctor::names(world, survivor, &["no quorum", "no leader"])?;
+        let ended = world.try_run(survivor, CHANGE)?;
+        if ended.status != Some(1) {
+            return fail("a minority changes nothing", ended.out);
+        }
+        chats::models_answer(world, &rest)?;
+    } else {
+        doctor::names(world, step.choose(&running).unwrap(), &["is unreachable"])?;
+    }
+    for machine in down {
+        world.start(expected, machine);
+    }
+    Ok(())
+}
+
+fn jump_clock(world: &mut World, step: &Step) -> Outcome {
+    let (machine, by_s) = (step.subject, step.choose(&JUMPS_S).unwrap());
+    world.note(machine, &format!("its clock jumps by {by_s} s"));
+    world.machines[machine].set_clocks(0, by_s);
+    doctor::names(world, machine, &["clock"])?;
+    world.note(machine, "its clock is corrected");
+    world.machines[machine].set_clocks(0, 0);
+    Ok(())
+}
+
+fn cut_power(world: &mut World, expected: &Expected, step: &Step) {
+    let mut machines = expected.present(|_| true);
+    // No machine or engine may react to the end of another.
+    for &machine in &machines {
+        world.machines[machine].signal("STOP");
+    }
+    for &machine in &machines {
+        world.machines[machine].signal("KILL");
+        world.kill(machine);
+        world.lose_unsynced_files(machine);
+    }
+    let first = step.variant % machines.len();
+    machines.rotate_left(first);
+    for machine in machines {
+        world.start(expected, machine);
+    }
+}
+
+fn fill_disk(world: &mut World, expected: &Expected, step: &Step) -> Outcome {
+    let machine = step.subject;
+    let Some(mounted) = &world.mounted else {
+        world.note(machine, "skipped: a full disk needs root on Linux");
+        return Ok(());
+    };
+    mounted.shrink();
+    let filler = mounted.fill();
+    world.note(machine, "its disk is full");
+    doctor::names(world, machine, &[doctor::DISK])?;
+    for _ in 0..CHANGES_ON_FULL_DISK {
+        if world.try_run(step.at, CHANGE)?.status != Some(0) {
+            break;
+        }
+    }
+    chats::models_answer(world, expected)?;
+    if let Some(vision) = &world.vision {
+        vision.answers_as_uncached(world, expected)?;
+    }
+    world.note(machine, "its disk has room again");
+    fs::remove_file(filler).unwrap();
+    assert!(world.mounted.as_ref().unwrap().resize(DISK_BYTES));
+    Ok(())
+}
