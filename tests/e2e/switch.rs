@@ -175,7 +175,8 @@ fn keep_alive_zero_unloads_for_direct_clients_once_the_answers_have_ended() {
             let request = agent().post(format!("http://127.0.0.1:{port}/api/chat"));
             let body = json!({ "model": "a", "keep_alive": "0s" });
             let response = request.header(header, "127.0.0.1").send_json(body).unwrap();
-            assert_eq!(response.status(), 400, "{header}");
+            assert_eq!(response.status(), 200, "{header}");
+            assert_eq!(loaded(desk.node), ["a"], "{header}");
         }
         assert!(!desk.pomona(&["plan", "explain", "a"]).1.contains("stopped"));
         let (status, answer) = unload(port, "a");

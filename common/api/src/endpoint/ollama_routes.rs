@@ -114,9 +114,10 @@ async fn run<B: Backend>(route: Route, posted: Posted<B>, body: RequestBody) -> 
         .and_then(|bytes| object(bytes).ok());
     if let Some((model, answer)) = fields.and_then(|fields| answer_without_work(route, &fields)) {
         let outcome = match (authorize(&**backend, caller, &model), route) {
-            (Ok(record), Route::Chat | Route::Generate) => {
-                unload(&**backend, &record, posted.is_direct()).await
+            (Ok(record), Route::Chat | Route::Generate) if posted.is_direct() => {
+                unload(&**backend, &record).await
             }
+            // Tools on other machines send this after their work, and must not fail for memory that is not theirs.
             (outcome, _) => outcome.map(drop),
         };
         return respond(outcome.map(|()| answer));
@@ -137,20 +138,16 @@ async fn run<B: Backend>(route: Route, posted: Posted<B>, body: RequestBody) -> 
     }
 }
 
-/// Unloads a model for a client on this machine. Others are refused while it is loaded.
-async fn unload<B: Backend>(backend: &B, record: &ModelRecord, is_direct: bool) -> Result<(), Refusal> {
+/// Unloads a model for a client on this machine.
+async fn unload<B: Backend>(backend: &B, record: &ModelRecord) -> Result<(), Refusal> {
     let model = &record.name;
     let is_loaded = || backend.loaded().contains(model);
-    let outcome = if is_direct && !record.digests.is_adopted() {
+    let outcome = if !record.digests.is_adopted() {
         backend.unload(model).await
-    } else if !is_loaded() {
-        Ok(())
-    } else if record.digests.is_adopted() {
+    } else if is_loaded() {
         Err("it is in the memory of an adopted server; unload it with that server's own command".to_owned())
     } else {
-        Err(format!(
-            "this request came from another machine or through a proxy; `pomona stop {model}` on the model's machine unloads it"
-        ))
+        Ok(())
     };
     outcome.map_err(|why| unsupported("keep_alive", &format!("`{model}` stays loaded: {why}")))?;
     let began = tokio::time::Instant::now();
