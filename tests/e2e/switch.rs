@@ -141,6 +141,9 @@ fn a_laptops_model_gives_way_to_its_owner_unless_it_is_pinned() {
     assert_refused(office.coordinator, "b", "laptop is a laptop");
     assert_answers(laptop.node, "b", 2);
 
+    eventually("the switch is reported", SOON, || {
+        loaded(office.coordinator) == ["b"]
+    });
     office.json(&["model", "place", "b", "--pin", "laptop"]);
     assert_refused(laptop.node, "a", "`b` is pinned or kept on laptop");
     let not_ready = office.json(&["status"])["not_ready"].to_string();
