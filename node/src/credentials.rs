@@ -6,10 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use pomona_common::{ClusterId, HostPort, NodeId};
+use pomona_common::{ClusterId, HostPort, NodeId, durable};
 use pomona_link::{
     Authority, GivenAddresses, Identity, LinkError, Membership, Role, coordinator_credentials,
 };
+
+/// The stored addresses also have given ones, which may be those of former coordinators.
+const COORDINATOR_COUNT_FILE: &str = "coordinator-count";
 
 pub(crate) enum Credentials {
     /// The authority itself, kept in a folder: a fresh certificate for every session.
@@ -96,7 +99,8 @@ impl Credentials {
                 coordinator_credentials::write_coordinators(folder, &addresses)
             }
             Credentials::Member { folder, membership } => {
-                membership.lock().keep_coordinators(folder, &addresses)
+                membership.lock().keep_coordinators(folder, &addresses)?;
+                keep_coordinator_count(folder, list.len())
             }
         }
     }
@@ -128,4 +132,18 @@ impl Credentials {
 /// Where a membership is kept, below the node's state folder.
 pub(crate) fn membership_folder(node_folder: &Path) -> PathBuf {
     node_folder.join("membership")
+}
+
+/// The number of coordinators that the cluster named last, from a membership's folder.
+pub(crate) fn coordinator_count(folder: &Path) -> Option<usize> {
+    let count = std::fs::read_to_string(folder.join(COORDINATOR_COUNT_FILE));
+    count.ok()?.parse().ok()
+}
+
+fn keep_coordinator_count(folder: &Path, count: usize) -> Result<(), LinkError> {
+    if coordinator_count(folder) == Some(count) {
+        return Ok(());
+    }
+    let path = folder.join(COORDINATOR_COUNT_FILE);
+    durable::write(&path, count.to_string()).map_err(|source| LinkError::File { path, source })
 }

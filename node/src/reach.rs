@@ -11,7 +11,7 @@ use pomona_link::{
     any_port_toward, coordinator_credentials, renew, resolve,
 };
 
-use crate::credentials::membership_folder;
+use crate::credentials::{coordinator_count, membership_folder};
 
 /// A coordinator that refuses a node says so within this time.
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(400);
@@ -36,10 +36,12 @@ pub struct ClusterMembership {
 /// # Errors
 /// The stored membership is damaged.
 pub fn belonging(config: &Config) -> Result<Option<ClusterMembership>, LinkError> {
-    let Some(membership) = Membership::open(&membership_folder(&config.state.join("node")))? else {
+    let folder = membership_folder(&config.state.join("node"));
+    let Some(membership) = Membership::open(&folder)? else {
         return Ok(None);
     };
     let mut own = ClusterMembership::of(&membership);
+    own.coordinator_count = coordinator_count(&folder).unwrap_or(own.coordinator_count);
     own.dial_back = crate::dial_back_address(config)?;
     // A node runs without a damaged file too, and `pomona node connect` reports it.
     let mut given = GivenAddresses::in_state(&config.state).read().unwrap_or_default();
