@@ -18,13 +18,13 @@ use std::path::{Path, PathBuf};
 use pomona_cluster_config::server_address;
 use pomona_common::hex;
 use pomona_common::policy::timeouts::ProgressTimeouts;
-use pomona_common::{ModelDigests, ModelName, ModelRecord, ServerAddress};
+use pomona_common::{ModelDigests, ModelName, ModelRecord, ServerAddress, durable};
 use pomona_upstream::Client;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use self::fill::FillSupport;
-use crate::files::{self, write_whole};
+use crate::files;
 
 /// File in a model's folder that names its server, in place of weights.
 const ADOPTED_FILE: &str = "adopted.json";
@@ -98,7 +98,7 @@ impl Adopted {
         }
         fs::create_dir_all(&folder)?;
         let text = serde_json::to_string_pretty(self)?;
-        write_whole(&folder.join(ADOPTED_FILE), &text)?;
+        durable::write(&folder.join(ADOPTED_FILE), &text)?;
         Ok(folder)
     }
 
@@ -178,7 +178,7 @@ impl GpuLease {
     /// # Errors
     /// The folder cannot be written.
     pub fn write(&self, node: &Path) -> io::Result<()> {
-        write_whole(&node.join(GPU_LEASE_FILE), &serde_json::to_string_pretty(self)?)
+        durable::write(&node.join(GPU_LEASE_FILE), serde_json::to_string_pretty(self)?)
     }
 
     /// Takes the GPU back.

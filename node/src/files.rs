@@ -20,11 +20,6 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
     })
 }
 
-/// Writes a text, whole or not at all.
-pub(crate) fn write_whole(path: &Path, text: &str) -> io::Result<()> {
-    durable::write(path, text)
-}
-
 /// Writes a value as JSON, whole or not at all.
 pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> {
     durable::write(path, serde_json::to_string(value).map_err(io::Error::from)?)

@@ -13,7 +13,7 @@ use pomona_common::durable;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::files::{self, write_whole};
+use crate::files;
 use crate::supervisor::Supervisor;
 use crate::vault::{self, Vault};
 
@@ -100,9 +100,9 @@ impl Lease {
 
     fn save(&self, known: &mut LeaseTerm) -> io::Result<()> {
         let ends = known.ends_s.map_or("-".to_owned(), |ends_s| ends_s.to_string());
-        let saved = write_whole(
+        let saved = durable::write(
             &self.0.folder.join(LEASE_END_FILE),
-            &format!("{ends} {}", known.applied),
+            format!("{ends} {}", known.applied),
         );
         known.is_unsaved = saved.is_err();
         saved
@@ -129,7 +129,7 @@ impl Lease {
         let ending = self.0.ending.load(Ordering::Acquire);
         if !ending
             && !path.exists()
-            && let Err(error) = write_whole(&path, "")
+            && let Err(error) = durable::write(&path, "")
         {
             tracing::error!(%error, path = %path.display(), "failed to save this machine's rented role: check the disk");
         }

@@ -56,7 +56,7 @@ use std::time::Duration;
 
 use pomona_api::HttpServer;
 use pomona_cluster_config::Config;
-use pomona_common::{ModelName, NodeId};
+use pomona_common::{ModelName, NodeId, durable};
 use pomona_discovery::Discovery;
 use pomona_link::https::TlsError;
 use pomona_link::{Authority, LinkError};
@@ -259,7 +259,7 @@ fn node_id(path: &Path) -> Result<NodeId, NodeError> {
         return Ok(id);
     }
     let id = NodeId::from_bits(random()?);
-    files::write_whole(path, &id.to_string()).map_err(state_error(path))?;
+    durable::write(path, id.to_string()).map_err(state_error(path))?;
     Ok(id)
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use pomona_admin::shell_word;
 use pomona_admin::status::{NodeStatus, Status};
 use pomona_cluster_config::{Config, EngineKind};
 use pomona_common::NodeId;
@@ -219,14 +220,6 @@ fn pull_advice(program: &str, recommendation: Recommendation, speed: Option<MacS
         choice.model.name
     ));
     lines.join("\n")
-}
-
-/// Quotes a word for a shell where that is needed.
-fn shell_word(word: &str) -> String {
-    match word.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c)) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
-    }
 }
 
 #[cfg(test)]

@@ -16,7 +16,6 @@ use pomona_store::{ModelFolder, StoreError, digest};
 use serde::{Deserialize, Serialize};
 
 use crate::adopted::Adopted;
-use crate::files::write_whole;
 
 pub(super) const RECORD: &str = "pomona.json";
 pub(super) const MANIFEST: &str = "pomona.manifest";
@@ -59,7 +58,7 @@ impl RecordFile {
     fn write(&self, folder: &Path) -> Result<(), StoreError> {
         let path = folder.join(RECORD);
         let json = serde_json::to_string_pretty(self).map_err(io::Error::from);
-        json.and_then(|json| write_whole(&path, &json))
+        json.and_then(|json| durable::write(&path, &json))
             .map_err(StoreError::io(&path))
     }
 

@@ -157,7 +157,7 @@ impl<'a> Planning<'a> {
     }
 
     fn reason_to_stay(&self, site: &Site<'a>, held: &ModelName, request: &Request) -> Option<&'static str> {
-        // Nobody waits for a line of a job, which its job sends again.
+        // A batch job retries its refused lines, so they replace only unused models.
         let is_line = request.class == Class::Batch && request.class_reason == ClassReason::Endpoint;
         let is_busy = site.node.busy.contains(held);
         if self.state.placement.policy(held).keeps_on(site.id) {
